@@ -135,7 +135,7 @@ export class Networks {
    *
    * @throws {AgentError} `usage`, `taken`, `limit`
    */
-  create(name: string, own: Own): Membership {
+  create(name: string, own: Own, grants = DEFAULT_GRANTS): Membership {
     if (!canBeCalled(name))
       throw new AgentError('usage', `"${name.slice(0, 80)}" is not a valid network name`, {
         next: 'Use lower-case letters, digits and hyphens, at most 63, and nothing that looks like an id.',
@@ -151,7 +151,7 @@ export class Networks {
     try {
       const secret = Uint8Array.from(randomBytes(SECRET_BYTES))
       const chain = this.#certify(network, own, signer)
-      const policy = issuePolicy({ network, version: 1, grants: [...DEFAULT_GRANTS], issued: this.now() }, signer)
+      const policy = issuePolicy({ network, version: 1, grants: [...grants], issued: this.now() }, signer)
       const row = { kind: 'policy', key: hexOf(signer.publicKey), bytes: policy.bytes } as const
       this.#rows.add({ id, name, secret, chain: chain.bytes }, row)
       this.#roots.settle(id)

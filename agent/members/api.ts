@@ -75,6 +75,8 @@ const createNetworkRequest = z.strictObject({
   name: memberName,
   /** This node's member name; derived from the node's name by default. */
   as: memberName.exactOptional(),
+  /** Start with a policy that allows nothing. */
+  strict: z.boolean().exactOptional(),
 })
 export type CreateNetworkRequest = z.infer<typeof createNetworkRequest>
 

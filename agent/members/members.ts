@@ -3,7 +3,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
-import { isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
+import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { encodeToken } from '../../protocols/membership/token.ts'
@@ -96,9 +96,9 @@ export class MemberRequests {
     return { networks: closed, open: { id, name, kind: 'open', nodes: nodes.list().length, share: shareOf(id) } }
   }
 
-  async createNetwork({ name, as }: CreateNetworkRequest): Promise<NetworkDetail> {
+  async createNetwork({ name, as, strict }: CreateNetworkRequest): Promise<NetworkDetail> {
     const { networks, running, audit } = this.#parts
-    const membership = networks.create(name, { memberName: as ?? this.#parts.name })
+    const membership = networks.create(name, { memberName: as ?? this.#parts.name }, strict ? [] : DEFAULT_GRANTS)
     await running.settled()
     audit.append({ event: 'network.created', network: membership.name, name: membership.self.name })
     return this.#views.detail(membership)

@@ -68,9 +68,11 @@ const POLICY: Form<PolicyFields> = {
   valuesMax: POLICY_VALUES_MAX,
 }
 
-/** The initial policy: what a new user would expect to work. */
+/** The initial policy, for machines that trust each other: everything except images fetched with somebody's credentials. */
 export const DEFAULT_GRANTS: readonly Grant[] = [
   { from: '*', to: '*', allow: ['content:fetch', 'content:publish', 'relay:use', 'image:pull *', 'image:push *'] },
+  { from: '*', to: '*', allow: ['content:sign'] },
+  { from: '*', to: '*', allow: ['service:offer *', 'service:connect *'] },
 ]
 
 /** Checks a policy against known revocations; see Revocations. */

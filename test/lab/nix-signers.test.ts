@@ -42,7 +42,14 @@ describe('signatures in a network', needs('nix'), () => {
     return (await store.realise(closure.root, await takeFrom(laptop))).ok
   }
 
+  it('are believed in a new network, with no key to trust', async () => {
+    await until(async () => (await shown()).signerTrusted, { what: 'the key is known' })
+    expect(await installs()).toBe(true)
+  })
+
   it('are believed when the policy says so, and no longer when it does not', async () => {
+    await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS))
+    await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })
     expect(await installs()).toBe(false)
     const before = await shown()
     expect(before.signerTrusted).toBe(false)

@@ -43,28 +43,36 @@ function addCreate(line: CommandLine, parent: Command): void {
       usage: 'create <name>',
       summary: 'create a network',
       details:
-        'Generates the network’s root key on this machine. Whoever holds that key controls membership, so once you rely on the network, export the key and remove it from this machine.',
+        'Members can share files and images, offer and use services, and install each other’s Nix builds. If they should not trust each other that much, use --strict. Generates the network’s root key on this machine. Whoever holds that key controls membership, so once you rely on the network, export the key and remove it from this machine.',
       examples: [
         ['network create home', 'this machine is its first member'],
         ['network create home --as gate', 'the same, under the name gate'],
       ],
     })
     .option('--as <host>', 'this machine’s name in the network (default: this node’s name)')
-  line.asks<[string], { as?: string }>(create, async ({ client, terminal, isJson }, { as }, name) => {
-    const request = { name: readName(name, 'a network'), ...(as !== undefined && { as: readName(as, '--as') }) }
-    const network = await client.post<NetworkDetail>('networks', request)
-    if (isJson) return terminal.json(network)
-    const shown = printable(network.name)
-    terminal.print(`This machine is ${printable(network.member.name)} in the new network ${shown}.`)
-    if (!terminal.isInteractive) return
-    terminal.note(
-      '',
-      ...fields([
-        ['Invite others:', `agent invite --network ${shown}`],
-        ['Back up the root key:', `agent network export-root ${shown} --to ${shown}-root.age`],
-      ]),
-    )
-  })
+    .option('--strict', 'start with a policy that allows nothing')
+  line.asks<[string], { as?: string; strict?: boolean }>(
+    create,
+    async ({ client, terminal, isJson }, { as, strict }, name) => {
+      const request = {
+        name: readName(name, 'a network'),
+        strict,
+        ...(as !== undefined && { as: readName(as, '--as') }),
+      }
+      const network = await client.post<NetworkDetail>('networks', request)
+      if (isJson) return terminal.json(network)
+      const shown = printable(network.name)
+      terminal.print(`This machine is ${printable(network.member.name)} in the new network ${shown}.`)
+      if (!terminal.isInteractive) return
+      terminal.note(
+        '',
+        ...fields([
+          ['Invite others:', `agent invite --network ${shown}`],
+          ['Back up the root key:', `agent network export-root ${shown} --to ${shown}-root.age`],
+        ]),
+      )
+    },
+  )
 }
 
 function addList(line: CommandLine, parent: Command): void {

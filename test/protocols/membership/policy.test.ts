@@ -70,19 +70,26 @@ describe('decisions', () => {
     expect(decide({ grants: [] }, web, db, 'content:fetch')).toMatchObject({ allowed: false })
   })
 
-  it('of a new network give content to members, and nothing else', () => {
+  it('of a new network allow everything except private images', () => {
     const allowed = [
       'content:fetch',
       'content:publish',
-      'api:read',
-      'api:admin',
+      'content:sign',
       'service:connect x',
       'service:offer x',
       'image:pull team/app',
       'image:push app',
       'image:private docker.io/library/app',
     ].filter((verb) => decide({ grants: [...DEFAULT_GRANTS] }, web, db, verb).allowed)
-    expect(allowed).toEqual(['content:fetch', 'content:publish', 'image:pull team/app', 'image:push app'])
+    expect(allowed).toEqual([
+      'content:fetch',
+      'content:publish',
+      'content:sign',
+      'service:connect x',
+      'service:offer x',
+      'image:pull team/app',
+      'image:push app',
+    ])
   })
 
   it.each([
