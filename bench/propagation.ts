@@ -108,7 +108,7 @@ class Agents implements AsyncDisposable {
     const bytes = async function* () {
       yield Buffer.from(name)
     }
-    await from.client.upload<PublishResult>('upload', { type: 'file', name }, bytes(), signal)
+    await from.client.upload<PublishResult>('upload', { type: 'file', name, network: 'open' }, bytes(), signal)
     const times = () => this.#agents.map((agent) => changedMs(agent, name))
     const all = await until(() => times().every((ms) => ms !== undefined) && (times() as number[]), {
       what: `${name} is everywhere`,

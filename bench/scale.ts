@@ -83,7 +83,9 @@ async function real(count: number, signal: AbortSignal): Promise<Costs> {
   const watched = agents.map(({ pid }, nth) => ({ pid, bytes: () => lan.bytes(lan.hosts[nth] as LanHost) }))
   const { cpuPercent, kbPerHour, rssMb } = await watch(watched, signal)
   const agreedMs = await timed(async () => {
-    await agents.at(-1)?.client.upload('upload', { type: 'file', name: 'new' }, Readable.from([Buffer.of(1)]), signal)
+    await agents
+      .at(-1)
+      ?.client.upload('upload', { type: 'file', name: 'new', network: 'open' }, Readable.from([Buffer.of(1)]), signal)
     await allKnow(1)
   })
   return { cpuPercent, kbPerHour, memoryMb: rssMb, agreedMs: [agreedMs] }

@@ -44,7 +44,7 @@ async function measure(report: Report, file: string, bundle: Bundle, link: Link,
   const { entry, env } = bundle
   await using source = await RealAgent.start({ name: 'source', entry, env, flags: LINKS[link] })
   const content = createReadStream(file, { highWaterMark: 262_144 })
-  await source.client.upload<PublishResult>('upload', { type: 'file', name: 'file' }, content, signal)
+  await source.client.upload<PublishResult>('upload', { type: 'file', name: 'file', network: 'open' }, content, signal)
 
   const alone: Taken[] = []
   const together: Record<4 | 8, Taken[]> = { 4: [], 8: [] }

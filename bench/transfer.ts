@@ -196,7 +196,7 @@ class AgentPair {
       return RealAgent.start({ ...options, state, entry, env: { ...env, ...file } })
     }
     const sender = stack.use(await start({ name: 'sender' }))
-    const query = { type: 'file', name: 'file' }
+    const query = { type: 'file', name: 'file', network: 'open' }
     await sender.client.upload<PublishResult>(
       'upload',
       query,
@@ -204,7 +204,7 @@ class AgentPair {
       signal,
     )
     const warm = Readable.from([new Random(SEED).bytes(WARM_BYTES)])
-    await sender.client.upload<PublishResult>('upload', { type: 'file', name: 'warm' }, warm, signal)
+    await sender.client.upload<PublishResult>('upload', { type: 'file', name: 'warm', network: 'open' }, warm, signal)
     return new AgentPair(sender, stack.use(await start({ name: 'bystander' })), await sender.address(), start)
   }
 

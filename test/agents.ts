@@ -146,9 +146,11 @@ export class RealAgent implements AsyncDisposable {
     return run(process.execPath, [this.#entry, ...args], { ...Bundle.shared?.env, ...env })
   }
 
-  /** Runs a command that has to succeed, with --json. */
+  /** Runs a command that has to succeed, with --json. On an agent without a closed network, `publish` gets `--network open`; run() adds nothing. */
   async json<T>(...args: string[]): Promise<T> {
-    const { code, stdout, stderr } = await this.run(...args, '--json')
+    const needsNetwork = args[0] === 'publish' && !args.includes('--network')
+    const isOpenOnly = needsNetwork && (await this.status()).networks.every(({ kind }) => kind === 'open')
+    const { code, stdout, stderr } = await this.run(...args, ...(isOpenOnly ? ['--network', 'open'] : []), '--json')
     if (code !== 0) throw new Error(`agent ${args.join(' ')} on ${this.name} ended with ${code}: ${stderr}${stdout}`)
     return JSON.parse(stdout) as T
   }

@@ -1,8 +1,8 @@
 /**
  * The local API for publishing, finding and fetching artifacts.
  *
- * Without `network`, lookups cover all networks, and publishing uses the node's only network (the open one counts). If there
- * are several, publishing fails with a `usage` error: private content must never go out on a guess.
+ * Without `network`, lookups cover all networks, and publishing uses the node's only closed network. If there is none, or
+ * several, publishing fails with a `usage` error: private content must never go out on a guess.
  */
 import { z } from 'zod'
 import type { BlobReader } from '../api/blob-reader.ts'

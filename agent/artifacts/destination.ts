@@ -1,4 +1,4 @@
-/** The network that an artifact is published in or withdrawn from. It is never guessed: with several networks, the user must name one. */
+/** The network that an artifact is published in or withdrawn from. The default is the only closed network; the open one must always be named. */
 
 import { AgentError } from '../error.ts'
 import { OPEN_NETWORK_NAME } from '../networks/admission-control.ts'
@@ -10,18 +10,13 @@ export type Destinations = Pick<RunningNetworks, 'joined' | 'onlyClosed' | 'find
 const OPEN_IS_PUBLIC = `Anyone can read what is in "${OPEN_NETWORK_NAME}".`
 
 /**
- * @throws {AgentError} `usage` when none is named and there are several, or none; `not-found`; `failed`; `not-allowed` when nobody there would
+ * @throws {AgentError} `usage` when none is named and there is no default; `not-found`; `failed`; `not-allowed` when nobody there would
  *   see what this node publishes
  */
 export function networkToPublish(networks: Destinations, reference: string | undefined): Network {
-  const names = reference === undefined ? networks.joined().map(({ name }) => name) : [reference]
-  if (names[0] === undefined) throw noNetwork()
-  if (names.length > 1) {
-    throw new AgentError('usage', `this node is in ${names.length} networks: ${names.join(', ')}`, {
-      next: `Choose one with --network. ${OPEN_IS_PUBLIC}`,
-    })
-  }
-  const network = networks.find(names[0])
+  const meant = reference ?? networks.onlyClosed()?.name
+  if (meant === undefined) throw noDefault(networks)
+  const network = networks.find(meant)
   const refusal = network.refusal('content:publish')
   if (refusal === undefined) return network
   throw new AgentError('not-allowed', `nobody in "${network.name}" would see it: ${refusal.why}`, {
@@ -29,7 +24,7 @@ export function networkToPublish(networks: Destinations, reference: string | und
   })
 }
 
-/** For a push by Nix, whose default is the only closed network, and never the open one. @throws {AgentError} as networkToPublish */
+/** For a push by Nix, which names the network in its URL. @throws {AgentError} as networkToPublish */
 export function networkToPush(networks: Destinations, reference: string | undefined): Network {
   const meant = reference ?? networks.onlyClosed()?.name
   if (meant !== undefined) return networkToPublish(networks, meant)
@@ -58,6 +53,19 @@ export function networkToWithdraw(
   const network = sharing[0] ?? networks.list()[0]
   if (network === undefined) throw noNetwork()
   return network
+}
+
+function noDefault(networks: Destinations): AgentError {
+  const names = networks.joined().map(({ name }) => name)
+  if (names.length === 0) return noNetwork()
+  if (names.length === 1) {
+    return new AgentError('usage', 'nothing was published: this machine is not in a private network yet', {
+      next: 'To share with your own machines, run `agent network create home` or `agent join` first. To publish it for everybody to read, add `--network open`.',
+    })
+  }
+  return new AgentError('usage', `this node is in ${names.length} networks: ${names.join(', ')}`, {
+    next: `Choose one with --network.${names.includes(OPEN_NETWORK_NAME) ? ` ${OPEN_IS_PUBLIC}` : ''}`,
+  })
 }
 
 function noNetwork(): AgentError {

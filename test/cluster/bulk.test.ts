@@ -20,7 +20,7 @@ beforeAll(async () => {
   source = stack.use(await start('source'))
   const file = join(bundle.directory, 'file')
   writeFileSync(file, pattern(BYTES))
-  const query = { type: 'file', name: 'file' }
+  const query = { type: 'file', name: 'file', network: 'open' }
   await source.client.upload<PublishResult>('upload', query, createReadStream(file), never)
 }, 60_000)
 

@@ -79,10 +79,14 @@ describe('files and folders', () => {
     const empty = join(directory, 'empty')
     writeFileSync(empty, '')
 
-    const published = await a.run('publish', folder, '-d', 'our pages, for everybody')
+    const refused = await a.run('publish', file)
+    expect(refused).toMatchObject({ code: 2, stderr: expect.stringMatching(/agent network create.*--network open/) })
+    expect((await a.status()).artifacts.own).toBe(0)
+
+    const published = await a.run('publish', '--network', 'open', folder, '-d', 'our pages, for everybody')
     expect(published).toMatchObject({ code: 0, stderr: '' })
     expect(published.stdout).toMatch(
-      /^Published site \(folder, [\d.]+ KiB\)\n {2}bafy\w+\n {2}1 peer notified; fetch it with: agent get site/,
+      /^Published site \(folder, [\d.]+ KiB\) in the open network\n {2}Public: everybody .*\n {2}bafy\w+\n {2}1 peer notified; fetch it with: agent get site/,
     )
     await a.json('publish', file)
     await a.json('publish', empty, '--name', 'nothing-in-it')
@@ -320,12 +324,12 @@ describe('exit codes', () => {
       [2, 'bogus'],
       [2, 'get'],
       [2, 'status', '--bogus'],
-      [2, 'publish', large, '--name', 'a/b'],
+      [2, 'publish', '--network', 'open', large, '--name', 'a/b'],
       [2, 'ping', '/ip4/nonsense'],
       [2, 'trust', 'add', 'nonsense'],
       [3, 'status', '--socket', join(directory, 'nobody.sock')],
-      [5, 'publish', join(directory, 'no-such-file')],
-      [5, 'publish', '/nix/store/00000000000000000000000000000000-nothing'],
+      [5, 'publish', '--network', 'open', join(directory, 'no-such-file')],
+      [5, 'publish', '--network', 'open', '/nix/store/00000000000000000000000000000000-nothing'],
       [5, 'show', 'nothing-like-it'],
       [5, 'get', 'nothing-like-it'],
       [5, 'ping', 'nobody'],

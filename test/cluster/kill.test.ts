@@ -161,7 +161,7 @@ async function publishUntil(node: Node, random: Random, counts: Counts, over: Ab
         node.pending = { name: file.name, file }
         const { artifact } = await client.upload<PublishResult>(
           'upload',
-          { type: 'file', name: file.name },
+          { type: 'file', name: file.name, network: 'open' },
           bytesOf(file),
           signal,
         )

@@ -280,7 +280,7 @@ async function upload(agent: RealAgent, name: string, sizeBytes: number): Promis
   }
   return await agent.client.upload<PublishResult>(
     'upload',
-    { type: 'file', name },
+    { type: 'file', name, network: 'open' },
     bytes(),
     AbortSignal.timeout(60_000),
   )
@@ -321,7 +321,12 @@ function stalledDownload(agent: RealAgent, path: string): Promise<void> {
 /** A client that begins an upload and never ends it. */
 function stalledUpload(agent: RealAgent): Promise<void> {
   const headers = { 'content-type': 'application/octet-stream' }
-  const asked = request({ socketPath: agent.socket, method: 'POST', path: '/v1/upload?type=file&name=half', headers })
+  const asked = request({
+    socketPath: agent.socket,
+    method: 'POST',
+    path: '/v1/upload?type=file&name=half&network=open',
+    headers,
+  })
   asked.on('error', () => undefined).write(CHUNK)
   onTestFinished(() => void asked.destroy())
   const incoming = join(agent.state, 'blobs', 'incoming')

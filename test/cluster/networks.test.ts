@@ -146,12 +146,13 @@ describe('two networks on one agent', () => {
     expect(await refuses(hub, 'member', 'list')).toContain('crimson, indigo')
   })
 
-  test('publishing without a network is refused, and publishes nothing', async () => {
+  test('publishing without a network goes to the only closed one, or is refused', async () => {
     const file = lab.file('unsaid', 'whose is this?')
     const said = await refuses(hub, 'publish', file)
     expect(said).toMatch(/this node is in 3 networks: (indigo, crimson|crimson, indigo), open\n/)
     expect(said).toContain('--network')
-    expect(await refuses(red, 'publish', file)).toContain('this node is in 2 networks: crimson, open')
+    expect(await says(red, 'publish', lab.file('ours', 'ours'))).toContain('Only members of crimson can see it.')
+    await says(red, 'unpublish', 'ours')
     expect(await refuses(hub, 'publish', file, '--network', 'nowhere')).toContain(
       'not in a closed network named "nowhere"',
     )

@@ -73,7 +73,9 @@ describe('pins', () => {
       expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 1, dryRun: false })
       const { items } = await b.json<ContentList>('content', 'site')
       expect(items.map(({ place }) => place)).toEqual(['blobs', 'blobs'])
-      expect((await b.run('publish', fileOf('large', 4 * MIB, 3), '--name', 'large')).stderr).toContain('no room for')
+      expect(
+        (await b.run('publish', '--network', 'open', fileOf('large', 4 * MIB, 3), '--name', 'large')).stderr,
+      ).toContain('no room for')
       await b.json('unpin', 'site')
       expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 2 })
       expect((await b.json<ContentList>('content')).items).toEqual([])

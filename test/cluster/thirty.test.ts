@@ -134,7 +134,12 @@ async function publish(agent: RealAgent): Promise<void> {
   async function* chunks() {
     yield bytes
   }
-  await agent.client.upload('upload', { type: 'file', name: agent.name }, chunks(), AbortSignal.timeout(60_000))
+  await agent.client.upload(
+    'upload',
+    { type: 'file', name: agent.name, network: 'open' },
+    chunks(),
+    AbortSignal.timeout(60_000),
+  )
 }
 
 /** Waits until each of them knows that many present nodes, and everybody's artifact; says how long that took. */

@@ -119,7 +119,7 @@ describe('a corrupt database', () => {
     await until(async () => (await other.status()).peers.length === 1, { what: 'the other is connected' })
     await other.json('publish', file)
     for (const args of [
-      ['publish', file, '--name', 'again'],
+      ['publish', '--network', 'open', file, '--name', 'again'],
       ['search'],
       ['status'],
       ['unpublish', 'file'],
@@ -238,7 +238,7 @@ describe('a full disk', needs('mounts'), () => {
     const [large, little] = [join(temporary(), 'large'), join(temporary(), 'little')]
     writeFileSync(large, Buffer.alloc(2 * DISK_BYTES, 1))
     writeFileSync(little, 'little')
-    const { code, stderr } = await agent.run('publish', large)
+    const { code, stderr } = await agent.run('publish', '--network', 'open', large)
     expect(code).toBe(1)
     expect(stderr).toMatch(/the disk of .*state\/blobs is full: [\d.]+ \w+ free/)
     expect(stderr).toContain('Free some space there')
@@ -280,7 +280,7 @@ describe('a full disk', needs('mounts'), () => {
     writeFileSync(two, 'two')
     await b.json('publish', one)
     fill()
-    const refusal = await b.run('publish', two)
+    const refusal = await b.run('publish', '--network', 'open', two)
     expect(refusal.code).toBe(1)
     expect(refusal.stderr).toMatch(/full/)
     expect(refusal.stderr).not.toMatch(STACK)
@@ -292,7 +292,9 @@ describe('a full disk', needs('mounts'), () => {
     for (const args of [['unpublish', 'one'], ['trust', 'remove', 'nobody'], ['peers'], ['doctor']])
       expect((await b.run(...args)).stderr).not.toMatch(STACK)
     clear()
-    await until(async () => (await b.run('publish', two)).code === 0, { what: 'b publishes again' })
+    await until(async () => (await b.run('publish', '--network', 'open', two)).code === 0, {
+      what: 'b publishes again',
+    })
     await until(async () => (await b.json<SearchResult>('search', 'two')).artifacts.length >= 20, {
       what: 'b has what it missed',
       ms: 60_000,

@@ -41,7 +41,7 @@ export function addGet(line: CommandLine): void {
       if (isJson) return terminal.json({ artifact, files: placed })
       const took = performance.now() - startedAt
       const rate = took > 0 ? `, ${showSize(artifact.sizeBytes / (took / 1_000))}/s` : ''
-      terminal.print(`Got ${artifactText(artifact)} in ${showMs(took)}${rate}`)
+      terminal.print(`Got ${artifactText(artifact)}: ${showMs(took)}${rate}`)
       const [first] = placed
       if (artifact.type !== 'nix') terminal.print(`  ${first?.path}${first?.isNew ? '' : ' (already up to date)'}`)
       else {

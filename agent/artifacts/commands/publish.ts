@@ -4,7 +4,7 @@ import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-li
 import { count } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
 import type { ArtifactView, PublishResult } from '../api.ts'
-import { artifactText } from './search.ts'
+import { artifactText, audienceText } from './search.ts'
 
 export function addPublish(line: CommandLine): void {
   const command = line
@@ -17,12 +17,12 @@ export function addPublish(line: CommandLine): void {
         ['publish ./result', 'the output of nix-build, with its dependencies'],
         ['publish ./site --name site -d "our pages"', 'a folder'],
         ['publish - --name dump.sql < dump.sql', 'standard input, as a file'],
-        ['publish ./notes --network home', 'for the members of a closed network'],
+        ['publish ./notes --network home', 'if this machine is in several networks'],
       ],
     })
     .option('--name <name>', 'name to publish it under (default: taken from the path)')
     .option('-d, --description <text>', 'description shown in search results')
-    .option(...IN_NETWORK)
+    .option(IN_NETWORK[0], 'where to publish (default: your only network); "open" is public')
   line.asks<[string], Naming>(command, async (session, options, path) => {
     const { terminal, isJson } = session
     const result = await publish(session, path, options)
@@ -30,9 +30,10 @@ export function addPublish(line: CommandLine): void {
     const { artifact, announcedTo } = result
     terminal.print(
       `Published ${artifactText(artifact)}`,
+      `  ${audienceText(artifact.network, terminal)}`,
       `  ${artifact.cid}`,
       announcedTo > 0
-        ? `  ${count(announcedTo, 'peer')} notified; fetch it with: agent get ${artifact.name}${artifact.network === 'open' ? ' --network open' : ''} --to DIR`
+        ? `  ${count(announcedTo, 'peer')} notified; fetch it with: agent get ${artifact.name}${artifact.network === 'open' ? ' --network open' : ''}`
         : '  No peer is connected: peers will learn of it when they connect.',
     )
     if (artifact.root !== undefined && terminal.isInteractive)

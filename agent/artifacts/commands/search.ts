@@ -65,18 +65,22 @@ export function addShow(line: CommandLine): void {
   })
 }
 
-/** One line about an artifact: `hello (nix, 51 paths, 230 MiB)`, with its network where that is a closed one. */
+/** One line about an artifact: `hello (nix, 51 paths, 230 MiB) in home`. */
 export function artifactText({ name, type, pathCount, sizeBytes, network = OPEN }: FetchedArtifact): string {
   const paths = pathCount === undefined ? '' : `${count(pathCount, 'path')}, `
-  return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)})${network === OPEN ? '' : ` in ${printable(network)}`}`
+  return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}) in ${network === OPEN ? 'the open network' : printable(network)}`
+}
+
+/** Who can see what is published in a network. */
+export function audienceText(network: string, terminal: Terminal): string {
+  if (network === OPEN) return terminal.style('yellow', 'Public: everybody can find and read it.')
+  return `Only members of ${printable(network)} can see it.`
 }
 
 function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: number): string[] {
-  // Most nodes are in the open network only.
-  const isMixed = artifacts.some(({ network }) => network !== OPEN)
   const columns = [
     { title: 'NAME', cut: 'end' as const, style: (text: string) => terminal.style('bold', text) },
-    ...(isMixed ? [{ title: 'NETWORK', cut: 'end' as const }] : []),
+    { title: 'NETWORK', cut: 'end' as const },
     { title: 'KIND' },
     { title: 'SIZE', align: 'right' as const },
     { title: 'PUBLISHER', cut: 'middle' as const },
@@ -85,7 +89,7 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
   ]
   const rows = artifacts.map(({ name, network, type, sizeBytes, publisher, own, issued, description }) => [
     name,
-    ...(isMixed ? [network] : []),
+    network,
     type,
     showSize(sizeBytes),
     own ? 'this node' : (publisher.name ?? publisher.peerId),

@@ -12,14 +12,14 @@ async function nodeIn(...names: string[]) {
 }
 
 describe('publishing', () => {
-  it.each(['open', 'home'])('goes to the only network: %s', async (name) => {
-    expect(networkToPublish(await nodeIn(name), undefined).name).toBe(name)
+  it.each([[['home']], [['home', 'open']]])('goes to the only closed network of %j', async (names) => {
+    expect(networkToPublish(await nodeIn(...names), undefined).name).toBe('home')
   })
 
   it.each([
-    [['home', 'open'], 'in 2 networks: home, open'],
+    [['open'], 'not in a private network'],
     [['home', 'work'], 'in 2 networks: home, work'],
-    [['broken', 'open'], 'in 2 networks: broken, open'],
+    [['broken', 'open'], '"broken" is not running'],
     [[], 'in no network'],
   ])('has no default in %j', async (names, message) => {
     const networks = await nodeIn(...names)
