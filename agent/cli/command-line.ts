@@ -6,12 +6,13 @@
  */
 import { type Argument, Command, CommanderError } from 'commander'
 import { Client } from '../api/client.ts'
-import type { AgentErrorCode } from '../error.ts'
+import { AgentError, type AgentErrorCode } from '../error.ts'
 import { printable, printableJson } from '../printable.ts'
 import { VERSION } from '../version.ts'
 import { explained } from './explained.ts'
 import { socketCandidates } from './find-socket.ts'
 import { Interrupted, Interruption } from './interruption.ts'
+import { wrap } from './table.ts'
 import { Terminal } from './terminal.ts'
 
 const EXIT: Partial<Record<AgentErrorCode, number>> = { usage: 2, 'not-running': 3, 'not-allowed': 4, 'not-found': 5 }
@@ -20,6 +21,17 @@ const EXIT_INTERRUPTED = 130
 
 /** Longer lines are hard to read. */
 const HELP_COLUMNS = 100
+/** Lines an error up after `agent: `. */
+const INDENT = ' '.repeat(7)
+
+/** Other words for a subcommand, so that `ls` and `rm` work with every noun. */
+const VERB_ALIASES = new Map([
+  ['ls', ['list']],
+  ['rm', ['remove']],
+  ['leave', ['rm', 'remove']],
+  ['revoke', ['rm', 'remove']],
+])
+const OTHER_COMMANDS = 'Other:'
 
 /** Shared by all commands that act on one network. */
 export const IN_NETWORK = ['--network <name>', 'network name or id prefix'] as const
@@ -55,6 +67,12 @@ export type Commands = {
   /** Printed above and below the list of commands in --help. */
   description: string
   epilogue: string
+  /** The sections of --help, each with its commands. Any other command is listed last. */
+  groups: Readonly<Record<string, readonly string[]>>
+  /** Pairs of words that stand for another command. */
+  synonyms: ReadonlyMap<string, readonly string[]>
+  /** What to suggest for words that people know from other tools. */
+  hints: ReadonlyMap<string, string>
   /** Each entry loads the function that declares the command of that name. */
   byWord: Readonly<Record<string, () => Promise<(line: CommandLine) => void>>>
 }
@@ -81,6 +99,7 @@ export class CommandLine {
       })
       .exitOverride()
       .showSuggestionAfterError()
+      .commandsGroup(OTHER_COMMANDS)
       .helpCommand('help [command]', 'show help and examples for a command')
       .addHelpText('after', commands.epilogue)
   }
@@ -95,6 +114,9 @@ export class CommandLine {
   /** Declares the command called `word`. If there is none, declares all of them, for help and typo suggestions. */
   async #declare(word?: string): Promise<void> {
     const all = Object.entries(this.#commands.byWord)
+    const order = Object.values(this.#commands.groups).flat()
+    const placeOf = (name: string) => (order.includes(name) ? order.indexOf(name) : order.length)
+    all.sort(([a], [b]) => placeOf(a) - placeOf(b))
     const named = all.filter(([name]) => name === word)
     for (const add of await Promise.all((named.length > 0 ? named : all).map(([, load]) => load()))) add(this)
   }
@@ -110,6 +132,10 @@ export class CommandLine {
       .helpCommand(false)
       .addHelpText('after', exampleText(examples))
       .showHelpAfterError(`Run \`${wordsOf(parent)} ${usage.split(' ')[0]} --help\` for usage.`)
+    if (parent === this.program) {
+      const group = Object.entries(this.#commands.groups).find(([, words]) => words.includes(command.name()))
+      if (group) command.helpGroup(`${group[0]}:`)
+    } else command.aliases(VERB_ALIASES.get(command.name()) ?? [])
     this.examples.set(command, examples)
     return command
   }
@@ -143,8 +169,12 @@ export class CommandLine {
   }
 
   /** Runs one command and returns its exit status. Errors are printed, not thrown. */
-  async run(words: readonly string[]): Promise<number> {
+  async run(typed: readonly string[]): Promise<number> {
     try {
+      const next = this.#commands.hints.get(typed[0] ?? '')
+      if (next !== undefined) throw new AgentError('usage', `unknown command '${typed[0]}'`, { next })
+      const synonym = this.#commands.synonyms.get(typed.slice(0, 2).join(' '))
+      const words = synonym ? [...synonym, ...typed.slice(2)] : typed
       await this.#declare(words[0])
       await this.program.parseAsync(words, { from: 'user' })
       return this.#status
@@ -163,12 +193,14 @@ export class CommandLine {
     if (this.#isJson) {
       this.terminal.note(printableJson({ error: { code, message, ...(next && { next }) } }))
     } else {
-      const [first = '', ...more] = message.split('\n').map(printable)
+      const columns = (this.terminal.noteColumns ?? Number.POSITIVE_INFINITY) - INDENT.length
+      const [first = '', ...more] = [...message.split('\n'), ...(next ? [next] : [])].flatMap((line) =>
+        wrap(printable(line), columns),
+      )
       this.terminal.note(
         `${this.terminal.styleNote(['red', 'bold'], 'agent:')} ${first}`,
-        ...more.map((line) => `       ${line}`),
+        ...more.map((line) => `${INDENT}${line}`),
       )
-      if (next) this.terminal.note(`       ${printable(next)}`)
     }
     return EXIT[code] ?? 1
   }
@@ -176,7 +208,8 @@ export class CommandLine {
 
 /** `get <ref>`, without commander's `[options]`. */
 function subcommandTerm(command: Command): string {
-  return [command.name(), ...command.registeredArguments.map(argumentTerm)].join(' ')
+  const name = command.aliases().includes('rm') ? `rm, ${command.name()}` : command.name()
+  return [name, ...command.registeredArguments.map(argumentTerm)].join(' ')
 }
 
 function argumentTerm(argument: Argument): string {

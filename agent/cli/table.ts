@@ -45,6 +45,16 @@ export function fields(entries: readonly (readonly [string, string | readonly st
   )
 }
 
+/** Breaks a line between words. A command, in backticks or after a colon, stays whole so that it can be copied. */
+export function wrap(text: string, width: number): string[] {
+  const lines = ['']
+  for (const word of text.match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? []) {
+    const last = lines.pop() ?? ''
+    lines.push(...(last === '' || textWidth(last + word) <= width ? [last + word] : [last, word.trimStart()]))
+  }
+  return lines
+}
+
 /** Width in terminal cells. An estimate, because terminals differ on emoji. */
 export function textWidth(text: string): number {
   // Nearly all text is ASCII.

@@ -36,6 +36,11 @@ export class Terminal {
     return (this.#out.isTTY && this.#out.columns) || undefined
   }
 
+  /** The same for standard error. */
+  get noteColumns(): number | undefined {
+    return (this.#err.isTTY && this.#err.columns) || undefined
+  }
+
   /** Whether standard output is a terminal. */
   get isInteractive(): boolean {
     return this.#out.isTTY === true

@@ -23,12 +23,13 @@ const TAKES = {
   network: [
     'network show',
     'network leave',
+    'network rm',
     'network export-root',
     'network import-root',
     'network remove-root',
     'network delegate',
   ],
-  member: ['member show', 'member revoke', 'member label', 'policy explain'],
+  member: ['member show', 'member revoke', 'member rm', 'member label', 'policy explain'],
 } as const
 type Kind = keyof typeof TAKES
 const KINDS = Object.keys(TAKES) as Kind[]
@@ -98,11 +99,15 @@ function entriesOf(program: Command): Entry[] {
       words,
       summary: command.summary(),
       flags: flags.map(({ long, description }) => ({ name: long ?? '', help: description })),
-      children: children.map((one) => one.name()),
+      children: children.flatMap(wordsFor),
     }
-    return [own, ...children.flatMap((one) => walk(one, [...words, one.name()]))]
+    return [own, ...children.flatMap((one) => wordsFor(one).flatMap((word) => walk(one, [...words, word])))]
   }
   return walk(program, [])
+}
+
+function wordsFor(command: Command): string[] {
+  return [command.name(), ...command.aliases()]
 }
 
 const HELP_FLAG = { long: '--help', description: 'show usage and examples' }

@@ -38,7 +38,7 @@ export function addMember(line: CommandLine): void {
     usage: 'member',
     summary: 'list, label and revoke the members of a network',
     examples: [
-      ['member list', 'all of them'],
+      ['member ls', 'all of them'],
       ['member revoke web1', 'remove web1 permanently'],
     ],
   })
@@ -52,11 +52,11 @@ function addList(line: CommandLine, parent: Command): void {
   const command = line
     .command({
       parent,
-      usage: 'list',
+      usage: 'ls',
       summary: 'list the members of a network',
       examples: [
-        ['member list', 'if this machine is in one network'],
-        ['member list --network home', 'if it is in several'],
+        ['member ls', 'if this machine is in one network'],
+        ['member ls --network home', 'if it is in several'],
       ],
     })
     .option(...IN_NETWORK)

@@ -25,7 +25,7 @@ export function addNetwork(line: CommandLine): void {
       'Create a network on one machine, then invite the others. A machine can be in several networks, which are isolated from each other.',
     examples: [
       ['network create home', 'create a network with this machine as its first member'],
-      ['network list', 'list this machine’s networks'],
+      ['network ls', 'list this machine’s networks'],
     ],
   })
   addCreate(line, parent)
@@ -78,11 +78,11 @@ function addCreate(line: CommandLine, parent: Command): void {
 function addList(line: CommandLine, parent: Command): void {
   const list = line.command({
     parent,
-    usage: 'list',
+    usage: 'ls',
     summary: 'list the networks that this machine is in',
     examples: [
-      ['network list', 'with its name, the members online and certificate expiry'],
-      ["network list --json | jq -r '.networks[].name'", 'their names'],
+      ['network ls', 'with its name, the members online and certificate expiry'],
+      ["network ls --json | jq -r '.networks[].name'", 'their names'],
     ],
   })
   line.asks(list, async ({ client, terminal, isJson }) => {

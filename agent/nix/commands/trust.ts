@@ -18,15 +18,15 @@ export function addTrust(line: CommandLine): void {
     details:
       'A store path from a peer is passed to Nix only if one of these keys has signed it. The agent then adds its own signature.',
     examples: [
-      ['trust list', 'the keys'],
+      ['trust ls', 'the keys'],
       ['trust add apple-1:c2VjcmV0...=', 'trust paths signed by the node apple'],
     ],
   })
   const list = line.command({
     parent,
-    usage: 'list',
+    usage: 'ls',
     summary: 'list the trusted keys',
-    examples: [['trust list', 'each key and where it comes from']],
+    examples: [['trust ls', 'each key and where it comes from']],
   })
   line.asks(list, async ({ client, terminal, isJson }) => {
     const reply = await client.get<{ keys: TrustedKeyView[] }>('trust')
@@ -55,9 +55,9 @@ export function addTrust(line: CommandLine): void {
 
   const remove = line.command({
     parent,
-    usage: 'remove <key>',
+    usage: 'rm <key>',
     summary: 'stop trusting a key',
-    examples: [['trust remove apple-1', 'by its name, or the whole key']],
+    examples: [['trust rm apple-1', 'by its name, or the whole key']],
   })
   line.asks<[string]>(remove, async ({ client, terminal, isJson }, _options, key) => {
     const removed = await client.delete<TrustedKeyView>('trust', { key })

@@ -34,7 +34,7 @@ export function addService(line: CommandLine): void {
       'A service is an application’s port, offered under a name to the members of a closed network. The policy decides who may use it, and several nodes may offer the same name. Reach a service with `agent forward`, the proxy or DNS.',
     examples: [
       ['service add web 8080', 'offer port 8080 of this machine'],
-      ['service list', 'list local and remote services'],
+      ['service ls', 'list local and remote services'],
     ],
   })
   addAdd(line, parent)
@@ -83,9 +83,9 @@ function addList(line: CommandLine, parent: Parent): void {
   const command = line
     .command({
       parent,
-      usage: 'list',
+      usage: 'ls',
       summary: 'list local and remote services',
-      examples: [['service list --network home', 'only the services in home']],
+      examples: [['service ls --network home', 'only the services in home']],
     })
     .option(...IN_NETWORK)
   line.asks<[], InNetwork>(command, async ({ client, terminal, isJson }, { network }) => {
@@ -156,9 +156,9 @@ function addRemove(line: CommandLine, parent: Parent): void {
   const command = line
     .command({
       parent,
-      usage: 'remove <name>',
+      usage: 'rm <name>',
       summary: 'stop offering a service and close its connections',
-      examples: [['service remove web', 'drain it first to avoid interrupting clients']],
+      examples: [['service rm web', 'drain it first to avoid interrupting clients']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, name) => {

@@ -198,7 +198,7 @@ describe('a root key', () => {
 })
 
 describe('a network that is named', () => {
-  it('is passed on by every command that is about artifacts, and shown where it is a closed one', async () => {
+  it('is passed on by every command that is about artifacts, and shown', async () => {
     writeFileSync(join(directory, 'notes'), 'x')
     const asked: unknown[] = []
     const askAgent = async (words: string[], replaced: Partial<AgentApi> = {}) => {
@@ -240,6 +240,6 @@ describe('a network that is named', () => {
     expect(asked).toEqual(['home', 'home', 'home', 'home', 'home'])
     await askAgent(['search'], api)
     expect(asked.at(-1)).toBeUndefined()
-    expect((await askAgent(['search'])).out).not.toMatch(/NETWORK/)
+    expect((await askAgent(['search'])).out).toMatch(/hello +open/)
   })
 })
