@@ -54,7 +54,7 @@ export class MemberSigners {
       if (!running.allows(publisher, 'content:sign')) continue
       for (const text of signers.slice(0, KEYS_PER_MEMBER_MAX)) {
         const key = this.#parse(text)
-        if (key) keys.set(key.text, { ...key, member: hexOf(publisher) })
+        if (key) keys.set(`${hexOf(publisher)} ${key.text}`, { ...key, member: hexOf(publisher) })
       }
     }
     return [...keys.values()]

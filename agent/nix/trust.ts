@@ -123,15 +123,16 @@ export class TrustedKeys {
     members: readonly MemberKey[] = [],
   ): Verdict {
     const ca = facts.ca !== undefined && contentAddressFits(facts, facts.ca) ? facts.ca : undefined
-    const keys = [...this.#keys(), ...members]
+    const configured = this.#keys()
+    const keys = [...configured, ...members]
     const signers = new Map<string, PublicKey>()
     const counted = new Map<string, string>()
     for (const signature of signatures) {
       const signer = keys.find((key) => !signers.has(key.text) && isSignedBy(key, facts, signature))
       if (!signer) continue
       signers.set(signer.text, signer)
-      counted.set(holderOf(signer, members), signature)
-      if (signer.text === this.#own.text || counted.size >= this.#required)
+      counted.set(namelessOf(signer), signature)
+      if (signer.text === this.#own.text || countSigners([...counted.keys()], configured, members) >= this.#required)
         return { ok: true, by: 'signature', keyName: signer.name, ca }
     }
     if (ca !== undefined && provesContents(facts, ca)) return { ok: true, by: 'content', ca }
@@ -173,10 +174,37 @@ export class TrustedKeys {
   }
 }
 
-/** Who is behind a key: the member that announces it, or else the key itself, whatever its name. */
-function holderOf({ name, text }: PublicKey, members: readonly MemberKey[]): string {
-  const nameless = text.slice(name.length)
-  return members.find((key) => key.text.endsWith(nameless))?.member ?? nameless
+/**
+ * How many different parties are behind some keys. Members announce keys without proof, so a claim to somebody else's key must never
+ * lower the count: each member is matched with one of its keys, in the way that covers the most.
+ */
+function countSigners(
+  keys: readonly string[],
+  configured: readonly PublicKey[],
+  members: readonly MemberKey[],
+): number {
+  const keyOf = new Map<string, string>()
+  const match = (key: string, tried: Set<string>): boolean => {
+    const claimants = members.filter((one) => namelessOf(one) === key).map(({ member }) => member ?? key)
+    for (const member of claimants) {
+      if (tried.has(member)) continue
+      tried.add(member)
+      const earlier = keyOf.get(member)
+      if (earlier !== undefined && !match(earlier, tried)) continue
+      keyOf.set(member, key)
+      return true
+    }
+    return claimants.length === 0
+  }
+  return Math.max(
+    keys.filter((key) => match(key, new Set())).length,
+    keys.filter((key) => configured.some((one) => namelessOf(one) === key)).length,
+  )
+}
+
+/** A key is the same under any name. */
+function namelessOf({ name, text }: PublicKey): string {
+  return text.slice(name.length)
 }
 
 function named(names: readonly string[]): string {

@@ -166,3 +166,19 @@ it('counts one key under two names once', () => {
   keys.configure([other.publicKey.text, `alias-${other.publicKey.text}`], 2)
   expect(keys.judge(facts, [other.sign(facts), `alias-${other.sign(facts)}`]).ok).toBe(false)
 })
+
+describe('two required signatures', () => {
+  const keys = { a: other, b: CacheKey.ephemeral('b') }
+  it.each([
+    ['two members', [['a'], ['b']], true],
+    ['two members whose keys a third one claims', [['a', 'b'], ['a'], ['b'], ['a', 'b']], true],
+    ['two members of which one claims both keys', [['a', 'b'], ['a']], true],
+    ['one member with two keys', [['a', 'b']], false],
+  ] as const)('from %s', (_, claims, ok) => {
+    const members = claims.flatMap((names, nth) =>
+      names.map((name) => ({ ...keys[name].publicKey, member: `m${nth}` })),
+    )
+    const trust = new TrustedKeys(openDatabase(':memory:'), own.publicKey, [], 2)
+    expect(trust.judge(facts, [keys.a.sign(facts), keys.b.sign(facts)], members).ok).toBe(ok)
+  })
+})
