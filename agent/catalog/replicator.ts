@@ -39,6 +39,8 @@ const ROUND_MS = 500
 /** Concurrent outgoing and incoming syncs. Each holds about two frames in memory. */
 const DRIVEN_MAX = 4
 const ANSWERED_MAX = 32
+/** In the open network, a sync gives way to waiting ones after this long. It keeps what it has received. */
+const TURN_MS = 10_000
 /** Per connection: one active sync and one that is ending. */
 const STREAMS_MAX = 2
 /** Timeout per response. Responses come from memory and an index, within milliseconds. */
@@ -199,7 +201,12 @@ export class Replicator implements AsyncDisposable {
 
   /** Runs one sync. Never rejects. */
   async #compare(peerId: string): Promise<void> {
-    const signal = withTimeout(SESSION_MS_MAX, this.#stopping.signal)
+    const displaced = new AbortController()
+    const signal = withTimeout(SESSION_MS_MAX, this.#stopping.signal, displaced.signal)
+    const patience = setInterval(() => {
+      const isInTheWay = this.#driving.size >= DRIVEN_MAX && this.#queue.values().some((id) => !this.#driving.has(id))
+      if (isInTheWay && !this.#records.isClosed) displaced.abort(new WireError('timeout', 'other peers are waiting'))
+    }, TURN_MS)
     let frames: Frames | undefined
     try {
       frames = new Frames(await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal))
@@ -218,7 +225,9 @@ export class Replicator implements AsyncDisposable {
         this.#log.debug({ peerId, received, accepted, refused }, 'records.compared')
     } catch (error) {
       frames?.abort(error as Error)
-      this.#failed(peerId, error)
+      if (!displaced.signal.aborted) this.#failed(peerId, error)
+    } finally {
+      clearInterval(patience)
     }
   }
 

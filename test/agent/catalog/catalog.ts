@@ -133,6 +133,11 @@ export class FakeMesh {
     this.#links.get(b.peerId)?.delete(a.peerId)
   }
 
+  /** The node accepts streams, but never answers. */
+  mute({ peerId }: FakeNode): void {
+    this.#handlers.set(peerId, () => undefined)
+  }
+
   /** As if `from` had gossiped it. */
   tell(from: string, to: { peerId: string }, bytes: Uint8Array): string | undefined {
     return this.#validators.get(to.peerId)?.(bytes, from)

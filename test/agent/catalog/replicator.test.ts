@@ -1,5 +1,5 @@
 /** Nodes that gossip and compare, on a network in memory. */
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
@@ -86,6 +86,25 @@ describe('replication', () => {
     expect(agree(nodes)).toBe(false)
     mesh.connect(left[3] as FakeNode, right[0] as FakeNode)
     await until(() => agree(nodes), 8_000)
+  })
+
+  it('does not let silent strangers hold up the sync with another peer', async () => {
+    vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+    onTestFinished(() => void vi.useRealTimers())
+    await using mesh = new FakeMesh()
+    const [node, honest] = [await mesh.node(), await mesh.node()]
+    say(honest, 'x')
+    for (let nth = 0; nth < 4; nth++) {
+      const silent = await mesh.node()
+      mesh.mute(silent)
+      mesh.connect(node, silent)
+    }
+    mesh.connect(node, honest)
+    await until(() => mesh.opened.length === 4)
+    await until(() => {
+      vi.advanceTimersByTime(1_000)
+      return names(node).includes('x')
+    })
   })
 
   it('is quiet when all agree', async () => {
