@@ -92,6 +92,8 @@ export type Fault = { peerId: string; digest: Digest; reason: string }
 export type FetchOptions = {
   /** Hex id of the network to fetch from, in which the blob may then be served. */
   network: string
+  /** The image repository that the blob is for, by its name in the network. Peers withhold the blobs of other repositories. */
+  repository?: string
   /** Peers of the network that may have it, best first; pulled one by one as they are needed. */
   sources: Iterable<string> | AsyncIterable<string>
   signal: AbortSignal

@@ -51,7 +51,7 @@ type ContentDeps = {
 /** What a feature knows about its own blobs. */
 type BlobKind = {
   /** The verbs that each entitle a peer to the blob, in place of `content:fetch`. With none, nobody may fetch it. Undefined if it is not of this kind. */
-  verbs?(digest: Digest, network: string): string[] | undefined
+  verbs?(digest: Digest, network: string, repository?: string): string[] | undefined
   /** The blob's name, for people. */
   describe?(digest: Digest): string | undefined
 }
@@ -126,8 +126,8 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
     open: () => {
       isOpen = true
     },
-    mayFetch: (peerId: string, network: string, digest: Digest) => {
-      const verbs = kinds.map((kind) => kind.verbs?.(digest, network)).find((some) => some !== undefined)
+    mayFetch: (peerId: string, network: string, digest: Digest, repository?: string) => {
+      const verbs = kinds.map((kind) => kind.verbs?.(digest, network, repository)).find((some) => some !== undefined)
       return isOpen && verbs?.length !== 0 && access.mayFetch(peerId, network, verbs)
     },
     onFault: ({ peerId, digest, reason }: Fault) => noteFault(peerId, describe(digest), reason),

@@ -11,6 +11,7 @@ import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN } from '../content/publi
 import type { BlobIndex } from '../content/store/blob-index.ts'
 import { type Database, migrate } from '../state/database.ts'
 import type { Parts, Place } from './parts.ts'
+import { prefixOf } from './upstream/repositories.ts'
 
 const STORED = 'SELECT digest, network FROM content_fetched UNION SELECT digest, network FROM content_partials'
 const SCHEMA = [
@@ -82,8 +83,11 @@ export class BlobGrants {
     return guarded
   }
 
-  /** The verbs that each entitle a peer to the blob, which may be none; undefined if it is not part of an image in this network. */
-  verbsFor(blob: Digest, network: string): string[] | undefined {
+  /**
+   * The verbs that each entitle a peer to the blob, which may be none; undefined if it is not part of an image in this network.
+   * The peer will serve the blob under the grants of `repository`, so its rights to other repositories do not count.
+   */
+  verbsFor(blob: Digest, network: string, repository?: string): string[] | undefined {
     const { index, holdings, parts, nameIn, isPrivate } = this.#init
     const places = parts
       .placesOf(blob)
@@ -106,7 +110,13 @@ export class BlobGrants {
     const verbs = entitling
       // The open network grants every verb to everybody.
       .filter((one) => !(one.isPrivate && network === OPEN_NETWORK_ID))
+      .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
     return isPublished ? ['content:fetch', ...verbs] : verbs
   }
+}
+
+/** Anyone can download these from upstream, and their base layers are shared among repositories. */
+function isPublicMirror({ space, isPrivate }: Place & { isPrivate: boolean }): boolean {
+  return !isPrivate && prefixOf(space) !== undefined
 }

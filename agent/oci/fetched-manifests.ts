@@ -52,7 +52,7 @@ export class FetchedManifests {
   async fetch(
     name: RepositoryName,
     wanted: WantedManifest,
-    from: Pick<FetchOptions, 'network' | 'sources' | 'evenIfHere'>,
+    from: Pick<FetchOptions, 'network' | 'repository' | 'sources' | 'evenIfHere'>,
     signal: AbortSignal,
   ): Promise<HeldManifest> {
     const { local, parts, blobs, fetcher } = this.#init

@@ -104,7 +104,12 @@ export class NetworkRepositories implements Repositories {
       : await this.#unannounced(name, digest, signal)
     if (wanted === undefined || (this.#notePrivacy(name) && name.isForAnyone)) return undefined
     const near = [...(announced ? [announced.peerId] : []), ...network.tags.holders(calledIn(network, name), digest)]
-    const from = { network: network.id, sources: network.sources(near, wanted.blob, signal), evenIfHere }
+    const from = {
+      network: network.id,
+      repository: name.path,
+      sources: network.sources(near, wanted.blob, signal),
+      evenIfHere,
+    }
     try {
       return await this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
     } catch (error) {
@@ -332,7 +337,14 @@ export class NetworkRepositories implements Repositories {
   #fetchOptions(name: RepositoryName, { blob, sizeBytes }: Part & { blob: Digest }, signal: AbortSignal): FetchOptions {
     const network = this.#networkOf(name)
     const near = network.tags.publishers(calledIn(network, name))
-    return { network: network.id, sources: network.sources(near, blob, signal), signal, sizeBytes, evenIfHere: true }
+    return {
+      network: network.id,
+      repository: name.path,
+      sources: network.sources(near, blob, signal),
+      signal,
+      sizeBytes,
+      evenIfHere: true,
+    }
   }
 
   /** Opens one of the repository's blobs for reading while it is fetched. */

@@ -38,7 +38,7 @@ export function startOci(
   const signatures = new Signatures(readKeys(config.imageKeys), registry.repositories, log)
   const enforced = config.imageKeys.length > 0 ? config.signedImages : []
   const repositories = requireSignedTags(registry.repositories, signatures, enforced, registry)
-  content.register({ verbs: (digest, network) => registry.grants.verbsFor(digest, network) })
+  content.register({ verbs: (...asked) => registry.grants.verbsFor(...asked) })
   const images = new Images({
     registry,
     holders,

@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import type { Frames } from '../frame.ts'
+import { forRepository } from '../pieces/exchange.ts'
 
 export const ARRIVING_PROTOCOL = '/undernet/arriving/1'
 /** Fits any request or reply, with room for future fields. */
@@ -16,7 +17,11 @@ export const FOLLOWERS_MAX = 8
 const CHUNK_BYTES = 256 * 1024
 
 const bytes32 = z.custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength === 32, 'not 32 bytes')
-const requestSchema = z.object({ digest: bytes32, from: z.int().min(0).max(Number.MAX_SAFE_INTEGER) })
+const requestSchema = z.object({
+  digest: bytes32,
+  from: z.int().min(0).max(Number.MAX_SAFE_INTEGER),
+  repository: forRepository,
+})
 const answerSchema = z.union([
   z.object({ sizeBytes: z.int().min(0).max(Number.MAX_SAFE_INTEGER) }),
   z.object({ error: z.string().max(32), followers: z.array(bytes32).max(FOLLOWERS_MAX).optional() }),

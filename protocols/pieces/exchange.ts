@@ -22,7 +22,7 @@ export const GET_PIECES_MAX = 16
 export const ASKERS_MAX = 16
 /** A peer id as text is shorter. */
 const PEER_ID_CHARS_MAX = 128
-/** The largest request is 64 digests of 34 bytes, and a network. */
+/** The largest request is 64 digests of 34 bytes, a network and a repository. */
 const REQUEST_BYTES_MAX = 4 * 1024
 
 const bytesUpTo = (bytesMax: number) =>
@@ -34,23 +34,25 @@ const bytes32 = z.custom<Uint8Array>(
 const index = z.int().min(0).max(pieceCount(BLOB_BYTES_MAX))
 const sizeBytes = z.int().min(0).max(BLOB_BYTES_MAX)
 
-/** The request's network; the open one by default. */
-const inNetwork = bytes32.exactOptional()
+/** The image repository for which a blob is requested; empty for other content. See "Authorisation" in spec.md. */
+export const forRepository = z.string().max(512).exactOptional()
+/** The network is the open one by default. */
+const scope = { network: bytes32.exactOptional(), repository: forRepository }
 const requestSchema = z.discriminatedUnion('op', [
-  z.object({ op: z.literal('have'), digests: z.array(bytes32).min(1).max(HAVE_DIGESTS_MAX), network: inNetwork }),
+  z.object({ op: z.literal('have'), digests: z.array(bytes32).min(1).max(HAVE_DIGESTS_MAX), ...scope }),
   z.object({
     op: z.literal('hashes'),
     digest: bytes32,
     from: index,
     count: z.int().min(0).max(HASHES_MAX),
-    network: inNetwork,
+    ...scope,
   }),
   z.object({
     op: z.literal('get'),
     digest: bytes32,
     from: index,
     count: z.int().min(1).max(GET_PIECES_MAX),
-    network: inNetwork,
+    ...scope,
   }),
 ])
 /** Any request, known here or not: a later version may ask more. */
@@ -104,12 +106,12 @@ export function decodeRequest(bytes: Uint8Array): PieceRequest | 'unknown' {
 
 export class PieceAsker {
   readonly #frames: Frames
-  readonly #network: { network?: Uint8Array }
+  readonly #scope: Pick<PieceRequest, 'network' | 'repository'>
 
   /** Asks in a closed network, if one is given. */
-  constructor(frames: Frames, network?: Uint8Array) {
+  constructor(frames: Frames, network?: Uint8Array, repository?: string) {
     this.#frames = frames
-    this.#network = network === undefined ? {} : { network }
+    this.#scope = { ...(network && { network }), ...(network && repository !== undefined && { repository }) }
   }
 
   /** One entry for each digest: null where the peer has nothing of it. */
@@ -224,7 +226,7 @@ export class PieceAsker {
   }
 
   async #ask(request: PieceRequest, signal: AbortSignal): Promise<void> {
-    await this.#frames.write(encodeRequest({ ...request, ...this.#network }), signal)
+    await this.#frames.write(encodeRequest({ ...request, ...this.#scope }), signal)
   }
 
   async #read(signal: AbortSignal): Promise<Uint8Array> {
@@ -276,13 +278,19 @@ function refusalOr(error: unknown): WireError {
  * network.
  */
 export type PieceHolder = {
-  have(digest: Uint8Array, signal: AbortSignal, network: Uint8Array | undefined): Promise<Holding | null>
+  have(
+    digest: Uint8Array,
+    signal: AbortSignal,
+    network: Uint8Array | undefined,
+    repository?: string,
+  ): Promise<Holding | null>
   hashes(
     digest: Uint8Array,
     from: number,
     count: number,
     signal: AbortSignal,
     network: Uint8Array | undefined,
+    repository?: string,
   ): Promise<PieceHashes | Refused>
   get(
     digest: Uint8Array,
@@ -290,6 +298,7 @@ export type PieceHolder = {
     count: number,
     signal: AbortSignal,
     network: Uint8Array | undefined,
+    repository?: string,
   ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused>
 }
 
@@ -316,11 +325,11 @@ export async function answerPieces(
     } else if (request.op === 'have') {
       await frames.write(encodeCbor({ have: await haveAll(request, holder, signal) }), signal)
     } else if (request.op === 'hashes') {
-      const { digest, from, count, network } = request
-      await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network)), signal)
+      const { digest, from, count, network, repository } = request
+      await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, repository)), signal)
     } else {
-      const { digest, from, count, network } = request
-      const answer = await holder.get(digest, from, count, signal, network)
+      const { digest, from, count, network, repository } = request
+      const answer = await holder.get(digest, from, count, signal, network, repository)
       if ('error' in answer) {
         await frames.write(encodeCbor(answer), signal)
         continue
@@ -337,14 +346,14 @@ export async function answerPieces(
 
 /** Large bitmaps could overflow the frame. Those that do not fit become null and must be requested individually. */
 async function haveAll(
-  { digests, network }: Extract<PieceRequest, { op: 'have' }>,
+  { digests, network, repository }: Extract<PieceRequest, { op: 'have' }>,
   holder: PieceHolder,
   signal: AbortSignal,
 ): Promise<(Holding | null)[]> {
   const answers: (Holding | null)[] = []
   let roomBytes = FRAME_BYTES_MAX - HAVE_DIGESTS_MAX * 64
   for (const digest of digests) {
-    const one = await holder.have(digest, signal, network)
+    const one = await holder.have(digest, signal, network, repository)
     if (one && one.pieces !== 'all') roomBytes -= one.pieces.byteLength
     answers.push(roomBytes < 0 ? null : one)
   }

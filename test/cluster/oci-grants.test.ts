@@ -11,12 +11,15 @@ import { type RealAgent, until } from '../agents.ts'
 import { invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
 
 const LOGIN = btoa('alice:s3cret')
+/** Further blobs, by digest. A public image can claim to have one, but cannot deliver it. */
+const layers = new Map<string, string>()
 /** Serves `<access>/<image>`, and asks for the login unless the access is `public`. */
-const upstream = createServer(({ url = '', headers }, response) => {
-  const [, , access, image = '', kind] = url.split('/')
+const upstream = createServer(({ url = '', method, headers }, response) => {
+  const [, , access, image = '', kind, reference = ''] = url.split('/')
   if (access !== 'public' && headers.authorization !== `Basic ${LOGIN}`)
     return response.writeHead(401, { 'www-authenticate': 'Basic realm="acme"' }).end()
-  const body = kind === 'manifests' ? manifestOf(image) : image
+  if (access === 'public' && method === 'GET' && layers.has(reference)) return response.writeHead(404).end()
+  const body = kind === 'manifests' ? manifestOf(image) : (layers.get(reference) ?? image)
   return response
     .writeHead(200, { 'content-length': body.length, 'docker-content-digest': descriptorOf(body).digest })
     .end(body)
@@ -66,6 +69,22 @@ it('keeps an image private that a member supplied without a valid record', async
   expect(await Promise.all([obtains(manifestOf('app')), obtains('app')])).toEqual([false, false])
 })
 
+it.each([20, 300_000, 5_000_000])(
+  'does not launder a private layer of %d bytes as a file or a public image',
+  async (size) => {
+    const layer = 'x'.repeat(size)
+    const { digest } = descriptorOf(layer)
+    layers.set(digest, layer)
+    await pull(owner, `lent/secret/blobs/${digest}`)
+    expect(await obtains(layer, trusted)).toBe(false)
+    const baited = await fetch(`${(await trusted.status()).http}/v2/hub/public/bait/blobs/${digest}`)
+      .then((answer) => answer.text())
+      .catch(() => '')
+    expect(baited.includes(layer)).toBe(false)
+    expect(await obtains(layer)).toBe(false)
+  },
+)
+
 it('keeps a private image from members once its mirror has left the network', async () => {
   await pull(owner, 'lent/left/manifests/1')
   await says(owner, 'network', 'create', 'work')
@@ -108,10 +127,10 @@ async function pull(agent: RealAgent, path: string): Promise<void> {
   await until(isPulled, { ms: SOON_MS_MAX, what: `${agent.name} pulls ${path}` })
 }
 
-/** Whether the curious member can fetch the content by its hash. */
-async function obtains(content: string): Promise<boolean> {
+/** Whether the member can fetch the content by its hash. */
+async function obtains(content: string, member = curious): Promise<boolean> {
   const cid = fileCid(descriptorOf(content).digest.slice(7)).toString()
-  return (await lab.run(curious, 'get', cid, '--network', 'home', '--to', lab.path(cid))).code === 0
+  return (await lab.run(member, 'get', cid, '--network', 'home', '--to', lab.path(cid))).code === 0
 }
 
 function manifestOf(config: string): string {

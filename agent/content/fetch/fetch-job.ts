@@ -52,7 +52,7 @@ export type JobLimits = {
 
 export type FetchJobInit = {
   digest: Digest
-  terms: Pick<FetchOptions, 'network' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs'>
+  terms: Pick<FetchOptions, 'network' | 'repository' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs'>
   /** This node's peer id, which identifies it to all other leechers. */
   self: string
   /** The fetch began before a recent restart, so its peers may become reachable shortly. */
@@ -93,6 +93,7 @@ type Run = {
 export class FetchJob {
   readonly digest: Digest
   readonly network: string
+  readonly repository: string
   readonly sizeBytes: number | undefined
   readonly sizeBytesMax: number | undefined
   /** Resolves when the job has fully stopped, whatever the outcome. */
@@ -120,6 +121,7 @@ export class FetchJob {
     this.#init = init
     this.digest = init.digest
     this.network = init.terms.network
+    this.repository = init.terms.repository ?? ''
     this.sizeBytes = init.terms.sizeBytes
     this.sizeBytesMax = init.terms.sizeBytesMax
     if (init.isResumed) this.#gaveMs = performance.now()
@@ -329,17 +331,22 @@ export class FetchJob {
   }
 
   async #fetchSmall({ peerId, patienceMs }: Source): Promise<void> {
-    const { digest, network, sizeBytes = 0 } = this
-    await this.#init.whole.fetchSmall({ peerId, network, digest, sizeBytes, patienceMs }, this.#stopping.signal)
+    const { digest, network, repository, sizeBytes = 0 } = this
+    await this.#init.whole.fetchSmall(
+      { peerId, network, repository, digest, sizeBytes, patienceMs },
+      this.#stopping.signal,
+    )
     this.#cameWhole(peerId, sizeBytes, false)
   }
 
   /** @returns false if the blob must be fetched piece by piece. */
   async #fetchOverBulk({ peerId }: Source): Promise<boolean> {
-    const { digest, network, sizeBytes = 0 } = this
+    const { digest, network, repository, sizeBytes = 0 } = this
     const { whole, terms } = this.#init
     const { moreBytes = 0 } = terms
-    if (!(await whole.fetchOverBulk({ peerId, network, digest, sizeBytes, moreBytes }, this.#stopping.signal)))
+    if (
+      !(await whole.fetchOverBulk({ peerId, network, repository, digest, sizeBytes, moreBytes }, this.#stopping.signal))
+    )
       return false
     this.#cameWhole(peerId, sizeBytes, true)
     return true
@@ -353,7 +360,7 @@ export class FetchJob {
   }
 
   async #fetchFrom(run: Run): Promise<void> {
-    const asked = { peerId: run.source.peerId, network: this.network }
+    const asked = { peerId: run.source.peerId, network: this.network, repository: this.repository }
     const terms = {
       openMs: this.#init.limits.openMs,
       signal: AbortSignal.any([this.#stopping.signal, run.stop.signal]),

@@ -191,9 +191,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       const running = this.#jobs.get(digest)
       const job = running ?? this.#begin(digest, options)
       const isSize = job.sizeBytes === options.sizeBytes && job.sizeBytesMax === options.sizeBytesMax
-      const isSame = isSize && job.network === options.network
+      const isSame = isSize && job.network === options.network && job.repository === (options.repository ?? '')
       if (isSame && !job.isStopping) return { job, leave: job.join(options) }
-      // The job is ending, belongs to another network, or expects a different size. Another caller's wrong size must
+      // The job is ending, belongs to another network or repository, or expects a different size. Another caller's wrong size must
       // not fail this fetch.
       await untilAborted(job.ended, options.signal, cancelled)
     }

@@ -204,9 +204,9 @@ class Peers {
   }
 
   async #ask(peerId: string, how?: { fresh: boolean }): Promise<Listed> {
-    const { network, sizeBytes, sizeBytesMax = BLOB_BYTES_MAX, signal } = this.#options
+    const { network, repository = '', sizeBytes, sizeBytesMax = BLOB_BYTES_MAX, signal } = this.#options
     using deadline = new Deadline(LIST_MS_MAX, signal)
-    const session = await this.#sessions.take({ peerId, network }, deadline.signal, how)
+    const session = await this.#sessions.take({ peerId, network, repository }, deadline.signal, how)
     try {
       const limit = { sizeBytesMax: sizeBytes ?? sizeBytesMax }
       const list = await session.requester.hashes(fromHex(this.#digest), limit, deadline.signal)

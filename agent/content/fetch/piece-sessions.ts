@@ -16,7 +16,7 @@ import { Deadline } from './deadline.ts'
 
 /** Well below the server's idle timeout. */
 const IDLE_MS_MAX = 5_000
-/** Per peer and network. */
+/** Per peer, network and repository. */
 const IDLE_MAX = 4
 /** A stream reset before any response is not the peer's fault: its connection may be being replaced, or a limit was briefly hit. */
 const OPEN_TRIES_MAX = 2
@@ -29,6 +29,8 @@ export type PieceSession = {
   readonly peerId: string
   /** The network in which requests are made. */
   readonly network: string
+  /** The image repository that requests are for; empty for other content. Undefined when only looking for holders. */
+  readonly repository?: string | undefined
   readonly requester: PieceAsker
   readonly frames: Frames
   /** Bulk connections for large blobs, if enabled. */
@@ -41,7 +43,7 @@ export type PieceSession = {
 export type Done = { isOrderly: boolean; failure?: WireError }
 
 /** The peer to ask, and the hex id of the network. */
-type Asked = Pick<PieceSession, 'peerId' | 'network'>
+export type Asked = Pick<PieceSession, 'peerId' | 'network' | 'repository'>
 type Idle = PieceSession & { readonly stream: Stream; readonly timer: NodeJS.Timeout }
 
 export class PieceSessions implements AsyncDisposable {
@@ -58,15 +60,15 @@ export class PieceSessions implements AsyncDisposable {
 
   /** @throws {WireError} `closed` when the peer cannot be reached. */
   async take(of: Asked, signal: AbortSignal, { fresh = false } = {}): Promise<PieceSession> {
-    const { peerId, network } = of
+    const { peerId, network, repository } = of
     for (let idle = fresh ? undefined : this.#pop(of); idle; idle = this.#pop(of)) {
       clearTimeout(idle.timer)
       if (idle.stream.status === 'open') return idle
     }
     const stream = await this.#openStream(peerId, signal)
     const frames = new Frames(stream)
-    const requester = network === OPEN_NETWORK_ID ? new PieceAsker(frames) : new PieceAsker(frames, fromHex(network))
-    const session = { peerId, network, frames, requester, bulk: this.#bulk, isUsed: false }
+    const requester = new PieceAsker(frames, network === OPEN_NETWORK_ID ? undefined : fromHex(network), repository)
+    const session = { peerId, network, repository, frames, requester, bulk: this.#bulk, isUsed: false }
     this.#streamOf.set(session, stream)
     return session
   }
@@ -173,8 +175,9 @@ export class PieceSessions implements AsyncDisposable {
   }
 }
 
-function keyOf({ peerId, network }: Asked): string {
-  return `${peerId} ${network}`
+/** Requests with the same key can share a stream. */
+export function keyOf({ peerId, network, repository }: Asked): string {
+  return JSON.stringify([peerId, network, repository])
 }
 
 /** Ends our side and waits for the peer's end. */

@@ -10,7 +10,7 @@ import { isRefusal } from '../../../protocols/pieces/exchange.ts'
 import { onAbort } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { Deadline } from './deadline.ts'
-import type { PieceSession, PieceSessions } from './piece-sessions.ts'
+import { type Asked, keyOf, type PieceSession, type PieceSessions } from './piece-sessions.ts'
 
 /** Limits on requests in flight: roughly what a link carries in a tenth of a second. */
 const ASKED_MAX = 64
@@ -18,9 +18,7 @@ const ASKED_BYTES_MAX = 4 * 1024 * 1024
 /** Retry once on a new stream: a pooled one may be closed, or its connection replaced. */
 const TRIES_MAX = 2
 
-export type SmallBlob = {
-  peerId: string
-  network: string
+export type SmallBlob = Asked & {
   digest: Digest
   sizeBytes: number
   /** How long the peer may be silent. */
@@ -68,13 +66,11 @@ export class SmallBlobs implements AsyncDisposable {
     await Promise.all([...this.#lines.values()].map((line) => line.ended))
   }
 
-  #lineOf({ peerId, network }: SmallBlob): Line {
-    const key = `${peerId} ${network}`
+  #lineOf(asked: Asked): Line {
+    const key = keyOf(asked)
     const known = this.#lines.get(key)
     if (known) return known
-    const line = new Line({ peerId, network }, this.#sessions, this.#openMs, this.#stopping.signal, () =>
-      this.#lines.delete(key),
-    )
+    const line = new Line(asked, this.#sessions, this.#openMs, this.#stopping.signal, () => this.#lines.delete(key))
     this.#lines.set(key, line)
     return line
   }
@@ -82,7 +78,7 @@ export class SmallBlobs implements AsyncDisposable {
 
 /** The request queue for one peer in one network. It ends when empty. */
 class Line {
-  readonly #of: { peerId: string; network: string }
+  readonly #of: Asked
   readonly #sessions: PieceSessions
   readonly #openMs: number
   readonly #stopping: AbortSignal
@@ -92,13 +88,7 @@ class Line {
   #askedBytes = 0
   #running: Promise<void> | undefined
 
-  constructor(
-    of: { peerId: string; network: string },
-    sessions: PieceSessions,
-    openMs: number,
-    stopping: AbortSignal,
-    onEnd: () => void,
-  ) {
+  constructor(of: Asked, sessions: PieceSessions, openMs: number, stopping: AbortSignal, onEnd: () => void) {
     this.#of = of
     this.#sessions = sessions
     this.#openMs = openMs

@@ -115,7 +115,7 @@ export class WholeBlobs implements AsyncDisposable {
   }
 }
 
-function requestOf({ digest, network, sizeBytes }: BulkBlob): Uint8Array {
-  const named = network === OPEN_NETWORK_ID ? {} : { network: fromHex(network) }
+function requestOf({ digest, network, repository = '', sizeBytes }: BulkBlob): Uint8Array {
+  const named = network === OPEN_NETWORK_ID ? {} : { network: fromHex(network), repository }
   return encodeRequest({ op: 'get', digest: fromHex(digest), from: 0, count: pieceCount(sizeBytes), ...named })
 }

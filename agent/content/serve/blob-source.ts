@@ -35,7 +35,7 @@ export type StreamBlobSourceInit = {
   lists: PieceLists
   deadline: Deadline
   /** What the peer may fetch: the complete blob, or at most the part being fetched for its network. */
-  mayGet: (digest: Digest, network: string) => 'whole' | 'part' | undefined
+  mayGet: (digest: Digest, network: string, repository?: string) => 'whole' | 'part' | undefined
   arriving: (digest: Digest, network: string) => PartSource | undefined
   /** Records that the peer is fetching the blob, and returns the other requesters. */
   asked: (digest: Digest, network: string) => string[]
@@ -69,8 +69,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     this.#init = init
   }
 
-  async have(digest: Uint8Array, _signal: AbortSignal, network: Network): Promise<Holding | null> {
-    const found = await this.#take(digest, network)
+  async have(digest: Uint8Array, _signal: AbortSignal, network: Network, repository?: string): Promise<Holding | null> {
+    const found = await this.#take(digest, network, repository)
     if (!found) return null
     if ('part' in found) return { sizeBytes: found.part.list.sizeBytes, pieces: found.part.bitmap() }
     return { sizeBytes: found.open.source.sizeBytes, pieces: 'all' }
@@ -82,10 +82,11 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     count: number,
     signal: AbortSignal,
     network: Network,
+    repository?: string,
   ): Promise<PieceHashes | Refused> {
     const id = networkId(network)
-    const others = this.#init.mayGet(hexOf(digest), id) ? this.#init.asked(hexOf(digest), id) : []
-    const found = await this.#take(digest, network)
+    const others = this.#init.mayGet(hexOf(digest), id, repository) ? this.#init.asked(hexOf(digest), id) : []
+    const found = await this.#take(digest, network, repository)
     if (!found) return { error: 'absent' }
     const list = 'part' in found ? found.part.list : await this.#listOf(found.open, signal)
     const { sizeBytes, root, hashes } = list
@@ -103,8 +104,9 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     count: number,
     signal: AbortSignal,
     network: Network,
+    repository?: string,
   ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused> {
-    const found = await this.#take(digest, network)
+    const found = await this.#take(digest, network, repository)
     if (!found) return { error: 'absent' }
     const held =
       'part' in found
@@ -156,11 +158,15 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     return this.#init.isUnchecked ? { sizeBytes: open.source.sizeBytes, hashes: NO_HASHES } : this.#listOf(open, signal)
   }
 
-  async #take(bytes: Uint8Array, network: Network): Promise<{ open: Open } | { part: PartSource } | undefined> {
+  async #take(
+    bytes: Uint8Array,
+    network: Network,
+    repository?: string,
+  ): Promise<{ open: Open } | { part: PartSource } | undefined> {
     const digest = hexOf(bytes)
     const id = networkId(network)
     // Checked before opening anything, so that timing does not reveal whether the blob is here.
-    const mayGet = this.#init.mayGet(digest, id)
+    const mayGet = this.#init.mayGet(digest, id, repository)
     if (mayGet === 'whole' && this.#open?.digest === digest) return { open: this.#open }
     await this[Symbol.asyncDispose]()
     if (mayGet === undefined) return undefined

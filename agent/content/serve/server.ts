@@ -34,7 +34,7 @@ export type PieceServerInit = {
   holdings: BlobHolder
   lists: PieceLists
   /** Whether the peer is authorised to fetch the blob in this network (hex id). */
-  mayFetch(peerId: string, network: string, digest: Digest): boolean
+  mayFetch(peerId: string, network: string, digest: Digest, repository?: string): boolean
   /** The part of a blob fetched so far, which may be served in the same network. */
   arriving?: (digest: Digest, network: string) => PartSource | undefined
   /** An authorised peer asked about a blob. */
@@ -105,8 +105,8 @@ export class PieceServer implements AsyncDisposable {
   }
 
   /** Takes the same time for absent blobs. */
-  #mayGet(peerId: string, digest: Digest, network: string): 'whole' | 'part' | undefined {
-    if (!this.#init.mayFetch(peerId, network, digest)) return undefined
+  #mayGet(peerId: string, digest: Digest, network: string, repository?: string): 'whole' | 'part' | undefined {
+    if (!this.#init.mayFetch(peerId, network, digest, repository)) return undefined
     return new Set(this.#init.holdings.networksOf(digest)).has(network) ? 'whole' : 'part'
   }
 
@@ -134,7 +134,7 @@ export class PieceServer implements AsyncDisposable {
   async #serve(frames: Frames | BulkFrames, peerId: string, onSent?: (bytes: number) => void): Promise<void> {
     const { holdings, lists, arriving = () => undefined, sign, log, quietMsMax = QUIET_MS_MAX } = this.#init
     using deadline = new Deadline(quietMsMax, this.#stopping.signal)
-    const mayGet: StreamBlobSourceInit['mayGet'] = (digest, network) => this.#mayGet(peerId, digest, network)
+    const mayGet: StreamBlobSourceInit['mayGet'] = (...asked) => this.#mayGet(peerId, ...asked)
     const give: StreamBlobSourceInit['give'] = (pieces) => this.#give(peerId, pieces, deadline)
     const isBusy = () => this.#uploads.isBusy(peerId)
     const asked: StreamBlobSourceInit['asked'] = (digest, network) => this.#asked(peerId, digest, network)

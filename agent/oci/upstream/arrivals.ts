@@ -68,7 +68,7 @@ export type ArrivalsInit = {
     distrust(peerId: string): void
   }
   /** Whether the peer may fetch this blob from this node. */
-  mayFetch: (peerId: string, network: string, digest: Digest) => boolean
+  mayFetch: (peerId: string, network: string, digest: Digest, repository?: string) => boolean
   uploads: Pick<Uploads, 'paced'>
   log: Log
 }
@@ -78,6 +78,8 @@ export type WantedBlob = {
   sizeBytes: number
   /** The network that shares the download, if any. */
   network: string | undefined
+  /** The repository's name in that network. */
+  repository: string
   /** Streams the blob from upstream, starting at an offset. */
   fromOutside: (from: number, signal: AbortSignal) => AsyncIterable<Uint8Array>
   /** Opens the blob from a peer with a complete copy. */
@@ -241,7 +243,7 @@ export class Arrivals implements AsyncDisposable {
   /** Streams from a member that is receiving the blob, or from one of its followers. */
   async *#follow(
     arrival: Arrival,
-    { digest, sizeBytes, network }: WantedBlob & { network: string },
+    { digest, sizeBytes, network, repository }: WantedBlob & { network: string },
     peerId: string,
     at: number,
   ): AsyncGenerator<Uint8Array> {
@@ -256,7 +258,7 @@ export class Arrivals implements AsyncDisposable {
       let frames: Frames | undefined
       try {
         frames = new Frames(await scope.openStream(next, ARRIVING_PROTOCOL, quiet.signal))
-        const request = { digest: fromHex(digest), from: at }
+        const request = { digest: fromHex(digest), from: at, repository }
         const answer = await askArriving(frames, request, sizeBytes, quiet.signal)
         if ('error' in answer) {
           waiting.push(...answer.followers.map(peerIdOf))
@@ -287,7 +289,7 @@ export class Arrivals implements AsyncDisposable {
   }
 
   async #give(
-    { digest: bytes, from }: ArrivingRequest,
+    { digest: bytes, from, repository }: ArrivingRequest,
     {
       peerId,
       network,
@@ -297,7 +299,7 @@ export class Arrivals implements AsyncDisposable {
   ): Promise<Awaited<ReturnType<Parameters<typeof answerArriving>[1]>>> {
     const digest = hexOf(bytes)
     const { mayFetch, holdings, uploads } = this.#init
-    if (!mayFetch(peerId, network, digest)) return { error: 'absent' }
+    if (!mayFetch(peerId, network, digest, repository)) return { error: 'absent' }
     const arrival = this.#arrivals.get(`${network} ${digest}`)
     if (arrival && arrival.followers.size >= FOLLOWERS_OF_ONE_MAX) {
       const followers = [...arrival.followers].flatMap((one) => publisherOf(one) ?? [])
@@ -317,7 +319,8 @@ export class Arrivals implements AsyncDisposable {
     if (from > sizeBytes) return { error: 'range' }
     // The upstream's response may show that the blob is private.
     const chunks = onFirstChunk(source.read(from, sizeBytes - from, signal), () => {
-      if (!mayFetch(peerId, network, digest)) throw new AgentError('not-allowed', 'the peer may not fetch this blob')
+      if (!mayFetch(peerId, network, digest, repository))
+        throw new AgentError('not-allowed', 'the peer may not fetch this blob')
     })
     return { sizeBytes, bytes: uploads.paced(peerId, chunks, (turn) => turn, signal) }
   }

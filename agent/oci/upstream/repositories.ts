@@ -385,7 +385,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     if (held) return held
     if (network !== undefined && blob !== undefined) {
       try {
-        const from = { network: network.id, sources: network.sources(near, blob, signal) }
+        const from = {
+          network: network.id,
+          repository: `${registry.prefix}/${path}`,
+          sources: network.sources(near, blob, signal),
+        }
         const found = await fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isMirrored: true }, from, signal)
         if (isUnlisted && !this.#isKnown(target)) parts.presumePrivate(name)
         return found
@@ -423,13 +427,14 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       digest: blob,
       sizeBytes,
       network: shared,
+      repository: called,
       // Members may serve a blob from another repository; the registry never does.
       fromOutside: (from, until) =>
         onFirstChunk(registry.blob(path, digest, from, until), () => local.addBlob(name, blob, false)),
       fromHolder: (peerId, until) =>
         this.#fromHolder(blob, () => {
           const sources = network?.sources([peerId], blob, until) ?? []
-          return { network: shared ?? '', sources, signal: until, sizeBytes }
+          return { network: shared ?? '', repository: called, sources, signal: until, sizeBytes }
         }),
     }
     try {

@@ -114,6 +114,7 @@ class Crowd implements AsyncDisposable {
     const { arrivals } = this.at(nth)
     return arrivals.open(
       {
+        repository: 'hub/app',
         digest,
         sizeBytes: bytes.byteLength,
         network: NETWORK,

@@ -262,16 +262,16 @@ describe('an answerer', () => {
     const told: (Uint8Array | undefined)[] = []
     const [ours, theirs] = duplexPair()
     const holder: PieceHolder = {
-      have: async (_digest, _signal, ...rest) => {
-        told.push(...rest)
+      have: async (_digest, _signal, named) => {
+        told.push(named)
         return null
       },
-      hashes: async (_digest, _from, _count, _signal, ...rest) => {
-        told.push(...rest)
+      hashes: async (_digest, _from, _count, _signal, named) => {
+        told.push(named)
         return { error: 'absent' }
       },
-      get: async (_digest, _from, _count, _signal, ...rest) => {
-        told.push(...rest)
+      get: async (_digest, _from, _count, _signal, named) => {
+        told.push(named)
         return { error: 'absent' }
       },
     }
