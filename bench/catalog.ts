@@ -24,6 +24,8 @@ import { type Bench, listOption, quantile, type Report, scaled, timed } from './
 /** Each matches a large part of the catalog, which is the slow case. */
 const COMMON = ['library', 'python', 'server', 'tools', 'data', 'development', 'files', 'web']
 const QUERIES = ['', 'l', 'lib', 'nix', 'web server', 'python dev', 'library', 'ab', 'zzz', 'tools-c']
+/** Parts of words and typos, which take a scan. */
+const INEXACT = ['thon', 'libarry', 'pyhton servr']
 const SEARCHES = 300
 const CLOSURE_PATHS = 90
 const IDLE_MS = 60_000
@@ -90,11 +92,12 @@ async function measure(report: Report, what: string, agent: RealAgent): Promise<
   report.result({ what: `${what}: first answer`, samples: [startMs], unit: 'ms', goal: { atMost: 5_000 } })
   report.result({ what: `${what}: CPU time until then`, samples: [agent.cpuSeconds], unit: 's' })
   report.progress(`it knows ${(await agent.status()).artifacts.known} artifacts`)
+  const queries = [...QUERIES, ...INEXACT]
   const times: number[] = []
   const cpuTimes: number[] = []
   for (let nth = 0; nth < SEARCHES; nth++) {
     const before = agent.cpuSeconds
-    times.push(await timed(() => agent.client.get('search', { q: QUERIES[nth % QUERIES.length] })))
+    times.push(await timed(() => agent.client.get('search', { q: queries[nth % queries.length] })))
     cpuTimes.push((agent.cpuSeconds - before) * 1_000)
   }
   report.result({ what: `${what}: search, p99`, samples: [quantile(times, 0.99)], unit: 'ms', goal: { atMost: 100 } })

@@ -5,7 +5,7 @@
 import type { StatementSync } from 'node:sqlite'
 import { type ArtifactBody, type NixArtifactBody, PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
-import { queryOf, RANKED_MAX } from '../catalog/search-query.ts'
+import { RANKED_MAX, Vocabulary } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Publishers examined per name or CID. */
@@ -53,6 +53,7 @@ export type PublisherFilter = (publisher: Uint8Array) => boolean
 
 export class ArtifactIndex {
   readonly #db: Database
+  readonly #vocabulary: Vocabulary
   readonly #prepared = new Map<string, StatementSync>()
   readonly #mayPublish: PublisherFilter | undefined
   /** Results of `mayPublish`, cached for the current query. */
@@ -64,6 +65,11 @@ export class ArtifactIndex {
     this.#db = db
     this.#mayPublish = mayPublish
     migrate(db, 'artifacts', STEPS)
+    this.#vocabulary = new Vocabulary(
+      db,
+      'artifact_words',
+      'SELECT name AS text FROM artifacts INDEXED BY artifacts_by_name',
+    )
     this.#isFound = mayPublish ? 'expires > $now AND mayPublish(publisher)' : 'expires > $now'
     // Filter inside SQLite, so that limits and deduplication apply to visible rows only.
     if (mayPublish) db.function('mayPublish', (publisher) => Number(this.#isAllowed(publisher as Uint8Array)))
@@ -172,7 +178,7 @@ export class ArtifactIndex {
   search(typed: string, { limit, now, preferred }: SearchOptions): ArtifactRow[] {
     this.#verdicts.clear()
     const isEmpty = typed.trim() === ''
-    const query = queryOf(typed)
+    const query = this.#vocabulary.query(typed)
     if (!isEmpty && query === '') return []
     const columns = 'publisher, name, cid, issued, expires'
     const newest = (where: string) =>

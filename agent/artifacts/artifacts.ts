@@ -18,6 +18,7 @@ import { fromHex, hexOf } from '../../protocols/hex.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
+import { showShortDuration } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Database } from '../state/database.ts'
@@ -29,6 +30,10 @@ export const ARTIFACT_KIND = 'artifact'
 export const ARTIFACT_LEASE_MS = 30 * 24 * 3_600_000
 /** Candidates listed for an ambiguous name. */
 const LISTED_MAX = 5
+/** Names suggested for an unknown one. */
+const SUGGESTED_MAX = 3
+/** Strangers choose their own names. Only one that is safe to paste into a shell, and too short to pass for a peer id, is suggested. */
+const PLAIN_NAME = /^\w[\w.-]{0,39}$/
 /** Beyond this many results, the user should refine the query. */
 const SEARCH_LIMIT_MAX = 1_000
 /** Cached candidates, about 1.5 kB each. */
@@ -56,7 +61,9 @@ type NixSummary = Pick<NixArtifactBody, 'type' | 'cid' | 'root' | 'signatures' |
 export type Candidate = { peerId: string; name: string; body: NixSummary; network: string }
 
 /** One possible match for a reference. */
-export type Meaning = Pick<Artifact, 'cid' | 'name' | 'isOwn' | 'issued' | 'network'> & { publisher: Uint8Array }
+export type Meaning = Pick<Artifact, 'cid' | 'name' | 'nodeName' | 'isOwn' | 'issued' | 'network'> & {
+  publisher: Uint8Array
+}
 
 export type ArtifactsOptions = {
   db: Database
@@ -169,10 +176,7 @@ export class Artifacts implements Disposable {
    * @throws {AgentError} `not-found`; `usage` if the name is ambiguous.
    */
   resolve(ref: string): Artifact {
-    const meant = theOne(ref, this.meanings(ref), {
-      whereOf: () => '',
-      next: 'Specify one by its CID, or as publisher/name.',
-    })
+    const meant = theOne(ref, this.meanings(ref))
     const artifact = meant && this.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)
@@ -182,7 +186,8 @@ export class Artifacts implements Disposable {
   meanings(ref: string): Meaning[] {
     const { network } = this
     return this.#rowsOf(ref).map(({ publisher, name, cid, issued }) => {
-      return { publisher, name, cid, issued, isOwn: this.#isOwn(publisher), network }
+      const nodeName = this.#nodes.nameOf(peerIdOf(publisher))
+      return { publisher, nodeName, name, cid, issued, isOwn: this.#isOwn(publisher), network }
     })
   }
 
@@ -313,27 +318,40 @@ export class Artifacts implements Disposable {
 }
 
 /**
- * Picks this node's match for a reference, or else the first, if any. `whereOf` annotates each match in the ambiguity
- * error, and `next` is that error's advice.
+ * Picks this node's match for a reference, or else the first, if any. `networkOf` names a match's network, where they differ.
  * @throws {AgentError} `usage` if the matches differ in content.
  */
 export function theOne(
   ref: string,
   meanings: readonly Meaning[],
-  { whereOf, next }: { whereOf: (meaning: Meaning) => string; next: string },
+  networkOf?: (meaning: Meaning) => string | undefined,
 ): Meaning | undefined {
   const [first] = meanings
-  if (meanings.every(({ cid }) => cid === first?.cid)) return meanings.find(({ isOwn }) => isOwn) ?? first
-  const listed = meanings
-    .slice(0, LISTED_MAX)
-    .map((one) => `${peerIdOf(one.publisher)}/${one.name} (${one.cid})${whereOf(one)}`)
+  if (first === undefined || meanings.every(({ cid }) => cid === first.cid))
+    return meanings.find(({ isOwn }) => isOwn) ?? first
+  const fullName = (one: Meaning) => {
+    const isShared = meanings.some(
+      (other) => other !== one && other.network === one.network && other.nodeName === one.nodeName,
+    )
+    const isUsable = !isShared && PLAIN_NAME.test(one.nodeName ?? '')
+    return `${isUsable ? one.nodeName : peerIdOf(one.publisher)}/${one.name}`
+  }
+  const listed = meanings.slice(0, LISTED_MAX).map((one) => {
+    const age = showShortDuration(Math.max(0, Date.now() - one.issued) / 1_000)
+    return `${fullName(one)} (${age} ago)${networkOf ? ` in ${networkOf(one)}` : ''}`
+  })
   const more = meanings.length > LISTED_MAX ? `, and ${meanings.length - LISTED_MAX} more` : ''
-  throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, { next })
+  throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, {
+    next: `Say which one you mean, for example \`${fullName(first)}${networkOf ? ` --network ${networkOf(first)}` : ''}\`.`,
+  })
 }
 
-export function unknownArtifact(ref: string): AgentError {
+export function unknownArtifact(ref: string, similar: readonly string[] = []): AgentError {
   return new AgentError('not-found', `no artifact ${ref} is known here`, {
-    next: 'Look for it with `agent search`. Newly published artifacts appear within seconds if this node has peers.',
+    next:
+      similar.length > 0
+        ? `Did you mean ${similar.slice(0, SUGGESTED_MAX).join(' or ')}?`
+        : 'Look for it with `agent search`. Newly published artifacts appear within seconds if this node has peers.',
   })
 }
 

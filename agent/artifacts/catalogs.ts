@@ -18,6 +18,9 @@ import {
   unknownArtifact,
 } from './artifacts.ts'
 
+/** Search results examined when no artifact has exactly the requested name. */
+const SIMILAR_MAX = 50
+
 /** The artifacts of one network. */
 export type NetworkArtifacts = Pick<
   Artifacts,
@@ -64,23 +67,32 @@ export class Catalogs {
 
   /**
    * Resolves a CID, a name or `publisher/name`. Among records of the same content it prefers this node's own, then one in a closed network (so that
-   * strangers do not learn what is requested), then the newest.
+   * strangers do not learn what is requested), then the newest. Case matters only if a name matches exactly.
    *
    * @throws {AgentError} `not-found`, also when only strangers use the name and the open network was not specified; `usage` when it is ambiguous.
    */
   resolve(ref: string, network?: string): Artifact {
-    const all = this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(ref))
     const isExact = network !== undefined || !this.#hasClosed() || cidOf(ref) !== undefined
-    const meanings = isExact ? all : all.filter((one) => !isFromStranger(one))
-    if (meanings.length === 0 && all.length > 0) throw strangersOnly(ref)
+    const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) => isExact || !isFromStranger(one)
+    const lookUp = (spelled: string) => this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(spelled))
+    const all = lookUp(ref)
+    let meanings = all.filter(counts)
+    if (meanings.length === 0) {
+      const at = ref.lastIndexOf('/') + 1
+      const name = ref.slice(at).toLowerCase()
+      const similar = name === '' ? [] : this.search(name, SIMILAR_MAX, network).artifacts.filter(counts)
+      const names = [...new Set(similar.map((one) => one.name))]
+      meanings = names
+        .filter((one) => one.toLowerCase() === name)
+        .flatMap((one) => lookUp(ref.slice(0, at) + one))
+        .filter(counts)
+      if (meanings.length === 0) throw all.length > 0 ? strangersOnly(ref) : unknownArtifact(ref, names)
+    }
     meanings.sort(
       (a, b) => Number(a.network === OPEN_NETWORK_ID) - Number(b.network === OPEN_NETWORK_ID) || b.issued - a.issued,
     )
     const areSeveral = new Set(meanings.map((one) => one.network)).size > 1
-    const meant = theOne(ref, meanings, {
-      whereOf: (one) => (areSeveral ? ` in ${this.#networks.get(one.network)?.name}` : ''),
-      next: `Name one by its CID, or as publisher/name${areSeveral ? ', or choose a network with --network' : ''}.`,
-    })
+    const meant = theOne(ref, meanings, areSeveral ? (one) => this.#networks.get(one.network)?.name : undefined)
     const artifact = meant && this.#networks.get(meant.network)?.artifacts.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)

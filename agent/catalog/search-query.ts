@@ -1,17 +1,122 @@
-/** Search text as an SQLite FTS5 query. The text is never read as FTS syntax: every word is quoted. */
+/**
+ * Search text as an SQLite FTS5 query. The text is never read as FTS syntax: every word is quoted.
+ *
+ * FTS5 finds only whole words and prefixes, and a trigram index would be several times as large. So a word with few matches is widened
+ * instead: a scan finds the indexed words that contain it or, if there are none, that are one typo away.
+ */
+import type { StatementSync } from 'node:sqlite'
+import type { Database } from '../state/database.ts'
 
 /** Input beyond these limits is ignored. */
 const WORDS_MAX = 16
 const QUERY_LENGTH_MAX = 500
 /** A common word matches much of a large catalog, and ranking is slow, so only the newest matches are ranked: this many more than requested. */
 export const RANKED_MAX = 250
+/** A word with this many matches fills the screen without being widened. */
+const ENOUGH_MATCHES = 50
+/** Shorter words are part of too many others, and longer ones are ids. */
+const WIDENED_LENGTH = { min: 3, max: 32 }
+/** Words widened per query, at one scan each, and the alternatives that each may get. */
+const WIDENED_MAX = 3
+const ALTERNATIVES_MAX = 24
+/** A scan reads this many names, and all the text of this many of the newest entries. */
+const SCANNED_NAMES_MAX = 200_000
+const SCANNED_ENTRIES_MAX = 1_000
+/** Of what a scan finds, this many texts and this many occurrences in them are examined. */
+const TEXTS_MAX = 20_000
+const OCCURRENCES_MAX = 2_000
+/** Where a typo is forgiven. In a number or a short word, another character means something else. */
+const LETTERS = /\p{L}{4,}/gu
+const IN_WORD = '[\\p{L}\\p{N}]'
 
-/** All words must match, the last one as a prefix. Empty if the text contains no word. */
-export function queryOf(typed: string): string {
+/** All words must match, the last one as a prefix. `widen` gives a word's alternatives. Empty if the text contains no word. */
+export function queryOf(typed: string, widen: (word: string) => string[] = () => []): string {
   const words = typed
     .slice(0, QUERY_LENGTH_MAX)
     .split(/[\s\0]+/u)
     .filter((word) => /[\p{L}\p{N}]/u.test(word))
     .slice(0, WORDS_MAX)
-  return words.map((word, nth) => `"${word.replaceAll('"', '""')}"${nth === words.length - 1 ? '*' : ''}`).join(' ')
+  return words
+    .map((word, nth) => [`${quoted(word)}${nth === words.length - 1 ? '*' : ''}`, ...widen(word).map(quoted)])
+    .map((terms) => `(${terms.join(' OR ')})`)
+    .join(' AND ')
+}
+
+/** The words of one FTS5 table. */
+export class Vocabulary {
+  readonly #count: StatementSync
+  readonly #scan: StatementSync
+
+  /** `names` is a SELECT of every entry's name, as `text`, that an index covers. */
+  constructor(db: Database, table: string, names: string) {
+    const columns = db
+      .prepare(`SELECT * FROM ${table}`)
+      .columns()
+      .map(({ name }) => name)
+    // Any three letters occur in some peer id, so only the publisher's name counts, which follows it.
+    const texts = columns.map((name) => (name === 'publisher' ? "substr(publisher, instr(publisher, ' '))" : name))
+    const newest = `SELECT concat_ws(' ', ${texts.join(', ')}) AS text FROM ${table} ORDER BY rowid DESC`
+    const matching = (source: string, limit: number) =>
+      `SELECT text FROM (${source} LIMIT ${limit}) WHERE text LIKE $head OR text LIKE $tail`
+    this.#count = db.prepare(
+      `SELECT count(*) AS count FROM (SELECT 1 FROM ${table} WHERE ${table} MATCH ? LIMIT ${ENOUGH_MATCHES})`,
+    )
+    this.#scan = db.prepare(
+      `SELECT group_concat(text, ' ') AS text FROM
+         (${matching(newest, SCANNED_ENTRIES_MAX)} UNION ALL ${matching(names, SCANNED_NAMES_MAX)} LIMIT ${TEXTS_MAX})`,
+    )
+  }
+
+  /** Like queryOf, but also matches parts of words and forgives one typo in a word. */
+  query(typed: string): string {
+    let scans = 0
+    return queryOf(typed, (word) => {
+      if (word.length < WIDENED_LENGTH.min || word.length > WIDENED_LENGTH.max || scans === WIDENED_MAX) return []
+      const count = (term: string) => (this.#count.get(term) as { count: number }).count
+      if (count(quoted(word)) === ENOUGH_MATCHES) return []
+      const prefixed = count(`${quoted(word)}*`)
+      if (prefixed === ENOUGH_MATCHES && typed.trimEnd().endsWith(word)) return []
+      scans++
+      return this.#alternatives(word.toLowerCase(), prefixed > 0)
+    })
+  }
+
+  #alternatives(word: string, isKnown: boolean): string[] {
+    const typos = isKnown ? [] : typoPatterns(word)
+    // One typo leaves either the start or the end intact, even if it swaps the letters in the middle.
+    const middle = Math.floor(word.length / 2)
+    const [head, tail] = typos.length === 0 ? [word, word] : [word.slice(0, middle), word.slice(middle + 1)]
+    const found = this.#scan.get({ head: `%${head}%`, tail: `%${tail}%` }) as { text: string | null }
+    const text = found.text?.toLowerCase() ?? ''
+    const containing = wordsIn(text, `(${RegExp.escape(word)})(?<=(${IN_WORD}*)\\1)${IN_WORD}*`)
+    if (containing.length > 0 || typos.length === 0) return containing.filter((other) => other !== word)
+    return wordsIn(text, `(?<!${IN_WORD})(?:${typos.join('|')})(?!${IN_WORD})`)
+  }
+}
+
+/** The distinct matches of a pattern, each preceded by its second group: the start of the word, which a lookbehind finds fastest. */
+function wordsIn(text: string, pattern: string): string[] {
+  const matches = text.matchAll(new RegExp(pattern, 'gu')).take(OCCURRENCES_MAX)
+  return [...new Set(matches.map(([match, , start = '']) => start + match))].slice(0, ALTERNATIVES_MAX)
+}
+
+/** Patterns for the word with one letter wrong, extra, missing, or swapped with the next. */
+function typoPatterns(word: string): string[] {
+  const around = (from: number, pattern: string, to: number) =>
+    `${RegExp.escape(word.slice(0, from))}${pattern}${RegExp.escape(word.slice(to))}`
+  // Unicode classes are slow to compile, and there is one in most of these patterns.
+  const letter = '[a-z\\xdf-\\u1fff]'
+  return [...word.matchAll(LETTERS)].flatMap(({ 0: { length }, index }) => {
+    const end = index + length
+    const patterns = [around(end, letter, end)]
+    for (let at = index; at < end; at++) {
+      patterns.push(around(at, `${letter}?`, at + 1), around(at, letter, at))
+      if (at + 1 < end) patterns.push(around(at, `${word[at + 1]}${word[at]}`, at + 2))
+    }
+    return patterns
+  })
+}
+
+function quoted(word: string): string {
+  return `"${word.replaceAll('"', '""')}"`
 }

@@ -12,7 +12,7 @@ import type { StatementSync } from 'node:sqlite'
 import { hexOf } from '../../protocols/hex.ts'
 import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
-import { queryOf, RANKED_MAX } from '../catalog/search-query.ts'
+import { RANKED_MAX, Vocabulary } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Records examined per publisher and subject, or per digest. */
@@ -107,6 +107,7 @@ export type HistoryRow = { publisher: Uint8Array; moved: number; digest: string 
 
 export class ImageIndex {
   readonly #db: Database
+  readonly #vocabulary: Vocabulary
   readonly #mayPush: MayPush
   readonly #prepared = new Map<string, StatementSync>()
 
@@ -115,6 +116,7 @@ export class ImageIndex {
     this.#mayPush = mayPush
     db.function('may_push', (publisher, repository) => Number(mayPush(publisher as Uint8Array, repository as string)))
     migrate(db, 'images', STEPS)
+    this.#vocabulary = new Vocabulary(db, 'image_words', 'SELECT DISTINCT repository AS text FROM image_tags')
     // Records with a short lease do not survive a restart.
     transaction(db, () => {
       const gone = db
@@ -275,7 +277,7 @@ export class ImageIndex {
     { wanted, after, now, first }: { wanted: number; after: number; now: number; first: Uint8Array | undefined },
   ): IteratorObject<ImageRow> {
     const isEmpty = typed.trim() === ''
-    const query = queryOf(typed)
+    const query = this.#vocabulary.query(typed)
     if (!isEmpty && query === '') return [].values()
     const isFound = 'expires > $now AND tag IS NOT NULL AND +digest IS NOT NULL'
     const matches = (match: string) => `SELECT * FROM (

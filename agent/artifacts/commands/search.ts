@@ -17,7 +17,8 @@ export function addSearch(line: CommandLine): void {
     .command({
       usage: 'search [words...]',
       summary: 'find artifacts and images by name, description, kind or publisher',
-      details: 'All words must match; the last one may be a prefix. Without words, lists everything, newest first.',
+      details:
+        'All words must match, but part of a word is enough, case is ignored, and one typo in a word is forgiven. Without words, lists everything, newest first.',
       examples: [
         ['search hello', 'anything with hello in its name or description'],
         ['search nix apple', 'Nix paths that the node apple shares'],
@@ -154,6 +155,6 @@ function nothingFound(words: string): string[] {
   }
   return [
     `Nothing found for ${printable(words)}.`,
-    'Try fewer words. `agent search` alone lists everything, and `agent peers` shows the connected peers.',
+    `${words.includes(' ') ? 'Try fewer words. ' : ''}\`agent search\` alone lists everything, and \`agent peers\` shows the connected machines.`,
   ]
 }

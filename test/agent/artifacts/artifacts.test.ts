@@ -116,6 +116,27 @@ describe('searching', () => {
     expect(view.names('nginx')).toEqual(['nginx', 'nginx-module', 'web'])
   })
 
+  it('finds parts of words, and forgives one typo in a word that matches nothing', () => {
+    using view = makeView()
+    view.hear(alice, 'holidays-2024', fileBody('1', 'Photographs from Zürich'), 1)
+    view.hear(alice, 'notes.pdf', fileBody('2'), 2)
+    view.hear(alice, 'nodes', fileBody('3'), 3)
+    const typos = ['holidsys', 'holdays', 'hollidays', 'holdiays', 'oholidays', 'zürihc']
+    for (const typed of ['days', 'LIDA', 'holi graph', 'days-20', ...typos])
+      expect(view.names(typed), typed).toEqual(['holidays-2024'])
+    for (const typed of ['notes', 'ntoes.pdf']) expect(view.names(typed), typed).toEqual(['notes.pdf'])
+    for (const typed of ['halidsys', 'holidays-2025', 'pdg', 'koow']) expect(view.names(typed), typed).toEqual([])
+  })
+
+  it.each(['twin', 'a;reboot'])('identifies a publisher called %s by its peer id', (name) => {
+    using view = makeView()
+    view.call(alice, name)
+    view.call(bob, 'twin')
+    view.hear(alice, 'a', fileBody('1'))
+    view.hear(bob, 'a', fileBody('2'))
+    expect(() => view.artifacts.resolve('a')).toThrow(`${alice.peerId}/a (`)
+  })
+
   it('follows nodes that are renamed', () => {
     using view = makeView()
     view.hear(alice, 'a', fileBody('1'))
