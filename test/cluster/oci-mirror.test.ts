@@ -1,26 +1,34 @@
 /** Two members that mirror one registry: the names of its repositories, and what they answer when it fails. */
 import { once } from 'node:events'
-import { createServer } from 'node:http'
+import { createServer, get, type IncomingMessage } from 'node:http'
 import type { AddressInfo } from 'node:net'
+import { text } from 'node:stream/consumers'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import type { ImageList } from '../../agent/oci/api.ts'
-import { OCI_INDEX } from '../../agent/oci/manifests.ts'
+import { OCI_INDEX, OCI_MANIFEST } from '../../agent/oci/manifests.ts'
 import { digestOf } from '../agent/oci/registry.ts'
 import { type RealAgent, until } from '../agents.ts'
 import { signer } from '../images.ts'
+import { needs } from '../needs.ts'
+import { connectAs, NOBODY } from '../users.ts'
 import { invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
 
 const IMAGE = JSON.stringify({ schemaVersion: 2, mediaType: OCI_INDEX, manifests: [] })
 const DIGEST = digestOf(Buffer.from(IMAGE))
+const CONFIG = { digest: digestOf(Buffer.from('{}')), size: 2 }
+const LAYERED = JSON.stringify({ schemaVersion: 2, mediaType: OCI_MANIFEST, config: CONFIG, layers: [] })
 const SIGNED = ['open/mine', 'docker.io/short', 'docker.io/acme/*', 'bare/*', 'home/docker.io/inner/*']
 /** The status with which the registry refuses a repository. Outages are 429 here, which leaves other repositories usable. */
 const refusals = new Map<string, number>()
-/** Every repository has the same unsigned image. */
+/** Every repository but `layered/app` has the same unsigned image. */
 const upstream = createServer(({ url = '' }, response) => {
   const refusal = refusals.get(url.split('/').slice(2, 4).join('/'))
   if (refusal) return response.writeHead(refusal, { 'retry-after': '60' }).end()
   if (url.includes('/sha256-')) return response.writeHead(404).end()
-  return response.writeHead(200, { 'content-length': IMAGE.length, 'docker-content-digest': DIGEST }).end(IMAGE)
+  const body = url.includes('/blobs/') ? '{}' : url.includes('/layered/') ? LAYERED : IMAGE
+  return response
+    .writeHead(200, { 'content-length': body.length, 'docker-content-digest': digestOf(Buffer.from(body)) })
+    .end(body)
 })
 let lab: Lab
 let first: RealAgent
@@ -86,6 +94,21 @@ it('lists a member’s tags during an outage, and says that signatures may be mi
   const referrers = await fetch(`${b}/acme/down/referrers/${DIGEST}`)
   expect(referrers.headers.get('warning')).toContain('HTTP 429')
 })
+
+it('serves a member’s public image to an unprivileged user during an outage', needs('root'), async () => {
+  for (const path of ['manifests/1', `blobs/${CONFIG.digest}`]) await answers(`${a}/layered/app/${path}`, 200)
+  refusals.set('layered/app', 429)
+  await answers(`${b}/layered/app/tags/list`, 200)
+  expect(await readAsNobody(`${b}/layered/app/manifests/${digestOf(Buffer.from(LAYERED))}`)).toBe(LAYERED)
+  expect(await readAsNobody(`${b}/layered/app/blobs/${CONFIG.digest}`)).toBe('{}')
+})
+
+async function readAsNobody(url: string): Promise<string> {
+  const { hostname, port } = new URL(url)
+  const socket = await connectAs(NOBODY, { hostname, port: Number(port) })
+  const [answer] = await once(get(url, { createConnection: () => socket }), 'response')
+  return await text(answer as IncomingMessage)
+}
 
 async function answers(url: string, status: number): Promise<void> {
   const hasStatus = async () => {

@@ -135,7 +135,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       this.#init.parts.find(name, digest) !== undefined ||
       network?.tags.wasTagged(called, digest)
     // Members may supply private content, so first check that the registry serves it anonymously.
-    if (name.isForAnyone && (await registry.head(path, reference, signal)) === undefined) return undefined
+    try {
+      if (name.isForAnyone && (await registry.head(path, reference, signal)) === undefined) return undefined
+    } catch (error) {
+      if (!isListed || !this.#membersStandIn(target, error)) throw error
+    }
     const exists =
       name.isForAnyone || network === undefined || isListed || (await this.#confirm(target, digest, signal))
     if (exists === false) return undefined
@@ -158,8 +162,14 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     // Upstream registries identify blobs by SHA-256.
     if (blob === undefined) return undefined
     // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users, check with the registry.
-    const knownBytes = name.isForAnyone ? undefined : part?.sizeBytes
-    const sizeBytes = knownBytes ?? (await target.registry.sizeOf(target.path, digest, signal))
+    let sizeBytes = name.isForAnyone ? undefined : part?.sizeBytes
+    try {
+      sizeBytes ??= await target.registry.sizeOf(target.path, digest, signal)
+    } catch (error) {
+      if (part === undefined || !this.#membersStandIn(target, error)) throw error
+      const wanted = { blob, sizeBytes: part.sizeBytes }
+      return { digest, sizeBytes: part.sizeBytes, open: (until) => this.#fromMembers(target, wanted, until) }
+    }
     if (sizeBytes === undefined) return undefined
     if (blobs.has(blob)) return { digest, sizeBytes, open: () => opened(blobs, blob) }
     return { digest, sizeBytes, open: (until) => this.#open(target, { digest, blob, sizeBytes }, until) }
@@ -228,6 +238,27 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       this.#init.log.debug({ digest, reason: reasonOf(error) }, 'image.confirm_failed')
       return undefined
     }
+  }
+
+  /** Whether the error is an outage, and members have announced the repository as public. */
+  #membersStandIn({ registry, path, network }: Target, error: unknown): boolean {
+    const called = `${registry.prefix}/${path}`
+    const isOutage = error instanceof AgentError && error.code === 'failed'
+    return isOutage && network?.tags.has(called) === true && !network.tags.isPrivate(called)
+  }
+
+  /** Ignores a copy on disk, which may belong to a private repository. */
+  #fromMembers(
+    { registry, path, network, name }: Target,
+    { blob, sizeBytes }: { blob: Digest; sizeBytes: number },
+    signal: AbortSignal,
+  ): Promise<BlobSource> {
+    const repository = `${registry.prefix}/${path}`
+    this.#init.local.expectBlob(name, blob)
+    return this.#fromHolder(blob, () => {
+      const sources = network?.sources(network.tags.publishers(repository), blob, signal) ?? []
+      return { network: network?.id ?? '', repository, sources, signal, sizeBytes, evenIfHere: true }
+    })
   }
 
   /** Whether this node, or a member whose records count, has looked up one of the repository's tags. */
