@@ -1,4 +1,4 @@
-/** Warnings about events, as opposed to states: the last few, each shown for an hour. */
+/** Warnings about events, as opposed to states: the last few, each shown for an hour or until its cause is gone. */
 
 import type { Warning } from './api/schemas.ts'
 
@@ -8,7 +8,7 @@ const SHOWN_MS = 60 * 60_000
 const SHOWN_MAX = 5
 
 export class RecentWarnings {
-  readonly #recent = new Map<string, { warning: Warning; atMs: number }>()
+  readonly #recent = new Map<string, { warning: Warning; atMs: number; isResolved: () => boolean }>()
   readonly #now: () => number
 
   constructor(now: () => number = Date.now) {
@@ -16,13 +16,15 @@ export class RecentWarnings {
   }
 
   /** Replaces the warning about a subject; undefined clears it. */
-  set(subject: string, warning: Warning | undefined): void {
+  set(subject: string, warning: Warning | undefined, isResolved = () => false): void {
     this.#recent.delete(subject)
-    if (warning !== undefined) this.#recent.set(subject, { warning, atMs: this.#now() })
+    if (warning !== undefined) this.#recent.set(subject, { warning, atMs: this.#now(), isResolved })
     for (const oldest of [...this.#recent.keys()].slice(0, -SHOWN_MAX)) this.#recent.delete(oldest)
   }
 
   list(): Warning[] {
-    return [...this.#recent.values()].flatMap(({ warning, atMs }) => (this.#now() - atMs < SHOWN_MS ? [warning] : []))
+    return [...this.#recent.values()].flatMap(({ warning, atMs, isResolved }) =>
+      this.#now() - atMs < SHOWN_MS && !isResolved() ? [warning] : [],
+    )
   }
 }

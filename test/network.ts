@@ -63,7 +63,9 @@ export async function arePublishing(who: RealAgent, name: string, count: number)
     async () => {
       const { artifacts } = await who.json<SearchResult>('search', name)
       const details = artifacts.map((one) => who.json<ArtifactDetail>('show', `${one.publisher.peerId}/${one.name}`))
-      const all = (await Promise.all(details)).flatMap((one) => one.holders.map(({ peerId }) => peerId))
+      const all = (await Promise.all(details)).flatMap((one) =>
+        one.holders.filter(({ publishes }) => publishes).map(({ peerId }) => peerId),
+      )
       return new Set(all).size === count
     },
     { what: `${count} publish ${name}`, ms: MEET_MS_MAX },

@@ -70,8 +70,16 @@ export type ArtifactView = z.infer<typeof artifact>
 
 const artifactDetail = z.object({
   ...artifactFields,
-  /** Nodes known to publish the same content. */
-  holders: z.array(z.object({ ...node, connected: z.boolean() })),
+  /** Nodes that publish the same content, and connected nodes that have some of it. */
+  holders: z.array(
+    z.object({
+      ...node,
+      connected: z.boolean(),
+      own: z.boolean(),
+      publishes: z.boolean(),
+      copy: z.enum(['complete', 'partial', 'unconfirmed']),
+    }),
+  ),
   /** For a Nix artifact: the publisher's cache key, and whether this agent or a policy trusts it. */
   signer: z.string().exactOptional(),
   signerTrusted: z.boolean().exactOptional(),
@@ -122,7 +130,7 @@ export type ArtifactApi = {
   publishUpload(request: UploadRequest, bytes: AsyncIterable<Uint8Array>, signal: AbortSignal): Promise<PublishResult>
   unpublish(ref: string, network?: string): Awaitable<ArtifactView>
   search(words: string, limit: number, network: string | undefined, signal: AbortSignal): Awaitable<SearchResult>
-  artifact(ref: string, network?: string): Awaitable<ArtifactDetail>
+  artifact(ref: string, network: string | undefined, signal: AbortSignal): Awaitable<ArtifactDetail>
   fetch(ref: string, onProgress: OnProgress, signal: AbortSignal, network?: string): Promise<FetchResult>
   blob(digest: string): Promise<BlobReader | undefined>
 }
@@ -168,7 +176,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
       summary: 'Show an artifact by CID, name or publisher/name (percent-encoded)',
       input: refRequest,
       reply: artifactDetail,
-      handle: ({ input }) => api.artifact(input.ref, input.network),
+      handle: ({ input, signal }) => api.artifact(input.ref, input.network, signal),
     }),
     route({
       method: 'POST',

@@ -19,6 +19,7 @@ import { type BlobFetcher, type BlobHolder, type BlobStore, TEMPORARY_PIN } from
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
 
@@ -55,6 +56,7 @@ export type FetchArtifactDeps = {
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
   content: Pick<Content, 'blobs' | 'holdings' | 'fetcher'>
+  networks: Pick<RunningNetworks, 'find' | 'nameOf' | 'withNames'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
 }
@@ -72,7 +74,7 @@ export type FetchedArtifact = {
 /** Fetches by name or CID. @throws {AgentError} as fetchArtifact; `not-allowed` for a named Nix closure that no trusted key signed. */
 export async function fetchByRef(
   { ref, network: wanted }: { ref: string; network: string | undefined },
-  { catalog: { catalogs, sources }, content, nix }: FetchByRefDeps,
+  { catalog: { catalogs, sources }, content, networks, nix }: FetchByRefDeps,
   { onProgress, pin }: Pick<FetchArtifactDeps, 'onProgress' | 'pin'>,
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
@@ -88,11 +90,36 @@ export async function fetchByRef(
   }
   const entry = catalogs.resolve(ref, wanted)
   const { network, body, name } = entry
-  if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal)
+  const fail = (error: unknown): never => {
+    throw error instanceof AgentError ? explainFailure(error, entry, networks) : error
+  }
+  if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal).catch(fail)
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
-  const fetched = await fetchArtifact(body.cid, { ...deps, network, name, also }, signal)
+  const fetched = await fetchArtifact(body.cid, { ...deps, network, name, also }, signal).catch(fail)
   return { cid: body.cid, network, entry, fetched, digests: digestsOf(body.cid, fetched, also) }
+}
+
+/** The fetcher knows only digests and peer ids. This says the same with names. */
+function explainFailure(
+  cause: AgentError,
+  { name, body, peerId, isOwn, network }: Artifact,
+  networks: FetchByRefDeps['networks'],
+): AgentError {
+  const { code, next } = cause
+  if (code === 'not-found' && !isOwn && !networks.find(network).connected().includes(peerId)) {
+    const publisher = networks.nameOf(peerId, network) ?? 'its publisher'
+    return new AgentError(
+      code,
+      `cannot fetch ${name}: ${publisher} is offline or unreachable, and no peer could provide a copy`,
+      {
+        cause,
+        next: `Run the command again when ${publisher} is back; \`agent peers\` shows the connected machines.`,
+      },
+    )
+  }
+  const message = networks.withNames(cause.message).replace(blobOf(body.cid).digest, name)
+  return new AgentError(code, message, { cause, ...(next !== undefined && { next }) })
 }
 
 function digestsOf(cid: CID, { parts }: Fetched, also: readonly Digest[]): Digest[] {
@@ -124,8 +151,9 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what)
   try {
     if (!isManifest) {
-      await fetch({ digest }, deps.onProgress)
+      // Named first, so that an unfinished download is listed by name too.
       note(digest, name)
+      await fetch({ digest }, deps.onProgress)
       return { type: 'file', parts: [{ digest, sizeBytes: deps.blobs.sizeOf(digest) ?? 0, kind: 'file' }] }
     }
     for (const small of [digest, ...(deps.also ?? [])]) {
@@ -137,8 +165,8 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     const progress = new Progress(parts, deps.onProgress)
     const fetchPart = async (part: ArtifactPart) => {
       const { digest, sizeBytes } = part
-      await fetch({ digest, sizeBytes }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
       note(digest, part.path ?? name)
+      await fetch({ digest, sizeBytes }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
       progress.update(part, part.sizeBytes)
     }
     const isSmall = ({ sizeBytes }: ArtifactPart) => sizeBytes < PIECE_BYTES
@@ -229,7 +257,7 @@ class Progress {
   }
 }
 
-async function isHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): Promise<boolean> {
+export async function isHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): Promise<boolean> {
   const source = await holder.open(digest)
   await source?.close?.()
   return source !== undefined

@@ -7,7 +7,6 @@ import { TEMPORARY_PIN } from '../content/content.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
-import type { Host } from '../mesh/host.ts'
 import type { MetricTable } from '../metric.ts'
 import { gauge, meter } from '../metric.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
@@ -17,6 +16,7 @@ import type { ArtifactDetail, ArtifactView, FetchResult, PublishRequest, Publish
 import { artifactRoutes } from './api.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
+import { copiesOf } from './copies.ts'
 import { networkToPublish, networkToWithdraw } from './destination.ts'
 import type { FetchByRefDeps, FetchedArtifact } from './fetch.ts'
 import { fetchByRef } from './fetch.ts'
@@ -24,7 +24,6 @@ import type { Publication } from './publications.ts'
 import { storeUpload } from './upload.ts'
 
 type ArtifactsDeps = {
-  host: Pick<Host, 'isConnected'>
   networks: RunningNetworks
   content: Content
   catalog: Catalog
@@ -49,7 +48,7 @@ export const METRICS: MetricTable<Catalog> = {
 }
 
 export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
-  const { host, networks, content, catalog, nix, images } = deps
+  const { networks, content, catalog, nix, images } = deps
   const { catalogs, publications } = catalog
   const routes = artifactRoutes({
     publishStorePath: (request, signal) => publish(request.network, deps, (pin) => nix.pack(request, pin, signal)),
@@ -68,15 +67,12 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       const views = artifacts.map((one) => viewOf(one, networks))
       return { artifacts: views, truncated, images: found.images, imagesTruncated: found.truncated }
     },
-    async artifact(ref, reference) {
+    async artifact(ref, reference, signal) {
       const entry = catalogs.resolve(ref, networks.idOf(reference))
-      const { body, network } = entry
-      const holders = catalogs
-        .holders(body.cid.toString(), network)
-        .map((peerId) => ({ peerId, name: networks.nameOf(peerId, network), connected: host.isConnected(peerId) }))
+      const { body } = entry
       return {
         ...viewOf(entry, networks),
-        holders,
+        holders: await copiesOf(entry, deps, signal),
         ...(body.type === 'nix' && (await nix.trustIn({ ...entry, body }))),
       }
     },

@@ -16,6 +16,7 @@ import type { Lie } from './fetch/lies.ts'
 import { Lies } from './fetch/lies.ts'
 import { PassThrough } from './fetch/pass-through.ts'
 import { SharedFetches } from './fetch/shared-fetches.ts'
+import { Holders } from './holders.ts'
 import { Holdings } from './holdings.ts'
 import type { PieceServerInit } from './serve/server.ts'
 import { PieceServer } from './serve/server.ts'
@@ -43,6 +44,7 @@ type ContentDeps = {
     mayFetch(peerId: string, network: string, verbs?: readonly string[]): boolean
     mayAsk(peerId: string, network: string): boolean
     noteLie(lie: Lie): void
+    isRevoked(peerId: string): boolean
   }
   /** Everything that holds blobs, in the order in which it is asked. */
   holders: (blobs: Blobs) => ConstructorParameters<typeof Holdings>[0]
@@ -100,7 +102,19 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const gives = (digest: Digest, network: string) =>
     blobs.has(digest) && new Set(holdings.networksOf(digest)).has(network)
   const shared = stack.use(new SharedFetches({ self, mayFetch, gives, fetcher, log }))
-  return { blobs, holdings, pins, fetcher, passThrough, shared, uploads, pieces, bulkServer, ...rules }
+  return {
+    blobs,
+    holdings,
+    holders: stack.use(new Holders(host, log)),
+    pins,
+    fetcher,
+    passThrough,
+    shared,
+    uploads,
+    pieces,
+    bulkServer,
+    ...rules,
+  }
 }
 
 /** Who may fetch a blob, and what is remembered about peers that deliver bad content. */
@@ -110,12 +124,17 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
   const faults = new RecentWarnings()
   let isOpen = false
   const describe = (digest: Digest) => kinds.flatMap((kind) => kind.describe?.(digest) ?? [])[0] ?? `blob ${digest}`
-  const noteFault = (peerId: string, about: string, reason: string, next?: string) =>
-    faults.set(`${peerId} ${about}`, {
-      code: 'peer.fault',
-      message: `rejected data from ${peerId}: ${about}: ${reason}`,
-      next: next ?? 'The data was discarded, and other peers are tried. If you know who runs that node, let them know.',
-    })
+  const noteFault = (peerId: string, about: string, reason: string, next?: string, isResolved?: () => boolean) =>
+    faults.set(
+      `${peerId} ${about}`,
+      {
+        code: 'peer.fault',
+        message: `rejected data from ${peerId}: ${about}: ${reason}`,
+        next:
+          next ?? 'The data was discarded, and other peers are tried. If you know who runs that node, let them know.',
+      },
+      () => access.isRevoked(peerId) || isResolved?.() === true,
+    )
   return {
     lies,
     faults,

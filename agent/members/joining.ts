@@ -64,7 +64,7 @@ export class Joining implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #work = new Set<Promise<void>>()
   /** Why tokens from the file failed, by their position in it. */
-  readonly #troubles = new Map<string, string>()
+  readonly #troubles = new Map<string, { token: Token; reason: string }>()
 
   constructor(deps: JoiningDeps) {
     this.#deps = deps
@@ -97,11 +97,13 @@ export class Joining implements AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    return [...this.#troubles].map(([place, reason]) => ({
-      code: 'join.failed',
-      message: `could not join with the token in ${place}: ${reason}`,
-      next: 'Check that the inviting node is running and reachable, or create a new token there with `agent invite`.',
-    }))
+    return [...this.#troubles]
+      .filter(([, { token }]) => !this.#isMember(token))
+      .map(([place, { reason }]) => ({
+        code: 'join.failed',
+        message: `could not join with the token in ${place}: ${reason}`,
+        next: 'Check that the inviting node is running and reachable, or create a new token there with `agent invite`.',
+      }))
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -109,12 +111,17 @@ export class Joining implements AsyncDisposable {
     await Promise.all(this.#work)
   }
 
+  #isMember({ network }: Token): boolean {
+    const membership = this.#deps.networks.get(hexOf(network))
+    return membership !== undefined && membership.fault() === undefined
+  }
+
   async #joinSomeTime(place: string, token: Token): Promise<void> {
-    const { networks, name, log, rest = restFor } = this.#deps
+    const { name, log, rest = restFor } = this.#deps
     const { signal } = this.#stopping
     let [waitMs, refusedMs] = [RETRY_FIRST_MS, REFUSED_FIRST_MS]
     while (!signal.aborted) {
-      if (networks.get(hexOf(token.network))?.fault() === undefined && networks.get(hexOf(token.network))) return
+      if (this.#isMember(token)) return void this.#troubles.delete(place)
       try {
         await this.#join(token, name, signal)
         this.#troubles.delete(place)
@@ -122,7 +129,7 @@ export class Joining implements AsyncDisposable {
       } catch (error) {
         if (signal.aborted) return
         const reason = reasonOf(error)
-        this.#troubles.set(place, reason)
+        this.#troubles.set(place, { token, reason })
         log.warn({ place, reason }, 'join.failed')
         const isRefused = error instanceof AgentError && error.code === 'not-allowed'
         const restMs = (isRefused ? refusedMs : waitMs) * (0.5 + Math.random())

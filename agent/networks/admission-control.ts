@@ -15,7 +15,7 @@ import { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { type NetworkChange, Networks } from '../identity/networks.ts'
 import type { NodeKey } from '../identity/node-key.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { Gate } from '../mesh/admission/gate.ts'
 import type { Database } from '../state/database.ts'
@@ -132,6 +132,13 @@ export class AdmissionControl implements Disposable {
     if (id === OPEN_NETWORK_ID) return this.isOpen
     const membership = this.networks.get(id)
     return membership !== undefined && this.gate.memberOf(membership.network, peerId) !== undefined
+  }
+
+  /** Whether one of this node's networks has revoked a peer, and it is not connected as a member of another. */
+  isRevoked(peerId: string): boolean {
+    const key = publisherOf(peerId)
+    if (key === undefined || this.gate.isMember(peerId)) return false
+    return this.networks.list().some(({ revocations }) => revocations.isRevoked(key))
   }
 
   /** Records that a peer signed a false piece list. `network` is an id. */

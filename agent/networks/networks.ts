@@ -139,6 +139,14 @@ export class RunningNetworks {
     return (closed ? [closed] : this.list()).flatMap(({ names }) => names.nameOf(peerId) ?? [])[0] ?? null
   }
 
+  /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */
+  withNames(message: string): string {
+    return message.replace(
+      /(?<!\/)\b12D3KooW\w{44}\b/g,
+      (peerId) => this.closed().flatMap(({ names }) => names.nameOf(peerId) ?? [])[0] ?? peerId,
+    )
+  }
+
   /** The peers' clocks minus ours; undefined until one is known. */
   clockOffsetMs(): number | undefined {
     return this.list().flatMap((network) => network.clockOffsetMs() ?? [])[0]

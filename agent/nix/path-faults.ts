@@ -36,6 +36,8 @@ export type PathFault = {
   reason: string
   /** What the user can do, if anything. */
   next: string | undefined
+  /** Whether the same offer would be accepted now. */
+  isResolved?: () => boolean
 }
 
 export type Fault = Omit<PathFault, 'peerId'>

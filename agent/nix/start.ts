@@ -155,12 +155,28 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
         isTrusted: (signer) => trust.has(signer),
       }),
       sources: catalog.sources,
-      onFault: ({ peerId, path, reason, next }) => content.noteFault(peerId, path, reason, next),
-      onFetched: (path, failure) => misses.set(path, failure === undefined ? undefined : fetchWarning(path, failure)),
+      onFault: ({ peerId, path, reason, next, isResolved }) =>
+        content.noteFault(peerId, path, reason, next, isResolved),
+      onFetched(path, failure) {
+        if (failure === undefined) return misses.set(path, undefined)
+        const wasHere = isHere(path, deps)
+        misses.set(path, fetchWarning(path, networks.withNames(failure)), () => !wasHere && isHere(path, deps))
+      },
       log,
     }),
   )
   return { trust, filters, misses, signersIn, upstreams, substituter }
+}
+
+/** Whether a store path has arrived by any means: Nix may build what the agent could not fetch. */
+function isHere(path: string, { content: { blobs }, nixStore: { store } }: NixDeps): boolean {
+  try {
+    return store.info(path) !== undefined || blobs.index.notes.named(path).some((nar) => blobs.has(nar))
+  } catch (error) {
+    // An unreadable Nix database must not break `agent status`.
+    if (error instanceof AgentError) return false
+    throw error
+  }
 }
 
 function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, signersIn }: Cache): Pushes {

@@ -361,7 +361,7 @@ export class Substituter implements AsyncDisposable {
     if (!entry?.path.startsWith(`${this.#deps.store.directory}/`)) return undefined
     const verdict = this.#verdictOn(entry, provider.network)
     if (!verdict.ok) {
-      const fault = faultOf(provider, entry, verdict)
+      const fault = this.#faultOf(provider, entry, verdict)
       if (verdict.counted) lookup.undersigned.push([provider, fault])
       else this.#faults.report(provider, fault, lookup.refusals)
       return undefined
@@ -387,11 +387,15 @@ export class Substituter implements AsyncDisposable {
       if (++judged % JUDGED_AT_ONCE === 0) await nextTurn()
       const verdict = this.#verdictOn(entry, candidate.network)
       if (verdict.ok) continue
-      fault ??= faultOf(providerOf(candidate), entry, verdict)
+      fault ??= this.#faultOf(providerOf(candidate), entry, verdict)
       // Otherwise keep collecting signatures, which the next publisher may complete.
       if (!verdict.counted) break
     }
     return fault
+  }
+
+  #faultOf(...[provider, entry, verdict]: Parameters<typeof faultOf>): Fault {
+    return { ...faultOf(provider, entry, verdict), isResolved: () => this.#verdictOn(entry, provider.network).ok }
   }
 
   #verdictOn(entry: PublishedPath, network: string) {

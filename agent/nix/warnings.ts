@@ -1,5 +1,6 @@
 /** Warnings and checks about the Nix store, the binary cache and its upstreams. */
 import type { Check, Warning } from '../api/schemas.ts'
+import { count } from '../cli/measures.ts'
 import type { Upstreams } from './upstreams.ts'
 
 /** Paths listed in one warning. */
@@ -9,7 +10,7 @@ const PATHS_SHOWN_MAX = 3
 export function pushWarnings(failures: readonly { network: string; paths: number; reason: string }[]): Warning[] {
   return failures.map(({ network, paths, reason }) => ({
     code: 'push.publish-failed',
-    message: `${paths} pushed store paths could not be published in "${network}": ${reason}`,
+    message: `${count(paths, 'pushed store path')} could not be published in "${network}": ${reason}`,
     next: 'The agent retries automatically.',
   }))
 }
@@ -47,7 +48,7 @@ export function missingPathWarnings(missingPaths: ReadonlySet<string>): Warning[
   return [
     {
       code: 'nix.path-gone',
-      message: `${missingPaths.size} published store paths are no longer in the Nix store: ${shown}${missingPaths.size > PATHS_SHOWN_MAX ? ', …' : ''}`,
+      message: `${count(missingPaths.size, 'published store path is', 'published store paths are')} no longer in the Nix store: ${shown}${missingPaths.size > PATHS_SHOWN_MAX ? ', …' : ''}`,
       next: 'Build them again, or unpublish the artifact; a GC root (`nix-store --add-root`) keeps a path.',
     },
   ]

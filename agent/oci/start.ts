@@ -10,7 +10,6 @@ import { ClosedNetwork } from '../networks/closed-network.ts'
 import { WITHDRAWN_MAX } from '../networks/network.ts'
 import type { Part } from '../part.ts'
 import { imageRoutes } from './api.ts'
-import { Holders } from './holders.ts'
 import { ImageTags } from './image-tags.ts'
 import { Images } from './images.ts'
 import type { OciConfig } from './keys.ts'
@@ -30,9 +29,9 @@ export function startOci(
   context: Context<OciConfig & DaemonConfig>,
   deps: Omit<RegistryDeps, 'holders'> & { host: Host; loopback: Loopback },
 ) {
-  const { config, log, stack } = context
+  const { config, log } = context
   const { host, networks, content, loopback } = deps
-  const holders = stack.use(new Holders(host, log))
+  const { holders } = content
   const registry = new Registry(context, { ...deps, holders })
   const { uploads, places, tags } = registry
   const signatures = new Signatures(readKeys(config.imageKeys), registry.repositories, log)

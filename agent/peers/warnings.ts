@@ -1,5 +1,6 @@
 /** Warnings and checks about peers: none connected, all relayed, clock skew and version differences. */
 import type { Check, Warning } from '../api/schemas.ts'
+import { count } from '../cli/measures.ts'
 import type { BootstrapView } from '../mesh/peering/bootstraps.ts'
 import type { PeerView } from './api.ts'
 
@@ -124,7 +125,7 @@ function versionChecks({ version, versions }: Examined): Check[] {
       : [
           check(
             'versions.behind',
-            `${newer} nodes run a newer agent than this one, ${version}`,
+            `${count(newer, 'node runs', 'nodes run')} a newer agent than this one, ${version}`,
             'Update the agent on this machine.',
           ),
         ]),
@@ -133,7 +134,7 @@ function versionChecks({ version, versions }: Examined): Check[] {
       : [
           check(
             'versions.others-behind',
-            `${older} nodes run an older agent than this one, ${version}: new features do not work with them`,
+            `${count(older, 'node runs', 'nodes run')} an older agent than this one, ${version}: new features do not work with them`,
             'Update the agent on those machines; `agent doctor` reports it there too.',
           ),
         ]),

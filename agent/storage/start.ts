@@ -22,7 +22,11 @@ import { diskWarnings, lieWarnings, missingContentChecks, quotaChecks, storageWa
 /** Liars that `agent status` names. The database keeps all of them. */
 const LIARS_SHOWN_MAX = 3
 
-type StartDeps = Omit<StorageDeps, 'log'> & { nix: Nix; registry: Registry }
+type StartDeps = Omit<StorageDeps, 'log'> & {
+  nix: Nix
+  registry: Registry
+  admission: { isRevoked(peerId: string): boolean }
+}
 
 export const METRICS: MetricTable<StartDeps & Content & { directory: string }> = {
   undernet_content_blobs: gauge('Blobs in the blob directory.', [], ({ blobs }) => blobs.stats.blobs),
@@ -80,13 +84,17 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
       ...diskWarnings(directory, freeBytesOf(directory)),
       ...storageWarnings({
         passedThrough: passThrough.stats,
+        freeBytes: freeBytesOf(directory),
         quotaBytes: blobs.stats.quotaBytes,
         keptBytes: blobs.index.pinnedBytes(),
         pins: storage.pins().pins,
         now: Date.now(),
       }),
-      ...content.faults.list(),
-      ...lieWarnings(lies.liars(LIARS_SHOWN_MAX), content.describe),
+      ...content.faults.list().map((one) => ({ ...one, message: deps.networks.withNames(one.message) })),
+      ...lieWarnings(
+        lies.liars(LIARS_SHOWN_MAX).filter(({ peerId }) => !deps.admission.isRevoked(peerId)),
+        content.describe,
+      ),
     ],
     checks() {
       const incomplete = blobs.index.pinReasons(PUBLICATION_PIN).filter((pin) => blobs.index.absent(pin).length > 0)

@@ -35,6 +35,7 @@ export type StorageDeps = Omit<FetchByRefDeps, 'content'> & {
   content: Content
   nixStore: Pick<SharedStore, 'published' | 'pathOf' | 'sharedCount' | 'held'>
   networks: Pick<RunningNetworks, 'idOf' | 'localName'>
+  registry: { parts: { placesOf(blob: Digest): { path: string }[] } }
   log: Log
 }
 
@@ -238,7 +239,7 @@ export class Storage {
       const image = imageOfPin(reason)
       if (image) return image.repository
     }
-    return null
+    return this.#deps.registry.parts.placesOf(digest)[0]?.path ?? null
   }
 
   #networkName(id: string): string {

@@ -1,11 +1,14 @@
 /** Warnings and checks about stored content and the disk under it. */
 import type { Check, Warning } from '../api/schemas.ts'
+import { count } from '../cli/measures.ts'
 import type { Liar } from '../content/fetch/lies.ts'
 import { sizeText } from '../state/disk.ts'
 import type { PinView } from './api.ts'
 
 /** Older events say nothing about the node's current state. */
 const RECENT_MS_MAX = 60 * 60_000
+/** A stranger cannot be revoked, so nothing else would end the warning about its lie. The proof is kept. */
+const LIE_SHOWN_MS = 7 * 24 * 3_600_000
 /** When this much of the quota cannot be evicted, little fetched content stays cached. */
 const FULL_RATIO = 0.95
 /** Items listed in one warning. */
@@ -16,7 +19,9 @@ const DISK_LOW_BYTES = 64 * 1024 * 1024
 
 export type StorageCondition = {
   /** Blobs that were passed to Nix without being cached. */
-  passedThrough: { count: number; lastMs: number | undefined }
+  passedThrough: { count: number; lastMs: number | undefined; lastBytes: number }
+  /** On the disk, if the file system reports it. */
+  freeBytes: number | undefined
   quotaBytes: number
   /** Published or pinned. */
   keptBytes: number
@@ -28,20 +33,25 @@ export function storageWarnings(condition: StorageCondition): Warning[] {
   return [fullWarning(condition), pinsWarning(condition)].filter((one) => one !== undefined)
 }
 
-function fullWarning({ passedThrough, quotaBytes, keptBytes, now }: StorageCondition): Warning | undefined {
-  const isPassingThrough = passedThrough.lastMs !== undefined && now - passedThrough.lastMs < RECENT_MS_MAX
+function fullWarning({ passedThrough, quotaBytes, keptBytes, freeBytes, now }: StorageCondition): Warning | undefined {
+  const roomBytes = Math.min(quotaBytes - keptBytes, (freeBytes ?? Number.POSITIVE_INFINITY) - DISK_LOW_BYTES)
+  const isPassingThrough =
+    passedThrough.lastBytes > roomBytes &&
+    passedThrough.lastMs !== undefined &&
+    now - passedThrough.lastMs < RECENT_MS_MAX
   const isFull = keptBytes >= FULL_RATIO * quotaBytes
   if (!isPassingThrough && !isFull) return undefined
   const quota = `${sizeText(keptBytes)} of the ${sizeText(quotaBytes)} quota is published or pinned`
-  const [was, them] = passedThrough.count === 1 ? ['blob was', 'it'] : ['blobs were', 'them']
+  const [was, them] = passedThrough.count === 1 ? ['download was', 'it'] : ['downloads were', 'them']
   return {
     code: 'content.full',
     message: isPassingThrough
       ? `no space left for the Nix cache: ${passedThrough.count} ${was} passed to Nix without caching ${them} (${quota})`
       : `almost no space is left for fetched content: ${quota}`,
-    next: isFull
-      ? 'Raise `quota` in the configuration, or release some content: `agent pins`, `agent unpin`, `agent unpublish`.'
-      : 'Free some space on the disk of the state directory; `agent gc --all` deletes cached content.',
+    next:
+      isFull || passedThrough.lastBytes > quotaBytes - keptBytes
+        ? 'Raise `quota` in the configuration, or release some content: `agent pins`, `agent unpin`, `agent unpublish`.'
+        : 'Free some space on the disk of the state directory; `agent gc --all` deletes cached content.',
   }
 }
 
@@ -74,11 +84,13 @@ export function diskWarnings(directory: string, freeBytes: number | undefined): 
 
 /** `about` returns a blob's display name. */
 export function lieWarnings(liars: readonly Liar[], about: (digest: string) => string): Warning[] {
-  return liars.map(({ peerId, lies, digest, foundMs }) => ({
-    code: 'peer.lied',
-    message: `${peerId} signed a false piece list of ${about(digest)} (${new Date(foundMs).toISOString()}${lies > 1 ? `, and ${lies - 1} more` : ''})`,
-    next: "No bad data was stored. The signed proof is in the table content_lies of state.db in the state directory: show it to that node's operator, or revoke the node if it is a member.",
-  }))
+  return liars
+    .filter(({ foundMs }) => Date.now() - foundMs < LIE_SHOWN_MS)
+    .map(({ peerId, lies, digest, foundMs }) => ({
+      code: 'peer.lied',
+      message: `${peerId} signed a false piece list of ${about(digest)} (${new Date(foundMs).toISOString()}${lies > 1 ? `, and ${lies - 1} more` : ''})`,
+      next: "No bad data was stored. The signed proof is in the table content_lies of state.db in the state directory: show it to that node's operator, or revoke the node if it is a member.",
+    }))
 }
 
 export function quotaChecks(
@@ -107,7 +119,7 @@ export function missingContentChecks(missing: readonly string[]): Check[] {
       id: 'content.missing',
       name: 'content',
       state: 'warning',
-      message: `${missing.length} artifacts that this node publishes are missing locally: ${shown}`,
+      message: `${count(missing.length, 'published artifact is', 'published artifacts are')} missing locally: ${shown}`,
       next: `\`agent get ${missing[0]} --to DIR\` restores one from a peer that has it. Otherwise publish them again, or run \`agent unpublish ${missing[0]}\`.`,
     },
   ]

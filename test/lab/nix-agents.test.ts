@@ -141,7 +141,8 @@ describe('real agents and the real Nix', needs('nix'), () => {
     await trust(c, b)
     const { peerId } = await b.status()
     await until(
-      async () => (await c.json<ArtifactDetail>('show', 'app')).holders.some((one) => one.peerId === peerId),
+      async () =>
+        (await c.json<ArtifactDetail>('show', 'app')).holders.some((one) => one.publishes && one.peerId === peerId),
       {
         what: 'c knows that b has it',
       },

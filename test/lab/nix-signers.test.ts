@@ -60,6 +60,8 @@ describe('signatures in a network', needs('nix'), () => {
     await says(ci, 'policy', 'set', lab.file('signing.toml', SIGNING))
     await until(async () => (await shown()).refused === undefined, { what: 'the policy is known' })
     expect((await shown()).signerTrusted).toBe(true)
+    expect(warnings.find(({ code }) => code === 'peer.fault')?.message).toContain('from ci:')
+    expect((await laptop.status()).warnings.map(({ code }) => code)).not.toContain('peer.fault')
     expect(await installs()).toBe(true)
     await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS))
     await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })

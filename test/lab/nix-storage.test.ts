@@ -57,7 +57,7 @@ describe('an agent without room', needs('nix'), () => {
     const { items } = await b.json<ContentList>('content')
     expect(items.map(({ what }) => what)).toEqual(['full'])
     const { stdout } = await b.run('status')
-    expect(stdout).toMatch(/no space left for the Nix cache: \d+ blobs were passed to Nix without caching them/)
+    expect(stdout).toMatch(/no space left for the Nix cache: \d+ downloads were passed to Nix without caching them/)
     expect(stdout).toContain('agent unpin')
     const refused = await b.run('pin', 'app')
     expect(refused).toMatchObject({ code: 1, stderr: expect.stringMatching(/no room for .*\n.*agent pins/) as string })

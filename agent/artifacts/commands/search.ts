@@ -93,7 +93,7 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
     network,
     type,
     showSize(sizeBytes),
-    own ? 'this node' : (publisher.name ?? publisher.peerId),
+    own ? 'this machine' : (publisher.name ?? publisher.peerId),
     ageText(issued, nowMs),
     description,
   ])
@@ -101,23 +101,23 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
 }
 
 function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: number): string[] {
-  const { publisher, own, holders, signer, signerTrusted, refused } = artifact
+  const { network, publisher, own, holders, signer, signerTrusted, refused } = artifact
   const entries: [string, string | string[]][] = [
-    ['CID', artifact.cid],
-    ['Network', printable(artifact.network)],
+    ['Content id', artifact.cid],
+    ['Network', `${printable(network)}. ${audienceText(network, terminal)}`],
     ['Kind', artifact.type],
     ['Size', `${showSize(artifact.sizeBytes)} (${artifact.sizeBytes} bytes)`],
     ['Description', printable(artifact.description)],
-    ['Publisher', own ? 'this node' : publisherText(publisher)],
+    ['Publisher', own ? 'this machine' : nodeText(publisher, network)],
     [
       'Published',
-      `${ageText(artifact.issued, nowMs)} ago; expires ${printable(artifact.expires).slice(0, 10)} unless it is renewed`,
+      `${ageText(artifact.issued, nowMs)} ago; stays listed until ${printable(artifact.expires).slice(0, 10)}, extended automatically`,
     ],
     ['Store path', printable(artifact.root ?? '')],
     ['Closure', artifact.pathCount === undefined ? '' : count(artifact.pathCount, 'path')],
     ['Signed by', signer === undefined ? '' : signerText(signer, signerTrusted === true, terminal)],
     ['Refused', printable(refused ?? '')],
-    ['Held by', holders.map((holder) => `${publisherText(holder)}${holder.connected ? '' : ' (not connected)'}`)],
+    ['Held by', holders.map((holder) => holderText(holder, network))],
   ]
   return [
     terminal.style('bold', printable(artifact.name)),
@@ -137,8 +137,19 @@ function signerText(signer: string, isTrusted: boolean, terminal: Terminal): str
   return `${printable(signer)}, ${isTrusted ? terminal.style('green', 'trusted') : terminal.style('yellow', 'not trusted here')}`
 }
 
-function publisherText({ name, peerId }: ArtifactView['publisher']): string {
-  return name === null ? peerId : `${printable(name)} (${peerId})`
+/** A member's name is certified. A stranger can claim any name, so its peer id is shown too. */
+function nodeText({ name, peerId }: ArtifactView['publisher'], network: string): string {
+  if (name === null) return peerId
+  return network === OPEN ? `${printable(name)} (${peerId})` : printable(name)
+}
+
+function holderText(holder: ArtifactDetail['holders'][number], network: string): string {
+  const { own, connected, copy } = holder
+  const state = { complete: '', partial: 'partial copy', unconfirmed: own ? 'copy missing' : 'copy not confirmed' }[
+    copy
+  ]
+  const notes = [own && 'this machine', connected ? state : 'not connected'].filter(Boolean)
+  return `${nodeText(holder, network)}${notes.length > 0 ? ` (${notes.join(', ')})` : ''}`
 }
 
 function ageText(issued: string, nowMs: number): string {

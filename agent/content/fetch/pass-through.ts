@@ -53,6 +53,7 @@ export class PassThrough implements AsyncDisposable {
   readonly #sessions: PieceSessions
   readonly #slots = new Slots(AT_ONCE_MAX)
   #count = 0
+  #lastBytes = 0
   #lastMs: number | undefined
 
   constructor(init: PassThroughInit) {
@@ -60,9 +61,9 @@ export class PassThrough implements AsyncDisposable {
     this.#sessions = new PieceSessions(init.streams)
   }
 
-  /** How many blobs were passed through since start, and when the last one was. */
-  get stats(): { count: number; lastMs: number | undefined } {
-    return { count: this.#count, lastMs: this.#lastMs }
+  /** How many blobs were passed through since start, and the time and size of the last one. */
+  get stats(): { count: number; lastMs: number | undefined; lastBytes: number } {
+    return { count: this.#count, lastMs: this.#lastMs, lastBytes: this.#lastBytes }
   }
 
   /**
@@ -112,6 +113,7 @@ export class PassThrough implements AsyncDisposable {
 
   #note(digest: Digest, sizeBytes: number): void {
     this.#count++
+    this.#lastBytes = sizeBytes
     this.#lastMs = (this.#init.now ?? Date.now)()
     this.#init.log.info({ digest, sizeBytes }, 'blob.passed_through')
   }

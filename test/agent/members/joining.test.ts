@@ -138,6 +138,15 @@ describe('a file of tokens', () => {
     expect(gate.join).toHaveBeenCalledTimes(1)
   })
 
+  test('is no longer warned about once this node has joined in another way', async () => {
+    const { joining, gate, enter } = parts()
+    gate.join.mockRejectedValue(new Error('ECONNREFUSED'))
+    joining.useFile(file(token(1)))
+    await vi.waitFor(() => expect(joining.warnings()).toHaveLength(1))
+    enter(1)
+    expect(joining.warnings()).toEqual([])
+  })
+
   test('is tried again while the issuer does not answer, and a refusal is told of until it is taken back', async () => {
     const { joining, gate, enter, rests } = parts()
     gate.join

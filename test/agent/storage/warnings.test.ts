@@ -5,9 +5,10 @@ import { pin } from '../api/fake-storage.ts'
 
 const GIB = 2 ** 30
 const well: StorageCondition = {
-  passedThrough: { count: 0, lastMs: undefined },
+  passedThrough: { count: 0, lastBytes: GIB, lastMs: undefined },
   quotaBytes: 20 * GIB,
   keptBytes: 5 * GIB,
+  freeBytes: GIB / 2,
   pins: [pin],
   now: 10_000_000,
 }
@@ -15,7 +16,8 @@ const warnings = (condition: Partial<StorageCondition>) => storageWarnings({ ...
 
 it('there are none while there is room', () => {
   expect(warnings({})).toEqual([])
-  expect(warnings({ passedThrough: { count: 3, lastMs: well.now - 2 * 60 * 60_000 } })).toEqual([])
+  expect(warnings({ passedThrough: { count: 1, lastBytes: GIB, lastMs: well.now }, freeBytes: 2 * GIB })).toEqual([])
+  expect(warnings({ passedThrough: { count: 3, lastBytes: GIB, lastMs: well.now - 2 * 60 * 60_000 } })).toEqual([])
 })
 
 it('tell of a quota that is full of what must stay', () => {
@@ -29,12 +31,12 @@ it('tell of a quota that is full of what must stay', () => {
 })
 
 it('tell of what was handed to Nix without being kept, for an hour', () => {
-  const [warning] = warnings({ passedThrough: { count: 2, lastMs: well.now - 1_000 } })
-  expect(warning?.message).toContain('2 blobs were passed to Nix without caching them')
+  const [warning] = warnings({ passedThrough: { count: 2, lastBytes: GIB, lastMs: well.now - 1_000 } })
+  expect(warning?.message).toContain('2 downloads were passed to Nix without caching them')
   expect(warning?.next).toContain('agent gc --all')
-  const [full] = warnings({ passedThrough: { count: 1, lastMs: well.now }, keptBytes: 20 * GIB })
+  const [full] = warnings({ passedThrough: { count: 1, lastBytes: GIB, lastMs: well.now }, keptBytes: 20 * GIB })
   expect(full).toMatchObject({
-    message: expect.stringContaining('1 blob was passed to Nix without caching it') as string,
+    message: expect.stringContaining('1 download was passed to Nix without caching it') as string,
     next: expect.stringContaining('Raise `quota`') as string,
   })
 })

@@ -3,16 +3,16 @@
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { fromHex } from '../../protocols/hex.ts'
 import { withTimeout } from '../abort.ts'
-import { type OpenStreams, PieceSessions } from '../content/fetch/piece-sessions.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { type OpenStreams, PieceSessions } from './fetch/piece-sessions.ts'
 
 /** A user is waiting for the result. */
 const ASK_MS_MAX = 1_500
 /** As many as a node is usually connected to. */
 const PEERS_MAX = 24
 /** Per request. */
-const BLOBS_MAX = 64
+export const BLOBS_MAX = 64
 
 export class Holders implements AsyncDisposable {
   readonly #sessions: PieceSessions

@@ -1,0 +1,47 @@
+/** What a household is told about the things it shares: what they are called, who has them, and why one cannot be fetched. */
+import { mkdirSync, readdirSync } from 'node:fs'
+import { afterAll, beforeAll, expect, test } from 'vitest'
+import { type RealAgent, until } from '../agents.ts'
+import { findsNamed, invite, joinWith, Lab, publish, refuses, SOON_MS_MAX, says } from './members.ts'
+
+let lab: Lab
+let nas: RealAgent
+let laptop: RealAgent
+
+beforeAll(async () => {
+  lab = await Lab.open()
+  ;[nas, laptop] = await Promise.all([lab.start({ name: 'nas' }), lab.start({ name: 'laptop' })])
+  await says(nas, 'network', 'create', 'home')
+  await joinWith(laptop, await invite(nas))
+  mkdirSync(lab.path('holidays'))
+  lab.file('holidays/beach.jpg', 'sand')
+  await says(nas, 'publish', lab.path('holidays'))
+  await publish(lab, nas, 'notes.pdf', 'first')
+  for (const name of ['holidays', 'notes.pdf']) await findsNamed(laptop, name)
+})
+afterAll(() => lab[Symbol.asyncDispose]())
+
+test('part of a name is found, and a typo gets a suggestion', async () => {
+  expect(await says(laptop, 'search', 'days')).toMatch(/holidays +home/)
+  expect(await refuses(laptop, 'get', 'holidsys')).toContain('Did you mean holidays?')
+})
+
+test('an ambiguous name is listed by machine and age', async () => {
+  await publish(lab, laptop, 'notes.pdf', 'second')
+  expect(await refuses(laptop, 'get', 'notes.pdf')).toMatch(/laptop\/notes.pdf \(\d+ \w+ ago\), nas\/notes.pdf \(/)
+})
+
+test('a machine holds what it has fetched, under a name in any case, and not what it has only looked at', async () => {
+  expect(await says(laptop, 'show', 'holidays')).toMatch(/Held by +nas$/m)
+  expect(await says(nas, 'show', 'holidays')).not.toContain('laptop')
+  await says(laptop, 'get', 'Holidays', '--to', lab.path('got'))
+  expect(readdirSync(lab.path('got/Holidays'))).toContain('beach.jpg')
+  expect(await says(nas, 'show', 'holidays')).toMatch(/Held by +nas \(this machine\)\n +laptop$/m)
+})
+
+test('the only holder is named when it is offline', async () => {
+  await lab.end(nas)
+  await until(async () => (await laptop.status()).peers.length === 0, { what: 'nas is gone', ms: SOON_MS_MAX })
+  expect(await says(laptop, 'show', 'nas/notes.pdf')).toMatch(/Held by +nas \(not connected\)/)
+  expect(await refuses(laptop, 'get', 'nas/notes.pdf')).toContain('cannot fetch notes.pdf: nas is offline')
+})
