@@ -2,6 +2,8 @@
 
 /** Bounds the work; a longer word is not a misspelled key. */
 const WORD_LENGTH_MAX = 64
+/** Beyond this, it is another word. */
+const TYPOS_MAX = 3
 
 /** The word of `known` (at least one) with the smallest edit distance, the first of them on a tie. */
 export function nearest(word: string, known: readonly string[]): string {
@@ -9,6 +11,14 @@ export function nearest(word: string, known: readonly string[]): string {
   const ranked = known.map((one) => ({ one, distance: editDistance(asKey, one.toLowerCase()) }))
   ranked.sort((a, b) => a.distance - b.distance)
   return ranked[0]?.one as string
+}
+
+/** The word of `known` that `word` may be a typo of: at most half of its letters differ, and at most three. */
+export function intended(word: string, known: readonly string[]): string | undefined {
+  const [best] = known
+    .map((one) => ({ one, distance: editDistance(word, one) }))
+    .sort((a, b) => a.distance - b.distance)
+  return best && best.distance <= Math.min(TYPOS_MAX, Math.ceil(word.length / 2)) ? best.one : undefined
 }
 
 /** Levenshtein distance, computed one row at a time. */

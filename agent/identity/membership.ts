@@ -32,6 +32,7 @@ import { type StatementSigner, sameBytes } from '../../protocols/membership/stat
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import type { NetworkRows, StatementKind } from './network-rows.ts'
+import { peerIdOf } from './peer-id.ts'
 
 /**
  * The newest policy from the root and from each delegation is kept as a fallback in case an issuer is revoked. Few members may set
@@ -189,11 +190,20 @@ export class Membership {
 
   /** Evaluates the policy with both members' current labels. All of the agent's policy checks go through here. */
   decide(from: Judged, to: Judged, verb: string): Decision {
-    const [one, other] = [from, to].map((member) => ({ name: member.name, labels: this.labelsOf(member) })) as [
-      Subject,
-      Subject,
-    ]
-    return decide(this.policy?.statement, one, other, verb)
+    return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
+  }
+
+  /** A member as the policy sees it. The peer id is computed on demand, since few rules need it. */
+  subjectOf(member: Judged): Subject {
+    let peerId: string | undefined
+    return {
+      name: member.name,
+      labels: this.labelsOf(member),
+      get peerId() {
+        peerId ??= peerIdOf(member.key)
+        return peerId
+      },
+    }
   }
 
   /**

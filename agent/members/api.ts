@@ -154,6 +154,8 @@ const setPolicyRequest = z.strictObject({
   text: z.string().max(POLICY_TEXT_LENGTH_MAX),
   /** The version to replace. The request fails with `taken` if another is in force. */
   replaces: count.exactOptional(),
+  /** `text` is the policy's `previous`: take the last change off the history instead of adding one. */
+  undo: z.boolean().exactOptional(),
 })
 export type SetPolicyRequest = z.infer<typeof setPolicyRequest>
 
@@ -361,6 +363,8 @@ const policyView = z.object({
   version: count,
   /** TOML, as accepted by `PUT policy`. */
   text: z.string(),
+  /** The policy that it replaced, if that change was made on this node. */
+  previous: z.string().exactOptional(),
   issued: time,
   issuer: signer,
 })
@@ -372,7 +376,6 @@ const policyCheck = z.object({
   mistakes: z.array(z.string()),
 })
 export type PolicyCheck = z.infer<typeof policyCheck>
-export type GrantView = PolicyCheck['grants'][number]
 
 const explanation = z.object({
   network: z.string(),

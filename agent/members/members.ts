@@ -52,6 +52,7 @@ import type {
   SetPolicyRequest,
 } from './api.ts'
 import type { Joining } from './joining.ts'
+import type { PolicyHistory } from './policy-history.ts'
 import { iso, type Known, MembershipViews } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
@@ -70,6 +71,7 @@ export type MembershipParts = {
   issuer: Issuer
   invitations: Invitations
   joining: Joining
+  history: PolicyHistory
   audit: Audit
   gate: Gate
   host: Pick<Host, 'peerId' | 'isConnected'>
@@ -343,18 +345,20 @@ export class MemberRequests {
       })
     }
     const { version, grants, issued, issuer } = policy.statement
-    const text = formatPolicy(grants)
+    const previous = this.#parts.history.before(membership.id, grants)
+    const text = formatPolicy(grants, (peerId) => this.#closed(membership)?.members.get(peerId)?.name)
     return {
       network: membership.name,
       version,
       text,
+      ...(previous && { previous: formatPolicy(previous) }),
       issued: iso(issued),
       issuer: this.#views.signer(membership, issuer),
     }
   }
 
-  setPolicy({ network, text, replaces }: SetPolicyRequest): PolicyView {
-    const { issuer } = this.#parts
+  setPolicy({ network, text, replaces, undo }: SetPolicyRequest): PolicyView {
+    const { issuer, history } = this.#parts
     const membership = this.#meant(network)
     const { grants, mistakes } = this.checkPolicy(text)
     if (mistakes.length > 0) throw new AgentError('usage', `the policy has mistakes:\n${mistakes.join('\n')}`)
@@ -363,7 +367,10 @@ export class MemberRequests {
       throw new AgentError('taken', `version ${present ?? 'none'} of the policy is now in force, not ${replaces}`, {
         next: 'Review it with `agent policy show`, then set yours again.',
       })
+    const before = membership.policy?.statement.grants
     issuer.setPolicy(membership, grants)
+    if (undo) history.pop(membership.id)
+    else if (before !== undefined) history.push(membership.id, before, grants)
     return this.policy(membership.id)
   }
 

@@ -14,6 +14,7 @@ import { Joining } from './joining.ts'
 import type { MembersConfig } from './keys.ts'
 import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
+import { PolicyHistory } from './policy-history.ts'
 import { networkWarnings, roomWarnings, syncWarnings } from './warnings.ts'
 
 type MembersDeps = Pick<Mesh, 'host' | 'traversal'> &
@@ -49,12 +50,23 @@ export const METRICS: MetricTable<Metered> = {
   ),
 }
 
-export function startMembers({ config, log }: Context<MembersConfig & DaemonConfig>, deps: MembersDeps) {
+export function startMembers({ config, db, log }: Context<MembersConfig & DaemonConfig>, deps: MembersDeps) {
   const { host, traversal, admission, networks: running } = deps
   const { networks, issuer, invitations, audit, gate } = admission
   const { name, joinFile } = config
   const joining = new Joining({ gate, host, guests: traversal.guests, networks, name, log })
-  const api = new MemberRequests({ ...deps, name, networks, running, issuer, invitations, joining, audit, gate })
+  const api = new MemberRequests({
+    ...deps,
+    name,
+    networks,
+    running,
+    issuer,
+    invitations,
+    joining,
+    audit,
+    gate,
+    history: new PolicyHistory(db),
+  })
   /** For `agent status`. */
   const overview = (): NetworkView[] => {
     const { networks: closed, open } = api.networks()

@@ -4,6 +4,7 @@ import type { Member } from '../../protocols/membership/certificate.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
+import { intended } from '../config/nearest.ts'
 import { AgentError } from '../error.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Invitation, Invitations } from '../identity/invitations.ts'
@@ -90,8 +91,12 @@ export class MembershipViews {
     if (meant === undefined) this.#checkNotRenamed(membership, reference)
     const [only, ...others] = found
     if (only === undefined) {
+      const near = intended(
+        reference,
+        this.roll(membership).map(({ name }) => name),
+      )
       throw new AgentError('not-found', `no member "${reference.slice(0, 80)}" of ${membership.name} is known here`, {
-        next: '`agent member list` lists the known members.',
+        next: near === undefined ? '`agent member list` lists the known members.' : `Did you mean ${near}?`,
       })
     }
     if (others.length === 0) return only

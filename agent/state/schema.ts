@@ -30,6 +30,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-uploads': 1,
   peers: 2,
   'piece-lists': 1,
+  'policy-history': 1,
   services: 1,
   'store-shares': 1,
   trust: 1,

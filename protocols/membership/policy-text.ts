@@ -11,7 +11,10 @@ import { WireError } from '../error.ts'
 import {
   GRANTS_MAX,
   type Grant,
+  grantsOf,
   POLICY_BYTES_MAX,
+  type Rule,
+  rulesOf,
   selectorFault,
   VERB_NAME_LENGTH_MAX,
   VERBS_PER_GRANT_MAX,
@@ -22,49 +25,73 @@ import {
 const POLICY_TEXT_LENGTH_MAX = 4 * POLICY_BYTES_MAX
 
 /**
- * The grants in a file, TOML, or JSON if it begins with a brace.
+ * The grants in a file, TOML, or JSON if it begins with a brace. `faultOf` checks a verb, for callers that can word the error better.
  *
  * @throws {WireError} `too-large`; `malformed`, with every fault that was found on a line of its own
  */
-export function parsePolicy(text: string): Grant[] {
+export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
   if (text.length > POLICY_TEXT_LENGTH_MAX) throw new WireError('too-large', 'too long for a policy')
   const isJson = text.trimStart().startsWith('{')
   const document = isJson ? parseJson(text) : parseToml(text)
-  const lines = isJson ? [] : headerLines(text)
+  const lines = isJson ? [] : fieldLines(text)
   const faults: string[] = []
   for (const key of Object.keys(document).filter((one) => one !== 'grants'))
     faults.push(`"${key}" is not a policy field; the only field is grants`)
   const list = document.grants ?? []
   if (!Array.isArray(list)) throw new WireError('malformed', 'grants: must be a list of tables: [[grants]]')
   if (list.length > GRANTS_MAX) throw new WireError('malformed', `grants: more than ${GRANTS_MAX}`)
-  const grants = list.map((one: unknown, index) => {
-    const line = lines[index]
-    const place = line === undefined ? `grants[${index}]` : `line ${line}: grants[${index}]`
-    return readGrant(one, (what, why) => faults.push(`${place}${what}: ${why}`))
-  })
+  const rules = list.map((one: unknown, index) =>
+    readRule(one, faultOf, (what, why) => {
+      const line = lines[index]?.get(what.replace(/\[\d+\]$/, '')) ?? lines[index]?.get('')
+      faults.push(`${line === undefined ? '' : `line ${line}: `}grants[${index}]${what}: ${why}`)
+    }),
+  )
   if (faults.length > 0) throw new WireError('malformed', faults.join('\n'))
-  return grants
+  return grantsOf(rules)
 }
 
-/** The grants as a file that parsePolicy reads. */
-export function formatPolicy(grants: readonly Grant[]): string {
-  const tables = grants.map(({ from, to, allow }) =>
-    ['[[grants]]', `from = ${quote(from)}`, `to = ${quote(to)}`, `allow = [${allow.map(quote).join(', ')}]`].join('\n'),
+/** The grants as a file that parsePolicy reads. `nameOf` names the member behind a peer id, for a comment. */
+export function formatPolicy(grants: readonly Grant[], nameOf?: (peerId: string) => string | undefined): string {
+  const selector = (text: string) => {
+    const name = text.startsWith('peer:') ? nameOf?.(text.slice(5)) : undefined
+    return name === undefined ? quote(text) : `${quote(text)} # ${name}`
+  }
+  const list = (field: string, verbs: string[]) =>
+    verbs.length === 0 ? [] : [`${field} = [${verbs.map(quote).join(', ')}]`]
+  const tables = rulesOf(grants).map(({ from, to, allow, deny }) =>
+    [
+      '[[grants]]',
+      `from = ${selector(from)}`,
+      `to = ${selector(to)}`,
+      ...list('allow', allow),
+      ...list('deny', deny),
+    ].join('\n'),
   )
   return ['# Anything not granted is denied.', ...tables].join('\n\n').concat('\n')
 }
 
 type Fault = (what: string, why: string) => void
 
-function readGrant(value: unknown, fault: Fault): Grant {
+function readRule(value: unknown, faultOf: typeof verbFault, fault: Fault): Rule {
   const fields: Record<string, unknown> = isTable(value) ? value : {}
   if (!isTable(value)) fault('', 'must be a table with from, to and allow')
   else
-    for (const key of Object.keys(fields).filter((one) => !['from', 'to', 'allow'].includes(one)))
-      fault(`.${key}`, 'is not a grant field; the fields are from, to and allow')
+    for (const key of Object.keys(fields).filter((one) => !['from', 'to', 'allow', 'deny'].includes(one)))
+      fault(`.${key}`, 'is not a grant field; the fields are from, to, allow and deny')
   const from = readSelector(fields.from, '.from', fault)
   const to = readSelector(fields.to, '.to', fault)
-  return { from, to, allow: readVerbs(fields.allow, fault) }
+  const verbs = (field: string) => readVerbs(fields[field], `.${field}`, faultOf, fault)
+  const isDenial = fields.deny !== undefined
+  const allow = isDenial && fields.allow === undefined ? [] : verbs('allow')
+  const deny = isDenial ? verbs('deny') : []
+  if (allow.length + deny.length > VERBS_PER_GRANT_MAX) fault('', `more than ${VERBS_PER_GRANT_MAX} verbs`)
+  for (const [field, selector] of Object.entries({ from, to }))
+    if (isDenial && /^(name|label):/.test(selector))
+      fault(
+        `.${field}`,
+        'a denial takes * or peer:PEER_ID, because names and labels can change; `agent deny` writes it for you',
+      )
+  return { from, to, allow, deny }
 }
 
 function readSelector(value: unknown, what: string, fault: Fault): string {
@@ -74,16 +101,15 @@ function readSelector(value: unknown, what: string, fault: Fault): string {
   return text
 }
 
-function readVerbs(value: unknown, fault: Fault): string[] {
+function readVerbs(value: unknown, what: string, faultOf: typeof verbFault, fault: Fault): string[] {
   if (!Array.isArray(value) || value.length === 0) {
-    fault('.allow', value === undefined ? 'is missing' : 'must be a list of verbs')
+    fault(what, value === undefined ? 'is missing' : 'must be a list of verbs')
     return []
   }
-  if (value.length > VERBS_PER_GRANT_MAX) fault('.allow', `more than ${VERBS_PER_GRANT_MAX} verbs`)
   return value.map((one: unknown, index) => {
     const text = typeof one === 'string' ? one : ''
-    const why = typeof one === 'string' ? (verbFault(text) ?? lengthFault(text)) : 'must be a string'
-    if (why !== undefined) fault(`.allow[${index}]`, why)
+    const why = typeof one === 'string' ? (faultOf(text) ?? lengthFault(text)) : 'must be a string'
+    if (why !== undefined) fault(`${what}[${index}]`, why)
     return text
   })
 }
@@ -114,10 +140,15 @@ function parseJson(text: string): Record<string, unknown> {
   throw new WireError('malformed', 'not an object')
 }
 
-/** Line numbers of the tables, in order; nothing for a file that writes its grants in another way. */
-function headerLines(text: string): number[] {
-  const lines = text.split('\n')
-  return lines.flatMap((line, at) => (/^\s*\[\[\s*"?grants"?\s*\]\]/.test(line) ? [at + 1] : []))
+/** For each table, the line numbers of its header ('') and its fields ('.from'); nothing for a file that writes its grants in another way. */
+function fieldLines(text: string): Map<string, number>[] {
+  const tables: Map<string, number>[] = []
+  for (const [at, line] of text.split('\n').entries()) {
+    if (/^\s*\[\[\s*"?grants"?\s*\]\]/.test(line)) tables.push(new Map([['', at + 1]]))
+    const field = /^\s*"?(\w+)"?\s*=/.exec(line)?.[1]
+    if (field !== undefined) tables.at(-1)?.set(`.${field}`, at + 1)
+  }
+  return tables
 }
 
 function isTable(value: unknown): value is Record<string, unknown> {

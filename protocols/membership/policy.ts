@@ -1,7 +1,8 @@
 /**
  * A network's access control: the signed policy document and the function that evaluates it. See spec.md.
  *
- * Grants are additive and the default is to deny. Selectors and verbs from later versions match nothing, so they are safe to keep.
+ * The default is to deny. Selectors and verbs from later versions grant nothing, so they are safe to keep. Denials build on that: they travel
+ * as verbs that older nodes do not know, and so do the grants that they restrict.
  */
 import { z } from 'zod'
 import { WireError } from '../error.ts'
@@ -32,9 +33,16 @@ export const VERBS_PER_GRANT_MAX = 32
 const POLICY_VALUES_MAX = 16 * GRANTS_MAX
 
 /** Verbs that stand alone, those that name a service, and those that name a repository of images, or several by how they begin. */
-const VERBS = ['content:fetch', 'content:publish', 'content:sign', 'relay:use', 'api:read', 'api:admin'] as const
+const VERBS = ['content:fetch', 'content:publish', 'content:sign', 'relay:use'] as const
 const NAMED_VERBS = ['service:connect', 'service:offer'] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
+export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS]
+/** Nothing checks these, but policies written for earlier versions may list them. */
+export const UNUSED_VERBS: readonly string[] = ['api:read', 'api:admin']
+/** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */
+const DENY = 'deny'
+const GUARDED = 'guarded'
+const PEER_SELECTOR = /^peer:12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/
 /** The limit for a verb's argument. Longer names must be granted by prefix. */
 export const VERB_NAME_LENGTH_MAX = 64
 
@@ -58,6 +66,10 @@ const policyFields = z.strictObject({
 })
 
 export type Grant = z.infer<typeof grant>
+/** A grant as people write it, without the prefixes of the wire. */
+export type Rule = Grant & { deny: string[] }
+/** One verb of a rule. */
+export type Access = { readonly from: string; readonly to: string; readonly verb: string }
 export type PolicyFields = z.infer<typeof policyFields>
 export type Policy = Endorsed<PolicyFields>
 
@@ -79,12 +91,12 @@ export const DEFAULT_GRANTS: readonly Grant[] = [
 export type PolicyCheck = { isRevoked(key: Uint8Array): boolean; isVoid(signed: Signed): boolean }
 
 /** The member attributes that selectors match. */
-export type Subject = Pick<Member, 'name' | 'labels'>
+export type Subject = Pick<Member, 'name' | 'labels'> & { readonly peerId?: string }
 
 export type Decision =
   /** `text` is the grant as people write it; `index` its place in the document. */
   | { readonly allowed: true; readonly rule: { readonly index: number; readonly text: string } }
-  /** Describes the missing grant. */
+  /** Describes the missing grant, or the denial. */
   | { readonly allowed: false; readonly missing: string }
 
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
@@ -145,22 +157,77 @@ export function decide(
       allowed: false,
       missing: fault ?? `${verb} names no ${verb.startsWith('image:') ? 'repository' : 'service'}`,
     }
-  const { grants } = policy
-  const index = grants.findIndex((one) => isGiven(one, verb) && selects(one.from, from) && selects(one.to, to))
-  const found = grants[index]
-  if (found !== undefined) return { allowed: true, rule: { index, text: grantText(found) } }
-  return { allowed: false, missing: missingText(grants, from, to, verb) }
+  const rules = rulesOf(policy.grants)
+  const matching = (rule: Rule, verbs: readonly string[]): Access[] =>
+    verbs.filter((one) => covers(one, verb)).map((one) => ({ from: rule.from, to: rule.to, verb: one }))
+  const denials = rules
+    .filter(({ deny }) => deny.length > 0)
+    .flatMap((rule) => matching(rule, rule.deny))
+    .filter((one) => !isSpared(one.from, from) && !isSpared(one.to, to))
+  const index = rules.findIndex((rule) =>
+    matching(rule, rule.allow).some(
+      (one) => selects(one.from, from) && selects(one.to, to) && denials.every((denial) => isException(one, denial)),
+    ),
+  )
+  const found = rules[index]
+  if (found !== undefined) return { allowed: true, rule: { index, text: ruleText(found) } }
+  if (denials.length > 0) return { allowed: false, missing: `the policy denies ${verb} to ${from.name}` }
+  return { allowed: false, missing: missingText(rules, from, to, verb) }
 }
 
-/** `web1 -> label:zone=a: service:connect db`. */
-function grantText({ from, to, allow }: Grant): string {
-  return `${from} -> ${to}: ${allow.join(', ')}`
+/** Every request is decided from the same few documents. */
+const decoded = new WeakMap<readonly Grant[], readonly Rule[]>()
+
+export function rulesOf(grants: readonly Grant[]): readonly Rule[] {
+  const known = decoded.get(grants)
+  if (known !== undefined) return known
+  const rules = grants.map(({ from, to, allow }) => ({
+    from,
+    to,
+    allow: allow
+      .filter((one) => !one.startsWith(DENY))
+      .map((one) => (one.startsWith(GUARDED) ? one.slice(GUARDED.length) : one)),
+    deny: allow.filter((one) => one.startsWith(DENY)).map((one) => one.slice(DENY.length)),
+  }))
+  decoded.set(grants, rules)
+  return rules
+}
+
+/** Encodes rules so that a node that does not know denials allows less than they say, never more. */
+export function grantsOf(rules: readonly Rule[]): Grant[] {
+  const denied = [...new Set(rules.flatMap(({ deny }) => deny))]
+  const guard = (verb: string) => (denied.some((one) => covers(one, verb) || covers(verb, one)) ? GUARDED + verb : verb)
+  return rules.map(({ from, to, allow, deny }) => ({
+    from,
+    to,
+    allow: [...allow.map(guard), ...deny.map((one) => DENY + one)],
+  }))
+}
+
+/** Whether `outer` includes all of `inner`, whoever the members are. */
+export function isPartOf(inner: Access, outer: Access): boolean {
+  return ['*', inner.from].includes(outer.from) && ['*', inner.to].includes(outer.to) && covers(outer.verb, inner.verb)
+}
+
+/** A denial yields only to a grant that is strictly narrower. */
+function isException(granted: Access, denial: Access): boolean {
+  return isPartOf(granted, denial) && !isPartOf(denial, granted)
+}
+
+/** Only having another key spares a member from a denial: it can shed a name or label by presenting an older certificate. */
+function isSpared(selector: string, subject: Subject): boolean {
+  return selector.startsWith('peer:') && subject.peerId !== undefined && !selects(selector, subject)
+}
+
+/** `name:web1 -> label:zone=a: service:connect db`. */
+export function ruleText({ from, to, allow, deny }: Rule): string {
+  return `${from} -> ${to}: ${[...allow, ...deny.map((one) => `deny ${one}`)].join(', ')}`
 }
 
 /** Returns an error message for an invalid verb. `*` matches any service or repository. */
 export function verbFault(verb: string): string | undefined {
   const [word = '', name, ...rest] = verb.split(' ')
-  if ((VERBS as readonly string[]).includes(word))
+  if ((VERBS as readonly string[]).includes(word) || UNUSED_VERBS.includes(word))
     return name === undefined ? undefined : `${word} takes no name, but got "${name}"`
   if ((IMAGE_VERBS as readonly string[]).includes(word)) {
     if (name === undefined || rest.length > 0) return `${word} takes the name of one repository, PREFIX/* or *`
@@ -176,7 +243,9 @@ export function selectorFault(selector: string): string | undefined {
   if (selector === '*') return undefined
   const [, kind, rest = ''] = /^([a-z]+):(.*)$/.exec(selector) ?? []
   if (kind === 'name') return NAME_GLOB_PATTERN.test(rest) ? undefined : `"${rest}" is not a valid member name`
-  if (kind !== 'label') return `"${selector}" is not a selector; use *, name:NAME, label:KEY=VALUE`
+  if (kind === 'peer') return PEER_SELECTOR.test(selector) ? undefined : `"${rest}" is not a peer id`
+  if (NAME_GLOB_PATTERN.test(selector)) return `"${selector}" is not a selector; did you mean "name:${selector}"?`
+  if (kind !== 'label') return `"${selector}" is not a selector; use *, name:NAME, label:KEY=VALUE or peer:PEER_ID`
   const [key, value] = labelIn(rest)
   if (!LABEL_KEY_PATTERN.test(key)) return `"${key}" is not a valid label name`
   return LABEL_VALUE_PATTERN.test(value) ? undefined : `"${value}" is not a valid label value`
@@ -199,17 +268,18 @@ export function namesIn(grants: readonly Pick<Grant, 'from' | 'to'>[]): string[]
 }
 
 /** A `*` after a space or a slash stands for whatever follows. */
-function isGiven({ allow }: Grant, verb: string): boolean {
-  return allow.some((one) => one === verb || (/[ /]\*$/.test(one) && verb.startsWith(one.slice(0, -1))))
+export function covers(pattern: string, verb: string): boolean {
+  return pattern === verb || (/[ /]\*$/.test(pattern) && verb.startsWith(pattern.slice(0, -1)))
 }
 
 /** A selector that is not known selects nobody. */
-function selects(selector: string, { name, labels }: Subject): boolean {
+export function selects(selector: string, subject: Subject): boolean {
   if (selector === '*') return true
-  if (selector.startsWith('name:')) return fitsName(selector.slice(5), name)
+  if (selector.startsWith('peer:')) return selector.slice(5) === subject.peerId
+  if (selector.startsWith('name:')) return fitsName(selector.slice(5), subject.name)
   if (!selector.startsWith('label:')) return false
   const [key, value] = labelIn(selector.slice(6))
-  return Object.hasOwn(labels, key) && labels[key] === value
+  return Object.hasOwn(subject.labels, key) && subject.labels[key] === value
 }
 
 function labelIn(text: string): [key: string, value: string] {
@@ -217,15 +287,15 @@ function labelIn(text: string): [key: string, value: string] {
   return at < 0 ? [text, ''] : [text.slice(0, at), text.slice(at + 1)]
 }
 
-function missingText(grants: readonly Grant[], from: Subject, to: Subject, verb: string): string {
+function missingText(grants: readonly Rule[], from: Subject, to: Subject, verb: string): string {
   const wanted = `no grant gives ${verb} from ${subjectText(from)} to ${subjectText(to)}`
-  const near = grants.find((one) => isGiven(one, verb))
+  const near = grants.find(({ allow }) => allow.some((one) => covers(one, verb)))
   if (near !== undefined) {
     const who = selects(near.from, from) ? 'to' : 'from'
-    return `${wanted}; the nearest, "${grantText(near)}", is ${who === 'to' ? `to ${near.to}` : `from ${near.from}`}`
+    return `${wanted}; the nearest, "${ruleText(near)}", is ${who === 'to' ? `to ${near.to}` : `from ${near.from}`}`
   }
-  const pair = grants.find((one) => selects(one.from, from) && selects(one.to, to))
-  return pair === undefined ? wanted : `${wanted}; "${grantText(pair)}" does not name it`
+  const pair = grants.find((one) => one.allow.length > 0 && selects(one.from, from) && selects(one.to, to))
+  return pair === undefined ? wanted : `${wanted}; "${ruleText(pair)}" does not name it`
 }
 
 function subjectText({ name, labels }: Subject): string {

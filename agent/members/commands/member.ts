@@ -19,6 +19,7 @@ import type {
 } from '../api.ts'
 import { collect, labelsText, readLabelKey, readLabels } from './labels.ts'
 import { endingOf, endingText, minuteText } from './lifetime.ts'
+import { memberPath, networkOfMember, severalNetworks } from './network-named.ts'
 
 type InNetwork = { network?: string }
 
@@ -55,12 +56,18 @@ function addList(line: CommandLine, parent: Command): void {
       usage: 'ls',
       summary: 'list the members of a network',
       examples: [
-        ['member ls', 'if this machine is in one network'],
-        ['member ls --network home', 'if it is in several'],
+        ['member ls', 'in all of this machine’s networks'],
+        ['member ls --network home', 'in one of them'],
       ],
     })
     .option(...IN_NETWORK)
   line.asks<[], InNetwork>(command, async ({ client, terminal, isJson }, { network }) => {
+    const several = network === undefined && !isJson ? await severalNetworks(client) : []
+    for (const [at, name] of several.entries()) {
+      const list = await client.get<MemberList>('members', { network: name })
+      terminal.print(`${at === 0 ? '' : '\n'}Network ${printable(name)}`, ...membersScreen(list, terminal, Date.now()))
+    }
+    if (several.length > 0) return
     const reply = await client.get<MemberList>('members', { network })
     if (isJson) return terminal.json(reply)
     terminal.print(...membersScreen(reply, terminal, Date.now()))
@@ -77,6 +84,7 @@ function addShowMember(line: CommandLine, parent: Command): void {
     })
     .option(...IN_NETWORK)
   line.asks<[string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
+    network ??= await networkOfMember(client, ref)
     const member = await client.get<MemberView>(memberPath(ref), { network })
     if (isJson) return terminal.json(member)
     terminal.print(...memberScreen(member, terminal, Date.now()))
@@ -114,8 +122,9 @@ function addRevoke(line: CommandLine, parent: Command): void {
   line.asks<[string], RevokeOptions>(command, async (session, options, ref) => {
     const { client, terminal, isJson } = session
     const request = revocationOf(options)
+    const network = options.network ?? (await networkOfMember(client, ref))
     // Resolve the name once, so that the revoked key is the one that was shown.
-    const plan = await client.get<RevocationPlan>(`${memberPath(ref)}/revoke`, { network: options.network })
+    const plan = await client.get<RevocationPlan>(`${memberPath(ref)}/revoke`, { network })
     const others = outWith(plan, options)
     if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
       throw new AgentError(
@@ -126,7 +135,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
         },
       )
     await agreed(session, options.yes === true, revokeQuestion(ref, plan, options))
-    const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, request)
+    const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, { ...request, network })
     if (isJson) return terminal.json(result)
     const who = result.name === null ? printable(result.peerId) : nameText(result)
     terminal.print(`Revoked: ${who} is permanently removed from ${printable(result.network)}.`)
@@ -207,6 +216,7 @@ function addLabel(line: CommandLine, parent: Command): void {
     }
     if (Object.keys(labels).length === 0)
       throw new AgentError('usage', 'no label to set or to remove', { next: 'Give KEY=VALUE, or --remove KEY.' })
+    network ??= await networkOfMember(client, ref)
     const result = await client.post<LabelResult>(`${memberPath(ref)}/labels`, { labels, network })
     if (isJson) return terminal.json(result)
     terminal.print(`${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}.`)
@@ -283,10 +293,6 @@ function styleOf(member: MemberView | undefined): Style | undefined {
   return member && STATE_STYLES[member.state]
 }
 
-function memberPath(ref: string): string {
-  return `members/${encodeURIComponent(ref)}`
-}
-
 /** The names of the members that would be removed along with it. */
 function outWith({ outWith: all }: RevocationPlan, { keep }: RevokeOptions): string[] {
   const kept = keep === undefined ? [] : keptOf(keep)
@@ -313,12 +319,11 @@ function keptOf(text: string): string[] {
   return text.split(',').map((one) => one.trim())
 }
 
-function revocationOf({ network, reason, keep, issuer, issuedAfter }: RevokeOptions): RevokeRequest {
+function revocationOf({ reason, keep, issuer, issuedAfter }: RevokeOptions): RevokeRequest {
   const fault = reason === undefined ? undefined : reasonFault(reason)
   if (fault !== undefined) throw new AgentError('usage', `--reason: ${fault}`)
   if (issuedAfter !== undefined && !issuer) throw new AgentError('usage', '--issued-after requires --issuer')
   return {
-    ...(network !== undefined && { network }),
     ...(reason !== undefined && { reason }),
     ...(keep !== undefined && { keep: keptOf(keep) }),
     ...(issuer && { issuer }),

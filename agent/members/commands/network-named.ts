@@ -1,7 +1,7 @@
 /** Selects the network for a command: the named one, or else the only one. */
 import type { Client } from '../../api/client.ts'
 import { AgentError } from '../../error.ts'
-import type { NetworkDetail, NetworkList } from '../api.ts'
+import type { MemberList, NetworkDetail, NetworkList } from '../api.ts'
 
 /** @throws {AgentError} `usage` if there are no networks or several; the agent's error for a bad name */
 export async function networkNamed(client: Client, name: string | undefined): Promise<NetworkDetail> {
@@ -21,4 +21,24 @@ export async function networkNamed(client: Client, name: string | undefined): Pr
 /** The API path for a network name or id prefix. */
 export function networkPath(network: string): string {
   return `networks/${encodeURIComponent(network)}`
+}
+
+export function memberPath(member: string): string {
+  return `members/${encodeURIComponent(member)}`
+}
+
+/** The names of this machine's networks if it is in several; otherwise none, since the agent then needs no name. */
+export async function severalNetworks(client: Client): Promise<string[]> {
+  const { networks } = await client.get<NetworkList>('networks')
+  return networks.length > 1 ? networks.map(({ name }) => name) : []
+}
+
+/** Of several networks, the only one that has this member; otherwise undefined, which leaves the choice or the error to the agent. */
+export async function networkOfMember(client: Client, member: string): Promise<string | undefined> {
+  const names = await severalNetworks(client)
+  const lists = await Promise.all(names.map((network) => client.get<MemberList>('members', { network })))
+  const [only, ...others] = lists.filter(({ members }) =>
+    members.some(({ name, peerId }) => name === member || peerId === member),
+  )
+  return others.length === 0 ? only?.network : undefined
 }

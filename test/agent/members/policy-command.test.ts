@@ -46,12 +46,12 @@ describe('agent policy', () => {
     }
     const file = fileOf('policy.toml', NEW)
     const change =
-      "- * -> *: content:fetch, content:publish\n+ name:p* -> name:db1: service:connect pg\n  name:p* matches pear (12D3KooW…iLiFq7q)\n  name:db1 matches nobody yet: agent invite --name 'db1'\n"
+      '- * -> *: content:fetch, content:publish\n+ name:p* -> name:db1: service:connect pg\n  name:p* matches pear\napple, pear, quince lose content:fetch, content:publish\n! name:db1 matches nobody yet.\n! No service called pg is known here.\n'
     const no = await ask(['policy', 'set', file], { setPolicy }, { answers: ['n'] })
     expect(no).toMatchObject({ status: 1, out: change })
     expect(asked).toEqual([])
     const { out } = await ask(['policy', 'set', file], { setPolicy }, { answers: ['y'] })
-    expect(out).toBe(`${change}Version 2 is in force in home: 1 grant.\n`)
+    expect(out).toBe(`${change}Version 2 is in force in home. To go back: agent policy undo\n`)
     const json = await ask(['policy', 'set', '-', '--json'], { setPolicy }, { input: NEW })
     expect(JSON.parse(json.out)).toMatchObject({
       version: 2,
@@ -85,8 +85,8 @@ describe('agent policy', () => {
     const bad = fileOf('bad.toml', `${NEW}\n[[grants]]\nfrom = "web"\nto = "*"\nallow = ["fly"]\n`)
     const { status, err, out } = await run(['policy', 'check', bad], { socket })
     expect([status, out]).toEqual([2, ''])
-    expect(err).toMatch(/bad\.toml: line 6: grants\[1\]\.from: "web" is not a selector/)
-    expect(err).toMatch(/bad\.toml: line 6: grants\[1\]\.allow\[0\]: "fly" is not a verb/)
+    expect(err).toMatch(/bad\.toml: line 7: grants\[1\]\.from: "web" is not a selector/)
+    expect(err).toMatch(/bad\.toml: line 9: grants\[1\]\.allow\[0\]: "fly" is not a verb/)
     const json = await run(['policy', 'check', bad, '--json'], { socket })
     expect(json.status).toBe(2)
     expect(JSON.parse(json.out).mistakes).toHaveLength(2)

@@ -9,7 +9,9 @@ import {
   decide,
   decodePolicy,
   type Grant,
+  grantsOf,
   issuePolicy,
+  rulesOf,
   selectorFault,
   verbFault,
 } from '../../../protocols/membership/policy.ts'
@@ -19,6 +21,7 @@ import { makeKey, NOW, TestNetwork } from './people.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/membership/vectors.json', 'utf8')) as {
   verbs: { grant: string; verb: string; allowed: boolean }[]
+  denials: { grants: Grant[]; requests: { peerId: string; verb: string; allowed: boolean; early: boolean }[] }[]
 }
 const web = { name: 'web1', labels: { zone: 'a' } }
 const db = { name: 'db1', labels: { zone: 'b', role: 'db' } }
@@ -115,6 +118,15 @@ describe('decisions', () => {
     expect(decide({ grants: [{ from: '*', to: '*', allow: [grant] }] }, web, db, verb).allowed).toBe(allowed)
   })
 
+  it.each(vectors.denials)('vector: denials %#', ({ grants, requests }) => {
+    expect(grantsOf(rulesOf(grants))).toEqual(grants)
+    const understood = grants.map((one) => ({ ...one, allow: one.allow.filter((verb) => !verbFault(verb)) }))
+    for (const { peerId, verb, allowed, early } of requests) {
+      expect(decide({ grants }, { ...web, peerId }, db, verb).allowed).toBe(allowed)
+      expect(decide({ grants: understood }, web, db, verb).allowed).toBe(early)
+    }
+  })
+
   it('do not take inherited fields for labels', () => {
     const all = [{ from: 'label:constructor=x', to: '*', allow: ['api:admin'] }]
     expect(decide({ grants: all }, web, db, 'api:admin').allowed).toBe(false)
@@ -199,16 +211,20 @@ describe('policies as people write them', () => {
   })
 
   it.each([
-    ['[[grants]]\nfrom = "*"\nto = "*"\nallow = ["fly"]', 'line 1: grants[0].allow[0]: "fly" is not a verb'],
-    ['\n\n[[grants]]\nfrom = "web"\nto = "*"\nallow = ["api:read"]', 'line 3: grants[0].from: "web" is not a selector'],
+    ['[[grants]]\nfrom = "*"\nto = "*"\nallow = ["fly"]', 'line 4: grants[0].allow[0]: "fly" is not a verb'],
+    [
+      '\n\n[[grants]]\nfrom = "web"\nto = "*"\nallow = ["api:read"]',
+      'line 4: grants[0].from: "web" is not a selector; did you mean "name:web"?',
+    ],
     ['[[grants]]\nto = "*"\nallow = ["api:read"]', 'grants[0].from: is missing'],
     [
       '[[grants]]\nfrom = "*"\nto = 1\nallow = "api:read"',
-      'grants[0].to: must be a string\nline 1: grants[0].allow: must be a list',
+      'grants[0].to: must be a string\nline 4: grants[0].allow: must be a list',
     ],
     ['[[grants]]\nfrom = "*"\nto = "*"\nallow = ["service:connect"]', 'takes the name of one service'],
     [`[[grants]]\nfrom = "*"\nto = "*"\nallow = ["image:push ${'a'.repeat(65)}"]`, 'names more than 64 characters'],
-    ['[[grants]]\nfrom = "*"\nto = "*"\ndeny = []\nallow = ["api:read"]', 'grants[0].deny: is not a grant field'],
+    ['[[grants]]\nfrom = "*"\nto = "*"\nports = []\nallow = ["api:read"]', 'grants[0].ports: is not a grant field'],
+    ['[[grants]]\nfrom = "name:pi"\nto = "*"\ndeny = ["content:sign"]', 'a denial takes * or peer:PEER_ID'],
     ['[[grant]]\nfrom = "*"', '"grant" is not a policy field'],
     ['grants = 1', 'grants: must be a list'],
     ['[[grants]\n', 'line 1, column'],

@@ -1,0 +1,65 @@
+/** `agent allow` and `agent deny`: change one permission without editing the policy file. */
+import type { Command } from 'commander'
+import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import type { MemberView, PolicyView } from '../api.ts'
+import { memberPath, networkOfMember } from './network-named.ts'
+import type { Effect } from './policy-change.ts'
+
+const WHAT = "<what> is a service, '*' for all services, or a verb from `agent policy --help`."
+
+export function addAllow(line: CommandLine): void {
+  const command = line.command({
+    usage: 'allow <who> <what...>',
+    summary: 'let a member use a service, or give it another permission',
+    details: `<who> is a member, everyone, label:KEY=VALUE or name:PATTERN. ${WHAT} This lifts an earlier denial, or makes an exception to a wider one.`,
+    examples: [
+      ['allow web1 db', 'web1 can use the service db'],
+      ['allow everyone service:offer web', 'any member can offer a service called web'],
+      ['allow label:role=ci content:sign', 'members install the Nix builds of these machines'],
+    ],
+  })
+  addEdit(line, command, 'allow')
+}
+
+export function addDeny(line: CommandLine): void {
+  const command = line.command({
+    usage: 'deny <who> <what...>',
+    summary: 'stop a member from using a service, or take another permission away',
+    details: `<who> is a member, or everyone. ${WHAT} Open connections are closed, and renaming the member does not lift the denial. Upgrade all machines first: an agent that lacks this command ignores the grants that a denial restricts, so it may refuse other members and services too.`,
+    examples: [
+      ['deny builder db', 'builder can no longer use the service db'],
+      ['deny everyone admin', 'then make exceptions with `agent allow`'],
+      ['deny web1 content:sign', 'stop trusting the Nix builds of web1'],
+    ],
+  })
+  addEdit(line, command, 'deny')
+}
+
+function addEdit(line: CommandLine, command: Command, effect: Effect): void {
+  command.option(...IN_NETWORK).option('-y, --yes', 'do not ask, even if a name looks like a typo')
+  line.asks<[string, string[]], { network?: string; yes?: boolean }>(command, async (session, options, who, words) => {
+    const { client, terminal } = session
+    const group = groupOf(who, effect)
+    const network = options.network ?? (group === undefined ? await networkOfMember(client, who) : undefined)
+    const from = group ?? `peer:${(await client.get<MemberView>(memberPath(who), { network })).peerId}`
+    const what = words.join(' ')
+    const { changePolicy, edited } = await import('./policy-change.ts')
+    const before = await client.get<PolicyView>('policy', { network })
+    const { text, remaining } = edited(before.text, effect, from, what.includes(':') ? what : `service:connect ${what}`)
+    await changePolicy(session, { network, before, text, yes: options.yes === true, kind: 'edit' })
+    const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
+    if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
+  })
+}
+
+/** The selector for a word that means several members; undefined for one member. @throws {AgentError} `usage` */
+function groupOf(who: string, effect: Effect): string | undefined {
+  if (who === 'everyone' || who === '*') return '*'
+  if (!who.includes(':')) return undefined
+  if (effect === 'allow') return who
+  throw new AgentError('usage', 'a denial applies to one member or to everyone, because names and labels can change', {
+    next: 'Give the member’s name alone, or deny everyone and make exceptions with `agent allow`.',
+  })
+}

@@ -1,0 +1,107 @@
+/** What a policy change means for the known members: who gains and loses what, and which of its words look like mistakes. */
+import {
+  decide,
+  type Grant,
+  namesIn,
+  type Rule,
+  rulesOf,
+  type Subject,
+  selects,
+  UNUSED_VERBS,
+} from '../../../protocols/membership/policy.ts'
+import { intended } from '../../config/nearest.ts'
+
+/** Members named in one line. */
+const NAMED_MAX = 5
+/** Rules evaluated for one preview: about a second's work. */
+const EVALUATIONS_MAX = 5_000_000
+/** Stands in for `*` in a verb, since only a definite service or repository can be decided. */
+const ANY_OTHER = 'any-other-name'
+
+/** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
+export function effectsOf(before: Grant[], after: Grant[], members: readonly Subject[]): string[] {
+  const rules = [...rulesOf(before), ...rulesOf(after)]
+  const verbs = verbsIn(rules).filter((verb) => !UNUSED_VERBS.includes(verb))
+  const selectors = selectorsIn(rules)
+  // Members that the same selectors match fare alike, which keeps a large fleet cheap.
+  const groups = [
+    ...Map.groupBy(members, (member) => selectors.filter((one) => selects(one, member)).join(' ')).values(),
+  ]
+  if (groups.length ** 2 * verbs.length * rules.length > EVALUATIONS_MAX)
+    return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
+  const may = (grants: Grant[], [from]: Subject[], [to]: Subject[], verb: string) =>
+    from !== undefined && to !== undefined && decide({ grants }, from, to, verb.replace('*', ANY_OTHER)).allowed
+  const sentences = (word: string, allowing: Grant[], refusing: Grant[]) => {
+    const affected = new Map<string, Subject[]>()
+    for (const from of groups) {
+      const targets = (verb: string) =>
+        groups.filter((to) => may(allowing, from, to, verb) && !may(refusing, from, to, verb)).flat()
+      const changes = verbs.map((verb) => ({ verb, to: targets(verb) })).filter(({ to }) => to.length > 0)
+      for (const [where, same] of Map.groupBy(changes, ({ to }) =>
+        to.length === members.length ? '' : ` on ${namesText(to)}`,
+      )) {
+        const what = same.map(({ verb }) => verb).join(', ') + where
+        affected.set(what, [...(affected.get(what) ?? []), ...from])
+      }
+    }
+    return [...affected].map(([what, who]) => `${namesText(who)} ${word}${who.length === 1 ? 's' : ''} ${what}`)
+  }
+  return [...sentences('lose', before, after), ...sentences('gain', after, before)]
+}
+
+/** Who matches each newly used name: a member may have picked its name before that granted anything. */
+export function matchesOf(before: Grant[], after: Grant[], members: readonly Subject[]): string[] {
+  return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))].flatMap((pattern) => {
+    const matching = members.filter((member) => selects(`name:${pattern}`, member))
+    return matching.length === 0 ? [] : `name:${pattern} matches ${namesText(matching)}`
+  })
+}
+
+/** Warnings about newly used selectors that match no member, and verbs that match no service or have no effect. */
+export function doubtsAbout(
+  before: Grant[],
+  after: Grant[],
+  members: readonly Subject[],
+  services: readonly string[],
+): string[] {
+  const fresh = (wordsIn: typeof verbsIn) => [
+    ...new Set(wordsIn(rulesOf(after))).difference(new Set(wordsIn(rulesOf(before)))),
+  ]
+  const known: Record<string, string[]> = {
+    name: members.map(({ name }) => name),
+    label: members.flatMap(({ labels }) => Object.entries(labels).map(([key, value]) => `${key}=${value}`)),
+  }
+  const unmatched = fresh(selectorsIn)
+    .filter((selector) => !members.some((member) => selects(selector, member)))
+    .map((selector) => {
+      const [kind = '', word = ''] = selector.split(':')
+      return `${selector} matches nobody yet.${suggestion(word, known[kind] ?? [], `${kind}:`)}`
+    })
+  const idle = fresh(verbsIn).flatMap((verb) => {
+    if (UNUSED_VERBS.includes(verb)) return `${verb} has no effect.`
+    const [word, name = ''] = verb.split(' ')
+    if (word !== 'service:connect' || name === '*' || services.includes(name)) return []
+    return `No service called ${name} is known here.${suggestion(name, services)}`
+  })
+  return [...unmatched, ...idle]
+}
+
+function suggestion(word: string, known: readonly string[], prefix = ''): string {
+  const near = intended(word, known)
+  return near === undefined ? '' : ` Did you mean ${prefix}${near}?`
+}
+
+function selectorsIn(rules: readonly Rule[]): string[] {
+  return [...new Set(rules.flatMap(({ from, to }) => [from, to]))]
+}
+
+function verbsIn(rules: readonly Rule[]): string[] {
+  return [...new Set(rules.flatMap(({ allow, deny }) => [...allow, ...deny]))]
+}
+
+function namesText(members: readonly Subject[]): string {
+  const names = members.map(({ name }) => name).sort()
+  return (
+    names.slice(0, NAMED_MAX).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '')
+  )
+}

@@ -1,0 +1,52 @@
+/** The policy changes made on this node, so that `agent policy undo` can take them back, newest first. */
+import type { Grant } from '../../protocols/membership/policy.ts'
+import { type Database, durably, migrate } from '../state/database.ts'
+
+/** Per network; each change holds two policies of at most 48 KiB. */
+const CHANGES_MAX = 20
+
+/** Runs after the Networks migrations. */
+const SCHEMA = [
+  `CREATE TABLE policy_changes (
+     id INTEGER PRIMARY KEY,
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     old_grants TEXT NOT NULL,
+     new_grants TEXT NOT NULL
+   ) STRICT;`,
+]
+const LATEST = 'SELECT id FROM policy_changes WHERE network = $network ORDER BY id DESC LIMIT 1'
+
+export class PolicyHistory {
+  readonly #db: Database
+
+  constructor(db: Database) {
+    migrate(db, 'policy-history', SCHEMA)
+    this.#db = db
+  }
+
+  push(network: string, before: readonly Grant[], after: readonly Grant[]): void {
+    durably(this.#db, () => {
+      this.#db.prepare('INSERT INTO policy_changes VALUES (NULL, ?, ?, ?)').run(network, textOf(before), textOf(after))
+      this.#db
+        .prepare(`DELETE FROM policy_changes WHERE network = $network AND id <= (${LATEST} OFFSET ${CHANGES_MAX})`)
+        .run({ network })
+    })
+  }
+
+  /** The grants that `current` replaced; undefined unless they are the result of the latest change made here. */
+  before(network: string, current: readonly Grant[]): Grant[] | undefined {
+    const row = this.#db
+      .prepare(`SELECT old_grants FROM policy_changes WHERE id = (${LATEST}) AND new_grants = $current`)
+      .get({ network, current: textOf(current) })
+    return row && (JSON.parse(row.old_grants as string) as Grant[])
+  }
+
+  pop(network: string): void {
+    durably(this.#db, () => this.#db.prepare(`DELETE FROM policy_changes WHERE id = (${LATEST})`).run({ network }))
+  }
+}
+
+/** With a fixed order of fields, so that equal grants give equal text. */
+function textOf(grants: readonly Grant[]): string {
+  return JSON.stringify(grants, ['from', 'to', 'allow'])
+}
