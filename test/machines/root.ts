@@ -1,5 +1,5 @@
 /**
- * The root file system of a machine that boots: Debian with systemd, a Nix and a skopeo, made once with debootstrap (three minutes, 350 MB) and
+ * The root file system of a machine that boots: Debian with systemd, Nix and the other programs that README.md uses, made once with debootstrap (three minutes, 350 MB) and
  * kept in /var/cache for all that need it. Nobody writes to it: each machine has an overlay of its own on top.
  *
  * What is in it decides its name, so another list of packages makes another one. Of several processes one makes it, and the others wait.
@@ -11,11 +11,11 @@ import { join } from 'node:path'
 import { promisify } from 'node:util'
 
 const CACHE = '/var/cache/undernet-machines'
-const SUITE = 'bookworm'
+const SUITES = { 12: 'bookworm', 13: 'trixie' }
 /** What boots, as far as debootstrap can put it together. */
 const BASE = 'systemd-sysv,dbus,iproute2,curl,procps'
 /** What agents need and are used with; apt finds what these need. The resolver comes with them: with it alone no name is found here. */
-const TOOLS = 'libstdc++6 nix-bin skopeo systemd-resolved libnss-resolve'
+const TOOLS = 'libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
 /** Debian's mirrors are slow now and then, and others wait for us. */
 const MAKE_MS_MAX = 15 * 60_000
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024
@@ -32,8 +32,8 @@ const MAKE = `
   [ ! -d "$root" ] || exit 0
   rm -rf --one-file-system "$root.making"
   mirror=$(apt-get indextargets --format '$(CODENAME) $(ORIGIN) $(REPO_URI)' 'Created-By: Packages' |
-    awk -v suite=${SUITE} '$1 == suite && $2 == "Debian" { print $3; exit }')
-  debootstrap --variant=minbase --include=${BASE} ${SUITE} "$root.making" "$mirror"
+    awk '$1 !~ /-/ && $2 == "Debian" { print $3; exit }')
+  debootstrap --variant=minbase --include=${BASE} "$suite" "$root.making" "$mirror"
   echo force-unsafe-io >"$root.making/etc/dpkg/dpkg.cfg.d/unsafe-io"
   DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${TOOLS}
   chroot "$root.making" apt-get clean
@@ -42,15 +42,18 @@ const MAKE = `
   mv "$root.making" "$root"
 `
 
+export type Debian = keyof typeof SUITES
+
 /** Resolves to the directory; `say` hears when it has to be made. */
-export async function machineRoot(say: (line: string) => void = () => undefined): Promise<string> {
+export async function machineRoot(say: (line: string) => void = () => undefined, debian: Debian = 12): Promise<string> {
   mkdirSync(CACHE, { recursive: true })
-  const name = createHash('sha256').update(MAKE).update(process.arch).digest('hex').slice(0, 12)
+  const suite = SUITES[debian]
+  const name = createHash('sha256').update(MAKE).update(suite).update(process.arch).digest('hex').slice(0, 12)
   const root = join(CACHE, name)
   if (existsSync(root)) return root
   say(`making ${root}: some minutes, once`)
   await promisify(execFile)('unshare', ['--mount', 'bash', '-c', MAKE], {
-    env: { ...process.env, root },
+    env: { ...process.env, root, suite },
     timeout: MAKE_MS_MAX,
     maxBuffer: OUTPUT_BYTES_MAX,
   })
