@@ -7,6 +7,7 @@
 import { lstatSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
+import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import type { ErrorBody, ErrorLine } from './schemas.ts'
 
@@ -121,6 +122,10 @@ export class Client {
       const socket = await connectTo(path)
       if (socket) return { socket, path }
     }
+    if (candidates.includes(SERVICE_SOCKET) && hasService())
+      throw new AgentError('not-running', 'the undernet service is not running', {
+        next: 'Start it with `sudo systemctl start undernet`. If that fails, see `sudo journalctl -eu undernet`.',
+      })
     const looked = candidates.length > 1 ? `looked at ${candidates.join(', ')}` : `on ${candidates[0]}`
     throw new AgentError('not-running', `no agent is running (${looked})`, {
       next: 'Start one with `agent start`, or name its socket with --socket.',

@@ -15,8 +15,18 @@ export const SERVICE_SOCKET = '/run/undernet/agent.sock'
 export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'
 
+/** Where distribution packages install the unit. */
+export const PACKAGE_UNITS = ['/usr/lib/systemd/system/undernet.service', '/lib/systemd/system/undernet.service']
+/** Where `agent install` and NixOS do. */
+export const UNIT_FILE = '/etc/systemd/system/undernet.service'
+
+/** Whether the agent is installed as a service on this machine, running or not. */
+export function hasService(exists: (path: string) => boolean = existsSync): boolean {
+  return [UNIT_FILE, ...PACKAGE_UNITS].some((path) => exists(path))
+}
+
 /** True under a systemd unit that gives the agent its directories. */
-function isService(env: Environment): boolean {
+export function isService(env: Environment): boolean {
   return Boolean(env.STATE_DIRECTORY || env.RUNTIME_DIRECTORY)
 }
 

@@ -3,7 +3,7 @@
  * directories owned by packages.
  */
 
-import { SERVICE_CONFIG } from '../config/paths.ts'
+import { SERVICE_CONFIG, UNIT_FILE } from '../config/paths.ts'
 import { YOUNG_HEAP_FLAG } from '../memory.ts'
 import { portsGenerator, socketUnit } from '../systemd/socket-unit.ts'
 import { SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
@@ -20,7 +20,6 @@ export const PROGRAMS = `/usr/local/lib/${SERVICE_NAME}`
 /** A symlink to the active version. */
 const CURRENT = `${PROGRAMS}/current`
 export const LAUNCHER = '/usr/local/bin/agent'
-export const UNIT_FILE = `/etc/systemd/system/${UNIT}`
 export const SOCKET_FILE = `/etc/systemd/system/${SOCKET_UNIT}`
 export const GENERATOR = `/etc/systemd/system-generators/${SERVICE_NAME}`
 const COMPLETIONS = {

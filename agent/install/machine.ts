@@ -4,16 +4,14 @@ import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { promisify } from 'node:util'
-import { stateDirectory } from '../config/paths.ts'
+import { PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { UNIT, UNIT_FILE } from './layout.ts'
+import { UNIT } from './layout.ts'
 import { AS_ROOT, type Root } from './root.ts'
 
 /** Starting may involve a database migration, for which systemd allows five minutes. */
 const COMMAND_MS_MAX = 6 * 60_000
 const OUTPUT_BYTES_MAX = 1024 * 1024
-/** Where distribution packages install the unit. */
-const UNITS_OF_PACKAGES = ['/usr/lib/systemd/system/undernet.service', '/lib/systemd/system/undernet.service']
 
 export type Command = readonly [string, ...string[]]
 type Outcome = { status: number; output: string }
@@ -59,7 +57,7 @@ export function checkOwner(root: Root): void {
     throw new AgentError('taken', `${UNIT} is masked: an administrator has disabled it`, {
       next: `To allow it again: sudo systemctl unmask ${UNIT}`,
     })
-  const packaged = UNITS_OF_PACKAGES.find((path) => root.stat(path) !== undefined)
+  const packaged = PACKAGE_UNITS.find((path) => root.stat(path) !== undefined)
   if (packaged !== undefined)
     throw new AgentError('taken', `the agent is already installed by a package (${packaged})`, {
       next: 'Leave it to the package manager (apt install, remove, purge undernet). `agent nix-conf`, oci-conf and dns-conf show the lines for other programs.',

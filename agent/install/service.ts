@@ -1,19 +1,10 @@
 /** Manages the system service: its user, and the commands that make systemd apply the installed files. */
 import { existsSync } from 'node:fs'
+import { UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
 import type { Step } from './change.ts'
-import {
-  GENERATOR,
-  LAUNCHER,
-  PROGRAMS,
-  SOCKET_FILE,
-  SOCKET_UNIT,
-  STATE_DIRECTORIES,
-  SYSUSERS,
-  UNIT,
-  UNIT_FILE,
-} from './layout.ts'
+import { GENERATOR, LAUNCHER, PROGRAMS, SOCKET_FILE, SOCKET_UNIT, STATE_DIRECTORIES, SYSUSERS, UNIT } from './layout.ts'
 import { type Command, must, type Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
 import type { Root } from './root.ts'

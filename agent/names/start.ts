@@ -52,7 +52,7 @@ export function resolverConf(
 ): DnsConfView {
   if (dns === undefined) {
     throw new AgentError('failed', 'the DNS server is off (dns = off), so a resolver has nothing to ask', {
-      next: 'Start the agent with --dns 127.0.0.1:7453.',
+      next: 'Set dns = "127.0.0.1:7453" in the configuration (or with --dns), and restart the agent.',
     })
   }
   const domains = router.networks().map(({ name }) => domainOf(name))

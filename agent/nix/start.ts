@@ -234,7 +234,7 @@ function routesOf({ log }: Context, { networks, loopback, nixStore }: NixDeps, t
     nixConf() {
       if (loopback.url !== undefined) return nixConf(`${loopback.url}/nix`, nixStore.cacheKey.publicKey.text)
       throw new AgentError('failed', 'the binary cache is off (http = off), so Nix has nothing to use', {
-        next: 'Start the agent with --http 127.0.0.1:7478.',
+        next: 'Set http = "127.0.0.1:7478" in the configuration (or with --http), and restart the agent.',
       })
     },
     share: (reference) => shareIn(networks.find(reference)),

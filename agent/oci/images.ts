@@ -113,7 +113,7 @@ export class Images {
     const { registry, loopback } = this.#deps
     if (loopback.url === undefined) {
       throw new AgentError('failed', 'the registry is off (http = off), so there is nothing to pull from', {
-        next: 'Start the agent with --http 127.0.0.1:7478.',
+        next: 'Set http = "127.0.0.1:7478" in the configuration (or with --http), and restart the agent.',
       })
     }
     const registries = registry.registries().map(({ prefix, url }) => ({ prefix, url }))

@@ -25,8 +25,7 @@ export function addPeers(line: CommandLine): void {
     if (reply.peers.length === 0) {
       return terminal.print(
         'No peers yet.',
-        'Start an agent on another machine on this LAN, or connect to a remote one:',
-        '  agent start --bootstrap /ip4/ADDRESS/tcp/7477',
+        'Agents on the same LAN find each other. To add a machine elsewhere, run `agent invite` here and `agent join` there.',
       )
     }
     const peers = reply.peers.toSorted((a, b) => (a.rttMs ?? Infinity) - (b.rttMs ?? Infinity))

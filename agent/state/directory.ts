@@ -127,7 +127,7 @@ function refuseRoot(path: string): void {
     'not-allowed',
     `the state directory ${path} belongs to another user, but the agent is running as root`,
     {
-      next: `Start the agent as that user: ${path === SERVICE_STATE ? 'systemctl start undernet' : asOwner}`,
+      next: `Start the agent as that user: ${path === SERVICE_STATE ? 'sudo systemctl start undernet' : asOwner}`,
     },
   )
 }

@@ -44,7 +44,7 @@ function examineDatabase(path: string): StateFinding | undefined {
     id: 'database.unclean',
     state: 'warning',
     message: `the agent did not shut down cleanly: ${path} has an unrecovered write-ahead log`,
-    next: 'Nothing is lost: the next `agent start` recovers it. If this happens again, check `journalctl -u undernet`.',
+    next: 'Nothing is lost: the agent recovers it when it next starts. If this happens again, check `sudo journalctl -u undernet`.',
   }
 }
 

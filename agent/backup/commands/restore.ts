@@ -5,7 +5,7 @@ import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { knownPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
 import type { Terminal } from '../../cli/terminal.ts'
-import { configFile, SERVICE_CONFIG, SERVICE_STATE } from '../../config/paths.ts'
+import { configFile, hasService, SERVICE_CONFIG, SERVICE_STATE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import { loadConfig } from '../../keys.ts'
 import { printable } from '../../printable.ts'
@@ -19,7 +19,7 @@ export function addRestore(line: CommandLine): void {
       usage: 'restore [file]',
       summary: 'restore a node from a backup; its agent must be stopped',
       details:
-        'The restored node keeps its peer id, its memberships and its records. Only one machine may run as this node, so never start the old one again. As root, this restores the system service; otherwise, your own agent.',
+        'The restored node keeps its peer id, its memberships and its records. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
       examples: [
         ['restore node.age', 'asks for the passphrase'],
         ['restore node.age --state /var/lib/undernet --passphrase-file pass', 'for scripts'],
@@ -32,10 +32,17 @@ export function addRestore(line: CommandLine): void {
     .option('--before-upgrade', 'restore the copy made before the last upgrade instead of a file')
     .option(...PASSPHRASE_FILE)
   line.asks<[string | undefined], Options>(command, async ({ terminal, isJson }, options, file) => {
-    const isService = process.getuid?.() === 0 && options.state === undefined && existsSync(SERVICE_STATE)
+    const isService =
+      process.getuid?.() === 0 && options.state === undefined && (hasService() || existsSync(SERVICE_STATE))
     const directory = resolve(options.state ?? (isService ? SERVICE_STATE : loadConfig().values.state))
     if ((file === undefined) !== (options.beforeUpgrade === true))
       throw new AgentError('usage', 'specify either a file or --before-upgrade')
+    if (!isService && options.state === undefined && hasService()) {
+      const what = file === undefined ? '--before-upgrade' : `${shellWord(file)} --replace`
+      throw new AgentError('not-allowed', 'the agent is installed as a service here, and only root can restore it', {
+        next: `Run \`sudo systemctl stop undernet.socket undernet && sudo agent restore ${what}\`. For a second node, use --state.`,
+      })
+    }
     if (file === undefined) return await undo(directory, terminal, isJson)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
     const { manifest, replaced, config } = await workOnState('restore', {
@@ -56,7 +63,7 @@ export function addRestore(line: CommandLine): void {
       terminal.print(`The agent reads ${configPlace} instead. To see what differs: diff -N ${configPlace} ${config}`)
     terminal.note(
       isService || directory === SERVICE_STATE
-        ? 'Start it: systemctl start undernet. Never start the old one again: two nodes with one key conflict.'
+        ? 'Start it: sudo systemctl start undernet. Never start the old one again: two nodes with one key conflict.'
         : 'Start it: agent start. Never start the old one again: two nodes with one key conflict.',
     )
   })
@@ -69,4 +76,8 @@ async function undo(directory: string, terminal: Terminal, isJson: boolean): Pro
     `Rolled ${printable(databases.join(', '))} back to before the upgrade; the newer versions were moved to ${replaced}.`,
   )
   terminal.note('Start the older agent now.')
+}
+
+function shellWord(text: string): string {
+  return /^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`
 }

@@ -4,7 +4,10 @@
  */
 import type { Command } from 'commander'
 import type { CommandLine } from '../../cli/command-line.ts'
+import type { LoadedConfig } from '../../config/config.ts'
+import { hasService, isService } from '../../config/paths.ts'
 import type { Key } from '../../config/values.ts'
+import { AgentError } from '../../error.ts'
 import { KEYS, loadConfig } from '../../keys.ts'
 
 type Flags = Record<string, string | boolean | string[] | undefined>
@@ -14,7 +17,7 @@ export function addStart(line: CommandLine): void {
     usage: 'start',
     summary: 'run the agent in the foreground',
     details:
-      'Each flag is also a key in the configuration file (listen, max_peers, ...) and an environment variable (UNDERNET_LISTEN, ...).',
+      'If the service is installed, use `sudo systemctl start undernet` instead. Each flag is also a key in the configuration file (listen, max_peers, ...) and an environment variable (UNDERNET_LISTEN, ...).',
     examples: [
       ['start', 'find peers on this network and share with them'],
       ['start --bootstrap /ip4/192.0.2.7/tcp/7477', 'connect to a node outside the local network'],
@@ -32,12 +35,22 @@ export function addStart(line: CommandLine): void {
     const sockets = HeldSockets.fromEnvironment()
     try {
       const config = loadConfig({ flags, file: file as string | undefined })
+      refuseSecondNode(config)
       const { runAgent } = await import('../run.ts')
       line.endWith(await runAgent(config, sockets))
     } catch (error) {
       await sockets.refuseAll()
       throw error
     }
+  })
+}
+
+/** A second node would take the service's ports and answer commands in its place, so it has to be asked for. */
+function refuseSecondNode({ entries }: LoadedConfig): void {
+  const isDeliberate = entries.some(({ key, origin }) => key === 'state' && origin !== 'default')
+  if (isDeliberate || isService(process.env) || !hasService()) return
+  throw new AgentError('usage', 'the agent is installed as a service here, and this would start a second node', {
+    next: 'Run `sudo systemctl start undernet`. If you do want a second node, give it a directory with --state.',
   })
 }
 

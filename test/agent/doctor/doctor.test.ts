@@ -262,7 +262,7 @@ describe('without an agent', () => {
     const killed = mkdtempSync(join(tmpdir(), 'undernet-doctor-'))
     scratch.push(killed)
     for (const name of ['state.db', 'state.db-wal']) copyFileSync(join(directory, name), join(killed, name))
-    expectFinding(await checkState(killed), 'database.unclean', 'warning', /did not shut down cleanly/, /agent start/)
+    expectFinding(await checkState(killed), 'database.unclean', 'warning', /did not shut down cleanly/, /next starts/)
     db.exec("UPDATE schema_versions SET version = 9 WHERE part = 'catalog'")
     db.close()
     expectFinding(
