@@ -12,7 +12,7 @@ In order of precedence: flags of \`agent start\` (\`--max-peers 12\`), the envir
 file is \`/etc/undernet/agent.toml\` for the service, \`~/.config/undernet/agent.toml\` for an agent started by a user, or the file that \`--config\` or
 \`UNDERNET_CONFIG\` names. \`agent config show\` prints each value and where it came from. An unknown key is an error that suggests the closest known key.
 
-Where the last column says so, a running agent applies a change on SIGHUP (\`systemctl reload undernet\`); the others need a restart, and the log says which.
+Where the last column says so, a running agent applies a change on \`agent config reload\` or SIGHUP; the others need a restart.
 On NixOS the same keys are \`services.undernet.settings\`, with these types.
 
 | key | description | type | default | on SIGHUP |

@@ -289,7 +289,7 @@ in
       ];
       serviceConfig = unit.Service // {
         ExecStart = builtins.replaceStrings [ "@agent@" ] [ agent ] unit.Service.ExecStart;
-        ExecReload = builtins.replaceStrings [ "@kill@" ] [ "${pkgs.coreutils}/bin/kill" ] unit.Service.ExecReload;
+        ExecReload = builtins.replaceStrings [ "@agent@" ] [ agent ] unit.Service.ExecReload;
         LoadCredential = map (
           name:
           if name == "undernet.join" && cfg.joinFile != null then

@@ -11,9 +11,8 @@ import { unitSections } from '../agent/systemd/unit.ts'
 /** As systemd gives it to the service. */
 const SERVICE_STATE = '/var/lib/undernet'
 const SERVICE: Environment = { STATE_DIRECTORY: SERVICE_STATE, RUNTIME_DIRECTORY: '/run/undernet' }
-/** Placeholders that the module replaces with store paths. */
+/** A placeholder that the module replaces with a store path. */
 const PROGRAM = '@agent@'
-const KILL = '@kill@'
 /** The version in NixOS 25.05, the first release with Node 24. */
 const SYSTEMD_VERSION = 257
 
@@ -34,7 +33,7 @@ export function optionsJson(): string {
 
 /** By section and setting; a repeated setting is a list. */
 export function unitJson(): string {
-  const sections = unitSections({ program: [PROGRAM], kill: KILL, systemdVersion: SYSTEMD_VERSION })
+  const sections = unitSections({ program: [PROGRAM], systemdVersion: SYSTEMD_VERSION })
   return json(
     Object.fromEntries(
       sections.map(({ section, settings }) => {

@@ -17,7 +17,11 @@ const config = z.object({
 })
 export type ConfigView = z.infer<typeof config>
 
-export function configRoutes(getConfig: () => Awaitable<ConfigView>): Route[] {
+/** The keys that changed: those now in force, and those that need a restart. */
+const reloadResult = z.object({ reloaded: z.array(z.string()), restart: z.array(z.string()) })
+export type ReloadResult = z.infer<typeof reloadResult>
+
+export function configRoutes(getConfig: () => Awaitable<ConfigView>, reload: () => ReloadResult): Route[] {
   return [
     route({
       method: 'GET',
@@ -25,6 +29,13 @@ export function configRoutes(getConfig: () => Awaitable<ConfigView>): Route[] {
       summary: 'Show each configuration value and its origin',
       reply: config,
       handle: () => getConfig(),
+    }),
+    route({
+      method: 'POST',
+      path: 'config/reload',
+      summary: 'Apply changes to the configuration file',
+      reply: reloadResult,
+      handle: () => reload(),
     }),
   ]
 }

@@ -11,7 +11,7 @@ import { diskError } from '../state/disk.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { configRoutes } from './api.ts'
 import type { DaemonConfig } from './keys.ts'
-import { portWarnings } from './warnings.ts'
+import { configWarning, portWarnings } from './warnings.ts'
 
 /** A person's socket is for that person only; the service's socket is also for its group. */
 const SOCKET_MODE_PERSON = 0o600
@@ -22,27 +22,47 @@ type DaemonDeps = { loaded: LoadedConfig<Config>; sockets: HeldSockets; isShared
 export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, sockets, isShared, parts }: DaemonDeps) {
   let current = loaded
 
-  /** Applies what a running agent can, and logs what needs a restart. An invalid configuration changes nothing. */
-  const reload = () => {
-    const before = current
+  /** The configuration that the next start would use, or the error that would stop it. */
+  const readAgain = () => {
     try {
-      const next = before.reload()
+      const next = current.reload()
       for (const part of parts) part.validate?.(next.values)
-      current = next
+      return next
     } catch (error) {
-      if (!(error instanceof AgentError)) throw error
-      log.error({ reason: error.message }, 'config.refused')
-      return
+      if (error instanceof AgentError) return error
+      throw error
     }
+  }
+
+  /** Applies what a running agent can, and reports what needs a restart. An invalid configuration changes nothing. */
+  const reload = () => {
+    const [before, next] = [current, readAgain()]
+    if (next instanceof AgentError) {
+      log.error({ reason: next.message }, 'config.refused')
+      return next
+    }
+    current = next
     for (const part of parts) part.configure?.(current.values, before.values)
     log.level = current.values.logLevel
-    const { reloaded, restart } = changedKeys(before, current)
+    const { reloaded } = changedKeys(before, current)
+    const { restart } = changedKeys(loaded, current)
     log.info({ changed: [...reloaded, ...restart], needRestart: restart }, 'config.reloaded')
+    return { reloaded, restart }
   }
 
   const part: Part = {
-    routes: configRoutes(() => ({ file: current.file ?? null, entries: [...current.entries] })),
-    warnings: () => portWarnings(sockets.unreserved),
+    routes: configRoutes(
+      () => ({ file: current.file ?? null, entries: [...current.entries] }),
+      () => {
+        const result = reload()
+        if (result instanceof AgentError) throw result
+        return result
+      },
+    ),
+    warnings() {
+      const next = readAgain()
+      return [...(next instanceof AgentError ? [configWarning(next)] : []), ...portWarnings(sockets.unreserved)]
+    },
     async open(stack) {
       const mode = isShared ? SOCKET_MODE_SERVICE : SOCKET_MODE_PERSON
       const routes = parts.flatMap((one) => one.routes ?? [])

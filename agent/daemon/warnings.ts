@@ -13,3 +13,11 @@ export function portWarnings(unreserved: readonly string[]): Warning[] {
     },
   ]
 }
+
+export function configWarning({ message }: Error): Warning {
+  return {
+    code: 'config.invalid',
+    message: `the configuration has an error, so the agent will not start next time: ${message.split('\n')[0]}`,
+    next: 'Correct it, then run `agent config reload`.',
+  }
+}

@@ -10,7 +10,6 @@ import { SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
 import type { Wanted } from './change.ts'
 import { commentedConfig } from './commented-config.ts'
 import { MAIN, NODE, type Program } from './program.ts'
-import type { Root } from './root.ts'
 
 export const UNIT = `${SERVICE_NAME}.service`
 export const SOCKET_UNIT = `${SERVICE_NAME}.socket`
@@ -27,21 +26,17 @@ const COMPLETIONS = {
   zsh: '/usr/local/share/zsh/site-functions/_agent',
   fish: '/usr/local/share/fish/vendor_completions.d/agent.fish',
 } as const
-/** Without a kill binary, the shell's builtin is used. */
-const KILLS = ['/bin/kill', '/usr/bin/kill']
-const KILL_OF_SHELL = `/bin/sh -c 'kill "$$@"' kill`
 
 export type Shell = keyof typeof COMPLETIONS
 export const SHELLS = Object.keys(COMPLETIONS) as Shell[]
 
-type Given = { program: Program; root: Root; systemdVersion: number; completion: (shell: Shell) => string }
+type Given = { program: Program; systemdVersion: number; completion: (shell: Shell) => string }
 
 /** The agent's own files in installation order. Those that let systemd start it come last. */
-export function agentFiles({ program, root, systemdVersion, completion }: Given): Wanted[] {
+export function agentFiles({ program, systemdVersion, completion }: Given): Wanted[] {
   const node = `${CURRENT}/${NODE}`
   const bundle = `${CURRENT}/${MAIN}`
-  const kill = KILLS.find((path) => root.stat(path) !== undefined) ?? KILL_OF_SHELL
-  const unit = serviceUnit({ program: [node, YOUNG_HEAP_FLAG, bundle], kill, systemdVersion })
+  const unit = serviceUnit({ program: [node, YOUNG_HEAP_FLAG, bundle], systemdVersion })
   const part = 'agent'
   return [
     { kind: 'tree', part, path: `${PROGRAMS}/${program.id}`, program },

@@ -23,8 +23,6 @@ export type UnitOptions = {
   program: readonly string[]
   /** Arguments after `start`. */
   flags?: readonly string[]
-  /** The command that sends the reload signal. */
-  kill?: string
   /** The target systemd version. Newer ones support more settings. */
   systemdVersion?: number
 }
@@ -45,12 +43,7 @@ export function serviceUnit(options: UnitOptions): string {
 }
 
 /** The unit as data, for other unit generators. */
-export function unitSections({
-  program,
-  flags = [],
-  kill = '/bin/kill',
-  systemdVersion = SYSTEMD_VERSION,
-}: UnitOptions): UnitSections {
+export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VERSION }: UnitOptions): UnitSections {
   return [
     {
       section: 'Unit',
@@ -67,12 +60,7 @@ export function unitSections({
     },
     {
       section: 'Service',
-      settings: [
-        ...running([...program, 'start', ...flags], kill, systemdVersion),
-        ...directories(),
-        ...limits(),
-        ...sandbox(),
-      ],
+      settings: [...running(program, flags, systemdVersion), ...directories(), ...limits(), ...sandbox()],
     },
     {
       section: 'Install',
@@ -91,7 +79,7 @@ u ${SERVICE_NAME} - "undernet agent" /var/lib/${SERVICE_NAME} -
 `
 }
 
-function running(words: readonly string[], kill: string, systemdVersion: number): Setting[] {
+function running(program: readonly string[], flags: readonly string[], systemdVersion: number): Setting[] {
   const backOff = [
     { key: 'RestartSteps', value: '8' },
     { key: 'RestartMaxDelaySec', value: '2min' },
@@ -104,8 +92,8 @@ function running(words: readonly string[], kill: string, systemdVersion: number)
       value: `${SERVICE_NAME}.socket`,
       comment: 'Holds the loopback ports while the agent is down.',
     },
-    { key: 'ExecStart', value: words.map(quoted).join(' ') },
-    { key: 'ExecReload', value: `${kill} -HUP $MAINPID` },
+    { key: 'ExecStart', value: [...program, 'start', ...flags].map(quoted).join(' ') },
+    { key: 'ExecReload', value: [...program, 'config', 'reload'].map(quoted).join(' ') },
     { key: 'User', value: SERVICE_NAME },
     { key: 'Group', value: SERVICE_NAME },
     { key: 'Restart', value: 'always' },

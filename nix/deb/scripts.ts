@@ -18,8 +18,8 @@ export type Control = {
 }
 
 export function controlFile({ version, architecture, installedKiB, maintainer, libraries }: Control): string {
-  // sysusers creates the user and passwd removes it; procps provides kill for the unit's ExecReload.
-  const depends = [...libraries, 'passwd', 'procps', 'systemd | systemd-standalone-sysusers | systemd-sysusers']
+  // sysusers creates the user and passwd removes it.
+  const depends = [...libraries, 'passwd', 'systemd | systemd-standalone-sysusers | systemd-sysusers']
   return `Package: undernet
 Version: ${version}
 Architecture: ${architecture}

@@ -149,9 +149,8 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       WantedBy: (wantedBy as string[]).join(' '),
     }).flatMap(([key, value]) => [value].flat().map((one) => `${key}=${one}`))
     const agent = serviceConfig.ExecStart?.toString().split(' ')[0] ?? ''
-    const kill = serviceConfig.ExecReload?.toString().split(' ')[0] ?? ''
     expect(agent).toMatch(/^\/nix\/store\/.+\/bin\/agent$/)
-    const installed = unitSections({ program: [agent], kill, systemdVersion: 257 })
+    const installed = unitSections({ program: [agent], systemdVersion: 257 })
       .flatMap((one) => one.settings)
       // It is for `systemctl enable`, which NixOS does not use.
       .filter(({ key }) => key !== 'Also')

@@ -1,14 +1,17 @@
-/** `agent config show`: each value of the configuration, and where it came from. */
+/** `agent config`: shows each value of the configuration and where it came from, and applies changes. */
 
+import type { Command } from 'commander'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { table } from '../../cli/table.ts'
+import { filesEnvironment } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
-import type { ConfigView } from '../api.ts'
+import { printable } from '../../printable.ts'
+import type { ConfigView, ReloadResult } from '../api.ts'
 
 export function addConfig(line: CommandLine): void {
   const parent = line.command({
     usage: 'config',
-    summary: 'inspect the configuration',
+    summary: 'show or reload the configuration',
     details:
       'In order of precedence: flags of `agent start`, UNDERNET_<KEY> variables, the configuration file, defaults.',
     examples: [['config show', 'the running agent’s settings']],
@@ -17,7 +20,7 @@ export function addConfig(line: CommandLine): void {
     parent,
     usage: 'show',
     summary: 'show each value and where it came from',
-    details: 'Queries the running agent. If none is running, shows what `agent start` would use.',
+    details: 'Queries the running agent. If none is running, shows what it would start with.',
     examples: [
       ['config show', 'a table'],
       ['config show --json', 'for scripts'],
@@ -27,11 +30,15 @@ export function addConfig(line: CommandLine): void {
     const { terminal, isJson } = session
     const view = await configView(session)
     if (isJson) return terminal.json(view)
-    const rows = view.entries.map(({ key, value, origin, source }) => [
-      key,
-      Array.isArray(value) ? value.join(' ') || '(none)' : String(value),
-      origin === 'default' ? 'default' : source,
-    ])
+    const rows = view.entries.flatMap(({ key, value, origin, source }) => {
+      // One row per item, so that a long list does not widen the whole table.
+      const items = [value].flat().map(String)
+      return (items.length > 0 ? items : ['(none)']).map((item) => [
+        key,
+        item,
+        origin === 'default' ? 'default' : source,
+      ])
+    })
     const columns = [
       { title: 'KEY', style: (text: string) => terminal.style('bold', text) },
       { title: 'VALUE', cut: 'end' as const },
@@ -39,6 +46,24 @@ export function addConfig(line: CommandLine): void {
     ]
     terminal.print(...table(columns, rows, terminal.columns))
     terminal.note('', view.file === null ? 'No configuration file was read.' : `Read from ${view.file}.`)
+  })
+  addReload(line, parent)
+}
+
+function addReload(line: CommandLine, parent: Command): void {
+  const reload = line.command({
+    parent,
+    usage: 'reload',
+    summary: 'apply changes to the configuration file',
+    details: 'If the file has an error, this fails and the agent keeps its current settings.',
+    examples: [['config reload', 'the same as `sudo systemctl reload undernet`']],
+  })
+  line.asks(reload, async ({ client, terminal, isJson }) => {
+    const { reloaded, restart } = await client.post<ReloadResult>('config/reload', {})
+    if (isJson) return terminal.json({ reloaded, restart })
+    if (reloaded.length > 0) terminal.print(`Applied: ${printable(reloaded.join(', '))}.`)
+    if (restart.length > 0) terminal.print(`Restart the agent to apply: ${printable(restart.join(', '))}.`)
+    if (reloaded.length + restart.length === 0) terminal.print('Nothing has changed.')
   })
 }
 
@@ -48,8 +73,8 @@ async function configView({ client, terminal }: Session): Promise<ConfigView> {
   } catch (error) {
     if (!(error instanceof AgentError && error.code === 'not-running')) throw error
     const { loadConfig } = await import('../../keys.ts')
-    const { entries, file } = loadConfig()
-    terminal.note('No agent is running; `agent start` would use:', '')
+    const { entries, file } = loadConfig({ env: filesEnvironment(process.env) })
+    terminal.note('No agent is running; it would start with:', '')
     return { file: file ?? null, entries: [...entries] }
   }
 }

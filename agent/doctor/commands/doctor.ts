@@ -47,7 +47,9 @@ export async function allChecks({ client }: Pick<Session, 'client'>, machine = t
       checks.push(...(await checkState(config.values.state)), ...(await checkPorts(config.values, machine)))
     return [...checks, ...(await checkNix(client, machine)), ...(await checkClock(machine))]
   }
-  checks.push({ id: 'agent', name: 'agent', state: 'ok', message: 'running and responding' }, ...running.checks)
+  // Both this command and the agent check the configuration; report an error once.
+  const reported = running.checks.filter(({ id }) => !checks.some((one) => one.id === id))
+  checks.push({ id: 'agent', name: 'agent', state: 'ok', message: 'running and responding' }, ...reported)
   const beside = [checkNix(client, machine, running.checks), checkEngines(client, machine), checkDns(client, machine)]
   return [...checks, ...(await Promise.all([...beside, checkClock(machine)])).flat()]
 }

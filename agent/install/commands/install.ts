@@ -86,7 +86,7 @@ async function install(line: CommandLine, session: Session, options: Options): P
   checkMachine(root, isDryRun)
   const { program } = await line.withAllCommands()
   const completion = (shell: (typeof SHELLS)[number]) => completionScript(shell, program)
-  const wanted = agentFiles({ program: runningProgram(), root, systemdVersion: version, completion })
+  const wanted = agentFiles({ program: runningProgram(), systemdVersion: version, completion })
   if (!isDryRun)
     checkWritable(
       root,
