@@ -53,7 +53,8 @@ export const check = z.object({
   id: z.string(),
   /** What was checked, for display. */
   name: z.string(),
-  state: z.enum(['ok', 'warning', 'failed']),
+  /** `optional` marks a feature that is not set up, which is not a problem. */
+  state: z.enum(['ok', 'optional', 'warning', 'failed']),
   message: z.string(),
   /** The command that fixes the problem, or other advice. */
   next: z.string().exactOptional(),

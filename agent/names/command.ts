@@ -19,7 +19,7 @@ export function addDnsConf(line: CommandLine): void {
         'dns-conf systemd-resolved | sudo install -Dm644 /dev/stdin /etc/systemd/resolved.conf.d/undernet.conf',
         'install them',
       ],
-      ['dns-conf dnsmasq | sudo tee /etc/dnsmasq.d/undernet.conf', 'the same for dnsmasq'],
+      ['dns-conf dnsmasq | sudo install -Dm644 /dev/stdin /etc/dnsmasq.d/undernet.conf', 'the same for dnsmasq'],
     ],
   })
   line.asks(command, async ({ client, terminal, isJson }, _options: object, resolver: string | undefined) => {

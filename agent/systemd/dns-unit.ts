@@ -7,6 +7,11 @@ import { SERVICE_NAME } from './unit.ts'
 
 export const DNS_UNIT = `${SERVICE_NAME}-dns.service`
 export const RESOLVED_UNIT = 'systemd-resolved.service'
+/** Exists once systemd-resolved has started. */
+export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
+/** Debian does not install resolved by default. Doing so replaces the machine's DNS settings, so that is left to its owner. */
+export const WITHOUT_RESOLVED =
+  'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `agent doctor`. `agent open NAME` works without it.'
 const LINK = `${SERVICE_NAME}-dns`
 
 /** `address` and `zones` must have been validated: root runs these commands. */

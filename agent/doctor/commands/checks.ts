@@ -26,7 +26,7 @@ export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> 
 
 /** Why an agent did not answer. */
 export function checkSilence(error: AgentError): Check {
-  const { code, message, next = 'See its log: journalctl -u undernet.' } = error
+  const { code, message, next = 'See its log: sudo journalctl -u undernet.' } = error
   const id = code === 'not-running' ? 'agent.down' : code === 'not-allowed' ? 'agent.not-allowed' : 'agent.silent'
   return { id, name: 'agent', state: code === 'not-running' ? 'warning' : 'failed', message, next }
 }

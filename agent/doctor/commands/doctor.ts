@@ -12,14 +12,14 @@ import { checkConfig, checkPorts, checkSilence, checkState } from './checks.ts'
 import { thisMachine } from './machine.ts'
 import { checkClock, checkDns, checkEngines, checkNix } from './programs.ts'
 
-const MARKS = { ok: ['green', '✓'], warning: ['yellow', '!'], failed: ['red', '✗'] } as const
+const MARKS = { ok: ['green', '✓'], optional: ['dim', '-'], warning: ['yellow', '!'], failed: ['red', '✗'] } as const
 
 export function addDoctor(line: CommandLine): void {
   const command = line.command({
     usage: 'doctor',
     summary: 'diagnose problems and suggest fixes',
     details:
-      'Also works without a running agent. Exits with status 1 if something is broken. Each finding has a stable id, available to scripts with --json.',
+      'Also works without a running agent. A dash marks something optional that is not set up. Exits with status 1 if something is broken. Each finding has a stable id, available to scripts with --json.',
     examples: [
       ['doctor', 'configuration, state, ports, peers, networks, Nix, container engines, DNS, the clock'],
       ['doctor --json | jq -r \'.checks[] | select(.state != "ok") | .id\'', 'for scripts'],
@@ -65,6 +65,6 @@ export function doctorScreen(checks: readonly Check[], terminal: Pick<Terminal, 
         : `${' '.repeat(width + 4)}${printable(text)}`,
     )
   })
-  const bad = checks.filter(({ state }) => state !== 'ok').length
+  const bad = checks.filter(({ state }) => state === 'warning' || state === 'failed').length
   return [...lines, '', bad === 0 ? 'No problems found.' : `${count(bad, 'thing')} to look at.`]
 }

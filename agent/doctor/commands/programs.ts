@@ -4,19 +4,26 @@
  */
 import type { Client } from '../../api/client.ts'
 import type { Check } from '../../api/schemas.ts'
+import { hasService } from '../../config/paths.ts'
 import { dnsConfOf, nixConfOf, ociConfOf } from '../../install/said.ts'
+import type { DnsConfView } from '../../names/api.ts'
+import { DNS_UNIT, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
 import type { Machine } from './machine.ts'
 
 type Asked = Pick<Client, 'get' | 'isOwn'>
 
 const NIX_DATABASE = '/nix/var/nix/db/db.sqlite'
-const NIX_NEXT = 'Add the lines that `agent nix-conf` prints to /etc/nix/nix.conf, and restart nix-daemon.'
+const NIX_BY_HAND =
+  'Run `sudo mkdir -p /etc/nix && agent nix-conf | sudo tee -a /etc/nix/nix.conf`, then restart nix-daemon if you use it.'
+/** The NixOS option for each flag of `agent install`. */
+const NIXOS_OPTIONS = { nix: 'nix.substituter', containers: 'containers.enable', dns: 'dns.enable' }
 
 /** `seen` holds the agent's own checks; undefined if it is not running. */
 export async function checkNix(client: Asked, machine: Machine, seen?: readonly Check[]): Promise<Check[]> {
   const name = 'nix'
+  const setUp = serviceAdvice('nix', machine) ?? NIX_BY_HAND
   const ok = (message: string): Check[] => [{ id: name, name, state: 'ok', message }]
-  const warning = (id: string, message: string, next = NIX_NEXT): Check[] => [
+  const warning = (id: string, message: string, next = setUp): Check[] => [
     { id, name, state: 'warning', message, next },
   ]
   const settings = await nixSettings(machine)
@@ -31,7 +38,15 @@ export async function checkNix(client: Asked, machine: Machine, seen?: readonly 
   if (wanted === undefined) return ok('Nix is installed; start the agent to check whether Nix uses it')
   const url = wanted.url.replace(/\/$/, '')
   if (!wordsOf(settings, 'substituters').includes(url))
-    return warning('nix.not-configured', `Nix does not use this agent (${wanted.url} is not in substituters)`)
+    return [
+      {
+        id: 'nix.not-configured',
+        name,
+        state: 'optional',
+        message: `Nix does not use this agent (${wanted.url} is not in substituters)`,
+        next: setUp,
+      },
+    ]
   if (!wordsOf(settings, 'trusted-public-keys').includes(wanted.publicKey))
     return warning('nix.key-untrusted', `Nix does not trust this agent's key (${wanted.publicKey.split(':')[0]})`)
   const system = await nixSettings(machine, {
@@ -46,6 +61,13 @@ export async function checkNix(client: Asked, machine: Machine, seen?: readonly 
       'the settings for this agent are in your own nix.conf, but nix-daemon ignores them because you are not in trusted-users',
     )
   return ok('Nix uses this agent and trusts its key')
+}
+
+/** How to connect another program to the service. Undefined for a user's own agent, where `agent install` would add a second node. */
+function serviceAdvice(part: keyof typeof NIXOS_OPTIONS, machine: Machine): string | undefined {
+  if (!hasService((path) => machine.exists(path))) return undefined
+  if (machine.exists('/etc/NIXOS')) return `Set services.undernet.${NIXOS_OPTIONS[part]} = true.`
+  return `Run \`sudo agent install --${part}\`.`
 }
 
 /** Nix's effective settings; undefined when there is no Nix. Newer ones renamed the command. */
@@ -68,7 +90,10 @@ function isTrusted(user: string, trusted: readonly string[]): boolean {
 }
 
 const ENGINES = [
-  { engine: 'podman', next: 'agent oci-conf podman | sudo tee /etc/containers/registries.conf.d/undernet.conf' },
+  {
+    engine: 'podman',
+    next: 'Run `agent oci-conf podman | sudo install -Dm644 /dev/stdin /etc/containers/registries.conf.d/undernet.conf`.',
+  },
   {
     engine: 'containerd',
     next: 'Install the files that `agent oci-conf containerd` prints, and restart containerd.',
@@ -82,7 +107,7 @@ const ENGINES = [
 /** Checks that each installed engine pulls through the agent, judging by the agent's address in its configuration. */
 export async function checkEngines(client: Asked, machine: Machine): Promise<Check[]> {
   const checks: Check[] = []
-  for (const { engine, next } of ENGINES) {
+  for (const { engine, next: byHand } of ENGINES) {
     if ((await machine.run(engine, ['--version'])) === undefined) continue
     const conf = await ociConfOf(client, engine).catch(() => undefined)
     if (conf === undefined) continue
@@ -92,7 +117,8 @@ export async function checkEngines(client: Asked, machine: Machine): Promise<Che
     else {
       const files = missing.map(({ path }) => path).join(', ')
       const message = `${engine} does not pull through this agent: the settings are missing from ${files}`
-      checks.push({ id: `${engine}.mirror-missing`, name: engine, state: 'warning', message, next })
+      const next = engine === 'docker' ? byHand : (serviceAdvice('containers', machine) ?? byHand)
+      checks.push({ id: `${engine}.mirror-missing`, name: engine, state: 'optional', message, next })
     }
   }
   return checks
@@ -114,19 +140,27 @@ export async function checkDns(client: Asked, machine: Machine): Promise<Check[]
   const name = 'dns'
   if (lost.length === 0)
     return [{ id: name, name, state: 'ok', message: `names under ${conf.domains.join(', ')} resolve on this machine` }]
-  const dnsmasq = conf.resolvers.find(({ resolver }) => resolver === 'dnsmasq')
-  const remedy = machine.exists('/run/systemd/resolve')
-    ? 'sudo agent install --dns; if you have done that, see `systemctl status undernet-dns`'
-    : `agent dns-conf dnsmasq | sudo tee ${dnsmasq?.file}, then sudo ${dnsmasq?.restart}`
+  const isBroken = machine.exists(RESOLVED_DIRECTORY) && machine.exists(`/etc/systemd/system/${DNS_UNIT}`)
   return [
     {
       id: 'dns.not-routed',
       name,
-      state: 'warning',
+      state: isBroken ? 'warning' : 'optional',
       message: `names under ${lost.join(', ')} do not resolve on this machine: its resolver does not query the agent (${conf.address})`,
-      next: `${remedy}. The proxy works without this.`,
+      next: isBroken
+        ? 'See `systemctl status undernet-dns`, and check that /etc/resolv.conf points to systemd-resolved.'
+        : dnsAdvice(conf, machine),
     },
   ]
+}
+
+function dnsAdvice({ resolvers }: DnsConfView, machine: Machine): string {
+  const hasResolved = machine.exists(RESOLVED_DIRECTORY)
+  if (!hasResolved && !machine.exists('/etc/dnsmasq.conf')) return WITHOUT_RESOLVED
+  const name = hasResolved ? 'systemd-resolved' : 'dnsmasq'
+  const { file, restart } = resolvers.find(({ resolver }) => resolver === name) ?? {}
+  const byHand = `Run \`agent dns-conf ${name} | sudo install -Dm644 /dev/stdin ${file} && sudo ${restart}\`.`
+  return hasResolved ? (serviceAdvice('dns', machine) ?? byHand) : byHand
 }
 
 /** Asks systemd about synchronization. The agent itself reports actual skew against its peers. */
@@ -134,6 +168,9 @@ export async function checkClock(machine: Machine): Promise<Check[]> {
   const said = await machine.run('timedatectl', ['show', '--property=NTPSynchronized', '--value'])
   if (said?.trim() !== 'no') return []
   const message = 'systemd reports that this machine’s clock is not synchronized by NTP'
-  const next = 'sudo timedatectl set-ntp true; ignore this if something else synchronizes the clock.'
-  return [{ id: 'clock.unsynchronised', name: 'clock', state: 'warning', message, next }]
+  const canNtp = await machine.run('timedatectl', ['show', '--property=CanNTP', '--value'])
+  const remedy =
+    canNtp?.trim() === 'yes' ? 'Run `sudo timedatectl set-ntp true`' : 'Install systemd-timesyncd or chrony'
+  const next = `${remedy}, unless something else keeps the clock right.`
+  return [{ id: 'clock.unsynchronised', name: 'clock', state: 'optional', message, next }]
 }

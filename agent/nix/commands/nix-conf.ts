@@ -8,9 +8,10 @@ export function addNixConf(line: CommandLine): void {
   const command = line.command({
     usage: 'nix-conf',
     summary: 'print the nix.conf settings for using this agent as a binary cache',
+    details: 'For the service, `sudo agent install --nix` adds them for you.',
     examples: [
       ['nix-conf', 'print the settings'],
-      ['nix-conf | sudo tee -a /etc/nix/nix.conf', 'add them; then restart nix-daemon'],
+      ["nix-conf | sudo sh -c 'mkdir -p /etc/nix && cat >> /etc/nix/nix.conf'", 'add them by hand'],
     ],
   })
   line.asks(command, async ({ client, terminal, isJson }) => {
@@ -18,6 +19,6 @@ export function addNixConf(line: CommandLine): void {
     if (isJson) return terminal.json(view)
     terminal.print(...view.lines.map(printable))
     if (terminal.isInteractive)
-      terminal.note('', 'Add these to /etc/nix/nix.conf, then: sudo systemctl restart nix-daemon')
+      terminal.note('', 'Add these to /etc/nix/nix.conf, then restart nix-daemon if you use it.')
   })
 }

@@ -16,7 +16,10 @@ export function addOciConf(line: CommandLine): void {
       'Mirrors the registries listed under `registries` in the configuration. If there are several files, each starts with a comment that gives its path.',
     examples: [
       ['oci-conf podman', 'print the settings'],
-      ['oci-conf podman | sudo tee /etc/containers/registries.conf.d/undernet.conf', 'install them'],
+      [
+        'oci-conf podman | sudo install -Dm644 /dev/stdin /etc/containers/registries.conf.d/undernet.conf',
+        'install them',
+      ],
       ["oci-conf --json containerd | jq -r '.files[0].path'", 'for scripts'],
     ],
   })
