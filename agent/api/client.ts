@@ -9,6 +9,7 @@ import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
 import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import type { GroupConnector } from './group-connector.ts'
 import type { ErrorBody, ErrorLine } from './schemas.ts'
 
 /** The prefix of every endpoint. A breaking change gets a new one. */
@@ -35,6 +36,7 @@ type Exchange = {
 
 export class Client {
   readonly #candidates: () => Promise<readonly string[]>
+  #group: GroupConnector | undefined
 
   /** Tries `candidates` in order and uses the first socket that accepts. */
   constructor(candidates: () => Promise<readonly string[]>) {
@@ -48,6 +50,7 @@ export class Client {
   async isOwn(): Promise<boolean> {
     const { socket, path } = await this.#connect()
     socket.destroy()
+    if (this.#group !== undefined) return false
     const stats = lstatSync(path)
     return stats.isSocket() && stats.uid === process.getuid?.()
   }
@@ -119,7 +122,10 @@ export class Client {
   async #connect(): Promise<{ socket: Socket; path: string }> {
     const candidates = await this.#candidates()
     for (const path of candidates) {
-      const socket = await connectTo(path)
+      const socket = await connectTo(path).catch((error: AgentError) => {
+        if (error.code === 'not-allowed' && path === SERVICE_SOCKET) return this.#connectAsMember(error)
+        throw error
+      })
       if (socket) return { socket, path }
     }
     if (candidates.includes(SERVICE_SOCKET) && hasService())
@@ -130,6 +136,16 @@ export class Client {
     throw new AgentError('not-running', `no agent is running (${looked})`, {
       next: 'Start one with `agent start`, or name its socket with --socket.',
     })
+  }
+
+  /** Resolves to undefined if the service is not listening. */
+  async #connectAsMember({ message }: AgentError): Promise<Socket | undefined> {
+    const { GroupConnector } = await import('./group-connector.ts')
+    this.#group ??= GroupConnector.start()
+    const socket = await this.#group?.connect()
+    if (socket !== undefined || this.#group?.isRunning) return socket
+    const remedy = this.#group ? 'log in again' : 'join the agent’s group: sudo usermod -aG undernet $USER'
+    throw new AgentError('not-allowed', message, { next: `Run the command with sudo, or ${remedy}` })
   }
 }
 

@@ -74,6 +74,13 @@ case "$1" in
       systemctl --system daemon-reload >/dev/null || true
       if [ -n "$2" ]; then action=restart; else action=start; fi
       deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
+      if [ "$1" = configure ] && [ -z "$2" ]; then
+        if [ "\${SUDO_USER:-root}" != root ] && usermod -aG ${SERVICE_NAME} -- "$SUDO_USER"; then
+          echo "Added $SUDO_USER to the group ${SERVICE_NAME}, whose members can use the agent."
+        fi
+        echo "Next: run 'agent network create home' on your first machine, and 'agent join' on the others."
+        echo "To set up service names, Nix and container engines: sudo agent install"
+      fi
     fi
     ;;
 esac
@@ -82,6 +89,8 @@ esac
 set -e
 
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
+  # Other programs must stop trusting the agent's ports before those are released.
+  if [ -d /var/lib/${SERVICE_NAME}-install ]; then agent uninstall --nix --containers --dns || true; fi
   deb-systemd-invoke stop ${UNITS} >/dev/null || true
 fi
 `,
