@@ -14,6 +14,8 @@ export const SERVICE_CONFIG = '/etc/undernet/agent.toml'
 export const SERVICE_SOCKET = '/run/undernet/agent.sock'
 export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'
+/** In the service's runtime directory: a list of DNS zones that the resolver has not been given yet. */
+export const NEW_ZONES_NAME = 'dns-zones.new'
 
 /** Where distribution packages install the unit. */
 export const PACKAGE_UNITS = ['/usr/lib/systemd/system/undernet.service', '/lib/systemd/system/undernet.service']

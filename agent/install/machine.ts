@@ -12,6 +12,8 @@ import { AS_ROOT, type Root } from './root.ts'
 /** Starting may involve a database migration, for which systemd allows five minutes. */
 const COMMAND_MS_MAX = 6 * 60_000
 const OUTPUT_BYTES_MAX = 1024 * 1024
+/** An exit status of systemctl. */
+export const NO_SUCH_UNIT = 5
 
 export type Command = readonly [string, ...string[]]
 type Outcome = { status: number; output: string }
@@ -47,7 +49,7 @@ export async function systemdVersion(run: Run): Promise<number> {
   })
 }
 
-/** Refuses if NixOS or a package manages the agent, or its unit is masked. @throws {AgentError} `failed`, `taken` */
+/** Refuses if NixOS manages the agent, or its unit is masked. @throws {AgentError} `failed`, `taken` */
 export function checkOwner(root: Root): void {
   if (root.stat('/etc/NIXOS') !== undefined)
     throw new AgentError('failed', 'this is NixOS, which is managed through its configuration', {
@@ -57,11 +59,11 @@ export function checkOwner(root: Root): void {
     throw new AgentError('taken', `${UNIT} is masked: an administrator has disabled it`, {
       next: `To allow it again: sudo systemctl unmask ${UNIT}`,
     })
-  const packaged = PACKAGE_UNITS.find((path) => root.stat(path) !== undefined)
-  if (packaged !== undefined)
-    throw new AgentError('taken', `the agent is already installed by a package (${packaged})`, {
-      next: 'Leave it to the package manager (apt install, remove, purge undernet). `agent nix-conf`, oci-conf and dns-conf show the lines for other programs.',
-    })
+}
+
+/** Whether a package owns the agent's own files. The settings of other programs are still up to `agent install`. */
+export function isPackaged(root: Root): boolean {
+  return PACKAGE_UNITS.some((path) => root.stat(path) !== undefined)
 }
 
 /** A live installation requires systemd and root. @throws {AgentError} `failed`, `not-allowed` */

@@ -52,6 +52,11 @@ export class Manifest {
     this.#isUnfinished = isUnfinished
   }
 
+  /** Only root can read an existing manifest. */
+  static exists(root: Root): boolean {
+    return root.stat(DIRECTORY) !== undefined
+  }
+
   /** Loads the existing manifest, or returns an empty one. @throws {AgentError} `corrupt`, `not-allowed` */
   static load(root: Root): Manifest {
     const file = join(DIRECTORY, 'manifest.json')

@@ -37,12 +37,12 @@ export type ProgramFile = { /** In the program's directory. */ path: string; sou
 export type Program = { id: string; files: readonly ProgramFile[]; sizeBytes: number }
 
 /**
- * The currently running program. `entry` is the script that Node was started with.
+ * The currently running program. `entry` is the bundle's script that Node was started with.
  *
- * @throws {AgentError} `usage` if there is no bundle, or no Node binary that can be copied
+ * @throws {AgentError} `usage` if there is no Node binary that can be copied
  */
 export function runningProgram(entry = process.argv[1] ?? ''): Program {
-  const bundle = bundleOf(realpathSync(entry))
+  const bundle = dirname(realpathSync(entry))
   const node = nodeFor(join(bundle, 'main.js'))
   const bundled = readdirSync(bundle, { withFileTypes: true })
     .filter((one) => one.isFile() && LOADED.test(one.name))
@@ -77,19 +77,6 @@ function nodeFor(bundle: string): string {
   throw new AgentError('usage', `${node} needs libraries from the Nix store, which may be garbage-collected`, {
     next: 'Run this with another Node, such as the one that npm ci installs: node_modules/.bin/node dist/main.js install',
   })
-}
-
-/** When running from source, the bundle is in the adjacent dist/. */
-function bundleOf(entry: string): string {
-  const directory = basename(entry) === 'main.js' ? dirname(entry) : join(dirname(dirname(entry)), 'dist')
-  if (existsSync(join(directory, 'main.js'))) return directory
-  throw new AgentError(
-    'usage',
-    `there is no bundle at ${directory}: the agent cannot be installed from unbuilt sources`,
-    {
-      next: 'Build it first in the source directory: npm ci && npm run build',
-    },
-  )
 }
 
 /** The files of a runtime dependency and of its native package for this platform. */

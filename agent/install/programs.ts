@@ -1,19 +1,28 @@
 /**
  * Configures local clients of the agent: Nix, container engines and systemd-resolved. Addresses and registries come from the root-owned service
- * configuration. The agent supplies only what it alone knows: its key and its networks.
+ * configuration. The agent supplies only what it alone knows: its key.
  */
 import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
 import { UNIT_FILE } from '../config/paths.ts'
-import { DNS_UNIT, dnsUnit, RESOLVED_UNIT } from '../systemd/dns-unit.ts'
+import {
+  DNS_UNIT,
+  dnsUnit,
+  RESOLVED_DIRECTORY,
+  RESOLVED_UNIT,
+  WITHOUT_RESOLVED,
+  ZONES_UNIT,
+  zonesPathUnit,
+  zonesUnit,
+} from '../systemd/dns-unit.ts'
 import { withBlock, withoutBlock } from './block.ts'
 import type { Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
-import type { Command } from './machine.ts'
+import { type Command, NO_SUCH_UNIT, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
 import type { Root } from './root.ts'
-import { type Asking, dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
+import { type Asking, dnsAddressOf, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
 
 const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
@@ -21,6 +30,8 @@ const CONTAINERD_CONF = '/etc/containerd/config.toml'
 const RESOLVED_CONF = '/etc/systemd/resolved.conf.d/undernet.conf'
 const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
+const ZONES_PATH_FILE = `/etc/systemd/system/${ZONES_UNIT}.path`
+const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
 const LOW_PORTS_CONF = `${UNIT_FILE}.d/low-ports.conf`
 const LOW_PORTS = [
   '# Lets service names answer on ports below 1024, such as 22, 80 and 443.',
@@ -43,10 +54,10 @@ export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])[] = [
   [[NIX_CONF], ['systemctl', 'try-restart', 'nix-daemon.service']],
   [[CONTAINERD_CONF], ['systemctl', 'try-restart', 'containerd.service']],
-  // Before systemd forgets how to stop a removed unit. A pattern does not fail if there is no such unit yet.
-  [[DNS_UNIT_FILE], ['systemctl', 'stop', `${DNS_UNIT}*`]],
+  // Before systemd forgets how to stop a removed unit.
+  [[DNS_UNIT_FILE], ['systemctl', 'stop', DNS_UNIT]],
   [
-    [DNS_UNIT_FILE, DNS_UNIT_LINK, LOW_PORTS_CONF],
+    [DNS_UNIT_FILE, DNS_UNIT_LINK, ZONES_PATH_FILE, ZONES_UNIT_FILE, LOW_PORTS_CONF],
     ['systemctl', 'daemon-reload'],
   ],
   [
@@ -64,11 +75,22 @@ export function commandsFor(paths: readonly string[]): Command[] {
   return RESTARTS.filter(([files]) => files.some((file) => paths.includes(file))).map(([, command]) => command)
 }
 
+/** Runs them and describes each failure. A missing unit is not one: Nix, for example, also works without its daemon. */
+export async function restartPrograms(commands: readonly Command[]): Promise<string[]> {
+  const failures: string[] = []
+  for (const command of commands) {
+    const { status, output } = await runCommand(command)
+    if (status !== 0 && status !== NO_SUCH_UNIT)
+      failures.push(`agent: ${output}`, `       Fix that, then run: sudo ${command.join(' ')}`)
+  }
+  return failures
+}
+
 /** Whether the software that the part configures is installed. */
 export function isHere(part: OtherPart, root: Root): boolean {
   const has = (path: string) => root.stat(path) !== undefined
   if (part === 'nix') return has('/etc/nix') || has('/nix/var/nix/db') || hasCommand('nix')
-  if (part === 'dns') return has('/run/systemd/resolve')
+  if (part === 'dns') return has(RESOLVED_DIRECTORY)
   return hasPodman(root) || hasContainerd(root)
 }
 
@@ -80,12 +102,14 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
     return { wanted: [{ kind: 'block', part, path: NIX_CONF, lines }], notes: [] }
   }
   if (part === 'dns') {
-    const { address, domains, reverse } = await dnsConfOf(agent, config)
     const wanted: Wanted[] = [
-      wholeFile(part, DNS_UNIT_FILE, dnsUnit(address, reverse === null ? domains : [...domains, reverse])),
+      wholeFile(part, DNS_UNIT_FILE, dnsUnit(dnsAddressOf(config))),
+      wholeFile(part, ZONES_PATH_FILE, zonesPathUnit()),
+      wholeFile(part, ZONES_UNIT_FILE, zonesUnit()),
       { kind: 'link', part, path: DNS_UNIT_LINK, target: DNS_UNIT_FILE },
       wholeFile(part, LOW_PORTS_CONF, LOW_PORTS),
     ]
+    if (!isHere(part, root)) return { wanted, notes: [WITHOUT_RESOLVED] }
     const obsolete = `${RESOLVED_CONF} is no longer needed: delete it, then restart systemd-resolved.`
     return { wanted, notes: root.stat(RESOLVED_CONF) === undefined ? [] : [obsolete] }
   }

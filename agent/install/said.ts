@@ -66,9 +66,9 @@ export async function ociConfOf(agent: Asking, program: OciConf['program'], conf
 }
 
 /** Like nixConfOf. */
-export async function dnsConfOf(agent: Asking, config?: Config): Promise<DnsConfView> {
+export async function dnsConfOf(agent: Asking): Promise<DnsConfView> {
   const reply = await agent.get<DnsConfView>('dns-conf')
-  const trusted = config ?? (await configOf(agent))
+  const trusted = await configOf(agent)
   const configured = trusted && fixed('dns', trusted.dns)
   return validated('dns-conf', () => {
     const address = configured ?? dns.read(reply.address, '')
@@ -87,6 +87,11 @@ export async function dnsConfOf(agent: Asking, config?: Config): Promise<DnsConf
 /** The trusted source of addresses and registries. Undefined if the agent itself is trusted. */
 async function configOf(agent: Asking): Promise<Config | undefined> {
   return (await agent.isOwn()) ? undefined : await serviceConfig(new Root())
+}
+
+/** @throws {AgentError} `failed` if the configuration has no fixed address */
+export function dnsAddressOf(config: Config): string {
+  return String(dns.show(fixed('dns', config.dns)))
 }
 
 function urlOf(config: Config): string {

@@ -5,7 +5,7 @@ import { AgentError } from '../error.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
 import type { Step } from './change.ts'
 import { GENERATOR, LAUNCHER, PROGRAMS, SOCKET_FILE, SOCKET_UNIT, STATE_DIRECTORIES, SYSUSERS, UNIT } from './layout.ts'
-import { type Command, must, type Run } from './machine.ts'
+import { type Command, must, NO_SUCH_UNIT, type Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
 import type { Root } from './root.ts'
 
@@ -54,7 +54,7 @@ export async function runOnService(run: Run, command: Command): Promise<void> {
   const logged = new Set(log?.output.split('\n').filter((line) => line !== '' && !line.startsWith('Failed to start')))
   throw new AgentError('failed', `${command.join(' ')} failed:\n${[...logged].join('\n') || output}`, {
     next: isStart
-      ? `All files are installed. Fix the problem and run the command again. For details, see journalctl -u ${UNIT}.`
+      ? `All files are installed. Fix the problem and run the command again. For details, see sudo journalctl -u ${UNIT}.`
       : 'Fix the problem and run the command again.',
   })
 }
@@ -82,8 +82,7 @@ export async function stopService(root: Root, run: Run): Promise<void> {
   if (!root.isMachine) return
   const stop: Command = ['systemctl', 'stop', SOCKET_UNIT, UNIT]
   const { status, output } = await run(stop)
-  // 5: there is no such unit.
-  if (status !== 0 && status !== 5) await must(async () => ({ status, output }), stop)
+  if (status !== 0 && status !== NO_SUCH_UNIT) await must(async () => ({ status, output }), stop)
 }
 
 /** Call after removing the unit. */

@@ -1,11 +1,19 @@
 /**
  * The unit that points systemd-resolved at the agent. resolved keeps all global servers in one list and asks one of them for everything, so the agent
- * gets a network interface of its own, which carries no traffic and serves only as a place for the settings. nix/module.nix has the same unit.
+ * gets a network interface of its own, which carries no traffic and serves only as a place for the settings. nix/module.nix has the same interface.
+ *
+ * Only the zones of this node's networks are routed there, because clouds and companies use `.internal` too. The agent lists them in a file
+ * (names/zones-file.ts), and two more units apply each new list.
  */
+
+import { NEW_ZONES_NAME } from '../config/paths.ts'
 import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
+import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
 import { SERVICE_NAME } from './unit.ts'
 
 export const DNS_UNIT = `${SERVICE_NAME}-dns.service`
+/** The name of a path unit and its service. */
+export const ZONES_UNIT = `${SERVICE_NAME}-dns-zones`
 export const RESOLVED_UNIT = 'systemd-resolved.service'
 /** Exists once systemd-resolved has started. */
 export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
@@ -13,14 +21,25 @@ export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
 export const WITHOUT_RESOLVED =
   'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `agent doctor`. `agent open NAME` works without it.'
 const LINK = `${SERVICE_NAME}-dns`
+const NEW_ZONES = `/run/${SERVICE_NAME}/${NEW_ZONES_NAME}`
+const ZONES = `/run/${SERVICE_NAME}/dns-zones`
+/** Room for over a hundred networks with the longest names. */
+const ZONES_BYTES_MAX = 8_192
 
-/** `address` and `zones` must have been validated: root runs these commands. */
-export function dnsUnit(address: string, zones: readonly string[]): string[] {
+/** A shell pipeline that passes only the domains of networks and reverse zones within 127.0.0.0/8. */
+export const ZONES_FILTER = [
+  'grep -axE "[a-z0-9][a-z0-9-]{0,62}[.]internal|([0-9]{1,3}[.]){1,2}127[.]in-addr[.]arpa"',
+  `grep -vxE "(${[...RESERVED_NETWORK_NAMES].join('|')})[.]internal"`,
+].join(' | ')
+
+/** `address` must have been validated: root runs these commands. */
+export function dnsUnit(address: string): string[] {
   return [
     '[Unit]',
     'Description=undernet agent: service names for systemd-resolved',
     `After=${RESOLVED_UNIT}`,
     `PartOf=${RESOLVED_UNIT}`,
+    `Wants=${ZONES_UNIT}.path ${ZONES_UNIT}.service`,
     '',
     '[Service]',
     'Type=oneshot',
@@ -33,8 +52,39 @@ export function dnsUnit(address: string, zones: readonly string[]): string[] {
     `ExecStart=resolvectl default-route ${LINK} no`,
     `ExecStart=resolvectl dnssec ${LINK} no`,
     `ExecStart=resolvectl dnsovertls ${LINK} no`,
-    `ExecStart=resolvectl domain ${LINK} ${zones.map((zone) => `~${zone}`).join(' ')}`,
     `ExecStart=resolvectl dns ${LINK} ${address}`,
     `ExecStopPost=-ip link delete ${LINK}`,
+  ]
+}
+
+/** Unlike PathChanged, PathExists does not miss a list that arrives while the previous one is being applied. */
+export function zonesPathUnit(): string[] {
+  return [
+    '[Unit]',
+    'Description=undernet agent: watch for joined and left networks',
+    `PartOf=${DNS_UNIT}`,
+    '',
+    '[Path]',
+    `PathExists=${NEW_ZONES}`,
+  ]
+}
+
+/** The agent may be compromised, so its files are handled as its user, and their content is filtered. */
+export function zonesUnit(): string[] {
+  const asAgent = `setpriv --reuid=${SERVICE_NAME} --regid=${SERVICE_NAME} --clear-groups`
+  const read = `${asAgent} sh -c "mv -T ${NEW_ZONES} ${ZONES}; head -c ${ZONES_BYTES_MAX} ${ZONES}" 2>/dev/null`
+  return [
+    '[Unit]',
+    'Description=undernet agent: route the names of its networks to it',
+    `After=${DNS_UNIT}`,
+    'StartLimitIntervalSec=0',
+    '',
+    '[Service]',
+    'Type=oneshot',
+    'TimeoutStartSec=30s',
+    'Environment=LC_ALL=C',
+    `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,
+    '# At most once a second.',
+    'ExecStopPost=sleep 1',
   ]
 }

@@ -8,7 +8,7 @@ import type { Command } from '../machine.ts'
 import type { Undoing } from '../undo.ts'
 
 const DOES = {
-  create: 'make',
+  create: 'create',
   replace: 'replace',
   edit: 'change',
   remove: 'remove',
@@ -16,7 +16,7 @@ const DOES = {
   keep: 'leave',
 } as const
 const DID = {
-  create: 'made',
+  create: 'created',
   replace: 'replaced',
   edit: 'changed',
   remove: 'removed',
@@ -24,6 +24,11 @@ const DID = {
   keep: 'left',
 } as const
 const WIDTH = 8
+/** Files that a summary counts instead of listing. */
+const GROUPS = [
+  { directory: '/usr/local/share/', noun: 'shell completion' },
+  { directory: '/etc/systemd/', noun: 'systemd file' },
+]
 
 export type Shown = { action: keyof typeof DOES; path: string; note?: string; lines: string[] }
 
@@ -47,6 +52,19 @@ export function shownUndoing(undoing: readonly Undoing[]): Shown[] {
   return undoing.flatMap(({ entry, action, note, before = '', after = '' }): Shown[] =>
     action === 'gone' ? [] : [{ action, path: entry.path, ...(note && { note }), lines: difference(before, after) }],
   )
+}
+
+/** Omits the diffs, and merges similar files into one line. */
+export function summarized(shown: readonly Shown[]): Shown[] {
+  const groupOf = ({ path, action }: Shown) =>
+    action === 'keep' ? undefined : GROUPS.find(({ directory }) => path.startsWith(directory))
+  return shown.flatMap((one): Shown[] => {
+    const group = groupOf(one)
+    const similar = shown.filter((other) => other.action === one.action && groupOf(other) === group)
+    if (group === undefined || similar.length === 1) return [{ ...one, lines: [] }]
+    const path = `${count(similar.length, group.noun)} in ${group.directory}`
+    return one === similar[0] ? [{ action: one.action, path, lines: [] }] : []
+  })
 }
 
 /** The plan, with diffs. */

@@ -7,10 +7,12 @@ import { Client } from '../../api/client.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { completionScript } from '../../completion/command.ts'
 import { socketInFile } from '../../config/config.ts'
-import { SERVICE_CONFIG, SERVICE_SOCKET } from '../../config/paths.ts'
+import { SERVICE_CONFIG, SERVICE_SOCKET, UNIT_FILE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import type { Status } from '../../status/api.ts'
 import { statusScreen } from '../../status/command.ts'
+import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
+import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { applyChange, planChanges, type Step, withoutTakenOut } from '../change.ts'
 import { agentFiles, type SHELLS } from '../layout.ts'
 import {
@@ -18,25 +20,30 @@ import {
   checkMachine,
   checkOwner,
   checkWritable,
+  isPackaged,
   lockInstallation,
   runCommand,
   systemdVersion,
 } from '../machine.ts'
 import { Manifest, type Part } from '../manifest.ts'
 import { runningProgram } from '../program.ts'
-import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart } from '../programs.ts'
+import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
 import { hasUser, oldTrees, runOnService, serviceState, startCommands } from '../service.ts'
 import { applyUndo } from '../undo.ts'
-import { doneLine, planLines, shownSteps } from './changes.ts'
+import { doneLine, planLines, shownSteps, summarized } from './changes.ts'
+import { rerunAsRoot, rerunFromBundle } from './rerun.ts'
 
-type Options = { dryRun?: boolean; root?: string; force?: boolean } & { [part in OtherPart]?: boolean }
+type Options = { dryRun?: boolean; root?: string; force?: boolean; verbose?: boolean } & {
+  [part in OtherPart]?: boolean
+}
 
 const QUESTIONS: Record<OtherPart, string> = {
   nix: 'This makes Nix use the agent as a binary cache and trust its key. Continue?',
   containers: 'This makes container engines pull images through the agent. Continue?',
   dns: 'This lets programs resolve service names. Continue?',
 }
+const DNS_SUMMARY = 'set up   service names (systemd-resolved asks the agent, which may then use ports below 1024)'
 const MORE: Record<OtherPart, string> = {
   nix: 'sudo agent install --nix',
   containers: 'sudo agent install --containers',
@@ -46,21 +53,23 @@ const MORE: Record<OtherPart, string> = {
 export function addInstall(line: CommandLine): void {
   const command = line.command({
     usage: 'install',
-    summary: 'install the agent as a systemd service',
+    summary: 'install the agent as a service, and set up names, Nix and containers',
     details:
-      'Installs the program, its unit, user, configuration and shell completions, then starts the service and waits until it responds. Running it again changes only what is missing or out of date.',
+      'Installs and starts the systemd service, unless a package has done so, and sets up service names if systemd-resolved is running. Uses sudo when it needs root. Running it again changes only what is missing or out of date.',
     examples: [
-      ['install --dry-run', 'preview the changes, file by file'],
-      ['install', 'install (as root), and offer to set up Nix and other programs'],
+      ['install --dry-run', 'preview the changes'],
+      ['install', 'install, and offer to set up Nix and other programs'],
       ['install --nix --containers --dns', 'the same, without prompts'],
       ['install --root /mnt', 'install into a system image mounted at /mnt'],
     ],
   })
   command
     .option('--dry-run', 'show the changes without making them')
+    .option('--verbose', 'with --dry-run: show every file and its contents')
     .option('--nix', 'add the agent to nix.conf')
     .option('--containers', 'let podman and containerd pull through the agent')
     .option('--dns', 'let systemd-resolved resolve service names through the agent')
+    .option('--no-dns', 'do not set up service names')
     .option('--force', 'replace conflicting files, keeping backups')
     .option('--root <directory>', 'install into this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => install(line, session, options))
@@ -78,51 +87,63 @@ type Work = {
 }
 
 async function install(line: CommandLine, session: Session, options: Options): Promise<void> {
-  const { dryRun: isDryRun = false, force = false } = options
+  const { dryRun: isDryRun = false } = options
   const root = new Root(options.root)
   const asked = askedParts(options, root)
   const version = await systemdVersion(runCommand)
   checkOwner(root)
+  const status = rerunFromBundle() ?? rerunAsRoot(root, isDryRun, session.terminal)
+  if (status !== undefined) return line.endWith(status)
   checkMachine(root, isDryRun)
-  const { program } = await line.withAllCommands()
-  const completion = (shell: (typeof SHELLS)[number]) => completionScript(shell, program)
-  const wanted = agentFiles({ program: runningProgram(), systemdVersion: version, completion })
-  if (!isDryRun)
-    checkWritable(
-      root,
-      wanted.map(({ path }) => path),
-    )
   using _lock = isDryRun ? undefined : await lockInstallation(root)
   const manifest = Manifest.load(root)
-  const steps = planChanges(wanted, root, manifest, force)
-  const state = await serviceState(root, runCommand)
-  const userExists = hasUser(root)
-  const commands = startCommands(steps, { root, hasUser: userExists, isUnfinished: manifest.isUnfinished, state })
   const client = new Client(async () => [serviceSocket()])
-  const work: Work = { session, options, root, manifest, client, steps, commands }
-  const say = (...lines: string[]) => session.isJson || session.terminal.print(...lines)
-
-  if (isDryRun) {
-    say(...planLines(shownSteps(steps), commands))
-  } else {
-    if (steps.some(({ action }) => action !== 'same' && action !== 'keep') || commands.length > 0) manifest.begin()
-    for (const step of steps) {
-      applyChange(step, root, manifest)
-      for (const shown of shownSteps([step])) say(doneLine(shown))
-    }
-    if (!userExists) manifest.record({ kind: 'user', path: 'undernet', part: 'agent' })
-    for (const command of commands) {
-      say(`${'run'.padEnd(8)} ${command.join(' ')}`)
-      await runOnService(runCommand, command)
-    }
-    for (const path of oldTrees(manifest, steps)) removeTree(path, work)
-  }
-  if (root.isMachine) await installParts(asked, work)
+  const work: Work = { session, options, root, manifest, client, steps: [], commands: [] }
+  const isUpgrade = manifest.get(UNIT_FILE) !== undefined && !manifest.isUnfinished
+  if (!isPackaged(root)) await installAgent(line, version, work)
+  else if (asked.length === 0 && !session.isJson)
+    session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
+  if (root.isMachine) await installParts(asked, isUpgrade, work)
   if (!isDryRun && manifest.isUnfinished) manifest.finish()
   await conclude(work)
 }
 
-/** The parts requested by flags. Their settings require a running agent. */
+/** Installs the agent's own files and starts it. */
+async function installAgent(line: CommandLine, version: number, work: Work): Promise<void> {
+  const { session, options, root, manifest } = work
+  const { program } = await line.withAllCommands()
+  const completion = (shell: (typeof SHELLS)[number]) => completionScript(shell, program)
+  const wanted = agentFiles({ program: runningProgram(), systemdVersion: version, completion })
+  if (!options.dryRun)
+    checkWritable(
+      root,
+      wanted.map(({ path }) => path),
+    )
+  const steps = planChanges(wanted, root, manifest, options.force)
+  const state = await serviceState(root, runCommand)
+  const userExists = hasUser(root)
+  const commands = startCommands(steps, { root, hasUser: userExists, isUnfinished: manifest.isUnfinished, state })
+  const person = process.geteuid?.() === 0 ? process.env.SUDO_USER : process.env.USER
+  if (root.isMachine && (!userExists || manifest.isUnfinished) && person && person !== 'root')
+    commands.push(['usermod', '-aG', SERVICE_NAME, person])
+  work.steps.push(...steps)
+  work.commands.push(...commands)
+
+  const say = (...lines: string[]) => void (session.isJson || session.terminal.print(...lines))
+  const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
+  if (options.dryRun) return say(...planLines(shown, commands))
+  if (steps.some(({ action }) => action !== 'same' && action !== 'keep') || commands.length > 0) manifest.begin()
+  for (const step of steps) applyChange(step, root, manifest)
+  say(...shown.map(doneLine))
+  if (!userExists) manifest.record({ kind: 'user', path: SERVICE_NAME, part: 'agent' })
+  for (const command of commands) {
+    say(...planLines([], [command]))
+    await runOnService(runCommand, command)
+  }
+  for (const path of oldTrees(manifest, steps)) removeTree(path, work)
+}
+
+/** The parts requested by flags. They need a running machine. */
 function askedParts(options: Options, root: Root): OtherPart[] {
   const asked = OTHER_PARTS.filter((part) => options[part])
   if (asked.length > 0 && !root.isMachine)
@@ -137,11 +158,16 @@ function askedParts(options: Options, root: Root): OtherPart[] {
 }
 
 /** Installs the requested and previously installed parts; on a terminal, offers the others. */
-async function installParts(asked: readonly OtherPart[], work: Work): Promise<void> {
+async function installParts(asked: readonly OtherPart[], isUpgrade: boolean, work: Work): Promise<void> {
   const { session, options, root, manifest } = work
   const chosen = new Set<Part>([...asked, ...manifest.entries.map(({ part }) => part)])
   const canAsk = asked.length === 0 && !options.dryRun && !session.isJson && session.terminal.canAsk
-  for (const part of OTHER_PARTS)
+  // Names are the default, but an upgrade must not give the agent more rights than it had.
+  if (asked.length === 0 && !isUpgrade && options.dns !== false) {
+    if (isHere('dns', root)) chosen.add('dns')
+    else session.terminal.note(WITHOUT_RESOLVED)
+  }
+  for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
     if (chosen.has(part)) await installPart(part, work)
     else if (canAsk && isHere(part, root)) await installPart(part, work, QUESTIONS[part])
 }
@@ -155,7 +181,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
     files = await filesOf(part, client, root)
   } catch (error) {
     if (!(error instanceof AgentError)) throw error
-    // Being in a network is optional, so skip the part silently if it was only going to be offered.
+    // Skip the part silently if it was only going to be offered.
     if (question === undefined)
       terminal.note(`agent: skipped --${part}: ${error.message}`, `       ${error.next ?? ''} Then: ${MORE[part]}`)
     return
@@ -165,7 +191,8 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const changed = steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
   const commands = commandsFor(manifest.isUnfinished ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
-  if (!isJson) terminal.print(...planLines(shownSteps(steps), commands))
+  const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
+  if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), commands)))
   for (const note of files.notes) terminal.note(note)
   if (question !== undefined && !(await terminal.confirm(question))) return
   work.steps.push(...steps)
@@ -174,10 +201,7 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   checkWritable(root, changed)
   if (changed.length > 0) manifest.begin()
   for (const step of steps) applyChange(step, root, manifest)
-  for (const command of commands) {
-    const { status, output } = await runCommand(command)
-    if (status !== 0) terminal.note(`agent: ${command.join(' ')} failed: ${output}`, '       Run it yourself.')
-  }
+  terminal.note(...(await restartPrograms(commands)))
 }
 
 function removeTree(path: string, { root, manifest }: Work): void {
@@ -190,7 +214,7 @@ async function conclude({ session, options, root, client, steps, commands }: Wor
   const { terminal, isJson } = session
   const shown = shownSteps(steps)
   const isNothing = shown.every(({ action }) => action === 'keep') && commands.length === 0
-  const status = root.isMachine && !options.dryRun ? await client.get<Status>('status') : undefined
+  const status = root.isMachine && !options.dryRun && !isPackaged(root) ? await client.get<Status>('status') : undefined
   if (isJson) {
     const changes = shown.map(({ action, path, note }) => ({ action, path, ...(note && { note }) }))
     const result = { changes, commands: commands.map((command) => command.join(' ')) }
@@ -199,8 +223,9 @@ async function conclude({ session, options, root, client, steps, commands }: Wor
   if (isNothing) terminal.print('Nothing to change: everything is up to date.')
   if (status === undefined) return
   terminal.print('', ...statusScreen(status, terminal))
-  terminal.note('', `Members of the group undernet may use it: sudo usermod -aG undernet $USER (and log in again).`)
-  terminal.note(`Its configuration is ${SERVICE_CONFIG}; its log: journalctl -u undernet`)
+  terminal.note('', `Configuration: ${SERVICE_CONFIG}. Log: sudo journalctl -u undernet`)
+  if (steps.some(({ wanted, action }) => wanted.path === UNIT_FILE && action === 'create'))
+    terminal.note('Next: run `agent network create home` on your first machine, and `agent join` on the others.')
 }
 
 /** The configuration may override the default. */

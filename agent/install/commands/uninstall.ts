@@ -8,16 +8,18 @@ import {
   checkMachine,
   checkOwner,
   checkWritable,
+  isPackaged,
   lockInstallation,
   must,
   runCommand,
 } from '../machine.ts'
 import { Manifest, PARTS, type Part } from '../manifest.ts'
-import { commandsFor } from '../programs.ts'
+import { commandsFor, OTHER_PARTS, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
 import { forgetService, removeUser, stateDirectories, stopService } from '../service.ts'
 import { applyUndo, planUndo, removeDirectories, removeLastDirectories, type Undoing } from '../undo.ts'
 import { doneLine, planLines, shownUndoing } from './changes.ts'
+import { rerunAsRoot } from './rerun.ts'
 
 type Options = { dryRun?: boolean; root?: string; purge?: boolean } & { [part in Exclude<Part, 'agent'>]?: boolean }
 
@@ -41,18 +43,25 @@ export function addUninstall(line: CommandLine): void {
     .option('--dns', 'remove only the systemd-resolved settings')
     .option('--purge', 'also remove the agent’s state, configuration and user')
     .option('--root <directory>', 'uninstall from this root directory instead of the running system')
-  line.asks<[], Options>(command, async (session, options) => uninstall(session, options))
+  line.asks<[], Options>(command, async (session, options) => uninstall(line, session, options))
 }
 
-async function uninstall(session: Session, options: Options): Promise<void> {
+async function uninstall(line: CommandLine, session: Session, options: Options): Promise<void> {
   const { dryRun: isDryRun = false, purge: isPurge = false } = options
   const root = new Root(options.root)
   const named = PARTS.filter((part) => part !== 'agent' && options[part])
   if (named.length > 0 && isPurge)
     throw new AgentError('usage', `--purge removes the whole agent and cannot be combined with --${named[0]}`)
-  const parts = named.length > 0 ? named : PARTS
+  const hasPackage = isPackaged(root)
+  if (hasPackage && isPurge)
+    throw new AgentError('taken', 'the agent was installed by a package', { next: 'Run `sudo apt purge undernet`.' })
+  const status = rerunAsRoot(root, isDryRun, session.terminal)
+  if (status !== undefined) return line.endWith(status)
+  if (hasPackage && named.length === 0)
+    session.terminal.note('The agent itself was installed by a package. To remove it: sudo apt remove undernet')
+  const parts = named.length > 0 ? named : hasPackage ? OTHER_PARTS : PARTS
   checkMachine(root, isDryRun)
-  // The state may belong to a package.
+  // The state may belong to NixOS.
   if (isPurge) checkOwner(root)
   using _lock = isDryRun ? undefined : await lockInstallation(root)
   const manifest = Manifest.load(root)
@@ -101,10 +110,7 @@ async function takeAway(work: Work): Promise<void> {
   }
   // Other programs first: once the agent stops, any user could bind its ports, and they would trust that user.
   undoPart(false)
-  for (const command of commands) {
-    const { status, output } = await runCommand(command)
-    if (status !== 0) session.terminal.note(`agent: ${command.join(' ')} failed: ${output}`, '       Run it yourself.')
-  }
+  session.terminal.note(...(await restartPrograms(commands)))
   if (isWhole) await stopService(root, runCommand)
   undoPart(true)
   if (isWhole) {
