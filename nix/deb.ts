@@ -1,7 +1,7 @@
 /**
  * `npm run deb`: the Debian package, undernet_VERSION_ARCHITECTURE.deb in dist/, with the bundle, its own Node and the service files.
  *
- *   npm run deb -- [--arch amd64|arm64] [--out DIRECTORY] [--version VERSION] [--zstd]
+ *   npm run deb -- [--arch amd64|arm64] [--out DIRECTORY] [--version VERSION] [--zstd] [--tarball]
  *
  * The build is reproducible: timestamps come from the last commit (or SOURCE_DATE_EPOCH), and owners and modes are fixed. --zstd takes
  * two seconds instead of fifty, but the package is 50% larger and needs Debian 12 or later.
@@ -35,8 +35,9 @@ import manifest from '../package.json' with { type: 'json' }
 import { bundle } from './build.ts'
 import { manPage } from './deb/man-page.ts'
 import { copyrightFile } from './deb/notices.ts'
-import { type Architecture, librariesOf, putRuntime, type Runtime } from './deb/runtime.ts'
+import { type Architecture, librariesOf, missingPackages, putRuntime, type Runtime } from './deb/runtime.ts'
 import { controlFile, maintainerScripts } from './deb/scripts.ts'
+import { tarballOf } from './tarball.ts'
 
 const root = fileURLToPath(new URL('..', import.meta.url))
 const LIBRARY = '/usr/lib/undernet'
@@ -225,6 +226,7 @@ if (import.meta.main) {
       arch: { type: 'string', default: OURS[process.arch] ?? '' },
       out: { type: 'string', default: join(root, 'dist') },
       version: { type: 'string' },
+      tarball: { type: 'boolean', default: false },
       zstd: { type: 'boolean', default: false },
     },
   })
@@ -233,11 +235,18 @@ if (import.meta.main) {
     process.stderr.write(`There is no package for ${values.arch}: choose --arch ${ARCHITECTURES.join(' or ')}.\n`)
     process.exit(2)
   }
+  const missing = missingPackages(architecture)
+  if (missing.length > 0) {
+    process.stderr.write(`Building the package needs more tools: sudo apt install ${missing.join(' ')}\n`)
+    process.exit(1)
+  }
+  if (process.stderr.isTTY) process.stderr.write('Building and compressing the package; this can take a few minutes.\n')
   const file = await buildDeb({
     architecture,
     outdir: resolve(values.out),
     ...(values.version !== undefined && { version: values.version }),
     packed: values.zstd ? 'zstd' : 'xz',
   })
-  process.stdout.write(`${file}, ${(statSync(file).size / 2 ** 20).toFixed(1)} MiB\n`)
+  for (const made of values.tarball ? [file, tarballOf(file, sourceDate())] : [file])
+    process.stdout.write(`${made}, ${(statSync(made).size / 2 ** 20).toFixed(1)} MiB\n`)
 }

@@ -81,22 +81,14 @@ function nodeFor(bundle: string): string {
 
 /** The files of a runtime dependency and of its native package for this platform. */
 function packageFiles(name: string, from: string): ProgramFile[] {
-  const require = createRequire(from)
-  let directory: string
-  try {
-    directory = packageDirectory(name, require.resolve(name))
-  } catch (cause) {
-    throw new AgentError('failed', `${name} is not installed beside the agent`, { cause, next: 'Run npm ci there.' })
-  }
+  const places = createRequire(from).resolve.paths(name) ?? []
+  const directory = places.map((place) => join(place, name)).find((path) => existsSync(path))
+  if (directory === undefined)
+    throw new AgentError('failed', `${name} is not installed beside the agent`, { next: 'Run npm ci there.' })
   const native = join(dirname(directory), '@koromix', `koffi-${process.platform}-${process.arch}`)
   const targets = [[`node_modules/${name}`, directory] as const]
   if (existsSync(native)) targets.push([`node_modules/@koromix/${basename(native)}`, native])
   return targets.flatMap(([path, source]) => walk(source, path))
-}
-
-function packageDirectory(name: string, file: string): string {
-  const at = file.lastIndexOf(`/node_modules/${name}/`)
-  return file.slice(0, at + `/node_modules/${name}`.length)
 }
 
 function walk(source: string, path: string): ProgramFile[] {

@@ -5,7 +5,7 @@
  * For the host architecture they come from `npm ci`; for another, npm downloads them. The build fails unless they match the hashes
  * here or in the lock file.
  */
-import { execFileSync } from 'node:child_process'
+import { execFileSync, spawnSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { chmodSync, copyFileSync, existsSync, mkdirSync, readFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -40,6 +40,17 @@ export type Runtime = {
   native: string[]
   /** Node's license file, which also covers its bundled components. */
   nodeLicense: string
+}
+
+/** The Debian packages that must be installed before building. */
+export function missingPackages(architecture: Architecture): string[] {
+  const { triplet } = RUNTIMES[architecture]
+  const tools = {
+    'dpkg-deb': 'dpkg',
+    readelf: 'binutils',
+    [`${triplet}-strip`]: `binutils-${triplet.replace('_', '-')}`,
+  }
+  return Object.entries(tools).flatMap(([tool, name]) => (spawnSync(tool, ['--version']).error ? [name] : []))
 }
 
 /**
@@ -150,12 +161,7 @@ function locked(name: string): string | undefined {
 }
 
 function strip(triplet: string, file: string): void {
-  const program = `${triplet}-strip`
-  try {
-    execFileSync(program, ['--strip-unneeded', '--remove-section=.comment', '--remove-section=.note', file])
-  } catch (cause) {
-    throw new Error(`${program} is needed: apt-get install binutils-${triplet.replace('_', '-')}`, { cause })
-  }
+  execFileSync(`${triplet}-strip`, ['--strip-unneeded', '--remove-section=.comment', '--remove-section=.note', file])
 }
 
 function put(from: string, to: string): void {

@@ -1,0 +1,58 @@
+# Pushing a tag such as v0.1.0 publishes a release: a Debian package and a tarball for amd64 and arm64, and their checksums.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  build:
+    strategy:
+      matrix:
+        # Each architecture builds natively, because npm installs QUIC's native code only for its own.
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Check that the tag matches the version
+        run: test "$GITHUB_REF_NAME" = "v$(jq -r .version package.json)"
+      - run: npm ci --no-audit --no-fund
+      - run: npm run deb -- --arch ${{ matrix.arch }} --tarball
+      - name: Install the tarball
+        run: |
+          tar xf dist/undernet_*.tar.gz -C "$RUNNER_TEMP"
+          "$RUNNER_TEMP/undernet/agent" install
+          agent uninstall --purge
+      - name: Install the package
+        run: |
+          sudo dpkg -i dist/undernet_*.deb
+          agent status
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.arch }}
+          path: dist/undernet_*
+          if-no-files-found: error
+
+  publish:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      - run: sha256sum undernet_* > SHA256SUMS
+      - run: gh release create "$GITHUB_REF_NAME" undernet_* SHA256SUMS --verify-tag --generate-notes
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}

@@ -1,0 +1,26 @@
+/** The agent for any Linux with glibc: a directory `undernet` with the package's files and a launcher. `undernet/agent install` installs it. */
+import { execFileSync } from 'node:child_process'
+import { copyFileSync, mkdirSync, mkdtempDisposableSync, renameSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+
+const LAUNCHER = `#!/bin/sh
+lib=$(dirname "$(readlink -f "$0")")/lib
+exec "$lib/node" "$lib/main.js" "$@"
+`
+
+/** Repacks a Debian package reproducibly, and returns the new file, which is next to it. */
+export function tarballOf(deb: string, epoch: string): string {
+  using scratch = mkdtempDisposableSync(join(tmpdir(), 'undernet-tarball-'))
+  const at = (path: string) => join(scratch.path, path)
+  execFileSync('dpkg-deb', ['--extract', deb, scratch.path])
+  mkdirSync(at('undernet'))
+  renameSync(at('usr/lib/undernet'), at('undernet/lib'))
+  renameSync(at('usr/share/doc/undernet'), at('undernet/doc'))
+  copyFileSync(new URL('../LICENSE', import.meta.url), at('undernet/doc/LICENSE'))
+  writeFileSync(at('undernet/agent'), LAUNCHER, { mode: 0o755 })
+  const file = deb.replace(/\.deb$/, '.tar.gz')
+  const normalized = ['--sort=name', `--mtime=@${epoch}`, '--owner=0', '--group=0', '--mode=u=rwX,go=rX']
+  execFileSync('tar', [...normalized, '-czf', file, '-C', scratch.path, 'undernet'])
+  return file
+}
