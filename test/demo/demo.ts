@@ -1,7 +1,7 @@
 /**
  * `npm run demo`: the main job on one machine, in under a minute. Three agents start, find each other, one publishes an environment,
  * another finds and installs it, and each step says what it took. With Nix the environment is a closure of real store paths, and a
- * real `nix-store --realise` installs it into a store of its own; without, a folder is shared.
+ * real `nix-store --realise` installs it into a store of its own; where Nix is missing or cannot build, a folder is shared.
  *
  * Everything is made in temporary directories and on loopback ports of its own, and removed at the end.
  */
@@ -10,6 +10,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { styleText } from 'node:util'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
+import { reasonOf } from '../../agent/error.ts'
 import type { NixConfView } from '../../agent/nix/api.ts'
 import { RealAgent, until } from '../agents.ts'
 import { has } from '../needs.ts'
@@ -23,6 +24,8 @@ const WORD = `demo${process.pid}`
 const started = performance.now()
 await using stack = new AsyncDisposableStack()
 process.once('SIGINT', () => void stack.disposeAsync().finally(() => process.exit(130)))
+const folder = mkdtempSync(join(tmpdir(), 'undernet-demo-'))
+stack.defer(() => rmSync(folder, { recursive: true, force: true }))
 
 const [alice, bob, carol] = await step('Start three agents: alice, bob and carol', async () => {
   const first = stack.use(await RealAgent.start({ name: 'alice' }))
@@ -45,29 +48,37 @@ await step('They find each other', () =>
   ),
 )
 
-if (has('nix')) await shareClosure()
-else await shareFolder()
+await step('alice creates the network "home", and the others join it', async () => {
+  await alice.json('network', 'create', 'home')
+  for (const agent of [bob, carol]) {
+    const file = join(folder, 'token')
+    writeFileSync(file, (await alice.json<{ token: string }>('invite')).token, { mode: 0o600 })
+    await agent.json('join', '--file', file)
+  }
+})
+
+const closure = has('nix') ? await buildClosure() : 'Nix is not installed, or this user cannot use it'
+if (typeof closure === 'string') await shareFolder(closure)
+else await shareClosure(stack.use(closure))
 
 const seconds = ((performance.now() - started) / 1000).toFixed(1)
-print(
-  `\n${styleText('green', 'Done')} in ${seconds} s. Next: npm start, and \`npm run agent -- status\` in another terminal.`,
-)
+print(`\n${styleText('green', 'Done')} in ${seconds} s. To install the agent on this machine: npm run agent -- install`)
 
-async function shareClosure(): Promise<void> {
-  const closure = stack.use(
-    await step(`Build an environment of ${CLOSURE_PATHS} store paths with Nix`, () =>
-      NixClosure.make({ paths: CLOSURE_PATHS, bytesEach: BYTES_EACH, name: 'undernet-demo' }),
-    ),
+/** Resolves to the reason if Nix cannot build, as with Debian's nix-bin alone. */
+async function buildClosure(): Promise<NixClosure | string> {
+  return await step(`Build an environment of ${CLOSURE_PATHS} store paths with Nix`, () =>
+    NixClosure.make({ paths: CLOSURE_PATHS, bytesEach: BYTES_EACH, name: 'undernet-demo' }),
+  ).catch(
+    (error: unknown) => `Nix cannot build here (${/error: (.+)/.exec(reasonOf(error))?.[1] ?? 'nix-build failed'})`,
   )
+}
+
+async function shareClosure(closure: NixClosure): Promise<void> {
   await step('alice publishes it', () =>
     alice.json<PublishResult>('publish', closure.root, '--name', WORD, '--description', 'an environment of the demo'),
   )
   await findIt()
-  const { publicKey } = await step('bob trusts the key that alice signs with', async () => {
-    const conf = await alice.json<NixConfView>('nix-conf')
-    await bob.json('trust', 'add', conf.publicKey)
-    return await bob.json<NixConfView>('nix-conf')
-  })
+  const { publicKey } = await bob.json<NixConfView>('nix-conf')
   const { http } = await bob.status()
   const store = stack.use(await SecondStore.make())
   const realised = await step("bob's Nix installs it into a store of its own, by `nix-store --realise`", () =>
@@ -79,10 +90,8 @@ async function shareClosure(): Promise<void> {
   print(`  ${closure.root} came from alice to ${store.directory}`)
 }
 
-async function shareFolder(): Promise<void> {
-  print('  Nix is not installed here, so the demo shares a folder instead of store paths.')
-  const folder = mkdtempSync(join(tmpdir(), 'undernet-demo-'))
-  stack.defer(() => rmSync(folder, { recursive: true, force: true }))
+async function shareFolder(why: string): Promise<void> {
+  print(`  ${why}, so the demo shares a folder instead of store paths.`)
   mkdirSync(join(folder, 'environment', 'bin'), { recursive: true })
   writeFileSync(join(folder, 'environment', 'bin', 'hello'), '#!/bin/sh\necho hello\n', { mode: 0o755 })
   writeFileSync(join(folder, 'environment', 'data'), Buffer.alloc(CLOSURE_PATHS * BYTES_EACH, WORD))
