@@ -103,7 +103,7 @@ async function refusals({ first }: Machines, known: Known): Promise<string> {
 }
 
 async function dryRun({ first }: Machines, known: Known): Promise<string> {
-  const plan = await first.does(...BROUGHT, 'install', '--dry-run')
+  const plan = await first.does(...BROUGHT, 'install', '--dry-run', '--verbose')
   for (const line of ['/etc/systemd/system/undernet.service', '+ Type=notify', `run      systemctl start ${UNIT}`])
     if (!plan.includes(line)) throw new Error(`the plan has no ${line}:\n${plan}`)
   await nothingLeft(first, known)
@@ -112,7 +112,7 @@ async function dryRun({ first }: Machines, known: Known): Promise<string> {
 
 async function cutOff({ first }: Machines, known: Known): Promise<string> {
   for (const ms of CUT_OFF_MS) {
-    await first.run('timeout', '-s', 'KILL', `${ms / 1_000}s`, ...BROUGHT, 'install')
+    await first.run('timeout', '-s', 'KILL', `${ms / 1_000}s`, ...BROUGHT, 'install', '--no-dns')
     if (ms === CUT_OFF_MS[2]) {
       await first.does(...BROUGHT, 'uninstall', '--purge')
       await nothingLeft(first, known)
@@ -122,7 +122,7 @@ async function cutOff({ first }: Machines, known: Known): Promise<string> {
 }
 
 async function install({ first, second }: Machines, known: Known): Promise<string> {
-  const [said] = await Promise.all([first.does(...BROUGHT, 'install'), second.does(...BROUGHT, 'install')])
+  const [said] = await Promise.all([first.does(...BROUGHT, 'install', '--no-dns'), second.does(...BROUGHT, 'install')])
   const { peerId } = await statusOf(first)
   known.peerId = peerId
   const again = await first.does('agent', 'install')
@@ -283,6 +283,7 @@ async function configuration({ first }: Machines): Promise<string> {
     everyMs: POLL_MS,
   })
   await first.does('sh', '-c', "echo 'max_peer = 3' >>/etc/undernet/agent.toml")
+  same([(await first.run('systemctl', 'reload', UNIT)).code, await property(first, 'ActiveState')], [1, 'active'])
   await first.run('systemctl', 'restart', UNIT)
   await delay(3_000)
   same([await property(first, 'ActiveState'), await property(first, 'ExecMainStatus')], ['failed', '2'])
@@ -334,7 +335,8 @@ async function programs({ first, second }: Machines): Promise<string> {
     '-c',
     `mkdir -p ${dirname(OTHER_DNS)}; printf '[Resolve]\\nDNS=127.0.0.9\\nDNSSEC=yes' >${OTHER_DNS}`,
   )
-  const said = await second.does('agent', 'install', '--nix', '--dns')
+  await second.does('systemctl', 'restart', 'systemd-resolved')
+  const said = await second.does('agent', 'install', '--nix')
   if (!said.includes('+ extra-substituters = ')) throw new Error(said)
   await first.does('sh', '-c', 'head -c 3000000 /dev/urandom >/root/tool')
   const path = await first.does('nix-store', '--add', '/root/tool')

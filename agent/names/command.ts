@@ -12,7 +12,7 @@ export function addDnsConf(line: CommandLine): void {
     usage: 'dns-conf [resolver]',
     summary: 'print the settings that systemd-resolved or dnsmasq needs to resolve service names',
     details:
-      'Run it again when this node has joined or left a network. If resolved.conf names another DNS server, systemd-resolved needs `sudo agent install --dns` instead.',
+      'Run it again after joining or leaving a network. For systemd-resolved, prefer `sudo agent install --dns`, which follows your networks and works alongside other DNS servers.',
     examples: [
       ['dns-conf', 'print the settings for both'],
       [

@@ -106,7 +106,8 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
   function asMeant(line: string): string {
     const agent = `${process.execPath} ${bundle.entry}`
     return line
-      .replace('npm run agent --', agent)
+      .replace('dpkg -i undernet_*.deb', `${agent} install`)
+      .replace('apt remove --yes undernet', 'agent uninstall')
       .replaceAll(PATH_OF_HELLO, closure.root)
       .replaceAll(KEY_OF_NAS, keyOfNas)
   }
@@ -135,8 +136,7 @@ function linesOf(text: string): string[] {
 
 /** What somebody has who reads this: a build of Nix, some files, an application, an image. */
 async function furnish(nas: Box, laptop: Box, closure: NixClosure): Promise<void> {
-  for (const box of [nas, laptop])
-    box.file('/etc/nix/nix.conf', 'sandbox = false\nexperimental-features = nix-command\nsubstituters =\n')
+  for (const box of [nas, laptop]) box.file('/etc/nix/nix.conf', 'sandbox = false\nsubstituters =\n')
   nas.file('/root/photos/beach.jpg', 'sand\n')
   nas.file('/root/notes.pdf', 'notes\n')
   nas.file('/root/pass', 'correct horse battery staple\n')

@@ -15,7 +15,8 @@ const SUITES = { 12: 'bookworm', 13: 'trixie' }
 /** What boots, as far as debootstrap can put it together. */
 const BASE = 'systemd-sysv,dbus,iproute2,curl,procps'
 /** What agents need and are used with; apt finds what these need. The resolver comes with them: with it alone no name is found here. */
-const TOOLS = 'libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
+const TOOLS =
+  'libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
 /** Debian's mirrors are slow now and then, and others wait for us. */
 const MAKE_MS_MAX = 15 * 60_000
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024

@@ -225,9 +225,9 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     ])
     expect(systemd.services.undernet).toMatchObject({ serviceConfig: { AmbientCapabilities: 'CAP_NET_BIND_SERVICE' } })
     const script = systemd.services['undernet-dns']?.script ?? ''
-    const commands = dnsUnit('127.0.0.1:7453', ['home.internal', 'lab.internal']).flatMap(
-      (line) => /^ExecStart=(.*)/.exec(line)?.[1] ?? [],
-    )
+    const commands = dnsUnit('127.0.0.1:7453').flatMap((line) => /^ExecStart=(.*)/.exec(line)?.[1] ?? [])
+    // On NixOS the domains are declared.
+    commands.splice(-1, 0, 'resolvectl domain undernet-dns ~home.internal ~lab.internal')
     // NixOS always has dummy interfaces, so its first command needs no fallback.
     expect(script.replaceAll("'", '').split('\n').slice(1)).toEqual(commands.slice(1))
   })

@@ -8,6 +8,10 @@ import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { ConfigView, ReloadResult } from '../api.ts'
 
+/** In a pipe nothing is cut off, and a longer value widens only its own line. */
+const KEY_WIDTH = 20
+const VALUE_WIDTH = 40
+
 export function addConfig(line: CommandLine): void {
   const parent = line.command({
     usage: 'config',
@@ -31,7 +35,7 @@ export function addConfig(line: CommandLine): void {
     const view = await configView(session)
     if (isJson) return terminal.json(view)
     const rows = view.entries.flatMap(({ key, value, origin, source }) => {
-      // One row per item, so that a long list does not widen the whole table.
+      // One row per item, so that a long list is not cut off.
       const items = [value].flat().map(String)
       return (items.length > 0 ? items : ['(none)']).map((item) => [
         key,
@@ -44,7 +48,10 @@ export function addConfig(line: CommandLine): void {
       { title: 'VALUE', cut: 'end' as const },
       { title: 'FROM' },
     ]
-    terminal.print(...table(columns, rows, terminal.columns))
+    const piped = ([key = '', value = '', from]: string[]) =>
+      `${key.padEnd(KEY_WIDTH)}  ${value.padEnd(VALUE_WIDTH)}  ${from}`
+    if (terminal.columns !== undefined) terminal.print(...table(columns, rows, terminal.columns))
+    else terminal.print(...[columns.map(({ title }) => title), ...rows].map((row) => piped(row.map(printable))))
     terminal.note('', view.file === null ? 'No configuration file was read.' : `Read from ${view.file}.`)
   })
   addReload(line, parent)

@@ -16,7 +16,11 @@ const NIX_DATABASE = '/nix/var/nix/db/db.sqlite'
 const NIX_BY_HAND =
   'Run `sudo mkdir -p /etc/nix && agent nix-conf | sudo tee -a /etc/nix/nix.conf`, then restart nix-daemon if you use it.'
 /** The NixOS option for each flag of `agent install`. */
-const NIXOS_OPTIONS = { nix: 'nix.substituter', containers: 'containers.enable', dns: 'dns.enable' }
+const NIXOS_OPTIONS = {
+  nix: 'services.undernet.nix.substituter',
+  containers: 'services.undernet.containers.enable',
+  dns: 'services.undernet.dns.enable',
+}
 
 /** `seen` holds the agent's own checks; undefined if it is not running. */
 export async function checkNix(client: Asked, machine: Machine, seen?: readonly Check[]): Promise<Check[]> {
@@ -66,7 +70,7 @@ export async function checkNix(client: Asked, machine: Machine, seen?: readonly 
 /** How to connect another program to the service. Undefined for a user's own agent, where `agent install` would add a second node. */
 function serviceAdvice(part: keyof typeof NIXOS_OPTIONS, machine: Machine): string | undefined {
   if (!hasService((path) => machine.exists(path))) return undefined
-  if (machine.exists('/etc/NIXOS')) return `Set services.undernet.${NIXOS_OPTIONS[part]} = true.`
+  if (machine.exists('/etc/NIXOS')) return `Set ${NIXOS_OPTIONS[part]} = true.`
   return `Run \`sudo agent install --${part}\`.`
 }
 

@@ -345,7 +345,7 @@ describe('beside the agent', () => {
     expectFinding(
       await checkNix(nixConf, nix({})),
       'nix.not-configured',
-      'warning',
+      'optional',
       /does not use/,
       /agent nix-conf.*nix-daemon/,
     )
@@ -388,18 +388,18 @@ describe('beside the agent', () => {
     expectFinding(
       await find('podman'),
       'podman.mirror-missing',
-      'warning',
+      'optional',
       /undernet\.conf/,
-      /agent oci-conf podman \| sudo tee/,
+      /agent oci-conf podman \| sudo install -D/,
     )
     expectFinding(
       await find('containerd'),
       'containerd.mirror-missing',
-      'warning',
+      'optional',
       /hosts\.toml/,
       /agent oci-conf containerd/,
     )
-    expectFinding(await find('docker'), 'docker.mirror-missing', 'warning', /daemon\.json/, /agent oci-conf docker/)
+    expectFinding(await find('docker'), 'docker.mirror-missing', 'optional', /daemon\.json/, /agent oci-conf docker/)
     const laidOut =
       '{\n "registry-mirrors": [\n"http://127.0.0.1:7478"\n],\n  "insecure-registries": [\n "127.0.0.1:7478", "10.0.0.1:5000"\n],\n "debug": true }\n'
     const own = { docker: laidOut.replace(', "10.0.0.1:5000"', ',\n"10.0.0.1:5000"') }
@@ -418,28 +418,35 @@ describe('beside the agent', () => {
     const dns = agent({
       'dns-conf': dnsConf({ host: '127.0.0.1', port: 7453 }, ['home.internal', 'lab.internal'], null),
     })
-    const lost = machine({ hasZone: async (name) => name !== 'lab.internal', exists: () => true })
+    const lost = machine({
+      hasZone: async (name) => name !== 'lab.internal',
+      exists: (path) => /resolve$|undernet.service/.test(path),
+    })
     expectFinding(
       await checkDns(dns, lost),
       'dns.not-routed',
-      'warning',
+      'optional',
       /under lab\.internal do not/,
       /sudo agent install --dns/,
     )
     expectFinding(
-      await checkDns(dns, { ...lost, exists: () => false }),
+      await checkDns(dns, { ...lost, exists: (path) => path.includes('dnsmasq') }),
       'dns.not-routed',
-      'warning',
+      'optional',
       /./,
       /agent dns-conf dnsmasq/,
     )
+    const plain = await checkDns(dns, { ...lost, exists: () => false })
+    expectFinding(plain, 'dns.not-routed', 'optional', /./, /apt install systemd-resolved/)
+    const broken = await checkDns(dns, { ...lost, exists: () => true })
+    expectFinding(broken, 'dns.not-routed', 'warning', /./, /status undernet-dns/)
     expect(ids(await checkDns(dns, machine()))).toEqual(['dns'])
     expect(await checkDns(agent({}), lost)).toEqual([])
   })
 
   it('finds a clock that nothing keeps', async () => {
     const clock = (said: string | null | undefined) => checkClock(machine({ run: async () => said }))
-    expectFinding(await clock('no\n'), 'clock.unsynchronised', 'warning', /NTP/, /timedatectl set-ntp true/)
+    expectFinding(await clock('no\n'), 'clock.unsynchronised', 'optional', /NTP/, /systemd-timesyncd/)
     expect([...(await clock('yes\n')), ...(await clock(null)), ...(await clock(undefined))]).toEqual([])
   })
 })

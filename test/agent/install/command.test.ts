@@ -54,13 +54,15 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     const to = ['--root', tree.directory]
     const before = tree.snapshot(OF_THEIR_OWN)
 
-    const plan = await run(['install', '--dry-run', ...to])
+    const summary = await run(['install', '--dry-run', ...to])
+    expect(summary.out.trim().split('\n')).toHaveLength(8)
+    const plan = await run(['install', '--dry-run', '--verbose', ...to])
     expect(plan.status, plan.err).toBe(0)
     for (const line of [
-      'make     /etc/systemd/system/undernet.service',
+      'create   /etc/systemd/system/undernet.service',
       '  + Type=notify',
       '  + #max_peers = 24',
-      'make     /usr/local/bin/agent (executable)',
+      'create   /usr/local/bin/agent (executable)',
       `run      systemd-sysusers --root=${tree.directory} undernet.conf`,
     ])
       expect(plan.out).toContain(`${line}\n`)
@@ -155,7 +157,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     const older = programs()
     writeFileSync(join(bundle, 'main.js'), 'console.log("newer")\n')
     const { out } = await run(['install', ...to])
-    expect(out).toMatch(/^made {5}\S+ \(\d+ files, .*\)\nreplaced \S+current -> \S+\n$/)
+    expect(out).toMatch(/^created {2}\S+ \(\d+ files, .*\)\nreplaced \S+current -> \S+\n$/)
     expect(programs()).toHaveLength(2)
     expect(programs()).not.toEqual(older)
     await run(['uninstall', ...to])
@@ -168,9 +170,10 @@ describe('agent install, where it cannot be', needs('systemd'), () => {
     using tree = machine()
     tree.put('usr/lib/systemd/system/undernet.service', '')
     expect(await run(['install', '--root', tree.directory])).toMatchObject({
-      status: 1,
-      err: expect.stringMatching(/the agent is already installed by a package[\s\S]*apt/),
+      status: 0,
+      err: expect.stringContaining('already installed by a package'),
     })
+    expect((await run(['uninstall', '--purge', '--root', tree.directory])).err).toContain('apt purge')
     rmSync(join(tree.directory, 'usr'), { recursive: true })
     tree.put('etc/NIXOS', '')
     expect((await run(['install', '--root', tree.directory])).err).toContain('services.undernet.enable')
@@ -193,20 +196,13 @@ describe('agent install, where it cannot be', needs('systemd'), () => {
     expect(tree.snapshot()).toEqual(before)
   })
 
-  it('asks for what it needs: a directory that is there, a bundle, an agent that runs', async () => {
+  it('asks for what it needs: a directory that is there, an agent that runs', async () => {
     using tree = machine()
     expect((await run(['install', '--root', join(tree.directory, 'none')])).status).toBe(5)
     expect(await run(['install', '--root', tree.directory, '--nix'])).toMatchObject({
       status: 2,
       err: expect.stringContaining('sudo agent install --nix'),
     })
-    const before = process.argv[1] as string
-    process.argv[1] = fileURLToPath(import.meta.url)
-    try {
-      expect((await run(['install', '--root', tree.directory])).err).toContain('npm run build')
-    } finally {
-      process.argv[1] = before
-    }
     expect((await run(['uninstall', '--nix', '--purge'])).status).toBe(2)
   })
 

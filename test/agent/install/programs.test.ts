@@ -1,4 +1,5 @@
 /** What Nix, container engines and the resolver are given, from what the agent says. */
+import { execFileSync } from 'node:child_process'
 import { parse } from 'smol-toml'
 import { describe, expect, it } from 'vitest'
 import { withBlock } from '../../../agent/install/block.ts'
@@ -8,6 +9,7 @@ import { type Asking, dnsConfOf, nixConfOf, ociConfOf } from '../../../agent/ins
 import { dnsConf } from '../../../agent/names/client-conf.ts'
 import { nixConf } from '../../../agent/nix/client-conf.ts'
 import { ociConf } from '../../../agent/oci/client-conf.ts'
+import { ZONES_FILTER } from '../../../agent/systemd/dns-unit.ts'
 import { Tree } from './tree.ts'
 
 const URL = 'http://127.0.0.1:7478'
@@ -23,7 +25,7 @@ function agentSaying(answers: Record<string, unknown>) {
 }
 
 describe('filesOf', () => {
-  it('gives Nix and the resolver their lines, of the agent its key and its networks only', async () => {
+  it('gives Nix and the resolver their lines, of the agent its key only', async () => {
     using tree = new Tree()
     tree.put('etc/undernet/agent.toml', 'http = "127.0.0.1:7578"\n')
     const root = new Root(tree.directory)
@@ -40,8 +42,10 @@ describe('filesOf', () => {
     expect(wanted).toMatchObject([
       {
         path: '/etc/systemd/system/undernet-dns.service',
-        text: expect.stringMatching(/domain undernet-dns ~home\.internal\n.* dns undernet-dns 127\.0\.0\.1:7453\n/),
+        text: expect.stringMatching(/dns undernet-dns 127\.0\.0\.1:7453\n/),
       },
+      { path: '/etc/systemd/system/undernet-dns-zones.path' },
+      { path: '/etc/systemd/system/undernet-dns-zones.service' },
       { kind: 'link', path: '/etc/systemd/system/systemd-resolved.service.wants/undernet-dns.service' },
       {
         path: '/etc/systemd/system/undernet.service.d/low-ports.conf',
@@ -91,6 +95,23 @@ describe('what an agent says for the configuration of others', () => {
     expect(await nixConfOf(agent)).toEqual(said['nix-conf'])
     expect(await dnsConfOf(agent)).toEqual(said['dns-conf'])
     expect(await ociConfOf(agent, 'podman')).toEqual(said['oci-conf/podman'])
+  })
+
+  it('routes only the zones of networks to it', () => {
+    const valid = 'home.internal\n77.127.in-addr.arpa\n'
+    const hostile = [
+      '.',
+      'com',
+      'internal',
+      'google.internal',
+      'a.internal com',
+      '*.internal',
+      '10.in-addr.arpa',
+      'com\0a.internal',
+    ]
+    expect(execFileSync('sh', ['-c', ZONES_FILTER], { input: valid + hostile.join('\n'), encoding: 'utf8' })).toBe(
+      valid,
+    )
   })
 
   it('is refused where a value has another form', async () => {

@@ -1,0 +1,58 @@
+/** A machine with the service installed, as its users see it. */
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { Bundle } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { type Box, Boxes } from './boxes.ts'
+
+/** In a session that began before she joined any group. */
+const AS_ANN = 'setpriv --reuid=ann --regid=ann --clear-groups env -C / HOME=/tmp'
+
+describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => {
+  const stack = new AsyncDisposableStack()
+  let box: Box
+  const prints = async (line: string, code = 0) => {
+    const outcome = await box.type(line)
+    expect(outcome.code, outcome.stderr).toBe(code)
+    return outcome.stdout + outcome.stderr
+  }
+
+  beforeAll(async () => {
+    const bundle = stack.use(await Bundle.build())
+    box = stack.use(await Boxes.start(['nas'])).get('nas')
+    await prints(`useradd -U ann && SUDO_USER=ann ${process.execPath} ${bundle.entry} install`)
+  })
+  afterAll(() => stack.disposeAsync())
+
+  it('lets in the user who installed it without a new login, and only while she is in the group', async () => {
+    await prints('chgrp -R undernet /run/undernet && chmod 750 /run/undernet')
+    expect(await prints(`${AS_ANN} agent nix-conf`)).toContain('127.0.0.1:7478')
+    expect(await prints(`gpasswd -d ann undernet && ${AS_ANN} agent status`, 4)).toContain('sudo usermod -aG')
+  })
+
+  it('lists the DNS zones of the networks that it is in', async () => {
+    const zones = 'cat /run/undernet/dns-zones.new'
+    expect(await prints(`agent network create home &>/dev/null && ${zones}`)).toBe('home.internal\n')
+    expect(await prints(`agent network leave home --force &>/dev/null && ${zones}`)).toBe('')
+  })
+
+  it('tells a browser what it is', async () => {
+    expect(await prints('curl -fsS http://127.0.0.1:7478/')).toContain('agent status')
+  })
+
+  it('refuses to reload a broken configuration, and warns until it is corrected', async () => {
+    box.file('/etc/undernet/agent.toml', 'quota = "lots"\n')
+    expect(await prints('agent status --json')).toContain('config.invalid')
+    expect(await prints('agent config reload', 2)).toContain('quota')
+    box.file('/etc/undernet/agent.toml', 'quota = "1GiB"\nmax_peers = 7\n')
+    expect(await prints('agent status --json')).not.toContain('config.invalid')
+    expect(await prints('agent config reload')).toBe('Applied: quota.\nRestart the agent to apply: max_peers.\n')
+    expect((await prints('agent config show | grep ^quota')).length).toBeLessThan(120)
+  })
+
+  it('leads nobody to a second node while it is stopped', async () => {
+    await prints('systemctl stop undernet')
+    expect(await prints('agent status', 3)).toContain('sudo systemctl start undernet')
+    expect(await prints(`${AS_ANN} agent start`, 2)).toContain('sudo systemctl start undernet')
+    expect(await prints(`${AS_ANN} agent restore node.age`, 4)).toContain('sudo agent restore node.age --replace')
+  })
+})
