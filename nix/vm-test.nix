@@ -52,9 +52,7 @@ module: {
     with subtest("substitute a path built on the other machine"):
         builder.succeed("echo built here > /root/note")
         path = builder.succeed("nix-store --add /root/note").strip()
-        key = builder.succeed("agent nix-conf --json | grep -o '\"publicKey\": *\"[^\"]*' | cut -d'\"' -f4").strip()
         builder.succeed(f"agent publish {path} --network home")
-        laptop.succeed(f"agent trust add {key}")
         laptop.wait_until_succeeds(f"agent search note | grep note")
         laptop.succeed(f"nix-store --realise {path} && grep 'built here' {path}")
 

@@ -38,6 +38,8 @@ export type MemberView = Member & {
   readonly peerId: string
   /** Whether it renews the certificates of others. */
   readonly issues: boolean
+  /** By its own account; its certificate is still valid. */
+  readonly hasLeft: boolean
 }
 
 /** This node's own membership in the network. */
@@ -72,6 +74,7 @@ export class Members implements Names, Disposable {
   readonly #stop: (() => void)[]
   /** Records of former members may still be stored. */
   #isExpelDue = true
+  #isLeaving = false
   #expelTimer: NodeJS.Timeout | undefined
   #timer: NodeJS.Timeout | undefined
 
@@ -106,6 +109,12 @@ export class Members implements Names, Disposable {
     clearTimeout(this.#expelTimer)
     for (const stop of this.#stop) stop()
     this.#listeners.clear()
+  }
+
+  /** Tells the members that this node is leaving the network. */
+  announceLeaving(): void {
+    this.#isLeaving = true
+    this.#publishOwn()
   }
 
   /** For Records: whether a record is by a member, or makes its publisher one. */
@@ -251,7 +260,9 @@ export class Members implements Names, Disposable {
   #judge(record: SignedRecord): MemberView | undefined {
     const { network, revocations } = this.#membership
     const found = memberIn(record, { network, now: this.#records.now(), revocations })
-    return found && { ...found.member, peerId: peerIdOf(record.publisher), issues: found.issues }
+    return (
+      found && { ...found.member, peerId: peerIdOf(record.publisher), issues: found.issues, hasLeft: found.hasLeft }
+    )
   }
 
   /** Our own records are never dropped, so the stored one counts again once a fast clock has been corrected. */
@@ -270,13 +281,13 @@ export class Members implements Names, Disposable {
     const now = this.#records.now()
     try {
       if (notAfter <= now || this.#membership.fault(now) !== undefined) return
-      const issues = this.#membership.can('issue') !== undefined
+      const issues = !this.#isLeaving && this.#membership.can('issue') !== undefined
+      const body: MemberBody = { v: 1, chain: chain.bytes, issues, ...(this.#isLeaving && { left: true }) }
       const said = this.#records.get(this.#records.publisher, MEMBER_KIND, MEMBER_NAME)
-      if (said && isSaid(said, chain, issues) && !isDue(said, notAfter, now)) {
+      if (said && isSaid(said, body) && !isDue(said, notAfter, now)) {
         this.#restoreOwn(said)
         return
       }
-      const body: MemberBody = { v: 1, chain: chain.bytes, issues }
       const leaseMs = Math.min(notAfter - now, LEASE_MS_MAX)
       this.#records.put({ kind: MEMBER_KIND, name: MEMBER_NAME, body, leaseMs })
     } catch (error) {
@@ -294,9 +305,9 @@ function compareCertificates(a: MemberView, b: MemberView): number {
   return b.issued - a.issued || Buffer.compare(b.chain.statement.id, a.chain.statement.id)
 }
 
-function isSaid({ body }: SignedRecord, chain: Chain, issues: boolean): boolean {
+function isSaid({ body }: SignedRecord, { chain, issues, left }: MemberBody): boolean {
   const said = memberBody.safeParse(body).data
-  return said !== undefined && said.issues === issues && sameBytes(said.chain, chain.bytes)
+  return said !== undefined && said.issues === issues && said.left === left && sameBytes(said.chain, chain)
 }
 
 /** Whether the record expires soon and before the certificate, or was issued while our clock was ahead and so was never accepted. */

@@ -29,7 +29,16 @@ const TAKES = {
     'network remove-root',
     'network delegate',
   ],
-  member: ['member show', 'member revoke', 'member rm', 'member label', 'policy explain'],
+  member: [
+    'member show',
+    'member revoke',
+    'member rm',
+    'member label',
+    'member rename',
+    'allow',
+    'deny',
+    'policy explain',
+  ],
 } as const
 type Kind = keyof typeof TAKES
 const KINDS = Object.keys(TAKES) as Kind[]

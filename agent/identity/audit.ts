@@ -42,6 +42,7 @@ type AuditEvent =
   | 'member.joined'
   | 'member.revoked'
   | 'member.labelled'
+  | 'member.renamed'
   | 'issuer.delegated'
   | 'issuer.revoked'
   | 'policy.changed'

@@ -49,11 +49,16 @@ export class GivenNames {
     })
   }
 
-  /** Whether the name is reserved for invitations that specify it, because the policy matches it or another key had it. */
-  isKept({ id, policy }: Pick<Membership, 'id' | 'policy'>, key: Uint8Array, name: string): boolean {
+  /**
+   * Whether the name is reserved for invitations that specify it, because the policy matches it or another key had it. Selectors that match
+   * every name of the `invited` pattern do not count: the inviter has granted those.
+   */
+  isKept({ id, policy }: Pick<Membership, 'id' | 'policy'>, key: Uint8Array, name: string, invited?: string): boolean {
     const holder = this.holderOf(id, name)
     if (holder !== undefined && holder !== hexOf(key)) return true
-    return namesIn(policy?.statement.grants ?? []).some((pattern) => fitsName(pattern, name))
+    return namesIn(policy?.statement.grants ?? []).some(
+      (pattern) => fitsName(pattern, name) && !(invited !== undefined && fitsName(pattern, invited)),
+    )
   }
 
   /** The most recent name of a key. */

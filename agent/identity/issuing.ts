@@ -26,6 +26,7 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { exemptionsFor, heldBy, sameAgain } from './exemptions.ts'
+import { FormerNames } from './former-names.ts'
 import { GivenNames } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame, isSameLabels } from './issued-certificates.ts'
 import { checkLabels, memberNameFor } from './member-names.ts'
@@ -88,6 +89,7 @@ export type IssuerOptions = {
 
 export class Issuer {
   readonly names: GivenNames
+  readonly formerNames: FormerNames
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
@@ -95,6 +97,7 @@ export class Issuer {
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
     this.names = new GivenNames(db)
+    this.formerNames = new FormerNames(db, now)
     this.#now = now
     this.#roll = roll
   }
@@ -211,6 +214,30 @@ export class Issuer {
   }
 
   /**
+   * Issues a certificate under another name, which is owed until the member is seen using it. Members accept that only from the root key.
+   *
+   * @throws {AgentError} `not-allowed`, `taken`, `usage`
+   */
+  rename(membership: Membership, { key, chain: shown }: Pick<Member, 'key' | 'chain'>, name: string): Chain {
+    const { id } = membership
+    this.#root(membership, 'can rename a member')
+    if (this.#isTaken(membership, key, name))
+      throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
+        next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
+      })
+    const held = this.#held(membership, key, shown)
+    const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
+    const labels = remaining(membership, key, held[0]?.labels ?? {})
+    const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs }, held)
+    if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
+    const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
+    for (const former of new Set(held.map((one) => one.name))) this.formerNames.add(id, { key, name: former, untilMs })
+    this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) }, true)
+    this.names.note(id, [{ key, name }])
+    return chain
+  }
+
+  /**
    * Picks a name that no other known member has. A member may keep its name, but cannot request a reserved one.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
@@ -218,7 +245,7 @@ export class Issuer {
   nameFor(membership: Membership, key: Uint8Array, wished?: string, pattern?: string): string {
     const present = this.#roll(membership.id)?.memberOf(key)?.name
     const isTaken = (name: string) => this.#isTaken(membership, key, name)
-    const isKept = (name: string) => name !== present && this.names.isKept(membership, key, name)
+    const isKept = (name: string) => name !== present && this.names.isKept(membership, key, name, pattern)
     return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
   }
 
@@ -495,7 +522,7 @@ export class Issuer {
       'not-allowed',
       `only the root key of "${membership.name}" ${does}, and it is not on this node`,
       {
-        next: `Import it with \`agent network import-root ${membership.name} FILE\`.`,
+        next: `Run this on the machine that has it, usually the one that created the network, or import it: \`agent network import-root ${membership.name} FILE\`.`,
       },
     )
   }
@@ -521,9 +548,11 @@ function vouchersFor({ revocations }: Membership, { name, labels }: Wanted, held
 function way(membership: Membership, right: Right): Issuing {
   const found = membership.can(right)
   if (found !== undefined) return found
-  const words = { issue: 'admit members', revoke: 'revoke members', policy: 'set the policy' }
-  throw new AgentError('not-allowed', `this node may not ${words[right]} in "${membership.name}"`, {
-    next: 'Do this on a node that has the root key, or delegate the right from there: `agent network delegate`.',
+  // A new delegation replaces the old one, so it has to repeat the rights that this node has.
+  const rights = (['issue', 'revoke', 'policy'] as const).filter((one) => one === right || membership.can(one))
+  const words = { issue: 'invite others', revoke: 'revoke members', policy: 'set the policy' }
+  throw new AgentError('not-allowed', `this machine is not allowed to ${words[right]} in "${membership.name}"`, {
+    next: `Run this on the machine that has the root key, usually the one that created the network. Or allow it from there: \`agent network delegate ${membership.name} ${membership.self.name} --may ${rights.join(',')}\``,
   })
 }
 

@@ -32,8 +32,8 @@ export type NameWish = {
 }
 
 /**
- * Uses the invitation's name if it has one. Otherwise uses the requested name if that is valid and not reserved, and falls back to a name
- * that the issuer may assign.
+ * Uses the requested name if it is free, not reserved, and fits the invitation. Falls back to the invitation's name or pattern if it has one,
+ * and otherwise to a name that the issuer may assign.
  *
  * @throws {AgentError} `not-allowed` when the issuer may give none of them
  */
@@ -43,7 +43,9 @@ export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept }
     (allowed?.some((one) => fitsName(one, name)) ?? true) &&
     !isTaken(name) &&
     (pattern !== undefined || isKept?.(name) !== true)
-  const own = [wished && toMemberName(wished), ...(allowed ?? []), DEFAULT_PATTERN, LAST_PATTERN]
+  const asked = wished && toMemberName(wished)
+  if (asked && fitsName(pattern ?? '*', asked) && isGivable(asked) && !isKept?.(asked)) return asked
+  const own = [asked, ...(allowed ?? []), DEFAULT_PATTERN, LAST_PATTERN]
   const wishes = pattern === undefined ? own : [pattern]
   for (const wish of wishes) {
     if (wish === undefined || wish === '') continue

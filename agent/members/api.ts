@@ -5,6 +5,7 @@
  */
 import { z } from 'zod'
 import {
+  isGoodName,
   LABEL_KEY_PATTERN,
   LABEL_VALUE_PATTERN,
   LABELS_MAX,
@@ -107,7 +108,7 @@ export type DelegateRequest = Omit<z.infer<typeof delegateRequest>, 'network'>
 
 const inviteRequest = z.strictObject({
   network: network.exactOptional(),
-  /** A `*` is replaced by a few characters of the new member's key. If omitted, the new member chooses. */
+  /** A `*` is replaced by a few characters of the new member's key, unless its own name fits. If omitted, the new member chooses. */
   name: namePattern.exactOptional(),
   labels,
   uses: z.int().min(1).max(USES_MAX),
@@ -148,6 +149,9 @@ const labelRequest = z.strictObject({
   labels: labelsOf(labelValue.nullable()),
 })
 export type LabelRequest = Omit<z.infer<typeof labelRequest>, 'member'>
+
+const renameRequest = memberRequest.extend({ name: memberName.refine(isGoodName, 'must not look like a peer id') })
+export type RenameRequest = Omit<z.infer<typeof renameRequest>, 'member'>
 
 const setPolicyRequest = z.strictObject({
   network: network.exactOptional(),
@@ -257,6 +261,12 @@ const networkDetail = z.object({
 })
 export type NetworkDetail = z.infer<typeof networkDetail>
 
+const joinResult = networkDetail.extend({
+  /** Set if this node got another name than it asked for. `isTaken`: a known member has that one. */
+  asked: z.object({ name: z.string(), isTaken: z.boolean() }).exactOptional(),
+})
+export type JoinResult = z.infer<typeof joinResult>
+
 const networkList = z.object({
   networks: z.array(networkDetail),
   open: networkView.nullable(),
@@ -306,8 +316,8 @@ const memberFields = {
   name: z.string(),
   labels: labelsView,
   own: z.boolean(),
-  /** `here` or `away`, depending on whether its presence lease is current; otherwise a fault. */
-  state: z.enum(['here', 'away', 'not-yet-valid', 'expired', 'revoked', 'issuer-revoked']),
+  /** `here` (online), `away` (offline), `left` (by its own account), or a fault. */
+  state: z.enum(['here', 'away', 'left', 'not-yet-valid', 'expired', 'revoked', 'issuer-revoked']),
   connected: z.boolean(),
   /** It can invite and renews certificates. */
   issues: z.boolean(),
@@ -357,6 +367,12 @@ export type RevokeResult = z.infer<typeof revokeResult>
 /** Unless `delivered`, the member receives its new certificate when it next comes online. */
 const labelResult = z.object({ member: memberView, delivered: z.boolean() })
 export type LabelResult = z.infer<typeof labelResult>
+
+const renameResult = labelResult.extend({
+  /** The policy mentioned the old name, and now has the new one instead. */
+  policyChanged: z.boolean(),
+})
+export type RenameResult = z.infer<typeof renameResult>
 
 const policyView = z.object({
   network: z.string(),
@@ -517,7 +533,7 @@ function invitationRoutes(api: MembershipApi): Route[] {
       path: 'join',
       summary: 'Join a network with a token',
       input: joinRequest,
-      reply: networkDetail,
+      reply: joinResult,
       handle: ({ input, signal }) => api.join(input, signal),
     }),
   ]
@@ -564,6 +580,14 @@ function certificateRoutes(api: MembershipApi): Route[] {
       input: labelRequest,
       reply: labelResult,
       handle: ({ input: { member, ...request } }) => api.label(member, request),
+    }),
+    route({
+      method: 'POST',
+      path: 'members/:member/name',
+      summary: 'Rename a member without changing its permissions; requires the root key',
+      input: renameRequest,
+      reply: renameResult,
+      handle: ({ input: { member, ...request } }) => api.rename(member, request),
     }),
   ]
 }

@@ -96,6 +96,11 @@ export class Joining implements AsyncDisposable {
     }
   }
 
+  /** Repeats the hello with all connected peers, after this node has entered or left a network without a token. */
+  present(): void {
+    this.#begin(this.#show([...this.#deps.host.connected()]))
+  }
+
   warnings(): Warning[] {
     return [...this.#troubles]
       .filter(([, { token }]) => !this.#isMember(token))

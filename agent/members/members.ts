@@ -13,6 +13,7 @@ import type { Audit } from '../identity/audit.ts'
 import { keptBefore } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
+import { toMemberName } from '../identity/member-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Networks } from '../identity/networks.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
@@ -37,6 +38,7 @@ import type {
   InviteRequest,
   InviteResult,
   JoinRequest,
+  JoinResult,
   LabelRequest,
   LabelResult,
   MemberList,
@@ -45,6 +47,8 @@ import type {
   NetworkList,
   PolicyCheck,
   PolicyView,
+  RenameRequest,
+  RenameResult,
   RestoreRequest,
   RevocationPlan,
   RevokeRequest,
@@ -53,6 +57,7 @@ import type {
 } from './api.ts'
 import type { Joining } from './joining.ts'
 import type { PolicyHistory } from './policy-history.ts'
+import { checkFormerNames, renamedGrants } from './renaming.ts'
 import { iso, type Known, MembershipViews } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
@@ -116,6 +121,7 @@ export class MemberRequests {
     const before = this.#views.detail(membership)
     networks.leave(membership.id, { force })
     await running.settled()
+    this.#parts.joining.present()
     audit.append({ event: 'network.left', network: before.name, name: before.member.name })
     return before
   }
@@ -140,6 +146,7 @@ export class MemberRequests {
     const { networks, running, audit } = this.#parts
     const membership = await networks.restore(armored, passphrase, { memberName: as ?? this.#parts.name })
     await running.settled()
+    this.#parts.joining.present()
     const { name, self } = membership
     audit.append({ event: 'network.joined', network: name, name: self.name, why: 'restored from its root key' })
     return this.#views.detail(membership)
@@ -226,12 +233,18 @@ export class MemberRequests {
     return view
   }
 
-  async join({ token, name }: JoinRequest, signal: AbortSignal): Promise<NetworkDetail> {
+  async join({ token, name }: JoinRequest, signal: AbortSignal): Promise<JoinResult> {
     const { joining, running } = this.#parts
     const membership = await joining.join(token, name ?? this.#parts.name, signal)
     await running.settled()
     await this.#closed(membership)?.met(MET_MS_MAX)
-    return this.#views.detail(membership)
+    const detail = this.#views.detail(membership)
+    const asked = toMemberName(name ?? this.#parts.name)
+    if (asked === undefined || asked === detail.member.name) return detail
+    return {
+      ...detail,
+      asked: { name: asked, isTaken: this.#views.roll(membership).some((one) => one.name === asked) },
+    }
   }
 
   members(network?: string): MemberList {
@@ -319,10 +332,7 @@ export class MemberRequests {
     const chain = issuer.relabel(membership, member, labels, {
       isRemoval: Object.values(request.labels).includes(null),
     })
-    const isOwn = sameBytes(member.key, membership.self.key)
-    const delivered = isOwn
-      ? membership.takeChain(chain)
-      : await this.#handOver(membership, peerIdOf(member.key), chain)
+    const delivered = await this.#handOver(membership, chain)
     const { name, key } = member
     // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
     if (membership.revocations.labelsOf(key) === undefined)
@@ -336,15 +346,33 @@ export class MemberRequests {
     return { member: { ...this.#views.memberView(membership, member), labels }, delivered }
   }
 
+  async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {
+    const { issuer, audit } = this.#parts
+    const membership = this.#meant(network)
+    const member = this.#views.member(membership, reference)
+    const { key, name: old } = member
+    const before = this.#policyOf(membership).grants
+    const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
+    const grants = renamedGrants(before, old, name, isShared)
+    checkFormerNames(
+      before,
+      grants ?? before,
+      this.#formerNames(membership).filter((one) => !sameBytes(one.key, key)),
+    )
+    const chain = issuer.rename(membership, member, name)
+    if (grants !== undefined) issuer.setPolicy(membership, grants)
+    audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
+    const delivered = await this.#handOver(membership, chain)
+    return {
+      member: { ...this.#views.memberView(membership, member), name },
+      delivered,
+      policyChanged: grants !== undefined,
+    }
+  }
+
   policy(network?: string): PolicyView {
     const membership = this.#meant(network)
-    const { policy } = membership
-    if (policy === undefined) {
-      throw new AgentError('not-found', `this node has not received the policy of "${membership.name}" yet`, {
-        next: 'It arrives as soon as this node connects to a member: see `agent status`.',
-      })
-    }
-    const { version, grants, issued, issuer } = policy.statement
+    const { version, grants, issued, issuer } = this.#policyOf(membership)
     const previous = this.#parts.history.before(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => this.#closed(membership)?.members.get(peerId)?.name)
     return {
@@ -368,6 +396,7 @@ export class MemberRequests {
         next: 'Review it with `agent policy show`, then set yours again.',
       })
     const before = membership.policy?.statement.grants
+    checkFormerNames(before ?? [], grants, this.#formerNames(membership))
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
     else if (before !== undefined) history.push(membership.id, before, grants)
@@ -393,6 +422,22 @@ export class MemberRequests {
 
   audit({ follow, limit }: AuditRequest, signal: AbortSignal): AsyncIterable<AuditEntry> {
     return this.#parts.audit.read({ follow, last: limit, signal })
+  }
+
+  /** @throws {AgentError} `not-found` */
+  #policyOf({ name, policy }: Membership) {
+    if (policy !== undefined) return policy.statement
+    throw new AgentError('not-found', `this machine has not received the policy of "${name}" yet`, {
+      next: 'It arrives as soon as this machine connects to a member: see `agent status`.',
+    })
+  }
+
+  #formerNames(membership: Membership) {
+    const { issuer } = this.#parts
+    return issuer.formerNames
+      .list(membership.id)
+      .filter(({ key }) => !membership.revocations.isRevoked(key))
+      .map((one) => ({ ...one, current: issuer.known(membership, one.key)?.name ?? peerIdOf(one.key) }))
   }
 
   /** Members whose name and labels came from this issuer alone, unlike those that this node admitted and the issuer only renewed. */
@@ -427,7 +472,9 @@ export class MemberRequests {
   }
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */
-  async #handOver(membership: Membership, peerId: string, chain: Chain): Promise<boolean> {
+  async #handOver(membership: Membership, chain: Chain): Promise<boolean> {
+    if (sameBytes(chain.statement.subject, membership.self.key)) return membership.takeChain(chain)
+    const peerId = peerIdOf(chain.statement.subject)
     const running = this.#closed(membership)
     if (running === undefined || !running.connected().includes(peerId)) return false
     try {
@@ -454,7 +501,7 @@ export class MemberRequests {
     if (others.length === 0) return only
     const names = networks.list().map(({ name }) => name)
     throw new AgentError('usage', `this node is in ${names.length} networks: ${names.join(', ')}`, {
-      next: 'Choose one with --network.',
+      next: `Choose one with --network, for example --network ${only.name}.`,
     })
   }
 }

@@ -6,6 +6,7 @@ import type { Mesh } from '../mesh/start.ts'
 import type { MetricTable } from '../metric.ts'
 import { counter, gauge, meter } from '../metric.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import type { NetworkDetail, NetworkView } from './api.ts'
@@ -15,7 +16,7 @@ import type { MembersConfig } from './keys.ts'
 import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
 import { PolicyHistory } from './policy-history.ts'
-import { networkWarnings, roomWarnings, syncWarnings } from './warnings.ts'
+import { networkWarnings, rightsWarnings, roomWarnings, syncWarnings } from './warnings.ts'
 
 type MembersDeps = Pick<Mesh, 'host' | 'traversal'> &
   Pick<MembershipParts, 'reach' | 'shareOf'> & { admission: AdmissionControl; networks: RunningNetworks }
@@ -83,10 +84,16 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
         names: issuer.names,
         now: Date.now(),
       }),
+      ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),
     ],
+    withdraw(network) {
+      if (!(network instanceof ClosedNetwork)) return 0
+      network.members.announceLeaving()
+      return 1
+    },
     open(stack) {
       stack.use(joining)
       if (joinFile !== undefined) joining.useFile(joinFile)

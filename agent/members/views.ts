@@ -32,7 +32,7 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'formerNames' | 'subjects' | 'certified'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }
@@ -69,9 +69,17 @@ export class MembershipViews {
     const announced = running.getClosed(membership.id)?.members.of(key)
     if (sameBytes(key, membership.self.key)) return announced ?? membership.self
     const used = [announced, gate.memberOf(membership.network, peerIdOf(key))].filter((one) => one !== undefined)
-    const all = used.sort((a, b) => b.issued - a.issued).concat(issuer.certified(membership, key) ?? [])
+    const certified = issuer.certified(membership, key)
+    const all = used.sort((a, b) => b.issued - a.issued).concat(certified ?? [])
     const labels = Object.fromEntries(all.toReversed().flatMap((one) => Object.entries(one.labels)))
-    return all[0] && { ...all[0], labels, issues: announced?.issues ?? false }
+    const [newest] = all
+    if (newest === undefined) return undefined
+    // A member that was renamed here goes by its new name even before it uses the certificate.
+    const isRenamed =
+      certified !== undefined &&
+      certified.name !== newest.name &&
+      issuer.formerNames.list(membership.id).some((one) => one.name === newest.name && sameBytes(one.key, key))
+    return { ...newest, name: isRenamed ? certified.name : newest.name, labels, issues: announced?.issues ?? false }
   }
 
   /**
@@ -145,9 +153,9 @@ export class MembershipViews {
       id: membership.id,
       name: membership.name,
       kind: 'closed',
-      nodes: running?.nodes.list().length ?? 0,
+      nodes: running?.nodes.list().filter(({ peerId }) => running.stateOf(peerId) === 'here').length ?? 0,
       member: ownMembership(membership, this.#parts.issuer.names),
-      members: running?.members.list().length ?? 0,
+      members: running?.members.list().filter(({ peerId }) => running.stateOf(peerId) !== 'left').length ?? 0,
       share: this.#parts.shareOf?.(membership.id) ?? 'published',
       may,
       issues: may.includes('issue'),
@@ -173,14 +181,14 @@ export class MembershipViews {
     const { key, name, issued, notAfter, issuer } = member
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(key, membership.self.key)
-    const isHere = this.#parts.running.getClosed(membership.id)?.nodes.get(peerId) !== undefined
+    const state = this.#parts.running.getClosed(membership.id)?.stateOf(peerId) ?? 'away'
     const fault = isOwn ? membership.fault()?.fault : membership.revocations.faultOf(member)
     return {
       peerId,
       name,
       labels: { ...membership.labelsOf(member) },
       own: isOwn,
-      state: isStanding(fault) ? fault : isHere ? 'here' : 'away',
+      state: isStanding(fault) ? fault : state,
       connected: !isOwn && this.#parts.host.isConnected(peerId),
       issues: isOwn ? membership.can('issue') !== undefined : (member.issues ?? false),
       issued: iso(issued),

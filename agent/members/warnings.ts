@@ -1,8 +1,10 @@
 /** Warnings about closed networks: expiring certificates and policies, orphaned root keys, failed networks and incompatible members. */
 
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
+import { rulesOf, selects } from '../../protocols/membership/policy.ts'
 import type { Warning } from '../api/schemas.ts'
 import { NEARLY_FULL } from '../catalog/bounds.ts'
+import type { MemberView } from '../catalog/members.ts'
 import { type Records, roomAdvice } from '../catalog/records.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -15,6 +17,8 @@ const DAY_MS = 24 * HOUR_MS
 const ENDING_SHARE = 0.2
 /** Leaves enough time to set the policy again. */
 const POLICY_ENDING_MS = 14 * DAY_MS
+/** A machine that has just joined learns of the other members within this time. */
+const JOINING_MS = 60_000
 /** Members listed in one warning. */
 const NAMED_MAX = 5
 /** Warning codes, by the reason why this node is no longer a member. */
@@ -54,6 +58,33 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
       }),
     ),
   ]
+}
+
+/** Nobody is left to renew certificates, or the policy shuts this machine out. */
+export function rightsWarnings(membership: Membership, members: readonly MemberView[], now: number): Warning[] {
+  const { name, self, policy } = membership
+  if (policy === undefined || membership.fault(now) !== undefined) return []
+  const warnings: Warning[] = []
+  const isSettled = members.length > 1 || now - self.issued > JOINING_MS
+  if (isSettled && membership.can('issue') === undefined && !members.some(({ issues }) => issues))
+    warnings.push({
+      code: 'network.no-issuer',
+      message: `no member of "${name}" can invite machines or renew certificates; this machine's certificate expires in ${timeText(self.notAfter - now)}`,
+      next: `Bring back the machine that has the root key, or import your copy of it: \`agent network import-root ${name} FILE\`. If the key is lost, create a new network.`,
+    })
+  const own = membership.subjectOf(self)
+  const isInvolved = rulesOf(policy.statement.grants).some(
+    ({ from, to, allow }) =>
+      allow.length > 0 &&
+      (selects(from, own) || (selects(to, own) && members.some((one) => selects(from, membership.subjectOf(one))))),
+  )
+  if (!isInvolved)
+    warnings.push({
+      code: 'policy.allows-nothing',
+      message: `the policy of "${name}" allows this machine nothing, so it cannot use what others share`,
+      next: `On a machine that can change the policy, grant access with \`agent allow\`, or take back a mistake with \`agent policy undo\`.`,
+    })
+  return warnings
 }
 
 export function syncWarnings(

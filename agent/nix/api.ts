@@ -35,6 +35,8 @@ const shareView = z.object({
   share: shareMode,
   /** In `store` mode, the number of shared paths; null until the store has been read. */
   paths: count.nullable(),
+  /** Whether Nix is installed on this machine. */
+  hasStore: z.boolean().exactOptional(),
   /** Why other nodes cannot see what this node shares, and how to fix that. */
   unseen: z.object({ why: z.string(), next: z.string() }).exactOptional(),
 })

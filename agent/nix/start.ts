@@ -222,7 +222,13 @@ function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, si
 
 function routesOf({ log }: Context, { networks, loopback, nixStore }: NixDeps, trust: TrustedKeys): readonly Route[] {
   const shareIn = (network: Network): ShareView => {
-    const view = { network: network.name, id: network.id, share: nixStore.shares.modeOf(network.id), paths: null }
+    const view = {
+      network: network.name,
+      id: network.id,
+      share: nixStore.shares.modeOf(network.id),
+      paths: null,
+      hasStore: nixStore.store.isInstalled,
+    }
     if (view.share !== 'store') return view
     const unseen = network.refusal('content:publish')
     return { ...view, paths: nixStore.pathCount ?? null, ...(unseen && { unseen }) }

@@ -20,6 +20,8 @@ export const memberBody = z.object({
   ),
   /** Whether it accepts certificate renewal requests. */
   issues: z.boolean(),
+  /** It has left the network. For display only. */
+  left: z.boolean().optional().catch(undefined),
 })
 export type MemberBody = z.infer<typeof memberBody>
 
@@ -32,12 +34,14 @@ export function isMemberKey({ kind, name }: { kind: string; name: string }): boo
 export function memberIn(
   record: SignedRecord,
   by: Omit<JudgedBy, 'subject'>,
-): { member: Member; issues: boolean } | undefined {
+): { member: Member; issues: boolean; hasLeft: boolean } | undefined {
   const body = record.deleted || !isMemberKey(record) ? undefined : memberBody.safeParse(record.body).data
   if (body === undefined) return undefined
   try {
     const verdict = judgeChain(decodeChain(body.chain), { ...by, subject: record.publisher })
-    return 'member' in verdict ? { member: verdict.member, issues: body.issues } : undefined
+    return 'member' in verdict
+      ? { member: verdict.member, issues: body.issues, hasLeft: body.left === true }
+      : undefined
   } catch (error) {
     if (error instanceof WireError) return undefined
     throw error

@@ -147,7 +147,7 @@ test('certificates of a delegate end with its delegation at the latest, and are 
   expect((await web.status()).warnings.map(({ code }) => code)).not.toContain('membership.ending')
 
   gate = await lab.restart(gate, { aheadMs: 2 * DAY_MS })
-  expect(await refuses(gate, 'invite')).toContain('this node may not admit members in "home"')
+  expect(await refuses(gate, 'invite')).toContain('this machine is not allowed to invite others in "home"')
 })
 
 describe('labels', () => {

@@ -2,8 +2,12 @@
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { run } from '../agent/cli/capture.ts'
 import { freePort, type RealAgent } from '../agents.ts'
+import { needs } from '../needs.ts'
 import { Applications } from './applications.ts'
 import { allSee, Lab, SOON_MS_MAX } from './members.ts'
+
+/** A presence lease lasts a minute and is renewed every 20 s. */
+const LEASE_LEFT_MS_MIN = 35_000
 
 describe('a household', () => {
   let lab: Lab
@@ -18,9 +22,9 @@ describe('a household', () => {
   beforeAll(async () => {
     lab = await Lab.open()
     ports.push(await freePort(), await freePort())
-    const flags = (nth: number) => ['--no-open', '--forwards', `web.home=127.0.0.1:${ports[nth]}`]
+    const flags = (nth: number) => ['--forwards', `web.home=127.0.0.1:${ports[nth]}`]
     ;[nas, laptop, pi] = await Promise.all([
-      lab.start({ name: 'nas', flags: ['--no-open'] }),
+      lab.start({ name: 'nas' }),
       lab.start({ name: 'laptop', flags: flags(0) }),
       lab.start({ name: 'pi', flags: flags(1) }),
     ])
@@ -41,9 +45,12 @@ describe('a household', () => {
   }
 
   test('is set up with one command on each machine', async () => {
-    await type(nas, 'network create home')
-    token = (await type(nas, 'invite --uses 2')).split('\n')[0] ?? ''
+    const created = await run(['network', 'create', 'home', '--share-store'], { socket: nas.socket, columns: 120 })
+    expect(created.out).toContain('can fetch the Nix store')
+    expect(created.err).toMatch(/`agent join`.*lets 5 machines into home and expires in (1 h|60 min)/s)
+    token = /un1\w+/.exec(created.out)?.[0] ?? ''
     for (const agent of [laptop, pi]) await type(agent, `join ${token}`)
+    expect(await type(pi, 'network share home')).toContain('what this machine published')
     await allSee([nas, laptop, pi], ['nas', 'laptop', 'pi'])
     await type(nas, `service add web ${await apps.http('hello')}`)
     await reach(true, true)
@@ -60,7 +67,7 @@ describe('a household', () => {
     expect(await type(nas, 'allow laptop web')).toContain('laptop gains service:connect web')
     await reach(true, false)
     expect(await type(nas, 'allow pi *')).toContain('A denial of service:connect web still applies')
-    expect(await type(pi, 'allow pi web', 4)).toContain('may not set the policy')
+    expect(await type(pi, 'allow pi web', 4)).toContain('not allowed to set the policy')
     for (let nth = 0; nth < 4; nth++) await type(nas, 'policy undo')
     expect(await type(nas, 'policy show')).toBe(first)
     expect(await type(nas, 'policy undo', 5)).toContain('no change to undo')
@@ -79,9 +86,80 @@ describe('a household', () => {
     expect(await type(nas, `policy set ${typos}`)).toMatch(
       /laptop, nas, pi lose content:fetch.*Did you mean name:laptop\?.*api:read has no effect/s,
     )
+    await soon(() => warningsOf(laptop)).toContain('policy.allows-nothing')
     await type(nas, 'policy undo')
+    await soon(() => warningsOf(laptop)).not.toContain('policy.allows-nothing')
+  })
+
+  test('renames a member, which neither gains rights nor escapes a denial', async () => {
+    const grant = (name: string) => `[[grants]]\nfrom = "name:${name}"\nto = "*"\nallow = ["image:private *"]\n`
+    const withGrants = async (...names: string[]) =>
+      `policy set ${lab.file('named.toml', (await type(nas, 'policy show')) + names.map(grant).join(''))}`
+    await type(nas, await withGrants('laptop', 'admin-*'))
+    await type(nas, 'deny laptop web')
+    expect(await type(nas, 'member rename laptop pi', 1)).toContain('is taken')
+    expect(await type(nas, 'member rename pi admin-1', 2)).toContain(
+      'would gain what the policy grants to name:admin-*',
+    )
+    expect(await type(pi, 'member rename pi mine', 4)).toContain('only the root key')
+    expect(await type(nas, 'member rename laptop kids')).toContain('The policy now uses the new name')
+    await type(nas, 'member rename nas attic')
+    await allSee([nas, laptop, pi], ['attic', 'kids', 'pi'])
+    await type(nas, 'policy explain kids attic image:private app')
+    await reach(false, true)
+    expect(await type(nas, await withGrants('laptop'), 2)).toContain('kids can still pass as laptop')
+    await type(nas, 'allow kids web')
+    await reach(true, true)
+  })
+
+  test('shows a machine as offline before its lease ends, and renames it when it is back', async () => {
+    await pi.end('SIGKILL')
+    await expect.poll(() => type(nas, 'member ls'), { timeout: LEASE_LEFT_MS_MIN }).toMatch(/^pi +offline/m)
+    expect(await type(nas, 'member rename pi garage')).toContain('when it next connects')
+    await type(nas, 'member label garage room=garage')
+    pi = await lab.restart(pi)
+    await allSee([nas, pi], ['attic', 'kids', 'garage'])
+  })
+
+  test('explains names that are taken, and copes with two networks', async () => {
+    const late = await lab.start({ name: 'attic' })
+    await type(late, 'network create home --strict')
+    await type(late, 'policy explain attic attic content:fetch', 4)
+    expect(await type(late, `join ${token}`)).toMatch(
+      /attic is taken.*agent member rename attic-\w+ NAME.*called home-2 here/s,
+    )
+    await soon(() => type(late, 'member ls')).toMatch(/Network home\n.*Network home-2\n.*kids/s)
+    await type(late, 'member show kids')
+    await type(late, 'policy show', 2)
+    await type(late, 'network leave home --force')
+    await type(late, 'network leave home-2')
+    await soon(() => type(nas, 'member ls')).toMatch(/^attic-\w+ +left/m)
+    expect(await type(late, `join ${token} --as shed`)).toMatch(/in network home[;.].*rename attic-\w+ shed/s)
+    await soon(() => type(nas, 'member ls')).toMatch(/^attic-\w+ +online/m)
+    await lab.end(late)
+  })
+
+  test('warns when nobody can invite, and finds its members again after a restore', async () => {
+    const pass = `--passphrase-file ${lab.file('pass', 'correct horse battery staple')}`
+    await type(nas, `network export-root home --to ${lab.path('home.age')} ${pass}`)
+    await type(nas, 'network leave home')
+    await soon(() => warningsOf(laptop)).toContain('network.no-issuer')
+    await type(nas, `network restore ${lab.path('home.age')} ${pass}`)
+    await allSee([nas, laptop], ['nas', 'kids', 'garage'])
+    expect(await warningsOf(laptop)).not.toContain('network.no-issuer')
+  })
+
+  test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
+    const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
+    expect(out).toContain('can fetch the Nix store')
+    const { err } = await run(['network', 'create', 'private'], { socket: pi.socket, answers: [''] })
+    expect(err).toContain('agent network share private store')
   })
 })
+
+async function warningsOf(agent: RealAgent): Promise<string[]> {
+  return (await agent.status()).warnings.map(({ code }) => code)
+}
 
 /** Runs a command in this process, which is much faster, and returns all that it printed. */
 async function type(agent: RealAgent, line: string, expected = 0): Promise<string> {

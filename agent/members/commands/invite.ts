@@ -12,6 +12,8 @@ import { endingOf, minuteText } from './lifetime.ts'
 
 const USES_MAX = 10_000
 const EXPIRES_DEFAULT = '24h'
+/** The token of a new network: enough for a household, and short-lived because it works more than once. */
+const FIRST_INVITATION = { uses: '5', expires: '1h' }
 /** The API's limit. */
 const EXPIRES_SECONDS_MIN = 60
 const EXPIRES_SECONDS_MAX = 366 * 24 * 3_600
@@ -45,7 +47,7 @@ export function addInvite(line: CommandLine): void {
       ],
     })
     .option(...IN_NETWORK)
-    .option('--name <host>', 'the new member’s name, or a pattern such as ci-* (default: its own name)')
+    .option('--name <host>', 'the new member’s name, or a pattern it must fit, such as ci-* (default: its own name)')
     .option('--label <k=v>', 'label for the new member; repeatable', collect)
     .option('--uses <number>', 'how many machines may use it', '1')
     .option('--expires <duration>', 'how long it is valid: 90m, 24h, 7d', EXPIRES_DEFAULT)
@@ -58,6 +60,11 @@ export function addInvite(line: CommandLine): void {
   })
 }
 
+/** Prints the token for the first machines of a new network. */
+export async function inviteFirst(session: Session, network: string): Promise<void> {
+  await invite(session, { network, ...FIRST_INVITATION })
+}
+
 async function invite({ client, terminal, isJson }: Session, options: Options): Promise<void> {
   const result = await client.post<InviteResult>('invitations', requestOf(options))
   if (isJson) return terminal.json(result)
@@ -67,7 +74,7 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
   const { id, network, uses, expires } = result.invitation
   terminal.note(
     '',
-    `On the other machine run \`agent join\` and enter this token at the prompt.`,
+    `On ${uses === 1 ? 'the' : 'each'} other machine run \`agent join\` and paste this token. Keep it secret: anyone who has it can join.`,
     `It lets ${count(uses, 'machine')} into ${printable(network)} and expires ${endingOf(result.invitation, Date.now()).text} (${minuteText(expires)}).`,
     `To cancel it: agent invite --withdraw ${printable(id)}`,
   )
@@ -116,7 +123,7 @@ export function invitationTable(
     { title: 'NAME', cut: 'end' as const },
     { title: 'LABELS', cut: 'end' as const },
     { title: 'USED', align: 'right' as const },
-    { title: 'ENDS', style: (text: string, row: number) => dim(invitations[row], text, terminal) },
+    { title: 'EXPIRES', style: (text: string, row: number) => dim(invitations[row], text, terminal) },
   ]
   const rows = invitations.map((one) => [
     one.id,

@@ -5,21 +5,21 @@ import { count } from '../../cli/measures.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
+import { addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import { printable } from '../../printable.ts'
-import type { NetworkDetail } from '../api.ts'
+import type { JoinResult, NetworkDetail, NetworkList } from '../api.ts'
 import { readName } from './labels.ts'
-import { endingOf, endingText } from './lifetime.ts'
 
 /** Leaves room for comments, or for a token that was sent by mail. */
 const FILE_BYTES_MAX = 64 * 1024
 
-type Options = { file?: string; as?: string }
+type Options = ShareStoreOptions & { file?: string; as?: string }
 
 export function addJoin(line: CommandLine): void {
   const command = line
     .command({
       usage: 'join [token]',
-      summary: 'join a network with a token from `agent invite`',
+      summary: 'join a network with a token from `agent network create` or `agent invite`',
       details:
         'If you omit the token, the command prompts for it or reads it from standard input. That is safer, because other users of this machine can see command arguments. A token file may contain comments (#).',
       examples: [
@@ -30,32 +30,62 @@ export function addJoin(line: CommandLine): void {
     })
     .option('--file <file>', 'read the token from this file')
     .option('--as <host>', 'name to request in the network (default: this node’s name)')
-  line.asks<[string | undefined], Options>(command, async (session, { file, as }, typed) => {
+  addShareStoreOptions(command)
+  line.asks<[string | undefined], Options>(command, async (session, { file, as, shareStore }, typed) => {
     const { client, terminal, isJson } = session
     if (typed !== undefined && file !== undefined)
       throw new AgentError('usage', 'specify either a token or --file, not both')
     const name = as === undefined ? undefined : readName(as, '--as')
-    const token = tokenIn(await tokenText(terminal, typed, file))
-    const network = await client.post<NetworkDetail>('join', { token, name }, session.interrupted())
-    if (isJson) return terminal.json(network)
+    const isAsked = typed === undefined && file === undefined && terminal.canAsk
+    const given = isAsked ? undefined : tokenIn(await tokenText(terminal, typed, file))
+    // Before the prompt, so that nobody pastes a token only to hear that the agent is out of reach.
+    const { networks: before } = await client.get<NetworkList>('networks')
+    const token = given ?? tokenIn(await terminal.ask('Paste the token (it is not shown):', { isSecret: true }))
+    const network = await client.post<JoinResult>('join', { token, name }, session.interrupted())
+    if (isJson) return terminal.json(await offerStore(session, network, shareStore))
     const { member, members } = network
     // The member list comes from peers and may not have arrived yet.
     const others = members > 1 ? `; ${count(members, 'member')}` : ''
     terminal.print(`This machine is ${printable(member.name)} in network ${printable(network.name)}${others}.`)
-    if (!terminal.isInteractive) return
-    const ending = endingText(endingOf(member, Date.now()))
     terminal.note(
-      '',
-      `Its certificate ${ending} and is renewed automatically. See the other members: agent member list`,
+      ...[...memberNameNotice(network, name !== undefined), ...networkNameNotice(network, before)].map(printable),
     )
+    if (shareStore !== undefined || !before.some(({ id }) => id === network.id))
+      await offerStore(session, network, shareStore)
+    if (terminal.isInteractive) terminal.note('', 'See the other members: agent member ls')
   })
+}
+
+/** Explains a name other than the requested one. It is no surprise that an invitation overrides a mere host name. */
+function memberNameNotice({ asked, member }: JoinResult, isExplicit: boolean): string[] {
+  if (asked === undefined) return []
+  const isSuffixed = member.name.startsWith(`${asked.name}-`)
+  if (!isSuffixed && !isExplicit && !member.name.startsWith('node-')) return []
+  const isTaken = asked.isTaken || isSuffixed
+  return [
+    isTaken
+      ? `The name ${asked.name} is taken${asked.isTaken ? '' : ' or reserved'}.`
+      : `It did not get the name ${asked.name}: that name is reserved, or the token is tied to another.`,
+    `To rename this machine, run this where the network was created: agent member rename ${member.name} ${isTaken ? 'NAME' : asked.name}`,
+  ]
+}
+
+/** Explains `home-2`, the usual result of running `agent network create home` on every machine. */
+function networkNameNotice({ name }: NetworkDetail, before: readonly NetworkDetail[]): string[] {
+  const rival = before.find((one) => one.name === /^(.+)-\d+$/.exec(name)?.[1])
+  if (rival === undefined) return []
+  const notice = `You already have a network called ${rival.name}, so this one is called ${name} here, also in service names.`
+  if (rival.members > 1 || rival.rootKey !== 'here') return [notice]
+  return [
+    notice,
+    `If you created ${rival.name} by mistake, delete it and join again with the same token:`,
+    `  agent network leave ${rival.name} --force && agent network leave ${name} --yes && agent join`,
+  ]
 }
 
 async function tokenText(terminal: Terminal, typed: string | undefined, file: string | undefined): Promise<string> {
   if (typed !== undefined && typed !== '-') return typed
-  if (file !== undefined) return await readText(file, terminal, FILE_BYTES_MAX)
-  if (typed === undefined && terminal.canAsk) return await terminal.ask('Token:')
-  return await readText('-', terminal, FILE_BYTES_MAX)
+  return await readText(file ?? '-', terminal, FILE_BYTES_MAX)
 }
 
 /** One token, without comments and line breaks. @throws {AgentError} `usage` */

@@ -30,6 +30,11 @@ export function endingText({ text, isOver }: Ending): string {
   return `${isOver ? 'expired' : 'expires'} ${text}`
 }
 
+/** For lists: a certificate's expiry matters only once its renewal is overdue. */
+export function renewalText(ending: Ending): string {
+  return ending.style === undefined ? 'valid' : endingText(ending)
+}
+
 /** `2026-01-01 00:00Z`: UTC, to match logs across machines. */
 export function minuteText(time: string): string {
   return Number.isNaN(Date.parse(time)) ? '-' : `${new Date(time).toISOString().slice(0, 16).replace('T', ' ')}Z`

@@ -1,4 +1,4 @@
-/** `agent member`: lists, labels and revokes members. */
+/** `agent member`: lists, renames, labels and revokes members. */
 import type { Command } from 'commander'
 import { reasonFault } from '../../../protocols/membership/words.ts'
 import { agreed } from '../../cli/agreement.ts'
@@ -12,13 +12,14 @@ import type {
   LabelResult,
   MemberList,
   MemberView,
+  RenameResult,
   RevocationPlan,
   RevokeRequest,
   RevokeResult,
   SignerView,
 } from '../api.ts'
-import { collect, labelsText, readLabelKey, readLabels } from './labels.ts'
-import { endingOf, endingText, minuteText } from './lifetime.ts'
+import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
+import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
 import { memberPath, networkOfMember, severalNetworks } from './network-named.ts'
 
 type InNetwork = { network?: string }
@@ -28,6 +29,7 @@ const PEER_ID_WIDTH = 16
 const STATE_STYLES: Record<MemberView['state'], Style | undefined> = {
   here: 'green',
   away: 'dim',
+  left: 'dim',
   'not-yet-valid': 'yellow',
   expired: 'red',
   revoked: 'red',
@@ -37,7 +39,7 @@ const STATE_STYLES: Record<MemberView['state'], Style | undefined> = {
 export function addMember(line: CommandLine): void {
   const parent = line.command({
     usage: 'member',
-    summary: 'list, label and revoke the members of a network',
+    summary: 'list, rename, label and revoke the members of a network',
     examples: [
       ['member ls', 'all of them'],
       ['member revoke web1', 'remove web1 permanently'],
@@ -45,6 +47,7 @@ export function addMember(line: CommandLine): void {
   })
   addList(line, parent)
   addShowMember(line, parent)
+  addRename(line, parent)
   addRevoke(line, parent)
   addLabel(line, parent)
 }
@@ -88,6 +91,28 @@ function addShowMember(line: CommandLine, parent: Command): void {
     const member = await client.get<MemberView>(memberPath(ref), { network })
     if (isJson) return terminal.json(member)
     terminal.print(...memberScreen(member, terminal, Date.now()))
+  })
+}
+
+function addRename(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'rename <member> <name>',
+      summary: 'change the name of a member',
+      details:
+        'Run this on the machine that has the root key. The member keeps its labels and permissions; a name that would change its permissions is refused.',
+      examples: [['member rename db1 postgres', 'db1 is called postgres from now on']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string, string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref, word) => {
+    const name = readName(word, 'a member’s name')
+    network ??= await networkOfMember(client, ref)
+    const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network })
+    if (isJson) return terminal.json(result)
+    terminal.print(`${printable(ref)} is now called ${name}.`)
+    if (result.policyChanged) terminal.print('  The policy now uses the new name.')
+    if (!result.delivered) terminal.print('  It will take the name when it next connects to this machine.')
   })
 }
 
@@ -236,21 +261,28 @@ export function membersScreen(
     { title: 'NAME', style: (text: string) => terminal.style('bold', text) },
     { title: 'STATE', style: (text: string, row: number) => paint(styleOf(members[row]), text) },
     { title: 'LABELS', cut: 'end' as const },
-    { title: 'CERTIFICATE ENDS', style: (text: string, row: number) => paint(endings[row]?.style, text) },
+    { title: 'CERTIFICATE', style: (text: string, row: number) => paint(endings[row]?.style, text) },
     { title: 'ISSUED BY', cut: 'middle' as const },
     { title: 'PEER ID', cut: 'middle' as const },
   ]
-  const rows = members.map((member, at) => [
+  const rows = members.map((member) => [
     member.name,
     stateText(member),
     labelsText(member.labels, '-'),
-    endings[at]?.text ?? '',
+    member.state === 'left' ? '-' : renewalText(endingOf(member, nowMs)),
     signerText(member.issuer),
     member.peerId,
   ])
   const [only] = members
   const isAlone = members.length === 1 && only?.own === true
-  return [...table(columns, rows, terminal.columns), ...(isAlone ? ['', 'No other members yet: agent invite'] : [])]
+  const isOverdue = members.some(({ state }, at) => state !== 'left' && endings[at]?.style === 'yellow')
+  const issuer = printable(members.find(({ issues }) => issues)?.name ?? 'a machine that can invite')
+  const advice = isOverdue ? ['', `To renew a certificate, have its machine online at the same time as ${issuer}.`] : []
+  return [
+    ...table(columns, rows, terminal.columns),
+    ...advice,
+    ...(isAlone ? ['', 'No other members yet: agent invite'] : []),
+  ]
 }
 
 function memberScreen(member: MemberView, terminal: Terminal, nowMs: number): string[] {
@@ -266,8 +298,9 @@ function memberScreen(member: MemberView, terminal: Terminal, nowMs: number): st
       'Certificate',
       `${ending.style === undefined ? end : terminal.style(ending.style, end)} (${minuteText(member.expires)}), issued ${minuteText(member.issued)}`,
     ],
+    ['Renewal', ending.isOver ? '' : 'automatic, when it is online together with a machine that can invite'],
     ['Issued by', signerText(member.issuer)],
-    ['May issue', member.issues ? 'yes: it can invite and renew certificates' : 'no'],
+    ['Can invite', member.issues ? 'yes, and it renews certificates' : 'no'],
   ]
   return [terminal.style('bold', printable(member.name)), '', ...fields(entries.filter(([, value]) => value !== ''))]
 }
@@ -284,8 +317,8 @@ export function nameText({ name, peerId }: { name?: string | null | undefined; p
 }
 
 function stateText({ state, own }: MemberView): string {
-  const words = printable(state.replaceAll('-', ' '))
-  return own && state === 'here' ? 'this machine' : words
+  if (state === 'here') return own ? 'this machine' : 'online'
+  return state === 'away' ? 'offline' : printable(state.replaceAll('-', ' '))
 }
 
 /** Unknown states from a newer agent are printed unchanged. */
@@ -303,7 +336,7 @@ function outWith({ outWith: all }: RevocationPlan, { keep }: RevokeOptions): str
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions): string {
   const { name, peerId, own } = plan
   const { keep, network } = options
-  const who = name === null ? `${printable(peerId)}, which is not known here,` : `${printable(name)} (${peerId})`
+  const who = name === null ? `the unknown machine ${printable(peerId)}` : `${printable(name)} (${peerId})`
   const isOwn = own ? ' This is the machine that you are on.' : ''
   const names = outWith(plan, options)
   if (names.length === 0) return `Permanently revoke ${who}?${isOwn}`

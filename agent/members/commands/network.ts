@@ -5,12 +5,12 @@ import type { CommandLine } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
-import { addShare } from '../../nix/commands/share.ts'
+import { addShare, addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import { printable } from '../../printable.ts'
 import type { NetworkDetail, NetworkList, NetworkView } from '../api.ts'
-import { invitationTable } from './invite.ts'
+import { invitationTable, inviteFirst } from './invite.ts'
 import { labelsText, readName } from './labels.ts'
-import { endingOf, endingText } from './lifetime.ts'
+import { endingOf, endingText, renewalText } from './lifetime.ts'
 import { networkNamed, networkPath } from './network-named.ts'
 import { addRootKey } from './root-key.ts'
 
@@ -43,36 +43,43 @@ function addCreate(line: CommandLine, parent: Command): void {
       usage: 'create <name>',
       summary: 'create a network',
       details:
-        'Members can share files and images, offer and use services, and install each other’s Nix builds. If they should not trust each other that much, use --strict. Generates the network’s root key on this machine. Whoever holds that key controls membership, so once you rely on the network, export the key and remove it from this machine.',
+        'Run this on one machine only; the others use `agent join`. On a terminal, it prints a token for up to 5 machines, valid for one hour. Members can share files and images, offer and use services, and install each other’s Nix builds. The network’s root key, which controls membership, is created on this machine: back it up with `agent network export-root`.',
       examples: [
         ['network create home', 'this machine is its first member'],
         ['network create home --as gate', 'the same, under the name gate'],
       ],
     })
     .option('--as <host>', 'this machine’s name in the network (default: this node’s name)')
-    .option('--strict', 'start with a policy that allows nothing')
-  line.asks<[string], { as?: string; strict?: boolean }>(
-    create,
-    async ({ client, terminal, isJson }, { as, strict }, name) => {
-      const request = {
-        name: readName(name, 'a network'),
-        strict,
-        ...(as !== undefined && { as: readName(as, '--as') }),
-      }
-      const network = await client.post<NetworkDetail>('networks', request)
-      if (isJson) return terminal.json(network)
-      const shown = printable(network.name)
-      terminal.print(`This machine is ${printable(network.member.name)} in the new network ${shown}.`)
-      if (!terminal.isInteractive) return
+    .option('--strict', 'for teams: start with a policy that allows nothing, and print no token')
+  addShareStoreOptions(create)
+  line.asks<[string], ShareStoreOptions & { as?: string; strict?: boolean }>(create, async (session, options, name) => {
+    const { client, terminal, isJson } = session
+    const { as, strict, shareStore } = options
+    const request = { name: readName(name, 'a network'), strict, ...(as !== undefined && { as: readName(as, '--as') }) }
+    const created = await client.post<NetworkDetail>('networks', request)
+    if (isJson) return terminal.json(await offerStore(session, created, shareStore))
+    const shown = printable(created.name)
+    terminal.print(`This machine is ${printable(created.member.name)} in the new network ${shown}.`)
+    if (terminal.isInteractive)
       terminal.note(
-        '',
-        ...fields([
-          ['Invite others:', `agent invite --network ${shown}`],
-          ['Back up the root key:', `agent network export-root ${shown} --to ${shown}-root.age`],
-        ]),
+        strict
+          ? 'Nothing is allowed yet: see `agent allow --help`.'
+          : 'Its members share files and services, and trust each other’s Nix builds. `agent deny` restricts that.',
       )
-    },
-  )
+    await offerStore(session, created, shareStore)
+    if (!terminal.isInteractive) return
+    if (!strict) {
+      terminal.note('')
+      await inviteFirst(session, created.id)
+    }
+    terminal.note(
+      '',
+      ...fields([
+        [strict ? 'Invite a machine:' : 'Get another token:', `agent invite --network ${shown}`],
+        ['Back up the root key:', `agent network export-root ${shown} --to ${shown}-root.age`],
+      ]),
+    )
+  })
 }
 
 function addList(line: CommandLine, parent: Command): void {
@@ -118,7 +125,7 @@ function addLeave(line: CommandLine, parent: Command): void {
       usage: 'leave <network>',
       summary: 'leave a network',
       details:
-        'Deletes the network’s certificate, records and root key from this machine. Rejoining takes a new invitation. Other members list this machine until its certificate expires; revoke it from one of them if that matters.',
+        'Deletes the network’s certificate, records and root key from this machine. Rejoining takes a new invitation. If a member is connected, the others then list this machine as having left. To ban it for good, run `agent member revoke` on the machine that has the root key.',
       examples: [
         ['network leave home', 'asks for confirmation on a terminal'],
         ['network leave test --force', 'even if that deletes the only copy of the root key'],
@@ -163,16 +170,16 @@ export function networksScreen(
   const columns = [
     { title: 'NAME', style: (text: string) => terminal.style('bold', text) },
     { title: 'THIS MACHINE' },
-    { title: 'HERE', align: 'right' as const },
-    { title: 'CERTIFICATE ENDS', style: (text: string, row: number) => styled(terminal, endings[row]?.style, text) },
-    { title: 'MAY', cut: 'end' as const },
+    { title: 'ONLINE', align: 'right' as const },
+    { title: 'CERTIFICATE', style: (text: string, row: number) => styled(terminal, endings[row]?.style, text) },
+    { title: 'RIGHTS', cut: 'end' as const },
     { title: 'ID' },
   ]
-  const rows = networks.map((network, at) => [
+  const rows = networks.map((network) => [
     network.name,
     network.member.name,
     presentText(network),
-    network.member.state === 'member' ? (endings[at]?.text ?? '') : stateText(network.member.state),
+    network.member.state === 'member' ? renewalText(endingOf(network.member, nowMs)) : stateText(network.member.state),
     network.may.join(', ') || '-',
     network.id.slice(0, ID_LENGTH),
   ])
@@ -189,7 +196,7 @@ function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number
     ['This machine', `${printable(member.name)}${labels === '' ? '' : ` (${labels})`}`],
     ['Certificate', styled(terminal, ending.style, endingText(ending))],
     ['Members', `${presentText(network)} online: agent member list --network ${shown}`],
-    ['May', network.may.join(', ') || 'neither invite, revoke, nor set the policy'],
+    ['Rights', network.may.join(', ') || 'cannot invite, revoke or set the policy'],
     ['Shares', network.share === 'store' ? 'the Nix store of this machine' : 'what it published there'],
     ['Root key', rootKeyText(network)],
     [

@@ -1,10 +1,11 @@
 /** `agent network share`: chooses whether a network gets only published artifacts or the whole Nix store. */
 import type { Command } from 'commander'
 import { agreed } from '../../cli/agreement.ts'
-import type { CommandLine } from '../../cli/command-line.ts'
+import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
+import type { NetworkDetail } from '../../members/api.ts'
 import { networkPath } from '../../members/commands/network-named.ts'
 import { printable } from '../../printable.ts'
 import type { ShareMode, ShareView } from '../api.ts'
@@ -45,6 +46,36 @@ export function addShare(line: CommandLine, parent: Command): void {
     if (isJson) terminal.json(view)
     else terminal.print(...shareScreen(view, terminal))
   })
+}
+
+export type ShareStoreOptions = { shareStore?: boolean }
+
+/** The options that answer the question of `offerStore`. */
+export function addShareStoreOptions(command: Command): void {
+  command
+    .option('--share-store', 'let members install what is in this machine’s Nix store')
+    .option('--no-share-store', 'keep the Nix store private, without being asked')
+}
+
+/** After creating or joining a network: shares the store if the user says so. Asks only on a terminal, and only if Nix is installed. */
+export async function offerStore<Network extends NetworkDetail>(
+  { client, terminal, isJson }: Session,
+  network: Network,
+  answer: boolean | undefined,
+): Promise<Network> {
+  const path = `${networkPath(network.id)}/share`
+  if (answer === undefined && (isJson || !terminal.canAsk || !(await client.get<ShareView>(path)).hasStore))
+    return network
+  const question = `Members of ${printable(network.name)} can install what this machine builds if it shares its Nix store, which includes the sources of your projects.\nShare the Nix store?`
+  const share = (answer ?? (await terminal.confirm(question))) ? 'store' : 'published'
+  const view = await client.put<ShareView>(path, { share })
+  if (isJson) return { ...network, share }
+  if (share === 'store') terminal.print(...shareScreen(view, terminal))
+  if (answer === undefined && share !== 'store')
+    terminal.note(`To share it later: agent network share ${printable(network.name)} store`)
+  if (answer !== false && terminal.isInteractive)
+    terminal.note('To let Nix here use what the others build: sudo agent install --nix')
+  return { ...network, share }
 }
 
 /** Sharing with everyone must not happen by accident. */

@@ -187,6 +187,7 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       },
       delivered: true,
     }),
+    rename: async (_member, { name }) => ({ member: { ...pear, name }, delivered: true, policyChanged: false }),
     policy: () => policy,
     setPolicy: ({ text }) => ({ ...policy, version: 2, text }),
     checkPolicy: () => ({ grants: [], mistakes: [] }),

@@ -151,6 +151,19 @@ describe('names', () => {
     expect(issuer.nameFor(net, key)).toMatch(/^[a-z2-7]{5}$/)
   })
 
+  it('that fit the pattern of an invitation are kept, unless they would gain more than the pattern does', () => {
+    const { net, issuer } = makeFounder()
+    issuer.setPolicy(
+      net,
+      ['name:ci-*', 'name:ci-prod*'].map((from) => ({ from, to: '*', allow: ['content:sign'] })),
+    )
+    issuer.issue(net, { subject: makeKey().publicKey, name: 'ci-1', labels: {} })
+    const key = makeKey().publicKey
+    expect(issuer.nameFor(net, key, 'ci-2', 'ci-*')).toBe('ci-2')
+    for (const name of ['ci-1', 'ci-production', 'web'])
+      expect(issuer.nameFor(net, key, name, 'ci-*')).toMatch(/^ci-[a-z2-7]{5}$/)
+  })
+
   it('are not left to a delegate whose own are all selected by the policy: he has to say one', () => {
     const { founder, net, issuer } = makeDelegate({ may: ['issue'], names: ['ci-*'] })
     const allow = ['content:sign']
@@ -167,7 +180,7 @@ describe('a certificate', () => {
     const guest = makeHome()
     const net = letIn(founder, guest)
     const subject = makeKey().publicKey
-    expect(() => guest.issuer.issue(net, { subject, name: 'a', labels: {} })).toThrow(/may not admit members/)
+    expect(() => guest.issuer.issue(net, { subject, name: 'a', labels: {} })).toThrow(/not allowed to invite others/)
     const labels = Object.fromEntries(
       Array.from({ length: 16 }, (_, nth) => [`${'k'.repeat(30)}${nth}`, 'v'.repeat(63)]),
     )

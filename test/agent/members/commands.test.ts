@@ -227,7 +227,7 @@ describe('agent member', () => {
     const unknown = { revocationPlan: () => ({ peerId: pear.peerId, name: null, own: false, outWith }) }
     const { err, status } = await ask(['member', 'revoke', pear.peerId], unknown, { answers: ['y'] })
     expect(status).toBe(0)
-    expect(plain(err)).toMatch(/which is not known here, and cam\?/)
+    expect(plain(err)).toMatch(/the unknown machine \w+ and cam\?/)
     const revocationPlan = () => {
       throw notFound
     }

@@ -50,7 +50,7 @@ describe('agent network', () => {
 
   it('tells what a new network needs, on a terminal', async () => {
     const { out, err } = await ask(['network', 'create', 'home'], {}, { columns: 100 })
-    expect(plain(out)).toBe('This machine is apple in the new network home.\n')
+    expect(plain(out)).toBe('This machine is apple in the new network home.\nun1token\n')
     expect(err).toMatch(/agent invite --network home/)
     expect(err).toMatch(/export-root home --to home-root\.age/)
   })

@@ -28,20 +28,22 @@ describe('member list', () => {
   it('lines up, whom it shows', () => {
     expect(membersScreen(list, pipe, NOW).join('\n')).toBe(
       `
-NAME    STATE         LABELS           CERTIFICATE ENDS  ISSUED BY  PEER ID
-apple   this machine  zone=a           in 59 d           root key   12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS
-pear    here          -                in 4 d            apple      12D3KooWJbJFaZ1dwpuu9tQY3ELCKCpWMJc1dSRVbcMwhiLiFq7q
-quince  expired       zone=b, role=db  3 h ago           root key   12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN
+NAME    STATE         LABELS           CERTIFICATE      ISSUED BY  PEER ID
+apple   this machine  zone=a           valid            root key   12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS
+pear    online        -                expires in 4 d   apple      12D3KooWJbJFaZ1dwpuu9tQY3ELCKCpWMJc1dSRVbcMwhiLiFq7q
+quince  expired       zone=b, role=db  expired 3 h ago  root key   12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN
+
+To renew a certificate, have its machine online at the same time as apple.
 `.trim(),
     )
   })
 
   it('colours states, and certificates that nobody has renewed', () => {
     const text = membersScreen(list, painted, NOW).join('\n')
-    expect(text).toContain('<green here>')
-    expect(text).toContain('<yellow in 4 d>')
-    expect(text).toContain('<red 3 h ago>')
-    expect(text).not.toMatch(/<yellow in 59 d>/)
+    expect(text).toContain('<green online>')
+    expect(text).toContain('<yellow expires in 4 d>')
+    expect(text).toContain('<red expired 3 h ago>')
+    expect(text).not.toMatch(/<yellow valid>/)
   })
 
   it('shortens the peer id first, and fits a narrow terminal', () => {
@@ -75,9 +77,9 @@ describe('network list', () => {
       ).join('\n'),
     ).toBe(
       `
-NAME  THIS MACHINE     HERE  CERTIFICATE ENDS  MAY                    ID
-home  apple          2 of 3  in 59 d           issue, revoke, policy  cdcdcdcdcdcd
-work  w7            1 of 12  revoked           -                      cdcdcdcdcdcd
+NAME  THIS MACHINE   ONLINE  CERTIFICATE  RIGHTS                 ID
+home  apple          2 of 3  valid        issue, revoke, policy  cdcdcdcdcdcd
+work  w7            1 of 12  revoked      -                      cdcdcdcdcdcd
 
 The open network is on: 2 nodes known.
 `.trim(),

@@ -1,0 +1,42 @@
+/** The names that members had before this node renamed them. A member can present its old certificate, and so its old name, until that expires. */
+import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { type Database, durably, migrate } from '../state/database.ts'
+import type { Named } from './given-names.ts'
+
+/** Runs after the Networks migrations. Only local commands add rows. */
+const SCHEMA = [
+  `CREATE TABLE former_names (
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     key TEXT NOT NULL,
+     name TEXT NOT NULL,
+     until_ms INTEGER NOT NULL
+   ) STRICT;`,
+]
+
+export type FormerName = Named & { readonly untilMs: number }
+
+export class FormerNames {
+  readonly #db: Database
+  readonly #now: () => number
+
+  constructor(db: Database, now: () => number) {
+    migrate(db, 'former-names', SCHEMA)
+    this.#db = db
+    this.#now = now
+  }
+
+  add(network: string, { key, name, untilMs }: FormerName): void {
+    durably(this.#db, () => {
+      this.#db.prepare('DELETE FROM former_names WHERE until_ms <= ?').run(this.#now())
+      this.#db.prepare('INSERT INTO former_names VALUES (?, ?, ?, ?)').run(network, hexOf(key), name, untilMs)
+    })
+  }
+
+  /** Those that are still usable. */
+  list(network: string): FormerName[] {
+    const rows = this.#db
+      .prepare('SELECT key, name, until_ms FROM former_names WHERE network = ? AND until_ms > ?')
+      .all(network, this.#now()) as { key: string; name: string; until_ms: number }[]
+    return rows.map(({ key, name, until_ms }) => ({ key: fromHex(key), name, untilMs: until_ms }))
+  }
+}

@@ -1,0 +1,49 @@
+/** Keeps a rename from changing who may do what. Denials need no care, since they name keys. */
+import { type Grant, namesIn } from '../../protocols/membership/policy.ts'
+import { fitsName } from '../../protocols/membership/statement.ts'
+import { AgentError } from '../error.ts'
+
+/** A name that the member now called `current` can still prove. */
+type Former = { readonly name: string; readonly current: string; readonly untilMs: number }
+
+/**
+ * The grants with the old name replaced; undefined if they do not mention it. `isShared`: another member has the old name too.
+ *
+ * @throws {AgentError} `usage` if the new name would gain or lose a grant
+ */
+export function renamedGrants(
+  grants: readonly Grant[],
+  old: string,
+  name: string,
+  isShared: boolean,
+): Grant[] | undefined {
+  const differing = namesIn(grants).filter((pattern) => fitsName(pattern, old) !== fitsName(pattern, name))
+  const obstacle = differing.find((pattern) => pattern !== old || isShared)
+  if (obstacle !== undefined)
+    throw new AgentError(
+      'usage',
+      `as ${name}, ${old} would ${fitsName(obstacle, name) ? 'gain' : 'lose'} what the policy grants to name:${obstacle}`,
+      {
+        next: `Choose another name, or take name:${obstacle} out of the policy first: see \`agent policy show\`.`,
+      },
+    )
+  if (differing.length === 0) return undefined
+  const moved = (selector: string) => (selector === `name:${old}` ? `name:${name}` : selector)
+  return grants.map(({ from, to, allow }) => ({ from: moved(from), to: moved(to), allow }))
+}
+
+/** @throws {AgentError} `usage` if a newly used name would also select a renamed member, through its old certificate */
+export function checkFormerNames(before: readonly Grant[], after: readonly Grant[], formers: readonly Former[]): void {
+  for (const pattern of new Set(namesIn(after)).difference(new Set(namesIn(before)))) {
+    const former = formers.find(({ name, current }) => fitsName(pattern, name) && !fitsName(pattern, current))
+    if (former === undefined) continue
+    const day = new Date(former.untilMs).toISOString().slice(0, 10)
+    throw new AgentError(
+      'usage',
+      `the policy cannot use name:${pattern} yet: ${former.current} can still pass as ${former.name}, its old name, until ${day}`,
+      {
+        next: `If you mean that member, write name:${former.current}. For another, use \`agent allow\`, which does not depend on names.`,
+      },
+    )
+  }
+}
