@@ -91,7 +91,7 @@ export class MembershipViews {
     const meant = publisherOf(reference)
     if (meant === undefined && looksLikeId(reference))
       throw new AgentError('usage', `"${reference.slice(0, 80)}" could be a name or part of a peer id`, {
-        next: 'Give the whole peer id, which begins with 12D3KooW: `agent member list --json` shows them.',
+        next: 'Give the whole peer id, which begins with 12D3KooW: `agent member ls --json` shows them.',
       })
     const found = this.roll(membership).filter(({ key, name }) =>
       meant === undefined ? name === reference : sameBytes(key, meant),
@@ -104,7 +104,7 @@ export class MembershipViews {
         this.roll(membership).map(({ name }) => name),
       )
       throw new AgentError('not-found', `no member "${reference.slice(0, 80)}" of ${membership.name} is known here`, {
-        next: near === undefined ? '`agent member list` lists the known members.' : `Did you mean ${near}?`,
+        next: near === undefined ? '`agent member ls` lists the known members.' : `Did you mean ${near}?`,
       })
     }
     if (others.length === 0) return only
@@ -120,7 +120,7 @@ export class MembershipViews {
     const renamed = holders.find((one) => one.name !== name)
     if (renamed === undefined) return
     throw new AgentError('usage', `the member that this node certified as ${name} is now called ${renamed.name}`, {
-      next: `Give the peer id: ${peerIdOf(renamed.key)} for that member, or another from \`agent member list\`.`,
+      next: `Give the peer id: ${peerIdOf(renamed.key)} for that member, or another from \`agent member ls\`.`,
     })
   }
 

@@ -153,7 +153,7 @@ function certificateWarning(
   return {
     code: 'membership.ending',
     message: `the certificate of this node in "${name}" expires in ${timeText(leftMs)} and could not be renewed`,
-    next: 'Connect this node to an issuer (`agent member list` shows them); the certificate is then renewed automatically.',
+    next: 'It renews automatically once this machine is online together with one that can invite; `agent member ls` names one.',
   }
 }
 

@@ -26,7 +26,6 @@ const ARRIVES_MS_MAX = 30_000
 const SHELLS = ['sh', 'console', 'bash']
 /** As one reads them. */
 const PATH_OF_HELLO = '/nix/store/…-hello'
-const KEY_OF_NAS = 'nas-1:…='
 
 type Block = { line: number; title: string; language: string; text: string; comment: string | undefined }
 
@@ -53,7 +52,6 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
   let boxes: Boxes
   let bundle: Bundle
   let closure: NixClosure
-  let keyOfNas = ''
   let printed = ''
 
   beforeAll(async () => {
@@ -95,8 +93,6 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     }
     const input = how.startsWith('with what was printed') ? printed : ''
     if (lines.some((line) => line.includes('old-laptop'))) await addOldLaptop(boxes)
-    if (lines.some((line) => line.includes(KEY_OF_NAS)))
-      keyOfNas = (await succeeds(boxes.get('nas'), 'agent nix-conf --json | jq -r .publicKey', '')).stdout.trim()
     let last = ''
     for (const line of lines) last = (await succeeds(box, asMeant(line), input)).stdout
     return last
@@ -109,7 +105,6 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
       .replace('dpkg -i undernet_*.deb', `${agent} install`)
       .replace('apt remove --yes undernet', 'agent uninstall')
       .replaceAll(PATH_OF_HELLO, closure.root)
-      .replaceAll(KEY_OF_NAS, keyOfNas)
   }
 
   async function succeeds(box: Box, line: string, input: string): Promise<Outcome> {

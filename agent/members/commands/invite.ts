@@ -109,7 +109,7 @@ async function withdraw({ client, terminal, isJson }: Session, id: string): Prom
   if (isJson) return terminal.json(invitation)
   terminal.print(`Withdrew invitation ${printable(invitation.id)} to ${printable(invitation.network)}.`)
   if (invitation.used > 0)
-    terminal.print(`${count(invitation.used, 'machine')} already joined with it and will stay: agent member list`)
+    terminal.print(`${count(invitation.used, 'machine')} already joined with it and will stay: agent member ls`)
 }
 
 export function invitationTable(

@@ -195,7 +195,7 @@ function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number
     ['Id', network.id],
     ['This machine', `${printable(member.name)}${labels === '' ? '' : ` (${labels})`}`],
     ['Certificate', styled(terminal, ending.style, endingText(ending))],
-    ['Members', `${presentText(network)} online: agent member list --network ${shown}`],
+    ['Members', `${presentText(network)} online: agent member ls --network ${shown}`],
     ['Rights', network.may.join(', ') || 'cannot invite, revoke or set the policy'],
     ['Shares', network.share === 'store' ? 'the Nix store of this machine' : 'what it published there'],
     ['Root key', rootKeyText(network)],

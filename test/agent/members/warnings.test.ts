@@ -20,7 +20,7 @@ describe('warnings of closed networks', () => {
       {
         code: 'membership.ending',
         message: 'the certificate of this node in "lab" expires in 10 days and could not be renewed',
-        next: expect.stringContaining('agent member list'),
+        next: expect.stringContaining('agent member ls'),
       },
     ])
     clock.at = NOW + 90 * DAY
