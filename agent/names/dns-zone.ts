@@ -71,7 +71,8 @@ async function answerService(
     const held = await zones.hold(serviceName(resolved))
     if (held === undefined) return negative(RCODE.noName, zone)
     if ('fault' in held) return { ...empty(RCODE.failed), explanation: held.fault }
-    return positive([{ name, type: 'A', class: 'IN', ttl: TTL_SECONDS, data: held.address }])
+    const addresses = held.webAddress === undefined ? [held.address] : [held.address, held.webAddress]
+    return positive(addresses.map((data) => ({ name, type: 'A', class: 'IN', ttl: TTL_SECONDS, data })))
   }
   if (type === 'SRV') return await instancesOf(name, resolved, zone, zones)
   if (type === 'TXT') {

@@ -4,7 +4,7 @@
  * Listening starts only when a local program looks the name up, and lasts while it is in use, even across restarts. A listener makes other programs'
  * binds to 0.0.0.0 on its port fail, so members must not be able to occupy local ports merely by offering a service, or many ports by moving one
  * around. If this node offers the service itself on the same port, the name resolves to the application's own address, because a listener would keep
- * the application from starting.
+ * the application from starting. A local web app gets a second address for port 80 alone; clients try it when the first refuses them.
  *
  * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed instance gets a separate address,
  * where the agent listens on LISTED_PORT only.
@@ -61,7 +61,7 @@ type Entry = {
   open: number
 }
 
-export type Held = { address: string } | { fault: string }
+export type Held = { address: string; webAddress?: string } | { fault: string }
 export type Listed = { address: string; port: number }
 
 type Init = {
@@ -106,7 +106,11 @@ export class NameListeners implements AsyncDisposable {
     const resolved = this.#resolve(text)
     if (resolved === undefined) return undefined
     const own = this.#ownPlace(resolved)
-    return own === undefined ? await this.#hold(serviceName(resolved), resolved) : { address: own.address }
+    const name = serviceName(resolved)
+    if (own === undefined) return await this.#hold(name, resolved)
+    const web = this.#needsListeners(name, resolved) ? await this.#hold(name, resolved) : undefined
+    const isListening = web !== undefined && 'address' in web && this.#entries.get(name)?.listeners.size === 1
+    return { address: own.address, ...(isListening && { webAddress: web.address }) }
   }
 
   /** Like hold(), but never occupies a port that a member chose. Undefined if the name cannot be served. */
@@ -182,6 +186,11 @@ export class NameListeners implements AsyncDisposable {
     return undefined
   }
 
+  #needsListeners(name: string, resolved: Resolved): boolean {
+    const own = this.#ownPlace(resolved)
+    return own === undefined || (isWeb(resolved) && own.port !== HTTP_PORT && !isListed(name))
+  }
+
   async #add(name: string, resolved: Resolved, usedMs: number): Promise<Entry | undefined> {
     const known = this.#entries.get(name)
     if (known !== undefined) return known
@@ -211,7 +220,7 @@ export class NameListeners implements AsyncDisposable {
     for (const { name, usedMs } of this.#init.addresses.usedSince(this.#now() - HOLD_MS)) {
       const resolved = this.#resolve(isListed(name) ? name.slice(LISTED_PREFIX.length) : name)
       const entry = this.#entries.get(name)
-      if (resolved === undefined || this.#ownPlace(resolved) !== undefined) {
+      if (resolved === undefined || !this.#needsListeners(name, resolved)) {
         this.#entries.delete(name)
         if (entry !== undefined) await this.#closeAll(entry)
       } else if (entry !== undefined) await this.#listen(entry, resolved)
@@ -245,17 +254,18 @@ export class NameListeners implements AsyncDisposable {
   }
 
   /** The listeners that a name needs. Adds a fault for each port that is refused. */
-  #wanted(entry: Entry, { instances }: Resolved) {
+  #wanted(entry: Entry, resolved: Resolved) {
     const wanted = new Map<string, { port: number; isUdp: boolean; isExtra: boolean }>()
     if (isListed(entry.name))
       return wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false })
+    const instances = this.#ownPlace(resolved) === undefined ? resolved.instances : []
     for (const { port, proto, peerId, node } of instances) {
       const isUdp = proto === 'udp'
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`
       if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
       else entry.faults.push(movedFault(entry.name, port, node))
     }
-    if (instances.some(({ proto }) => proto === 'http') && !wanted.has(`tcp ${HTTP_PORT}`))
+    if (isWeb(resolved) && !wanted.has(`tcp ${HTTP_PORT}`))
       wanted.set(`tcp ${HTTP_PORT}`, { port: HTTP_PORT, isUdp: false, isExtra: true })
     return wanted
   }
@@ -346,6 +356,10 @@ export class NameListeners implements AsyncDisposable {
     }
     return { port, isUdp: true, [Symbol.asyncDispose]: close }
   }
+}
+
+function isWeb({ instances }: Resolved): boolean {
+  return instances.some(({ proto }) => proto === 'http')
 }
 
 function isListed(name: string): boolean {

@@ -34,6 +34,7 @@ const addServiceRequest = z.strictObject({
   name: serviceName,
   host,
   port,
+  /** By default `http` if the application speaks it, and otherwise `tcp`. */
   proto: proto.exactOptional(),
   check: z
     .string()
@@ -109,7 +110,7 @@ const serviceFields = {
       /** Declared in the configuration. */
       declared: z.boolean(),
       state,
-      /** Why it is unhealthy. */
+      /** Why it fails its health check. */
       why: z.string().exactOptional(),
       /** Why other nodes cannot see it. */
       unseen: z.string().exactOptional(),
@@ -120,10 +121,21 @@ export const service = z.object(serviceFields)
 export type ServiceView = z.infer<typeof service>
 export type OfferView = NonNullable<ServiceView['offer']>
 
-const services = z.object({ services: z.array(service) })
+const services = z.object({
+  services: z.array(service),
+  /** Instances whose node has gone offline, and how many seconds ago. Absent if there are none. */
+  offline: z.array(z.object({ address: z.string(), node: z.string(), seconds: count })).exactOptional(),
+})
 export type ServiceList = z.infer<typeof services>
 
-const serviceDetail = z.object({ ...serviceFields, instances: z.array(instance) })
+const serviceDetail = z.object({
+  ...serviceFields,
+  instances: z.array(instance),
+  /** Set if the policy lets this node use none of the instances. */
+  refusal: z.object({ message: z.string(), next: z.string() }).exactOptional(),
+  /** For this node's own offer: the other members, by whether the policy lets them use it. */
+  access: z.object({ allowed: z.array(z.string()), denied: z.array(z.string()) }).exactOptional(),
+})
 export type ServiceDetail = z.infer<typeof serviceDetail>
 
 const connections = z.object({

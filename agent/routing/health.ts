@@ -27,6 +27,8 @@ export type HealthOptions = {
   check: Check
   /** Called when the health changes. */
   onChange: (health: Health, why: string | undefined) => void
+  /** Called after each successful probe. */
+  onPass?: () => void
   /** For tests. */
   intervalMs?: number
   suspectMs?: number
@@ -80,6 +82,7 @@ export class HealthCheck implements Disposable {
     if (this.#stopping.signal.aborted) return why
     this.#streak = why === undefined ? Math.max(this.#streak, 0) + 1 : Math.min(this.#streak, 0) - 1
     this.#settle(why)
+    if (why === undefined) this.#options.onPass?.()
     this.#timer = setTimeout(() => void this.probe(), this.#waitMs()).unref()
     return why
   }
@@ -121,6 +124,7 @@ async function failureOf({ host, port, check }: HealthOptions, signal: AbortSign
     return undefined
   } catch (error) {
     if (signal.aborted && signal.reason instanceof DOMException) return `no answer within ${ANSWER_MS_MAX / 1_000} s`
+    if ((error as NodeJS.ErrnoException).code === 'ECONNREFUSED') return `nothing is listening on ${host}:${port}`
     return reasonOf(error) || (error as NodeJS.ErrnoException).code || 'no response'
   }
 }

@@ -12,6 +12,7 @@ import { instanceCid, SERVICE_KIND, type ServiceBody, serviceIn } from '../../pr
 import type { Members } from '../catalog/members.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import { OfflineInstances } from './offline.ts'
 import type { Instance } from './services.ts'
 
 /** Listeners may learn of an expired lease this late. Lookups are always exact. */
@@ -28,6 +29,7 @@ export type InstancesOptions = {
   }
   /** Undefined while the peer is not connected, or not measured. */
   rttMs: (peerId: string) => number | undefined
+  isConnected: (peerId: string) => boolean
   /** A monotonic clock. */
   steadyMs?: () => number
 }
@@ -49,6 +51,7 @@ export class Instances implements Disposable {
   readonly #known = new Map<string, Map<string, Known>>()
   /** Caches whether a publisher may offer a service to this node. Cleared when the policy or the members change. */
   readonly #allowed = new Map<string, boolean>()
+  readonly #offline = new OfflineInstances<Known>(({ peerId }) => this.#options.isConnected(peerId))
   readonly #listeners = new Set<() => void>()
   readonly #stop: (() => void)[]
   #isNotifying = false
@@ -94,6 +97,18 @@ export class Instances implements Disposable {
     })
   }
 
+  /** Instances whose node has gone offline, with the time since it last announced them. */
+  offline(): (Instance & { silentMs: number })[] {
+    this.#sweep()
+    const { members, membership } = this.#options
+    return this.#offline.list().flatMap(({ instance, seenMs }) => {
+      const member = members.of(instance.publisher)
+      const verb = `service:offer ${instance.body.offer.service}`
+      if (member === undefined || !membership.decide(member, membership.self, verb).allowed) return []
+      return [{ ...this.#view(instance, member), silentMs: this.#steadyMs() - seenMs }]
+    })
+  }
+
   /** Calls the listener soon after any change except a renewal, once per batch. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
     this.#listeners.add(listener)
@@ -106,7 +121,8 @@ export class Instances implements Disposable {
     const key = hexOf(publisher)
     const before = this.#known.get(name)?.get(key)
     const body = record === undefined || record.deleted || !isGoodName(name) ? undefined : serviceIn(record)
-    if (record === undefined || body === undefined) return this.#drop(name, key)
+    if (record !== undefined) this.#offline.delete(`${key} ${name}`)
+    if (record === undefined || body === undefined) return this.#drop(name, key, record !== undefined)
     const id = instanceCid(body.offer).toString()
     const { issued, expires } = record
     const known: Known = {
@@ -124,8 +140,13 @@ export class Instances implements Disposable {
     return before?.id !== id || before.body.state !== body.state
   }
 
-  #drop(service: string, key: string): boolean {
+  #drop(service: string, key: string, isWithdrawn = false): boolean {
     const all = this.#known.get(service)
+    const instance = all?.get(key)
+    if (instance !== undefined) {
+      const seenMs = isWithdrawn ? this.#steadyMs() : instance.receivedMs
+      this.#offline.add(`${key} ${service}`, { instance, seenMs, isWithdrawn })
+    }
     const wasThere = all?.delete(key) === true
     if (all?.size === 0) this.#known.delete(service)
     this.#allowed.delete(`${key} ${service}`)
@@ -178,6 +199,7 @@ export class Instances implements Disposable {
     const over = [...this.#known].flatMap(([service, all]) =>
       [...all].filter(([, known]) => isExpired(known, now, steadyMs)).map(([key]) => this.#drop(service, key)),
     )
+    this.#offline.sweep(steadyMs)
     if (over.length > 0) this.#notify()
   }
 

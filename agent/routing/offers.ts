@@ -15,6 +15,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import { type Check, checkIn, checkText, HealthCheck } from './health.ts'
+import { HttpDetection } from './http-detection.ts'
 import type { InstanceState, Proto } from './services.ts'
 
 /** The lease bounds how long peers keep using a dead node's offer. */
@@ -32,6 +33,8 @@ export type Offering = {
   readonly host: string
   readonly port: number
   readonly proto: Proto
+  /** The user named no protocol, so `proto` applies only until the application shows whether it speaks HTTP. */
+  readonly detectsHttp?: boolean
   readonly check: Check
   readonly labels: Readonly<Record<string, string>>
   readonly weight: number
@@ -56,7 +59,8 @@ export type OffersOptions = {
   log: Log
 }
 
-type Entry = { offering: Offering; isDeclared: boolean; isDraining: boolean; sinceMs: number; health: HealthCheck }
+type Settings = { offering: Offering; isDeclared: boolean; isDraining: boolean; sinceMs: number; detected?: Proto }
+type Entry = Settings & { health: HealthCheck; detection: HttpDetection | undefined }
 
 export class Offers implements Disposable {
   readonly #options: OffersOptions
@@ -151,7 +155,28 @@ export class Offers implements Disposable {
     return await this.#offers.get(name)?.health.probe()
   }
 
-  #begin(entry: Omit<Entry, 'health'>): Offer {
+  /** Like probe(), but also waits for the protocol to be detected. */
+  async examine(name: string): Promise<string | undefined> {
+    const entry = this.#expect(name)
+    if (entry.offering.check.kind === 'none') return undefined
+    const why = await entry.health.probe()
+    await entry.detection?.settled
+    return why
+  }
+
+  #detected(offering: Offering, proto: Proto): void {
+    const entry = this.#offers.get(offering.name)
+    if (entry?.offering !== offering) return
+    entry.detected = proto
+    this.#changed(offering.name)
+    try {
+      if (!entry.isDeclared) this.#store(entry)
+    } catch (error) {
+      this.#options.log.warn({ service: offering.name, reason: reasonOf(error) }, 'service.store_failed')
+    }
+  }
+
+  #begin(entry: Settings): Offer {
     const { name } = entry.offering
     this.#offers.get(name)?.health[Symbol.dispose]()
     const watched = this.#watch(entry)
@@ -159,13 +184,16 @@ export class Offers implements Disposable {
     return viewOf(watched)
   }
 
-  #watch(entry: Omit<Entry, 'health'>): Entry {
-    const { name, host, port, check } = entry.offering
+  #watch(entry: Settings): Entry {
+    const { offering } = entry
+    const { name, host, port, check, detectsHttp } = offering
     const onChange = (state: string, why: string | undefined) => {
       this.#options.log.info({ service: name, state, ...(why !== undefined && { why }) }, 'service.health_changed')
       this.#changed(name)
     }
-    const watched = { ...entry, health: new HealthCheck({ host, port, check, onChange }) }
+    const detection = detectsHttp ? new HttpDetection(offering, (proto) => this.#detected(offering, proto)) : undefined
+    const onPass = () => detection?.passed()
+    const watched = { ...entry, detection, health: new HealthCheck({ host, port, check, onChange, onPass }) }
     this.#offers.set(name, watched)
     return watched
   }
@@ -226,15 +254,16 @@ export class Offers implements Disposable {
     })
   }
 
-  #store({ offering, isDraining, sinceMs }: Omit<Entry, 'health'>): void {
+  #store({ offering, detected, isDraining, sinceMs }: Settings): void {
     const { db } = this.#options
-    const row = JSON.stringify({ ...offering, check: checkText(offering.check), isDraining, sinceMs })
+    const known = detected && { proto: detected, detectsHttp: false }
+    const row = JSON.stringify({ ...offering, ...known, check: checkText(offering.check), isDraining, sinceMs })
     durably(db, () =>
       db.prepare('INSERT OR REPLACE INTO service_offers (name, offer) VALUES (?, ?)').run(offering.name, row),
     )
   }
 
-  #stored(): Omit<Entry, 'health'>[] {
+  #stored(): Settings[] {
     const rows = this.#options.db.prepare('SELECT offer FROM service_offers').all() as { offer: string }[]
     return rows.map(({ offer }) => {
       const { check, isDraining, sinceMs, ...rest } = JSON.parse(offer) as Omit<Offering, 'check'> & StoredFields
@@ -250,12 +279,12 @@ export class Offers implements Disposable {
 
 type StoredFields = { check: string; isDraining: boolean; sinceMs: number }
 
-function offerOf({ offering, sinceMs }: Entry, node: Uint8Array): ServiceOffer {
+function offerOf({ offering, detected, sinceMs }: Entry, node: Uint8Array): ServiceOffer {
   const { name: service, proto, port, weight, labels } = offering
-  return { node, service, proto, port, weight, labels: { ...labels }, since: sinceMs }
+  return { node, service, proto: detected ?? proto, port, weight, labels: { ...labels }, since: sinceMs }
 }
 
-function viewOf({ offering, health, ...entry }: Entry): Offer {
-  const state = entry.isDraining ? 'draining' : health.health
-  return { ...offering, ...entry, state, why: health.why }
+function viewOf({ offering, health, detected, isDeclared, isDraining, sinceMs }: Entry): Offer {
+  const state = isDraining ? 'draining' : health.health
+  return { ...offering, proto: detected ?? offering.proto, isDeclared, isDraining, sinceMs, state, why: health.why }
 }

@@ -20,12 +20,12 @@ import type {
   TraceStep,
 } from './api.ts'
 import { checkText } from './health.ts'
-import { serviceName } from './internal-names.ts'
+import { parseServiceName, serviceName } from './internal-names.ts'
 import type { Offer } from './offers.ts'
 import { ownPortReason } from './own-ports.ts'
 import type { Routed, Router } from './router.ts'
 import { offeringOf } from './router.ts'
-import type { Instance, Resolved } from './services.ts'
+import { allowHint, type Instance, type Resolved, showState } from './services.ts'
 
 /** For all steps together. */
 const TRACE_MS_MAX = 20_000
@@ -56,7 +56,15 @@ export class ServiceRequests {
       const names = new Set([...one.instances.services(), ...one.offers.list().map(({ name }) => name)])
       return [...names].flatMap((name) => this.#view(one, name) ?? [])
     })
-    return { services: services.sort((a, b) => a.network.localeCompare(b.network) || a.name.localeCompare(b.name)) }
+    services.sort((a, b) => a.network.localeCompare(b.network) || a.name.localeCompare(b.name))
+    const offline = shown
+      .flatMap(({ instances }) => instances.offline())
+      .map(({ node, silentMs, ...rest }) => ({
+        address: serviceName(rest),
+        node,
+        seconds: Math.round(silentMs / 1_000),
+      }))
+    return { services, ...(offline.length > 0 && { offline }) }
   }
 
   /** Across all networks. */
@@ -71,12 +79,12 @@ export class ServiceRequests {
     if (found !== undefined && routed !== undefined) return this.#detail(routed, found.service, found)
     const offering = this.#offering(name, only)
     if (offering !== undefined) return this.#detail(offering, name)
-    throw notFound(name)
+    throw this.#missing(name, only)
   }
 
   async add(request: AddServiceRequest): Promise<ServiceDetail> {
     const routed = this.#place(request.network)
-    const { name, host = '127.0.0.1', port, proto = 'tcp', labels = {}, weight = 1, proxyProtocol = false } = request
+    const { name, host = '127.0.0.1', port, proto, labels = {}, weight = 1, proxyProtocol = false } = request
     if (!isGoodName(name)) throw new AgentError('usage', `a service cannot be called ${name}: it looks like an id`)
     const check = request.check ?? (proto === 'udp' ? 'none' : 'tcp')
     if (proto === 'udp' && (check !== 'none' || proxyProtocol))
@@ -94,7 +102,10 @@ export class ServiceRequests {
     }
     routed.offers.add(offeringOf({ name, host, port, proto, check, labels, weight, proxyProtocol }))
     this.#deps.log.info({ service: name, network: routed.name }, 'service.added')
-    return this.#detail(routed, name)
+    // One failure does not make a service unhealthy yet, but a mistyped port should show at once.
+    const why = await routed.offers.examine(name)
+    const detail = this.#detail(routed, name)
+    return why === undefined || detail.offer === null ? detail : { ...detail, offer: { ...detail.offer, why } }
   }
 
   drain({ name, undo = false, network }: DrainRequest): ServiceDetail {
@@ -165,8 +176,8 @@ export class ServiceRequests {
     const { router, ping, self } = this.#deps
     const found = await step('resolve', () => {
       const resolved = router.services.resolve(name)
-      if (resolved === undefined) throw notFound(name)
-      const states = resolved.instances.map(({ node, state }) => `${node} ${state}`).join(', ')
+      if (resolved === undefined) throw this.#missing(name)
+      const states = resolved.instances.map(({ node, state }) => `${node} ${showState(state)}`).join(', ')
       return [resolved, `${serviceName({ ...resolved, node: undefined })}: ${states}`]
     })
     const { network, service, node } = found
@@ -213,7 +224,7 @@ export class ServiceRequests {
   ): Promise<void> {
     const { router } = this.#deps
     const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
-    if (wanted === undefined) throw notFound(name)
+    if (wanted === undefined) throw this.#missing(name)
     let reportedMs = Number.NEGATIVE_INFINITY
     const onRefused = (error: Error) => {
       if (performance.now() - reportedMs < REPORT_MS_MIN) return
@@ -234,7 +245,26 @@ export class ServiceRequests {
     const instances = found?.instances ?? routed.instances.of(name)
     const view = this.#view(routed, name)
     if (view === undefined) throw notFound(name)
-    return { ...view, instances: instances.map((one) => this.#instance(one)) }
+    const refusal = refusalOf(routed, instances, this.#deps.self)
+    return {
+      ...view,
+      instances: instances.map((one) => this.#instance(one)),
+      ...(refusal !== undefined && { refusal }),
+      ...(view.offer !== null && { access: accessTo(routed, name, this.#deps.self) }),
+    }
+  }
+
+  /** The error for a name that does not resolve. */
+  #missing(name: string, only?: string): AgentError {
+    const { service, node, network = only } = parseServiceName(name) ?? {}
+    const offline = this.#deps.router
+      .networks()
+      .flatMap((one) => (network === undefined || one.name === network ? one.instances.offline() : []))
+      .find((one) => one.service === service && (node === undefined || one.node === node))
+    if (offline === undefined) return notFound(name)
+    return new AgentError('not-found', `${service} runs on ${offline.node}, which is offline`, {
+      next: `Check that ${offline.node} is switched on and its agent is running.`,
+    })
   }
 
   #view(routed: Routed, name: string): ServiceView | undefined {
@@ -305,6 +335,36 @@ function unseenIn({ membership, members }: Routed, service: string): string | un
   const own = membership.decide(membership.self, membership.self, verb)
   const isSeen = members.list().some((member) => membership.decide(membership.self, member, verb).allowed)
   return own.allowed || isSeen ? undefined : own.missing
+}
+
+/** Evaluated locally. The remote nodes decide by the same policy. */
+function refusalOf(
+  { name, membership, members }: Routed,
+  instances: readonly Instance[],
+  self: string,
+): ServiceDetail['refusal'] {
+  const service = instances[0]?.service
+  const isRefused = ({ peerId }: Instance) => {
+    const member = peerId === self ? undefined : members.get(peerId)
+    return member !== undefined && !membership.decide(membership.self, member, `service:connect ${service}`).allowed
+  }
+  if (service === undefined || !instances.every(isRefused)) return undefined
+  return {
+    message: `this machine is not allowed to use ${service}: no grant gives it service:connect ${service}`,
+    next: allowHint(membership.self.name, service, name),
+  }
+}
+
+function accessTo({ membership, members }: Routed, service: string, self: string) {
+  const access = { allowed: [] as string[], denied: [] as string[] }
+  for (const member of members.list()) {
+    if (member.peerId === self) continue
+    const isAllowed =
+      membership.decide(membership.self, member, `service:offer ${service}`).allowed &&
+      membership.decide(member, membership.self, `service:connect ${service}`).allowed
+    access[isAllowed ? 'allowed' : 'denied'].push(members.nameOf(member.peerId) ?? member.peerId)
+  }
+  return { allowed: access.allowed.sort(), denied: access.denied.sort() }
 }
 
 function offerView(offer: Offer, unseen: string | undefined): OfferView {

@@ -20,9 +20,9 @@ import type { RoutingConfig } from './keys.ts'
 import { type Offering, Offers } from './offers.ts'
 import { isOwnPort, ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
-import { parseForward, parseOffer } from './service-values.ts'
+import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
 import { Services } from './services.ts'
-import { forwardWarnings, noNetworkWarnings, ownPortWarnings } from './warnings.ts'
+import { forwardWarnings, noNetworkWarnings, ownPortWarnings, unhealthyWarnings } from './warnings.ts'
 
 /** Cache lifetime: round-trip times are read for every instance of every answer, but measured only every few seconds. */
 const LINKS_KEPT_MS = 500
@@ -75,7 +75,8 @@ export class Router implements AsyncDisposable {
     const { host, gate, audit, ownPorts } = this.#deps
     const { name, network } = membership
     const rttMs = (peerId: string) => this.#knownLinks().get(peerId)?.rttMs
-    const instances = stack.use(new Instances({ records, members, membership, rttMs }))
+    const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
+    const instances = stack.use(new Instances({ records, members, membership, rttMs, isConnected }))
     const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, log }))
     const memberOf = (peerId: string): Member | undefined => gate.memberOf(network, peerId)
     const acceptor = stack.use(
@@ -180,6 +181,7 @@ export class Router implements AsyncDisposable {
       ...forwardWarnings(failed),
       ...noNetworkWarnings(withoutNetwork, this.#networks.size),
       ...ownPortWarnings([...own]),
+      ...this.networks().flatMap(({ name, offers }) => unhealthyWarnings(name, offers.list())),
     ]
   }
 
@@ -217,7 +219,10 @@ export class Router implements AsyncDisposable {
 }
 
 /** Converts a declared offer to its internal form. */
-export function offeringOf(written: Omit<Offering, 'check'> & { check: string }): Offering {
-  const { name, host, port, proto, check, labels, weight, proxyProtocol } = written
-  return { name, host, port, proto, check: checkIn(check) ?? { kind: 'none' }, labels, weight, proxyProtocol }
+export function offeringOf(written: Omit<WrittenOffer, 'network'>): Offering {
+  const { name, host, port, labels, weight, proxyProtocol } = written
+  const check = checkIn(written.check) ?? { kind: 'none' }
+  const proto = written.proto ?? (check.kind === 'http' ? 'http' : 'tcp')
+  const detectsHttp = written.proto === undefined && check.kind === 'tcp' && !proxyProtocol
+  return { name, host, port, proto, detectsHttp, check, labels, weight, proxyProtocol }
 }

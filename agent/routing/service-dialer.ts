@@ -22,7 +22,7 @@ import type { DatagramTunnel, Target, Tunnel, TunnelDialer } from './dialer.ts'
 import type { Flows } from './flows.ts'
 import { serviceName } from './internal-names.ts'
 import { localDatagrams, localStream } from './local.ts'
-import type { Instance, ServiceSource } from './services.ts'
+import { allowHint, type Instance, type ServiceSource } from './services.ts'
 import { StreamPool } from './stream-pool.ts'
 import { TunnelStream } from './tunnel-stream.ts'
 
@@ -286,7 +286,7 @@ function failureOf({ network, service }: Target, failures: readonly Failure[]): 
   const shown = serviceName({ service, network })
   if (failures.length > 0 && failures.every(({ isRefused }) => isRefused)) {
     return new AgentError('not-allowed', `${shown} may not be used from this node: ${failures[0]?.reason}`, {
-      next: `A network administrator can grant service:connect ${service} with \`agent policy set\`.`,
+      next: allowHint('MEMBER', service, network),
     })
   }
   return new AgentError('failed', `no instance of ${shown} can be reached: ${reasons.join('; ')}`, {

@@ -22,7 +22,8 @@ export type WrittenOffer = {
   name: string
   host: string
   port: number
-  proto: (typeof PROTOS)[number]
+  /** Undefined if it is to be detected. */
+  proto: (typeof PROTOS)[number] | undefined
   /** `tcp`, `http:/path` or `none`. */
   check: string
   labels: Record<string, string>
@@ -56,7 +57,8 @@ export function parseOffer(text: string): WrittenOffer {
   const { name, host, port, query } = parts(text, OFFER_KEYS)
   if (!isGoodName(name)) throw new Error(`has "${name}", which is not a valid service name: use a-z, 0-9 and -`)
   if (port === 0) throw new Error('needs the port of the application')
-  const proto = protoIn(query.get('proto') ?? 'tcp')
+  const named = query.get('proto')
+  const proto = named === null ? undefined : protoIn(named)
   const check = query.get('check') ?? (proto === 'udp' ? 'none' : 'tcp')
   if (!CHECK_PATTERN.test(check) || (proto === 'udp' && check !== 'none'))
     throw new Error(`has the check "${check}"; use tcp, http:/path or none (UDP supports only none)`)

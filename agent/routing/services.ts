@@ -114,3 +114,13 @@ export class Services implements ServiceNames {
 export function isUsable({ state }: Pick<Instance, 'state'>): boolean {
   return state === 'healthy' || state === 'unknown'
 }
+
+/** A state as people read it. The wire and the API say `ill`. */
+export function showState(state: InstanceState): string {
+  return state === 'ill' ? 'unhealthy' : state
+}
+
+/** Advice for a member that the policy keeps from using a service. */
+export function allowHint(member: string, service: string, network: string): string {
+  return `To allow it, run \`agent allow ${member} ${service}\` on the machine that manages ${network}.`
+}

@@ -1,6 +1,7 @@
 /** Warnings about services and forwards that cannot work as configured. */
 
 import type { Warning } from '../api/schemas.ts'
+import type { Offer } from './offers.ts'
 
 /** Configured forwards that failed to start. */
 export function forwardWarnings(failed: readonly { text: string; reason: string }[]): Warning[] {
@@ -27,4 +28,17 @@ export function ownPortWarnings(services: readonly (readonly [name: string, reas
     message: `the service ${name} is unusable: ${reason}`,
     next: 'Give it the port of its application, in the configuration or with `agent service add`.',
   }))
+}
+
+/** This node's services that fail their health check. Drained ones are expected to. */
+export function unhealthyWarnings(network: string, offers: readonly Offer[]): Warning[] {
+  return offers
+    .filter(({ state }) => state === 'ill')
+    .map(({ name, why, isDeclared }) => ({
+      code: 'service.unhealthy',
+      message: `the service ${name} is unhealthy: ${why}`,
+      next: isDeclared
+        ? 'Check its application, or remove the service from the configuration.'
+        : `Check its application, or run \`agent service remove ${name} --network ${network}\`.`,
+    }))
 }

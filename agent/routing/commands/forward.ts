@@ -1,17 +1,26 @@
 /** `agent forward`, `agent connections` and `agent trace`: open, list and diagnose tunnels to services. */
 
-import type { CommandLine } from '../../cli/command-line.ts'
+import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { showMs, showShortDuration, showSize } from '../../cli/measures.ts'
 import { table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { ConnectionList, ConnectionView, ForwardEvent, TraceResult } from '../api.ts'
+import type {
+  ConnectionList,
+  ConnectionView,
+  ForwardEvent,
+  ForwardRequest,
+  ServiceDetail,
+  TraceResult,
+} from '../api.ts'
 import { endpointIn } from '../service-values.ts'
 
 const EXIT_FAILED = 1
 const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|::1)$/
+
+type Listening = Extract<ForwardEvent, { type: 'listening' }>
 
 export function addForward(line: CommandLine): void {
   const command = line
@@ -38,24 +47,46 @@ export function addForward(line: CommandLine): void {
     )
   type Options = { sticky?: boolean; host: string[] }
   line.asks<[string, string | undefined], Options>(command, async (session, { sticky, host }, name, local) => {
-    const { client, terminal, isJson } = session
-    const signal = session.interrupted()
+    const { terminal, isJson } = session
     const request = {
       name,
       ...(local !== undefined && localIn(local)),
       ...(sticky === true && { sticky }),
       ...(host.length > 0 && { webHosts: host }),
     }
-    try {
-      for await (const event of client.events<ForwardEvent>('forward', request, signal)) {
-        if (isJson) terminal.json(event)
-        else tell(event, terminal)
-      }
-    } catch (error) {
-      if (signal.aborted) throw new Interrupted()
-      throw error
-    }
+    await usableService(session, name).catch((error: unknown) => {
+      if (local === undefined || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+      if (!isJson) warn(`${error.message}; the forward will work once it is available`, terminal)
+    })
+    await runForward(session, request, (event) => (isJson ? terminal.json(event) : tell(event, terminal)))
   })
+}
+
+/** @throws {AgentError} `not-found`; `not-allowed` if the policy would refuse every connection */
+export async function usableService({ client }: Session, name: string): Promise<ServiceDetail> {
+  const detail = await client.get<ServiceDetail>(`services/${encodeURIComponent(name)}`)
+  if (detail.refusal === undefined) return detail
+  throw new AgentError('not-allowed', detail.refusal.message, { next: detail.refusal.next })
+}
+
+/** Runs until Ctrl-C, and reports the connections that fail. */
+export async function runForward(
+  session: Session,
+  request: ForwardRequest,
+  onListening: (event: Listening) => void,
+): Promise<void> {
+  const { client, terminal, isJson } = session
+  const signal = session.interrupted()
+  try {
+    for await (const event of client.events<ForwardEvent>('forward', request, signal)) {
+      if (event.type === 'listening') onListening(event)
+      else if (isJson) terminal.json(event)
+      else warn(event.message, terminal)
+    }
+  } catch (error) {
+    if (signal.aborted) throw new Interrupted()
+    throw error
+  }
 }
 
 export function addConnections(line: CommandLine): void {
@@ -77,7 +108,7 @@ export function addTrace(line: CommandLine): void {
     usage: 'trace <name>',
     summary: 'trace a connection to a service, timing each step and showing where it fails',
     details: 'Opens a connection to the application, and closes it at once.',
-    examples: [['trace web.home', 'resolution, choice, grant, path, opening']],
+    examples: [['trace web.home', 'find out why web does not respond']],
   })
   line.asks<[string]>(command, async ({ client, terminal, isJson }, _options, name) => {
     const traced = await client.post<TraceResult>('trace', { name })
@@ -94,10 +125,11 @@ export function addTrace(line: CommandLine): void {
   })
 }
 
-function tell(event: ForwardEvent, terminal: Pick<Terminal, 'print' | 'note' | 'style'>): void {
-  if (event.type === 'refused') terminal.note(`${terminal.style('yellow', '!')} ${printable(event.message)}`)
-  if (event.type !== 'listening') return
-  const { host, port, name, proto } = event
+function warn(message: string, terminal: Terminal): void {
+  terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(message)}`)
+}
+
+function tell({ host, port, name, proto }: Listening, terminal: Terminal): void {
   const shown = host.includes(':') ? `[${host}]:${port}` : `${host}:${port}`
   terminal.print(`${printable(name)} is at ${terminal.style('bold', shown)} (${proto}) until Ctrl-C`)
   if (!LOOPBACK.test(host)) terminal.note('Anyone who can reach that address uses the service as this node.')

@@ -1,18 +1,21 @@
 /** `agent service`: manages this node's services and lists those of other members. */
 
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
-import { readCount, showMs } from '../../cli/measures.ts'
+import { readCount, showMs, showShortDuration } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { AddServiceRequest, InstanceView, ServiceDetail, ServiceList, ServiceView } from '../api.ts'
+import type { AddServiceRequest, ServiceDetail, ServiceList, ServiceView } from '../api.ts'
 import { endpointIn, labelsIn, PROTOS } from '../service-values.ts'
+import { allowHint, showState } from '../services.ts'
 
 const WEIGHT_MAX = 1_000
-const STYLES: Readonly<Record<InstanceView['state'], Style>> = {
+/** Members named in one line. */
+const NAMES_MAX = 5
+const STYLES: Readonly<Record<string, Style>> = {
   healthy: 'green',
-  ill: 'red',
+  unhealthy: 'red',
   draining: 'yellow',
   unknown: 'dim',
 }
@@ -31,7 +34,7 @@ export function addService(line: CommandLine): void {
     usage: 'service',
     summary: 'offer, list and inspect services',
     details:
-      'A service is an application’s port, offered under a name to the members of a closed network. The policy decides who may use it, and several nodes may offer the same name. Reach a service with `agent forward`, the proxy or DNS.',
+      'A service makes an application’s port available by name to the other members of your network. The policy decides who can use it, and several machines can offer the same name. Reach it with `agent open`, `agent forward`, the proxy or DNS.',
     examples: [
       ['service add web 8080', 'offer port 8080 of this machine'],
       ['service ls', 'list local and remote services'],
@@ -51,16 +54,16 @@ function addAdd(line: CommandLine, parent: Parent): void {
     .command({
       parent,
       usage: 'add <name> <endpoint>',
-      summary: 'offer a port to a network’s members, replacing this node’s offer of the same name',
+      summary: 'make an application available to the other members',
       details:
-        'The endpoint is [HOST:]PORT; the host defaults to this machine. It is health-checked every few seconds and gets no connections while the check fails.',
+        'The endpoint is [HOST:]PORT; the host defaults to this machine. The agent sends it an HTTP request to see whether it is a web app, unless you pass --proto or --check none. It is checked every few seconds and gets no connections while the check fails. Adding a name again replaces its settings.',
       examples: [
-        ['service add web 8080', 'web.NETWORK.internal everywhere in the network'],
+        ['service add web 8080', 'a web app, at http://web.NETWORK.internal/ on every member'],
         ['service add web 8080 --proto http --check http:/health', 'with an HTTP health check'],
         ['service add db 192.0.2.5:5432 --weight 3', 'on another machine, with three times the usual share of traffic'],
       ],
     })
-    .option('--proto <name>', `protocol: ${PROTOS.join(', ')}`)
+    .option('--proto <name>', `protocol: ${PROTOS.join(', ')} (default: http if detected, otherwise tcp)`)
     .option('--check <how>', 'health check: tcp, http:/path or none')
     .option(
       '--label <key=value>',
@@ -74,9 +77,31 @@ function addAdd(line: CommandLine, parent: Parent): void {
   line.asks<[string, string], AddOptions>(command, async ({ client, terminal, isJson }, options, name, endpoint) => {
     const added = await client.post<ServiceDetail>('services', requestOf(name, endpoint, options))
     if (isJson) return terminal.json(added)
-    terminal.print(`Offered as ${terminal.style('bold', printable(added.address))}`)
-    terminal.note(`Members need a grant for service:connect ${printable(name)} to use it: agent policy show`)
+    reportAdded(added, terminal)
   })
+}
+
+function reportAdded({ name, network, address, proto, offer, access }: ServiceDetail, terminal: Terminal): void {
+  const isWeb = proto === 'http'
+  const warn = (text: string, next: string) =>
+    terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(text)}`, `  ${printable(next)}`)
+  const where = isWeb ? `http://${address}/` : `${address}:${offer?.port}`
+  terminal.print(`Offered as ${terminal.style('bold', printable(where))}`)
+  const { allowed = [], denied: [denied] = [] } = access ?? {}
+  if (allowed.length > 0) {
+    terminal.note(
+      `  Available to ${denied === undefined ? `every member of ${printable(network)}` : showNames(allowed)}.`,
+      `  On a machine where that name does not work: agent ${isWeb ? 'open' : 'forward'} ${printable(name)}`,
+    )
+  } else if (denied === undefined) warn(`${network} has no other members yet.`, 'Add one with `agent invite`.')
+  else warn(`No other member is allowed to use ${name} yet.`, allowHint(denied, name, network))
+  if (offer?.why !== undefined)
+    warn(`${name} is not responding: ${offer.why}.`, 'It becomes available as soon as the application responds.')
+}
+
+function showNames(names: readonly string[]): string {
+  const more = names.length > NAMES_MAX ? ` and ${names.length - NAMES_MAX} more` : ''
+  return printable(names.slice(0, NAMES_MAX).join(', ')) + more
 }
 
 function addList(line: CommandLine, parent: Parent): void {
@@ -91,20 +116,24 @@ function addList(line: CommandLine, parent: Parent): void {
   line.asks<[], InNetwork>(command, async ({ client, terminal, isJson }, { network }) => {
     const list = await client.get<ServiceList>('services', { network })
     if (isJson) return terminal.json(list)
-    if (list.services.length === 0) return terminal.print('No services yet. Offer one: agent service add NAME PORT')
+    const { services, offline = [] } = list
+    if (services.length + offline.length === 0)
+      return terminal.print('No services yet. Offer one: agent service add NAME PORT')
     const columns = [
       { title: 'NAME', style: (text: string) => terminal.style('bold', text) },
       { title: 'KIND' },
       { title: 'HEALTHY', align: 'right' as const },
       { title: 'HERE', cut: 'end' as const },
     ]
-    const rows = list.services.map(({ address, proto, healthyCount, instanceCount, offer }) => [
+    const rows = services.map(({ address, proto, healthyCount, instanceCount, offer }) => [
       address,
       proto,
       `${healthyCount} of ${instanceCount}`,
-      offer === null ? '-' : `${offer.host}:${offer.port}, ${offer.state}`,
+      offer === null ? '-' : `${offer.host}:${offer.port}, ${showState(offer.state)}`,
     ])
-    terminal.print(...table(columns, rows, terminal.columns))
+    if (rows.length > 0) terminal.print(...table(columns, rows, terminal.columns))
+    for (const { address, node, seconds } of offline)
+      terminal.print(printable(`${address} on ${node}: offline, last seen ${showShortDuration(seconds)} ago`))
   })
 }
 
@@ -192,7 +221,7 @@ function requestOf(name: string, endpoint: string, options: AddOptions): AddServ
 }
 
 export function serviceScreen(
-  { address, proto, offer, instances }: ServiceDetail,
+  { address, proto, offer, instances, access }: ServiceDetail,
   terminal: Pick<Terminal, 'style' | 'columns'>,
 ): string[] {
   const own: [string, string][] =
@@ -201,14 +230,15 @@ export function serviceScreen(
       : [
           [
             'Here',
-            `${offer.host}:${offer.port}, ${offer.state}${offer.why === undefined ? '' : `: ${printable(offer.why)}`}`,
+            `${offer.host}:${offer.port}, ${showState(offer.state)}${offer.why === undefined ? '' : `: ${printable(offer.why)}`}`,
           ],
           ['Health check', offer.check],
+          ['Available to', showNames(access?.allowed ?? []) || 'no other member'],
           ...(offer.unseen === undefined ? [] : ([['Not visible', printable(offer.unseen)]] as [string, string][])),
         ]
   const columns = [
     { title: 'NODE', style: (text: string) => terminal.style('bold', text) },
-    { title: 'STATE', style: (text: string) => terminal.style(STYLES[text as InstanceView['state']] ?? 'dim', text) },
+    { title: 'STATE', style: (text: string) => terminal.style(STYLES[text] ?? 'dim', text) },
     { title: 'RTT', align: 'right' as const },
     { title: 'ZONE' },
     { title: 'WEIGHT', align: 'right' as const },
@@ -217,7 +247,7 @@ export function serviceScreen(
   ]
   const rows = instances.map(({ node, state, rttMs, zone, weight, labels, id, own: isOwn }) => [
     node,
-    state,
+    showState(state),
     isOwn ? 'here' : rttMs === null ? '-' : showMs(rttMs),
     zone ?? '-',
     String(weight),

@@ -29,7 +29,7 @@ describe('a health check', () => {
     const { health, changes } = watch(port, { kind: 'tcp' })
     expect(health.health).toBe('unknown')
     await soon('it is ill', () => health.health === 'ill')
-    expect(health.why).toMatch(/ECONNREFUSED/)
+    expect(health.why).toMatch(/nothing is listening/)
     const server = createServer((socket) => socket.destroy())
     await listening(server, port)
     await soon('it is well', () => health.health === 'healthy')

@@ -22,7 +22,7 @@ function offering(more: Partial<Offering> = {}): Offering {
 /** A node's store with the view of it, in a network whose members and policy are what they are said to be. */
 function makeNode() {
   const store = makeStore()
-  const state = { grants: ALL, gone: new Set<string>(), steadyMs: 0, told: 0 }
+  const state = { grants: ALL, gone: new Set<string>(), steadyMs: 0, told: 0, isConnected: false }
   const listeners = { members: new Set<() => void>(), policy: new Set<() => void>() }
   const nameOf = (publisher: Uint8Array) => (Buffer.compare(publisher, alice.publicKey) === 0 ? 'alice' : 'me')
   const on = (all: Set<() => void>) => (listener: () => void) => {
@@ -44,6 +44,7 @@ function makeNode() {
       onChange: on(listeners.policy),
     },
     rttMs: () => undefined,
+    isConnected: () => state.isConnected,
     steadyMs: () => state.steadyMs,
   })
   instances.onChange(() => void state.told++)
@@ -142,6 +143,19 @@ describe('an instance', () => {
     node.hear({}, 2, 10 * LEASE_MS)
     node.state.steadyMs += 10 * LEASE_MS + 1
     expect(node.nodes()).toEqual([])
+  })
+
+  it('is remembered as offline after its lease, until its node is back', () => {
+    const node = makeNode()
+    node.hear()
+    node.state.steadyMs += 2 * LEASE_MS
+    expect(node.instances.offline()).toMatchObject([{ node: 'alice', silentMs: 2 * LEASE_MS }])
+    node.hear({}, 2)
+    expect(node.instances.offline()).toEqual([])
+    node.state.steadyMs += 100 * LEASE_MS
+    expect(node.instances.offline()).toHaveLength(1)
+    node.state.isConnected = true
+    expect(node.instances.offline()).toEqual([])
   })
 
   it('is none of a stranger, of a member who may not offer it, or of another name', () => {

@@ -38,8 +38,8 @@ describe('services', () => {
         network: 'home',
       },
     ])
-    expect(made.out).toBe('Offered as web.home.internal\n')
-    expect(made.err).toContain('service:connect web')
+    expect(made.out).toBe('Offered as http://web.home.internal/\n')
+    expect(made.err).toContain('web is not responding: refused')
     for (const wrong of [
       ['web', 'x'],
       ['web', '80', '--proto', 'quic'],
@@ -52,19 +52,20 @@ describe('services', () => {
 
   it('are listed, shown with their instances, drained and removed', async () => {
     expect((await ask(['service', 'list'])).out).toBe(
-      'NAME               KIND  HEALTHY  HERE\nweb.home.internal  http   1 of 2  127.0.0.1:8080, ill\n',
+      'NAME               KIND  HEALTHY  HERE\nweb.home.internal  http   1 of 2  127.0.0.1:8080, unhealthy\n',
     )
     expect((await ask(['service', 'list'], { services: () => ({ services: [] }) })).out).toContain('agent service add')
     expect(serviceScreen(web, pipe).join('\n')).toBe(
       `
 web.home.internal  http
 
-Here          127.0.0.1:8080, ill: refused
+Here          127.0.0.1:8080, unhealthy: refused
 Health check  http:/
+Available to  no other member
 
-NODE   STATE        RTT  ZONE  WEIGHT  LABELS      ID
-pear   healthy  0.40 ms  a          1  tier=front  ${web.instances[0]?.id}
-apple  ill         here  -          1  tier=front  ${web.instances[0]?.id}
+NODE   STATE          RTT  ZONE  WEIGHT  LABELS      ID
+pear   healthy    0.40 ms  a          1  tier=front  ${web.instances[0]?.id}
+apple  unhealthy     here  -          1  tier=front  ${web.instances[0]?.id}
 `.trim(),
     )
     expect((await ask(['service', 'drain', 'web'])).out).toContain('Drained: web.home.internal')

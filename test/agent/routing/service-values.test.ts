@@ -9,7 +9,7 @@ describe('an offer in the configuration', () => {
       name: 'web',
       host: '127.0.0.1',
       port: 8_080,
-      proto: 'tcp',
+      proto: undefined,
       check: 'tcp',
       labels: {},
       weight: 1,
