@@ -29,6 +29,7 @@ import type { Streams } from '../mesh/streams.ts'
 import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flows } from './flows.ts'
+import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import type { Offer, Offers } from './offers.ts'
 import { isOwnPort, ownPortReason, type Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
@@ -168,7 +169,7 @@ export class Acceptor implements AsyncDisposable {
         const { socket, readInto } = steadySocket(offer)
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))
         opened = this.#open(tunnel, request.credit)
-        void splice(socket, opened, readInto)
+        void splice(socket, opened, readInto, (error) => resetAfterDelivery(opened, error))
       }
     } catch (error) {
       this.#options.offers.suspect(request.service)
@@ -227,6 +228,7 @@ export class Acceptor implements AsyncDisposable {
   ): Promise<void> {
     await connected(socket, withTimeout(CONNECT_MS_MAX, signal))
     this.#expectApplication({ host: socket.remoteAddress ?? '', port: offer.port }, socket)
+    readBeforeFailing(socket)
     if (offer.proxyProtocol) socket.write(proxyHeader(caller, offer))
   }
 

@@ -11,12 +11,13 @@ const NOTHING = new Uint8Array(0)
 
 /**
  * Resolves when both are closed, and never rejects. For a local service, the tunnel is a socket too. `readInto` replaces the plain pipe from the
- * socket to the tunnel.
+ * socket to the tunnel, and `resetTunnel` the immediate reset when the socket fails.
  */
 export function splice(
   socket: Socket,
   tunnel: Duplex,
   readInto: (tunnel: Duplex) => void = (to) => void socket.pipe(to),
+  resetTunnel: (error: Error) => void = (error) => void tunnel.destroy(error),
 ): Promise<void> {
   socket.setNoDelay(true)
   keepAlive(socket)
@@ -26,11 +27,12 @@ export function splice(
   const closed = () => {
     if (--open === 0) resolve()
   }
-  socket.once('error', (error) => tunnel.destroy(error))
+  socket.once('error', resetTunnel)
   tunnel.once('error', () => reset(socket))
   // A side that closes without an error before both directions have ended was destroyed, so reset the other.
   socket.once('close', () => {
-    if (!tunnel.destroyed && !(socket.readableEnded && socket.writableFinished)) tunnel.destroy(goneError())
+    if (!tunnel.destroyed && !socket.errored && !(socket.readableEnded && socket.writableFinished))
+      tunnel.destroy(goneError())
     closed()
   })
   tunnel.once('close', () => {
@@ -45,7 +47,7 @@ export function splice(
 }
 
 /** Makes the socket fail when its other end vanishes. An application's own probes reach only the nearest agent. */
-function keepAlive(socket: Socket): void {
+export function keepAlive(socket: Socket): void {
   if (socket.destroyed) return
   socket.setKeepAlive(true, KEEP_ALIVE_MS, PROBE_EVERY_MS, PROBES_MAX)
   // Node does not watch a socket that it is not reading. An empty write sends nothing, but reports a failed probe.

@@ -41,6 +41,12 @@ export class Applications implements Disposable {
     return await this.#listen(createServer((socket) => socket.once('data', (bytes) => socket.end(bytes))))
   }
 
+  /** Responds to the first bytes, and resets the connection. */
+  async rejecter(response: string): Promise<number> {
+    const reject = (socket: Socket) => socket.pause().write(response, () => socket.resetAndDestroy())
+    return await this.#listen(createServer((socket) => socket.once('data', () => reject(socket))))
+  }
+
   /** Sends back what comes. */
   async datagrams(): Promise<number> {
     const socket = createSocket('udp4')

@@ -154,6 +154,18 @@ describe('a service of a network', needs('curl'), () => {
     expect(caller.toString('latin1')).toMatch(/client.*12D3KooW.*home/)
   })
 
+  test('delivers a response that was sent just before a reset', async () => {
+    await offer(first, 'picky', await apps.rejecter('too large'), '--check', 'none')
+    await sees(client, 'picky', ['first healthy'])
+    const port = await forward(client, 'picky')
+    for (let nth = 0; nth < AT_ONCE; nth++) {
+      const socket = connect(port, '127.0.0.1')
+      socket.write(Buffer.alloc(1_000_000))
+      expect(String(await once(socket, 'data'))).toBe('too large')
+      socket.destroy()
+    }
+  })
+
   test('carries datagrams', async () => {
     await offer(second, 'echo', await apps.datagrams(), '--proto', 'udp')
     await sees(client, 'echo', ['second healthy'])
