@@ -5,13 +5,26 @@
 import type { RequestListener, Server } from 'node:http'
 import type { Socket } from 'node:net'
 
-/** Requests waiting on one connection. apt, the deepest pipeliner in common use, sends 10. */
+/** Requests that may always wait on one connection. apt, the deepest pipeliner in common use, sends 10. */
 const WAITING_MAX = 32
+/** Deeper pipelines are accepted while the whole server has fewer waiting requests than this. Each takes a few kilobytes. */
+const SERVER_WAITING_MAX = 4_096
+
+const waiting = new WeakMap<Socket, number>()
+
+/** Whether more requests follow the one that is running. */
+export function hasWaitingRequests(socket: Socket): boolean {
+  return (waiting.get(socket) ?? 0) > 0
+}
 
 /** Call after the server's request listeners are attached. */
 export function serializeRequests(server: Server): void {
   const listeners = server.listeners('request') as RequestListener[]
-  const waiting = new WeakMap<Socket, number>()
+  let total = 0
+  const setWaiting = (socket: Socket, count: number) => {
+    total += count - (waiting.get(socket) ?? 0)
+    waiting.set(socket, count)
+  }
   server.removeAllListeners('request').on('request', (request, response) => {
     const { socket } = request
     const run = () => {
@@ -20,10 +33,11 @@ export function serializeRequests(server: Server): void {
     // Node gives a response its socket once all earlier responses are complete.
     if (response.socket !== null) return run()
     const count = (waiting.get(socket) ?? 0) + 1
-    if (count > WAITING_MAX) return void socket.destroy()
-    waiting.set(socket, count)
+    if (socket.destroyed || (count > WAITING_MAX && total >= SERVER_WAITING_MAX)) return void socket.destroy()
+    if (!waiting.has(socket)) socket.once('close', () => setWaiting(socket, 0))
+    setWaiting(socket, count)
     response.once('socket', () => {
-      waiting.set(socket, (waiting.get(socket) ?? 1) - 1)
+      setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - 1))
       setImmediate(run)
     })
   })

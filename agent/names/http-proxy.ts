@@ -4,23 +4,30 @@
  *
  * A refusal consists of a status, a Proxy-Status header (RFC 9209) and a readable explanation.
  */
-import type { ClientRequest, IncomingMessage, Server, ServerResponse } from 'node:http'
+import type {
+  ClientRequest,
+  IncomingMessage,
+  InformationEvent,
+  OutgoingMessage,
+  Server,
+  ServerResponse,
+} from 'node:http'
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { serializeRequests } from '../http/pipelining.ts'
+import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import type { Log } from '../log.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
-import { reset, splice } from '../routing/splice.ts'
+import { keepAlive, reset, splice } from '../routing/splice.ts'
 import { type Destinations, destinationOf, type Refusal, refusalOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
 
 /** Importing node:http as an ES module loads all of undici, which adds a tenth to the startup time. */
-const { createServer, request } = process.getBuiltinModule('node:http')
+const { createServer, request, STATUS_CODES } = process.getBuiltinModule('node:http')
 
 /** For requests and responses. This pins Node's default. */
 const HEADER_BYTES_MAX = 16 * 1024
@@ -33,6 +40,9 @@ const PORT_MAX = 65_535
 const HOP_BY_HOP = /^(connection|keep-alive|proxy-.*|te|trailer|transfer-encoding|upgrade)$/
 const PROXY_NAME = 'undernet'
 const VIA = `1.1 ${PROXY_NAME}`
+const CONTINUE = 100
+/** Statuses that never have a body. */
+const BODILESS = [204, 304]
 const SWITCHING_PROTOCOLS = 101
 
 const CLIENT_ERRORS: Record<string, string> = {
@@ -67,6 +77,11 @@ export function httpProxy(deps: HttpProxyDeps, stopping: AbortSignal): Server {
   server.on('connect', (incoming, socket, head) => void connect(incoming, socket, head, deps, stopping))
   server.on('request', (incoming, answer) => void forward(incoming, answer, kept, deps, stopping))
   serializeRequests(server)
+  // The application decides whether it wants the body.
+  server.on('checkContinue', (incoming, answer) => server.emit('request', incoming, answer))
+  // A client may half-close after its request. Node has only this undocumented switch for that, and only probes can tell whether the client is gone.
+  Object.assign(server, { httpAllowHalfOpen: true })
+  server.on('connection', (socket: Socket) => socket.once('end', () => keepAlive(socket)))
   server.on('upgrade', (incoming, socket, head) => void upgrade(incoming, socket as Socket, head, deps, stopping))
   server.on('clientError', (error: NodeJS.ErrnoException, socket) => {
     const status = CLIENT_ERRORS[error.code ?? ''] ?? '400 Bad Request'
@@ -126,7 +141,9 @@ async function forward(
     const tunnel = reused ?? (await dial(place, deps, gone))
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const connection = answer.shouldKeepAlive ? 'keep-alive' : 'close'
-    const forwarded = requestOn(tunnel, incoming, place, { ...framingOf(incoming), connection })
+    const te = /\btrailers\b/i.test(String(incoming.headers.te)) && { te: 'trailers' }
+    const hop = { ...framingOf(incoming), ...trailerOf(incoming), ...te, connection }
+    const forwarded = requestOn(tunnel, incoming, place, hop)
     // Node emits this once the exchange is complete, if the application keeps the connection open.
     tunnel.once('free', () => {
       abandoning[Symbol.dispose]()
@@ -137,7 +154,9 @@ async function forward(
     incoming.on('error', () => tunnel.destroy())
     // Node ends a body without a length normally, even if the tunnel was reset.
     forwarded.once('response', (reply) => forwarded.once('error', () => reply.complete || reset(socket)))
-    incoming.pipe(forwarded)
+    forwarded.on('information', (interim) => inform(interim, answer))
+    forwarded.once('finish', () => passHalfClose(socket, tunnel, gone))
+    pipeWithTrailers(incoming, forwarded)
     // An application may answer before the upload ends. The client sends the rest anyway, before it reads the response or sends its next request.
     answer.once('finish', () => incoming.unpipe().resume())
     const reply = await replyTo(forwarded)
@@ -148,14 +167,50 @@ async function forward(
   }
 }
 
+/** Lets the application see that the client has closed, as it would without a proxy. Long polls and event streams end this way. */
+function passHalfClose(client: Socket, tunnel: Tunnel, gone: AbortSignal): void {
+  if (gone.aborted) return
+  const end = () => hasWaitingRequests(client) || tunnel.end()
+  if (client.readableEnded) return void end()
+  client.once('end', end)
+  onAbort(gone, () => client.off('end', end))
+}
+
+/** Passes on a 1xx response, unless the client is too old for it or has stopped reading: their number is unlimited. */
+function inform({ statusCode, headers }: InformationEvent, answer: ServerResponse): void {
+  const { httpVersion, socket } = answer.req
+  if (httpVersion !== '1.1' || answer.headersSent || !socket.writable || socket.writableNeedDrain) return
+  const fields = Object.entries(headers).filter(([name]) => !HOP_BY_HOP.test(name))
+  if (statusCode === CONTINUE) answer.writeContinue()
+  else socket.write(headOf(statusCode, STATUS_CODES[statusCode] ?? '', Object.fromEntries(fields) as Fields), 'latin1')
+}
+
+function pipeWithTrailers(from: IncomingMessage, to: OutgoingMessage): void {
+  from.once('end', () => {
+    try {
+      to.addTrailers(from.trailersDistinct)
+    } catch (error) {
+      to.destroy(error as Error)
+    }
+  })
+  from.pipe(to)
+}
+
+/** The announcement of trailers. Node refuses to send it with a body that is not chunked. */
+function trailerOf({ headers: { trailer, 'transfer-encoding': coding } }: IncomingMessage): Fields {
+  return trailer !== undefined && coding !== undefined ? { trailer } : {}
+}
+
 /** A failure resets the client, which may have no other way to tell that the body is incomplete. */
 function relay(reply: IncomingMessage, answer: ServerResponse, client: Socket): void {
-  answer.writeHead(reply.statusCode ?? 502, reply.statusMessage, { ...endToEnd(reply), via: VIA })
+  const { statusCode = 502, statusMessage } = reply
+  const canChunk = answer.req.httpVersion === '1.1' && answer.req.method !== 'HEAD' && !BODILESS.includes(statusCode)
+  answer.writeHead(statusCode, statusMessage, { ...endToEnd(reply), ...(canChunk && trailerOf(reply)), via: VIA })
   // Sends the head now, since an event stream may stay silent. Unlike flushHeaders(), this keeps non-ASCII bytes intact.
   answer.write(Buffer.alloc(0))
   reply.on('error', () => reset(client))
   if (reply.destroyed) reset(client)
-  reply.pipe(answer)
+  pipeWithTrailers(reply, answer)
 }
 
 /**

@@ -174,7 +174,8 @@ it('answers pipelined requests one at a time, and closes a connection that sends
     socket.write(`${`${head}\r\n`.repeat(count - 1)}${head}Connection: close\r\n\r\n`)
     return (await socket.toArray().catch(() => [])).join('').split('hello').length - 1
   }
-  expect(await answersTo(10)).toBe(10)
-  expect(await answersTo(1_000)).toBe(0)
-  expect(counts).toMatchObject({ started: 11, most: 1 })
+  expect(await answersTo(20_000)).toBeLessThan(1_000)
+  await expect.poll(() => counts.running).toBe(0)
+  expect(await answersTo(1_000)).toBe(1_000)
+  expect(counts.most).toBe(1)
 })

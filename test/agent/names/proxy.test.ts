@@ -39,13 +39,18 @@ async function webServer(): Promise<number> {
     const chunks: Buffer[] = []
     request.on('data', (chunk: Buffer) => chunks.push(chunk))
     request.on('end', () => {
-      const { method, url, headers } = request
+      const { method, url, headers, trailers } = request
       if (url?.startsWith('/status/'))
         return request.socket.end(`HTTP/1.1 ${decodeURIComponent(url.slice(8))}\r\nContent-Length: 5\r\n\r\nhi`)
       if (url === '/big') return response.end(Buffer.alloc(3_000_000, 'x'))
       const hash = createHash('sha256').update(Buffer.concat(chunks)).digest('hex')
-      response.setHeader('x-service', 'web').end(JSON.stringify({ method, url, headers, hash }))
+      response.setHeader('x-service', 'web').end(JSON.stringify({ method, url, headers, trailers, hash }))
     })
+  })
+  server.on('checkContinue', (request, response) => {
+    if (request.url === '/refused') return response.writeHead(413).end()
+    response.writeContinue()
+    return server.emit('request', request, response)
   })
   server.on('upgrade', (request, socket) => {
     socket.on('error', () => undefined)
@@ -395,6 +400,37 @@ describe('a plain request', () => {
   it('gets the head before the body, with a file name in UTF-8', async () => {
     onRaw = (socket) => socket.write('HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Disposition: é日\r\n\r\n')
     await open(head('/raw')).receives('é日')
+  })
+
+  it.each([1, 200])('is answered when the client half-closes after sending %i at once', async (count) => {
+    const chunks = await connect(port, '127.0.0.1').end(head('/').repeat(count)).toArray()
+    expect(chunks.join('').match(/HTTP\/1.1 200/g)).toHaveLength(count)
+  })
+
+  it('ends at the application when the client leaves', async () => {
+    const { client } = open(head('/raw'))
+    const application = await new Promise<Socket>((resolve) => (onRaw = resolve))
+    client.destroy()
+    await once(application, 'close')
+  })
+
+  it('carries early hints, and trailers in both directions', async () => {
+    const chunked = 'Transfer-Encoding: chunked\r\nTrailer: sum\r\n\r\n1\r\nx\r\n0\r\nsum: 1\r\n\r\n'
+    const hints = 'HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\n'
+    onRaw = (socket) => socket.write(`${hints}HTTP/1.1 200 OK\r\n${chunked}`)
+    const { receives } = open(head('/raw'))
+    for (const part of [hints, 'trailer: sum', '0\r\nsum: 1\r\n\r\n']) await receives(part)
+    await open(head('/').replace(/Content-Length.*/s, chunked)).receives('"trailers":{"sum":"1"}')
+    expect(String(await talk(head('/raw').replace('1.1', '1.0')))).toMatch(/^HTTP\/1.1 200 .*\r\n\r\nx$/s)
+  })
+
+  it('leaves the answer to Expect to the application', async () => {
+    const expecting = (path: string) => head(path, 1).replace('Host:', 'Expect: 100-continue\r\nHost:')
+    expect(String(await talk(expecting('/refused')))).toMatch(/^HTTP\/1.1 413 /)
+    const { client, receives } = open(expecting('/wanted'))
+    await receives('100 Continue')
+    client.write('x')
+    await receives('/wanted')
   })
 
   it('can name an upload in UTF-8', async () => {
