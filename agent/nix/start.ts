@@ -32,6 +32,7 @@ import { openNarBlob } from './nar-blobs.ts'
 import type { Narinfo } from './narinfo.ts'
 import { digestOfNarFile } from './narinfo.ts'
 import { Netrc } from './netrc.ts'
+import { keepOldPushes } from './old-pushes.ts'
 import { publishStorePath } from './publish.ts'
 import { registerPushRoutes } from './push-routes.ts'
 import { Pushes } from './pushes.ts'
@@ -101,7 +102,17 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     },
     storedFor: () => nixStore.shares.networks(),
     forget: (id) => nixStore.shares.set(id, 'published'),
-    open: (stack) => stack.use(pushes).resume(),
+    open(stack) {
+      stack.use(pushes).resume()
+      const { log } = context
+      const stopping = new AbortController()
+      const keeping = keepOldPushes(
+        { published: nixStore.published, blobs: content.blobs, log },
+        stopping.signal,
+      ).catch((error: unknown) => log.warn({ reason: reasonOf(error) }, 'push.keep_failed'))
+      stack.defer(() => keeping)
+      stack.defer(() => stopping.abort())
+    },
     validate(next) {
       for (const key of next.trustedKeys) parsePublicKey(key)
     },

@@ -79,6 +79,19 @@ export class NarSource implements BlobHolder {
     this.#db.prepare('DELETE FROM nix_published WHERE artifact = ?').run(key)
   }
 
+  /** Stops serving one NAR of a publication from the store. */
+  withdrawNar(key: string, digest: Digest): void {
+    this.#db.prepare('DELETE FROM nix_published WHERE artifact = ? AND digest = ?').run(key, digest)
+  }
+
+  /** The NARs that were uploaded (held-paths.ts) for a push, roots last. A push is published under the file name of a held path. */
+  pushed(): { key: string; digest: Digest; sizeBytes: number }[] {
+    const statement = `SELECT artifact AS key, digest, nix_published.size_bytes AS sizeBytes
+      FROM nix_published JOIN nix_held USING (path, digest)
+      WHERE ? || substr(artifact, instr(artifact, '/') + 1) IN (SELECT path FROM nix_held) ORDER BY artifact, is_root`
+    return this.#db.prepare(statement).all(`${this.#store.directory}/`) as ReturnType<NarSource['pushed']>
+  }
+
   /** The networks in which the path of a NAR is published. */
   networksOf(digest: Digest): Set<string> {
     return networksIn(this.#keysOf.all(digest))

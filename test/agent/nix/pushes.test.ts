@@ -3,7 +3,9 @@ import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { brotliCompressSync, gzipSync, zstdCompressSync } from 'node:zlib'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { keepOldPushes } from '../../../agent/nix/old-pushes.ts'
 import { CacheKey } from '../../../agent/nix/signing.ts'
+import { NarSource } from '../../../agent/nix/store/nar-source.ts'
 import type { PathInfo } from '../../../agent/nix/store/nix-store.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { needs } from '../../needs.ts'
@@ -290,4 +292,24 @@ describe('a push', () => {
     expect((await here.put('/nix/in/home/odd', 'x')).statusCode).toBe(404)
     expect(sha256(nar)).toBe(info.narHash)
   })
+})
+
+it('copies the pushes of an older agent out of the store, and leaves published paths there', async () => {
+  const { db, blobs, held, log } = here
+  const published = new NarSource({ db, store: nix.store, log })
+  const share = async (contents: string, name?: string) => {
+    const info = nix.store.info(await nix.add(contents, contents)) as PathInfo
+    const paths = [{ path: info.path, nar: Buffer.from(info.narHash, 'hex'), sizeBytes: info.narSize }]
+    held.put(info)
+    published.publish(`${HOME}/${name ?? info.path.split('/').at(-1)}`, { root: 0, paths: paths as never })
+    return info.narHash
+  }
+  const digests = [await share('pushed'), await share('other', 'by-name')]
+  blobs.setQuota(200)
+  await keepOldPushes({ published, blobs, log }, new AbortController().signal)
+  expect(blobs.stats.blobs).toBe(0)
+  blobs.setQuota(2 ** 30)
+  await keepOldPushes({ published, blobs, log }, new AbortController().signal)
+  expect(digests.map((digest) => blobs.has(digest))).toEqual([true, false])
+  expect(digests.map((digest) => published.keysOf(digest).length)).toEqual([0, 1])
 })
