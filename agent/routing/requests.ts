@@ -97,7 +97,7 @@ export class ServiceRequests {
     const unseen = unseenIn(routed, name)
     if (unseen !== undefined) {
       throw new AgentError('not-allowed', `no member of "${routed.name}" would see the service: ${unseen}`, {
-        next: 'Check the policy with `agent policy show`.',
+        next: allowHint(routed.membership.self.name, `service:offer ${name}`, routed.name),
       })
     }
     routed.offers.add(offeringOf({ name, host, port, proto, check, labels, weight, proxyProtocol }))

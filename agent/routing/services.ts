@@ -120,7 +120,7 @@ export function showState(state: InstanceState): string {
   return state === 'ill' ? 'unhealthy' : state
 }
 
-/** Advice for a member that the policy keeps from using a service. */
-export function allowHint(member: string, service: string, network: string): string {
-  return `To allow it, run \`agent allow ${member} ${service}\` on the machine that manages ${network}.`
+/** Advice for a member that the policy refuses. `what` is a service or a verb. */
+export function allowHint(member: string, what: string, network: string): string {
+  return `To allow it, run \`agent allow ${member} ${what}\` on the machine that manages ${network}.`
 }

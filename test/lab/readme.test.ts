@@ -5,7 +5,6 @@
  *   <!-- run on nas and laptop -->            at once
  *   <!-- run on nas, going on -->             one line that goes on while the next blocks run
  *   <!-- run on nas, with what was printed before as input -->
- *   <!-- run on nas, with what is above added to policy.toml -->      the block before, which is no shell
  *   <!-- run on nas, where BECAUSE: COMMAND -->          another command in place of the block
  *   <!-- not run: BECAUSE -->
  *
@@ -72,7 +71,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     if (way === 'not run') return
     const { machines, how, command } = way
     const lines = command === undefined ? linesOf(block.text) : [command]
-    const outputs = await Promise.all(machines.map((name) => runBlock(boxes.get(name), lines, how, block)))
+    const outputs = await Promise.all(machines.map((name) => runBlock(boxes.get(name), lines, how)))
     printed = outputs.join('')
   })
 
@@ -83,9 +82,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
     expect(loadConfig({ env: {}, file }).entries.some(({ origin }) => origin === 'file')).toBe(true)
   })
 
-  async function runBlock(box: Box, lines: string[], how: string, block: Block): Promise<string> {
-    const file = /^with what is above added to (\S+)$/.exec(how)?.[1]
-    if (file !== undefined) await box.type(`cat >> ${file}`, blocks[blocks.indexOf(block) - 1]?.text)
+  async function runBlock(box: Box, lines: string[], how: string): Promise<string> {
     if (how === 'going on') {
       expect(lines).toHaveLength(1)
       await box.goOn(asMeant(lines[0] ?? ''))

@@ -62,7 +62,9 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
   })
 
   it('that nobody may use says so, with a command that allows it', async () => {
-    await nas.type('agent policy set - --yes', '[[grants]]\nfrom = "*"\nto = "*"\nallow = ["service:offer *"]\n')
+    await nas.type('agent policy set - --yes', '[[grants]]\nfrom = "*"\nto = "*"\nallow = ["content:fetch"]\n')
+    const [, offering = ''] = /`agent (.*?)`/.exec(await agent(nas, 'service add web 8080')) ?? []
+    await agent(nas, offering)
     const added = await agent(nas, 'service add web 8080')
     const [, command = ''] = /No other member is allowed.*`agent (.*?)`/s.exec(added) ?? []
     expect(command).toContain('allow laptop web')
