@@ -17,6 +17,7 @@ import type { FetchEvent } from '../agent/artifacts/api.ts'
 import { encodeNix32 } from '../agent/nix/nix32.ts'
 import { bundle } from '../nix/build.ts'
 import { fromHex } from '../protocols/hex.ts'
+import { layoutNar } from '../protocols/nar/write.ts'
 import { type Bundle, type RealAgent, until } from '../test/agents.ts'
 import { startForwarding } from './forward-agents.ts'
 import { startForwardServer } from './forward-server.ts'
@@ -129,7 +130,13 @@ async function compare(workload: string, programs: Map<string, Program>, signal:
 async function narFrom(agent: RealAgent, signal: AbortSignal): Promise<() => Promise<unknown>> {
   const folder = mkdtempSync(join(agent.state, 'folder-'))
   writeFileSync(join(folder, 'file'), Buffer.alloc(RUN_BYTES, 7))
-  await agent.run('publish', folder, '--name', 'folder', '--network', 'home')
+  const nar = await layoutNar(folder)
+  await agent.client.upload(
+    'upload',
+    { type: 'folder', name: 'folder', network: 'home' },
+    nar.read(0, nar.sizeBytes, signal),
+    signal,
+  )
   const done = (await Array.fromAsync(agent.client.events<FetchEvent>('fetch', { ref: 'folder' }, signal))).at(-1)
   const digest = done?.type === 'done' ? done.result.parts[0]?.digest : undefined
   const url = `${(await agent.status()).http}/nix/nar/${encodeNix32(fromHex(digest ?? ''))}.nar`

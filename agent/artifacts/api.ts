@@ -23,7 +23,7 @@ const name = z.string().min(1).max(NAME_LENGTH_MAX)
 const network = networkRef.exactOptional()
 const description = z.string().max(DESCRIPTION_LENGTH_MAX)
 /** SHA-256. */
-const digest = z.string().regex(/^[0-9a-f]{64}$/, 'must be 64 hexadecimal digits')
+export const digest = z.string().regex(/^[0-9a-f]{64}$/, 'must be 64 hexadecimal digits')
 const artifactType = z.enum(['file', 'folder', 'nix'])
 
 const publishRequest = z.strictObject({
@@ -34,15 +34,19 @@ const publishRequest = z.strictObject({
 })
 export type PublishRequest = z.infer<typeof publishRequest>
 
+export const naming = { name, description: description.exactOptional(), network }
+
+/** With `sizeBytes`, an upload that cannot fit is rejected before it is read. */
 const uploadRequest = z.strictObject({
   type: z.enum(['file', 'folder']),
-  name,
-  description: description.exactOptional(),
-  network,
+  ...naming,
+  sizeBytes: z.coerce.number().int().min(0).exactOptional(),
 })
 export type UploadRequest = z.infer<typeof uploadRequest>
 
 const refRequest = z.strictObject({ ref, network })
+/** With `lazy`, only the manifest of a tree is fetched: `folders/blobs` fetches the rest on demand. */
+const fetchRequest = z.strictObject({ ref, network, lazy: z.boolean().default(false) })
 const searchRequest = z.strictObject({
   q: z.string().max(WORDS_LENGTH_MAX).default(''),
   limit: z.coerce.number().int().min(1).max(SEARCH_RESULTS_MAX).default(SEARCH_RESULTS_DEFAULT),
@@ -61,12 +65,18 @@ const artifactFields = {
   own: z.boolean(),
   issued: time,
   expires: time,
+  /** Counts from 1. Missing if the name has only ever had this content. */
+  version: count.exactOptional(),
   /** For a Nix artifact: its store path, and the number of paths in its closure. */
   root: z.string().exactOptional(),
   pathCount: count.exactOptional(),
 }
 const artifact = z.object(artifactFields)
 export type ArtifactView = z.infer<typeof artifact>
+
+/** Newest first. */
+const history = z.object({ versions: z.array(artifact) })
+export type History = z.infer<typeof history>
 
 const artifactDetail = z.object({
   ...artifactFields,
@@ -99,7 +109,7 @@ const searchResult = z.object({
 export type SearchResult = z.infer<typeof searchResult>
 
 /** `announcedTo` counts the peers that were notified immediately. */
-const publishResult = z.object({ artifact, announcedTo: count })
+export const publishResult = z.object({ artifact, announcedTo: count })
 export type PublishResult = z.infer<typeof publishResult>
 
 const fetchResult = z.object({
@@ -112,9 +122,9 @@ const fetchResult = z.object({
     expires: artifactFields.expires.exactOptional(),
     network: artifactFields.network.exactOptional(),
   }),
-  /** Blobs to read from `blobs/:digest`. The parts of a Nix artifact have a store `path`. */
+  /** Blobs to read from `blobs/:digest`. The parts of a Nix artifact have a store `path`. A `tree` is a folder's manifest. */
   parts: z.array(
-    z.object({ digest, sizeBytes: count, kind: z.enum(['file', 'nar']), path: z.string().exactOptional() }),
+    z.object({ digest, sizeBytes: count, kind: z.enum(['file', 'nar', 'tree']), path: z.string().exactOptional() }),
   ),
 })
 export type FetchResult = z.infer<typeof fetchResult>
@@ -131,7 +141,14 @@ export type ArtifactApi = {
   unpublish(ref: string, network?: string): Awaitable<ArtifactView>
   search(words: string, limit: number, network: string | undefined, signal: AbortSignal): Awaitable<SearchResult>
   artifact(ref: string, network: string | undefined, signal: AbortSignal): Awaitable<ArtifactDetail>
-  fetch(ref: string, onProgress: OnProgress, signal: AbortSignal, network?: string): Promise<FetchResult>
+  history(ref: string, network?: string): History
+  fetch(
+    ref: string,
+    onProgress: OnProgress,
+    signal: AbortSignal,
+    network?: string,
+    isLazy?: boolean,
+  ): Promise<FetchResult>
   blob(digest: string): Promise<BlobReader | undefined>
 }
 
@@ -179,14 +196,22 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
       handle: ({ input, signal }) => api.artifact(input.ref, input.network, signal),
     }),
     route({
+      method: 'GET',
+      path: 'history',
+      summary: 'List the versions of an artifact; `name@version` refers to one when fetching or pinning',
+      input: refRequest,
+      reply: history,
+      handle: ({ input }) => api.history(input.ref, input.network),
+    }),
+    route({
       method: 'POST',
       path: 'fetch',
       summary: 'Fetch an artifact to this node; streams JSON lines that end with `done` or `error`',
-      input: refRequest,
+      input: fetchRequest,
       answers: 'events',
       reply: fetchEvent,
       handle: async ({ input, emit, progress, signal }) => {
-        emit({ type: 'done', result: await api.fetch(input.ref, progress, signal, input.network) })
+        emit({ type: 'done', result: await api.fetch(input.ref, progress, signal, input.network, input.lazy) })
       },
     }),
     route({

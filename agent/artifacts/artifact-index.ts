@@ -93,7 +93,7 @@ export class ArtifactIndex {
     ).run(publisher, name, body.cid.toString(), body.type, issued, expires)
     this.#statement(
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',
-    ).run(lastInsertRowid, name, body.description, body.type, publisherWords)
+    ).run(lastInsertRowid, name, searchTextOf(body), body.type, publisherWords)
     if (body.type === 'nix') this.#addPaths(Number(lastInsertRowid), body)
   }
 
@@ -227,4 +227,9 @@ export class ArtifactIndex {
     this.#verdicts.set(name, verdict)
     return verdict
   }
+}
+
+/** A folder's file names are searched like its description. */
+function searchTextOf(body: ArtifactBody): string {
+  return body.type === 'folder' && body.fileWords ? `${body.description} ${body.fileWords}` : body.description
 }

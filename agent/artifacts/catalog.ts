@@ -3,6 +3,7 @@
 import type { CID } from 'multiformats/cid'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
+import type { Context } from '../context.ts'
 import { publishersOf } from '../networks/closed-network.ts'
 import { PerNetwork, WITHDRAWN_MAX } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
@@ -11,12 +12,14 @@ import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from './artifacts.ts'
 import { Catalogs } from './catalogs.ts'
 import type { PublicationsDeps } from './publications.ts'
 import { Publications } from './publications.ts'
+import { EarlierBlobs } from './versions.ts'
 
 type CatalogDeps = { networks: RunningNetworks; content: Pick<Content, 'blobs'>; paths: PublicationsDeps['paths'] }
 
 export type Catalog = ReturnType<typeof startCatalog>
 
-export function startCatalog({ networks, content, paths }: CatalogDeps) {
+export function startCatalog(context: Context, { networks, content, paths }: CatalogDeps) {
+  const earlier = new EarlierBlobs(context.db, content.blobs.index)
   const catalogs = new Catalogs(() => networks.joined().some(({ id }) => id !== OPEN_NETWORK_ID))
   const artifacts = new PerNetwork<Artifacts>()
   const publications = new PerNetwork<Publications>()
@@ -25,7 +28,14 @@ export function startCatalog({ networks, content, paths }: CatalogDeps) {
       const { id, db, records, names, providers } = network
       const index = stack.use(new Artifacts({ db, records, nodes: names, ...publishersOf(network) }))
       artifacts.set(network, index)
-      const deps = { network: id, artifacts: index, pins: content.blobs, paths, ...(providers && { providers }) }
+      const deps = {
+        network: id,
+        artifacts: index,
+        pins: content.blobs,
+        paths,
+        earlier,
+        ...(providers && { providers }),
+      }
       publications.set(network, new Publications(deps))
     },
     join(network, stack) {
@@ -33,6 +43,7 @@ export function startCatalog({ networks, content, paths }: CatalogDeps) {
       catalogs.add(network.name, artifacts.of(network))
       stack.defer(() => catalogs.remove(network.id))
     },
+    forget: (id) => earlier.forget(id),
     withdraw(network) {
       catalogs.remove(network.id)
       const own = artifacts.of(network).ownNames().slice(0, WITHDRAWN_MAX)
@@ -41,8 +52,8 @@ export function startCatalog({ networks, content, paths }: CatalogDeps) {
     },
   }
   /** Peers of a network that may hold an artifact, its publishers first. */
-  async function* sources(cid: CID, id: string, signal: AbortSignal): AsyncGenerator<string> {
-    const publishers = catalogs.holders(cid.toString(), id)
+  async function* sources(cid: CID, id: string, signal: AbortSignal, ...likely: string[]): AsyncGenerator<string> {
+    const publishers = [...catalogs.holders(cid.toString(), id), ...likely]
     yield* networks.get(id)?.sources(cid.toString(), publishers, signal) ?? []
   }
   return { catalogs, artifacts, publications, sources, part }

@@ -3,16 +3,20 @@
  * has many. Their answers are shown, and nothing relies on them.
  */
 import { blobOf, type Digest, MANIFEST_BYTES_MAX } from '../../protocols/artifact/artifact.ts'
+import { type Block, blocksOf, type Entry, filesOf, type SizedBlob } from '../../protocols/artifact/tree.ts'
 import { withTimeout } from '../abort.ts'
 import { BLOBS_MAX, type Holders } from '../content/holders.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import { AgentError } from '../error.ts'
 import type { ArtifactDetail } from './api.ts'
 import type { Artifact } from './artifacts.ts'
-import { type FetchByRefDeps, isHere, partsOf, readManifest } from './fetch.ts'
+import { eachBySize, type FetchByRefDeps, isHere, partsOf, readEntries, readManifest } from './fetch.ts'
 
 /** A user is waiting, and the publishers can be listed without the manifest. */
 const MANIFEST_MS_MAX = 2_000
+/** Few, because a folder that is served in place reads each block to confirm it. */
+const BLOCKS_SAMPLED = 8
 
 type CopiesDeps = Omit<FetchByRefDeps, 'nix'> & { content: { holders: Pick<Holders, 'of'> } }
 
@@ -47,25 +51,49 @@ export async function copiesOf(
   })
 }
 
-/** The largest blobs, which arrive last; none without the manifest. Merely looking at a stranger's artifact fetches nothing. */
+/** Blocks of a tree, or else the largest blobs, which arrive last; none without the manifest. Merely looking at a stranger's artifact fetches nothing. */
 async function sampleOf(
-  { body: { cid }, network }: Artifact,
+  { body: { cid }, name, network }: Artifact,
   { catalog, content }: CopiesDeps,
   signal: AbortSignal,
 ): Promise<Digest[]> {
   const { digest, isManifest } = blobOf(cid)
   if (!isManifest) return [digest]
+  const limited = withTimeout(MANIFEST_MS_MAX, signal)
+  const obtain = async ({ digest: wanted, ...size }: { digest: Digest; sizeBytes?: number }) => {
+    if (network === OPEN_NETWORK_ID || (await isHere(content.holdings, wanted))) return
+    const sources = catalog.sources(cid, network, limited)
+    await content.fetcher.fetch(wanted, {
+      ...size,
+      sizeBytesMax: MANIFEST_BYTES_MAX,
+      network,
+      sources,
+      signal: limited,
+    })
+  }
+  const obtainPage = async (page: SizedBlob) => {
+    await obtain(page)
+    if (content.blobs.has(page.digest)) content.blobs.index.notes.name(page.digest, name + FOLDER_MARK)
+  }
   try {
-    if (network !== OPEN_NETWORK_ID && !(await isHere(content.holdings, digest))) {
-      const limited = withTimeout(MANIFEST_MS_MAX, signal)
-      const sources = catalog.sources(cid, network, limited)
-      await content.fetcher.fetch(digest, { sizeBytesMax: MANIFEST_BYTES_MAX, network, sources, signal: limited })
-    }
-    const parts = partsOf(await readManifest(content.holdings, digest, signal))
-    const largest = parts.toSorted((a, b) => b.sizeBytes - a.sizeBytes).map((part) => part.digest)
-    return largest.length === 0 ? [digest] : [...new Set(largest)].slice(0, BLOBS_MAX)
+    await obtain({ digest })
+    const manifest = await readManifest(content.holdings, digest, signal)
+    const parts =
+      manifest.type === 'tree'
+        ? spreadOf(await readEntries(content.holdings, manifest, signal, (pages) => eachBySize(pages, obtainPage)))
+        : partsOf(manifest).toSorted((a, b) => b.sizeBytes - a.sizeBytes)
+    return parts.length === 0 ? [digest] : [...new Set(parts.map((part) => part.digest))].slice(0, BLOBS_MAX)
   } catch (error) {
     if (error instanceof AgentError) return []
     throw error
   }
+}
+
+/** Evenly spaced blocks, from the first to arrive (and be evicted) to the last. */
+function spreadOf(entries: readonly Entry[]): Block[] {
+  const blocks = filesOf(entries)
+    .sort((a, b) => a.mtimeMs - b.mtimeMs)
+    .flatMap(blocksOf)
+  const step = (blocks.length - 1) / (BLOCKS_SAMPLED - 1)
+  return Array.from({ length: BLOCKS_SAMPLED }, (_, nth) => blocks[Math.round(nth * step)] ?? []).flat()
 }

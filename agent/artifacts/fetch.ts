@@ -9,28 +9,49 @@ import {
   blobOf,
   type Digest,
   decodeManifest,
+  encodeManifest,
   MANIFEST_BYTES_MAX,
   type Manifest,
   type NixArtifactBody,
+  type TreeManifest,
 } from '../../protocols/artifact/artifact.ts'
+import {
+  decodeTree,
+  distinctBlocksOf,
+  type Entry,
+  filesOf,
+  pagesOf,
+  type SizedBlob,
+  totalBytesOf,
+} from '../../protocols/artifact/tree.ts'
+import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { type BlobFetcher, type BlobHolder, type BlobStore, TEMPORARY_PIN } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
+import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
+import { resolveVersion } from './versions.ts'
 
 /** Concurrent fetches. Large blobs compete for bandwidth, while many small ones fit in one round trip. */
 const LARGE_AT_ONCE = 4
 const SMALL_AT_ONCE = 32
 
-type ArtifactPart = { digest: Digest; sizeBytes: number; kind: 'file' | 'nar'; path?: string }
+/** A blob that a manifest lists, with its store path if it has one. */
+type Listed = SizedBlob & { path?: string }
+type ArtifactPart = Listed & { kind: 'file' | 'nar' | 'tree' }
 
-/** A fetched artifact. `root` is the root store path of a closure. */
-export type Fetched = { type: 'file' | 'folder' | 'nix'; root?: string; parts: ArtifactPart[] }
+/** A fetched artifact. `root` is the root store path of a closure. A tree's only part is its manifest, and `tree` has the rest. */
+export type Fetched = {
+  type: 'file' | 'folder' | 'nix'
+  root?: string
+  parts: ArtifactPart[]
+  tree?: { sizeBytes: number; digests: Digest[] }
+}
 
 /** The size where it is known, or a bound where it is not. */
 type Wanted = { digest: Digest; sizeBytes?: number; sizeBytesMax?: number }
@@ -46,6 +67,8 @@ export type FetchArtifactDeps = {
   onProgress: (doneBytes: number, totalBytes: number) => void
   /** A pin reason that stays until the caller removes it. By default, blobs are pinned only during the fetch. */
   pin?: string
+  /** Stops at the manifest of a tree. */
+  isLazy?: boolean
   /** Additional blobs that the manifest does not list: a closure's signatures. */
   also?: readonly Digest[]
   /** The artifact's name, and a callback that labels its blobs. */
@@ -75,12 +98,12 @@ export type FetchedArtifact = {
 export async function fetchByRef(
   { ref, network: wanted }: { ref: string; network: string | undefined },
   { catalog: { catalogs, sources }, content, networks, nix }: FetchByRefDeps,
-  { onProgress, pin }: Pick<FetchArtifactDeps, 'onProgress' | 'pin'>,
+  { onProgress, pin, isLazy = false }: Pick<FetchArtifactDeps, 'onProgress' | 'pin' | 'isLazy'>,
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
   const { blobs, holdings, fetcher } = content
   const named = (digest: Digest, what: string) => blobs.index.notes.name(digest, what)
-  const deps = { blobs, holdings, fetcher, sources, onProgress, named, ...(pin !== undefined && { pin }) }
+  const deps = { blobs, holdings, fetcher, sources, onProgress, named, isLazy, ...(pin !== undefined && { pin }) }
   const cid = cidIn(ref)
   // Content requested by hash verifies itself, so it needs neither a record nor a signature.
   if (cid !== undefined && catalogs.holders(cid.toString(), wanted).length === 0) {
@@ -88,7 +111,7 @@ export async function fetchByRef(
     const fetched = await fetchArtifact(cid, { ...deps, network }, signal)
     return { cid, network, entry: undefined, fetched, digests: digestsOf(cid, fetched, []) }
   }
-  const entry = catalogs.resolve(ref, wanted)
+  const entry = resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
   const { network, body, name } = entry
   const fail = (error: unknown): never => {
     throw error instanceof AgentError ? explainFailure(error, entry, networks) : error
@@ -96,7 +119,11 @@ export async function fetchByRef(
   if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal).catch(fail)
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
-  const fetched = await fetchArtifact(body.cid, { ...deps, network, name, also }, signal).catch(fail)
+  // No record names an earlier version's CID, so its publisher has to be suggested.
+  const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
+  const fetched = await fetchArtifact(body.cid, { ...deps, sources: withPublisher, network, name, also }, signal).catch(
+    fail,
+  )
   return { cid: body.cid, network, entry, fetched, digests: digestsOf(body.cid, fetched, also) }
 }
 
@@ -122,8 +149,8 @@ function explainFailure(
   return new AgentError(code, message, { cause, ...(next !== undefined && { next }) })
 }
 
-function digestsOf(cid: CID, { parts }: Fetched, also: readonly Digest[]): Digest[] {
-  return [...new Set([blobOf(cid).digest, ...also, ...parts.map(({ digest }) => digest)])]
+function digestsOf(cid: CID, { parts, tree }: Fetched, also: readonly Digest[]): Digest[] {
+  return [...new Set([blobOf(cid).digest, ...also, ...(tree?.digests ?? []), ...parts.map(({ digest }) => digest)])]
 }
 
 /**
@@ -149,6 +176,19 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   }
   const { name, named } = deps
   const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what)
+  const fetchAll = (
+    parts: readonly Listed[],
+    what: string | undefined,
+    onProgress: FetchArtifactDeps['onProgress'],
+  ) => {
+    const progress = new Progress(parts, onProgress)
+    return eachBySize(parts, async (part) => {
+      const { digest, sizeBytes } = part
+      note(digest, part.path ?? what)
+      await fetch({ digest, sizeBytes }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
+      progress.update(part, sizeBytes)
+    })
+  }
   try {
     if (!isManifest) {
       // Named first, so that an unfinished download is listed by name too.
@@ -161,23 +201,20 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       note(small, name && `${name} (${small === digest ? 'manifest' : 'signatures'})`)
     }
     const manifest = await readManifest(deps.holdings, digest, signal)
-    const parts = partsOf(manifest)
-    const progress = new Progress(parts, deps.onProgress)
-    const fetchPart = async (part: ArtifactPart) => {
-      const { digest, sizeBytes } = part
-      note(digest, part.path ?? name)
-      await fetch({ digest, sizeBytes }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
-      progress.update(part, part.sizeBytes)
+    if (manifest.type === 'tree') {
+      const parts: ArtifactPart[] = [{ digest, sizeBytes: encodeManifest(manifest).byteLength, kind: 'tree' }]
+      const what = (name ?? cid.toString()) + FOLDER_MARK
+      note(digest, what)
+      if (deps.isLazy) return { type: 'folder', parts }
+      const entries = await readEntries(deps.holdings, manifest, signal, (pages) =>
+        fetchAll(pages, what, () => undefined),
+      )
+      const blocks = distinctBlocksOf(entries)
+      await fetchAll(blocks, what, deps.onProgress)
+      return { type: 'folder', parts, tree: { sizeBytes: totalBytesOf(filesOf(entries)), digests: [...pinned] } }
     }
-    const isSmall = ({ sizeBytes }: ArtifactPart) => sizeBytes < PIECE_BYTES
-    await Promise.all([
-      eachAtOnce(parts.filter(isSmall), SMALL_AT_ONCE, fetchPart),
-      eachAtOnce(
-        parts.filter((part) => !isSmall(part)),
-        LARGE_AT_ONCE,
-        fetchPart,
-      ),
-    ])
+    const parts = partsOf(manifest)
+    await fetchAll(parts, name, deps.onProgress)
     if (manifest.type === 'folder') return { type: 'folder', parts }
     return { type: 'nix', root: manifest.paths[manifest.root]?.path ?? '', parts }
   } catch (error) {
@@ -189,7 +226,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
 }
 
 /** Adds the store path to an error, since digests mean nothing to users. */
-function failOn({ path }: ArtifactPart): (error: unknown) => never {
+function failOn({ path }: Listed): (error: unknown) => never {
   return (error) => {
     if (path === undefined || !(error instanceof AgentError) || error.code === 'cancelled') throw error
     const { code, message, next } = error
@@ -198,7 +235,7 @@ function failOn({ path }: ArtifactPart): (error: unknown) => never {
 }
 
 /** The blobs that a manifest lists: one per store path, or a folder's single NAR. */
-export function partsOf(manifest: Manifest): ArtifactPart[] {
+export function partsOf(manifest: Exclude<Manifest, TreeManifest>): ArtifactPart[] {
   if (manifest.type === 'folder') return [{ digest: hexOf(manifest.nar), sizeBytes: manifest.sizeBytes, kind: 'nar' }]
   return manifest.paths.map(({ path, nar, sizeBytes }) => ({ digest: hexOf(nar), sizeBytes, kind: 'nar', path }))
 }
@@ -209,17 +246,61 @@ export async function readManifest(
   digest: Digest,
   signal: AbortSignal,
 ): Promise<Manifest> {
+  const bytes = await readWhole(holder, digest, signal)
+  try {
+    return decodeManifest(bytes)
+  } catch (cause) {
+    throw unusable(digest, cause)
+  }
+}
+
+/** The entries of a tree. `obtain` first brings its pages to the holder. @throws {AgentError} as readManifest */
+export async function readEntries(
+  holder: Pick<BlobHolder, 'open'>,
+  manifest: TreeManifest,
+  signal: AbortSignal,
+  obtain?: (pages: SizedBlob[]) => Promise<void>,
+): Promise<Entry[]> {
+  try {
+    return await decodeTree(manifest, async function* (pages) {
+      await obtain?.(pages)
+      for (const { digest } of pages) yield await readWhole(holder, digest, signal)
+    })
+  } catch (cause) {
+    if (!(cause instanceof WireError)) throw cause
+    throw new AgentError('corrupt', `not a valid folder: ${cause.message}`, { cause })
+  }
+}
+
+/** The blobs that a stored manifest leads to, as far as this node can tell without fetching. */
+export async function listedBy(
+  holder: Pick<BlobStore, 'open' | 'has'>,
+  digest: Digest,
+  signal: AbortSignal,
+): Promise<SizedBlob[]> {
+  const manifest = await readManifest(holder, digest, signal)
+  if (manifest.type !== 'tree') return partsOf(manifest)
+  const pages = pagesOf(manifest)
+  if (!pages.every((page) => holder.has(page.digest))) return pages
+  return [...pages, ...distinctBlocksOf(await readEntries(holder, manifest, signal))]
+}
+
+async function readWhole(holder: Pick<BlobHolder, 'open'>, digest: Digest, signal: AbortSignal): Promise<Uint8Array> {
   const source = await holder.open(digest)
   if (source === undefined) throw new AgentError('not-found', `the manifest ${digest} is not on this node`)
   try {
     if (source.sizeBytes > MANIFEST_BYTES_MAX) throw new RangeError(`it has ${source.sizeBytes} bytes`)
-    return decodeManifest(Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal))))
+    return Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))
   } catch (cause) {
     signal.throwIfAborted()
-    throw new AgentError('corrupt', `the manifest ${digest} cannot be used: ${reasonOf(cause)}`, { cause })
+    throw unusable(digest, cause)
   } finally {
     await source.close?.()
   }
+}
+
+function unusable(digest: Digest, cause: unknown): AgentError {
+  return new AgentError('corrupt', `the manifest ${digest} cannot be used: ${reasonOf(cause)}`, { cause })
 }
 
 /** Parses a reference as a CID; undefined for names. @throws {AgentError} `usage` if the CID cannot be an artifact's. */
@@ -240,17 +321,17 @@ export function cidIn(ref: string): CID | undefined {
 
 /** Sums the progress of all parts. */
 class Progress {
-  readonly #done = new Map<ArtifactPart, number>()
+  readonly #done = new Map<Listed, number>()
   readonly #totalBytes: number
   readonly #report: (doneBytes: number, totalBytes: number) => void
   #doneBytes = 0
 
-  constructor(parts: readonly ArtifactPart[], report: (doneBytes: number, totalBytes: number) => void) {
+  constructor(parts: readonly Listed[], report: (doneBytes: number, totalBytes: number) => void) {
     this.#totalBytes = parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
     this.#report = report
   }
 
-  update(part: ArtifactPart, doneBytes: number): void {
+  update(part: Listed, doneBytes: number): void {
     this.#doneBytes += doneBytes - (this.#done.get(part) ?? 0)
     this.#done.set(part, doneBytes)
     this.#report(this.#doneBytes, this.#totalBytes)
@@ -263,8 +344,19 @@ export async function isHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): 
   return source !== undefined
 }
 
+export async function eachBySize(parts: readonly Listed[], work: (part: Listed) => Promise<void>): Promise<void> {
+  const { small = [], large = [] } = Object.groupBy(parts, ({ sizeBytes }) =>
+    sizeBytes < PIECE_BYTES ? 'small' : 'large',
+  )
+  await Promise.all([eachAtOnce(small, SMALL_AT_ONCE, work), eachAtOnce(large, LARGE_AT_ONCE, work)])
+}
+
 /** Runs `work` on every item, at most `atOnce` at a time, in order. */
-async function eachAtOnce<T>(items: readonly T[], atOnce: number, work: (item: T) => Promise<void>): Promise<void> {
+export async function eachAtOnce<T>(
+  items: readonly T[],
+  atOnce: number,
+  work: (item: T) => Promise<void>,
+): Promise<void> {
   const queue = items.values()
   const worker = async () => {
     for (const item of queue) await work(item)

@@ -6,7 +6,9 @@
  */
 import type { ArtifactBody, ClosureManifest, Digest } from '../../protocols/artifact/artifact.ts'
 import { PUBLICATION_PIN, publicationKey, publicationOf } from '../content/publication-key.ts'
+import { AgentError } from '../error.ts'
 import type { Artifact, Artifacts } from './artifacts.ts'
+import { type EarlierBlobs, versionOf, withHistory } from './versions.ts'
 
 type SharedClosure = Pick<ClosureManifest, 'root' | 'paths'>
 
@@ -23,6 +25,8 @@ export type PublicationsDeps = {
   }
   /** Shares paths directly from the Nix store, by publication key. */
   paths: { publish(key: string, manifest: SharedClosure): void; withdraw(key: string): void }
+  /** Without it, replaced content is deleted at once. */
+  earlier?: Pick<EarlierBlobs, 'prepare'>
   /** The DHT, for public content only. Closed networks announce content solely through their records. */
   providers?: { provide(cid: string): void; withdraw(cid: string): void }
 }
@@ -33,10 +37,13 @@ export type Publication = {
   /** On this node, and pinned by the caller until publish() returns. */
   blobs: readonly Digest[]
   manifest?: SharedClosure
+  /** Supplies content that is not stored. It is closed when the name is withdrawn, or published from elsewhere. */
+  source?: { close(reason: AgentError): void }
 }
 
 export class Publications {
   readonly #deps: PublicationsDeps
+  readonly #sources = new Map<string, Publication['source']>()
 
   /** Cleans up after a crash and announces the existing publications. */
   constructor(deps: PublicationsDeps) {
@@ -50,7 +57,7 @@ export class Publications {
   }
 
   /** Publishes under a name, replacing this node's previous publication. Durable when it returns. */
-  publish({ name, body, blobs, manifest }: Publication): Artifact {
+  publish({ name, body, blobs, manifest, source }: Publication): Artifact {
     const before = this.#deps.artifacts.ownNamed(name)
     const key = publicationKey(this.#deps.network, name)
     const reason = `${PUBLICATION_PIN}${key}`
@@ -58,7 +65,10 @@ export class Publications {
     for (const digest of blobs) this.#deps.pins.pin(digest, reason)
     if (manifest) this.#deps.paths.publish(key, manifest)
     else this.#deps.paths.withdraw(key)
-    const entry = this.#deps.artifacts.announce(name, body)
+    const entry = this.#deps.artifacts.announce(name, withHistory(body, before))
+    if (this.#sources.get(name) !== source) this.#closeSource(name, 'replaced by another `agent publish`')
+    if (source) this.#sources.set(name, source)
+    this.#deps.earlier?.prepare(this.#deps.network, name, versionOf(entry.body), blobs)
     this.#deps.pins.setPins(reason, blobs)
     this.#deps.providers?.provide(body.cid.toString())
     if (before && !before.body.cid.equals(body.cid)) this.#unprovide(before.body)
@@ -83,7 +93,14 @@ export class Publications {
   #release(name: string): void {
     const key = publicationKey(this.#deps.network, name)
     this.#deps.paths.withdraw(key)
+    this.#closeSource(name, 'unpublished')
+    this.#deps.earlier?.prepare(this.#deps.network, name, 0, [])
     this.#deps.pins.setPins(`${PUBLICATION_PIN}${key}`, [])
+  }
+
+  #closeSource(name: string, why: string): void {
+    this.#sources.get(name)?.close(new AgentError('taken', `stopped serving ${name}: it was ${why}`))
+    this.#sources.delete(name)
   }
 
   /** The same content may be published under another name, too. */

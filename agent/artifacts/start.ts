@@ -21,7 +21,11 @@ import { networkToPublish, networkToWithdraw } from './destination.ts'
 import type { FetchByRefDeps, FetchedArtifact } from './fetch.ts'
 import { fetchByRef } from './fetch.ts'
 import type { Publication } from './publications.ts'
-import { storeUpload } from './upload.ts'
+import { checkRoom, storeUpload } from './upload.ts'
+import { versionsOf } from './versions.ts'
+
+const NO_ROOM =
+  'Raise `quota` in the configuration, or publish a folder that contains the file with --follow, which needs no copy.'
 
 type ArtifactsDeps = {
   networks: RunningNetworks
@@ -52,11 +56,14 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
   const { catalogs, publications } = catalog
   const routes = artifactRoutes({
     publishStorePath: (request, signal) => publish(request.network, deps, (pin) => nix.pack(request, pin, signal)),
-    publishUpload: ({ type, name, description = '', network }, bytes, signal) =>
-      publish(network, deps, async (pin) => ({
-        name,
-        ...(await storeUpload({ type, name, description }, bytes, content.blobs, pin, signal)),
-      })),
+    publishUpload: ({ type, name, description = '', network, sizeBytes = 0 }, bytes, signal) =>
+      publish(network, deps, async (pin) => {
+        const { blobs } = content
+        // Adding up the pins is slow, and needless while there is room.
+        if (blobs.excessBytes + sizeBytes > 0)
+          checkRoom(name, sizeBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)
+        return { name, ...(await storeUpload({ type, name, description }, bytes, blobs, pin, signal)) }
+      }),
     unpublish(ref, reference) {
       const network = networkToWithdraw(networks, reference, ref, (one) => publications.of(one).has(ref))
       return viewOf(publications.of(network).withdraw(ref)[0] as Artifact, networks)
@@ -76,10 +83,13 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
         ...(body.type === 'nix' && (await nix.trustIn({ ...entry, body }))),
       }
     },
-    async fetch(ref, onProgress, signal, network) {
+    history: (ref, network) => ({
+      versions: versionsOf(catalogs.resolve(ref, networks.idOf(network))).map((one) => viewOf(one, networks)),
+    }),
+    async fetch(ref, onProgress, signal, network, isLazy = false) {
       try {
         return resultOf(
-          await fetchByRef({ ref, network: networks.idOf(network) }, deps, { onProgress }, signal),
+          await fetchByRef({ ref, network: networks.idOf(network) }, deps, { onProgress, isLazy }, signal),
           networks,
         )
       } catch (error) {
@@ -110,16 +120,23 @@ async function publish(
 }
 
 function resultOf(
-  { cid, entry, fetched: { type, root, parts } }: FetchedArtifact,
+  { cid, network, entry, fetched: { type, root, parts, tree } }: FetchedArtifact,
   networks: RunningNetworks,
 ): FetchResult {
   if (entry) return { artifact: viewOf(entry, networks), parts }
-  const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
-  const unnamed = { cid: cid.toString(), name: cid.toString(), type, description: '', sizeBytes }
+  const sizeBytes = tree?.sizeBytes ?? parts.reduce((sum, part) => sum + part.sizeBytes, 0)
+  const unnamed = {
+    cid: cid.toString(),
+    name: cid.toString(),
+    network: networks.localName(network),
+    type,
+    description: '',
+    sizeBytes,
+  }
   return { artifact: { ...unnamed, ...(root !== undefined && { root, pathCount: parts.length }) }, parts }
 }
 
-function viewOf(artifact: Artifact, networks: RunningNetworks): ArtifactView {
+export function viewOf(artifact: Artifact, networks: RunningNetworks): ArtifactView {
   const { name, network, body, peerId, isOwn, issued, expires } = artifact
   return {
     cid: body.cid.toString(),
@@ -132,6 +149,7 @@ function viewOf(artifact: Artifact, networks: RunningNetworks): ArtifactView {
     own: isOwn,
     issued: new Date(issued).toISOString(),
     expires: new Date(expires).toISOString(),
+    ...('version' in body && { version: body.version }),
     ...(body.type === 'nix' && { root: body.root, pathCount: body.paths.byteLength / PATH_PREFIX_BYTES }),
   }
 }

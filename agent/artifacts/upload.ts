@@ -16,6 +16,7 @@ import { fromHex } from '../../protocols/hex.ts'
 import { parseNar } from '../../protocols/nar/read.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
+import { sizeText } from '../state/disk.ts'
 
 export type Upload = { type: 'file' | 'folder'; name: string; description: string }
 
@@ -48,11 +49,27 @@ export async function storeUpload(
 }
 
 /** @throws {AgentError} `usage` when others could not type, print or store the name. */
-function checkName(name: string): void {
+export function checkName(name: string): void {
   if (NAME_PATTERN.test(name)) return
   throw new AgentError('usage', `${JSON.stringify(name)} is not a valid artifact name`, {
     next: 'Choose another with --name: letters, digits and + - . _ ? =, not starting with a dot.',
   })
+}
+
+/** @throws {AgentError} `limit` if a copy of this size cannot fit next to the `keptBytes` that are never evicted. */
+export function checkRoom(
+  name: string,
+  sizeBytes: number,
+  { quotaBytes, keptBytes }: { quotaBytes: number; keptBytes: number },
+  next: string,
+): void {
+  if (sizeBytes === 0 || sizeBytes + keptBytes <= quotaBytes) return
+  const kept = keptBytes > 0 ? `, of which ${sizeText(keptBytes)} is published or pinned` : ''
+  throw new AgentError(
+    'limit',
+    `no room for ${name}: it needs ${sizeText(sizeBytes)}, and the quota is ${sizeText(quotaBytes)}${kept}`,
+    { next },
+  )
 }
 
 async function checkNar(blobs: Pick<BlobStore, 'open'>, digest: Digest, signal: AbortSignal): Promise<void> {

@@ -18,7 +18,7 @@ export function completionScript(shell: keyof typeof SHELLS, program: Command): 
 
 /** Commands whose first argument the agent can complete, by kind of name. */
 const TAKES = {
-  artifact: ['get', 'show', 'unpublish', 'pin', 'content'],
+  artifact: ['get', 'history', 'show', 'unpublish', 'pin', 'content'],
   pinned: ['unpin'],
   network: [
     'network show',

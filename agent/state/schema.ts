@@ -14,6 +14,8 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'content-lies': 1,
   'content-notes': 1,
   'content-progress': 1,
+  'earlier-blobs': 1,
+  folders: 1,
   'former-names': 1,
   'given-names': 1,
   images: 3,

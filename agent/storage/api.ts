@@ -51,7 +51,7 @@ export type PinList = z.infer<typeof pins>
 const pinEvent = progressEvents(pin)
 export type PinEvent = z.infer<typeof pinEvent>
 
-/** One blob. */
+/** One blob. In the overall listing, an item whose `what` ends in a slash sums up a folder. */
 const item = z.object({
   /** SHA-256, in hexadecimal. */
   digest: z.string(),

@@ -2,10 +2,12 @@
 import { randomUUID } from 'node:crypto'
 import type { CID } from 'multiformats/cid'
 import { blobOf, type Digest } from '../../protocols/artifact/artifact.ts'
-import { cidIn, type FetchByRefDeps, fetchByRef, partsOf, readManifest } from '../artifacts/fetch.ts'
+import { totalBytesOf } from '../../protocols/artifact/tree.ts'
+import { cidIn, type FetchByRefDeps, fetchByRef, listedBy } from '../artifacts/fetch.ts'
 import { TEMPORARY_PIN } from '../content/content.ts'
 import { imageOfPin, PUBLICATION_PIN, publicationOf } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
+import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import { collectGarbage } from '../content/store/gc.ts'
 import type { PinnedArtifact } from '../content/store/pins.ts'
 import { AgentError } from '../error.ts'
@@ -66,14 +68,14 @@ export class Storage {
         { onProgress, pin: hold },
         signal,
       )
-      const { type, root, parts } = fetched
+      const { type, root, parts, tree } = fetched
       const pinned = content.pins.add(
         {
           network: rest.network,
           cid: cid.toString(),
           name: entry?.name ?? cid.toString(),
           type,
-          sizeBytes: parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
+          sizeBytes: tree?.sizeBytes ?? parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
           ...(root !== undefined && { root, pathCount: parts.length }),
         },
         digests,
@@ -103,9 +105,10 @@ export class Storage {
       pathsShared: this.#deps.nixStore.sharedCount,
     }
     if (ref === undefined) {
-      const rows = blobs.index.rows(sort, limit + 1)
-      const digests = new Set([...rows.map(({ digest }) => digest), ...this.#published(sort, limit + 1)])
-      const items = [...digests].map((digest) => this.#item(digest)).sort(BY[sort])
+      blobs.index.notes.flush()
+      const rows = new Map(blobs.index.rows(sort, limit + 1).map((row) => [row.digest, row]))
+      const digests = new Set([...rows.keys(), ...this.#published(sort, limit + 1)])
+      const items = [...digests].map((digest) => withTotals(this.#item(digest), rows.get(digest))).sort(BY[sort])
       return { items: items.slice(0, limit), truncated: items.length > limit, ...totals }
     }
     const digests = await this.#digestsOf(ref, this.#deps.networks.idOf(network), signal)
@@ -122,7 +125,13 @@ export class Storage {
     const freed = await collectGarbage(blobs, { all, dryRun, onFree }, signal)
     const bytes = freed.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
     if (!dryRun) log.info({ blobs: freed.length, bytes, all }, 'blobs.collected')
-    const shown = freed.sort((a, b) => b.sizeBytes - a.sizeBytes).slice(0, FREED_SHOWN_MAX)
+    const groups = Map.groupBy(freed, (one) =>
+      named.get(one.digest)?.endsWith(FOLDER_MARK) ? named.get(one.digest) : one,
+    )
+    const merged = [...groups.values()].flatMap((group) =>
+      group[0] ? { ...group[0], sizeBytes: totalBytesOf(group) } : [],
+    )
+    const shown = merged.sort((a, b) => b.sizeBytes - a.sizeBytes).slice(0, FREED_SHOWN_MAX)
     return {
       dryRun,
       freed: shown.map(({ digest, sizeBytes, isPartial }) => ({
@@ -131,7 +140,7 @@ export class Storage {
         sizeBytes,
         arriving: isPartial,
       })),
-      truncated: freed.length > shown.length,
+      truncated: merged.length > shown.length,
       blobs: freed.length,
       bytes,
       leftBytes: blobs.stats.bytes - (dryRun ? bytes : 0),
@@ -271,12 +280,12 @@ export class Storage {
 
   /** All blobs of an artifact whose manifest is stored locally. Fetches nothing. */
   async #partsOf(cid: CID, also: readonly Digest[], signal: AbortSignal): Promise<Digest[]> {
-    const { blobs, holdings } = this.#deps.content
+    const { blobs } = this.#deps.content
     const own = [blobOf(cid).digest, ...also]
     const { digest, isManifest } = blobOf(cid)
     if (!isManifest || !blobs.has(digest)) return own
-    const manifest = await readManifest(holdings, digest, signal)
-    return [...new Set([...own, ...partsOf(manifest).map(({ digest }) => digest)])]
+    const listed = await listedBy(blobs, digest, signal)
+    return [...new Set([...own, ...listed.map(({ digest }) => digest)])]
   }
 }
 
@@ -284,6 +293,12 @@ const BY: Record<ContentRequest['sort'], (a: ContentItem, b: ContentItem) => num
   size: (a, b) => b.sizeBytes - a.sizeBytes,
   used: (a, b) => (b.used ?? '').localeCompare(a.used ?? ''),
   served: (a, b) => b.served.bytes - a.served.bytes,
+}
+
+/** Lets one blob of a folder stand for all of them. */
+function withTotals(item: ContentItem, row: { sizeBytes: number; servedBytes: number } | undefined): ContentItem {
+  if (row === undefined || !item.what?.endsWith(FOLDER_MARK)) return item
+  return { ...item, sizeBytes: row.sizeBytes, served: { ...item.served, bytes: row.servedBytes } }
 }
 
 function timeOf(ms: number | undefined): string | null {

@@ -1,7 +1,7 @@
 /**
  * The body of an `artifact` record, and the manifests that an artifact's CID can refer to. See spec.md.
  *
- * A raw CID is the hash of a file. A dag-cbor CID is a manifest for a folder (one NAR) or a closure (one NAR per store path). Manifests
+ * A raw CID is the hash of a file. A dag-cbor CID is a manifest for a folder (tree.ts, or one NAR) or a closure (one NAR per store path). Manifests
  * contain nothing specific to their publisher, so the same closure always has the same CID.
  */
 
@@ -28,6 +28,14 @@ export const REFERENCES_MAX = 20 * PATHS_MAX
 const MANIFEST_VALUES_MAX = 11 * PATHS_MAX + REFERENCES_MAX + 16
 /** The record holds this much of each 20-byte hash part. False matches are rare and harmless. */
 export const PATH_PREFIX_BYTES = 6
+/** Four times what a tree with the most entries has on average. */
+export const PAGES_MAX = 16_384
+/** Earlier versions that a record lists. */
+export const EARLIER_MAX = 32
+/** Half of a record: about 4,000 words. */
+export const FILE_WORDS_BYTES_MAX = 32 * 1024
+/** The latest time that a date can hold. */
+export const TIME_MS_MAX = 8.64e15
 /** Names are typed and shown in tables. */
 export const NAME_LENGTH_MAX = 128
 export const DESCRIPTION_LENGTH_MAX = 1_000
@@ -55,15 +63,30 @@ const text = (lengthMax: number) => z.string().max(lengthMax)
 export const storePath = z.string().max(STORE_PATH_LENGTH_MAX).regex(STORE_PATH_PATTERN, 'not a store path')
 
 const common = {
-  /** Size of the file, the folder's NAR, or all NARs in the closure. */
+  /** Size of the file, the folder's files or NAR, or all NARs in the closure. */
   sizeBytes,
   description: text(DESCRIPTION_LENGTH_MAX),
 }
 
+/** `earlier` lists the preceding versions, newest first. */
+const history = (codec: number) => ({
+  version: z.int().min(1).exactOptional(),
+  earlier: z
+    .array(z.object({ cid: cidOf(codec), sizeBytes, issued: z.int().min(0).max(TIME_MS_MAX) }))
+    .max(EARLIER_MAX)
+    .exactOptional(),
+})
+
 /** Body of a record of kind `artifact`. The record's name is the artifact's. Unknown fields are ignored: later versions add some. */
 export const artifactBody = z.discriminatedUnion('type', [
-  z.object({ type: z.literal('file'), cid: cidOf(RAW), ...common }),
-  z.object({ type: z.literal('folder'), cid: cidOf(DAG_CBOR), ...common }),
+  z.object({ type: z.literal('file'), cid: cidOf(RAW), ...common, ...history(RAW) }),
+  z.object({
+    type: z.literal('folder'),
+    cid: cidOf(DAG_CBOR),
+    ...common,
+    ...history(DAG_CBOR),
+    fileWords: text(FILE_WORDS_BYTES_MAX).exactOptional(),
+  }),
   z.object({
     type: z.literal('nix'),
     cid: cidOf(DAG_CBOR),
@@ -87,6 +110,15 @@ export type ArtifactBody = z.infer<typeof artifactBody>
 export type NixArtifactBody = Extract<ArtifactBody, { type: 'nix' }>
 
 const folderManifest = z.strictObject({ v: z.literal(1), type: z.literal('folder'), nar: sha256, sizeBytes })
+
+const treeManifest = z.strictObject({
+  v: z.literal(1),
+  type: z.literal('tree'),
+  pages: z
+    .array(z.tuple([sha256, sizeBytes.min(1).max(MANIFEST_BYTES_MAX)]))
+    .min(1)
+    .max(PAGES_MAX),
+})
 
 const closurePath = z.strictObject({
   /** Full store path. */
@@ -112,9 +144,10 @@ const closureManifest = z.strictObject({
 type FolderManifest = z.infer<typeof folderManifest>
 export type ClosureManifest = z.infer<typeof closureManifest>
 export type ClosurePath = z.infer<typeof closurePath>
-export type Manifest = FolderManifest | ClosureManifest
+export type TreeManifest = z.infer<typeof treeManifest>
+export type Manifest = FolderManifest | TreeManifest | ClosureManifest
 
-const manifest = z.discriminatedUnion('type', [folderManifest, closureManifest])
+const manifest = z.discriminatedUnion('type', [folderManifest, treeManifest, closureManifest])
 
 /** Signatures of a closure's paths: `signatures[i]` are those of `paths[i]`, each `name:base64`, as a narinfo's Sig lines hold them. */
 const signatures = z.strictObject({

@@ -183,7 +183,14 @@ describe('files and folders', () => {
       { what: 'the DHT knows who has it', ms: 30_000 },
     )
     expect(readFileSync(join(got.to, cid))).toEqual(bytes)
-    expect(got.result.artifact).toEqual({ cid, name: cid, type: 'file', description: '', sizeBytes: bytes.byteLength })
+    expect(got.result.artifact).toEqual({
+      cid,
+      name: cid,
+      network: 'open',
+      type: 'file',
+      description: '',
+      sizeBytes: bytes.byteLength,
+    })
     const absent = await b.run('get', fileCid('0'.repeat(64)).toString())
     expect(absent.code).toBe(5)
     expect((await b.run('get', 'QmYwAPJzv5CZsnA625s3Xf2nemtYgPpHdWEz79ojWnPbdG')).code).toBe(2)

@@ -56,13 +56,13 @@ describe('pins', () => {
       await finds(b, 'site')
       await b.json('get', 'notes', '--to', join(directory, 'got'))
       const pin = await b.json<PinView>('pin', 'site')
-      expect(pin).toMatchObject({ name: 'site', network: 'open', type: 'folder', parts: 2, missing: 0 })
+      expect(pin).toMatchObject({ name: 'site', network: 'open', type: 'folder', parts: 5, missing: 0 })
       const { items } = await b.json<ContentList>('content')
       expect(items.map(({ what, reasons }) => [what, reasons.map(({ why }) => why).sort()])).toEqual([
-        ['site', ['fetched', 'pinned']],
+        ['site/', ['fetched', 'pinned']],
         ['notes', ['fetched']],
-        ['site (manifest)', ['fetched', 'pinned']],
       ])
+      expect(items[0]?.sizeBytes).toBeGreaterThan(3 * MIB)
     }
     {
       await using b = await start('b', options)
@@ -72,12 +72,12 @@ describe('pins', () => {
       expect(would).toMatchObject({ blobs: 1, bytes: 2 * MIB, freed: [{ what: 'notes' }] })
       expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 1, dryRun: false })
       const { items } = await b.json<ContentList>('content', 'site')
-      expect(items.map(({ place }) => place)).toEqual(['blobs', 'blobs'])
+      expect(items.map(({ place }) => place)).toEqual(Array(5).fill('blobs'))
       expect(
         (await b.run('publish', '--network', 'open', fileOf('large', 4 * MIB, 3), '--name', 'large')).stderr,
       ).toContain('no room for')
       await b.json('unpin', 'site')
-      expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 2 })
+      expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 5, freed: [{ what: 'site/' }] })
       expect((await b.json<ContentList>('content')).items).toEqual([])
     }
     const served = await a.json<ContentList>('content', '--sort', 'served')

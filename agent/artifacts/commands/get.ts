@@ -3,18 +3,28 @@
  * agent's socket. The agent keeps what it has fetched, so an interrupted command resumes.
  */
 
+import { setTimeout as delay } from 'node:timers/promises'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
-import { showMs, showSize } from '../../cli/measures.ts'
+import { count, showMs, showSize } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
+import type { Changes } from '../../folders/commands/mirror.ts'
+import { Retries } from '../../folders/commands/retries.ts'
 import { printable } from '../../printable.ts'
-import type { FetchEvent, FetchResult } from '../api.ts'
-import { place } from './place.ts'
+import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
+import { type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText } from './search.ts'
 
 /** A CID, in any of its usual encodings. */
 const CID_PATTERN = /^[0-9A-Za-z]{46,}$/
+const VERSION_SUFFIX = /@\d+$/
+/** How often --follow asks the local agent for the latest version. This causes no network traffic. */
+const POLL_MS = 500
+
+type Wanted = { ref: string; network: string | undefined; to: string; update: boolean }
+/** `changes` is set if an existing folder was updated. */
+type Got = { artifact: FetchedArtifact; files: Placed[]; changes?: Changes | undefined }
 
 export function addGet(line: CommandLine): void {
   const command = line
@@ -22,36 +32,28 @@ export function addGet(line: CommandLine): void {
       usage: 'get <ref>',
       summary: 'fetch an artifact from the peers that have it',
       details:
-        'The reference is a name, publisher/name, or a CID. In a closed network, names refer to what members publish; add --network open for anything else. Every byte is verified against the CID, and a Nix closure that is not requested by CID must also be signed by a trusted key. A file or folder is written to DIR/<name>, a Nix closure to DIR/nix/store/... Existing files are never overwritten.',
+        'The reference is a name, publisher/name, name@version, or a CID. In a closed network, names refer to what members publish; add --network open for anything else. Every byte is verified against the CID, and a Nix closure that is not requested by CID must also be signed by a trusted key. A file or folder is written to DIR/<name>, a Nix closure to DIR/nix/store/... An existing copy is changed only with --update or --follow. They keep files that you added or edited, and rename one to NAME.local-1 if it is in the way. Nothing is sent back to the publisher.',
       examples: [
         ['get site --to ./public', 'into ./public/site'],
+        ['get site --to ./public --update', 'fetch only what has changed since'],
         ['get apple/hello --to /tmp/hello', 'the one published by the node apple'],
       ],
     })
     .option('--to <dir>', 'destination directory', '.')
+    .option('-u, --update', 'bring an existing copy up to date, including deletions')
+    .option('-f, --follow', 'keep running, and update the copy whenever a new version is published')
     .option(...IN_NETWORK)
-  line.asks<[string], { to: string; network?: string }>(command, async (session, { to, network }, ref) => {
-    const { terminal, isJson } = session
-    const startedAt = performance.now()
+  type Options = { to: string; network?: string; update?: boolean; follow?: boolean }
+  line.asks<[string], Options>(command, async (session, { to, network, follow = false, update = follow }, ref) => {
+    // With a CID, the agent would choose which directory is changed.
+    if ((update && CID_PATTERN.test(ref)) || (follow && VERSION_SUFFIX.test(ref)))
+      throw new AgentError(
+        'usage',
+        follow ? '--follow needs a name, not a version or CID' : '--update needs a name, not a CID',
+      )
     const signal = session.interrupted()
     try {
-      const { artifact, parts } = await fetchArtifact(session, { ref, network }, signal)
-      checkResult(ref, { artifact, parts })
-      const placed = await placeParts(session, { artifact, parts }, to, signal)
-      if (isJson) return terminal.json({ artifact, files: placed })
-      const took = performance.now() - startedAt
-      const rate = took > 0 ? `, ${showSize(artifact.sizeBytes / (took / 1_000))}/s` : ''
-      terminal.print(`Got ${artifactText(artifact)}: ${showMs(took)}${rate}`)
-      const [first] = placed
-      if (artifact.type !== 'nix') terminal.print(`  ${first?.path}${first?.isNew ? '' : ' (already up to date)'}`)
-      else {
-        terminal.print(`  ${placed.length} store paths in ${to}/nix/store`)
-        if (terminal.isInteractive && artifact.root !== undefined)
-          terminal.note(
-            '',
-            `To install it on this machine (see agent nix-conf):  nix-store --realise ${printable(artifact.root)}`,
-          )
-      }
+      await (follow ? keepUp : get)(session, { ref, network, to, update }, signal)
     } catch (error) {
       if (signal.aborted)
         throw new Interrupted('Interrupted. The agent keeps what it has fetched: run the command again to resume.')
@@ -60,13 +62,101 @@ export function addGet(line: CommandLine): void {
   })
 }
 
+/** Sticks to the first publisher by its key, so that nobody else can take over the name. */
+async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Promise<never> {
+  const { client, terminal } = session
+  const latest = async ({ ref, network }: Wanted) =>
+    (await client.get<History>('history', { ref, network })).versions[0]
+  const first = await latest(asked)
+  if (first === undefined || first.type === 'nix')
+    throw new AgentError('usage', '--follow works only with folders and files')
+  const { publisher, network } = first
+  const wanted = { ...asked, network, ref: `${publisher.peerId}/${nameIn(asked.ref)}` }
+  terminal.note(
+    printable(`Following ${publisher.name ?? publisher.peerId}/${first.name}. Keep this running; Ctrl-C stops it.`),
+  )
+  const retries = new Retries(terminal)
+  for (let current: string | undefined; ; ) {
+    let waitMs = POLL_MS
+    try {
+      if ((await latest(wanted))?.cid !== current) {
+        current = undefined
+        current = (await get(session, wanted, signal)).cid
+      }
+      retries.succeeded()
+    } catch (error) {
+      if (signal.aborted) throw error
+      waitMs = retries.failed(error)
+    }
+    await delay(waitMs, undefined, { signal })
+  }
+}
+
+async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promise<FetchedArtifact> {
+  const { terminal, isJson } = session
+  const { ref, network, to } = wanted
+  const startedAt = performance.now()
+  const result = await fetchArtifact(session, { ref, network }, signal)
+  checkResult(ref, result)
+  const kept: Kept[] = []
+  // Reported at once, because the update may still fail.
+  const onKept = ({ path, movedTo }: Kept) => {
+    kept.push({ path, ...(movedTo && { movedTo }) })
+    if (!isJson) terminal.note(printable(`Kept your version of ${path}${movedTo ? ` as ${movedTo}` : ''}`))
+  }
+  const got = await write(session, result, { ...wanted, onKept, signal })
+  if (isJson) terminal.json({ ...got, ...(wanted.update && { kept }) })
+  else report(session, got, to, performance.now() - startedAt)
+  return got.artifact
+}
+
+async function write(
+  session: Session,
+  { artifact, parts }: FetchResult,
+  how: Wanted & { onKept: (kept: Kept) => void; signal: AbortSignal },
+): Promise<Got> {
+  if (parts[0]?.kind === 'tree') {
+    const { receiveFolder } = await import('../../folders/commands/receiver.ts')
+    const { sizeBytes, changes, ...placed } = await receiveFolder(session, artifact, parts[0], how)
+    return { artifact: { ...artifact, sizeBytes }, files: [placed], changes }
+  }
+  const update = how.update ? { earlier: await versionDigests(session, how), onKept: how.onKept } : undefined
+  const destination = { name: artifact.name, directory: how.to, update }
+  return { artifact, files: await placeParts(session, parts, destination, how.signal) }
+}
+
+async function versionDigests({ client }: Session, { ref, network }: Wanted): Promise<string[]> {
+  const { CID } = await import('multiformats/cid')
+  const { versions } = await client.get<History>('history', { ref: ref.replace(VERSION_SUFFIX, ''), network })
+  return versions.map(({ cid }) => Buffer.from(CID.parse(cid).multihash.digest).toString('hex'))
+}
+
+function report({ terminal }: Session, { artifact, files, changes }: Got, to: string, tookMs: number): void {
+  const [first] = files
+  const rate = first?.isNew && !changes ? `, ${showSize(artifact.sizeBytes / (tookMs / 1_000))}/s` : ''
+  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`)
+  if (artifact.type !== 'nix') {
+    const changed = changes
+      ? `: ${changes.written} added or changed, ${changes.removed} removed, ${showSize(changes.receivedBytes)} received`
+      : ''
+    terminal.print(`  ${first?.path}${first?.isNew ? changed : ' (already up to date)'}`)
+    return
+  }
+  terminal.print(`  ${count(files.length, 'store path')} in ${to}/nix/store`)
+  if (terminal.isInteractive && artifact.root !== undefined)
+    terminal.note(
+      '',
+      `To install it on this machine (see agent nix-conf):  nix-store --realise ${printable(artifact.root)}`,
+    )
+}
+
 async function fetchArtifact(
   { client, terminal }: Session,
   asked: { ref: string; network: string | undefined },
   signal: AbortSignal,
 ): Promise<FetchResult> {
-  using progress = new Progress(terminal.progressOutput, `Fetching ${asked.ref}`)
-  for await (const event of client.events<FetchEvent>('fetch', asked, signal)) {
+  using progress = new Progress(terminal.progressOutput, `Fetching ${nameIn(asked.ref)}`)
+  for await (const event of client.events<FetchEvent>('fetch', { ...asked, lazy: true }, signal)) {
     if (event.type === 'progress') progress.show(event.doneBytes, event.totalBytes)
     else if (event.type === 'done') return spelledAs(asked.ref, event.result)
   }
@@ -75,7 +165,7 @@ async function fetchArtifact(
 
 /** Names match in any case, but the entry is created as the user spelled it: the agent must not turn `Makefile` into `makefile`. */
 function spelledAs(ref: string, result: FetchResult): FetchResult {
-  const name = ref.slice(ref.lastIndexOf('/') + 1)
+  const name = nameIn(ref)
   return name.toLowerCase() === result.artifact.name.toLowerCase()
     ? { ...result, artifact: { ...result.artifact, name } }
     : result
@@ -83,11 +173,11 @@ function spelledAs(ref: string, result: FetchResult): FetchResult {
 
 async function placeParts(
   { client, terminal }: Session,
-  { artifact, parts }: FetchResult,
-  to: string,
+  parts: FetchResult['parts'],
+  destination: Destination,
   signal: AbortSignal,
 ): Promise<{ path: string; isNew: boolean }[]> {
-  using progress = new Progress(terminal.progressOutput, `Writing ${artifact.name}`)
+  using progress = new Progress(terminal.progressOutput, `Writing ${destination.name}`)
   const totalBytes = parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
   let doneBytes = 0
   const placed: { path: string; isNew: boolean }[] = []
@@ -99,7 +189,7 @@ async function placeParts(
         yield chunk
       }
     }
-    placed.push(await place(part, { name: artifact.name, directory: to }, bytes, signal))
+    placed.push(await place(part, destination, bytes, signal))
   }
   return placed
 }
@@ -107,9 +197,13 @@ async function placeParts(
 /** The caller may be root, so the agent does not get to choose what is created: either store paths, or one entry with the requested name. */
 function checkResult(ref: string, { artifact, parts }: FetchResult): void {
   if (parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)) return
-  const isNamed = CID_PATTERN.test(ref) || artifact.name === ref.split('/').at(-1)
+  const isNamed = CID_PATTERN.test(ref) || artifact.name === nameIn(ref)
   if (isNamed && parts.length === 1 && parts[0]?.path === undefined) return
   throw new AgentError('corrupt', `the agent answered with something other than ${ref}`, {
     next: 'Nothing was written. Check the agent with `agent doctor`.',
   })
+}
+
+function nameIn(ref: string): string {
+  return ref.slice(ref.lastIndexOf('/') + 1).replace(VERSION_SUFFIX, '')
 }

@@ -1,11 +1,11 @@
 /**
  * Writes a fetched part under a temporary name next to its destination, and moves it into place once its hash is verified. Existing files are
- * never overwritten or written through; identical ones are left alone.
+ * never written through, and identical ones are left alone. An update replaces only an earlier version, and renames any other file.
  */
 import { createHash, type Hash, randomBytes } from 'node:crypto'
-import { createReadStream, createWriteStream, type Stats } from 'node:fs'
+import { createReadStream, createWriteStream, lstatSync, type Stats } from 'node:fs'
 import { link, lstat, mkdir, rename, rm, unlink } from 'node:fs/promises'
-import { dirname, join, resolve } from 'node:path'
+import { basename, dirname, join, parse, resolve } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { pipe } from 'it-pipe'
 import { unpackNar } from '../../../protocols/nar/read.ts'
@@ -20,7 +20,15 @@ const STORE_PATH_PATTERN = /^\/[^\0]*\/([0-9a-df-np-sv-z]{32}-[0-9a-zA-Z+\-._?=]
 /** Size of one write, which overlaps with receiving and hashing the next. */
 const WRITE_BYTES = 1024 * 1024
 
-export type Destination = { name: string; directory: string }
+/** Leave room for the suffix of a kept file within the 255 bytes of a name. */
+const STEM_LENGTH_MAX = 200
+const EXTENSION_LENGTH_MAX = 16
+
+/** A local change that an update preserved, with its new path if it had to move. */
+export type Kept = { path: string; movedTo?: string }
+/** `earlier` has the digests of the versions that may be replaced. */
+type Update = { earlier: readonly string[]; onKept: (kept: Kept) => void }
+export type Destination = { name: string; directory: string; update?: Update | undefined }
 export type Placed = { path: string /** false if an identical copy existed. */; isNew: boolean }
 
 /**
@@ -30,37 +38,65 @@ export type Placed = { path: string /** false if an identical copy existed. */; 
  */
 export async function place(
   part: ArtifactPart,
-  { name, directory }: Destination,
+  { name, directory, update }: Destination,
   open: () => AsyncIterable<Uint8Array>,
   signal: AbortSignal,
 ): Promise<Placed> {
-  const path = join(resolve(directory), relativePathOf(part, name))
+  const path = pathOf(part, { name, directory })
   // An earlier artifact named `nix` could have left a link here, which would lead out of the directory.
   for (const parent of part.path === undefined ? [] : [dirname(dirname(path)), dirname(path)])
     if ((await statOf(parent))?.isDirectory() === false) throw taken(parent)
   const there = await statOf(path)
   if (there) {
     if (await isIdentical(path, there, part, signal)) return { path, isNew: false }
-    throw taken(path)
+    const canUpdate = part.kind === 'file' && there.isFile()
+    if (!canUpdate || !update) throw taken(path, { canUpdate })
   }
   const parent = dirname(path)
   await mkdir(parent, { recursive: true })
   const temporary = join(parent, `.${randomBytes(6).toString('hex')}.partial`)
   const hash = createHash('sha256')
   try {
-    const write = part.kind === 'file' ? writeFile : unpackNar
-    await pipe(open(), hashing(hash), (bytes) => write(bytes, temporary, signal))
+    const bytes = pipe(open(), hashing(hash))
+    if (part.kind === 'file') await writeFile(bytes, temporary, there, signal)
+    else await unpackNar(bytes, temporary, signal)
     if (hash.digest('hex') !== part.digest) {
       throw new AgentError('corrupt', `the data that the agent sent for ${path} does not match its digest`, {
         next: 'Nothing was kept. Run the command again; if it fails again, check the agent’s disk with `agent doctor`.',
       })
     }
-    await move(temporary, path, part.kind)
+    if (there && update) await replace(temporary, path, update, signal)
+    else await move(temporary, path, part.kind)
   } catch (error) {
     await rm(temporary, { recursive: true, force: true })
     throw error
   }
   return { path, isNew: true }
+}
+
+export function pathOf(part: ArtifactPart, { name, directory }: Destination): string {
+  return join(resolve(directory), relativePathOf(part, name))
+}
+
+/** A free name for a local file that is in the way: `notes.local-1.txt`. */
+export function keptNameOf(path: string, exists: (path: string) => boolean): string {
+  const { dir, name, ext } = parse(path)
+  for (let nth = 1; ; nth++) {
+    const kept = join(dir, `${name.slice(0, STEM_LENGTH_MAX)}.local-${nth}${ext.slice(0, EXTENSION_LENGTH_MAX)}`)
+    if (!exists(kept)) return kept
+  }
+}
+
+async function replace(from: string, path: string, { earlier, onKept }: Update, signal: AbortSignal): Promise<void> {
+  const before = await lstat(path)
+  const hash = createHash('sha256')
+  for await (const chunk of createReadStream(path, { signal })) hash.update(chunk)
+  if (!earlier.includes(hash.digest('hex')) || lstatSync(path).ctimeMs !== before.ctimeMs) {
+    const movedTo = keptNameOf(path, (other) => lstatSync(other, { throwIfNoEntry: false }) !== undefined)
+    await rename(path, movedTo)
+    onKept({ path: basename(path), movedTo: basename(movedTo) })
+  }
+  await rename(from, path)
 }
 
 /** Relative to the destination directory. Names and paths come from a peer and are untrusted. */
@@ -74,8 +110,14 @@ function relativePathOf(part: ArtifactPart, name: string): string {
   })
 }
 
-async function writeFile(bytes: AsyncIterable<Uint8Array>, path: string, signal: AbortSignal): Promise<void> {
-  await pipeline(bytes, createWriteStream(path, { flags: 'wx', highWaterMark: WRITE_BYTES }), { signal })
+async function writeFile(
+  bytes: AsyncIterable<Uint8Array>,
+  path: string,
+  replaced: Stats | undefined,
+  signal: AbortSignal,
+): Promise<void> {
+  const asUpdate = replaced && { mode: replaced.mode & 0o777, flush: true }
+  await pipeline(bytes, createWriteStream(path, { flags: 'wx', highWaterMark: WRITE_BYTES, ...asUpdate }), { signal })
 }
 
 /** Never replaces: link and rename fail if something has appeared at the destination since the check. */
@@ -128,8 +170,10 @@ async function statOf(path: string): Promise<Stats | undefined> {
   }
 }
 
-function taken(path: string): AgentError {
+export function taken(path: string, { canUpdate = false } = {}): AgentError {
   return new AgentError('taken', `${path} already exists with different content`, {
-    next: 'Nothing is overwritten: move it away, or choose another directory with --to.',
+    next: canUpdate
+      ? 'Nothing is overwritten. Add --update to bring it up to date while keeping your own changes, or choose another directory with --to.'
+      : 'Nothing is overwritten: move it away, or choose another directory with --to.',
   })
 }

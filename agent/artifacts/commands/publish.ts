@@ -1,10 +1,14 @@
 /** `agent publish` and `agent unpublish`: what this node offers. */
 
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
-import { count } from '../../cli/measures.ts'
+import { Interrupted } from '../../cli/interruption.ts'
+import { count, showSize } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
+import { AgentError } from '../../error.ts'
+import type { FolderResult } from '../../folders/api.ts'
 import type { ArtifactView, PublishResult } from '../api.ts'
 import { artifactText, audienceText } from './search.ts'
+import type { Source } from './source.ts'
 
 export function addPublish(line: CommandLine): void {
   const command = line
@@ -12,7 +16,7 @@ export function addPublish(line: CommandLine): void {
       usage: 'publish <path>',
       summary: 'share a file, a folder, or a Nix store path and its closure',
       details:
-        'A store path (or a link to one, such as ./result) is served from the Nix store; files and folders are copied to the agent. `-` is standard input.',
+        'A store path (or a link to one, such as ./result) is served from the Nix store; files and folders are copied to the agent, unless you use --follow. A folder keeps its permissions, modification times and links; a single file keeps only its content. Publishing a name again adds a version, and earlier ones stay available until you unpublish it. `-` is standard input.',
       examples: [
         ['publish ./result', 'the output of nix-build, with its dependencies'],
         ['publish ./site --name site -d "our pages"', 'a folder'],
@@ -21,23 +25,31 @@ export function addPublish(line: CommandLine): void {
       ],
     })
     .option('--name <name>', 'name to publish it under (default: taken from the path)')
+    .option('-f, --follow', 'keep running: serve a folder in place, without a copy, and publish every change')
     .option('-d, --description <text>', 'description shown in search results')
     .option(IN_NETWORK[0], 'where to publish (default: your only network); "open" is public')
-  line.asks<[string], Naming>(command, async (session, options, path) => {
-    const { terminal, isJson } = session
-    const result = await publish(session, path, options)
-    if (isJson) return terminal.json(result)
-    const { artifact, announcedTo } = result
-    terminal.print(
-      `Published ${artifactText(artifact)}`,
-      `  ${audienceText(artifact.network, terminal)}`,
-      `  ${artifact.cid}`,
-      announcedTo > 0
-        ? `  ${count(announcedTo, 'peer')} notified; fetch it with: agent get ${artifact.name}${artifact.network === 'open' ? ' --network open' : ''}`
-        : '  No peer is connected: peers will learn of it when they connect.',
-    )
-    if (artifact.root !== undefined && terminal.isInteractive)
-      terminal.note('', `To install it on a peer (see agent nix-conf):  nix-store --realise ${artifact.root}`)
+  line.asks<[string], Naming & { follow?: boolean }>(command, async (session, { follow = false, ...naming }, path) => {
+    const signal = session.interrupted()
+    const { sourceOf } = await import('./source.ts')
+    const source = await sourceOf(path, signal)
+    if (source.kind !== 'folder') {
+      if (!follow) return report(session, await publish(session, source, naming, signal))
+      throw new AgentError('usage', '--follow works only with folders outside the Nix store', {
+        next: 'Leave it out, or publish the folder that contains the file.',
+      })
+    }
+    const { Publisher } = await import('../../folders/commands/publisher.ts')
+    const publisher = new Publisher(session, source.path, { name: source.name, ...naming })
+    if (!follow) return reportFolder(session, await publisher.copy(signal), false)
+    try {
+      await publisher.follow((result, isFirst) => {
+        if (isFirst || session.isJson) reportFolder(session, result, true)
+        else session.terminal.print(`Published ${artifactText(result.artifact)}`)
+      }, signal)
+    } catch (error) {
+      if (!signal.aborted) throw error
+      throw new Interrupted('Stopped. This machine will not serve the folder’s files until you publish it again.')
+    }
   })
 }
 
@@ -46,7 +58,7 @@ export function addUnpublish(line: CommandLine): void {
     .command({
       usage: 'unpublish <ref>',
       summary: 'stop sharing an artifact that this node published',
-      details: 'Peers stop listing it, but keep any copies they have fetched.',
+      details: 'Its earlier versions go too. Peers stop listing it, but keep any copies they have fetched.',
       examples: [['unpublish hello', 'by name or CID']],
     })
     .option(...IN_NETWORK)
@@ -59,11 +71,41 @@ export function addUnpublish(line: CommandLine): void {
 
 type Naming = { name?: string; description?: string; network?: string }
 
-async function publish(session: Session, path: string, { name, ...said }: Naming): Promise<PublishResult> {
-  const { client, terminal } = session
-  const signal = session.interrupted()
-  const { sourceOf } = await import('./source.ts')
-  const source = await sourceOf(path, signal)
+function report({ terminal, isJson }: Session, result: PublishResult, getFlags = ''): void {
+  if (isJson) {
+    terminal.json(result)
+    return
+  }
+  const { artifact, announcedTo } = result
+  terminal.print(
+    `Published ${artifactText(artifact)}`,
+    `  ${audienceText(artifact.network, terminal)}`,
+    `  ${artifact.cid}`,
+    announcedTo > 0
+      ? `  ${count(announcedTo, 'peer')} notified; fetch it with: agent get ${artifact.name}${artifact.network === 'open' ? ' --network open' : ''}${getFlags}`
+      : '  No peer is connected: peers will learn of it when they connect.',
+  )
+  if (artifact.root !== undefined && terminal.isInteractive)
+    terminal.note('', `To install it on a peer (see agent nix-conf):  nix-store --realise ${artifact.root}`)
+}
+
+function reportFolder(session: Session, result: FolderResult, isInPlace: boolean): void {
+  report(session, result, isInPlace ? ' --follow' : '')
+  if (session.isJson) return
+  session.terminal.print(
+    isInPlace
+      ? `  Serving ${count(result.files, 'file')} in place and watching for changes. Keep this running; Ctrl-C stops it.`
+      : `  Copied ${showSize(result.copiedBytes)} of new data to the agent. To serve the folder in place and publish every change, add --follow.`,
+    ...(result.allSearchable ? [] : ['  There are too many different file names for search to find them all.']),
+  )
+}
+
+async function publish(
+  { client, terminal }: Session,
+  source: Exclude<Source, { kind: 'folder' }>,
+  { name, ...said }: Naming,
+  signal: AbortSignal,
+): Promise<PublishResult> {
   if (source.kind === 'store path') {
     const request = { storePath: source.path, ...said, ...(name !== undefined && { name }) }
     return await client.post<PublishResult>('publish', request, signal)
@@ -77,6 +119,6 @@ async function publish(session: Session, path: string, { name, ...said }: Naming
       progress.show(doneBytes, source.kind === 'store path' ? undefined : source.sizeBytes)
     }
   }
-  const query = { type: source.kind, name: name ?? source.name, ...said }
+  const query = { type: source.kind, name: name ?? source.name, sizeBytes: source.sizeBytes, ...said }
   return await client.upload<PublishResult>('upload', query, shown(source.bytes), signal)
 }

@@ -16,7 +16,7 @@ export function addSearch(line: CommandLine): void {
   const command = line
     .command({
       usage: 'search [words...]',
-      summary: 'find artifacts and images by name, description, kind or publisher',
+      summary: 'find artifacts and images by name, description, file names, kind or publisher',
       details:
         'All words must match, but part of a word is enough, case is ignored, and one typo in a word is forgiven. Without words, lists everything, newest first.',
       examples: [
@@ -67,9 +67,9 @@ export function addShow(line: CommandLine): void {
 }
 
 /** One line about an artifact: `hello (nix, 51 paths, 230 MiB) in home`. */
-export function artifactText({ name, type, pathCount, sizeBytes, network = OPEN }: FetchedArtifact): string {
+export function artifactText({ name, type, pathCount, version, sizeBytes, network = OPEN }: FetchedArtifact): string {
   const paths = pathCount === undefined ? '' : `${count(pathCount, 'path')}, `
-  return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}) in ${network === OPEN ? 'the open network' : printable(network)}`
+  return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}${version === undefined ? '' : `, version ${Number(version)}`}) in ${network === OPEN ? 'the open network' : printable(network)}`
 }
 
 /** Who can see what is published in a network. */
@@ -152,7 +152,7 @@ function holderText(holder: ArtifactDetail['holders'][number], network: string):
   return `${nodeText(holder, network)}${notes.length > 0 ? ` (${notes.join(', ')})` : ''}`
 }
 
-function ageText(issued: string, nowMs: number): string {
+export function ageText(issued: string, nowMs: number): string {
   const seconds = Math.max(0, (nowMs - Date.parse(issued)) / 1_000)
   return Number.isNaN(seconds) ? '-' : showShortDuration(seconds)
 }

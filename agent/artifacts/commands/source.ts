@@ -1,11 +1,10 @@
 /**
- * Interprets the path given to `agent publish`. The agent serves a store path from the Nix store. Files and folders are uploaded to it,
- * because it may run as a user who cannot read them.
+ * Interprets the path given to `agent publish`. The agent serves a store path from the Nix store. The command reads files and folders,
+ * because the agent may run as a user who cannot read them.
  */
 import { createReadStream } from 'node:fs'
 import { realpath, stat } from 'node:fs/promises'
 import { basename, relative, resolve } from 'node:path'
-import { layoutNar } from '../../../protocols/nar/write.ts'
 import { AgentError } from '../../error.ts'
 
 const READ_BYTES = 256 * 1024
@@ -14,8 +13,9 @@ const NAME_LENGTH_MAX = 128
 
 export type Source =
   | { kind: 'store path'; path: string }
+  | { kind: 'folder'; name: string; path: string }
   | {
-      kind: 'file' | 'folder'
+      kind: 'file'
       /** Derived from the path, and reduced to valid characters. */
       name: string
       /** undefined for standard input. */
@@ -39,8 +39,7 @@ export async function sourceOf(path: string, signal: AbortSignal, env = process.
       next: 'Pipe it in instead: agent publish - --name NAME',
     })
   }
-  const layout = await layoutNar(real, signal)
-  return { kind: 'folder', name, sizeBytes: layout.sizeBytes, bytes: layout.read(0, layout.sizeBytes, signal) }
+  return { kind: 'folder', name, path: real }
 }
 
 /** Only a top-level store path counts; anything inside one is an ordinary file or folder. */

@@ -9,7 +9,7 @@ import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { type Database, migrate, transaction } from '../../state/database.ts'
 import { TEMPORARY_PIN } from '../content.ts'
 import { networkOfPin, OPEN_NETWORK_ID } from '../publication-key.ts'
-import { BlobNotes } from './blob-notes.ts'
+import { BlobNotes, FOLDER_MARK } from './blob-notes.ts'
 
 const SCHEMA = [
   `
@@ -93,11 +93,13 @@ export class BlobIndex {
         'SELECT digest, size_bytes AS sizeBytes, used_ms AS usedMs, network AS partialOf FROM content_partials ORDER BY used_ms',
       ),
       rows: db.prepare(`
-        SELECT digest, size_bytes AS sizeBytes, used_ms AS usedMs, network AS partialOf FROM (
+        SELECT digest, sum(size_bytes) AS sizeBytes, max(used_ms) AS usedMs, network AS partialOf,
+          total(bytes) AS servedBytes FROM (
           SELECT digest, size_bytes, used_ms, NULL AS network FROM content_blobs
           UNION ALL SELECT digest, size_bytes, used_ms, network FROM content_partials
         ) LEFT JOIN content_notes USING (digest)
-        ORDER BY CASE :order WHEN 'size' THEN size_bytes WHEN 'served' THEN coalesce(bytes, 0) ELSE used_ms END DESC, digest
+        GROUP BY iif(what LIKE '%${FOLDER_MARK}', what, digest), network, digest IN (SELECT digest FROM content_pins)
+        ORDER BY CASE :order WHEN 'size' THEN sizeBytes WHEN 'served' THEN servedBytes ELSE usedMs END DESC, digest
         LIMIT :limit`),
       fetchedIn: db.prepare('SELECT network FROM content_fetched WHERE digest = ?'),
       addFetched: db.prepare('INSERT OR IGNORE INTO content_fetched VALUES (?, ?)'),
@@ -268,9 +270,9 @@ export class BlobIndex {
     for (; next; next = partials.shift()) yield next
   }
 
-  /** All blobs including partial ones, in descending order. */
-  rows(order: BlobOrder, limit: number): Evictable[] {
-    const rows = this.#sql.rows.all({ order, limit }) as (BlobRow & { partialOf: string | null })[]
+  /** All blobs including partial ones, in descending order. A folder has one row for its pinned blobs and one for the rest. */
+  rows(order: BlobOrder, limit: number): (Evictable & { servedBytes: number })[] {
+    const rows = this.#sql.rows.all({ order, limit }) as (BlobRow & { partialOf: string | null; servedBytes: number })[]
     return rows.map(({ partialOf, ...row }) => ({ ...row, partialOf: partialOf ?? undefined }))
   }
 

@@ -16,6 +16,9 @@ const COUNTED_MAX = 1_000
 /** Enough for any store path or artifact name. */
 const WHAT_LENGTH_MAX = 512
 
+/** Ends the name that all blobs of a folder share. Listings show them as one item. */
+export const FOLDER_MARK = '/'
+
 const SCHEMA = [
   `
   CREATE TABLE content_notes (

@@ -20,7 +20,7 @@ export function addContent(line: CommandLine): void {
       usage: 'content [ref]',
       summary: 'list stored content: why it is kept, since when, and how often it was served',
       details:
-        'Prints a line for each blob (a file, a manifest or a fetched store path) and for each path published from the Nix store. Given a reference (a name, CID, store path or digest), lists only its parts.',
+        'Prints a line for each file, folder, manifest and fetched store path, and for each path published from the Nix store. Given a reference (a name, CID, store path or digest), lists only its parts.',
       examples: [
         ['content', 'largest first'],
         ['content --sort served', 'most requested first'],

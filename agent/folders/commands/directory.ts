@@ -1,0 +1,114 @@
+/**
+ * Access to the files below one directory that never follows a symbolic link, even one that another user swaps in meanwhile. Node has no
+ * openat(), so each step goes through /proc/self/fd. Paths are relative, in the form of protocols/artifact/tree.ts.
+ */
+import { hash } from 'node:crypto'
+import { closeSync, constants, fstatSync, lstatSync, openSync, read, readlinkSync, type Stats } from 'node:fs'
+import { join } from 'node:path'
+import { promisify } from 'node:util'
+import { type Block, blockBytesOf, pathText } from '../../../protocols/artifact/tree.ts'
+import { AgentError } from '../../error.ts'
+
+/** Without O_NONBLOCK, opening a named pipe would hang. */
+const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY
+const ENTERING = READING | constants.O_DIRECTORY
+
+const readAt = promisify(read)
+
+export class Directory implements Disposable {
+  readonly path: string
+  readonly #fd: number
+
+  /** `path` is absolute and contains no links. */
+  constructor(path: string) {
+    this.path = path
+    this.#fd = openSync(path, ENTERING)
+    if (readlinkSync(`/proc/self/fd/${this.#fd}`) === path) return
+    closeSync(this.#fd)
+    throw new AgentError('failed', `${path} now leads to another directory`)
+  }
+
+  [Symbol.dispose](): void {
+    closeSync(this.#fd)
+  }
+
+  /** Calls `work` with a name for the entry, valid during the call. `work` must not follow a link at the entry itself. */
+  at<T>(path: string, work: (name: Buffer) => T): T {
+    const names = path.split('/')
+    let fd = this.#fd
+    const nameOf = (name: string) => Buffer.from(`/proc/self/fd/${fd}/${name}`, 'latin1')
+    try {
+      for (const name of names.slice(0, -1)) {
+        const inner = openSync(nameOf(name), ENTERING)
+        if (fd !== this.#fd) closeSync(fd)
+        fd = inner
+      }
+      return work(nameOf(names.at(-1) || '.'))
+    } catch (error) {
+      throw Object.assign(error as Error, { path: join(this.path, pathText(path)) })
+    } finally {
+      if (fd !== this.#fd) closeSync(fd)
+    }
+  }
+
+  stat(path: string): Stats | undefined {
+    return unlessGone(() => this.at(path, (name) => lstatSync(name, { throwIfNoEntry: false })))
+  }
+
+  target(path: string): string {
+    return this.at(path, (name) => readlinkSync(name, 'latin1'))
+  }
+
+  open(path: string): { fd: number } & Disposable {
+    const fd = this.at(path, (name) => openSync(name, READING))
+    return { fd, [Symbol.dispose]: () => closeSync(fd) }
+  }
+
+  /** The digests of a file's blocks; undefined unless the file matches `stats` throughout. */
+  async hash(path: string, stats: Stats, onBytes: (bytes: number) => void): Promise<string | undefined> {
+    using file = unlessGone(() => this.open(path))
+    if (file === undefined) return undefined
+    const isSame = () => stampOf(fstatSync(file.fd)) === stampOf(stats)
+    const buffer = Buffer.allocUnsafe(Math.min(stats.size, blockBytesOf(stats.size)))
+    const digests: string[] = []
+    for (let offset = 0; offset < stats.size; offset += buffer.byteLength) {
+      const block = buffer.subarray(0, stats.size - offset)
+      if (!isSame() || !(await fill(file.fd, block, offset))) return undefined
+      digests.push(hash('sha256', block))
+      onBytes(block.byteLength)
+    }
+    return isSame() ? digests.join('') : undefined
+  }
+
+  /** Undefined if the file no longer has this block. */
+  async block(path: string, { digest, offset, sizeBytes }: Block): Promise<Uint8Array | undefined> {
+    using file = unlessGone(() => this.open(path))
+    if (file === undefined || !fstatSync(file.fd).isFile()) return undefined
+    const bytes = Buffer.allocUnsafe(sizeBytes)
+    return (await fill(file.fd, bytes, offset)) && hash('sha256', bytes) === digest ? bytes : undefined
+  }
+}
+
+/** Changes whenever the file does. */
+export function stampOf({ ino, size, mtimeMs, ctimeMs }: Stats): string {
+  return `${ino} ${size} ${mtimeMs} ${ctimeMs}`
+}
+
+/** Undefined if the entry was removed, or it or a parent was replaced by another type of entry. */
+export function unlessGone<T>(work: () => T): T | undefined {
+  try {
+    return work()
+  } catch (error) {
+    if (['ENOENT', 'ENOTDIR', 'ELOOP'].includes((error as NodeJS.ErrnoException).code ?? '')) return undefined
+    throw error
+  }
+}
+
+async function fill(fd: number, bytes: Uint8Array, offset: number): Promise<boolean> {
+  for (let at = 0; at < bytes.byteLength; ) {
+    const { bytesRead } = await readAt(fd, bytes, at, bytes.byteLength - at, offset + at)
+    if (bytesRead === 0) return false
+    at += bytesRead
+  }
+  return true
+}

@@ -1,0 +1,298 @@
+/**
+ * Makes a directory match a tree, fetching only the blocks that its files lack.
+ *
+ * Only content that came from the publisher is replaced or deleted, and it is hashed first. Anything else stays, under a new name if it is
+ * in the way. Files are written under a temporary name, synced and renamed, so after a crash each is either the old or the new version.
+ */
+import { hash } from 'node:crypto'
+import * as fs from 'node:fs'
+import { join } from 'node:path'
+import { promisify } from 'node:util'
+import {
+  type Block,
+  blocksOf,
+  type Entry,
+  type FileEntry,
+  parentOf,
+  pathText,
+  type SizedBlob,
+  totalBytesOf,
+} from '../../../protocols/artifact/tree.ts'
+import { type Kept, keptNameOf } from '../../artifacts/commands/place.ts'
+import { showSize } from '../../cli/measures.ts'
+import { AgentError } from '../../error.ts'
+import { type Directory, stampOf, unlessGone } from './directory.ts'
+import { type Content, idOf, type Receipts } from './receipts.ts'
+
+export const PARTIAL_PATTERN = /^\.undernet-[0-9a-f]{16}\.partial$/
+/** Files that wait for the disk while the next ones are written. */
+const SYNCS_AT_ONCE = 32
+
+const fsync = promisify(fs.fsync)
+
+/** Yields the blobs in order, verified. */
+export type ReadBlobs = (blobs: SizedBlob[]) => AsyncGenerator<Uint8Array, void>
+export type Changes = { written: number; removed: number; receivedBytes: number }
+
+/** What is at a path now. Special files, and files that are being written, have no content. */
+type Found = { stats: fs.Stats; content: Content | undefined }
+type Step = { entry: Entry; found: Found | undefined }
+type MirrorInit = {
+  root: Directory
+  entries: readonly Entry[]
+  receipts: Receipts
+  onKept: (kept: Kept) => void
+  signal: AbortSignal
+}
+
+export class Mirror {
+  readonly #init: MirrorInit
+  readonly #root: Directory
+  readonly #umask = process.umask()
+  readonly #edited = new Set<string>()
+  readonly #changes: Changes = { written: 0, removed: 0, receivedBytes: 0 }
+
+  constructor(init: MirrorInit) {
+    this.#init = init
+    this.#root = init.root
+  }
+
+  /** Whether the directory has exactly the tree's content, apart from files that the user added. Changes nothing. */
+  async isCurrent(): Promise<boolean> {
+    const steps = await this.#plan()
+    return steps.length + this.#edited.size === 0 && !this.#obsolete().some((path) => this.#root.stat(path))
+  }
+
+  /** The entries that need to be written. */
+  async #plan(): Promise<Step[]> {
+    const { entries, receipts } = this.#init
+    const steps: Step[] = []
+    for (const entry of entries) {
+      const isUnchanged = entry.type !== 'directory' && receipts.isUnchanged(entry)
+      if (isUnchanged && looksLike(entry, this.#root.stat(entry.path))) continue
+      const found = await this.#find(entry.path)
+      if (found?.content && idOf(found.content) === idOf(entry)) continue
+      if (found && isUnchanged) this.#edited.add(entry.path)
+      else steps.push({ entry, found })
+    }
+    return steps
+  }
+
+  /** The caller finishes the receipts afterwards. Deletions come last, unless they make way for something. */
+  async update(read: ReadBlobs): Promise<Changes> {
+    const { entries, receipts } = this.#init
+    for (const path of receipts.paths()) if (receipts.isPending(path)) this.#unlink(partialOf(path))
+    const steps = await this.#plan()
+    for (const path of this.#edited) this.#init.onKept({ path: pathText(path) })
+    this.#checkRoom(steps)
+    receipts.begin(steps.map(({ entry }) => entry))
+    const replaced = new Set(steps.map(({ entry }) => entry.path))
+    const isInTheWay = (path: string): boolean => path !== '' && (replaced.has(path) || isInTheWay(parentOf(path)))
+    const obsolete = this.#obsolete()
+
+    for (const path of obsolete) if (isInTheWay(path)) await this.#remove(path)
+    for (const { entry, found } of steps) {
+      if (entry.type === 'file') continue
+      if (this.#makeWay(entry.path, found)) this.#unlink(entry.path)
+      this.#root.at(entry.path, (name) => {
+        if (entry.type === 'link') fs.symlinkSync(Buffer.from(entry.target, 'latin1'), name)
+        else fs.mkdirSync(name, this.#modeOf(entry, undefined))
+      })
+      this.#changes.written++
+    }
+    await this.#writeFiles(steps, read)
+    for (const path of obsolete) if (!isInTheWay(path)) await this.#remove(path)
+    for (const entry of entries) if (!this.#edited.has(entry.path)) this.#setAttributes(entry)
+    return this.#changes
+  }
+
+  /** What the publisher has deleted, each directory after its contents. */
+  #obsolete(): string[] {
+    const listed = new Set(this.#init.entries.map(({ path }) => path))
+    const paths = this.#init.receipts.paths().filter((path) => !listed.has(path))
+    return paths.sort().reverse()
+  }
+
+  async #find(path: string): Promise<Found | undefined> {
+    const stats = this.#root.stat(path)
+    if (stats === undefined) return undefined
+    if (stats.isDirectory()) return { stats, content: { type: 'directory' } }
+    if (stats.isSymbolicLink()) return { stats, content: { type: 'link', target: this.#root.target(path) } }
+    const { signal } = this.#init
+    const blocks = stats.isFile() ? await this.#root.hash(path, stats, () => signal.throwIfAborted()) : undefined
+    return { stats, content: blocks === undefined ? undefined : { type: 'file', blocks } }
+  }
+
+  #checkRoom(steps: readonly Step[]): void {
+    const { bavail, bsize, blocks } = fs.statfsSync(this.#root.path)
+    let neededBytes = 0
+    for (const { entry, found } of steps)
+      if (entry.type === 'file') neededBytes += entry.sizeBytes - (found?.stats.size ?? 0)
+    // Some file systems report no size.
+    if (blocks === 0 || neededBytes <= bavail * bsize) return
+    throw new AgentError(
+      'limit',
+      `the folder needs ${showSize(neededBytes)}, but only ${showSize(bavail * bsize)} is free`,
+      {
+        next: 'Free some space, or choose another disk with --to.',
+      },
+    )
+  }
+
+  /** Oldest first: a file that keeps changing may no longer be available, and must not hold up the others. */
+  async #writeFiles(steps: readonly Step[], read: ReadBlobs): Promise<void> {
+    const files = steps
+      .flatMap(({ entry, found }) => (entry.type === 'file' ? { entry, found, local: blocksIn(found) } : []))
+      .sort((a, b) => a.entry.mtimeMs - b.entry.mtimeMs)
+    const missing = files.flatMap(({ entry, local }) => blocksOf(entry).filter(({ digest }) => !local.has(digest)))
+    this.#changes.receivedBytes = totalBytesOf(missing)
+    const fetched = read(missing)
+    const finishing: Promise<void>[] = []
+    const failed = new AbortController()
+    try {
+      for (const { entry, found, local } of files) {
+        const fd = await this.#writePartial(entry, async ({ digest }) => {
+          const block = local.get(digest)
+          return block ? await this.#root.block(entry.path, block) : ((await fetched.next()).value ?? undefined)
+        })
+        finishing.push(this.#finish(fd, entry, found).catch((error) => failed.abort(error)))
+        if (finishing.length >= SYNCS_AT_ONCE) await finishing.shift()
+        failed.signal.throwIfAborted()
+      }
+    } finally {
+      await Promise.all(finishing)
+      await fetched.return()
+    }
+    failed.signal.throwIfAborted()
+  }
+
+  async #writePartial(entry: FileEntry, bytesOf: (block: Block) => Promise<Uint8Array | undefined>): Promise<number> {
+    const partial = partialOf(entry.path)
+    this.#unlink(partial)
+    const fd = this.#root.at(partial, (name) => fs.openSync(name, 'wx', 0o600))
+    try {
+      for (const block of blocksOf(entry)) {
+        this.#init.signal.throwIfAborted()
+        const bytes = await bytesOf(block)
+        if (bytes?.byteLength !== block.sizeBytes) {
+          const next = 'Run the command again.'
+          throw new AgentError('failed', `${pathText(entry.path)} changed while it was being updated`, { next })
+        }
+        fs.writeFileSync(fd, bytes)
+      }
+      return fd
+    } catch (error) {
+      fs.closeSync(fd)
+      this.#unlink(partial)
+      throw error
+    }
+  }
+
+  async #finish(fd: number, entry: FileEntry, found: Found | undefined): Promise<void> {
+    try {
+      ifSupported(() => fs.fchmodSync(fd, this.#modeOf(entry, found?.stats.isFile() ? found.stats : undefined)))
+      ifSupported(() => fs.futimesSync(fd, new Date(), timeOf(entry)))
+      await fsync(fd)
+    } finally {
+      fs.closeSync(fd)
+    }
+    this.#makeWay(entry.path, found)
+    this.#rename(partialOf(entry.path), entry.path)
+    this.#changes.written++
+  }
+
+  /** Frees a path, unless it holds a file or link that may be replaced, in which case this returns true. */
+  #makeWay(path: string, found: Found | undefined): boolean {
+    const stats = this.#root.stat(path)
+    if (stats === undefined || (stats.isDirectory() && this.#removeIfEmpty(path))) return false
+    if (!stats.isDirectory() && this.#isReplaceable(path, found)) return true
+    const movedTo = keptNameOf(path, (other) => this.#root.stat(other) !== undefined)
+    this.#rename(path, movedTo)
+    this.#init.onKept({ path: pathText(path), movedTo: pathText(movedTo) })
+    return false
+  }
+
+  /** Whether it came from the publisher, and has not been touched since it was hashed. */
+  #isReplaceable(path: string, found: Found | undefined): boolean {
+    const stats = this.#root.stat(path)
+    if (found === undefined || stats === undefined) return false
+    return stampOf(stats) === stampOf(found.stats) && this.#init.receipts.covers(path, found.content)
+  }
+
+  async #remove(path: string): Promise<void> {
+    const found = await this.#find(path)
+    if (found === undefined) return
+    if (found.stats.isDirectory()) {
+      if (this.#removeIfEmpty(path)) this.#changes.removed++
+    } else if (this.#isReplaceable(path, found)) {
+      this.#unlink(path)
+      this.#changes.removed++
+    } else this.#init.onKept({ path: pathText(path) })
+  }
+
+  #setAttributes(entry: Entry): void {
+    const stats = this.#root.stat(entry.path)
+    if (stats === undefined) return
+    if (Math.floor(stats.mtimeMs) !== entry.mtimeMs)
+      ifSupported(() => this.#root.at(entry.path, (name) => fs.lutimesSync(name, stats.atime, timeOf(entry))))
+    if (entry.type === 'link' || stats.isSymbolicLink() || this.#modeOf(entry, stats) === (stats.mode & 0o777)) return
+    using opened = this.#root.open(entry.path)
+    ifSupported(() => fs.fchmodSync(opened.fd, this.#modeOf(entry, stats)))
+  }
+
+  /** Existing permissions are widened only when the publisher changes them. The owner keeps what the next update needs. */
+  #modeOf({ type, path, mode }: Exclude<Entry, { type: 'link' }>, existing: fs.Stats | undefined): number {
+    const needed = type === 'directory' ? 0o700 : 0o400
+    const wanted = (mode & 0o777 & ~this.#umask) | needed
+    const before = this.#init.receipts.modeOf(path)
+    if (existing === undefined) return wanted
+    if (before === undefined) return wanted & (existing.mode | 0o700)
+    return before === mode ? existing.mode & 0o777 : wanted
+  }
+
+  #rename(from: string, to: string): void {
+    this.#root.at(to, (target) => this.#root.at(from, (source) => fs.renameSync(source, target)))
+  }
+
+  #unlink(path: string): void {
+    if (this.#root.stat(path)?.isDirectory() === false) unlessGone(() => this.#root.at(path, fs.unlinkSync))
+  }
+
+  #removeIfEmpty(path: string): boolean {
+    try {
+      this.#root.at(path, (name) => fs.rmdirSync(name))
+      return true
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === 'ENOTEMPTY') return false
+      throw error
+    }
+  }
+}
+
+function looksLike(entry: Entry, stats: fs.Stats | undefined): boolean {
+  if (entry.type !== 'file' || !stats?.isFile()) return false
+  return stats.size === entry.sizeBytes && Math.floor(stats.mtimeMs) === entry.mtimeMs
+}
+
+function blocksIn(found: Found | undefined): Map<string, Block> {
+  const blocks = found?.content?.type === 'file' ? blocksOf({ ...found.content, sizeBytes: found.stats.size }) : []
+  return new Map(blocks.map((block) => [block.digest, block]))
+}
+
+function partialOf(path: string): string {
+  return join(parentOf(path), `.undernet-${hash('sha256', path).slice(0, 16)}.partial`)
+}
+
+/** Seconds, as text because Node takes a negative number to mean now. Half a microsecond keeps a fraction from rounding down. */
+function timeOf({ mtimeMs }: Entry): string {
+  return String((mtimeMs % 1_000 === 0 ? mtimeMs : mtimeMs + 0.0005) / 1_000)
+}
+
+/** Some file systems, such as FAT, have no permissions, and only an entry's owner may set its attributes. */
+function ifSupported(work: () => void): void {
+  try {
+    work()
+  } catch (error) {
+    if (!['EPERM', 'ENOTSUP'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
+  }
+}

@@ -1,0 +1,125 @@
+/**
+ * `agent publish` for a folder. The command reads the files, because the agent may run as a user who cannot. The agent therefore needs a
+ * copy, unless the command keeps running (--follow) and supplies blocks as peers request them.
+ */
+import { statSync } from 'node:fs'
+import { setTimeout as delay } from 'node:timers/promises'
+import { pathText } from '../../../protocols/artifact/tree.ts'
+import type { Session } from '../../cli/command-line.ts'
+import { Progress } from '../../cli/progress.ts'
+import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import type { FolderEvent, FolderResult } from '../api.ts'
+import { Directory } from './directory.ts'
+import { Retries } from './retries.ts'
+import { Hashes, listFolder } from './scan.ts'
+import { Supplier } from './supplier.ts'
+import { Watcher } from './watcher.ts'
+
+type Naming = { name: string; description?: string; network?: string }
+type OnVersion = (result: FolderResult, isFirst: boolean) => void
+
+export class Publisher {
+  readonly #session: Session
+  readonly #folder: string
+  readonly #device: number
+  readonly #naming: Naming
+  readonly #hashes: Hashes
+  readonly #retries: Retries
+  #skipped = new Set<string>()
+  #published: string | undefined
+
+  /** `folder` is absolute and contains no links. */
+  constructor(session: Session, folder: string, naming: Naming) {
+    this.#session = session
+    this.#folder = folder
+    this.#device = statSync(folder).dev
+    this.#naming = { ...naming }
+    this.#hashes = new Hashes(folder)
+    this.#retries = new Retries(session.terminal)
+  }
+
+  async copy(signal: AbortSignal): Promise<FolderResult> {
+    const { entries, changing } = await this.#scan(signal)
+    if (changing[0] !== undefined) {
+      throw new AgentError('failed', `${pathText(changing[0])} changed while it was being read`, {
+        next: 'Run the command again, or add --follow to keep publishing changes.',
+      })
+    }
+    using supplier = new Supplier(this.#folder, signal)
+    const source = await supplier.connect(this.#session.client)
+    return await this.#publish({ source, manifest: supplier.offer(entries), inPlace: false }, supplier.closed)
+  }
+
+  /** Runs until interrupted, or until the name is unpublished or reused. Once started, it outlasts restarts of the agent. */
+  async follow(onVersion: OnVersion, signal: AbortSignal): Promise<never> {
+    for (;;) {
+      try {
+        await this.#serve(onVersion, signal)
+      } catch (error) {
+        const isOver = signal.aborted || (error instanceof AgentError && error.code === 'taken')
+        if (isOver || this.#published === undefined) throw error
+        await delay(this.#retries.failed(error), undefined, { signal })
+      }
+    }
+  }
+
+  /** Publishes every change while the connection lasts. If one cannot be published, the previous version is still served. */
+  async #serve(onVersion: OnVersion, signal: AbortSignal): Promise<never> {
+    using supplier = new Supplier(this.#folder, signal)
+    const source = await supplier.connect(this.#session.client)
+    for (let served: string | undefined; ; ) {
+      using watcher = new Watcher()
+      let retryMs: number | undefined
+      try {
+        const manifest = supplier.offer((await this.#scan(supplier.closed, watcher)).entries)
+        if (manifest !== served) {
+          const result = await this.#publish({ source, manifest, inPlace: true }, supplier.closed)
+          if (manifest !== this.#published) onVersion(result, this.#published === undefined)
+          served = manifest
+          this.#published = manifest
+        }
+        this.#retries.succeeded()
+      } catch (error) {
+        supplier.closed.throwIfAborted()
+        if (this.#published === undefined) throw error
+        retryMs = this.#retries.failed(error)
+      }
+      await watcher.settled(supplier.closed, retryMs)
+    }
+  }
+
+  async #scan(signal: AbortSignal, watcher?: Watcher) {
+    const { client, terminal } = this.#session
+    using root = new Directory(this.#folder)
+    const listing = await listFolder(root, watcher?.add)
+    // A bare mount point would empty every mirror.
+    if (listing.found.length === 1 && root.stat('')?.dev !== this.#device)
+      throw new AgentError('failed', `the disk at ${this.#folder} is no longer mounted`)
+    for (const { path, why } of listing.skipped)
+      if (!this.#skipped.has(path)) terminal.note(`Skipped ${printable(pathText(path))}: ${why}.`)
+    this.#skipped = new Set(listing.skipped.map(({ path }) => path))
+    if (this.#published === undefined) {
+      const request = { ...this.#naming, copyBytes: watcher ? 0 : listing.sizeBytes }
+      // Later versions go to the same network, even if the default changes.
+      this.#naming.network = (await client.post<{ network: string }>('folders/check', request)).network
+    }
+    using progress = new Progress(terminal.progressOutput, `Reading ${this.#naming.name}`)
+    let doneBytes = 0
+    return await this.#hashes.entriesOf(root, listing, (bytes) => {
+      signal.throwIfAborted()
+      doneBytes += bytes
+      progress.show(doneBytes, listing.sizeBytes)
+    })
+  }
+
+  async #publish(what: { source: string; manifest: string; inPlace: boolean }, signal: AbortSignal) {
+    const { client, terminal } = this.#session
+    using progress = new Progress(terminal.progressOutput, `Copying ${this.#naming.name}`)
+    for await (const event of client.events<FolderEvent>('folders', { ...this.#naming, ...what }, signal)) {
+      if (event.type === 'progress') progress.show(event.doneBytes, event.totalBytes)
+      else if (event.type === 'done') return event.result
+    }
+    throw new Error('unreachable: the client throws on a truncated response')
+  }
+}

@@ -1,0 +1,81 @@
+/**
+ * Records what `agent get` has put into a folder, which is how an update tells the publisher's files from the user's. An update is recorded
+ * before it starts as well as after it ends, so both the old and the new files are recognised after a crash.
+ */
+import { hash } from 'node:crypto'
+import type { Entry } from '../../../protocols/artifact/tree.ts'
+import { Notes } from './notes.ts'
+
+/** Contents remembered per path across failed updates. One that is forgotten counts as the user's, and is kept. */
+const PENDING_MAX = 16
+
+/** `content` and `mode` are from the last complete update, and `pending` from unfinished ones. */
+type Receipt = { content?: string; mode?: number; pending?: string[] }
+
+export type Content = { type: 'directory' } | { type: 'link'; target: string } | { type: 'file'; blocks: string }
+
+export class Receipts {
+  readonly #notes: Notes<{ origin: string; receipts: [string, Receipt][] }>
+  readonly #origin: string
+  #receipts = new Map<string, Receipt>()
+
+  /** Starts empty. `origin` identifies the publisher, so that one cannot delete what another has sent. */
+  constructor(folder: string, origin: string) {
+    this.#notes = new Notes('received', folder)
+    this.#origin = origin
+  }
+
+  load(): void {
+    const saved = this.#notes.read()
+    if (saved?.origin === this.#origin) this.#receipts = new Map(saved.receipts)
+  }
+
+  paths(): string[] {
+    return [...this.#receipts.keys()]
+  }
+
+  isPending(path: string): boolean {
+    return this.#receipts.get(path)?.pending !== undefined
+  }
+
+  modeOf(path: string): number | undefined {
+    return this.#receipts.get(path)?.mode
+  }
+
+  /** Whether the publisher has left the entry's content alone since the last complete update. */
+  isUnchanged(entry: Entry): boolean {
+    return !this.isPending(entry.path) && this.#receipts.get(entry.path)?.content === idOf(entry)
+  }
+
+  /** Whether this content came from the publisher. */
+  covers(path: string, found: Content | undefined): boolean {
+    const { content, pending = [] } = this.#receipts.get(path) ?? {}
+    return found !== undefined && [content, ...pending].includes(idOf(found))
+  }
+
+  begin(entries: readonly Entry[]): void {
+    for (const entry of entries) {
+      const receipt = this.#receipts.get(entry.path)
+      const pending = [...new Set([idOf(entry), ...(receipt?.pending ?? [])])].slice(0, PENDING_MAX)
+      this.#receipts.set(entry.path, { ...receipt, pending })
+    }
+    if (entries.length > 0) this.#save()
+  }
+
+  /** Returns false if the receipts could not be saved. */
+  finish(entries: readonly Entry[]): boolean {
+    this.#receipts = new Map(
+      entries.map((entry) => [entry.path, { content: idOf(entry), ...('mode' in entry && { mode: entry.mode }) }]),
+    )
+    return this.#save()
+  }
+
+  #save(): boolean {
+    return this.#notes.write({ origin: this.#origin, receipts: [...this.#receipts] })
+  }
+}
+
+export function idOf(content: Content): string {
+  if (content.type === 'directory') return content.type
+  return hash('sha256', `${content.type} ${content.type === 'file' ? content.blocks : content.target}`, 'base64')
+}

@@ -1,0 +1,176 @@
+/** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
+import { hash, randomBytes } from 'node:crypto'
+import { once } from 'node:events'
+import { lstatSync, mkdirSync, realpathSync, renameSync, rmSync } from 'node:fs'
+import { createServer } from 'node:net'
+import { basename, dirname, join } from 'node:path'
+import { CID } from 'multiformats/cid'
+import { blobOf, decodeManifest } from '../../../protocols/artifact/artifact.ts'
+import {
+  BLOCK_BYTES_MAX,
+  decodeTree,
+  type Entry,
+  filesOf,
+  type SizedBlob,
+  totalBytesOf,
+} from '../../../protocols/artifact/tree.ts'
+import { WireError } from '../../../protocols/error.ts'
+import type { Client } from '../../api/client.ts'
+import type { ArtifactPart, FetchedArtifact } from '../../artifacts/api.ts'
+import { type Kept, type Placed, pathOf, taken } from '../../artifacts/commands/place.ts'
+import type { Session } from '../../cli/command-line.ts'
+import { Progress } from '../../cli/progress.ts'
+import { AgentError } from '../../error.ts'
+import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
+import { ByteReader } from '../byte-reader.ts'
+import { Directory } from './directory.ts'
+import { type Changes, Mirror, type ReadBlobs } from './mirror.ts'
+import { Receipts } from './receipts.ts'
+
+/** Keeps the network busy while a batch is being written. */
+const BATCHES_AT_ONCE = 3
+
+type Receiving = { to: string; update: boolean; onKept: (kept: Kept) => void; signal: AbortSignal }
+
+/** Without `update`, the folder appears complete or not at all. `changes` is set if an existing folder was updated. */
+export async function receiveFolder(
+  session: Session,
+  artifact: FetchedArtifact,
+  manifest: ArtifactPart,
+  { to, update, onKept, signal }: Receiving,
+): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
+  const path = pathOf(manifest, { name: artifact.name, directory: to })
+  const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal)
+  const entries = await readEntries(artifact, manifest, read)
+  mkdirSync(dirname(path), { recursive: true })
+  const folder = join(realpathSync(dirname(path)), basename(path))
+  await using _lock = await lock(folder)
+  const existing = lstatSync(folder, { throwIfNoEntry: false })
+  if (existing?.isDirectory() === false) throw taken(path)
+  const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
+  if (existing) receipts.load()
+  const sizeBytes = totalBytesOf(filesOf(entries))
+
+  const target =
+    existing || update ? folder : join(dirname(folder), `.undernet-${randomBytes(8).toString('hex')}.partial`)
+  if (!existing) mkdirSync(target, entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700)
+  try {
+    using root = new Directory(target)
+    const mirror = new Mirror({ root, entries, receipts, onKept, signal })
+    if (existing && !update) {
+      if (await mirror.isCurrent()) return { path, sizeBytes, isNew: false }
+      throw taken(path, { canUpdate: true })
+    }
+    const changes = await mirror.update(read)
+    if (target !== folder) renameSync(target, folder)
+    if (!receipts.finish(entries) && update)
+      session.terminal.note(
+        'Cannot write to ~/.cache, so the next update will keep old files as if they were yours. Set XDG_CACHE_HOME to a directory that you own.',
+      )
+    return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
+  } finally {
+    if (target !== folder) rmSync(target, { recursive: true, force: true })
+  }
+}
+
+async function readEntries(
+  { cid, name }: FetchedArtifact,
+  { sizeBytes }: ArtifactPart,
+  read: ReadBlobs,
+): Promise<Entry[]> {
+  try {
+    if (!(sizeBytes <= BLOCK_BYTES_MAX)) throw new WireError('too-large', 'its manifest is too large')
+    const { digest } = blobOf(CID.parse(cid))
+    const manifest = decodeManifest(Buffer.concat(await Array.fromAsync(read([{ digest, sizeBytes }]))))
+    if (manifest.type !== 'tree') throw new WireError('malformed', 'its manifest is not a tree')
+    return await decodeTree(manifest, read)
+  } catch (cause) {
+    if (!(cause instanceof WireError)) throw cause
+    throw new AgentError('corrupt', `${name} is not a valid folder: ${cause.message}`, {
+      cause,
+      next: 'Nothing was written.',
+    })
+  }
+}
+
+async function* readBlobs(
+  { client, terminal }: Session,
+  { cid, name, network, publisher }: FetchedArtifact,
+  blobs: readonly SizedBlob[],
+  signal: AbortSignal,
+): AsyncGenerator<Uint8Array, void> {
+  using progress = new Progress(terminal.progressOutput, `Fetching ${name}`)
+  const ended = new AbortController()
+  const both = AbortSignal.any([signal, ended.signal])
+  const origin = { cid, name, ...(network && { network }), ...(publisher && { publisher: publisher.peerId }) }
+  const totalBytes = totalBytesOf(blobs)
+  const waiting = batchesOf(blobs)
+  const running: Promise<Uint8Array[]>[] = []
+  let [doneBytes, moreBytes] = [0, totalBytes]
+  try {
+    while (waiting.length + running.length > 0) {
+      for (const batch of waiting.splice(0, BATCHES_AT_ONCE - running.length)) {
+        moreBytes -= totalBytesOf(batch)
+        const reading = readBatch(client, { ...origin, blobs: batch, moreBytes }, both)
+        // A failure is thrown when the batch's turn comes.
+        reading.catch(() => undefined)
+        running.push(reading)
+      }
+      for (const bytes of (await running.shift()) ?? []) {
+        doneBytes += bytes.byteLength
+        progress.show(doneBytes, totalBytes)
+        yield bytes
+      }
+    }
+  } catch (cause) {
+    if (!(cause instanceof AgentError) || cause.code !== 'not-found') throw cause
+    throw new AgentError('not-found', `no reachable machine has all of this version of ${name}`, {
+      cause,
+      next: `Check \`agent status\` on ${publisher?.name ?? 'its publisher'}. A folder that is served in place is available there only in its latest version, and only while \`agent publish --follow\` runs.`,
+    })
+  } finally {
+    ended.abort()
+  }
+}
+
+async function readBatch(client: Client, request: BatchRequest, signal: AbortSignal): Promise<Uint8Array[]> {
+  const reader = new ByteReader(client.download('folders/blobs', signal, request))
+  const blobs: Uint8Array[] = []
+  for (const { digest, sizeBytes } of request.blobs) {
+    const bytes = await reader.read(sizeBytes)
+    if (bytes === undefined || hash('sha256', bytes) !== digest) {
+      throw new AgentError('corrupt', 'the data that the agent sent does not match its digest', {
+        next: 'Clear its cache with `agent gc --all`, and run the command again.',
+      })
+    }
+    blobs.push(bytes)
+  }
+  // Reaching the end closes the connection.
+  await reader.read(1)
+  return blobs
+}
+
+function batchesOf(blobs: readonly SizedBlob[]): SizedBlob[][] {
+  const batches: SizedBlob[][] = []
+  for (const { digest, sizeBytes } of blobs) {
+    const last = batches.at(-1)
+    if (last && last.length < BATCH_BLOBS_MAX && totalBytesOf(last) + sizeBytes <= BATCH_BYTES_MAX)
+      last.push({ digest, sizeBytes })
+    else batches.push([{ digest, sizeBytes }])
+  }
+  return batches
+}
+
+/** An abstract socket, which the kernel releases even after kill -9. */
+async function lock(folder: string): Promise<AsyncDisposable> {
+  const server = createServer((socket) => socket.destroy())
+  try {
+    await once(server.listen(`\0undernet-get-${hash('sha256', folder)}`), 'listening')
+    return server
+  } catch (cause) {
+    throw new AgentError('taken', `another \`agent get\` is writing to ${folder}`, {
+      cause,
+      next: 'Wait for it to finish.',
+    })
+  }
+}

@@ -1,0 +1,31 @@
+/** Keeps a command with --follow going through failures: reports each problem once, and tells how long to wait. */
+import { explained } from '../../cli/explained.ts'
+import type { Terminal } from '../../cli/terminal.ts'
+import { printable } from '../../printable.ts'
+
+const WAIT_MS_MIN = 500
+const WAIT_MS_MAX = 15_000
+
+export class Retries {
+  readonly #terminal: Terminal
+  #reported: string | undefined
+  #failures = 0
+
+  constructor(terminal: Terminal) {
+    this.#terminal = terminal
+  }
+
+  /** Returns the milliseconds to wait before the next attempt. */
+  failed(error: unknown): number {
+    const { message } = explained(error)
+    if (message !== this.#reported) this.#terminal.note(`Paused, will keep trying: ${printable(message)}`)
+    this.#reported = message
+    return Math.min(WAIT_MS_MAX, WAIT_MS_MIN * 2 ** this.#failures++)
+  }
+
+  succeeded(): void {
+    if (this.#failures > 0) this.#terminal.note('Resumed.')
+    this.#reported = undefined
+    this.#failures = 0
+  }
+}

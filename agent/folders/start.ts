@@ -1,0 +1,62 @@
+/** Folders: publishing them from a client that reads the files, and fetching their blocks for a client that writes them. */
+import { type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
+import type { BlobSource, FetchOptions } from '../content/content.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import type { Content } from '../content/start.ts'
+import { FOLDER_MARK } from '../content/store/blob-notes.ts'
+import type { Context } from '../context.ts'
+import { AgentError } from '../error.ts'
+import type { Part } from '../part.ts'
+import { type BatchRequest, folderRoutes } from './api.ts'
+import { Folders, type FoldersDeps } from './folders.ts'
+
+export function startFolders({ db }: Context, deps: FoldersDeps): Part {
+  const folders = new Folders(db, deps)
+  return {
+    routes: folderRoutes(folders, (request, signal) => fetchBatch(request, deps, signal)),
+    warnings: () => folders.warnings(),
+    forget: (network) => folders.forget(network),
+  }
+}
+
+/** Nothing is pinned, so a folder may be larger than the quota. */
+async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: AbortSignal): Promise<Uint8Array[]> {
+  const { networks, content, catalog } = deps
+  const { cid, name, publisher, blobs } = request
+  const network = networks.idOf(request.network) ?? OPEN_NETWORK_ID
+  const likely = [...(publisher === undefined ? [] : [publisher]), ...catalog.catalogs.holders(cid, network)]
+  const moreBytes = request.moreBytes + totalBytesOf(blobs)
+  const read = async ({ digest, sizeBytes }: SizedBlob) => {
+    const sources = () => networks.get(network)?.sources(cid, likely, signal) ?? []
+    const source =
+      (await content.holdings.open(digest)) ??
+      (await fetchBlob(content, digest, name, () => ({ network, sizeBytes, moreBytes, signal, sources: sources() })))
+    try {
+      if (source?.sizeBytes === sizeBytes) return await Array.fromAsync(source.read(0, sizeBytes, signal))
+      throw new AgentError('corrupt', `the block ${digest} does not have the size that the folder lists`)
+    } finally {
+      await source?.close?.()
+    }
+  }
+  return (await Promise.all(blobs.map(read))).flat()
+}
+
+/** Caches the blob if there is room, which lets this node serve it too. */
+async function fetchBlob(
+  { blobs, fetcher, passThrough }: Content,
+  digest: string,
+  name: string,
+  options: () => FetchOptions,
+): Promise<BlobSource | undefined> {
+  const release = blobs.hold(digest)
+  try {
+    await fetcher.fetch(digest, options())
+    blobs.index.notes.name(digest, name + FOLDER_MARK)
+    return await blobs.open(digest)
+  } catch (error) {
+    if (error instanceof AgentError && error.code === 'limit') return await passThrough.open(digest, options())
+    throw error
+  } finally {
+    release()
+  }
+}

@@ -1,0 +1,142 @@
+/** Updates of a real directory by arbitrary trees, with local changes, planted links and failures in between. */
+import { hash } from 'node:crypto'
+import * as fs from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import fc from 'fast-check'
+import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import { Directory, unlessGone } from '../../../agent/folders/commands/directory.ts'
+import { Mirror } from '../../../agent/folders/commands/mirror.ts'
+import { Receipts } from '../../../agent/folders/commands/receipts.ts'
+import { listFolder } from '../../../agent/folders/commands/scan.ts'
+import { type Entry, parentOf } from '../../../protocols/artifact/tree.ts'
+
+const top = fs.realpathSync(fs.mkdtempSync(join(tmpdir(), 'undernet-mirror-')))
+const outside = join(top, 'outside')
+beforeAll(() => {
+  vi.stubEnv('XDG_CACHE_HOME', top)
+  fs.mkdirSync(outside)
+  fs.writeFileSync(join(outside, 'a'), 'one')
+})
+afterAll(() => {
+  vi.unstubAllEnvs()
+  fs.rmSync(top, { recursive: true })
+})
+
+const PATHS = ['a', 'a.local-1', 'a/a', 'a/a/a', 'a/b', '\xff']
+const TEXTS = ['one', 'two', 'six']
+const BROKEN = new Error('the transfer broke')
+
+/** `kinds` has one word for each of PATHS; any other than those below is a file's text. */
+function treeOf(kinds: string[]): Entry[] {
+  const entries: Entry[] = [{ type: 'directory', path: '', mode: 0o755, mtimeMs: 0 }]
+  for (const [at, path] of PATHS.entries()) {
+    const kind = kinds[at] ?? 'none'
+    if (kind === 'none' || !entries.some((one) => one.type === 'directory' && one.path === parentOf(path))) continue
+    if (kind === 'directory') entries.push({ type: kind, path, mode: 0, mtimeMs: -1_001 })
+    else if (kind === 'link') entries.push({ type: kind, path, target: outside, mtimeMs: 1 })
+    else
+      entries.push({
+        type: 'file',
+        path,
+        mode: 0o777,
+        mtimeMs: 1_700_000_000_123,
+        sizeBytes: 3,
+        blocks: hash('sha256', kind),
+      })
+  }
+  return entries
+}
+
+const tree = fc
+  .array(fc.constantFrom('none', 'directory', 'directory', 'link', ...TEXTS), { minLength: 6, maxLength: 6 })
+  .map(treeOf)
+const round = fc.record({ entries: tree, blocks: fc.nat(3), path: fc.constantFrom(...PATHS), isLate: fc.boolean() })
+
+async function update(root: Directory, entries: Entry[], onBlock = () => {}, origin = 'nas'): Promise<void> {
+  const receipts = new Receipts(root.path, origin)
+  receipts.load()
+  const mirror = new Mirror({ root, entries, receipts, onKept() {}, signal: new AbortController().signal })
+  try {
+    await mirror.update(async function* (blobs) {
+      for (const { digest } of blobs) {
+        onBlock()
+        yield Buffer.from(TEXTS.find((text) => hash('sha256', text) === digest) ?? '')
+      }
+    })
+    receipts.finish(entries)
+  } catch (error) {
+    if (error !== BROKEN) throw error
+  }
+}
+
+const fresh = () => new Directory(fs.mkdtempSync(join(top, 'copy-')))
+const outsideTimes = () => [outside, join(outside, 'a')].map((path) => fs.statSync(path).ctimeMs)
+
+async function textsIn(root: Directory): Promise<string[]> {
+  const files = (await listFolder(root)).found.filter(({ stats }) => stats.isFile())
+  return files.map(({ path }) => root.at(path, (name) => fs.readFileSync(name, 'utf8')))
+}
+
+describe('a mirror', () => {
+  it('ends up as the last tree whatever failed before, and touches nothing outside', async () => {
+    const before = outsideTimes()
+    const property = fc.asyncProperty(fc.array(round, { maxLength: 3 }), tree, async (rounds, last) => {
+      using root = fresh()
+      for (let { entries, blocks } of rounds) {
+        await update(root, entries, () => {
+          if (blocks-- === 0) throw BROKEN
+        })
+      }
+      await update(root, last)
+      const { found } = await listFolder(root)
+      expect(found.map(({ path, stats }) => [path, Math.floor(stats.mtimeMs)])).toEqual(
+        last.map(({ path, mtimeMs }) => [path, mtimeMs]),
+      )
+      expect((await textsIn(root)).map((text) => hash('sha256', text))).toEqual(
+        last.flatMap((entry) => (entry.type === 'file' ? entry.blocks : [])),
+      )
+      expect(outsideTimes()).toEqual(before)
+    })
+    await fc.assert(property, { numRuns: 40 })
+  })
+
+  it('never loses what the user wrote, before or during an update', async () => {
+    const property = fc.asyncProperty(fc.array(round, { minLength: 2, maxLength: 4 }), async (rounds) => {
+      using root = fresh()
+      const written: string[] = []
+      for (const { entries, path, isLate } of rounds) {
+        const edit = () =>
+          unlessGone(() => {
+            if (root.stat(path)?.isFile() === false) return
+            root.at(path, (name) => fs.appendFileSync(name, `<${written.length}>`))
+            written.push(`<${written.length}>`)
+          })
+        if (!isLate) edit()
+        await update(root, entries, isLate ? edit : undefined)
+      }
+      const all = (await textsIn(root)).join()
+      for (const text of written) expect(all).toContain(text)
+    })
+    await fc.assert(property, { numRuns: 40 })
+  })
+
+  it('does not follow a link that replaces a directory during an update', async () => {
+    using root = fresh()
+    const before = outsideTimes()
+    const swap = () => {
+      fs.renameSync(join(root.path, 'a'), join(root.path, 'moved'))
+      fs.symlinkSync(outside, join(root.path, 'a'))
+    }
+    await expect(update(root, treeOf(['directory', 'none', 'two']), swap)).rejects.toThrow('ENOTDIR')
+    expect(outsideTimes()).toEqual(before)
+    expect(await root.block('a/a', { digest: hash('sha256', 'one'), offset: 0, sizeBytes: 3 })).toBeUndefined()
+  })
+
+  it('does not let one publisher delete the files of another', async () => {
+    using root = fresh()
+    await update(root, treeOf(['one']))
+    await update(root, treeOf([]), undefined, 'intruder')
+    expect(await textsIn(root)).toEqual(['one'])
+  })
+})

@@ -1,0 +1,182 @@
+/** Folders between two real agents: attributes, versions, updates, serving in place, and following. */
+import { spawn } from 'node:child_process'
+import { randomBytes } from 'node:crypto'
+import { once } from 'node:events'
+import * as fs from 'node:fs'
+import { dirname, join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import type { History, PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
+import type { FolderResult } from '../../agent/folders/api.ts'
+import { layoutNar } from '../../protocols/nar/write.ts'
+import { type RealAgent, run, until } from '../agents.ts'
+import { findsNamed, invite, joinWith, Lab, refuses, says } from './members.ts'
+
+const MIB = 2 ** 20
+
+let lab: Lab
+let nas: RealAgent
+let laptop: RealAgent
+let to: string
+beforeAll(async () => {
+  lab = await Lab.open()
+  vi.stubEnv('XDG_CACHE_HOME', lab.path('cache'))
+  to = lab.path('got')
+  const start = (name: string) => lab.start({ name, env: { UNDERNET_QUOTA: '8MiB' } })
+  ;[nas, laptop] = await Promise.all([start('nas'), start('laptop')])
+  await says(nas, 'network', 'create', 'home')
+  await joinWith(laptop, await invite(nas))
+})
+afterAll(() => lab?.[Symbol.asyncDispose]())
+
+function write(folder: string, files: Record<string, string | Uint8Array>): string {
+  for (const [name, content] of Object.entries(files)) {
+    fs.mkdirSync(dirname(join(folder, name)), { recursive: true })
+    fs.writeFileSync(join(folder, name), content)
+  }
+  return folder
+}
+
+const textOf = (path: string) => fs.readFileSync(join(to, path), 'utf8')
+const isMirrored = async (name: string) =>
+  (await run('diff', ['-r', '--no-dereference', lab.path(name), join(to, name)])).code === 0
+
+/** Publishes on nas, and waits until laptop knows. */
+async function publish(path: string): Promise<FolderResult> {
+  const result = await nas.json<FolderResult>('publish', path)
+  const { name, cid } = result.artifact
+  await findsNamed(laptop, name)
+  await until(async () => (await laptop.client.get<History>('history', { ref: name })).versions[0]?.cid === cid, {
+    what: 'laptop knows the version',
+  })
+  return result
+}
+
+function background(agent: RealAgent, ...args: string[]) {
+  const child = spawn(process.execPath, [...lab.command.slice(1), ...args, '--socket', agent.socket], {
+    env: { ...process.env, ...lab.env },
+  })
+  const ended = once(child, 'close')
+  let output = ''
+  for (const stream of [child.stdout, child.stderr])
+    stream.on('data', (chunk) => {
+      output += chunk
+    })
+  const kill = async () => {
+    child.kill('SIGKILL')
+    await ended
+  }
+  const prints = (text: string) => expect.poll(() => output, { timeout: 60_000 }).toContain(text)
+  return { child, ended, prints, kill, [Symbol.asyncDispose]: kill }
+}
+
+describe('a folder', () => {
+  it('keeps modes and times, sends only changes, spares local edits, and has versions', async () => {
+    const large = randomBytes(3 * MIB)
+    const folder = write(lab.path('docs'), {
+      'music/sonata.flac': large,
+      'old.txt': 'old',
+      'both.txt': 'one',
+      gone: 'x',
+      'state/node.key': 'k',
+      'state/state.db': '',
+    })
+    fs.chmodSync(join(folder, 'old.txt'), 0o4600)
+    fs.utimesSync(join(folder, 'old.txt'), new Date(), new Date('2020-01-01'))
+    await publish(folder)
+    expect((await laptop.client.get<SearchResult>('search', { q: 'sonata flac' })).artifacts).toMatchObject([
+      { name: 'docs' },
+    ])
+    await says(laptop, 'get', 'docs', '--to', to)
+    expect(fs.statSync(join(to, 'docs/old.txt'))).toMatchObject({ mode: 0o100600, mtimeMs: Date.parse('2020-01-01') })
+
+    write(join(to, 'docs'), { 'both.txt': 'mine', own: 'own' })
+    write(folder, { 'music/sonata.flac': large.fill(0, MIB, MIB + 9), 'both.txt': 'two' })
+    fs.rmSync(join(folder, 'gone'))
+    expect((await publish(folder)).copiedBytes).toBe(MIB + 3)
+    expect(await refuses(laptop, 'get', 'docs', '--to', to)).toContain('Add --update')
+    await laptop.client.post('gc', { all: true, dryRun: false })
+    const before = (await laptop.status()).content.fetchedBytes
+    const { stdout, stderr } = await laptop.run('get', 'docs', '--to', to, '--update')
+    expect(stdout).toContain('2 added or changed, 1 removed, 1.0 MiB received')
+    expect(stderr).toContain('Kept your version of both.txt as both.local-1.txt')
+    expect((await laptop.status()).content.fetchedBytes - before).toBeLessThan(1.1 * MIB)
+    expect(fs.readdirSync(join(to, 'docs'))).toEqual(['both.local-1.txt', 'both.txt', 'music', 'old.txt', 'own'])
+    expect(large.equals(fs.readFileSync(join(to, 'docs/music/sonata.flac')))).toBe(true)
+
+    expect(await says(laptop, 'history', 'docs')).toMatch(/docs@2 .*\ndocs@1 /)
+    await says(laptop, 'get', 'docs@1', '--to', join(to, 'old'))
+    expect(textOf('old/docs/both.txt')).toBe('one')
+    await nas.client.post('unpublish', { ref: 'docs' })
+    expect((await nas.status()).content.blobs).toBe(0)
+  })
+
+  it('larger than both quotas is served in place and followed, through crashes', async () => {
+    const folder = write(lab.path('media'), { movie: randomBytes(12 * MIB), note: 'one' })
+    for (const path of [folder, join(folder, 'movie')])
+      expect(await refuses(nas, 'publish', path)).toMatch(/it needs 12.0 MiB, and the quota is 8.0 MiB.*--follow/s)
+    await using publisher = background(nas, 'publish', folder, '--follow')
+    await publisher.prints('Serving 2 files in place')
+    await findsNamed(laptop, 'media')
+    await says(laptop, 'get', 'media', '--to', to)
+    expect((await nas.status()).content.bytes).toBeLessThan(MIB)
+
+    // With the publisher suspended, the update stalls inside a file.
+    write(folder, { note: 'two' })
+    await publisher.prints('version 2')
+    publisher.child.kill('SIGSTOP')
+    await using doomed = background(laptop, 'get', 'media', '--to', to, '--follow')
+    await until(async () => fs.readdirSync(join(to, 'media')).some((name) => name.endsWith('.partial')), {
+      what: 'the update has begun',
+    })
+    await doomed.kill()
+    expect(textOf('media/note')).toBe('one')
+    publisher.child.kill('SIGCONT')
+
+    await using _follower = background(laptop, 'get', 'media', '--to', to, '--follow')
+    await until(() => isMirrored('media'), { what: 'the update is completed' })
+    await nas.end('SIGKILL')
+    nas = await lab.restart(nas)
+    await publisher.prints('Resumed')
+    write(folder, { 'new/deep/file': 'three' })
+    fs.rmSync(join(folder, 'note'))
+    await until(() => isMirrored('media'), { what: 'the change arrives' })
+    await nas.client.post('unpublish', { ref: 'media' })
+    await publisher.prints('stopped serving media: it was unpublished')
+    await publisher.ended
+  })
+
+  it('that is no longer served says so on both sides, and is not replaced by an empty one', async () => {
+    const folder = write(lab.path('disk'), { file: 'only here' })
+    await using publisher = background(nas, 'publish', folder, '--follow')
+    await findsNamed(laptop, 'disk')
+    await publisher.kill()
+    expect(await refuses(laptop, 'get', 'disk', '--to', to)).toContain('no reachable machine has all')
+    expect((await nas.status()).warnings.map(({ code }) => code)).toContain('folder.not_served')
+    fs.rmSync(join(folder, 'file'))
+    expect(await refuses(nas, 'publish', folder, '--follow')).toContain('would empty every mirror')
+  })
+
+  it('that an older agent published as a NAR can still be fetched', async () => {
+    const nar = await layoutNar(write(lab.path('elder'), { 'a/b': 'text' }))
+    const { signal } = new AbortController()
+    await nas.client.upload<PublishResult>(
+      'upload',
+      { type: 'folder', name: 'elder' },
+      nar.read(0, nar.sizeBytes, signal),
+      signal,
+    )
+    await findsNamed(laptop, 'elder')
+    await says(laptop, 'get', 'elder', '--to', to)
+    expect(await isMirrored('elder')).toBe(true)
+  })
+})
+
+it('a single file is updated too, and set aside if it was edited', async () => {
+  await publish(lab.file('list.txt', 'one'))
+  await publish(lab.file('list.txt', 'two'))
+  for (const local of ['one', 'mine']) {
+    await says(laptop, 'get', 'list.txt', '--update', '--to', write(to, { 'list.txt': local }))
+    expect(textOf('list.txt')).toBe('two')
+  }
+  expect(textOf('list.local-1.txt')).toBe('mine')
+})
