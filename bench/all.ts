@@ -16,6 +16,7 @@ const NAMES = [
   'memory',
 
   'transfer',
+  'folders',
   'forward',
   'tricks',
   'recovery',
