@@ -35,7 +35,7 @@ export function addGc(line: CommandLine): void {
 }
 
 export function gcScreen(
-  { dryRun, freed, blobs, bytes, leftBytes }: GcResult,
+  { dryRun, freed, truncated, blobs, bytes, leftBytes }: GcResult,
   terminal: Pick<Terminal, 'style' | 'columns'>,
 ): string[] {
   if (blobs === 0) return [`Nothing to free; ${showSize(leftBytes)} in use.`]
@@ -49,7 +49,8 @@ export function gcScreen(
       `${what ?? `${digest.slice(0, DIGEST_SHOWN)}…`}${arriving ? ' (half fetched)' : ''}`,
       showSize(sizeBytes),
     ])
-  const more = blobs > rows.length ? [`and ${blobs - rows.length} more`] : []
+  const rest = freed.length - rows.length
+  const more = rest > 0 ? [`and ${truncated ? 'over ' : ''}${rest} more`] : []
   const left = `${showSize(leftBytes)} ${dryRun ? 'would be' : 'is'} left`
   return [
     ...table(columns, rows, terminal.columns),
