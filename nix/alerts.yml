@@ -77,7 +77,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Services of {{ $labels.network }} have unhealthy instances, as seen from {{ $labels.instance }}"
-          description: "`agent service list` says which."
+          description: "`agent service ls` says which."
       - alert: UndernetErrors
         expr: sum by (instance, event) (increase(undernet_log_entries_total{level="error"}[15m])) > 5
         labels: { severity: warning }

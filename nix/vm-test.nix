@@ -47,7 +47,7 @@ module: {
         builder.succeed("su alice -c 'agent network create home'")
         token = builder.succeed("su alice -c 'agent invite'").strip()
         laptop.succeed(f"echo {token} | su alice -c 'agent join'")
-        laptop.wait_until_succeeds("agent member list | grep builder")
+        laptop.wait_until_succeeds("agent member ls | grep builder")
 
     with subtest("substitute a path built on the other machine"):
         builder.succeed("echo built here > /root/note")
@@ -61,6 +61,6 @@ module: {
 
     with subtest("the agent recovers automatically"):
         laptop.succeed("systemctl kill --signal=KILL undernet")
-        laptop.wait_until_succeeds("agent member list | grep builder")
+        laptop.wait_until_succeeds("agent member ls | grep builder")
   '';
 }

@@ -167,7 +167,7 @@ function connectTo(path: string): Promise<Socket | undefined> {
       if (['ENOENT', 'ECONNREFUSED', 'ENOTDIR', 'ENOTSOCK'].includes(cause.code ?? '')) resolve(undefined)
       else if (cause.code === 'EACCES') {
         const next = 'Run the command as the user who runs the agent, with sudo, or as a member of the socket’s group.'
-        reject(new AgentError('not-allowed', `this user may not connect to ${path}`, { cause, next }))
+        reject(new AgentError('not-allowed', `this user is not allowed to connect to ${path}`, { cause, next }))
       } else reject(new AgentError('failed', `${path}: ${cause.message}`, { cause }))
     })
   })

@@ -128,7 +128,7 @@ export class Catalogs {
     const entry = this.#networks.get(network)
     if (entry) return [entry]
     throw new AgentError('not-found', `this node is not in the network ${network}`, {
-      next: '`agent network list` shows its networks.',
+      next: '`agent network ls` shows its networks.',
     })
   }
 }

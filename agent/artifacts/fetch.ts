@@ -136,9 +136,10 @@ function explainFailure(
   const { code, next } = cause
   if (code === 'not-found' && !isOwn && !networks.find(network).connected().includes(peerId)) {
     const publisher = networks.nameOf(peerId, network) ?? 'its publisher'
+    const id = network === OPEN_NETWORK_ID ? ` (${peerId})` : ''
     return new AgentError(
       code,
-      `cannot fetch ${name}: ${publisher} is offline or unreachable, and no peer could provide a copy`,
+      `cannot fetch ${name}: ${publisher}${id} is offline or unreachable, and no peer could provide a copy`,
       {
         cause,
         next: `Run the command again when ${publisher} is back; \`agent peers\` shows the connected machines.`,

@@ -203,9 +203,13 @@ export class Issuer {
     const isAddition = !isRemoval && !isStated && held.every((one) => hasLabels(labels, one.labels))
     const by = isAddition ? undefined : membership.labeller(labels)
     if (!isAddition && by === undefined)
-      throw new AgentError('not-allowed', `this node may not change or remove labels in "${membership.name}"`, {
-        next: `Do it on a machine that has the root key, or run this there: agent network delegate ${membership.name} ${membership.self.name} --may issue,revoke`,
-      })
+      throw new AgentError(
+        'not-allowed',
+        `this node is not allowed to change or remove labels in "${membership.name}"`,
+        {
+          next: `Do it on a machine that has the root key, or run this there: agent network delegate ${membership.name} ${membership.self.name} --may issue,revoke`,
+        },
+      )
     return this.#issue(membership, { subject: key, name, labels, lifetimeMs }, held, {
       statedBy: by,
       replaces: member.chain,
@@ -446,7 +450,7 @@ export class Issuer {
         this.#certificates.get(membership.id, subject)?.chain.statement.issued ?? 0,
       ),
     )
-    let refusal: Refusal = { fault: 'exceeds', why: 'this node may not issue certificates' }
+    let refusal: Refusal = { fault: 'exceeds', why: 'this node is not allowed to issue certificates' }
     for (const { signer, delegation } of membership.ways('issue')) {
       const notAfter = Math.min(
         issued + Math.min(lifetimeMs, delegation?.lifetimeMsMax ?? Number.POSITIVE_INFINITY),

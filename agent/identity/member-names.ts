@@ -51,12 +51,16 @@ export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept }
     if (wish === undefined || wish === '') continue
     for (const name of candidates(wish, hashOf(key))) if (isGivable(name)) return name
   }
-  throw new AgentError('not-allowed', `this node may not assign a name like ${pattern ?? wished ?? DEFAULT_PATTERN}`, {
-    next:
-      allowed === undefined
-        ? 'Choose another name.'
-        : `It may assign ${allowed.join(', ')}: \`agent invite --name '${allowed[0]}'\`.`,
-  })
+  throw new AgentError(
+    'not-allowed',
+    `this node is not allowed to assign a name like ${pattern ?? wished ?? DEFAULT_PATTERN}`,
+    {
+      next:
+        allowed === undefined
+          ? 'Choose another name.'
+          : `It may assign ${allowed.join(', ')}: \`agent invite --name '${allowed[0]}'\`.`,
+    },
+  )
 }
 
 /** Derives a member name from a host name or other text; undefined if nothing valid remains. */

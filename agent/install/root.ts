@@ -134,7 +134,7 @@ export class Root {
     } catch (error) {
       const { code } = error as NodeJS.ErrnoException
       if (code === 'EROFS') return `${parent} is on a read-only file system`
-      return `this user may not write to ${parent}`
+      return `this user is not allowed to write to ${parent}`
     }
   }
 

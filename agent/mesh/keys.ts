@@ -58,14 +58,14 @@ export const MESH_KEYS = {
       '/ip4/0.0.0.0/udp/7477/quic-v1',
       '/ip6/::/udp/7477/quic-v1',
     ],
-    help: 'multiaddr to listen on for peers',
+    help: 'address to listen on for peers, like /ip4/0.0.0.0/tcp/7477',
   },
   bootstrap: {
     field: 'bootstrap',
     kind: list(dialAddress),
     byDefault: () => [],
     reloads: true,
-    help: 'multiaddr of a peer to stay connected to',
+    help: 'address of a peer to stay connected to, like /ip4/192.0.2.7/tcp/7477',
   },
   mdns: {
     field: 'mdns',

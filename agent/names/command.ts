@@ -10,7 +10,7 @@ import type { NameList } from './api.ts'
 export function addDnsConf(line: CommandLine): void {
   const command = line.command({
     usage: 'dns-conf [resolver]',
-    summary: 'print the settings that systemd-resolved or dnsmasq needs to resolve service names',
+    summary: 'print the DNS settings for systemd-resolved or dnsmasq',
     details:
       'Run it again after joining or leaving a network. For systemd-resolved, prefer `sudo agent install --dns`, which follows your networks and works alongside other DNS servers.',
     examples: [

@@ -32,7 +32,7 @@ export function destinationOf(
   const resolved = services.resolve(name)
   if (resolved === undefined) {
     throw new AgentError('not-found', `no member of ${network} offers ${name}`, {
-      next: '`agent service list` shows the available services.',
+      next: '`agent service ls` shows the available services.',
     })
   }
   const fitting = resolved.instances.filter(({ proto }) => (proto === 'udp') === (kind === 'datagrams'))

@@ -378,7 +378,7 @@ function faultOf(name: string, port: number, error: unknown): Fault {
     return { port, code: 'used', reason }
   }
   if (code === 'EACCES') {
-    const reason = `port ${port} of ${name} is below 1024, and this user may not bind it`
+    const reason = `port ${port} of ${name} is below 1024, and this user is not allowed to bind it`
     return { port, code: 'privileged', reason }
   }
   if (error instanceof AgentError || code === undefined) throw error

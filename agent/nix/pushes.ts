@@ -223,7 +223,7 @@ export class Pushes implements AsyncDisposable {
       'not-allowed',
       `${path} is refused: ${verdict.reason}, and it is not in the store of this machine`,
       {
-        next: 'Sign it with a key that this agent trusts (`nix store sign`, or secret-key=FILE in the URL; `agent trust list`), or add it to the local Nix store.',
+        next: 'Sign it with a key that this agent trusts (`nix store sign`, or secret-key=FILE in the URL; `agent trust ls`), or add it to the local Nix store.',
       },
     )
   }

@@ -94,7 +94,7 @@ export class TrustedKeys {
     const [one] = found
     if (!one) {
       throw new AgentError('not-found', `${JSON.stringify(wanted)} is not a trusted key`, {
-        next: 'See `agent trust list`.',
+        next: 'See `agent trust ls`.',
       })
     }
     if (found.length > 1) {

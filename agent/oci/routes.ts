@@ -122,11 +122,11 @@ function locate(
   if (ns !== undefined && !NS_PATTERN.test(ns)) throw new OciError('NAME_INVALID', '`ns` is not a valid registry host')
   const name = places.locate(path, ns)
   if (name === undefined) {
-    const what =
+    const message =
       ns === undefined
-        ? `${path}: it does not start with the name of a network or an upstream registry`
-        : `the upstream registry ${ns}`
-    throw new OciError('NAME_UNKNOWN', `this node does not know ${what}`)
+        ? `no network or registry is called "${path.split('/')[0]}": name images ADDRESS/NETWORK/NAME:TAG, like 127.0.0.1:7478/home/app:1`
+        : `this node does not mirror the registry ${ns}`
+    throw new OciError('NAME_UNKNOWN', message)
   }
   if (ns !== undefined) reply.header('oci-namespace', ns)
   return name

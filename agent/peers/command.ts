@@ -57,7 +57,7 @@ export function addPing(line: CommandLine): void {
       usage: 'ping <target>',
       summary: 'measure the round trip to a node, or to the nearest instance of a service',
       details:
-        'The target is a node name, a peer id, a multiaddr or a service name. The agent connects to the node if necessary.',
+        'The target is a node name, a peer id, an address or a service name. The agent connects to the node if necessary.',
       examples: [
         ['ping apple', 'a node by its name'],
         ['ping web.home -c 100', 'the node of a service, with percentiles'],

@@ -51,6 +51,6 @@ function onlyOne(name: string, nodes: readonly { peerId: string }[]): string {
 
 function unknown(name: string): AgentError {
   return new AgentError('not-found', `no node named ${JSON.stringify(name)} is known`, {
-    next: '`agent peers` lists the connected nodes. You can also give a peer id or a multiaddr.',
+    next: '`agent peers` lists the connected nodes. You can also give a peer id, or an address like /ip4/192.0.2.7/tcp/7477.',
   })
 }

@@ -89,7 +89,7 @@ export function peerChecks(examined: Examined): Check[] {
 /** Having no peers is a separate warning. */
 function peersCheck({ peers }: Examined): Check {
   const inbound = peers.filter(({ direction }) => direction === 'in').length
-  const dialled = peers.length === 0 ? '' : `, ${inbound} of them dialled this node`
+  const dialled = peers.length === 0 ? '' : `, ${inbound} of them incoming`
   return { id: 'peers', name: 'peers', state: 'ok', message: `${peers.length} connected${dialled}` }
 }
 

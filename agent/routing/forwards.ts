@@ -132,7 +132,7 @@ export class Forward implements AsyncDisposable {
     const found = services.resolve(name)
     if (found === undefined) {
       throw new AgentError('not-found', `no member currently offers ${name}`, {
-        next: '`agent service list` shows the available services.',
+        next: '`agent service ls` shows the available services.',
       })
     }
     const { network, service, node } = found

@@ -242,7 +242,7 @@ export class Offers implements Disposable {
   #expectRoom(name: string): void {
     if (this.#offers.has(name) || this.#offers.size < OFFERS_PER_NODE_MAX) return
     throw new AgentError('limit', `this node already offers ${this.#offers.size} services in this network`, {
-      next: 'Remove one with `agent service remove`.',
+      next: 'Remove one with `agent service rm`.',
     })
   }
 
@@ -250,7 +250,7 @@ export class Offers implements Disposable {
     const entry = this.#offers.get(name)
     if (entry !== undefined) return entry
     throw new AgentError('not-found', `this node offers no service ${JSON.stringify(name)}`, {
-      next: '`agent service list` shows what it offers.',
+      next: '`agent service ls` shows what it offers.',
     })
   }
 

@@ -1,5 +1,5 @@
 /**
- * Remembers the services that disappeared because their node went offline, for `agent service list`. Nothing is routed to them, and they are
+ * Remembers the services that disappeared because their node went offline, for `agent service ls`. Nothing is routed to them, and they are
  * forgotten when the agent restarts.
  */
 

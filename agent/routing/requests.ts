@@ -313,7 +313,7 @@ export class ServiceRequests {
     const routed = this.#offering(name, this.#deps.networkName(network))
     if (routed !== undefined) return routed
     throw new AgentError('not-found', `this node offers no service ${JSON.stringify(name)}`, {
-      next: '`agent service list` shows what it offers.',
+      next: '`agent service ls` shows what it offers.',
     })
   }
 
@@ -383,6 +383,6 @@ function offerView(offer: Offer, unseen: string | undefined): OfferView {
 
 function notFound(name: string): AgentError {
   return new AgentError('not-found', `no member offers a service ${JSON.stringify(name)} to this node`, {
-    next: '`agent service list` shows the available services.',
+    next: '`agent service ls` shows the available services.',
   })
 }

@@ -93,7 +93,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     const shown = serviceName(target)
     if (all.length === 0) {
       throw new AgentError('not-found', `no member offers ${shown}`, {
-        next: '`agent service list` shows the available services.',
+        next: '`agent service ls` shows the available services.',
       })
     }
     const failedLately = (instance: Instance) => (this.#failed.get(keyOf(instance)) ?? 0) > performance.now()
@@ -238,7 +238,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     const network = this.#options.network(name)
     if (network !== undefined) return network
     throw new AgentError('not-found', `this node is not in a closed network called ${JSON.stringify(name)}`, {
-      next: '`agent network list` shows its networks.',
+      next: '`agent network ls` shows its networks.',
     })
   }
 }

@@ -39,6 +39,6 @@ export function unhealthyWarnings(network: string, offers: readonly Offer[]): Wa
       message: `the service ${name} is unhealthy: ${why}`,
       next: isDeclared
         ? 'Check its application, or remove the service from the configuration.'
-        : `Check its application, or run \`agent service remove ${name} --network ${network}\`.`,
+        : `Check its application, or run \`agent service rm ${name} --network ${network}\`.`,
     }))
 }

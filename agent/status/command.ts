@@ -3,7 +3,7 @@
 import type { Warning } from '../api/schemas.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { count, showDuration, showMs, showSize } from '../cli/measures.ts'
-import { fields, shorten } from '../cli/table.ts'
+import { fields, shorten, wrap } from '../cli/table.ts'
 import type { Terminal } from '../cli/terminal.ts'
 import { type Ending, endingOf, endingText } from '../members/commands/lifetime.ts'
 import type { PeerView } from '../peers/api.ts'
@@ -68,8 +68,10 @@ export function statusScreen(
 }
 
 /** A warning and its advice, on separate lines that are never truncated. */
-function warningText({ message, next }: Warning, terminal: Pick<Terminal, 'style'>): string[] {
-  return [`${terminal.style('yellow', '!')} ${printable(message)}`, ...(next ? [`  ${printable(next)}`] : [])]
+function warningText({ message, next }: Warning, terminal: Pick<Terminal, 'style' | 'columns'>): string[] {
+  const width = (terminal.columns ?? Number.POSITIVE_INFINITY) - '! '.length
+  const lines = [message, ...(next ? [next] : [])].flatMap((text) => wrap(printable(text), width))
+  return lines.map((line, nth) => `${nth === 0 ? terminal.style('yellow', '!') : ' '} ${line}`)
 }
 
 /** Lists closed networks before the open one. */
@@ -84,14 +86,14 @@ function openText({ name, nodes }: Status['networks'][number]): string {
   return `${printable(name)}, ${nodes > 1 ? `${count(nodes, 'node')} known` : 'no other node known yet'}`
 }
 
-/** `home: this node is pear, 2 of 3 members online, certificate expires in 80 d`. */
+/** `home: this node is pear, 2 of 3 members online`. The certificate is mentioned only if it needs attention. */
 function closedText({ name, nodes, member, members = 0 }: Status['networks'][number], nowMs: number): string {
   const shown = printable(name)
   if (member === undefined) return `${shown} (closed), ${count(nodes, 'node')} known`
   const certificate = `certificate ${endingText(endingOf(member, nowMs))}`
   const here = `${shown}: this node is ${printable(member.name)}`
   if (member.state === 'member')
-    return `${here}, ${nodes} of ${count(Math.max(nodes, members), 'member')} online, ${certificate}`
+    return `${here}, ${nodes} of ${count(Math.max(nodes, members), 'member')} online${endingOf(member, nowMs).style === undefined ? '' : `, ${certificate}`}`
   const state = member.state === 'expired' ? '' : `${printable(member.state.replaceAll('-', ' '))}, `
   return `${here}, but ${state}${certificate}: agent network show ${shown}`
 }
@@ -143,7 +145,7 @@ function servicesText({ services }: Status): string {
   const own = services.filter(({ offer }) => offer !== null)
   const states = own.map(({ address, offer }) => `${printable(address)} ${offer?.state}`).join(', ')
   const others = services.length - own.length
-  const more = others > 0 ? `${count(others, 'service')} on other nodes: agent service list` : ''
+  const more = others > 0 ? `${count(others, 'service')} on other nodes: agent service ls` : ''
   return [states === '' ? '' : `offers ${states}`, more].filter((text) => text !== '').join('; ')
 }
 
@@ -155,7 +157,7 @@ function contentText({ content }: Status): string {
     fetchedBytes + servedBytes > 0
       ? `; fetched ${showSize(fetchedBytes)}, served ${showSize(servedBytes)}${byLanes}`
       : ''
-  return `${count(blobs, 'blob')}, ${showSize(bytes)} of ${showSize(quotaBytes)}${moved}`
+  return `${count(blobs, 'item')}, ${showSize(bytes)} of ${showSize(quotaBytes)}${moved}`
 }
 
 function cacheText({ http, content }: Status): string {

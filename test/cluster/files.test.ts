@@ -154,8 +154,7 @@ describe('files and folders', () => {
     await until(named, { what: 'c knows what the publishers are called' })
     const ambiguous = await c.run('get', 'report', '--to', place())
     expect(ambiguous.code).toBe(2)
-    for (const one of [a, b]) expect(ambiguous.stderr).toContain(`${(await one.status()).peerId}/report`)
-    expect(ambiguous.stderr).toContain('publisher/name')
+    for (const one of [a, b]) expect(ambiguous.stderr).toContain(`${one.name}/report (`)
     for (const one of [a, b]) {
       const to = place()
       await c.json('get', `${one.name}/report`, '--to', to)

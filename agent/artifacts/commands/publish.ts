@@ -59,7 +59,7 @@ export function addUnpublish(line: CommandLine): void {
       usage: 'unpublish <ref>',
       summary: 'stop sharing an artifact that this node published',
       details: 'Its earlier versions go too. Peers stop listing it, but keep any copies they have fetched.',
-      examples: [['unpublish hello', 'by name or CID']],
+      examples: [['unpublish hello', 'by name or content id']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], { network?: string }>(command, async ({ client, terminal, isJson }, { network }, ref) => {

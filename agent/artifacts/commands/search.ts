@@ -51,8 +51,8 @@ export function addShow(line: CommandLine): void {
   const command = line
     .command({
       usage: 'show <ref>',
-      summary: 'show an artifact: its CID, who has it, and whether its signer is trusted',
-      details: 'The reference is a name, publisher/name, or a CID.',
+      summary: 'show what an artifact is, who can see it and who has it',
+      details: 'The reference is a name, publisher/name, or a content id (CID).',
       examples: [
         ['show hello', 'by name'],
         ['show apple/hello', 'the one published by the node apple'],

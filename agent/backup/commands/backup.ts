@@ -14,9 +14,9 @@ export function addBackup(line: CommandLine): void {
   const command = line
     .command({
       usage: 'backup <file>',
-      summary: 'write an encrypted backup of this node: identity, networks, keys, policy, names, configuration',
+      summary: 'write an encrypted backup of this node',
       details:
-        'The agent keeps running. Content is not included: anything this node published must be added again or be available from peers. The backup is a tar.gz encrypted with age (age-encryption.org). Anyone with the file and its passphrase can act as this node and controls the networks whose root keys it holds.',
+        'It holds the node’s identity, networks, keys, policies, names and configuration. The agent keeps running. Content is not included: anything this node published must be added again or be available from peers. The backup is a tar.gz encrypted with age (age-encryption.org). Anyone with the file and its passphrase can act as this node and controls the networks whose root keys it holds.',
       examples: [
         ['backup node.age', 'asks for a passphrase, twice'],
         ['backup --passphrase-file pass "/backup/$(hostname)-$(date +%F).age"', 'for scripts'],

@@ -29,9 +29,9 @@ export function addBugreport(line: CommandLine): void {
   const command = line
     .command({
       usage: 'bugreport [file]',
-      summary: 'collect status, checks, configuration, log and metrics for a bug report, without secrets',
+      summary: 'collect diagnostics for a bug report, without secrets',
       details:
-        'Ids and names of peers, networks and services are replaced with pseudonyms, and addresses are truncated. Review the report before you send it: tar xzf FILE.',
+        'Includes the status, checks, configuration, log and metrics. Ids and names of peers, networks and services are replaced with pseudonyms, and addresses are truncated. Review the report before you send it: tar xzf FILE.',
       examples: [
         ['bugreport', 'undernet-report-DATE.tar.gz in this directory'],
         ['bugreport /tmp/report.tar.gz --with-names', 'keep the real ids and names'],

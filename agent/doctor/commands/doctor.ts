@@ -3,7 +3,7 @@
 import type { Check } from '../../api/schemas.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
-import { textWidth } from '../../cli/table.ts'
+import { textWidth, wrap } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
@@ -54,16 +54,20 @@ export async function allChecks({ client }: Pick<Session, 'client'>, machine = t
   return [...checks, ...(await Promise.all([...beside, checkClock(machine)])).flat()]
 }
 
-export function doctorScreen(checks: readonly Check[], terminal: Pick<Terminal, 'style'>): string[] {
+export function doctorScreen(
+  checks: readonly Check[],
+  terminal: Pick<Terminal, 'style'> & { columns?: number | undefined },
+): string[] {
   const width = Math.max(...checks.map(({ name }) => textWidth(name)))
   const lines = checks.flatMap(({ name, state, message, next }) => {
     const [style, mark] = MARKS[state]
     const said = state === 'ok' || !next ? [message] : [message, next]
-    return said.map((text, at) =>
-      at === 0
-        ? `${terminal.style(style, mark)} ${name.padEnd(width)}  ${printable(text)}`
-        : `${' '.repeat(width + 4)}${printable(text)}`,
-    )
+    const room = (terminal.columns ?? Number.POSITIVE_INFINITY) - width - 4
+    return said
+      .flatMap((text) => wrap(printable(text), room))
+      .map((text, at) =>
+        at === 0 ? `${terminal.style(style, mark)} ${name.padEnd(width)}  ${text}` : `${' '.repeat(width + 4)}${text}`,
+      )
   })
   const bad = checks.filter(({ state }) => state === 'warning' || state === 'failed').length
   return [...lines, '', bad === 0 ? 'No problems found.' : `${count(bad, 'thing')} to look at.`]

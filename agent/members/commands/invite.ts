@@ -51,8 +51,8 @@ export function addInvite(line: CommandLine): void {
     .option('--label <k=v>', 'label for the new member; repeatable', collect)
     .option('--uses <number>', 'how many machines may use it', '1')
     .option('--expires <duration>', 'how long it is valid: 90m, 24h, 7d', EXPIRES_DEFAULT)
-    .option('--list', 'show the invitations made on this machine')
-    .option('--withdraw <id>', 'cancel an invitation')
+    .option('--list', 'show the invitations made on this machine (also: agent invite ls)')
+    .option('--withdraw <id>', 'cancel an invitation (also: agent invite rm)')
   line.asks<[], Options>(command, async (session, options) => {
     if (options.withdraw !== undefined) await withdraw(session, options.withdraw)
     else if (options.list) await list(session, options.network)

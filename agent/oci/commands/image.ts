@@ -173,7 +173,7 @@ function historyTable({ moves }: ImageHistory, terminal: Pick<Terminal, 'columns
     moved.replace('T', ' ').replace(/\.\d+Z$/, 'Z'),
     digest === null ? 'deleted' : digest.slice(0, DIGEST_SHOWN),
     publisher.name ?? publisher.peerId,
-    counts ? '' : 'may not push there',
+    counts ? '' : 'not allowed to push',
   ])
   return table(columns, rows, terminal.columns)
 }

@@ -10,10 +10,9 @@ const PROGRAMS = ['containerd', 'podman', 'docker'] as const
 export function addOciConf(line: CommandLine): void {
   const command = line.command({
     usage: 'oci-conf <program>',
-    summary:
-      'print the settings that containerd, podman (with skopeo and buildah) or docker need to pull through this agent',
+    summary: 'print the settings for containerd, podman or docker',
     details:
-      'Mirrors the registries listed under `registries` in the configuration. If there are several files, each starts with a comment that gives its path.',
+      'The podman settings also apply to skopeo and buildah. The agent mirrors the registries listed under `registries` in the configuration. If there are several files, each starts with a comment that gives its path.',
     examples: [
       ['oci-conf podman', 'print the settings'],
       [

@@ -13,14 +13,16 @@ const ORDERS = ['size', 'used', 'served']
 const OPEN = 'open'
 /** Length of the digest prefix shown for unnamed content. */
 const DIGEST_SHOWN = 16
+/** Most of a store path's hash, which would make every line wrap. --json has the full path. */
+const STORE_HASH_TAIL = /(?<=^\/nix\/store\/\w{6})\w{26}/
 
 export function addContent(line: CommandLine): void {
   const command = line
     .command({
       usage: 'content [ref]',
-      summary: 'list stored content: why it is kept, since when, and how often it was served',
+      summary: 'show what uses disk space, and why it is kept',
       details:
-        'Prints a line for each file, folder, manifest and fetched store path, and for each path published from the Nix store. Given a reference (a name, CID, store path or digest), lists only its parts.',
+        'Prints a line for each file, folder, manifest and fetched store path, and for each path published from the Nix store. Given a reference (a name, content id, store path or digest), lists only its parts.',
       examples: [
         ['content', 'largest first'],
         ['content --sort served', 'most requested first'],
@@ -60,7 +62,7 @@ export function contentTable(
     { title: 'LAST USE', align: 'right' as const },
   ]
   const rows = items.map(({ what, digest, place, sizeBytes, reasons, since, served, used }) => [
-    what ?? `${digest.slice(0, DIGEST_SHOWN)}…`,
+    what?.replace(STORE_HASH_TAIL, '…') ?? `${digest.slice(0, DIGEST_SHOWN)}…`,
     place === 'nowhere' ? 'gone' : showSize(sizeBytes),
     whyText(place, reasons),
     ageText(since, nowMs),
@@ -84,7 +86,7 @@ function reasonText({ why, name, network }: ContentReason): string {
 
 function summaryOf({ blobs, bytes, quotaBytes, keptBytes, pathsShared }: ContentList): string {
   const store = pathsShared > 0 ? `; ${count(pathsShared, 'store path')} shared from the Nix store` : ''
-  return `${count(blobs, 'blob')}, ${showSize(bytes)} of ${showSize(quotaBytes)}, ${showSize(keptBytes)} published or pinned${store}`
+  return `${count(blobs, 'item')}, ${showSize(bytes)} of ${showSize(quotaBytes)}, ${showSize(keptBytes)} published or pinned${store}`
 }
 
 function ageText(time: string | null, nowMs: number): string {

@@ -16,7 +16,7 @@ export function addGc(line: CommandLine): void {
       usage: 'gc',
       summary: 'delete content that is no longer needed',
       details:
-        'Deletes content that no peer may fetch, downloads abandoned for a day, and content unused for 30 days. Never deletes anything that is published, pinned, being read or being fetched. The quota is enforced even if you never run this.',
+        'Deletes content that no peer may fetch, downloads abandoned for 24 hours, and content unused for 30 days. Never deletes anything that is published, pinned, being read or being fetched. The quota is enforced even if you never run this.',
       examples: [
         ['gc --dry-run', 'preview what would be deleted'],
         ['gc', 'delete it'],
@@ -56,6 +56,6 @@ export function gcScreen(
     ...table(columns, rows, terminal.columns),
     ...more,
     '',
-    `${dryRun ? 'Would free' : 'Freed'} ${showSize(bytes)} in ${count(blobs, 'blob')}; ${left}.`,
+    `${dryRun ? 'Would free' : 'Freed'} ${showSize(bytes)} in ${count(blobs, 'item')}; ${left}.`,
   ]
 }

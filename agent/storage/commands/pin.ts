@@ -16,9 +16,9 @@ export function addPin(line: CommandLine): void {
   const command = line
     .command({
       usage: 'pin <ref>',
-      summary: 'keep an artifact on this node regardless of the quota, fetching it if necessary',
+      summary: 'fetch an artifact and keep it, even when space runs short',
       details:
-        'The reference is a name, publisher/name, or a CID. All its parts are kept until it is unpinned, even if its publisher withdraws it. Store paths that this node shares from its own Nix store stay there: use a GC root to keep those.',
+        'The reference is a name, publisher/name, or a content id. All its parts are kept until it is unpinned, even if its publisher withdraws it. Store paths that this node shares from its own Nix store stay there: use a GC root to keep those. `agent pin ls` lists the pins, and `agent pin rm` removes one.',
       examples: [
         ['pin hello', 'by name'],
         ['pin apple/toolchain --network home', 'the one published in home by the node apple'],
@@ -47,7 +47,7 @@ export function addUnpin(line: CommandLine): void {
       usage: 'unpin <ref>',
       summary: 'remove the pin from an artifact',
       details: 'It stays until the space is needed, or `agent gc --all` frees it.',
-      examples: [['unpin hello', 'by its pinned name, CID or store path']],
+      examples: [['unpin hello', 'by its pinned name, content id or store path']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], { network?: string }>(command, async ({ client, terminal, isJson }, { network }, ref) => {

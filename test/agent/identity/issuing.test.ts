@@ -456,7 +456,7 @@ describe('a delegate', () => {
       issuer.issue(net, { subject: member.key, name: 'web', labels: { role: 'admin' } })
       expect(issuer.relabel(net, member, { role: 'admin', zone: 'a' }).statement.labels.zone).toBe('a')
       const take = () => issuer.relabel(net, member, {})
-      if (may.length === 1) expect(take).toThrow(/may not change or remove labels/)
+      if (may.length === 1) expect(take).toThrow(/not allowed to change or remove labels/)
       else expect(take().statement.labels).toEqual({})
     }
   })

@@ -96,7 +96,7 @@ describe('status screen', () => {
 
   it('shows each network with this node in it, and the networks of peers', () => {
     expect(statusScreen(shown(own), pipe, NOW).slice(4, 7)).toEqual([
-      'Network    home: this node is apple, 2 of 3 members online, certificate expires in 59 d',
+      'Network    home: this node is apple, 2 of 3 members online',
       '           open, 2 nodes known',
       'Peers      1 connected: pear 1.3 ms (home)',
     ])

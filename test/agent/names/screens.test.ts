@@ -47,7 +47,7 @@ describe('dns-conf', () => {
       err: expect.stringContaining('systemd-resolved, dnsmasq'),
     })
     const off = namesApi({ ...parts, dns: undefined, routing: { networks: () => [] } })
-    expect((await ask(['dns-conf'], off)).err).toMatch(/DNS server is off .*--dns 127.0.0.1:7453/s)
+    expect((await ask(['dns-conf'], off)).err).toMatch(/DNS server is off .*dns = "127.0.0.1:7453"/s)
     const alone = namesApi({ ...parts, routing: { networks: () => [] } })
     expect((await ask(['dns-conf'], alone)).err).toMatch(/not in any closed network.*agent join/s)
     const six = namesApi({ ...parts, routing: { networks: () => [{ name: 'home' }] as never } })

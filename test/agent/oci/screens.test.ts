@@ -47,7 +47,7 @@ describe('images', () => {
   it('have a history, and are deleted', async () => {
     const { out } = await ask(['image', 'history', 'home/team/app:1'])
     expect(out).toMatch(
-      /2026-01-02 00:00:00Z +deleted +pear\n2026-01-01 00:00:00Z +sha256:abababababab +pear +may not push there/,
+      /2026-01-02 00:00:00Z +deleted +pear\n2026-01-01 00:00:00Z +sha256:abababababab +pear +not allowed to push/,
     )
     expect((await ask(['image', 'rm', 'home/team/app:1'])).out).toMatch(/^Deleted home\/team\/app:1\n/)
   })

@@ -95,9 +95,9 @@ describe('content', () => {
     ]
     expect(contentTable(contentItems, pipe, NOW).join('\n')).toBe(
       `
-WHAT                                                       SIZE  WHY                                SINCE        SERVED  LAST USE
-/nix/store/0c0n4bqrmk2bmnmzsl2rg7a2hx3vc1dd-hello-2.12  4.8 MiB  pinned as hello, fetched for home    3 d  3×, 14.3 MiB       2 d
-cdcdcdcdcdcdcdcd…                                       3.9 KiB  unreferenced                           -             -         -
+WHAT                              SIZE  WHY                                SINCE        SERVED  LAST USE
+/nix/store/0c0n4b…-hello-2.12  4.8 MiB  pinned as hello, fetched for home    3 d  3×, 14.3 MiB       2 d
+cdcdcdcdcdcdcdcd…              3.9 KiB  unreferenced                           -             -         -
 `.trim(),
     )
     const lines = contentTable(items, pipe, NOW)
@@ -113,7 +113,7 @@ cdcdcdcdcdcdcdcd…                                       3.9 KiB  unreferenced 
     const lines = plain(out).trimEnd().split('\n')
     for (const line of lines.slice(0, -1)) expect(textWidth(line)).toBeLessThanOrEqual(80)
     expect(lines.at(-1)).toBe(
-      '2 blobs, 4.8 MiB of 20.0 GiB, 4.8 MiB published or pinned; 51 store paths shared from the Nix store',
+      '2 items, 4.8 MiB of 20.0 GiB, 4.8 MiB published or pinned; 51 store paths shared from the Nix store',
     )
     expect(plain(err)).toContain('try --limit 100')
   })
@@ -150,14 +150,14 @@ describe('gc', () => {
 FREED                 SIZE
 cdcdcdcdcdcdcdcd…  3.9 KiB
 
-Freed 3.9 KiB in 1 blob; 4.8 MiB is left.
+Freed 3.9 KiB in 1 item; 4.8 MiB is left.
 `.trim(),
     )
     const many = { ...gcResult, dryRun: true, blobs: 30, freed: Array.from({ length: 30 }, () => freedBlob) }
     const lines = gcScreen(many, pipe)
     expect(lines[0]).toMatch(/^WOULD GO/)
     expect(lines.at(-3)).toBe('and 10 more')
-    expect(lines.at(-1)).toBe('Would free 3.9 KiB in 30 blobs; 4.8 MiB would be left.')
+    expect(lines.at(-1)).toBe('Would free 3.9 KiB in 30 items; 4.8 MiB would be left.')
     expect(gcScreen({ ...gcResult, blobs: 0, freed: [] }, pipe)).toEqual(['Nothing to free; 4.8 MiB in use.'])
   })
 
