@@ -22,8 +22,9 @@ const ALTERNATIVES_MAX = 24
 /** A scan reads this many names, and all the text of this many of the newest entries. */
 const SCANNED_NAMES_MAX = 200_000
 const SCANNED_ENTRIES_MAX = 1_000
-/** Of what a scan finds, this many texts and this many occurrences in them are examined. */
+/** Of what a scan finds, this many texts, characters and occurrences are examined. */
 const TEXTS_MAX = 20_000
+const TEXT_LENGTH_MAX = 500_000
 const OCCURRENCES_MAX = 2_000
 /** Where a typo is forgiven. In a number or a short word, another character means something else. */
 const LETTERS = /\p{L}{4,}/gu
@@ -62,7 +63,7 @@ export class Vocabulary {
       `SELECT count(*) AS count FROM (SELECT 1 FROM ${table} WHERE ${table} MATCH ? LIMIT ${ENOUGH_MATCHES})`,
     )
     this.#scan = db.prepare(
-      `SELECT group_concat(text, ' ') AS text FROM
+      `SELECT substr(group_concat(text, ' '), 1, ${TEXT_LENGTH_MAX}) AS text FROM
          (${matching(newest, SCANNED_ENTRIES_MAX)} UNION ALL ${matching(names, SCANNED_NAMES_MAX)} LIMIT ${TEXTS_MAX})`,
     )
   }

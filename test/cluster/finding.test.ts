@@ -22,7 +22,7 @@ beforeAll(async () => {
 afterAll(() => lab[Symbol.asyncDispose]())
 
 test('part of a name is found, and a typo gets a suggestion', async () => {
-  expect(await says(laptop, 'search', 'days')).toMatch(/holidays +home/)
+  for (const word of ['days', 'baech']) expect(await says(laptop, 'search', word)).toMatch(/holidays +home/)
   expect(await refuses(laptop, 'get', 'holidsys')).toContain('Did you mean holidays?')
 })
 
