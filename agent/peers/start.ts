@@ -95,6 +95,8 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
       if (!(network instanceof ClosedNetwork)) return
       const { membership, nodes, log } = network
       await relayIn(network, deps, stack)
+      // Peers that refused this node as a stranger may be members of this network.
+      connections?.retry()
       const hear = (peerId: string, addresses: readonly string[] = []) =>
         connections?.hear(peerId, addresses.map(multiaddr))
       stack.defer(nodes.onAddresses(hear))

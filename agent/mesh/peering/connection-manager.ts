@@ -339,12 +339,16 @@ export class ConnectionManager implements AsyncDisposable {
 
   /** Restarts discovery after a network change or sleep. */
   networkChanged(): void {
-    const now = Date.now()
     this.#addresses = this.#host.addresses().join()
     this.#log.info({ addresses: this.#host.addresses() }, 'addresses.changed')
-    this.#bootstraps.forgive()
-    this.#candidates.forgive(now)
+    this.retry()
     this.#begin(this.#host.refreshAddresses())
+  }
+
+  /** Ends the back-off of all known peers. */
+  retry(): void {
+    this.#bootstraps.forgive()
+    this.#candidates.forgive(Date.now())
   }
 
   async #remember(peerId: string): Promise<void> {
