@@ -143,7 +143,7 @@ describe('two networks on one agent', () => {
     expect(await of(blue)).toEqual(['open', 'indigo'])
     // Who is not of a network is nobody there, whatever it is called elsewhere.
     expect(await refuses(hub, 'member', 'show', 'cello', '--network', 'crimson')).toContain('cello')
-    expect(await refuses(hub, 'member', 'list')).toContain('crimson, indigo')
+    expect(await refuses(hub, 'member', 'list', '--json')).toContain('crimson, indigo')
   })
 
   test('publishing without a network goes to the only closed one, or is refused', async () => {

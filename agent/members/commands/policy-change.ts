@@ -24,6 +24,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { ServiceList } from '../../routing/api.ts'
 import type { MemberList, PolicyView } from '../api.ts'
+import { networkNamed } from './network-named.ts'
 import { doubtsAbout, effectsOf, matchesOf } from './policy-preview.ts'
 
 export type Effect = 'allow' | 'deny'
@@ -43,7 +44,10 @@ export async function changePolicy(session: Session, { network, before, text, ye
   const { client, terminal, isJson } = session
   const [old, grants] = [grantsIn(before?.text ?? '').grants, validGrants(text, 'the new policy')]
   const [added, removed] = [linesOnlyIn(grants, old), linesOnlyIn(old, grants)]
-  if (before !== undefined && kind !== 'undo' && added.length + removed.length === 0) {
+  // A delegate's policy expires, so signing the same grants with the root key is a change.
+  const isAdopted =
+    kind === 'set' && before?.issuer.root === false && (await networkNamed(client, network)).rootKey !== 'absent'
+  if (before !== undefined && kind !== 'undo' && !isAdopted && added.length + removed.length === 0) {
     if (isJson) return terminal.json({ ...before, added, removed, effects: [], warnings: [] })
     return terminal.print(
       `No changes: version ${before.version} of the policy of ${printable(before.network)} already says that.`,

@@ -38,6 +38,12 @@ describe('agent policy', () => {
     expect(again).toMatchObject({ status: 0, out: expect.stringMatching(/^No changes: version 1/) })
   })
 
+  it("signs a delegate's policy with the root key, even unchanged", async () => {
+    const delegated = () => ({ ...policy, issuer: { root: false, peerId: null, name: 'pear' } })
+    const { out } = await ask(['policy', 'set', '-'], { policy: delegated }, { input: policy.text })
+    expect(out).toContain('Version 2 is in force')
+  })
+
   it('shows which grants come and go, asks, and says which version it takes the place of', async () => {
     const asked: unknown[] = []
     const setPolicy: MembershipApi['setPolicy'] = (request) => {
