@@ -104,7 +104,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
   const { network, publisher, own, holders, signer, signerTrusted, refused } = artifact
   const entries: [string, string | string[]][] = [
     ['Content id', artifact.cid],
-    ['Network', `${printable(network)}. ${audienceText(network, terminal)}`],
+    ['Network', [printable(network), audienceText(network, terminal)]],
     ['Kind', artifact.type],
     ['Size', `${showSize(artifact.sizeBytes)} (${artifact.sizeBytes} bytes)`],
     ['Description', printable(artifact.description)],

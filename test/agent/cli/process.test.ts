@@ -212,7 +212,7 @@ _agent; printf '%s\\n' "\${COMPREPLY[@]}"`,
         .split('\n')
         .map((one) => one.split('\t')[0])
         .filter((one) => one !== '')
-    expect(complete('agent st')).toEqual(['status', 'start'])
+    expect(complete('agent st')).toEqual(['start', 'status'])
     expect(complete('agent trust ')).toEqual(expect.arrayContaining(['list', 'add', 'remove']))
     expect(complete('agent trust list --j')).toEqual(['--json'])
     expect(complete('agent search --li')).toEqual(['--limit'])

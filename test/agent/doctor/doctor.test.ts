@@ -123,7 +123,7 @@ describe('the running agent', () => {
       peerChecks({ ...well, versions: ['0.4.0'] }),
       'versions.behind',
       'warning',
-      /1 nodes run a newer/,
+      /1 node runs a newer/,
       /Update/,
     )
     expectFinding(peerChecks({ ...well, versions: ['0.2.9'] }), 'versions.others-behind', 'warning', /older/, /Update/)
@@ -142,7 +142,7 @@ describe('the running agent', () => {
       checks,
       'content.missing',
       'warning',
-      /4 artifacts .*: letter, bundle, c, …/,
+      /4 published artifacts .*: letter, bundle, c, …/,
       /agent get letter.*agent unpublish letter/,
     )
   })

@@ -139,12 +139,13 @@ describe('a file of tokens', () => {
   })
 
   test('is no longer warned about once this node has joined in another way', async () => {
-    const { joining, gate, enter } = parts()
+    const { joining, gate, enter, rests } = parts()
     gate.join.mockRejectedValue(new Error('ECONNREFUSED'))
     joining.useFile(file(token(1)))
     await vi.waitFor(() => expect(joining.warnings()).toHaveLength(1))
     enter(1)
     expect(joining.warnings()).toEqual([])
+    rests[0]?.resolve()
   })
 
   test('is tried again while the issuer does not answer, and a refusal is told of until it is taken back', async () => {
