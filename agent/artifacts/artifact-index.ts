@@ -91,6 +91,7 @@ export class ArtifactIndex {
     const { lastInsertRowid } = this.#statement(
       'INSERT INTO artifacts (publisher, name, cid, type, issued, expires) VALUES (?, ?, ?, ?, ?, ?)',
     ).run(publisher, name, body.cid.toString(), body.type, issued, expires)
+    this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',
     ).run(lastInsertRowid, name, searchTextOf(body), body.type, publisherWords)
@@ -113,6 +114,7 @@ export class ArtifactIndex {
       'DELETE FROM artifacts WHERE publisher = ? AND name = ? RETURNING artifact, signer',
     ).get(publisher, name) as { artifact: number; signer: string | null } | undefined
     if (!row) return
+    this.#vocabulary.changed()
     this.#statement('DELETE FROM artifact_words WHERE rowid = ?').run(row.artifact)
     if (row.signer !== null) this.#statement('DELETE FROM artifact_paths WHERE rowid = ?').run(row.artifact)
   }
@@ -122,6 +124,7 @@ export class ArtifactIndex {
     const rows = this.#statement(
       'SELECT artifact, name FROM artifacts WHERE publisher = ? AND name > ? ORDER BY name LIMIT ?',
     ).all(publisher, after, limit) as { artifact: number; name: string }[]
+    this.#vocabulary.changed()
     this.#statement(
       'UPDATE artifact_words SET publisher = $words WHERE rowid IN (SELECT value FROM json_each($rows)) AND publisher <> $words',
     ).run({ words: publisherWords, rows: JSON.stringify(rows.map(({ artifact }) => artifact)) })

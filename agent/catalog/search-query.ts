@@ -22,13 +22,15 @@ const ALTERNATIVES_MAX = 24
 /** A scan reads this many names, and all the text of this many of the newest entries. */
 const SCANNED_NAMES_MAX = 200_000
 const SCANNED_ENTRIES_MAX = 1_000
-/** Of what a scan finds, this many texts, characters and occurrences are examined. */
-const TEXTS_MAX = 20_000
-const TEXT_LENGTH_MAX = 500_000
+/** Characters kept of each of the two; 100,000 typical names take 2 million. */
+const TEXT_LENGTH_MAX = 3_000_000
+/** Occurrences examined per scan. */
 const OCCURRENCES_MAX = 2_000
 /** Where a typo is forgiven. In a number or a short word, another character means something else. */
 const LETTERS = /\p{L}{4,}/gu
-const IN_WORD = '[\\p{L}\\p{N}]'
+/** Approximate classes for lower-case text: Unicode properties are several times slower. */
+const IN_WORD = '[0-9a-z\\xdf-\\u1fff\\u3040-\\ud7ff]'
+const LETTER = '[a-z\\xdf-\\u1fff]'
 
 /** All words must match, the last one as a prefix. `widen` gives a word's alternatives. Empty if the text contains no word. */
 export function queryOf(typed: string, widen: (word: string) => string[] = () => []): string {
@@ -46,7 +48,9 @@ export function queryOf(typed: string, widen: (word: string) => string[] = () =>
 /** The words of one FTS5 table. */
 export class Vocabulary {
   readonly #count: StatementSync
-  readonly #scan: StatementSync
+  readonly #read: StatementSync
+  /** What is scanned; read when it is first needed after a change. */
+  #text: string | undefined
 
   /** `names` is a SELECT of every entry's name, as `text`, that an index covers. */
   constructor(db: Database, table: string, names: string) {
@@ -57,15 +61,17 @@ export class Vocabulary {
     // Any three letters occur in some peer id, so only the publisher's name counts, which follows it.
     const texts = columns.map((name) => (name === 'publisher' ? "substr(publisher, instr(publisher, ' '))" : name))
     const newest = `SELECT concat_ws(' ', ${texts.join(', ')}) AS text FROM ${table} ORDER BY rowid DESC`
-    const matching = (source: string, limit: number) =>
-      `SELECT text FROM (${source} LIMIT ${limit}) WHERE text LIKE $head OR text LIKE $tail`
+    const joined = (source: string, limit: number) =>
+      `SELECT substr(group_concat(text, ' '), 1, ${TEXT_LENGTH_MAX}) AS text FROM (${source} LIMIT ${limit})`
     this.#count = db.prepare(
       `SELECT count(*) AS count FROM (SELECT 1 FROM ${table} WHERE ${table} MATCH ? LIMIT ${ENOUGH_MATCHES})`,
     )
-    this.#scan = db.prepare(
-      `SELECT substr(group_concat(text, ' '), 1, ${TEXT_LENGTH_MAX}) AS text FROM
-         (${matching(newest, SCANNED_ENTRIES_MAX)} UNION ALL ${matching(names, SCANNED_NAMES_MAX)} LIMIT ${TEXTS_MAX})`,
-    )
+    this.#read = db.prepare(`${joined(newest, SCANNED_ENTRIES_MAX)} UNION ALL ${joined(names, SCANNED_NAMES_MAX)}`)
+  }
+
+  /** Call whenever the table changes. */
+  changed(): void {
+    this.#text = undefined
   }
 
   /** Like queryOf, but also matches parts of words and forgives one typo in a word. */
@@ -84,11 +90,11 @@ export class Vocabulary {
 
   #alternatives(word: string, isKnown: boolean): string[] {
     const typos = isKnown ? [] : typoPatterns(word)
-    // One typo leaves either the start or the end intact, even if it swaps the letters in the middle.
-    const middle = Math.floor(word.length / 2)
-    const [head, tail] = typos.length === 0 ? [word, word] : [word.slice(0, middle), word.slice(middle + 1)]
-    const found = this.#scan.get({ head: `%${head}%`, tail: `%${tail}%` }) as { text: string | null }
-    const text = found.text?.toLowerCase() ?? ''
+    this.#text ??= (this.#read.all() as { text: string | null }[])
+      .map((row) => row.text)
+      .join(' ')
+      .toLowerCase()
+    const text = this.#text
     const containing = wordsIn(text, `(${RegExp.escape(word)})(?<=(${IN_WORD}*)\\1)${IN_WORD}*`)
     if (containing.length > 0 || typos.length === 0) return containing.filter((other) => other !== word)
     return wordsIn(text, `(?<!${IN_WORD})(?:${typos.join('|')})(?!${IN_WORD})`)
@@ -97,7 +103,7 @@ export class Vocabulary {
 
 /** The distinct matches of a pattern, each preceded by its second group: the start of the word, which a lookbehind finds fastest. */
 function wordsIn(text: string, pattern: string): string[] {
-  const matches = text.matchAll(new RegExp(pattern, 'gu')).take(OCCURRENCES_MAX)
+  const matches = text.matchAll(new RegExp(pattern, 'g')).take(OCCURRENCES_MAX)
   return [...new Set(matches.map(([match, , start = '']) => start + match))].slice(0, ALTERNATIVES_MAX)
 }
 
@@ -105,13 +111,11 @@ function wordsIn(text: string, pattern: string): string[] {
 function typoPatterns(word: string): string[] {
   const around = (from: number, pattern: string, to: number) =>
     `${RegExp.escape(word.slice(0, from))}${pattern}${RegExp.escape(word.slice(to))}`
-  // Unicode classes are slow to compile, and there is one in most of these patterns.
-  const letter = '[a-z\\xdf-\\u1fff]'
   return [...word.matchAll(LETTERS)].flatMap(({ 0: { length }, index }) => {
     const end = index + length
-    const patterns = [around(end, letter, end)]
+    const patterns = [around(end, LETTER, end)]
     for (let at = index; at < end; at++) {
-      patterns.push(around(at, `${letter}?`, at + 1), around(at, letter, at))
+      patterns.push(around(at, `${LETTER}?`, at + 1), around(at, LETTER, at))
       if (at + 1 < end) patterns.push(around(at, `${word[at + 1]}${word[at]}`, at + 2))
     }
     return patterns

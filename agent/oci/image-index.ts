@@ -155,6 +155,7 @@ export class ImageIndex {
     if (tag !== null) this.#remember({ repository, tag, publisher, moved, digest })
     if (isGone) return
     const labels = Object.entries(body.labels).flat().join(' ')
+    this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO image_words (rowid, repository, tag, labels, platforms, publisher) VALUES (?, ?, ?, ?, ?, ?)',
     ).run(lastInsertRowid, repository, tag ?? '', labels, body.platforms.join(' '), publisherWords)
@@ -165,7 +166,9 @@ export class ImageIndex {
       publisher,
       name,
     ) as { image: number } | undefined
-    if (row) this.#statement('DELETE FROM image_words WHERE rowid = ?').run(row.image)
+    if (!row) return
+    this.#vocabulary.changed()
+    this.#statement('DELETE FROM image_words WHERE rowid = ?').run(row.image)
   }
 
   /** Offers `add` the stored records that have no row, such as those that an earlier version could not read. */

@@ -118,6 +118,7 @@ describe('searching', () => {
 
   it('finds parts of words, and forgives one typo in a word that matches nothing', () => {
     using view = makeView()
+    expect(view.names('days')).toEqual([])
     view.hear(alice, 'holidays-2024', fileBody('1', 'Photographs from Zürich'), 1)
     view.hear(alice, 'notes.pdf', fileBody('2'), 2)
     view.hear(alice, 'nodes', fileBody('3'), 3)
