@@ -27,7 +27,7 @@ import {
   type Policy,
   type Subject,
 } from '../../protocols/membership/policy.ts'
-import { decodeRevocation, Revocations } from '../../protocols/membership/revocation.ts'
+import { decodeRevocation, delegatedAt, Revocations } from '../../protocols/membership/revocation.ts'
 import { type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
@@ -72,8 +72,8 @@ export class Membership {
   readonly name: string
   readonly revocations: Revocations
   readonly #options: MembershipOptions
-  /** Revocations that are in the database, by id. */
-  readonly #stored = new Set<string>()
+  /** Revocations that are in the database, by id, with the rank of the stored copy. */
+  readonly #stored = new Map<string, number>()
   /** One per signing delegation, plus the root's. */
   readonly #policies = new Map<string, Policy>()
   readonly #delegations = new Map<string, Delegation>()
@@ -91,7 +91,8 @@ export class Membership {
     this.revocations = new Revocations(this.network)
     this.#load('revocation', (bytes) => {
       this.revocations.add(bytes)
-      this.#stored.add(hexOf(decodeRevocation(bytes, this.network).statement.id))
+      const revocation = decodeRevocation(bytes, this.network)
+      this.#stored.set(hexOf(revocation.statement.id), delegatedAt(revocation))
     })
     this.#load('delegation', (bytes) => {
       const delegation = verifyDelegation(bytes, this.network)
@@ -212,15 +213,15 @@ export class Membership {
    * @throws {WireError} `too-large`, `malformed`, `bad-signature`, `refused`
    */
   takeRevocation(received: Uint8Array, { isOwn = false } = {}): boolean {
-    const { statement } = decodeRevocation(received, this.network)
-    const key = hexOf(statement.id)
-    if (this.#stored.has(key)) return false
+    const revocation = decodeRevocation(received, this.network)
+    const key = hexOf(revocation.statement.id)
+    if ((this.#stored.get(key) ?? -1) >= delegatedAt(revocation)) return false
     // Copy it: the received bytes may be a view of a much larger buffer.
     const bytes = Uint8Array.from(received)
     // Enforce it even if storing fails; the sender will then retry.
     this.revocations.add(bytes)
     this.#options.rows.putStatement(this.id, { kind: 'revocation', key, bytes }, isOwn)
-    this.#stored.add(key)
+    this.#stored.set(key, delegatedAt(revocation))
     this.#notify('revocations')
     this.#settlePolicy()
     return true

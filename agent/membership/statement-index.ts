@@ -23,17 +23,18 @@ export class StatementIndex {
   /** Set only for sorted buckets. */
   readonly #digests: (Uint8Array | undefined)[] = []
 
-  /** Adds unknown statements and returns them. */
+  /** Adds unknown statements and new copies of known ones, and returns them. */
   update(statements: Iterable<Held>): Stated[] {
     const fresh: Stated[] = []
     for (const { id, kind, bytes } of statements) {
       const name = hexOf(id)
-      if (this.#all.has(name)) continue
+      const known = this.#all.get(name)
+      if (known?.bytes === bytes) continue
       const one = { kind, bytes }
       this.#all.set(name, one)
       this.#hashes.add(hashOf(bytes))
       const bucket = id[0] ?? 0
-      this.#buckets[bucket]?.push(id)
+      if (known === undefined) this.#buckets[bucket]?.push(id)
       this.#digests[bucket] = undefined
       fresh.push(one)
     }

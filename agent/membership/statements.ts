@@ -21,6 +21,7 @@ import {
   STATEMENTS_PROTOCOL,
   type Stated,
   StatementsAsker,
+  statementPages,
 } from '../../protocols/membership/exchange.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
@@ -60,7 +61,7 @@ const REQUESTS_MAX = 4_096
 
 /** The part of Membership used here. */
 export type StatementStore = {
-  readonly revocations: { list(): Revocation[] }
+  readonly revocations: { list(): Revocation[]; voidable(): Revocation[] }
   readonly policy: Policy | undefined
   /** False when it was known. @throws {WireError} */
   takeRevocation(bytes: Uint8Array): boolean
@@ -81,6 +82,8 @@ export type StatementsOptions = {
 
 type Peer = {
   readonly direction: Direction
+  /** Per peer, or a false answer would keep this node from asking honest members for the same id. */
+  readonly refused: RefusedStatements
   isCompared: boolean
   isComparing: boolean
   isOffering: boolean
@@ -100,7 +103,6 @@ export class Statements implements AsyncDisposable {
   readonly #recheck: () => unknown
   readonly #log: Log
   readonly #index = new StatementIndex()
-  readonly #refused = new RefusedStatements()
   readonly #turns = new Turns()
   readonly #peers = new Map<string, Peer>()
   /** Comparisons waiting for a free slot. */
@@ -112,7 +114,7 @@ export class Statements implements AsyncDisposable {
   readonly #unlisten: (() => void)[] = []
   /** The sender of each statement that has not been forwarded yet. */
   readonly #sources = new Map<Uint8Array, string>()
-  #policyId: string
+  #policy: Policy | undefined
   #driven = 0
   #answering = 0
   #isSpreadDue = false
@@ -123,8 +125,8 @@ export class Statements implements AsyncDisposable {
     this.#recheck = recheck
     this.#log = log
     this.outOfSync = new OutOfSyncMembers(log, now)
-    this.#index.update(held(membership))
-    this.#policyId = idOf(membership.policy)
+    this.#index.update(held(membership.revocations.list()))
+    this.#policy = membership.policy
   }
 
   static async start(options: StatementsOptions): Promise<Statements> {
@@ -173,6 +175,7 @@ export class Statements implements AsyncDisposable {
     this.#gone(peerId)
     const peer: Peer = {
       direction,
+      refused: new RefusedStatements(),
       isCompared: false,
       isComparing: false,
       isOffering: false,
@@ -205,10 +208,13 @@ export class Statements implements AsyncDisposable {
 
   /** Forwards new statements. */
   #spread(): void {
-    const fresh = this.#index.update(held(this.#membership))
-    const policyId = idOf(this.#membership.policy)
-    const isPolicyNews = policyId !== this.#policyId
-    this.#policyId = policyId
+    const fresh = this.#index.update(held(this.#membership.revocations.list()))
+    const { policy } = this.#membership
+    const isPolicyNews = idOf(policy) !== idOf(this.#policy)
+    // The policy has ended with its delegation, but a member may hold it under another one.
+    if ((policy?.statement.issued ?? 0) < (this.#policy?.statement.issued ?? 0))
+      for (const peerId of this.#peers.keys()) this.#enqueue(peerId)
+    this.#policy = policy
     if (fresh.length > 0) this.#recheck()
     if (fresh.length > 0 || isPolicyNews) {
       for (const peerId of this.#scope.connected()) {
@@ -257,7 +263,7 @@ export class Statements implements AsyncDisposable {
     let frames: Frames | undefined
     try {
       frames = new Frames(await this.#scope.openStream(peerId, STATEMENTS_PROTOCOL, signal()))
-      const result = await compareWith(new StatementsAsker(frames), this.#comparedBy(peerId), this.#refused, signal)
+      const result = await compareWith(new StatementsAsker(frames), this.#comparedBy(peerId), peer.refused, signal)
       await frames.close(signal())
       if (result.received + result.given > 0) this.#log.debug({ peerId, ...result }, 'statements.compared')
       this.#compared(peerId, peer)
@@ -287,6 +293,12 @@ export class Statements implements AsyncDisposable {
         if (this.#peers.get(peerId) === peer) this.#offer(peerId, peer)
       }),
     )
+  }
+
+  /** A comparison cannot show that the member holds a void copy of a revocation. */
+  async #offerVoidable(peerId: string, peer: Peer): Promise<void> {
+    const voidable = held(this.#membership.revocations.voidable()).map(({ kind, bytes }) => ({ kind, bytes }))
+    for (const statements of statementPages(voidable)) await this.#send(peerId, peer, { statements })
   }
 
   async #send(peerId: string, peer: Peer, offer: Offer): Promise<void> {
@@ -391,6 +403,7 @@ export class Statements implements AsyncDisposable {
     if (this.#peers.get(peerId) !== peer || peer.isCompared) return
     clearTimeout(peer.timer)
     peer.isCompared = true
+    this.#begin(this.#offerVoidable(peerId, peer))
     for (const listener of this.#listeners) listener(peerId, peer.direction)
   }
 
@@ -434,8 +447,8 @@ function faultOf(error: unknown): unknown {
   return new WireError('malformed', error.message, { cause: error })
 }
 
-function held({ revocations }: Pick<StatementStore, 'revocations'>): Held[] {
-  return revocations.list().map(({ statement, bytes }) => ({ kind: kindOf(statement), id: statement.id, bytes }))
+function held(revocations: readonly Revocation[]): Held[] {
+  return revocations.map(({ statement, bytes }) => ({ kind: kindOf(statement), id: statement.id, bytes }))
 }
 
 function idOf(policy: Policy | undefined): string {

@@ -155,7 +155,8 @@ export class Revocations {
   }
 
   /**
-   * Adds a revocation. Returns false if it was already known.
+   * Adds a revocation. Returns false if it was already known. The signature does not cover the attached delegation, so anyone can swap in
+   * a superseded one: the copy with the newest delegation wins.
    *
    * @throws {WireError} `too-large`, `malformed`, `bad-signature`, `refused`
    */
@@ -163,14 +164,19 @@ export class Revocations {
     const revocation = decodeRevocation(bytes, this.network)
     const { statement, delegation } = revocation
     const id = hexOf(statement.id)
-    if (this.#all.has(id)) return false
+    const known = this.#all.get(id)
+    if (known !== undefined && delegatedAt(known) >= delegatedAt(revocation)) return false
     const issuer = hexOf(statement.issuer)
-    const count = (this.#perDelegate.get(issuer) ?? 0) + 1
+    const count = (this.#perDelegate.get(issuer) ?? 0) + (known === undefined ? 1 : 0)
     if (delegation !== undefined && count > REVOCATIONS_PER_DELEGATE_MAX)
       throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
     this.#perDelegate.set(issuer, count)
     this.#all.set(id, revocation)
     const { scope, key } = statement
+    if (known !== undefined) {
+      const list = listOf(scope === 'member' ? this.#ofMembers : this.#ofLabels, key)
+      list.splice(list.indexOf(known), 1)
+    }
     if (scope === 'member') listOf(this.#ofMembers, key).push(revocation)
     if (scope === 'labels') insert(listOf(this.#ofLabels, key), revocation)
     else if (delegation === undefined) listOf(this.#ofSigned, key).push(endingOf(revocation))
@@ -182,6 +188,13 @@ export class Revocations {
   /** All revocations, including void ones. */
   list(): Revocation[] {
     return [...this.#all.values()]
+  }
+
+  /** Revocations in force that a superseded delegation of their issuer would void. Another node may hold such a copy, under the same id. */
+  voidable(): Revocation[] {
+    return this.list().filter(
+      (one) => one.delegation && !this.isVoid(one) && this.isVoid({ ...one, delegation: { issued: 0 } }),
+    )
   }
 
   /** This delegate's revocations that are in force. */
@@ -290,6 +303,11 @@ export class Revocations {
     this.#standing.set(name, standing)
     return standing
   }
+}
+
+/** Ranks the copies of one revocation. The root's needs no delegation. */
+export function delegatedAt({ delegation }: Revocation): number {
+  return delegation?.issued ?? Number.POSITIVE_INFINITY
 }
 
 type Labels = Readonly<Record<string, string>>

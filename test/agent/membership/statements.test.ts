@@ -1,13 +1,16 @@
 /** Revocations and policy among members on real hosts: how they spread, whom they cut, and what a member that lies can do. */
+
 import { randomBytes } from 'node:crypto'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { Statements } from '../../../agent/membership/statements.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
+import { issueDelegation } from '../../../protocols/membership/certificate.ts'
 import { answerStatements, IDS_PAGE_MAX, STATEMENTS_PROTOCOL } from '../../../protocols/membership/exchange.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { HOUR, makeKey } from '../../protocols/membership/people.ts'
 import { join, until } from '../mesh/nodes.ts'
 import { enter, inNetwork, type MemberNode, meet, startNetwork, startNode, startStatements } from './nodes.ts'
 
@@ -58,6 +61,34 @@ describe('members that meet', () => {
     await until('the late one is told', () => late.length === 1)
     expect(late).toEqual([`outbound ${a.peerId}`])
   })
+
+  it.each(['dials', 'is dialled'])(
+    'repair a revocation whose delegation was swapped, if its holder %s',
+    async (how) => {
+      const [a, b] = await startNetwork('b')
+      const root = a.net.can('revoke')?.signer
+      if (b === undefined || root === undefined) throw new Error('two')
+      const [{ network }, delegate, key, now] = [a.net, makeKey(), randomBytes(32), Date.now()]
+      const subject = delegate.publicKey
+      const narrowed = issueRevocation(
+        { network, key: subject, scope: 'issuer', delegatedBefore: now, issued: now },
+        root,
+      )
+      for (const [{ net }, issued] of [
+        [a, now],
+        [b, now - HOUR],
+      ] as const) {
+        const times = { issued, notBefore: issued, notAfter: now + HOUR, lifetimeMsMax: HOUR }
+        const delegation = issueDelegation({ network, subject, may: ['revoke'], ...times }, root)
+        net.takeRevocation(narrowed.bytes)
+        net.takeRevocation(issueRevocation({ network, key, scope: 'member', issued: now }, delegate, delegation).bytes)
+      }
+      expect(b.net.revocations.isRevoked(key)).toBe(false)
+      for (const node of [a, b]) await startStatements(node)
+      await (how === 'dials' ? meet(b, a) : meet(a, b))
+      await until('both enforce it', () => [a, b].every(({ net }) => net.revocations.isRevoked(key)))
+    },
+  )
 
   it('compare also when one of them is not ready when they meet', async () => {
     const [a, b] = await startNetwork('b')
