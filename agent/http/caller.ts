@@ -64,8 +64,23 @@ async function lookUp(socket: Accepted): Promise<number | undefined> {
   return socket._handle?.getpeername?.({}) === 0 ? user : undefined
 }
 
-/** The uid that owns each open connection on this machine, keyed by endsOf(). */
-export async function connectedUsers(): Promise<Map<string, number>> {
+let reading: Promise<unknown> = Promise.resolve()
+let nextRead: Promise<Map<string, number>> | undefined
+
+/**
+ * The uid that owns each open connection on this machine, keyed by endsOf(). Any user can make the table long, so callers share reads, but
+ * never one that began before they asked.
+ */
+export function connectedUsers(): Promise<Map<string, number>> {
+  nextRead ??= reading.then(() => {
+    nextRead = undefined
+    return readUsers()
+  })
+  reading = nextRead
+  return nextRead
+}
+
+async function readUsers(): Promise<Map<string, number>> {
   const users = new Map<string, number>()
   for (const path of TABLES) {
     // Missing on systems other than Linux, or without IPv6.

@@ -6,6 +6,7 @@
  * Decoded closures are shared, because their CIDs determine their contents.
  */
 
+import { setTimeout as delay } from 'node:timers/promises'
 import {
   blobOf,
   type ClosureManifest,
@@ -20,7 +21,9 @@ import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobHolder } from '../content/content.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
+import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 import { isSignature, type SignedFacts } from './signing.ts'
 
 /** Try the next publisher after this much silence: Nix does not wait long for a narinfo. */
@@ -33,6 +36,8 @@ const RETRY_MS = 15_000
 const PATHS_IN_MEMORY_MAX = 50_000
 /** Running and failed loads. Peers can publish any number of closures. */
 const PENDING_MAX = 256
+/** Of the CPU time, for decoding strangers' manifests. One can take 300 ms. */
+const STRANGERS_SHARE = 0.1
 
 /** A path in a peer's closure, not yet verified. */
 export type PublishedPath = SignedFacts & { ca: string | undefined; signatures: readonly string[] }
@@ -97,6 +102,7 @@ export class Closures implements AsyncDisposable {
   readonly #stopping = new AbortController()
   /** Keyed by both CIDs, in LRU order. */
   readonly #loaded = new Map<string, PublishedClosure>()
+  readonly #strangers = new CpuBudget(STRANGERS_SHARE)
   #pathsInMemory = 0
   /** By network and both CIDs. */
   readonly #pending = new Map<string, Pending>()
@@ -185,13 +191,9 @@ export class Closures implements AsyncDisposable {
       this.#blob(blobOf(body.cid).digest, wanted, signal),
       this.#blob(blobOf(body.signatures).digest, wanted, signal),
     ])
-    const manifest = decodeManifest(manifestBytes)
-    if (manifest.type !== 'closure') throw new WireError('malformed', 'the manifest does not describe a closure')
-    const signatures = decodeSignatures(signatureBytes)
-    if (signatures.length !== manifest.paths.length) {
-      throw new WireError('malformed', `${signatures.length} signatures for ${manifest.paths.length} paths`)
-    }
-    return new PublishedClosure(manifest, signatures)
+    if (wanted.network !== OPEN_NETWORK_ID) return closureOf(manifestBytes, signatureBytes)
+    while (this.#strangers.waitMs > 0) await delay(this.#strangers.waitMs, undefined, { signal })
+    return this.#strangers.spend(() => closureOf(manifestBytes, signatureBytes))
   }
 
   async #blob(digest: Digest, { network, sources }: Wanted, signal: AbortSignal): Promise<Uint8Array> {
@@ -233,6 +235,16 @@ export class Closures implements AsyncDisposable {
       this.#pathsInMemory -= pathCount
     }
   }
+}
+
+function closureOf(manifestBytes: Uint8Array, signatureBytes: Uint8Array): PublishedClosure {
+  const manifest = decodeManifest(manifestBytes)
+  if (manifest.type !== 'closure') throw new WireError('malformed', 'the manifest does not describe a closure')
+  const signatures = decodeSignatures(signatureBytes)
+  if (signatures.length !== manifest.paths.length) {
+    throw new WireError('malformed', `${signatures.length} signatures for ${manifest.paths.length} paths`)
+  }
+  return new PublishedClosure(manifest, signatures)
 }
 
 function keyOf({ cid, signatures }: Wanted['body']): string {

@@ -5,10 +5,12 @@
  * This covers every protocol, because it hooks in below them, where inbound streams and muxer frames are read. Streams that this node opened are never
  * delayed, and neither are members.
  */
+
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { type Connection, type MultiaddrConnection, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
+import { cpuMs } from './cpu-budget.ts'
 
 /** Handed to a protocol at once: up to eighty requests. */
 const PIECE_BYTES = 4 * 1024
@@ -114,12 +116,6 @@ type Held = Stream & {
   onRemoteCloseWrite(): void
   /** Yamux only: lets the peer send more. */
   sendWindowUpdate?(): void
-}
-
-/** The event loop's CPU time. On a busy machine, elapsed time would also charge peers for whatever other programs did meanwhile. */
-function cpuMs(): number {
-  const { user, system } = process.threadCpuUsage()
-  return (user + system) / 1_000
 }
 
 /** Pauses the connection until its next turn once frames have used up their time slice. */

@@ -9,6 +9,7 @@
  * Unlike libp2p's module, this sends on every interface in both families and also announces public addresses. A query is answered in its own family.
  * Responses are untrusted: they are bounded here and verified when the peer is dialled.
  */
+
 import { randomBytes } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'
 import { peerIdFromString } from '@libp2p/peer-id'
@@ -16,6 +17,7 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { type Answer, AUTHORITATIVE_ANSWER, decode, encode, type Packet } from 'dns-packet'
 import type { Log } from '../../log.ts'
 import { hostIn, isLoopback, isOurs, peerIdIn } from '../addresses.ts'
+import { CpuBudget } from '../limits/cpu-budget.ts'
 import { type Family, LanSocket } from './lan-socket.ts'
 
 const SERVICE = '_undernet._udp.local'
@@ -36,6 +38,10 @@ const TEXT_PREFIX = 'dnsaddr='
 const PACKET_BYTES_MAX = 9_000
 /** Questions and answers in one packet, of all kinds together. An agent's has up to 21. */
 const ENTRIES_MAX = 64
+/** Of the CPU time, for one sender and for all. A packet can take 50 ms to decode; those over budget are dropped. */
+const SENDER_SHARE = 0.05
+const SHARE = 0.15
+const SENDERS_MAX = 1_024
 /** A copy that misses two queries is gone. */
 const COPY_MS = 2.5 * ASK_EVERY_MS
 
@@ -57,6 +63,8 @@ export class Lan implements AsyncDisposable {
   readonly #ends: End[] = []
   /** Random for each start, as the specification requires, so it does not identify us. */
   readonly #name = `${randomBytes(16).toString('hex')}.${SERVICE}`
+  readonly #budget = new CpuBudget(SHARE)
+  readonly #budgets = new Map<string, CpuBudget>()
   #timers: NodeJS.Timeout[] = []
   #copy: { address: string; ms: number } | undefined
 
@@ -108,7 +116,14 @@ export class Lan implements AsyncDisposable {
   }
 
   #receive(end: End, bytes: Uint8Array, from: RemoteInfo): void {
-    if (bytes.byteLength > PACKET_BYTES_MAX) return
+    const own = this.#budgets.get(from.address) ?? new CpuBudget(SENDER_SHARE)
+    if (bytes.byteLength > PACKET_BYTES_MAX || own.waitMs > 0 || this.#budget.waitMs > 0) return
+    if (this.#budgets.size >= SENDERS_MAX) this.#budgets.clear()
+    this.#budgets.set(from.address, own)
+    this.#budget.spend(() => own.spend(() => this.#handle(end, bytes, from)))
+  }
+
+  #handle(end: End, bytes: Uint8Array, from: RemoteInfo): void {
     const packet = readPacket(bytes)
     if (packet?.type === 'query' && packet.questions?.some(({ name, type }) => name === SERVICE && type === 'PTR')) {
       this.#answerSoon(end)
