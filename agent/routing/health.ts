@@ -150,7 +150,8 @@ function probeHttp(host: string, port: number, path: string, signal: AbortSignal
         const { statusCode = 0 } = response
         response.destroy()
         if (statusCode < STATUS_OK_BELOW) resolve()
-        else reject(new Error(`${path} returned status ${statusCode}`))
+        // The path may hold a token, and the reason is logged and sent to callers.
+        else reject(new Error(`the health check returned status ${statusCode}`))
       },
     )
     probe.once('error', reject)

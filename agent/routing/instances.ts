@@ -8,7 +8,13 @@ import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
 import type { Decision, Subject } from '../../protocols/membership/policy.ts'
 import { isGoodName } from '../../protocols/membership/words.ts'
-import { instanceCid, SERVICE_KIND, type ServiceBody, serviceIn } from '../../protocols/service/service.ts'
+import {
+  instanceCid,
+  OFFERS_PER_NODE_MAX,
+  SERVICE_KIND,
+  type ServiceBody,
+  serviceIn,
+} from '../../protocols/service/service.ts'
 import type { Members } from '../catalog/members.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
@@ -123,6 +129,7 @@ export class Instances implements Disposable {
     const body = record === undefined || record.deleted || !isGoodName(name) ? undefined : serviceIn(record)
     if (record !== undefined) this.#offline.delete(`${key} ${name}`)
     if (record === undefined || body === undefined) return this.#drop(name, key, record !== undefined)
+    if (before === undefined && this.#countOf(key) >= OFFERS_PER_NODE_MAX) return false
     const id = instanceCid(body.offer).toString()
     const { issued, expires } = record
     const known: Known = {
@@ -138,6 +145,10 @@ export class Instances implements Disposable {
     this.#known.set(name, all)
     all.set(key, known)
     return before?.id !== id || before.body.state !== body.state
+  }
+
+  #countOf(publisher: string): number {
+    return this.#known.values().reduce((sum, all) => sum + Number(all.has(publisher)), 0)
   }
 
   #drop(service: string, key: string, isWithdrawn = false): boolean {

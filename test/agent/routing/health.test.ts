@@ -50,7 +50,9 @@ describe('a health check', () => {
     let asked = 0
     const server = createHttpServer((_request, response) => response.writeHead(++asked > 1 ? 200 : 503).end())
     const { health } = watch(await listening(server), { kind: 'http', path: '/' })
-    expect(await Promise.all([health.probe(), health.probe()])).toEqual(Array(2).fill('/ returned status 503'))
+    expect(await Promise.all([health.probe(), health.probe()])).toEqual(
+      Array(2).fill('the health check returned status 503'),
+    )
     expect([await health.probe(), asked]).toEqual([undefined, 2])
   })
 
@@ -65,7 +67,7 @@ describe('a health check', () => {
     await soon('it is well', () => health.health === 'healthy')
     status = 503
     await soon('it is ill', () => health.health === 'ill')
-    expect([health.why, asked[0]]).toEqual(['/health?deep=1 returned status 503', '/health?deep=1'])
+    expect([health.why, asked[0]]).toEqual(['the health check returned status 503', '/health?deep=1'])
   })
 
   it('is not moved by one failure, and asks at once when somebody could not connect', async () => {
