@@ -13,6 +13,11 @@ export function printable(text: string): string {
   return text.replace(/\s+/g, ' ').replace(UNPRINTABLE, '').replace(PILED_MARKS, '$1')
 }
 
+/** Quotes an argument of a suggested command, which people paste into a shell. */
+export function shellWord(text: string): string {
+  return /^[\w./:+=-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`
+}
+
 /** JSON in which every such character is escaped, so that it is still the same value. */
 export function printableJson(value: unknown, indent?: number): string {
   return JSON.stringify(value, undefined, indent).replace(UNPRINTABLE, (one) => (one === '\n' ? one : escaped(one)))

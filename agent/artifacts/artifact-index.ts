@@ -157,7 +157,14 @@ export class ArtifactIndex {
   }
 
   named(name: string, now: number): ArtifactRow[] {
-    return this.#found('name = $name', { name, now })
+    const rows = this.#found('name = $name', { name, now })
+    if (rows.length < ROWS_MAX || rows.some(({ cid }) => cid !== rows[0]?.cid)) return rows
+    // Made-up publishers of one file must not hide that the name is ambiguous.
+    return [...rows, ...this.#found('name = $name AND cid <> $cid', { name, cid: rows[0]?.cid ?? '', now })]
+  }
+
+  namedBy(publisher: Uint8Array, name: string, now: number): ArtifactRow[] {
+    return this.#found('publisher = $publisher AND name = $name', { publisher, name, now })
   }
 
   withCid(cid: string, now: number): ArtifactRow[] {
@@ -214,7 +221,7 @@ export class ArtifactIndex {
     return statement
   }
 
-  #found(where: string, values: Record<string, string | number>): ArtifactRow[] {
+  #found(where: string, values: Record<string, string | number | Uint8Array>): ArtifactRow[] {
     this.#verdicts.clear()
     return this.#rows(`${where} AND ${this.#isFound} ORDER BY issued DESC, publisher LIMIT ${ROWS_MAX}`, values)
   }

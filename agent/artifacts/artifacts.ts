@@ -20,7 +20,7 @@ import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { showShortDuration } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Database } from '../state/database.ts'
 import { transaction } from '../state/database.ts'
 import { ArtifactIndex, type ArtifactKey, type ArtifactRow, type PublisherFilter } from './artifact-index.ts'
@@ -232,13 +232,12 @@ export class Artifacts implements Disposable {
     const cid = cidOf(ref)
     if (cid) return this.#index.withCid(cid, now)
     const slash = ref.lastIndexOf('/')
-    const named = this.#index.named(ref.slice(slash + 1), now)
-    if (slash < 0) return named
+    const name = ref.slice(slash + 1)
+    if (slash < 0) return this.#index.named(name, now)
     const publisher = ref.slice(0, slash)
-    return named.filter((row) => {
-      const peerId = peerIdOf(row.publisher)
-      return publisher === peerId || publisher === this.#nodes.nameOf(peerId)
-    })
+    const key = publisherOf(publisher)
+    if (key !== undefined) return this.#index.namedBy(key, name, now)
+    return this.#index.named(name, now).filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
   }
 
   #entries(keys: ArtifactKey[]): Artifact[] {

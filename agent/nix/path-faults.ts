@@ -2,8 +2,11 @@
  * Reasons for withholding a peer's path from the local Nix. They are included in every response, but logged at a
  * limited rate.
  */
+
 import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Log } from '../log.ts'
+import { shellWord } from '../printable.ts'
 import type { PublishedPath } from './closures.ts'
 import { isSignedBy, parsePublicKey } from './signing.ts'
 import type { Verdict } from './trust.ts'
@@ -73,17 +76,20 @@ export class PathFaults {
   }
 }
 
-export function faultOf({ signer }: Provider, entry: PublishedPath, verdict: Extract<Verdict, { ok: false }>): Fault {
+export function faultOf(provider: Provider, entry: PublishedPath, verdict: Extract<Verdict, { ok: false }>): Fault {
   const { fault: code, reason } = verdict
-  return { path: entry.path, code, reason, next: code === 'untrusted' ? adviceOn(signer, entry) : undefined }
+  return { path: entry.path, code, reason, next: code === 'untrusted' ? adviceOn(provider, entry) : undefined }
 }
 
 /** Trusting the publisher's key only helps if the key is valid and signed the path. */
-function adviceOn(signer: string, entry: PublishedPath): string | undefined {
+function adviceOn({ signer, network }: Provider, entry: PublishedPath): string | undefined {
   try {
     const key = parsePublicKey(signer)
     const signed = entry.signatures.some((signature) => isSignedBy(key, entry, signature))
-    return signed ? `If you trust the builder: \`agent trust add ${key.text}\`` : undefined
+    // A name that needs quoting could also fake the end of the command.
+    if (!signed || shellWord(key.text) !== key.text) return undefined
+    const caution = network === OPEN_NETWORK_ID ? 'Anyone can publish in the open network, under any key name. ' : ''
+    return `${caution}If you trust the builder: \`agent trust add ${key.text}\``
   } catch {
     return undefined
   }

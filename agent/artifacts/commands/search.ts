@@ -5,7 +5,7 @@ import { count, showShortDuration, showSize } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { imageTable } from '../../oci/commands/image.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../api.ts'
 
 const LIMIT_DEFAULT = 50
@@ -127,7 +127,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
       ? [
           '',
           'To install it with Nix, first add its signer’s key, provided you trust it:',
-          `  agent trust add ${printable(signer)}`,
+          `  agent trust add ${shellWord(printable(signer))}`,
         ]
       : []),
   ]

@@ -8,7 +8,7 @@ import type { Terminal } from '../../cli/terminal.ts'
 import { configFile, hasService, SERVICE_CONFIG, SERVICE_STATE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import { loadConfig } from '../../keys.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import { workOnState } from '../../state-work.ts'
 
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }
@@ -76,8 +76,4 @@ async function undo(directory: string, terminal: Terminal, isJson: boolean): Pro
     `Rolled ${printable(databases.join(', '))} back to before the upgrade; the newer versions were moved to ${replaced}.`,
   )
   terminal.note('Start the older agent now.')
-}
-
-function shellWord(text: string): string {
-  return /^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", `'\\''`)}'`
 }

@@ -3,6 +3,7 @@
  * answer. A path that matches no filter causes no queries.
  */
 
+import { OPEN_NETWORK_ID } from '../../content/publication-key.ts'
 import { AgentError } from '../../error.ts'
 import type { Provider } from '../path-faults.ts'
 import type { Holder } from './filters.ts'
@@ -29,12 +30,13 @@ export class StorePeers {
     this.#init = init
   }
 
-  /** Peers that may have the path, connected and trusted ones first. Omits peers that failed recently. */
+  /** Peers that may have the path: members first, then by being connected and claiming a trusted key. Omits peers that failed recently. */
   holders(hashPart: string): Holder[] {
     const { holders, paths, isConnected, isTrusted } = this.#init
     const found = holders(hashPart).filter(({ peerId, network }) => !paths.isShunned(peerId, network))
     if (found.length < 2) return [...found]
-    const rank = ({ peerId, signer }: Holder) => (isConnected(peerId) ? 0 : 2) + (isTrusted(signer) ? 0 : 1)
+    const rank = ({ peerId, network, signer }: Holder) =>
+      (network === OPEN_NETWORK_ID ? 4 : 0) + (isConnected(peerId) ? 0 : 2) + (isTrusted(signer) ? 0 : 1)
     const ranked = found.map((holder) => ({ holder, rank: rank(holder) })).sort((one, other) => one.rank - other.rank)
     return ranked.map(({ holder }) => holder).slice(0, HOLDERS_MAX)
   }

@@ -1,10 +1,12 @@
 /** The view of artifacts: announcing, searching, naming, and which of them may answer for a store path. */
+
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { queryOf, RANKED_MAX } from '../../../agent/catalog/search-query.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { type ArtifactBody, fileCid, manifestCid, pathPrefix } from '../../../protocols/artifact/artifact.ts'
 import { DAY_MS, MINUTE_MS, makeStore, recordBy, START_MS, until } from '../catalog/catalog.ts'
 
@@ -343,4 +345,13 @@ it('a large catalog finds old names among many newer matches, and follows a rena
   expect(view.names('web', 2)).toEqual(['web', 'web-server'])
   view.call(alice, 'attic')
   await until(() => view.names('attic server').length === 1)
+})
+
+it('finds a publisher’s artifact behind a thousand namesakes', () => {
+  using view = makeView()
+  const body = fileBody('a')
+  view.records.accept(recordBy(alice, { kind: ARTIFACT_KIND, name: 'tool', body, issued: START_MS - 1 }).bytes)
+  for (let nth = 0; nth < 1_000; nth++) view.hear(ephemeralNodeKey(), 'tool', fileBody('b'))
+  for (const ref of ['tool', `${peerIdOf(alice.publicKey)}/tool`])
+    expect(view.artifacts.meanings(ref).map(({ cid }) => cid)).toContain(body.cid.toString())
 })
