@@ -9,9 +9,10 @@ import type { Socket } from 'node:net'
 import { SERVICE_SOCKET } from '../config/paths.ts'
 
 const GROUP = 'undernet'
-/** Replies to each message with a connection, or without one if connecting fails. Exits with the command. */
+/** Replies to each message with a connection, or without one if connecting fails. It must not read what is meant for the command, and exits with it. */
 const HELPER = `process.on('message', () => {
   const socket = net.connect('${SERVICE_SOCKET}', () => process.send('', socket)).on('error', () => process.send(''))
+  socket.pause()
 })`
 
 export class GroupConnector {

@@ -7,10 +7,12 @@
  */
 import { type ChildProcess, execFile, spawn } from 'node:child_process'
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { symlink } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { basename, dirname, join, relative } from 'node:path'
 import { promisify, stripVTControlCharacters } from 'node:util'
 import { type Bundle, type Outcome, until } from '../agents.ts'
+import type { NixClosure } from '../nix-paths.ts'
 import { type Hosts, makeHosts } from './three-hosts.ts'
 
 const START_MS_MAX = 30_000
@@ -67,12 +69,15 @@ export class Boxes implements AsyncDisposable {
   }
 
   /** `ownNix`: the names of those whose Nix store is not this machine's. */
-  static async start(names: readonly string[], { ownNix = [] }: { ownNix?: readonly string[] } = {}): Promise<Boxes> {
+  static async start(
+    names: readonly string[],
+    { ownNix = [], Kind = Box }: { ownNix?: readonly string[]; Kind?: typeof Box } = {},
+  ): Promise<Boxes> {
     const boxes = new Boxes(makeHosts(names.length))
     try {
       await Promise.all(
         names.map(async (name, nth) => {
-          const box = new Box(name, boxes.#hosts.address(nth))
+          const box = new Kind(name, boxes.#hosts.address(nth))
           boxes.#boxes.set(name, box)
           await box.begin(boxes.#hosts.namespace(nth), ownNix.includes(name))
         }),
@@ -172,9 +177,19 @@ export class Box implements AsyncDisposable {
     this.#program('bin/agent', `#!/bin/sh\nexec ${process.execPath} ${bundle.entry} "$@"\n`)
   }
 
+  /** Starts an agent that runs until the box is disposed. */
+  async startAgent(): Promise<void> {
+    await this.goOn('agent start', /agent\.started/)
+  }
+
+  /** Links `result` in the home directory to a build from this machine's Nix store. */
+  async addResult({ root }: NixClosure): Promise<void> {
+    await symlink(root, this.path('/root/result'))
+  }
+
   /** Runs a line in bash, to its end. */
   async type(line: string, input = ''): Promise<Outcome> {
-    const [program = '', ...args] = this.#words(line)
+    const [program = '', ...args] = this.words(line)
     return await new Promise((resolve) => {
       const child = spawn(program, args, { stdio: 'pipe', timeout: LINE_MS_MAX })
       const said = { stdout: '', stderr: '' }
@@ -188,7 +203,7 @@ export class Box implements AsyncDisposable {
 
   /** Runs a line on a terminal, whose questions are answered one by one. */
   async answer(line: string, answers: readonly string[]): Promise<Outcome> {
-    const [program = '', ...args] = this.#words(`exec script -qec ${quoted(line)} /dev/null`)
+    const [program = '', ...args] = this.words(`exec script -qec ${quoted(line)} /dev/null`)
     return await new Promise((resolve) => {
       const child = spawn(program, args, { stdio: 'pipe', timeout: LINE_MS_MAX })
       const left = [...answers]
@@ -205,7 +220,7 @@ export class Box implements AsyncDisposable {
 
   /** Runs a line that goes on, and waits until it has said something that `pattern` matches. It ends with the box, or when the result is called. */
   async goOn(line: string, pattern = /./): Promise<() => Promise<void>> {
-    const [program = '', ...args] = this.#words(line, ['setpriv', '--pdeathsig', 'TERM'])
+    const [program = '', ...args] = this.words(line, ['setpriv', '--pdeathsig', 'TERM'])
     const child = spawn(program, args, { stdio: 'pipe' })
     this.#running.push(child)
     let said = ''
@@ -238,7 +253,7 @@ export class Box implements AsyncDisposable {
     writeFileSync(join(this.#directory, path), text, { mode: 0o755 })
   }
 
-  #words(line: string, before: readonly string[] = []): string[] {
+  protected words(line: string, before: readonly string[] = []): string[] {
     const env = {
       PATH: `${this.#directory}/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin`,
       HOME: '/root',

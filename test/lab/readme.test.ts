@@ -15,6 +15,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { loadConfig } from '../../agent/keys.ts'
 import { parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { Bundle, type Outcome, until } from '../agents.ts'
+import { IS_BOOTED, Kind } from '../machines/booted-box.ts'
 import { needs } from '../needs.ts'
 import { NixClosure } from '../nix-paths.ts'
 import { type Box, Boxes } from './boxes.ts'
@@ -56,7 +57,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
   beforeAll(async () => {
     bundle = stack.use(await Bundle.build())
     closure = stack.use(await NixClosure.make({ name: 'hello' }))
-    boxes = stack.use(await Boxes.start(['nas', 'laptop'], { ownNix: ['laptop'] }))
+    boxes = stack.use(await Boxes.start(['nas', 'laptop'], { ownNix: ['laptop'], Kind }))
     await furnish(boxes.get('nas'), boxes.get('laptop'), closure)
   })
   afterAll(() => stack.disposeAsync())
@@ -98,10 +99,13 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
   /** The command of a bundle, and what stands for the names of the day. */
   function asMeant(line: string): string {
     const agent = `${process.execPath} ${bundle.entry}`
-    return line
-      .replace('dpkg -i undernet_*.deb', `${agent} install`)
-      .replace('apt remove --yes undernet', 'agent uninstall')
-      .replaceAll(PATH_OF_HELLO, closure.root)
+    // Only a machine that boots can install the package.
+    const typed = IS_BOOTED
+      ? line
+      : line
+          .replace('dpkg -i undernet_*.deb', `${agent} install`)
+          .replace('apt remove --yes undernet', 'agent uninstall')
+    return typed.replaceAll(PATH_OF_HELLO, closure.root)
   }
 
   async function succeeds(box: Box, line: string, input: string): Promise<Outcome> {
@@ -135,10 +139,8 @@ async function furnish(nas: Box, laptop: Box, closure: NixClosure): Promise<void
   nas.file('/root/www/health', 'well\n')
   nas.file('/root/www/index.html', 'the application\n')
   const root = 'mkdir -p image/bin && cp /bin/busybox image/bin/sh && tar cf image.tar -C image .'
-  const steps = [
-    `ln -s ${closure.root} result`,
-    `${root} && podman import -q -c 'CMD ["/bin/sh","-c","echo it runs"]' image.tar localhost/app:1`,
-  ]
+  await nas.addResult(closure)
+  const steps = [`${root} && podman import -q -c 'CMD ["/bin/sh","-c","echo it runs"]' image.tar localhost/app:1`]
   const done = await Promise.all(steps.map((step) => nas.type(step)))
   expect(done.map(({ code, stderr }) => [code, stderr])).toEqual(steps.map(() => [0, expect.anything()]))
   await nas.goOn('python3 -u -m http.server 8080 --bind 127.0.0.1 --directory www', /Serving/)
@@ -148,9 +150,9 @@ async function furnish(nas: Box, laptop: Box, closure: NixClosure): Promise<void
 async function addOldLaptop(boxes: Boxes): Promise<void> {
   const laptop = boxes.get('laptop')
   const off = '--http off --proxy off --dns off --lanes off --no-mdns --no-open'
-  const own = '--state /root/old --socket /root/old.sock --listen /ip4/0.0.0.0/tcp/7577'
+  const own = '--state old --socket old.sock --listen /ip4/0.0.0.0/tcp/7577'
   await laptop.goOn(`agent start ${own} ${off}`, /agent\.started/)
   const { stdout } = await boxes.get('nas').type('agent invite')
-  const joined = await laptop.type('agent join --as old-laptop --socket /root/old.sock', stdout)
+  const joined = await laptop.type('agent join --as old-laptop --socket old.sock', stdout)
   expect(joined.code, joined.stderr).toBe(0)
 }

@@ -110,12 +110,22 @@ export class Machine implements AsyncDisposable {
     })
   }
 
+  /** Where one of the machine's files is on the host. */
+  path(path: string): string {
+    return join(this.#place, path)
+  }
+
+  /** The host's command that runs `command` in the machine. */
+  words(...command: string[]): [string, ...string[]] {
+    return ['nsenter', '-t', String(this.#leader), '-a', 'env', '-i', ...LOGIN, ...command]
+  }
+
   /** Runs a command to its end; never throws for its exit code. */
   run(...command: string[]): Promise<Outcome> {
-    const args = ['-t', String(this.#leader), '-a', 'env', '-i', ...LOGIN, ...command]
+    const [program, ...args] = this.words(...command)
     return new Promise((resolve) => {
       const options = { maxBuffer: OUTPUT_BYTES_MAX, timeout: COMMAND_MS_MAX, cwd: '/' }
-      execFile('nsenter', args, options, (error, stdout, stderr) => {
+      execFile(program, args, options, (error, stdout, stderr) => {
         resolve({ code: error === null ? 0 : typeof error.code === 'number' ? error.code : -1, stdout, stderr })
       })
     })
@@ -175,6 +185,10 @@ export class Machine implements AsyncDisposable {
     writeFileSync(join(this.#place, 'etc', 'machine-id'), `${randomBytes(16).toString('hex')}\n`)
     writeFileSync(join(this.#place, 'etc', 'hostname'), `${this.name}\n`)
     writeFileSync(join(this.#place, 'etc', 'hosts'), `127.0.0.1 localhost\n127.0.1.1 ${this.name}\n`)
+    // A Nix build on the host kills all processes with the uid of its build user (999 and below), so no service here may have one of those.
+    const builders = readFileSync('/etc/passwd', 'utf8').match(/^_?nixbld.*\n/gm) ?? []
+    const users = readFileSync(this.path('/etc/passwd'), 'utf8').replace(/:x:9(\d\d):/g, ':x:7$1:')
+    writeFileSync(this.path('/etc/passwd'), users + builders.join(''))
   }
 
   async #isUp(): Promise<boolean> {

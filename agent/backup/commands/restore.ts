@@ -22,7 +22,7 @@ export function addRestore(line: CommandLine): void {
         'The restored node keeps its peer id, its memberships and its records. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
       examples: [
         ['restore node.age', 'asks for the passphrase'],
-        ['restore node.age --state /var/lib/undernet --passphrase-file pass', 'for scripts'],
+        ['restore node.age --state ./node --passphrase-file pass', 'into another directory, without a prompt'],
         ['restore node.age --replace', 'move the existing state aside first'],
         ['restore --before-upgrade', 'roll the databases back, to run the previous version'],
       ],

@@ -1,6 +1,6 @@
 /** Runs the current command again with what it lacks: root, through sudo, or a bundle built from the sources. */
 import { spawnSync } from 'node:child_process'
-import { mkdtempDisposableSync } from 'node:fs'
+import { mkdtempDisposableSync, statSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
@@ -9,7 +9,8 @@ import type { Root } from '../root.ts'
 
 /** Returns the exit status, or undefined if root is not needed or sudo cannot provide it. */
 export function rerunAsRoot(root: Root, isDryRun: boolean, terminal: Terminal): number | undefined {
-  if (!root.isMachine || process.geteuid?.() === 0 || (isDryRun && !Manifest.exists(root))) return undefined
+  const isOwner = [0, statSync(root.directory).uid].includes(process.geteuid?.() ?? 0)
+  if (isOwner || (isDryRun && !Manifest.exists(root))) return undefined
   const { status, error } = spawnSync('sudo', ['-n', 'true'])
   if (error !== undefined || (status !== 0 && !terminal.canAsk)) return undefined
   terminal.note('This needs root: running it with sudo.')
