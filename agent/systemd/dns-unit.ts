@@ -44,6 +44,8 @@ export function dnsUnit(address: string): string[] {
     '[Service]',
     'Type=oneshot',
     'RemainAfterExit=yes',
+    '# In a container, the interface can outlive a crash.',
+    `ExecStartPre=-sh -c 'ip link delete ${LINK} 2>/dev/null'`,
     '# Some kernels lack dummy interfaces.',
     `ExecStart=sh -c 'ip link add ${LINK} type dummy || ip link add ${LINK} type bridge'`,
     '# resolved ignores an interface without an address.',
