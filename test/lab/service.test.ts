@@ -46,7 +46,7 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     box.file('/etc/undernet/agent.toml', 'quota = "1GiB"\nmax_peers = 7\n')
     expect(await prints('agent status --json')).not.toContain('config.invalid')
     expect(await prints('agent config reload')).toBe('Applied: quota.\nRestart the agent to apply: max_peers.\n')
-    expect((await prints('agent config show | grep ^quota')).length).toBeLessThan(120)
+    expect((await prints('agent config show 2>/dev/null | grep ^quota')).length).toBeLessThan(120)
   })
 
   it('leads nobody to a second node while it is stopped', async () => {

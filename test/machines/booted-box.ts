@@ -16,7 +16,7 @@ const HOME = '/home/alice'
 const SET_UP = `
   useradd -m -s /bin/bash -G sudo alice
   echo 'alice ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/alice
-  install -d -o alice -g alice /nix /nix/store /nix/var /nix/var/nix
+  install -d -o alice -g alice /run/alice /nix /nix/store /nix/var /nix/var/nix
   runuser -u alice -- nix-store --init
   cp /mnt/undernet_*.deb ${HOME}
   # The examples' other machine is this one.
@@ -28,7 +28,12 @@ const SET_UP = `
   printf '[containers]\\ndefault_sysctls = []\\ndefault_ulimits = ["nofile=1024:1024", "nproc=1024:1024"]\\nkeyring = false\\ncgroups = "disabled"\\n' >/etc/containers/containers.conf
 `
 const AS_ALICE = ['setpriv', '--reuid=alice', '--regid=alice', '--groups=alice,sudo']
-const LOGIN = [`PATH=${HOME}/undernet:/usr/local/bin:/usr/bin:/bin`, `HOME=${HOME}`, 'USER=alice']
+const LOGIN = [
+  `PATH=${HOME}/undernet:/usr/local/bin:/usr/bin:/bin`,
+  `HOME=${HOME}`,
+  'USER=alice',
+  'XDG_RUNTIME_DIR=/run/alice',
+]
 
 class BootedBox extends Box {
   #booted: Machine | undefined

@@ -468,7 +468,8 @@ describe('every finding', () => {
     const declared = new Set([...sources.flatMap((pattern) => globSync(pattern).flatMap(idsIn)), ...engines])
     const own = [...declared].filter((id) => !codes.includes(id) && !WELL.includes(id) && !id.endsWith('.ts'))
     expect(own.filter((id) => !provoked.has(id))).toEqual([])
-    expect(own.length).toBeGreaterThanOrEqual(provoked.size - 1)
+    // config.invalid is both a finding and a warning, so it is not among `own`.
+    expect(own.length).toBeGreaterThanOrEqual(provoked.size - 2)
     const tests = globSync(['test/**/*.test.ts', 'test/**/*.ts']).map(text).join('\n')
     expect([...new Set(codes)].filter((code) => !tests.includes(code))).toEqual([])
   })
