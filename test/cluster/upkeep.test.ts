@@ -164,7 +164,7 @@ describe('a node that is lost', () => {
       const { checks } = await oak.client.get<DoctorResult>('doctor')
       return checks.find(({ id }) => id === 'content.missing')?.message
     }
-    expect(await missing()).toMatch(/1 artifacts .*: before$/)
+    expect(await missing()).toMatch(/1 .*artifact .*: before$/)
     await done(oak, 'get', 'before', '--to', lab.path('back'))
     expect(await missing()).toBeUndefined()
     // Two truths with one seq are a proof that anybody would keep.
