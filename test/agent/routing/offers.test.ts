@@ -192,3 +192,14 @@ describe('an instance', () => {
     expect(await told()).toBe(1)
   })
 })
+
+it('ignores the offers of a member beyond the limit', () => {
+  using node = makeNode()
+  using instances = node.instances
+  const offer = { node: alice.publicKey, proto: 'tcp' as const, port: 80, weight: 1, labels: {}, since: 1 }
+  for (let seq = 1; seq <= 2 * OFFERS_PER_NODE_MAX; seq++) {
+    const body = makeServiceBody({ ...offer, service: `s${seq}` }, 'healthy')
+    node.records.accept(recordBy(alice, { kind: SERVICE_KIND, name: `s${seq}`, seq, body, leaseMs: LEASE_MS }).bytes)
+  }
+  expect(instances.count).toBe(OFFERS_PER_NODE_MAX)
+})
