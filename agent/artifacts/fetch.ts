@@ -71,6 +71,8 @@ export type FetchArtifactDeps = {
   isLazy?: boolean
   /** Additional blobs that the manifest does not list: a closure's signatures. */
   also?: readonly Digest[]
+  /** The type that its record claims. */
+  type?: Fetched['type']
   /** The artifact's name, and a callback that labels its blobs. */
   name?: string
   named?: (digest: Digest, what: string) => void
@@ -121,9 +123,11 @@ export async function fetchByRef(
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
   // No record names an earlier version's CID, so its publisher has to be suggested.
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
-  const fetched = await fetchArtifact(body.cid, { ...deps, sources: withPublisher, network, name, also }, signal).catch(
-    fail,
-  )
+  const fetched = await fetchArtifact(
+    body.cid,
+    { ...deps, sources: withPublisher, network, name, type: body.type, also },
+    signal,
+  ).catch(fail)
   return { cid: body.cid, network, entry, fetched, digests: digestsOf(body.cid, fetched, also) }
 }
 
@@ -202,6 +206,9 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       note(small, name && `${name} (${small === digest ? 'manifest' : 'signatures'})`)
     }
     const manifest = await readManifest(deps.holdings, digest, signal)
+    // Signatures are checked according to the record, so a disguise would skip that check.
+    if (deps.type !== undefined && (deps.type === 'nix') !== (manifest.type === 'closure'))
+      throw new AgentError('corrupt', `${name} is published with the type "${deps.type}", but contains something else`)
     if (manifest.type === 'tree') {
       const parts: ArtifactPart[] = [{ digest, sizeBytes: encodeManifest(manifest).byteLength, kind: 'tree' }]
       const what = (name ?? cid.toString()) + FOLDER_MARK
