@@ -36,9 +36,15 @@ const TEXT_BYTES_MAX = 255
 const TEXT_PREFIX = 'dnsaddr='
 /** RFC 6762, section 17. */
 const PACKET_BYTES_MAX = 9_000
-/** Questions and answers in one packet, of all kinds together. An agent's has up to 21. */
+/** RFC 1035, section 4.1: the header, and what follows the name in a question and in a record. */
+const HEADER_BYTES = 12
+const QUESTION_BYTES = 4
+const RECORD_BYTES = 10
+const TYPE_PTR = 12
+const TYPE_TXT = 16
+/** Questions and records in one packet, and also its TXT strings. An agent's has up to 21. */
 const ENTRIES_MAX = 64
-/** Of the CPU time, for one sender and for all. A packet can take 50 ms to decode; those over budget are dropped. */
+/** Of the CPU time, for one sender and for all. Packets over budget are dropped. */
 const SENDER_SHARE = 0.05
 const SHARE = 0.15
 const SENDERS_MAX = 1_024
@@ -171,11 +177,46 @@ export class Lan implements AsyncDisposable {
 export function readPacket(bytes: Uint8Array): Packet | undefined {
   const packet = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength)
   try {
-    // The library allocates for the counts in the header before it validates them.
-    const entries = [4, 6, 8, 10].reduce((sum, at) => sum + packet.readUInt16BE(at), 0)
-    return entries > ENTRIES_MAX ? undefined : decode(packet)
+    return isPlain(packet) ? decode(packet) : undefined
   } catch {
     return undefined
+  }
+}
+
+/**
+ * Whether a packet is within the limits and has only the record types that agents send. The library allocates for the counts in the header before it
+ * validates them, builds a value for every bit of an NSEC record, and reads on from the end of a name regardless of its record's length.
+ *
+ * @throws {RangeError} if the packet is truncated
+ */
+function isPlain(packet: Buffer): boolean {
+  const questions = packet.readUInt16BE(4)
+  const entries = [6, 8, 10].reduce((sum, at) => sum + packet.readUInt16BE(at), questions)
+  if (entries > ENTRIES_MAX) return false
+  for (let nth = 0, at = HEADER_BYTES, texts = 0; nth < entries; nth++) {
+    at = endOfName(packet, at)
+    if (nth < questions) {
+      at += QUESTION_BYTES
+      continue
+    }
+    const type = packet.readUInt16BE(at)
+    at += RECORD_BYTES
+    const end = at + packet.readUInt16BE(at - 2)
+    if (type === TYPE_PTR) at = endOfName(packet, at)
+    else if (type === TYPE_TXT) while (at < end && texts++ < ENTRIES_MAX) at += 1 + packet.readUInt8(at)
+    else return false
+    if (at !== end) return false
+  }
+  return true
+}
+
+/** A name ends with an empty label or a two-byte pointer (RFC 1035, section 4.1.4). */
+function endOfName(packet: Buffer, start: number): number {
+  for (let at = start; ; ) {
+    const length = packet.readUInt8(at++)
+    if (length === 0) return at
+    if (length >= 0xc0) return at + 1
+    at += length
   }
 }
 

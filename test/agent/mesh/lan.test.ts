@@ -111,6 +111,19 @@ test('a packet that claims entries costs no more than one that has them', () => 
   expect(timeOf(Buffer.alloc(12, 0xff))).toBeLessThan(timeOf(whole))
 })
 
+test('records that would decode to thousands of values are not decoded', () => {
+  const packetOf = (record: Answer) => encode({ type: 'response', answers: [record] })
+  const texts = (length: number) => packetOf({ name: 'x', type: 'TXT', data: Array.from({ length }, () => '') })
+  expect(readPacket(texts(20))).toBeDefined()
+  expect(readPacket(texts(8_000))).toBeUndefined()
+  expect(readPacket(packetOf({ name: 'x', type: 'NSEC', data: { nextDomain: 'y', rrtypes: ['A'] } }))).toBeUndefined()
+  // The library would take the padding for the next record.
+  const pointer = packetOf({ name: 'x', type: 'PTR', data: 'y' })
+  expect(readPacket(pointer)).toBeDefined()
+  pointer.writeUInt16BE(103, pointer.byteLength - 5)
+  expect(readPacket(Buffer.concat([pointer, Buffer.alloc(100)]))).toBeUndefined()
+})
+
 describe('readAnswer', () => {
   test('reads the peer and its addresses', () => {
     const texts = [`dnsaddr=/ip4/192.0.2.1/tcp/7477/p2p/${PEER}`, `dnsaddr=/ip6/2001:db8::1/tcp/7477/p2p/${PEER}`]
