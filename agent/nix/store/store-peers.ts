@@ -42,7 +42,7 @@ export class StorePeers {
   }
 
   /**
-   * The first answer that `judge` accepts.
+   * The first answer that `judge` accepts. Strangers are asked only if no member has the path, since the question tells them what is being installed.
    * @throws {AgentError} `not-found` if there is none before the signal fires
    */
   async find<T>(
@@ -50,8 +50,10 @@ export class StorePeers {
     judge: (provider: Provider, info: StorePath) => T | undefined,
     signal: AbortSignal,
   ): Promise<T> {
-    const waiting = this.holders(hashPart)
-    const askOn = async (): Promise<T> => {
+    const { members = [], strangers = [] } = Object.groupBy(this.holders(hashPart), ({ network }) =>
+      network === OPEN_NETWORK_ID ? 'strangers' : 'members',
+    )
+    const askOn = async (waiting: Holder[]): Promise<T> => {
       for (let next = waiting.shift(); next !== undefined && !signal.aborted; next = waiting.shift()) {
         const { peerId, network, signer } = next
         const info = await this.#init.paths.ask(peerId, network, hashPart, signal).catch(() => undefined)
@@ -60,6 +62,7 @@ export class StorePeers {
       }
       throw new AgentError('not-found', 'not in any store')
     }
-    return await Promise.any(Array.from({ length: ASKED_AT_ONCE }, askOn))
+    const among = (waiting: Holder[]) => Promise.any(Array.from({ length: ASKED_AT_ONCE }, () => askOn(waiting)))
+    return await among(members).catch(() => among(strangers))
   }
 }

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { afterAll, afterEach, beforeEach, describe, expect, it } from 'vitest'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import type { Holder } from '../../../agent/nix/store/filters.ts'
 import type { PathInfo } from '../../../agent/nix/store/nix-store.ts'
@@ -216,6 +217,19 @@ describe('found among peers', () => {
     const { peers } = peersOf(all, {})
     const order = ['near-trusted', 'near', 'far-trusted', 'far']
     expect(peers.holders(hashPart(1)).map(({ peerId }) => peerId)).toEqual(order)
+  })
+
+  it('is requested from strangers only if no member has it, however many claim to', async () => {
+    const strangers = Array.from({ length: 100 }, (_, nth) => ({
+      ...holder(`near-${nth}`, 'trusted'),
+      network: OPEN_NETWORK_ID,
+    }))
+    const all = [...strangers, holder('member')]
+    const giver = ({ peerId }: { peerId: string }) => peerId
+    const { peers, asked } = peersOf(all, { member: info(1), 'near-0': info(1) })
+    expect(await peers.find(hashPart(1), giver, signal)).toBe('member')
+    expect(asked).toEqual(['member'])
+    expect(await peersOf(all, { 'near-0': info(1) }).peers.find(hashPart(1), giver, signal)).toBe('near-0')
   })
 
   it('is taken of the first whose word is believed, whoever else has nothing, is silent or is not', async () => {
