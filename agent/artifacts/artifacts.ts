@@ -19,6 +19,7 @@ import type { SignedRecord } from '../../protocols/records/record.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { showShortDuration } from '../cli/measures.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Database } from '../state/database.ts'
@@ -340,8 +341,10 @@ export function theOne(
     return `${fullName(one)} (${age} ago)${networkOf ? ` in ${networkOf(one)}` : ''}`
   })
   const more = meanings.length > LISTED_MAX ? `, and ${meanings.length - LISTED_MAX} more` : ''
+  // Any stranger can be the newest, so none is recommended.
+  const example = first.network === OPEN_NETWORK_ID && !first.isOwn ? `PEER-ID/${first.name}` : fullName(first)
   throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, {
-    next: `Say which one you mean, for example \`${fullName(first)}${networkOf ? ` --network ${networkOf(first)}` : ''}\`.`,
+    next: `Say which one you mean, for example \`${example}${networkOf ? ` --network ${networkOf(first)}` : ''}\`.`,
   })
 }
 

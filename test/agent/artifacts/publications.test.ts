@@ -247,7 +247,7 @@ describe('bringing an artifact', () => {
       },
     }
   }
-  const fetchFrom = async (cid: CID, remote: Map<string, Uint8Array>) => {
+  const fetchFrom = async (cid: CID, remote: Map<string, Uint8Array>, claim: { type?: 'folder' } = {}) => {
     const { blobs } = start()
     const fetched: string[] = []
     const progress: [number, number][] = []
@@ -259,7 +259,7 @@ describe('bringing an artifact', () => {
       sources: async function* () {},
       onProgress: (done: number, total: number) => void progress.push([done, total]),
     }
-    const result = await fetchArtifact(cid, deps, signal).catch((error: unknown) => error)
+    const result = await fetchArtifact(cid, { ...deps, ...claim }, signal).catch((error: unknown) => error)
     return { result, fetched, progress, pins: pinsOf(blobs) }
   }
 
@@ -313,6 +313,10 @@ describe('bringing an artifact', () => {
     expect(progress.at(-1)).toEqual([30, 30])
     expect(fetched.length).toBe(3)
     expect((await fetchFrom(manifestCid(manifest), remote)).fetched).toEqual([])
+    // Published as a folder, it would skip the signature check.
+    expect((await fetchFrom(manifestCid(manifest), remote, { type: 'folder' })).result).toMatchObject({
+      code: 'corrupt',
+    })
   })
 
   it('lets its pins go when a part is missing, and says which', async () => {
