@@ -9,6 +9,7 @@ import { type Ending, endingOf, endingText } from '../members/commands/lifetime.
 import type { PeerView } from '../peers/api.ts'
 import { shortAddress } from '../peers/command.ts'
 import { printable } from '../printable.ts'
+import { showState } from '../routing/services.ts'
 import type { Status } from './api.ts'
 
 /** More names than this fill the line; `agent peers` has them all. */
@@ -143,7 +144,9 @@ function sharesText({ artifacts, content, networks }: Status): string {
 function servicesText({ services }: Status): string {
   if (services.length === 0) return ''
   const own = services.filter(({ offer }) => offer !== null)
-  const states = own.map(({ address, offer }) => `${printable(address)} ${offer?.state}`).join(', ')
+  const states = own
+    .map(({ address, offer }) => `${printable(address)} ${showState(offer?.state ?? 'unknown')}`)
+    .join(', ')
   const others = services.length - own.length
   const more = others > 0 ? `${count(others, 'service')} on other nodes: agent service ls` : ''
   return [states === '' ? '' : `offers ${states}`, more].filter((text) => text !== '').join('; ')
