@@ -1,8 +1,9 @@
 /** Who is at the other end of a loopback connection, by the kernel's word. */
 import { once } from 'node:events'
 import { createConnection, createServer, type Socket, type TcpNetConnectOpts } from 'node:net'
+import { setImmediate } from 'node:timers/promises'
 import { afterEach, describe, expect, it } from 'vitest'
-import { callerFault, ownRules } from '../../../agent/http/caller.ts'
+import { callerFault, connectedUsers, ownRules } from '../../../agent/http/caller.ts'
 
 const UNKNOWN = 'cannot tell which user'
 const stack: (() => void)[] = []
@@ -32,6 +33,14 @@ async function serverAt(host: string) {
   }
   return connect
 }
+
+it('shares one read of the socket table among callers, but never a read that began earlier', async () => {
+  const together = Array.from({ length: 100 }, connectedUsers)
+  await setImmediate()
+  const later = connectedUsers()
+  expect(new Set(await Promise.all(together)).size).toBe(1)
+  expect(await later).not.toBe(await together[0])
+})
 
 describe('a caller', () => {
   it.each([

@@ -9,7 +9,7 @@ import { hexOf } from '../../../protocols/hex.ts'
 import { issueDelegation } from '../../../protocols/membership/certificate.ts'
 import { answerStatements, IDS_PAGE_MAX, STATEMENTS_PROTOCOL } from '../../../protocols/membership/exchange.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
-import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { decodeRevocation, issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { HOUR, makeKey } from '../../protocols/membership/people.ts'
 import { join, until } from '../mesh/nodes.ts'
 import { enter, inNetwork, type MemberNode, meet, startNetwork, startNode, startStatements } from './nodes.ts'
@@ -155,6 +155,36 @@ describe('a member that does not compare', () => {
     await until('they compared', () => statements.isCompared(b.peerId))
     expect(statements.outOfSync.list()).toEqual([])
   })
+})
+
+it('a member cannot hide a revocation by sending something unusable under its id', async () => {
+  const [a, b, liar] = await startNetwork('b', 'liar')
+  if (b === undefined || liar === undefined) throw new Error('three')
+  const bytes = revocationOf(a, randomBytes(32))
+  a.net.takeRevocation(bytes)
+  const lies = {
+    digests: () => randomBytes(4_096),
+    ids: () => [decodeRevocation(bytes, a.net.network).statement.id],
+    statement: () => ({ kind: 'future', bytes }),
+    policy: () => undefined,
+    take: async () => 0,
+  }
+  await liar.scope.handle(
+    STATEMENTS_PROTOCOL,
+    async (stream) => {
+      const frames = new Frames(stream)
+      await answerStatements(frames, lies, { requestsMax: 10, signal: soon })
+      await frames.close(soon())
+    },
+    { maxInboundStreams: 4 },
+  )
+  await startStatements(a)
+  const { statements } = await startStatements(b)
+  for (const other of [liar, a]) {
+    await meet(b, other)
+    await until('they compared', () => statements.isCompared(other.peerId))
+  }
+  expect(revoked(b)).toEqual(revoked(a))
 })
 
 describe('who was dialled', () => {

@@ -15,7 +15,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { streamPair } from '../../stream-pair.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/arriving/vectors.json', 'utf8')) as {
-  requests: { name: string; digest: string; from: number; bytes: string }[]
+  requests: { name: string; digest: string; from: number; repository?: string; bytes: string }[]
   answers: { name: string; bytes: string }[]
   refused: { why: string; bytes: string }[]
   refusedAnswers: { why: string; bytes: string }[]
@@ -26,10 +26,10 @@ const signal = AbortSignal.timeout(10_000)
 const digest = new Uint8Array(32)
 
 describe('a request', () => {
-  it.each(vectors.requests)('$name is read', ({ digest: named, from, bytes: encoded }) => {
-    expect(decodeArrivingRequest(bytes(encoded))).toEqual({ digest: bytes(named), from })
-    if (!encoded.includes(hex(Buffer.from('later'))))
-      expect(hex(encodeArrivingRequest({ digest: bytes(named), from }))).toBe(encoded)
+  it.each(vectors.requests)('$name is read', ({ digest: named, from, repository, bytes: encoded }) => {
+    const request = { digest: bytes(named), from, ...(repository && { repository }) }
+    expect(decodeArrivingRequest(bytes(encoded))).toEqual(request)
+    if (!encoded.includes(hex(Buffer.from('later')))) expect(hex(encodeArrivingRequest(request))).toBe(encoded)
   })
 
   it.each(vectors.refused)('is refused: $why', ({ bytes: encoded }) => {
