@@ -6,19 +6,18 @@ import { createHash } from 'node:crypto'
 import {
   chmodSync,
   closeSync,
-  constants,
-  copyFileSync,
   existsSync,
   mkdirSync,
   openSync,
   readdirSync,
+  readFileSync,
   readSync,
   realpathSync,
   renameSync,
   rmSync,
   statSync,
+  writeFileSync,
 } from 'node:fs'
-import { createRequire } from 'node:module'
 import { basename, dirname, join } from 'node:path'
 import { AgentError } from '../error.ts'
 import type { Root } from './root.ts'
@@ -43,15 +42,11 @@ export type Program = { id: string; files: readonly ProgramFile[]; sizeBytes: nu
  */
 export function runningProgram(entry = process.argv[1] ?? ''): Program {
   const bundle = dirname(realpathSync(entry))
-  const node = nodeFor(join(bundle, 'main.js'))
+  const node = nodeFor(bundle)
   const bundled = readdirSync(bundle, { withFileTypes: true })
     .filter((one) => one.isFile() && LOADED.test(one.name))
     .map(({ name }) => ({ path: join('dist', name), source: join(bundle, name), isExecutable: false }))
-  const files = [
-    { path: NODE, source: node, isExecutable: true },
-    ...bundled,
-    ...packageFiles('koffi', join(bundle, 'main.js')),
-  ]
+  const files = [{ path: NODE, source: node, isExecutable: true }, ...bundled, ...packageFiles('koffi', bundle)]
   return programOf(files)
 }
 
@@ -66,12 +61,8 @@ export function programOf(files: readonly ProgramFile[]): Program {
 
 /** Prefers the self-contained Node shipped with the agent. Falls back to the running one, unless that depends on the Nix store. */
 function nodeFor(bundle: string): string {
-  try {
-    const own = join(dirname(createRequire(bundle).resolve('node/package.json')), 'bin', 'node')
-    if (existsSync(own)) return realpathSync(own)
-  } catch {
-    // Not running from a checkout.
-  }
+  const own = shippedWith(bundle, 'node/bin/node')
+  if (own !== undefined) return realpathSync(own)
   const node = realpathSync(process.execPath)
   if (!node.startsWith('/nix/store/')) return node
   throw new AgentError('usage', `${node} needs libraries from the Nix store, which may be garbage-collected`, {
@@ -80,15 +71,20 @@ function nodeFor(bundle: string): string {
 }
 
 /** The files of a runtime dependency and of its native package for this platform. */
-function packageFiles(name: string, from: string): ProgramFile[] {
-  const places = createRequire(from).resolve.paths(name) ?? []
-  const directory = places.map((place) => join(place, name)).find((path) => existsSync(path))
+function packageFiles(name: string, bundle: string): ProgramFile[] {
+  const directory = shippedWith(bundle, name)
   if (directory === undefined)
     throw new AgentError('failed', `${name} is not installed beside the agent`, { next: 'Run npm ci there.' })
   const native = join(dirname(directory), '@koromix', `koffi-${process.platform}-${process.arch}`)
   const targets = [[`node_modules/${name}`, directory] as const]
   if (existsSync(native)) targets.push([`node_modules/@koromix/${basename(native)}`, native])
   return targets.flatMap(([path, source]) => walk(source, path))
+}
+
+/** Looks in the bundle's own node_modules. Node's resolution would go on to /tmp/node_modules, where any user can plant a program. */
+function shippedWith(bundle: string, path: string): string | undefined {
+  const project = /^(.*)\/(dist$|node_modules\/)/.exec(bundle)?.[1] ?? bundle
+  return [bundle, project].map((place) => join(place, 'node_modules', path)).find((one) => existsSync(one))
 }
 
 function walk(source: string, path: string): ProgramFile[] {
@@ -121,10 +117,12 @@ function hashOfFile(file: string): string {
   return hash.digest('hex')
 }
 
-/** Whether the installed copy is complete and unmodified. */
+/** Whether the installed copy is complete and unmodified. Earlier installers left the files to the user who had unpacked them. */
 export function isWhole({ id, files }: Program, root: Root, directory: string): boolean {
   const there = files.map(({ path, isExecutable }) => ({ path, source: root.at(join(directory, path)), isExecutable }))
-  return there.every(({ source }) => existsSync(source)) && idOf(there) === id
+  const { uid, mode } = statSync(root.at(directory))
+  const isOwned = there.every(({ source }) => statSync(source, { throwIfNoEntry: false })?.uid === uid)
+  return isOwned && (mode & 0o777) === 0o755 && idOf(there) === id
 }
 
 /** Copies the program atomically. */
@@ -135,7 +133,9 @@ export function copyProgram({ files }: Program, root: Root, directory: string): 
   for (const { path, source, isExecutable } of files) {
     const target = join(temporary, path)
     mkdirSync(dirname(target), { recursive: true, mode: 0o755 })
-    copyFileSync(source, target, constants.COPYFILE_FICLONE)
+    for (let parent = dirname(target); parent.startsWith(temporary); parent = dirname(parent)) chmodSync(parent, 0o755)
+    // copyFile would keep the source's owner, who could then change what root runs.
+    writeFileSync(target, readFileSync(source), { mode: 0o600 })
     chmodSync(target, isExecutable ? 0o755 : 0o644)
   }
   // An existing directory is a damaged copy.

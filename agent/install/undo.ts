@@ -7,12 +7,16 @@ import { withoutBlock } from './block.ts'
 import type { Entry, FileEntry, Manifest, Part } from './manifest.ts'
 import { hashOf, type Root } from './root.ts'
 
+const LOOPBACK_PORT = /(127\.[\d.]+|localhost|\[::1\]):\d/
+
 export type Undoing = {
   entry: Entry
   action: 'remove' | 'restore' | 'edit' | 'gone' | 'keep'
   note?: string
   before?: string
   after?: string
+  /** Where the user's version is saved. */
+  savedAs?: string
 }
 
 /** Plans how to undo each entry. The caller handles users and directories. */
@@ -36,10 +40,11 @@ function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boo
   if (there === undefined) return { entry, action: 'gone' }
   const hash = hashOf(there)
   const before = there.toString('latin1')
-  if (entry.ours.includes(hash)) {
-    if (entry.before === null) return { entry, action: 'remove' }
-    return { entry, action: 'restore', before, after: manifest.kept(entry.before.hash).toString('latin1') }
-  }
+  const revert = (): Undoing =>
+    entry.before === null
+      ? { entry, action: 'remove' }
+      : { entry, action: 'restore', before, after: manifest.kept(entry.before.hash).toString('latin1') }
+  if (entry.ours.includes(hash)) return revert()
   // The file was never written, or has already been restored.
   if (hash === entry.before?.hash) return { entry, action: 'gone' }
   const rest = entry.how === 'block' ? withoutBlock(before) : undefined
@@ -53,15 +58,21 @@ function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boo
           after: rest,
           note: 'modified since installation: only the undernet block is removed',
         }
+  // A container engine would go on trusting a port that any user can now take.
+  if (entry.part === 'containers' && entry.how === 'whole' && LOOPBACK_PORT.test(before)) {
+    const savedAs = `${entry.path}.undernet-saved`
+    return { ...revert(), savedAs, note: `your changes are saved in ${savedAs}` }
+  }
   if (isPurge && entry.before === null && entry.part === 'agent')
     return { entry, action: 'remove', note: 'modified since installation' }
   return { entry, action: 'keep', note: 'modified since installation' }
 }
 
 /** Kept files stay in the manifest, so that a later purge can remove them. */
-export function applyUndo({ entry, action, after }: Undoing, root: Root, manifest: Manifest): void {
+export function applyUndo({ entry, action, after, savedAs }: Undoing, root: Root, manifest: Manifest): void {
   const { path } = entry
   if (action === 'keep') return
+  if (savedAs !== undefined) root.write(savedAs, root.read(path) ?? Buffer.alloc(0), root.attributes(path))
   if (entry.kind === 'file') root.sweep(path)
   if (entry.kind === 'tree') rmSync(root.at(`${path}.new`), { recursive: true, force: true })
   if (action === 'remove') rmSync(root.at(path), { recursive: entry.kind === 'tree', force: true })

@@ -90,7 +90,10 @@ set -e
 
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
-  if [ -d /var/lib/${SERVICE_NAME}-install ]; then agent uninstall --nix --containers --dns || true; fi
+  if [ -d /var/lib/${SERVICE_NAME}-install ]; then
+    agent uninstall --nix --containers --dns ||
+      echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can now take the ports that they name." >&2
+  fi
   deb-systemd-invoke stop ${UNITS} >/dev/null || true
 fi
 `,

@@ -1,11 +1,11 @@
 /** Files put on a machine and taken away again: the bytes are the same as before, whatever was there, whoever changed it since, wherever it was cut off. */
-import { chmodSync, existsSync, readlinkSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import { chmodSync, chownSync, existsSync, readlinkSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
 import { applyChange, planChanges, type Wanted, withoutTakenOut } from '../../../agent/install/change.ts'
 import { Manifest, PARTS, type Part, parseManifest } from '../../../agent/install/manifest.ts'
-import { programOf } from '../../../agent/install/program.ts'
+import { programOf, runningProgram } from '../../../agent/install/program.ts'
 import { Root } from '../../../agent/install/root.ts'
 import {
   applyUndo,
@@ -14,6 +14,7 @@ import {
   removeLastDirectories,
   type Undoing,
 } from '../../../agent/install/undo.ts'
+import { needs } from '../../needs.ts'
 import { Tree } from './tree.ts'
 
 const part = 'agent'
@@ -358,5 +359,41 @@ describe('the manifest', () => {
     expect(() => Manifest.load(new Root(tree.directory))).toThrow(
       expect.objectContaining({ code: 'corrupt', next: expect.stringContaining('backup') }),
     )
+  })
+})
+
+describe('other users', () => {
+  it('cannot supply the program from a directory above the tarball', () => {
+    using tmp = new Tree()
+    for (const path of ['node/package.json', 'node/bin/node', 'koffi/index.js']) tmp.put(`node_modules/${path}`, '{}')
+    tmp.put('undernet/lib/main.js', '')
+    const sources = () => runningProgram(join(tmp.directory, 'undernet/lib/main.js')).files.map(({ source }) => source)
+    expect(sources).toThrow('koffi is not installed')
+    tmp.put('undernet/lib/node_modules/koffi/index.js', '')
+    expect(sources().join()).not.toContain(join(tmp.directory, 'node_modules'))
+  })
+
+  it('do not own what root installs from their files, and lose an earlier copy', needs('root'), () => {
+    using tree = new Tree()
+    const root = new Root(tree.directory)
+    tree.put('main.js', 'one')
+    chownSync(root.at('/main.js'), 1_000, 1_000)
+    const program = programOf([{ path: 'dist/main.js', source: root.at('/main.js'), isExecutable: false }])
+    for (const action of ['create', 'replace']) {
+      expect(install(root, [{ kind: 'tree', part, path: '/program', program }])).toEqual([action])
+      expect(root.attributes('/program/dist/main.js')).toEqual({ uid: 0, gid: 0, mode: 0o644 })
+      chownSync(root.at('/program/dist/main.js'), 1_000, 1_000)
+    }
+  })
+
+  it('cannot become the mirror of a container engine whose settings were edited', () => {
+    using tree = new Tree()
+    const root = new Root(tree.directory)
+    const text = 'location = "127.0.0.1:7478"\n'
+    install(root, [{ kind: 'file', part: 'containers', path: '/etc/mirror.conf', text, mode: 0o644 }])
+    tree.put('etc/mirror.conf', `${text}# mine\n`)
+    uninstall(root)
+    expect(root.stat('/etc/mirror.conf')).toBeUndefined()
+    expect(tree.read('etc/mirror.conf.undernet-saved')).toContain('# mine')
   })
 })
