@@ -4,7 +4,7 @@
  *
  * node:http is loaded with getBuiltinModule because importing it adds 50 ms to a short-lived command.
  */
-import { lstatSync } from 'node:fs'
+import { closeSync, constants, lstatSync, openSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
 import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
@@ -12,6 +12,8 @@ import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import type { GroupConnector } from './group-connector.ts'
 import type { ErrorBody, ErrorLine } from './schemas.ts'
 
+/** See open(2). Node does not define it. */
+const O_PATH = 0o10000000
 /** The prefix of every endpoint. A breaking change gets a new one. */
 export const API_PREFIX = '/v1'
 /** An ordinary request that takes longer means the agent is hung, and the user should know. */
@@ -150,10 +152,13 @@ export class Client {
 }
 
 /** Resolves to undefined if nothing listens on the path. */
-function connectTo(path: string): Promise<Socket | undefined> {
+async function connectTo(path: string): Promise<Socket | undefined> {
   const { connect } = process.getBuiltinModule('node:net')
-  return new Promise((resolve, reject) => {
-    const socket = connect({ path, timeout: CONNECT_MS_MAX })
+  const isGuarded = path === SERVICE_SOCKET && process.getuid?.() === 0
+  using entry = isGuarded ? openEntry(path) : undefined
+  if (isGuarded && entry === undefined) return undefined
+  return await new Promise((resolve, reject) => {
+    const socket = connect({ path: entry?.path ?? path, timeout: CONNECT_MS_MAX })
     socket.once('connect', () => {
       socket.setTimeout(0)
       socket.removeAllListeners('error')
@@ -171,6 +176,16 @@ function connectTo(path: string): Promise<Socket | undefined> {
       } else reject(new AgentError('failed', `${path}: ${cause.message}`, { cause }))
     })
   })
+}
+
+/** A name for the directory entry itself: the service could replace its socket with a link to one that only root may use. */
+function openEntry(path: string): ({ path: string } & Disposable) | undefined {
+  try {
+    const fd = openSync(path, O_PATH | constants.O_NOFOLLOW)
+    return { path: `/proc/self/fd/${fd}`, [Symbol.dispose]: () => closeSync(fd) }
+  } catch {
+    return undefined
+  }
 }
 
 function exchange(socket: Socket, method: Method, path: string, details: Exchange): Promise<IncomingMessage> {

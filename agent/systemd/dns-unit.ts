@@ -71,10 +71,12 @@ export function zonesPathUnit(): string[] {
   ]
 }
 
-/** The agent may be compromised, so its files are handled as its user, and their content is filtered. */
+/**
+ * The agent may be compromised, so its file is read without following a link or waiting on a pipe, and the content is filtered. This does not run as
+ * the agent's user, since the agent could leave its sandbox through such a process.
+ */
 export function zonesUnit(): string[] {
-  const asAgent = `setpriv --reuid=${SERVICE_NAME} --regid=${SERVICE_NAME} --clear-groups`
-  const read = `${asAgent} sh -c "mv -T ${NEW_ZONES} ${ZONES}; head -c ${ZONES_BYTES_MAX} ${ZONES}" 2>/dev/null`
+  const read = `{ mv -T ${NEW_ZONES} ${ZONES}; dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES}; } 2>/dev/null`
   return [
     '[Unit]',
     'Description=undernet agent: route the names of its networks to it',
