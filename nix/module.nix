@@ -187,9 +187,9 @@ in
       };
       domains = mkOption {
         type = types.listOf types.str;
-        default = [ "internal" ];
+        default = [ ];
         example = [ "home.internal" ];
-        description = "Domains that are resolved by the agent.";
+        description = "The domain of each of your networks. Do not list `internal` itself, which clouds and container engines use too.";
       };
     };
   };
@@ -199,6 +199,10 @@ in
       {
         assertion = !cfg.dns.enable || (config.services.resolved.enable && valueOf "dns" != "off");
         message = "services.undernet.dns.enable needs services.resolved.enable, and settings.dns to be enabled.";
+      }
+      {
+        assertion = !cfg.dns.enable || cfg.dns.domains != [ ];
+        message = ''services.undernet.dns.enable needs dns.domains, such as [ "home.internal" ].'';
       }
       {
         assertion = !(cfg.nix.substituter || cfg.containers.enable) || httpAddress != "off";

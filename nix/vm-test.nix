@@ -14,6 +14,7 @@ module: {
           openFirewall = true;
           nix.substituter = true;
           dns.enable = true;
+          dns.domains = [ "home.internal" ];
           users = [ "alice" ];
           settings = {
             open = false;

@@ -130,6 +130,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     ['an address that is not loopback', { settings: { http: '0.0.0.0:7478' } }, /http' .*not of type/s],
     ['a secret that would be in the store', { joinFile: './token' }, /joinFile' .*not of type/s],
     ['two files with tokens', { joinFile: '/run/a', settings: { join_file: '/run/b' } }, /are mutually exclusive/],
+    ['names without domains', { dns: { enable: true } }, /needs dns.domains/],
     ['names without the server of names', { dns: { enable: true }, settings: { dns: 'off' } }, /dns to be enabled/],
     ['Nix without the cache', { nix: { substituter: true }, settings: { http: 'off' } }, /http to be enabled/],
   ])('refuses %s, and says what is wrong', async (_what, undernet, message) => {
