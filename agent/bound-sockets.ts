@@ -27,6 +27,11 @@ export function isBoundTo({ address, port }: BoundSocket, place: { host: string;
   return port === place.port && address === addressInTable(place.host)
 }
 
+/** Whether a program accepts TCP connections on exactly this loopback address and port. */
+export function isListenedOn(place: { host: string; port: number }): boolean {
+  return boundSockets('tcp').some((socket) => isBoundTo(socket, place))
+}
+
 /** Describes the owner of a port that is in use: `a program of user alice`. */
 export function holderOf(protocol: Protocol, place: { host: string; port: number }): string {
   const holder = boundSockets(protocol).find(

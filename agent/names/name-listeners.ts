@@ -15,6 +15,7 @@ import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
+import { isListenedOn } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
@@ -138,7 +139,18 @@ export class NameListeners implements AsyncDisposable {
 
   /** Names in use whose ports could not be bound, for warnings. */
   faults(): { name: string; port: number; code: Fault['code']; reason: string }[] {
-    return [...this.#entries.values()].flatMap(({ name, faults }) => faults.map((fault) => ({ name, ...fault })))
+    return [...this.#entries.values()].flatMap(({ name, faults }) =>
+      [...faults, ...this.#shadowed(name)].map((fault) => ({ name, ...fault })),
+    )
+  }
+
+  /** Clients try a local web app's own address first, where another server may have port 80. */
+  #shadowed(name: string): Fault[] {
+    const resolved = this.#resolve(name)
+    const host = resolved && this.#ownPlace(resolved)?.address
+    if (host === undefined || !isListenedOn({ host, port: HTTP_PORT })) return []
+    const reason = `http://${name}/ leads to another program, which listens on ${host}:${HTTP_PORT}`
+    return [{ port: HTTP_PORT, code: 'failed', reason }]
   }
 
   /** The names currently in use. */
@@ -374,7 +386,7 @@ function movedFault(name: string, port: number, node: string): Fault {
 function faultOf(name: string, port: number, error: unknown): Fault {
   const { code } = error as NodeJS.ErrnoException
   if (code === 'EADDRINUSE') {
-    const reason = `port ${port} of ${name} is used by another program on this machine, which listens on all addresses`
+    const reason = `port ${port} of ${name} is used by another program on this machine, probably on all addresses`
     return { port, code: 'used', reason }
   }
   if (code === 'EACCES') {

@@ -1,11 +1,12 @@
 /**
  * `agent open`: opens a web app in the browser, by its name if that works on this machine, and otherwise through a forward.
  *
- * The URL is built here from validated parts, so that the agent cannot choose what the browser opens.
+ * The URL is built here from validated parts, so that the agent cannot send the browser beyond loopback.
  */
 import { spawn } from 'node:child_process'
 import { lookup } from 'node:dns/promises'
 import { untilAborted, withTimeout } from '../abort.ts'
+import { isListenedOn } from '../bound-sockets.ts'
 import type { CommandLine, Session } from '../cli/command-line.ts'
 import { AgentError } from '../error.ts'
 import { runForward, usableService } from '../routing/commands/forward.ts'
@@ -43,12 +44,14 @@ export function addOpen(line: CommandLine): void {
   })
 }
 
-/** Whether the system's resolver leads to an address where this agent listens on port 80. */
+/** Whether the system's resolver leads to an address where this agent listens on port 80, and to no other server. */
 async function answersByName({ client }: Session, name: string): Promise<boolean> {
   const found = await untilAborted(lookup(name, { all: true }), withTimeout(LOOKUP_MS_MAX)).catch(() => [])
   const addresses = found.map(({ address }) => address)
   const { names } = await client.get<NameList>('names')
-  return names.some((one) => one.name === name && addresses.includes(one.address) && one.ports.includes(HTTP_PORT))
+  const own = names.find((one) => one.name === name && one.ports.includes(HTTP_PORT))?.address
+  const isSafe = (host: string) => host.startsWith('127.') && (host === own || !isListenedOn({ host, port: HTTP_PORT }))
+  return own !== undefined && addresses.includes(own) && addresses.every(isSafe)
 }
 
 function show({ terminal, isJson }: Session, url: string): void {

@@ -53,6 +53,13 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
     expect((await laptop.type(`chromium --headless --no-sandbox --dump-dom ${URL}`)).stdout).toContain(PAGE)
   })
 
+  it('is not opened by name where that leads to another server on port 80', async () => {
+    const stop = await nas.goOn('python3 -u -m http.server 80 --bind 127.0.0.1', /Serving/)
+    expect(await agent(nas, 'status')).toContain(`${URL} leads to another program`)
+    await nas.goOn('agent open web', /http:\/\/127.0.0.1:/)
+    await stop()
+  })
+
   it('is reported while its application is down, and is recognised when it starts', async () => {
     expect(await agent(nas, 'service add late 8081')).toContain('nothing is listening on 127.0.0.1:8081')
     await expect.poll(() => agent(nas, 'status --json'), SOON).toContain('service.unhealthy')
