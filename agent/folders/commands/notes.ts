@@ -12,13 +12,13 @@ export const NOTES_DIRECTORY = 'undernet-folders'
 export class Notes<Value> {
   readonly #name: string
 
-  constructor(kind: 'published' | 'received', folder: string) {
+  constructor(kind: 'published' | 'received' | 'mounts', folder: string) {
     this.#name = `${kind}-${hash('sha256', folder)}.json`
   }
 
   read(): Value | undefined {
     try {
-      return JSON.parse(readFileSync(this.#path(), 'utf8')) as Value
+      return JSON.parse(readFileSync(this.path(), 'utf8')) as Value
     } catch {
       return undefined
     }
@@ -27,7 +27,7 @@ export class Notes<Value> {
   /** Returns false if this user has no writable cache directory. */
   write(value: Value): boolean {
     try {
-      const path = this.#path()
+      const path = this.path()
       writeFileSync(`${path}.new`, JSON.stringify(value), { mode: 0o600, flush: true })
       renameSync(`${path}.new`, path)
       return true
@@ -36,7 +36,7 @@ export class Notes<Value> {
     }
   }
 
-  #path(): string {
+  path(): string {
     const { XDG_CACHE_HOME } = process.env
     const chain = XDG_CACHE_HOME ? [XDG_CACHE_HOME, NOTES_DIRECTORY] : [homedir(), '.cache', NOTES_DIRECTORY]
     let path = ''

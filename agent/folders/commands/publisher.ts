@@ -2,7 +2,6 @@
  * `agent publish` for a folder. The command reads the files, because the agent may run as a user who cannot. The agent therefore needs a
  * copy, unless the command keeps running (--follow) and supplies blocks as peers request them.
  */
-import { statSync } from 'node:fs'
 import { setTimeout as delay } from 'node:timers/promises'
 import { pathText } from '../../../protocols/artifact/tree.ts'
 import type { Session } from '../../cli/command-line.ts'
@@ -11,6 +10,7 @@ import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { FolderEvent, FolderResult } from '../api.ts'
 import { Directory } from './directory.ts'
+import { Mounts } from './mounts.ts'
 import { Retries } from './retries.ts'
 import { Hashes, listFolder } from './scan.ts'
 import { Supplier } from './supplier.ts'
@@ -22,7 +22,7 @@ type OnVersion = (result: FolderResult, isFirst: boolean) => void
 export class Publisher {
   readonly #session: Session
   readonly #folder: string
-  readonly #device: number
+  readonly #mounts: Mounts
   readonly #naming: Naming
   readonly #hashes: Hashes
   readonly #retries: Retries
@@ -33,7 +33,7 @@ export class Publisher {
   constructor(session: Session, folder: string, naming: Naming) {
     this.#session = session
     this.#folder = folder
-    this.#device = statSync(folder).dev
+    this.#mounts = new Mounts(folder)
     this.#naming = { ...naming }
     this.#hashes = new Hashes(folder)
     this.#retries = new Retries(session.terminal)
@@ -91,11 +91,13 @@ export class Publisher {
 
   async #scan(signal: AbortSignal, watcher?: Watcher) {
     const { client, terminal } = this.#session
+    this.#mounts.check()
     using root = new Directory(this.#folder)
     const listing = await listFolder(root, watcher?.add)
-    // A bare mount point would empty every mirror.
-    if (listing.found.length === 1 && root.stat('')?.dev !== this.#device)
-      throw new AgentError('failed', `the disk at ${this.#folder} is no longer mounted`)
+    const device = root.stat('')?.dev
+    this.#mounts.update(
+      listing.found.flatMap(({ path, stats }) => (stats.isDirectory() && stats.dev !== device ? path : [])),
+    )
     for (const { path, why } of listing.skipped)
       if (!this.#skipped.has(path)) terminal.note(`Skipped ${printable(pathText(path))}: ${why}.`)
     this.#skipped = new Set(listing.skipped.map(({ path }) => path))

@@ -3,6 +3,7 @@
  * before it starts as well as after it ends, so both the old and the new files are recognised after a crash.
  */
 import { hash } from 'node:crypto'
+import { lstatSync } from 'node:fs'
 import type { Entry } from '../../../protocols/artifact/tree.ts'
 import { Notes } from './notes.ts'
 
@@ -15,19 +16,24 @@ type Receipt = { content?: string; mode?: number; pending?: string[] }
 export type Content = { type: 'directory' } | { type: 'link'; target: string } | { type: 'file'; blocks: string }
 
 export class Receipts {
-  readonly #notes: Notes<{ origin: string; receipts: [string, Receipt][] }>
+  readonly #notes: Notes<{ origin: string; identity?: string | undefined; receipts: [string, Receipt][] }>
+  readonly #folder: string
   readonly #origin: string
   #receipts = new Map<string, Receipt>()
 
   /** Starts empty. `origin` identifies the publisher, so that one cannot delete what another has sent. */
   constructor(folder: string, origin: string) {
     this.#notes = new Notes('received', folder)
+    this.#folder = folder
     this.#origin = origin
   }
 
   load(): void {
     const saved = this.#notes.read()
     if (saved?.origin === this.#origin) this.#receipts = new Map(saved.receipts)
+    // Another disk, or a restored copy: its files may be out of date rather than edited.
+    if (saved?.identity !== undefined && saved.identity !== this.#identity())
+      for (const receipt of this.#receipts.values()) receipt.pending ??= []
   }
 
   paths(): string[] {
@@ -70,8 +76,13 @@ export class Receipts {
     return this.#save()
   }
 
+  #identity(): string | undefined {
+    const stats = lstatSync(this.#folder, { throwIfNoEntry: false })
+    return stats && `${stats.ino} ${stats.birthtimeMs}`
+  }
+
   #save(): boolean {
-    return this.#notes.write({ origin: this.#origin, receipts: [...this.#receipts] })
+    return this.#notes.write({ origin: this.#origin, identity: this.#identity(), receipts: [...this.#receipts] })
   }
 }
 

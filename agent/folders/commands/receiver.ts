@@ -25,6 +25,7 @@ import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
 import { ByteReader } from '../byte-reader.ts'
 import { Directory } from './directory.ts'
 import { type Changes, Mirror, type ReadBlobs } from './mirror.ts'
+import { Mounts } from './mounts.ts'
 import { Receipts } from './receipts.ts'
 
 /** Keeps the network busy while a batch is being written. */
@@ -42,6 +43,7 @@ export async function receiveFolder(
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal)
   const entries = await readEntries(artifact, manifest, read)
+  if (update) new Mounts(path).update()
   mkdirSync(dirname(path), { recursive: true })
   const folder = join(realpathSync(dirname(path)), basename(path))
   await using _lock = await lock(folder)

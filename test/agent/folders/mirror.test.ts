@@ -7,6 +7,8 @@ import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import { Directory, unlessGone } from '../../../agent/folders/commands/directory.ts'
 import { Mirror } from '../../../agent/folders/commands/mirror.ts'
+import { Mounts } from '../../../agent/folders/commands/mounts.ts'
+import { Notes } from '../../../agent/folders/commands/notes.ts'
 import { Receipts } from '../../../agent/folders/commands/receipts.ts'
 import { listFolder } from '../../../agent/folders/commands/scan.ts'
 import { type Entry, parentOf } from '../../../protocols/artifact/tree.ts'
@@ -131,6 +133,32 @@ describe('a mirror', () => {
     await expect(update(root, treeOf(['directory', 'none', 'two']), swap)).rejects.toThrow('ENOTDIR')
     expect(outsideTimes()).toEqual(before)
     expect(await root.block('a/a', { digest: hash('sha256', 'one'), offset: 0, sizeBytes: 3 })).toBeUndefined()
+  })
+
+  it('does not mistake an older copy at the same path for local edits', async () => {
+    using root = fresh()
+    await update(root, treeOf(['two']))
+    fs.renameSync(root.path, `${root.path}-away`)
+    fs.cpSync(outside, root.path, { recursive: true })
+    using restored = new Directory(root.path)
+    await update(restored, treeOf(['two']))
+    expect(await textsIn(restored)).toEqual(['two', 'one'])
+  })
+
+  it.each(['', 'inner', '..'])('waits for the disk that was at "%s" until told to forget it', (where) => {
+    using root = fresh()
+    const folder = join(root.path, 'disk/folder')
+    const point = join(folder, where)
+    fs.mkdirSync(join(point, '..'), { recursive: true })
+    // A link to another file system stands in for a mount, which needs root.
+    fs.symlinkSync('/proc', point)
+    new Mounts(folder).update(['inner'])
+    new Mounts(folder).check()
+    fs.unlinkSync(point)
+    fs.mkdirSync(join(point, 'stray'), { recursive: true })
+    expect(() => new Mounts(folder).update()).toThrow(`the disk at ${point} is no longer mounted`)
+    fs.rmSync(new Notes('mounts', folder).path())
+    new Mounts(folder).update()
   })
 
   it('does not let one publisher delete the files of another', async () => {
