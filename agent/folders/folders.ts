@@ -28,6 +28,8 @@ import { Source } from './source.ts'
 const SOURCES_MAX = 32
 /** Concurrent writes share the cost of syncing the disk. */
 const COPIES_AT_ONCE = 16
+/** Blocks of earlier versions that a source is still asked for: it holds the latest ones for mirrors that are a little behind. */
+const EARLIER_BLOCKS_MAX = 1_024
 const NO_ROOM = 'Add --follow to serve the folder in place, without a copy, or raise `quota` in the configuration.'
 
 const SCHEMA = [
@@ -120,7 +122,11 @@ export class Folders {
       ...(request.inPlace && { source }),
     })
     if (request.inPlace) {
-      inPlace.served.set(source, { network: network.id, name, digests: new Set(blocks.map(({ digest }) => digest)) })
+      const digests = new Set(blocks.map(({ digest }) => digest))
+      const before = inPlace.served.get(source)
+      if (before?.network === network.id)
+        for (const digest of before.digests.difference(digests).values().take(EARLIER_BLOCKS_MAX)) digests.add(digest)
+      inPlace.served.set(source, { network: network.id, name, digests })
       this.#sql.put.run(network.id, name, artifact.cid)
     } else this.#sql.drop.run(network.id, name)
     const published = { artifact: viewOf(artifact, networks), announcedTo: network.connected().length }

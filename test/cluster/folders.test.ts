@@ -156,6 +156,16 @@ describe('a folder', () => {
     expect(await refuses(nas, 'publish', folder, '--follow')).toContain('would empty every mirror')
   })
 
+  it('that is served in place can be fetched although a file has just changed again', async () => {
+    const folder = write(lab.path('live'), { log: 'first line' })
+    await using publisher = background(nas, 'publish', folder, '--follow')
+    await findsNamed(laptop, 'live')
+    write(folder, { log: 'second line' })
+    await publisher.prints('version 2')
+    await says(laptop, 'get', 'live@1', '--to', to)
+    expect(textOf('live/log')).toBe('first line')
+  })
+
   it('that an older agent published as a NAR can still be fetched', async () => {
     const nar = await layoutNar(write(lab.path('elder'), { 'a/b': 'text' }))
     const { signal } = new AbortController()

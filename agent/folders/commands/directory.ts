@@ -15,6 +15,9 @@ const ENTERING = READING | constants.O_DIRECTORY
 
 const readAt = promisify(read)
 
+/** `bytes` is valid only during the call. */
+export type OnBlock = (bytes: Uint8Array, digest: string) => void
+
 export class Directory implements Disposable {
   readonly path: string
   readonly #fd: number
@@ -65,7 +68,7 @@ export class Directory implements Disposable {
   }
 
   /** The digests of a file's blocks; undefined unless the file matches `stats` throughout. */
-  async hash(path: string, stats: Stats, onBytes: (bytes: number) => void): Promise<string | undefined> {
+  async hash(path: string, stats: Stats, onBlock: OnBlock): Promise<string | undefined> {
     using file = unlessGone(() => this.open(path))
     if (file === undefined) return undefined
     const isSame = () => stampOf(fstatSync(file.fd)) === stampOf(stats)
@@ -74,8 +77,9 @@ export class Directory implements Disposable {
     for (let offset = 0; offset < stats.size; offset += buffer.byteLength) {
       const block = buffer.subarray(0, stats.size - offset)
       if (!isSame() || !(await fill(file.fd, block, offset))) return undefined
-      digests.push(hash('sha256', block))
-      onBytes(block.byteLength)
+      const digest = hash('sha256', block)
+      digests.push(digest)
+      onBlock(block, digest)
     }
     return isSame() ? digests.join('') : undefined
   }

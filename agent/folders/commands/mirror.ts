@@ -16,17 +16,19 @@ import {
   parentOf,
   pathText,
   type SizedBlob,
-  totalBytesOf,
 } from '../../../protocols/artifact/tree.ts'
 import { type Kept, keptNameOf } from '../../artifacts/commands/place.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
+import { BATCH_BLOBS_MAX } from '../api.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'
 import { type Content, idOf, type Receipts } from './receipts.ts'
 
 export const PARTIAL_PATTERN = /^\.undernet-[0-9a-f]{16}\.partial$/
 /** Files that wait for the disk while the next ones are written. */
 const SYNCS_AT_ONCE = 32
+/** With this many files unavailable, the publisher is probably gone. */
+const UNAVAILABLE_MAX = 8
 
 const fsync = promisify(fs.fsync)
 
@@ -37,6 +39,7 @@ export type Changes = { written: number; removed: number; receivedBytes: number 
 /** What is at a path now. Special files, and files that are being written, have no content. */
 type Found = { stats: fs.Stats; content: Content | undefined }
 type Step = { entry: Entry; found: Found | undefined }
+type FileStep = Step & { entry: FileEntry; local: Map<string, Block> }
 type MirrorInit = {
   root: Directory
   entries: readonly Entry[]
@@ -144,17 +147,36 @@ export class Mirror {
     const files = steps
       .flatMap(({ entry, found }) => (entry.type === 'file' ? { entry, found, local: blocksIn(found) } : []))
       .sort((a, b) => a.entry.mtimeMs - b.entry.mtimeMs)
+    const groups = [files]
+    const failures: AgentError[] = []
+    for (let group = groups.shift(); group && failures.length < UNAVAILABLE_MAX; group = groups.shift()) {
+      let done = 0
+      try {
+        await this.#writeGroup(group, read, () => done++)
+      } catch (error) {
+        if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+        // Blocks are fetched in batches, so any of the next files may be the cause.
+        const end = done + BATCH_BLOBS_MAX
+        if (group.length === 1) failures.push(error)
+        else groups.unshift(...group.slice(done, end).map((file) => [file]), group.slice(end))
+      }
+    }
+    if (failures[0]) throw failures[0]
+  }
+
+  async #writeGroup(files: readonly FileStep[], read: ReadBlobs, onWritten: () => void): Promise<void> {
     const missing = files.flatMap(({ entry, local }) => blocksOf(entry).filter(({ digest }) => !local.has(digest)))
-    this.#changes.receivedBytes = totalBytesOf(missing)
     const fetched = read(missing)
     const finishing: Promise<void>[] = []
     const failed = new AbortController()
     try {
       for (const { entry, found, local } of files) {
-        const fd = await this.#writePartial(entry, async ({ digest }) => {
+        const fd = await this.#writePartial(entry, async ({ digest, sizeBytes }) => {
           const block = local.get(digest)
+          if (!block) this.#changes.receivedBytes += sizeBytes
           return block ? await this.#root.block(entry.path, block) : ((await fetched.next()).value ?? undefined)
         })
+        onWritten()
         finishing.push(this.#finish(fd, entry, found).catch((error) => failed.abort(error)))
         if (finishing.length >= SYNCS_AT_ONCE) await finishing.shift()
         failed.signal.throwIfAborted()

@@ -16,6 +16,9 @@ import { Hashes, listFolder } from './scan.ts'
 import { Supplier } from './supplier.ts'
 import { Watcher } from './watcher.ts'
 
+/** A file that changes during this many scans in a row is reported. */
+const BUSY_SCANS = 3
+
 type Naming = { name: string; description?: string; network?: string }
 type OnVersion = (result: FolderResult, isFirst: boolean) => void
 
@@ -27,6 +30,7 @@ export class Publisher {
   readonly #hashes: Hashes
   readonly #retries: Retries
   #skipped = new Set<string>()
+  #busyScans = new Map<string, number>()
   #published: string | undefined
 
   /** `folder` is absolute and contains no links. */
@@ -40,7 +44,7 @@ export class Publisher {
   }
 
   async copy(signal: AbortSignal): Promise<FolderResult> {
-    const { entries, changing } = await this.#scan(signal)
+    const { entries, changing, recent } = await this.#scan(signal)
     if (changing[0] !== undefined) {
       throw new AgentError('failed', `${pathText(changing[0])} changed while it was being read`, {
         next: 'Run the command again, or add --follow to keep publishing changes.',
@@ -48,7 +52,7 @@ export class Publisher {
     }
     using supplier = new Supplier(this.#folder, signal)
     const source = await supplier.connect(this.#session.client)
-    return await this.#publish({ source, manifest: supplier.offer(entries), inPlace: false }, supplier.closed)
+    return await this.#publish({ source, manifest: supplier.offer(entries, recent), inPlace: false }, supplier.closed)
   }
 
   /** Runs until interrupted, or until the name is unpublished or reused. Once started, it outlasts restarts of the agent. */
@@ -72,7 +76,9 @@ export class Publisher {
       using watcher = new Watcher()
       let retryMs: number | undefined
       try {
-        const manifest = supplier.offer((await this.#scan(supplier.closed, watcher)).entries)
+        const { entries, changing, recent } = await this.#scan(supplier.closed, watcher)
+        this.#reportBusy(changing)
+        const manifest = supplier.offer(entries, recent)
         if (manifest !== served) {
           const result = await this.#publish({ source, manifest, inPlace: true }, supplier.closed)
           if (manifest !== this.#published) onVersion(result, this.#published === undefined)
@@ -89,11 +95,20 @@ export class Publisher {
     }
   }
 
+  #reportBusy(changing: readonly string[]): void {
+    this.#busyScans = new Map(changing.map((path) => [path, (this.#busyScans.get(path) ?? 0) + 1]))
+    for (const [path, scans] of this.#busyScans)
+      if (scans === BUSY_SCANS)
+        this.#session.terminal.note(
+          `${printable(pathText(path))} keeps changing, and will be published when it settles.`,
+        )
+  }
+
   async #scan(signal: AbortSignal, watcher?: Watcher) {
     const { client, terminal } = this.#session
     this.#mounts.check()
     using root = new Directory(this.#folder)
-    const listing = await listFolder(root, watcher?.add)
+    const listing = await listFolder(root, watcher?.add, watcher && this.#hashes.newPaths())
     const device = root.stat('')?.dev
     this.#mounts.update(
       listing.found.flatMap(({ path, stats }) => (stats.isDirectory() && stats.dev !== device ? path : [])),

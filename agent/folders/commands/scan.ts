@@ -1,14 +1,17 @@
 /** Reads a folder into the entries of a tree. Only files that changed since the previous scan are hashed. */
-import { readdirSync, type Stats } from 'node:fs'
+import { accessSync, constants, readdirSync, type Stats } from 'node:fs'
 import { setImmediate } from 'node:timers/promises'
-import { ENTRIES_MAX, type Entry, type FileEntry } from '../../../protocols/artifact/tree.ts'
+import { blocksOf, ENTRIES_MAX, type Entry, type FileEntry, parentOf } from '../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../error.ts'
-import { type Directory, stampOf, unlessGone } from './directory.ts'
+import { type Directory, type OnBlock, stampOf, unlessGone } from './directory.ts'
 import { PARTIAL_PATTERN } from './mirror.ts'
 import { NOTES_DIRECTORY, Notes } from './notes.ts'
 
 /** The coarsest timestamps (FAT). A file that is younger than this can change again without getting a new time. */
 const TIMESTAMP_MS_MAX = 2_000
+/** Memory for the new blocks of files that were just written, per scan. */
+export const RECENT_BYTES_MAX = 16 * 1024 * 1024
+const RECENT_MS = 60_000
 
 export type Listing = {
   /** Sorted by path. */
@@ -19,13 +22,21 @@ export type Listing = {
 
 type Hashed = { stamp: string; entry: FileEntry }
 
-/** Lists a folder without reading its files. `onDirectory` is called before each directory is read. */
-export async function listFolder(root: Directory, onDirectory?: (name: string) => void): Promise<Listing> {
+/** Lists a folder without reading its files. `onDirectory` is called before each directory is read. An unreadable entry is an error, unless `isNew`. */
+export async function listFolder(
+  root: Directory,
+  onDirectory?: (name: string) => void,
+  isNew?: (path: string) => boolean,
+): Promise<Listing> {
   const listing: Listing = { found: [], skipped: [], sizeBytes: 0 }
   const queue = ['']
   for (const path of queue) {
     const stats = root.stat(path)
     if (stats === undefined) continue
+    if (isNew?.(path) && isForbidden(root, path, stats)) {
+      listing.skipped.push({ path, why: 'permission denied' })
+      continue
+    }
     if (stats.isDirectory()) {
       const names = unlessGone(() => namesIn(root, path, onDirectory)) ?? []
       if (names.includes('node.key') && names.includes('state.db')) {
@@ -60,11 +71,23 @@ export class Hashes {
     this.#known = new Map(this.#notes.read()?.map((one) => [one.entry.path, one]))
   }
 
-  /** A file that is being written is listed in `changing` and keeps its previous entry, so that mirrors do not delete it. */
+  /** Returns a test for paths that the previous scan is known not to have had, so that leaving them out deletes no file in a mirror. */
+  newPaths(): (path: string) => boolean {
+    const old = new Set<string>()
+    for (let path of this.#known.keys()) for (; !old.has(path); path = parentOf(path)) old.add(path)
+    return (path) => old.size > 0 && !old.has(path)
+  }
+
+  /**
+   * A file that is being written is listed in `changing` and keeps its previous entry, so that mirrors do not delete it. `recent` has the
+   * new blocks of files that were just written, since those may change again before a peer asks.
+   */
   async entriesOf(root: Directory, { found }: Listing, onBytes: (bytes: number) => void) {
     const entries: Entry[] = []
     const changing: string[] = []
     const known = new Map<string, Hashed>()
+    const recent = new Map<string, Uint8Array>()
+    let recentBytes = 0
     let isChanged = false
     for (const { path, stats } of found) {
       if (!stats.isFile()) {
@@ -76,7 +99,14 @@ export class Hashes {
       let hashed = this.#known.get(path)
       if (hashed?.stamp === stampOf(stats)) onBytes(stats.size)
       else {
-        const fresh = await hashFile(root, path, onBytes)
+        const old = new Set(hashed && blocksOf(hashed.entry).map(({ digest }) => digest))
+        const isRecent = Date.now() - stats.mtimeMs < RECENT_MS
+        const fresh = await hashFile(root, path, (bytes, digest) => {
+          onBytes(bytes.byteLength)
+          if (!isRecent || old.has(digest) || recentBytes + bytes.byteLength > RECENT_BYTES_MAX) return
+          recentBytes += bytes.byteLength
+          recent.set(digest, new Uint8Array(bytes))
+        })
         if (fresh === undefined) changing.push(path)
         hashed = fresh ?? hashed
         isChanged = true
@@ -87,17 +117,27 @@ export class Hashes {
     }
     this.#known = known
     if (isChanged) this.#notes.write([...known.values()])
-    return { entries, changing }
+    return { entries, changing, recent }
   }
 }
 
-async function hashFile(root: Directory, path: string, onBytes: (bytes: number) => void): Promise<Hashed | undefined> {
+async function hashFile(root: Directory, path: string, onBlock: OnBlock): Promise<Hashed | undefined> {
   const stats = root.stat(path)
   if (!stats?.isFile()) return undefined
   const stamp = Math.abs(Date.now() - stats.ctimeMs) > TIMESTAMP_MS_MAX ? stampOf(stats) : ''
-  const blocks = await root.hash(path, stats, onBytes)
+  const blocks = await root.hash(path, stats, onBlock)
   if (blocks === undefined) return undefined
   return { stamp, entry: { type: 'file', path, ...attributesOf(stats), sizeBytes: stats.size, blocks } }
+}
+
+function isForbidden(root: Directory, path: string, stats: Stats): boolean {
+  if (stats.isSymbolicLink()) return false
+  try {
+    root.at(path, (name) => accessSync(name, constants.R_OK | (stats.isDirectory() ? constants.X_OK : 0)))
+    return false
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code === 'EACCES'
+  }
 }
 
 function attributesOf({ mode, mtimeMs }: Stats): { mode: number; mtimeMs: number } {

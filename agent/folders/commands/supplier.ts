@@ -1,6 +1,6 @@
 /**
  * The command's end of a source (../source.ts): answers the agent's requests for a folder's blobs. The agent gets only bytes that match a
- * digest in the published list, whatever it requests and whatever has happened to the files since.
+ * digest in a published list, whatever it requests and whatever has happened to the files since.
  */
 import { hash } from 'node:crypto'
 import { type Block, blocksOf, type Entry, encodeTree, filesOf } from '../../../protocols/artifact/tree.ts'
@@ -8,6 +8,11 @@ import type { Client } from '../../api/client.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { SourceLine } from '../api.ts'
 import { Directory } from './directory.ts'
+import { RECENT_BYTES_MAX } from './scan.ts'
+
+/** A mirror may still be fetching one version when the next is published. */
+const HELD_BYTES_MAX = 2 * RECENT_BYTES_MAX
+const HELD_BLOCKS_MAX = 4_096
 
 export class Supplier implements Disposable {
   readonly #folder: string
@@ -15,6 +20,9 @@ export class Supplier implements Disposable {
   /** Fires when the connection to the agent ends, with the reason. */
   readonly closed: AbortSignal
   #blobs = new Map<string, Uint8Array | (Block & { path: string })>()
+  /** Oldest first. */
+  readonly #held = new Map<string, Uint8Array>()
+  #heldBytes = 0
 
   constructor(folder: string, signal: AbortSignal) {
     this.#folder = folder
@@ -34,18 +42,29 @@ export class Supplier implements Disposable {
     return first.source
   }
 
-  /** Replaces what is on offer, and returns the digest of its manifest. */
-  offer(entries: readonly Entry[]): string {
+  /** Replaces what is on offer, and returns the digest of its manifest. `recent` blocks stay available after their files change. */
+  offer(entries: readonly Entry[], recent: ReadonlyMap<string, Uint8Array>): string {
     const { manifest, pages } = this.#encode(entries)
     this.#blobs = new Map()
     for (const file of filesOf(entries))
       for (const block of blocksOf(file)) this.#blobs.set(block.digest, { ...block, path: file.path })
     for (const bytes of [manifest, ...pages]) this.#blobs.set(hash('sha256', bytes), bytes)
+    for (const [digest, bytes] of recent) if (this.#blobs.has(digest)) this.#hold(digest, bytes)
     return hash('sha256', manifest)
   }
 
   [Symbol.dispose](): void {
     this.#closing.abort()
+  }
+
+  #hold(digest: string, bytes: Uint8Array): void {
+    if (!this.#held.delete(digest)) this.#heldBytes += bytes.byteLength
+    this.#held.set(digest, bytes)
+    for (const [oldest, { byteLength }] of this.#held) {
+      if (this.#heldBytes <= HELD_BYTES_MAX && this.#held.size <= HELD_BLOCKS_MAX) return
+      this.#held.delete(oldest)
+      this.#heldBytes -= byteLength
+    }
   }
 
   #encode(entries: readonly Entry[]) {
@@ -69,7 +88,7 @@ export class Supplier implements Disposable {
   }
 
   async #read(digest: string): Promise<Uint8Array | undefined> {
-    const blob = this.#blobs.get(digest)
+    const blob = this.#held.get(digest) ?? this.#blobs.get(digest)
     if (blob === undefined || blob instanceof Uint8Array) return blob
     using root = new Directory(this.#folder)
     return await root.block(blob.path, blob)

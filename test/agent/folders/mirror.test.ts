@@ -5,12 +5,13 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import { AgentError } from '../../../agent/error.ts'
 import { Directory, unlessGone } from '../../../agent/folders/commands/directory.ts'
 import { Mirror } from '../../../agent/folders/commands/mirror.ts'
 import { Mounts } from '../../../agent/folders/commands/mounts.ts'
 import { Notes } from '../../../agent/folders/commands/notes.ts'
 import { Receipts } from '../../../agent/folders/commands/receipts.ts'
-import { listFolder } from '../../../agent/folders/commands/scan.ts'
+import { Hashes, listFolder } from '../../../agent/folders/commands/scan.ts'
 import { type Entry, parentOf } from '../../../protocols/artifact/tree.ts'
 
 const top = fs.realpathSync(fs.mkdtempSync(join(tmpdir(), 'undernet-mirror-')))
@@ -61,6 +62,7 @@ async function update(root: Directory, entries: Entry[], onBlock = () => {}, ori
   const mirror = new Mirror({ root, entries, receipts, onKept() {}, signal: new AbortController().signal })
   try {
     await mirror.update(async function* (blobs) {
+      if (blobs.some(({ digest }) => digest === hash('sha256', 'out'))) throw new AgentError('not-found', 'unavailable')
       for (const { digest } of blobs) {
         onBlock()
         yield Buffer.from(TEXTS.find((text) => hash('sha256', text) === digest) ?? '')
@@ -79,6 +81,15 @@ async function textsIn(root: Directory): Promise<string[]> {
   const files = (await listFolder(root)).found.filter(({ stats }) => stats.isFile())
   return files.map(({ path }) => root.at(path, (name) => fs.readFileSync(name, 'utf8')))
 }
+
+it('a scan may skip an unreadable path only if it is known to be new', async () => {
+  using root = fresh()
+  await update(root, treeOf(['directory', 'none', 'one']))
+  const hashes = new Hashes(root.path)
+  expect(hashes.newPaths()('a/b')).toBe(false)
+  await hashes.entriesOf(root, await listFolder(root), () => {})
+  expect(['', 'a', 'a/a', 'a/b'].filter(new Hashes(root.path).newPaths())).toEqual(['a/b'])
+})
 
 describe('a mirror', () => {
   it('ends up as the last tree whatever failed before, and touches nothing outside', async () => {
@@ -159,6 +170,15 @@ describe('a mirror', () => {
     expect(() => new Mounts(folder).update()).toThrow(`the disk at ${point} is no longer mounted`)
     fs.rmSync(new Notes('mounts', folder).path())
     new Mounts(folder).update()
+  })
+
+  it('gets the other files if one is unavailable, and deletes nothing meanwhile', async () => {
+    using root = fresh()
+    await update(root, treeOf(['none', 'six']))
+    await expect(update(root, treeOf(['directory', 'none', 'out', 'none', 'one', 'two']))).rejects.toThrow(
+      'unavailable',
+    )
+    expect(await textsIn(root)).toEqual(['six', 'one', 'two'])
   })
 
   it('does not let one publisher delete the files of another', async () => {
