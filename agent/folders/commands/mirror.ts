@@ -39,6 +39,7 @@ export type Changes = { written: number; removed: number; receivedBytes: number 
 /** What is at a path now. Special files, and files that are being written, have no content. */
 type Found = { stats: fs.Stats; content: Content | undefined }
 type Step = { entry: Entry; found: Found | undefined }
+type Move = { path: string; found: Found }
 type FileStep = Step & { entry: FileEntry; local: Map<string, Block> }
 type MirrorInit = {
   root: Directory
@@ -81,17 +82,25 @@ export class Mirror {
     return steps
   }
 
-  /** The caller finishes the receipts afterwards. Deletions come last, unless they make way for something. */
+  /** The caller finishes the receipts afterwards. Deletions come last, unless they make way or room for something. */
   async update(read: ReadBlobs): Promise<Changes> {
     const { entries, receipts } = this.#init
     for (const path of receipts.paths()) if (receipts.isPending(path)) this.#unlink(partialOf(path))
     const steps = await this.#plan()
     for (const path of this.#edited) this.#init.onKept({ path: pathText(path) })
-    this.#checkRoom(steps)
-    receipts.begin(steps.map(({ entry }) => entry))
     const replaced = new Set(steps.map(({ entry }) => entry.path))
     const isInTheWay = (path: string): boolean => path !== '' && (replaced.has(path) || isInTheWay(parentOf(path)))
     const obsolete = this.#obsolete()
+    const moves = await this.#moves(
+      steps,
+      obsolete.filter((path) => !isInTheWay(path)),
+    )
+    const moved = new Set(moves.values().map(({ path }) => path))
+    const isTight = this.#checkRoom(
+      steps.filter((step) => !moves.has(step)),
+      obsolete.filter((path) => !moved.has(path)),
+    )
+    receipts.begin(steps.map(({ entry }) => entry))
 
     for (const path of obsolete) if (isInTheWay(path)) await this.#remove(path)
     for (const { entry, found } of steps) {
@@ -103,8 +112,10 @@ export class Mirror {
       })
       this.#changes.written++
     }
-    await this.#writeFiles(steps, read)
+    const unwritten = steps.filter((step) => !this.#move(moves.get(step), step))
+    if (!isTight) await this.#writeFiles(unwritten, read)
     for (const path of obsolete) if (!isInTheWay(path)) await this.#remove(path)
+    if (isTight) await this.#writeFiles(unwritten, read)
     for (const entry of entries) if (!this.#edited.has(entry.path)) this.#setAttributes(entry)
     return this.#changes
   }
@@ -114,6 +125,36 @@ export class Mirror {
     const listed = new Set(this.#init.entries.map(({ path }) => path))
     const paths = this.#init.receipts.paths().filter((path) => !listed.has(path))
     return paths.sort().reverse()
+  }
+
+  /** Pairs new files with obsolete ones that are identical, so that a rename needs neither a transfer nor room. */
+  async #moves(steps: readonly Step[], obsolete: readonly string[]): Promise<Map<Step, Move>> {
+    const { receipts } = this.#init
+    const candidates = Map.groupBy(obsolete, (path) => `${receipts.contentOf(path)} ${receipts.modeOf(path)}`)
+    const moves = new Map<Step, Move>()
+    for (const step of steps) {
+      const { entry } = step
+      if (entry.type !== 'file' || step.found) continue
+      const path = candidates.get(`${idOf(entry)} ${entry.mode}`)?.pop()
+      if (path === undefined) continue
+      const found = await this.#find(path)
+      if (found?.content && idOf(found.content) === idOf(entry)) moves.set(step, { path, found })
+    }
+    return moves
+  }
+
+  /** Returns false if the entry still has to be written. */
+  #move(from: Move | undefined, { entry }: Step): boolean {
+    if (!from || !this.#isReplaceable(from.path, from.found) || this.#root.stat(entry.path)) return false
+    try {
+      this.#rename(from.path, entry.path)
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === 'EXDEV') return false
+      throw error
+    }
+    this.#changes.written++
+    this.#changes.removed++
+    return true
   }
 
   async #find(path: string): Promise<Found | undefined> {
@@ -126,13 +167,16 @@ export class Mirror {
     return { stats, content: blocks === undefined ? undefined : { type: 'file', blocks } }
   }
 
-  #checkRoom(steps: readonly Step[]): void {
+  /** Returns true if the new files fit only once the obsolete ones are gone. */
+  #checkRoom(steps: readonly Step[], obsolete: readonly string[]): boolean {
     const { bavail, bsize, blocks } = fs.statfsSync(this.#root.path)
     let neededBytes = 0
     for (const { entry, found } of steps)
       if (entry.type === 'file') neededBytes += entry.sizeBytes - (found?.stats.size ?? 0)
     // Some file systems report no size.
-    if (blocks === 0 || neededBytes <= bavail * bsize) return
+    if (blocks === 0 || neededBytes <= bavail * bsize) return false
+    for (const path of obsolete) neededBytes -= this.#root.stat(path)?.size ?? 0
+    if (neededBytes <= bavail * bsize) return true
     throw new AgentError(
       'limit',
       `the folder needs ${showSize(neededBytes)}, but only ${showSize(bavail * bsize)} is free`,

@@ -44,6 +44,10 @@ export class Receipts {
     return this.#receipts.get(path)?.pending !== undefined
   }
 
+  contentOf(path: string): string | undefined {
+    return this.#receipts.get(path)?.content
+  }
+
   modeOf(path: string): number | undefined {
     return this.#receipts.get(path)?.mode
   }

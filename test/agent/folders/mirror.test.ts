@@ -14,6 +14,11 @@ import { Receipts } from '../../../agent/folders/commands/receipts.ts'
 import { Hashes, listFolder } from '../../../agent/folders/commands/scan.ts'
 import { type Entry, parentOf } from '../../../protocols/artifact/tree.ts'
 
+vi.mock('node:fs', async (original) => {
+  const real = await original<typeof fs>()
+  return { ...real, statfsSync: vi.fn(real.statfsSync) }
+})
+
 const top = fs.realpathSync(fs.mkdtempSync(join(tmpdir(), 'undernet-mirror-')))
 const outside = join(top, 'outside')
 beforeAll(() => {
@@ -179,6 +184,27 @@ describe('a mirror', () => {
       'unavailable',
     )
     expect(await textsIn(root)).toEqual(['six', 'one', 'two'])
+  })
+
+  it('renames a file without fetching it, unless the user has edited it', async () => {
+    using root = fresh()
+    const onBlock = vi.fn()
+    await update(root, treeOf(['none', 'one']))
+    await update(root, treeOf(['directory', 'none', 'one']), onBlock)
+    expect(onBlock).not.toHaveBeenCalled()
+    fs.appendFileSync(join(root.path, 'a/a'), '!')
+    await update(root, treeOf(['none', 'one']))
+    expect(await textsIn(root)).toEqual(['one', 'one!'])
+  })
+
+  it('deletes first only if the disk has no room otherwise', async () => {
+    using root = fresh()
+    await update(root, treeOf(['one']))
+    await update(root, treeOf(['none', 'two']), () => expect(root.stat('a')).toBeDefined())
+    const full = Object.assign(fs.statfsSync(top), { bavail: 0 })
+    vi.mocked(fs.statfsSync).mockReturnValueOnce(full)
+    await update(root, treeOf(['six']), () => expect(root.stat('a.local-1')).toBeUndefined())
+    expect(await textsIn(root)).toEqual(['six'])
   })
 
   it('does not let one publisher delete the files of another', async () => {
