@@ -1,6 +1,6 @@
 /** Folders between two real agents: attributes, versions, updates, serving in place, and following. */
 import { spawn } from 'node:child_process'
-import { randomBytes } from 'node:crypto'
+import { hash, randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import * as fs from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -164,6 +164,19 @@ describe('a folder', () => {
     await publisher.prints('version 2')
     await says(laptop, 'get', 'live@1', '--to', to)
     expect(textOf('live/log')).toBe('first line')
+  })
+
+  it('replaces what a killed command left, and changes its publisher only on request', async () => {
+    const left = write(join(to, `.undernet-${hash('sha256', join(to, 'site')).slice(0, 16)}.partial`), { page: '' })
+    await publish(write(lab.path('site'), { page: 'ours' }))
+    await says(nas, 'get', 'site', '--to', to)
+    expect(fs.existsSync(left)).toBe(false)
+    await nas.client.post('unpublish', { ref: 'site' })
+    await says(laptop, 'publish', write(lab.path('site'), { page: 'theirs' }))
+    await findsNamed(nas, 'site')
+    expect(await refuses(nas, 'get', 'site', '--to', to, '--follow')).toContain('ask for laptop/site')
+    await says(nas, 'get', 'laptop/site', '--to', to, '--update')
+    expect(textOf('site/page')).toBe('theirs')
   })
 
   it('that an older agent published as a NAR can still be fetched', async () => {

@@ -22,7 +22,7 @@ const VERSION_SUFFIX = /@\d+$/
 /** How often --follow asks the local agent for the latest version. This causes no network traffic. */
 const POLL_MS = 500
 
-type Wanted = { ref: string; network: string | undefined; to: string; update: boolean }
+type Wanted = { ref: string; network: string | undefined; to: string; update: boolean; namesPublisher: boolean }
 /** `changes` is set if an existing folder was updated. */
 type Got = { artifact: FetchedArtifact; files: Placed[]; changes?: Changes | undefined }
 
@@ -53,7 +53,7 @@ export function addGet(line: CommandLine): void {
       )
     const signal = session.interrupted()
     try {
-      await (follow ? keepUp : get)(session, { ref, network, to, update }, signal)
+      await (follow ? keepUp : get)(session, { ref, network, to, update, namesPublisher: ref.includes('/') }, signal)
     } catch (error) {
       if (signal.aborted)
         throw new Interrupted('Interrupted. The agent keeps what it has fetched: run the command again to resume.')
@@ -85,7 +85,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
       }
       retries.succeeded()
     } catch (error) {
-      if (signal.aborted) throw error
+      if (signal.aborted || (error instanceof AgentError && error.code === 'usage')) throw error
       waitMs = retries.failed(error)
     }
     await delay(waitMs, undefined, { signal })

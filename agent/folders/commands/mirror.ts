@@ -303,7 +303,8 @@ export class Mirror {
       ifSupported(() => this.#root.at(entry.path, (name) => fs.lutimesSync(name, stats.atime, timeOf(entry))))
     if (entry.type === 'link' || stats.isSymbolicLink() || this.#modeOf(entry, stats) === (stats.mode & 0o777)) return
     using opened = this.#root.open(entry.path)
-    ifSupported(() => fs.fchmodSync(opened.fd, this.#modeOf(entry, stats)))
+    const setgidAndSticky = fs.fstatSync(opened.fd).isDirectory() ? stats.mode & 0o3000 : 0
+    ifSupported(() => fs.fchmodSync(opened.fd, this.#modeOf(entry, stats) | setgidAndSticky))
   }
 
   /** Existing permissions are widened only when the publisher changes them. The owner keeps what the next update needs. */

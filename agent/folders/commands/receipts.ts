@@ -28,12 +28,14 @@ export class Receipts {
     this.#origin = origin
   }
 
-  load(): void {
+  /** Returns the publisher that the folder came from, if that is another one. */
+  load(): string | undefined {
     const saved = this.#notes.read()
     if (saved?.origin === this.#origin) this.#receipts = new Map(saved.receipts)
     // Another disk, or a restored copy: its files may be out of date rather than edited.
     if (saved?.identity !== undefined && saved.identity !== this.#identity())
       for (const receipt of this.#receipts.values()) receipt.pending ??= []
+    return saved?.origin === this.#origin ? undefined : saved?.origin
   }
 
   paths(): string[] {
@@ -75,9 +77,19 @@ export class Receipts {
   /** Returns false if the receipts could not be saved. */
   finish(entries: readonly Entry[]): boolean {
     this.#receipts = new Map(
-      entries.map((entry) => [entry.path, { content: idOf(entry), ...('mode' in entry && { mode: entry.mode }) }]),
+      entries.map((entry) => [
+        entry.path,
+        { content: idOf(entry), ...('mode' in entry && !this.#isUsersDirectory(entry) && { mode: entry.mode }) },
+      ]),
     )
     return this.#save()
+  }
+
+  /** No mode is recorded for a directory that was there first, so the publisher can never widen it. */
+  #isUsersDirectory(entry: Entry): boolean {
+    const { mode, pending = [] } = this.#receipts.get(entry.path) ?? {}
+    if (entry.type !== 'directory' || pending.includes(idOf(entry))) return false
+    return mode === undefined || !this.covers(entry.path, entry)
   }
 
   #identity(): string | undefined {

@@ -2,6 +2,7 @@
 import { hash, randomBytes } from 'node:crypto'
 import { once } from 'node:events'
 import { lstatSync, mkdirSync, realpathSync, renameSync, rmSync } from 'node:fs'
+import { readdir } from 'node:fs/promises'
 import { createServer } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { CID } from 'multiformats/cid'
@@ -24,21 +25,27 @@ import { AgentError } from '../../error.ts'
 import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
 import { ByteReader } from '../byte-reader.ts'
 import { Directory } from './directory.ts'
-import { type Changes, Mirror, type ReadBlobs } from './mirror.ts'
+import { type Changes, Mirror, PARTIAL_PATTERN, type ReadBlobs } from './mirror.ts'
 import { Mounts } from './mounts.ts'
 import { Receipts } from './receipts.ts'
 
 /** Keeps the network busy while a batch is being written. */
 const BATCHES_AT_ONCE = 3
 
-type Receiving = { to: string; update: boolean; onKept: (kept: Kept) => void; signal: AbortSignal }
+type Receiving = {
+  to: string
+  update: boolean
+  namesPublisher: boolean
+  onKept: (kept: Kept) => void
+  signal: AbortSignal
+}
 
 /** Without `update`, the folder appears complete or not at all. `changes` is set if an existing folder was updated. */
 export async function receiveFolder(
   session: Session,
   artifact: FetchedArtifact,
   manifest: ArtifactPart,
-  { to, update, onKept, signal }: Receiving,
+  { to, update, namesPublisher, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal)
@@ -48,13 +55,30 @@ export async function receiveFolder(
   const folder = join(realpathSync(dirname(path)), basename(path))
   await using _lock = await lock(folder)
   const existing = lstatSync(folder, { throwIfNoEntry: false })
+  if (existing?.isSymbolicLink()) {
+    throw new AgentError('taken', `${path} is a symbolic link, which is never followed`, {
+      next: 'Give --to the directory that holds the real folder.',
+    })
+  }
   if (existing?.isDirectory() === false) throw taken(path)
   const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
-  if (existing) receipts.load()
+  if (!existing) receipts.begin(entries.slice(0, 1))
+  else if (receipts.load() && update && !namesPublisher) {
+    const publisher = artifact.publisher?.name ?? artifact.publisher?.peerId
+    throw new AgentError(
+      'usage',
+      `${artifact.name} is now published by ${publisher}, but ${path} came from another machine`,
+      {
+        next: `Nothing was changed. To accept the new publisher, ask for ${publisher}/${artifact.name}.`,
+      },
+    )
+  }
   const sizeBytes = totalBytesOf(filesOf(entries))
 
+  const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
+  if (!existing) await removeLeftovers(dirname(folder), prefix)
   const target =
-    existing || update ? folder : join(dirname(folder), `.undernet-${randomBytes(8).toString('hex')}.partial`)
+    existing || update ? folder : join(dirname(folder), `${prefix}${randomBytes(4).toString('hex')}.partial`)
   if (!existing) mkdirSync(target, entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700)
   try {
     using root = new Directory(target)
@@ -72,6 +96,14 @@ export async function receiveFolder(
     return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
   } finally {
     if (target !== folder) rmSync(target, { recursive: true, force: true })
+  }
+}
+
+/** Removes what a killed command of this user has left. Call it with the lock held. */
+async function removeLeftovers(parent: string, prefix: string): Promise<void> {
+  for (const name of await readdir(parent).catch(() => [])) {
+    if (!name.startsWith(prefix) || !PARTIAL_PATTERN.test(name)) continue
+    if (lstatSync(join(parent, name)).uid === process.getuid?.()) rmSync(join(parent, name), { recursive: true })
   }
 }
 

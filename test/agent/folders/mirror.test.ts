@@ -207,6 +207,20 @@ describe('a mirror', () => {
     expect(await textsIn(root)).toEqual(['six'])
   })
 
+  it('lets the publisher widen its own directories but not the user’s, and keeps their sticky bit', async () => {
+    using root = fresh()
+    fs.mkdirSync(join(root.path, 'a'), 0o700)
+    const entries = treeOf(['directory', 'directory'])
+    await update(root, entries)
+    fs.chmodSync(join(root.path, 'a.local-1'), 0o1700)
+    await update(
+      root,
+      entries.map((entry) => ({ ...entry, mode: 0o755 })),
+    )
+    expect(root.stat('a')?.mode).toBe(0o40700)
+    expect(root.stat('a.local-1')?.mode).toBe(0o41755 & ~process.umask())
+  })
+
   it('does not let one publisher delete the files of another', async () => {
     using root = fresh()
     await update(root, treeOf(['one']))
