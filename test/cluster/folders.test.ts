@@ -179,6 +179,12 @@ describe('a folder', () => {
     expect(textOf('site/page')).toBe('theirs')
   })
 
+  it('needs --name if its own would be lost', async () => {
+    const folder = write(lab.path('Фото'), { file: 'text' })
+    expect(await refuses(nas, 'publish', folder)).toContain('--name')
+    await says(nas, 'publish', folder, '--name', 'foto')
+  })
+
   it('that an older agent published as a NAR can still be fetched', async () => {
     const nar = await layoutNar(write(lab.path('elder'), { 'a/b': 'text' }))
     const { signal } = new AbortController()

@@ -31,7 +31,7 @@ export function addPublish(line: CommandLine): void {
   line.asks<[string], Naming & { follow?: boolean }>(command, async (session, { follow = false, ...naming }, path) => {
     const signal = session.interrupted()
     const { sourceOf } = await import('./source.ts')
-    const source = await sourceOf(path, signal)
+    const source = await sourceOf(path, naming.name, signal)
     if (source.kind !== 'folder') {
       if (!follow) return report(session, await publish(session, source, naming, signal))
       throw new AgentError('usage', '--follow works only with folders outside the Nix store', {

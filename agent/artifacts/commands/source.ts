@@ -16,7 +16,7 @@ export type Source =
   | { kind: 'folder'; name: string; path: string }
   | {
       kind: 'file'
-      /** Derived from the path, and reduced to valid characters. */
+      /** Unless chosen, derived from the path and reduced to valid characters. */
       name: string
       /** undefined for standard input. */
       sizeBytes: number | undefined
@@ -24,11 +24,16 @@ export type Source =
     }
 
 /** @throws {AgentError} `usage` for special files; file system errors pass through. */
-export async function sourceOf(path: string, signal: AbortSignal, env = process.env): Promise<Source> {
+export async function sourceOf(
+  path: string,
+  chosenName: string | undefined,
+  signal: AbortSignal,
+  env = process.env,
+): Promise<Source> {
   if (path === '-') return { kind: 'file', name: 'stdin', sizeBytes: undefined, bytes: process.stdin }
   const real = await realpath(path)
   if (isStorePath(real, env.NIX_STORE_DIR || '/nix/store')) return { kind: 'store path', path: real }
-  const name = artifactNameOf(resolve(path))
+  const name = chosenName ?? artifactNameOf(resolve(path))
   const stats = await stat(real)
   if (stats.isFile()) {
     const bytes = createReadStream(real, { highWaterMark: READ_BYTES, signal })
@@ -52,5 +57,11 @@ function artifactNameOf(path: string): string {
     .replace(/[^0-9A-Za-z+\-._?=]+/g, '-')
     .replace(/^\.+/, '')
     .slice(0, NAME_LENGTH_MAX)
+  // Without their words, two folders would get the same name and replace each other. A leading dash reads as a flag.
+  if (name.startsWith('-') || /\P{ASCII}{2}/u.test(basename(path))) {
+    throw new AgentError('usage', `cannot make a name from ${JSON.stringify(basename(path))}`, {
+      next: 'Choose one with --name, using a-z, digits, dots and dashes.',
+    })
+  }
   return name === '' ? 'unnamed' : name
 }
