@@ -13,6 +13,7 @@ import { openJournal } from '../systemd/journal.ts'
 import { Notifier } from '../systemd/notify.ts'
 import { askOwnSocket, Supervision } from '../systemd/supervision.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
+import { surviveStreamErrors } from './stream-errors.ts'
 
 /** systemd and people wait this long for a stop; whatever has not ended by then ends with the process. */
 const STOP_MS_MAX = 4_500
@@ -27,6 +28,7 @@ export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSocket
   const metrics = new AgentMetrics()
   const onEntry = (level: string, event: string) => metrics.logged(level, event)
   const log = makeLog(config.values.logLevel, { journal: await openJournal(SERVICE_NAME), onEntry })
+  surviveStreamErrors(log)
   const stopped = Promise.withResolvers<NodeJS.Signals>()
   for (const signal of ['SIGTERM', 'SIGINT'] as const) process.once(signal, stopped.resolve)
 

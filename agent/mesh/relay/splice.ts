@@ -32,13 +32,23 @@ export async function splice(one: Side, other: Side): Promise<number> {
 
 function pour(from: Side, to: Side, counted: { bytes: number }): void {
   from.maxReadBufferLength = PAUSED_BYTES_MAX
+  // Either peer can make a call throw, for example by sending data after its end.
+  const guarded = (work: () => void) => {
+    try {
+      work()
+    } catch (error) {
+      for (const side of [from, to]) side.abort(error as Error)
+    }
+  }
   onDrained(to, () => {
-    if (from.readStatus === 'paused') from.resume()
+    if (from.readStatus === 'paused') guarded(() => from.resume())
   })
   from.addEventListener('message', ({ data }) => {
     if (to.status !== 'open') return
     counted.bytes += data.byteLength
-    if (!to.send(data) && from.readStatus === 'readable') from.pause()
+    guarded(() => {
+      if (!to.send(data) && from.readStatus === 'readable') from.pause()
+    })
   })
   const end = () => void to.close().catch((error: unknown) => to.abort(error as Error))
   if (from.readableEnded) end()

@@ -57,3 +57,12 @@ test('a relay holds no more for a peer that makes room by the byte, and all arri
   await Promise.all([client.close(), peer.close()])
   expect(await spliced).toBe(BYTES)
 })
+
+test('data after the end of a stream resets both sides', async () => {
+  const { client, relay, peer } = await carried()
+  const spliced = splice(...relay)
+  await (client as unknown as { sendCloseWrite(): Promise<void> }).sendCloseWrite()
+  client.send(new Uint8Array(1))
+  await spliced
+  await until('both are reset', () => client.status === 'reset' && peer.status === 'reset')
+})
