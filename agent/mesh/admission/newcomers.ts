@@ -11,6 +11,7 @@ import type { ConnectionGater, MultiaddrConnection, StreamMessageEvent } from '@
 import { multiaddr } from '@multiformats/multiaddr'
 import { hostIn, rangeOf } from '../addresses.ts'
 import { type Holder, yielding } from '../limits/yielding.ts'
+import { relayIn } from '../relay/relay-transport.ts'
 import { isQuic } from '../transports/quic.ts'
 import type { Gate } from './gate.ts'
 
@@ -66,14 +67,13 @@ export class Newcomers {
   /** Resolves when the handshake may start, or with false if the connection has closed. */
   async admits(raw: MultiaddrConnection): Promise<boolean> {
     const host = hostIn(raw.remoteAddr)
-    // Relayed connections are limited by the relay.
-    if (host === undefined) return true
     const { promise, resolve } = Promise.withResolvers<boolean>()
     const { maxReadBufferLength } = raw
     raw.maxReadBufferLength = WAITING_BYTES_MAX
     const newcomer: Newcomer = {
       raw,
-      group: rangeOf(host),
+      // A relay can make up any number of peers, so they share one range.
+      group: host === undefined ? `relay ${relayIn(raw.remoteAddr)}` : rangeOf(host),
       activeMs: performance.now(),
       begin: () => resolve(true),
     }

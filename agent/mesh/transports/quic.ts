@@ -26,6 +26,7 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
+import { type NativeServer, QuicIntake } from './quic-intake.ts'
 import { type NativeConnection, QuicMuxer } from './quic-muxer.ts'
 
 /** Multiaddr protocol code: https://github.com/multiformats/multiaddr/blob/master/protocols.csv */
@@ -58,7 +59,7 @@ type Components = Parameters<ReturnType<QuicPackage['quic']>>[0] & { upgrader: U
 type UpgradeOptions = Parameters<Upgrader['upgradeInbound']>[1]
 /** The package's listener, public in its class (2.1). */
 type PackageListener = Listener & {
-  state: { listenAddr?: Multiaddr; listener?: { port(): number } }
+  state: { listenAddr?: Multiaddr; listener: NativeServer }
   awaitInboundConnections(): Promise<void>
 }
 
@@ -78,6 +79,7 @@ export class Quic {
   readonly #punched = new WeakSet<MultiaddrConnection>()
   /** Where peers' QUIC connections came from, whether or not they were let in. */
   readonly #from = new Map<string, { place: Place; ms: number }>()
+  readonly #intake = new QuicIntake()
   #inner: Transport | undefined
   #upgrader: Upgrader | undefined
 
@@ -142,8 +144,9 @@ export class Quic {
   async listenPunched(port: number, peer: string): Promise<PunchedListener> {
     const arrived = Promise.withResolvers<MultiaddrConnection>()
     const upgrader = this.#wrapped(this.#expectUpgrader(), { peer, arrived: arrived.resolve })
-    const listener = this.#expectInner().createListener({ upgrader })
+    const listener = this.#expectInner().createListener({ upgrader }) as PackageListener
     await listener.listen(multiaddr(`/ip4/0.0.0.0/udp/${port}/quic-v1`))
+    this.#intake.limit(listener.state.listener)
     return { arrived: arrived.promise, [Symbol.asyncDispose]: () => listener.close() }
   }
 
@@ -173,6 +176,7 @@ export class Quic {
           this.#log.warn({ address: address.toString(), reason: reasonOf(error) }, 'quic.listen_failed')
           return
         }
+        this.#intake.limit(listener.state.listener)
         // The package accepts handshakes serially, so one stalled handshake would block the rest.
         for (let nth = 1; nth < HANDSHAKES_MAX; nth++) void listener.awaitInboundConnections()
       },

@@ -1,0 +1,37 @@
+/**
+ * Bounds what inbound QUIC connections cost. The native code completes a handshake before admission sees it, and keeps about 200 KB for each connection
+ * until the garbage collector frees its handle. V8 does not know that size, so it would wait until they had taken gigabytes.
+ */
+import { setTimeout as delay } from 'node:timers/promises'
+import { type Heap, processHeap } from '../../memory.ts'
+
+/** The same rate as for TCP (admission/newcomers.ts). */
+const HANDSHAKES_PER_SECOND = 64
+/** Connections between collections: about 50 MB. */
+const UNCOLLECTED_MAX = 256
+
+export type NativeServer = { inboundConnection(): Promise<unknown> }
+
+export class QuicIntake {
+  readonly #heap: Pick<Heap, 'collect'>
+  #accepted = 0
+  /** When the handshakes so far will have been paid for. */
+  #paidMs = 0
+
+  constructor(heap: Pick<Heap, 'collect'> = processHeap()) {
+    this.#heap = heap
+  }
+
+  /** Delays the next accept after each connection. Accepts that are already waiting serve a burst at once. */
+  limit(server: NativeServer): void {
+    const accept = server.inboundConnection.bind(server)
+    server.inboundConnection = async () => {
+      const waitMs = this.#paidMs - performance.now()
+      if (waitMs > 0) await delay(waitMs, undefined, { ref: false })
+      const connection = await accept()
+      this.#paidMs = Math.max(this.#paidMs, performance.now()) + 1_000 / HANDSHAKES_PER_SECOND
+      if (++this.#accepted % UNCOLLECTED_MAX === 0) this.#heap.collect()
+      return connection
+    }
+  }
+}
