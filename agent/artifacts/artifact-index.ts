@@ -239,7 +239,8 @@ export class ArtifactIndex {
   }
 }
 
-/** A folder's file names are searched like its description. */
+/** A folder's file names are searched like its description. Ranking visits every occurrence of a word, so repetitions are dropped. */
 function searchTextOf(body: ArtifactBody): string {
-  return body.type === 'folder' && body.fileWords ? `${body.description} ${body.fileWords}` : body.description
+  const words = body.type === 'folder' ? body.fileWords?.toLowerCase().match(/[\p{L}\p{M}\p{N}]+/gu) : []
+  return [body.description, ...new Set(words)].join(' ')
 }

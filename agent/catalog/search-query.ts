@@ -31,6 +31,8 @@ const LETTERS = /\p{L}{4,}/gu
 /** Approximate classes for lower-case text: Unicode properties are several times slower. */
 const IN_WORD = '[0-9a-z\\xdf-\\u1fff\\u3040-\\ud7ff]'
 const LETTER = '[a-z\\xdf-\\u1fff]'
+/** What FTS5 splits words at. It uses Unicode 6.1, in which a few of today's letters were marks. */
+const SEPARATORS = /(?:[^\p{L}\p{N}]|[\u19b0-\u19c9\u1cf2\u1cf3])+/u
 
 /** All words must match, the last one as a prefix. `widen` gives a word's alternatives. Empty if the text contains no word. */
 export function queryOf(typed: string, widen: (word: string) => string[] = () => []): string {
@@ -84,7 +86,11 @@ export class Vocabulary {
       const prefixed = count(`${quoted(word)}*`)
       if (prefixed === ENOUGH_MATCHES && typed.trimEnd().endsWith(word)) return []
       scans++
-      return this.#alternatives(word.toLowerCase(), prefixed > 0)
+      // Publishers choose the alternatives, and each word of a phrase costs as much as a query of its own.
+      const wordsMax = word.split(SEPARATORS).length
+      return this.#alternatives(word.toLowerCase(), prefixed > 0).filter(
+        (one) => one.split(SEPARATORS).length <= wordsMax,
+      )
     })
   }
 

@@ -4,7 +4,7 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
-import { queryOf, RANKED_MAX } from '../../../agent/catalog/search-query.ts'
+import { queryOf, RANKED_MAX, Vocabulary } from '../../../agent/catalog/search-query.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { type ArtifactBody, fileCid, manifestCid, pathPrefix } from '../../../protocols/artifact/artifact.ts'
@@ -354,4 +354,13 @@ it('finds a publisher’s artifact behind a thousand namesakes', () => {
   for (let nth = 0; nth < 1_000; nth++) view.hear(ephemeralNodeKey(), 'tool', fileBody('b'))
   for (const ref of ['tool', `${peerIdOf(alice.publicKey)}/tool`])
     expect(view.artifacts.meanings(ref).map(({ cid }) => cid)).toContain(body.cid.toString())
+})
+
+it('never widens a word to a phrase that a publisher chose', () => {
+  const { db } = makeStore()
+  db.exec('CREATE VIRTUAL TABLE words USING fts5 (name)')
+  for (const separator of ['÷', '\u19b0', '\u093e'])
+    db.prepare('INSERT INTO words VALUES (?)').run(`myholidays ${`a${separator}`.repeat(1_000)}holidays0`)
+  const vocabulary = new Vocabulary(db, 'words', 'SELECT name AS text FROM words')
+  expect(vocabulary.query('holidays')).toBe('("holidays"* OR "myholidays")')
 })
