@@ -359,6 +359,14 @@ export class MemberRequests {
       grants ?? before,
       this.#formerNames(membership).filter((one) => !sameBytes(one.key, key)),
     )
+    if (grants !== undefined && membership.policy?.delegation !== undefined)
+      throw new AgentError(
+        'usage',
+        `the policy mentions ${old}, and changing it here would adopt grants that a delegate set`,
+        {
+          next: 'Adopt them first: run `agent policy show > policy.toml`, review the file, then run `agent policy set policy.toml`.',
+        },
+      )
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) issuer.setPolicy(membership, grants)
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })

@@ -149,6 +149,20 @@ describe('a household', () => {
     expect(await warningsOf(laptop)).not.toContain('network.no-issuer')
   })
 
+  test('grants nothing as a side effect of an edit', async () => {
+    await type(nas, 'deny kids content:sign')
+    expect(await type(nas, 'allow everyone content:sign')).toContain('A denial of content:sign still applies')
+    await type(nas, 'network delegate home kids --may policy')
+    await soon(() => type(laptop, 'policy show')).toBe(await type(nas, 'policy show'))
+    await type(laptop, 'allow name:garage image:private *')
+    await soon(() => type(nas, 'policy show')).toContain('name:garage')
+    expect(await type(nas, 'deny kids web', 2)).toContain('kids set the current policy')
+    expect(await type(nas, 'member rename garage everyone', 2)).toContain('would adopt grants')
+    await type(nas, 'deny kids web --yes')
+    await type(nas, 'member rename garage everyone')
+    expect(await type(nas, 'allow everyone web', 2)).toContain('ambiguous')
+  })
+
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
     const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
     expect(out).toContain('can fetch the Nix store')

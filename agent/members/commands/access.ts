@@ -3,7 +3,7 @@ import type { Command } from 'commander'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { MemberView, PolicyView } from '../api.ts'
+import type { MemberList, MemberView, PolicyView } from '../api.ts'
 import { memberPath, networkOfMember } from './network-named.ts'
 import type { Effect } from './policy-change.ts'
 
@@ -38,11 +38,20 @@ export function addDeny(line: CommandLine): void {
 }
 
 function addEdit(line: CommandLine, command: Command, effect: Effect): void {
-  command.option(...IN_NETWORK).option('-y, --yes', 'do not ask, even if a name looks like a typo')
+  command
+    .option(...IN_NETWORK)
+    .option('-y, --yes', 'do not ask, even if a name looks like a typo or a delegate set the policy')
   line.asks<[string, string[]], { network?: string; yes?: boolean }>(command, async (session, options, who, words) => {
     const { client, terminal } = session
     const group = groupOf(who, effect)
     const network = options.network ?? (group === undefined ? await networkOfMember(client, who) : undefined)
+    if (
+      who === 'everyone' &&
+      (await client.get<MemberList>('members', { network })).members.some(({ name }) => name === who)
+    )
+      throw new AgentError('usage', 'a member is called "everyone", so that word is ambiguous', {
+        next: "Write '*' for all members, or the peer id from `agent member ls` for that one.",
+      })
     const from = group ?? `peer:${(await client.get<MemberView>(memberPath(who), { network })).peerId}`
     const what = words.join(' ')
     const { changePolicy, edited } = await import('./policy-change.ts')

@@ -54,6 +54,7 @@ export async function changePolicy(session: Session, { network, before, text, ye
     )
   }
   const { members, network: name } = await client.get<MemberList>('members', { network })
+  if (kind === 'edit' && before !== undefined && !yes) checkSigner(before, members)
   const { services } = await client.get<ServiceList>('services', { network: name })
   const effects = effectsOf(old, grants, members)
   const warnings = doubtsAbout(
@@ -86,6 +87,19 @@ export async function changePolicy(session: Session, { network, before, text, ye
   )
 }
 
+/** An edit signs the whole policy again, which would make a delegate's grants outlive the delegate. @throws {AgentError} `usage` */
+function checkSigner({ issuer, network }: PolicyView, members: MemberList['members']): void {
+  if (issuer.root || members.some(({ own, peerId }) => own && peerId === issuer.peerId)) return
+  const signer = issuer.name ?? issuer.peerId
+  throw new AgentError(
+    'usage',
+    `${signer} set the current policy; if you change it here, its grants stay even after ${signer} is revoked`,
+    {
+      next: `Review them with \`agent policy show --network ${network}\`, then repeat this command with --yes.`,
+    },
+  )
+}
+
 /**
  * The policy with one verb allowed or denied, replacing the opposite entries that it includes. `remaining` are the opposite entries that still
  * win over a part of it.
@@ -102,8 +116,10 @@ export function edited(
   if (fault !== undefined) throw new AgentError('usage', fault)
   const wanted = { from, to: '*', verb }
   const opposite = effect === 'allow' ? 'deny' : 'allow'
+  // Allowing everyone does not lift the denial of one member.
+  const isReplaced = (one: Access) => isPartOf(one, wanted) && (effect === 'deny' || one.from === from)
   const rules: Rule[] = rulesOf(validGrants(text, 'the current policy'))
-    .map((rule) => ({ ...rule, [opposite]: rule[opposite].filter((one) => !isPartOf({ ...rule, verb: one }, wanted)) }))
+    .map((rule) => ({ ...rule, [opposite]: rule[opposite].filter((one) => !isReplaced({ ...rule, verb: one })) }))
     .filter(({ allow, deny }) => allow.length + deny.length > 0)
   const entries = (field: Effect) => rules.flatMap((rule) => rule[field].map((one) => ({ ...rule, verb: one })))
   const rivals = entries(opposite).filter(
