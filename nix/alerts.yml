@@ -63,7 +63,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Published and pinned content on {{ $labels.instance }} fills its quota"
-          description: "Little fetched content stays cached. Raise `quota`, or release content with `agent unpin`."
+          description: "Little fetched content stays cached. Raise `quota`, or release content with `agent pin rm`."
       - alert: UndernetUpstreamResting
         expr: undernet_upstreams{state="paused"} > 0
         for: 30m

@@ -69,7 +69,7 @@ export type Commands = {
   epilogue: string
   /** The sections of --help, each with its commands. Any other command is listed last. */
   groups: Readonly<Record<string, readonly string[]>>
-  /** Pairs of words that stand for another command. */
+  /** Words that stand for another command. */
   synonyms: ReadonlyMap<string, readonly string[]>
   /** What to suggest for words that people know from other tools. */
   hints: ReadonlyMap<string, string>
@@ -149,7 +149,8 @@ export class CommandLine {
       .option('--json', 'print JSON, for scripts')
       .option('--socket <path>', 'socket of the agent to connect to')
       .action(async (...given: unknown[]) => {
-        const { json = false, socket, ...options } = command.opts<{ json?: boolean; socket?: string }>()
+        // A parent with an action of its own, such as `pin`, parses the flags that it shares with its subcommands.
+        const { json = false, socket, ...options } = command.optsWithGlobals<{ json?: boolean; socket?: string }>()
         this.#isJson = json
         using interruption = new Interruption()
         const session: Session = {
@@ -173,8 +174,8 @@ export class CommandLine {
     try {
       const next = this.#commands.hints.get(typed[0] ?? '')
       if (next !== undefined) throw new AgentError('usage', `unknown command '${typed[0]}'`, { next })
-      const synonym = this.#commands.synonyms.get(typed.slice(0, 2).join(' '))
-      const words = synonym ? [...synonym, ...typed.slice(2)] : typed
+      const synonym = this.#commands.synonyms.get(typed[0] ?? '')
+      const words = synonym ? [...synonym, ...typed.slice(1)] : typed
       await this.#declare(words[0])
       await this.program.parseAsync(words, { from: 'user' })
       return this.#status

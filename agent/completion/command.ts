@@ -7,7 +7,8 @@ import type { Client } from '../api/client.ts'
 import type { ArtifactView, SearchResult } from '../artifacts/api.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { AgentError } from '../error.ts'
-import type { MemberList, NetworkList } from '../members/api.ts'
+import type { InvitationList, MemberList, NetworkList } from '../members/api.ts'
+import type { TrustedKeyView } from '../nix/api.ts'
 import type { PinList } from '../storage/api.ts'
 
 const SHELLS = { bash, zsh, fish } as const
@@ -19,7 +20,9 @@ export function completionScript(shell: keyof typeof SHELLS, program: Command): 
 /** Commands whose first argument the agent can complete, by kind of name. */
 const TAKES = {
   artifact: ['get', 'history', 'show', 'unpublish', 'pin', 'content'],
-  pinned: ['unpin'],
+  pinned: ['pin show', 'pin rm'],
+  invitation: ['invite show', 'invite rm'],
+  key: ['trust rm'],
   network: [
     'network show',
     'network leave',
@@ -88,6 +91,11 @@ async function namesOf(client: Client, kind: string | undefined): Promise<string
   }
   if (kind === 'member') return (await client.get<MemberList>('members')).members.map(({ name }) => name)
   if (kind === 'pinned') return (await client.get<PinList>('pins')).pins.map(({ name }) => name)
+  if (kind === 'invitation') return (await client.get<InvitationList>('invitations')).invitations.map(({ id }) => id)
+  if (kind === 'key') {
+    const { keys } = await client.get<{ keys: TrustedKeyView[] }>('trust')
+    return keys.filter(({ origin }) => origin === 'added').map(({ name }) => name)
+  }
   const [{ artifacts }, { networks }] = await Promise.all([
     client.get<SearchResult>('search', { limit: NAMES_MAX }),
     client.get<NetworkList>('networks'),

@@ -107,7 +107,7 @@ const gcResult = z.object({
 })
 export type GcResult = z.infer<typeof gcResult>
 
-export type StorageApi = Pick<Storage, 'pins' | 'pin' | 'unpin' | 'content' | 'gc'>
+export type StorageApi = Pick<Storage, 'pins' | 'pin' | 'pinned' | 'unpin' | 'content' | 'gc'>
 
 export function storageRoutes(api: StorageApi): Route[] {
   return [
@@ -128,6 +128,14 @@ export function storageRoutes(api: StorageApi): Route[] {
       handle: async ({ input, emit, progress, signal }) => {
         emit({ type: 'done', result: await api.pin(input.ref, progress, signal, input.network) })
       },
+    }),
+    route({
+      method: 'GET',
+      path: 'pins/:ref',
+      summary: 'Show a pinned artifact',
+      input: pinRequest,
+      reply: pin,
+      handle: ({ input }) => api.pinned(input.ref, input.network),
     }),
     route({
       method: 'DELETE',

@@ -89,12 +89,15 @@ export class Storage {
 
   unpin(ref: string, network?: string): PinView {
     const { content, networks, log } = this.#deps
-    const id = networks.idOf(network)
-    const [found] = content.pins.find(ref, id)
-    const view = found && this.#pinView(found)
-    const { cid, name } = content.pins.remove(ref, id)
+    const view = this.pinned(ref, network)
+    const { cid, name } = content.pins.remove(ref, networks.idOf(network))
     log.info({ cid, name }, 'artifact.unpinned')
-    return view as PinView
+    return view
+  }
+
+  pinned(ref: string, network?: string): PinView {
+    const { content, networks } = this.#deps
+    return this.#pinView(content.pins.resolve(ref, networks.idOf(network)))
   }
 
   async content({ ref, network, sort, limit }: ContentRequest, signal: AbortSignal): Promise<ContentList> {

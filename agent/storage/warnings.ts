@@ -50,7 +50,7 @@ function fullWarning({ passedThrough, quotaBytes, keptBytes, freeBytes, now }: S
       : `almost no space is left for fetched content: ${quota}`,
     next:
       isFull || passedThrough.lastBytes > quotaBytes - keptBytes
-        ? 'Raise `quota` in the configuration, or release some content: `agent pins`, `agent unpin`, `agent unpublish`.'
+        ? 'Raise `quota` in the configuration, or release some content: `agent pin ls`, `agent pin rm`, `agent unpublish`.'
         : 'Free some space on the disk of the state directory; `agent gc --all` deletes cached content.',
   }
 }

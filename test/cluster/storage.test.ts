@@ -76,7 +76,8 @@ describe('pins', () => {
       expect(
         (await b.run('publish', '--network', 'open', fileOf('large', 4 * MIB, 3), '--name', 'large')).stderr,
       ).toContain('no room for')
-      await b.json('unpin', 'site')
+      expect(await b.json('pin', 'show', 'site')).toMatchObject({ name: 'site' })
+      await b.json('pin', 'rm', 'site')
       expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 5, freed: [{ what: 'site/' }] })
       expect((await b.json<ContentList>('content')).items).toEqual([])
     }

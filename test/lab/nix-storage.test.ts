@@ -58,9 +58,12 @@ describe('an agent without room', needs('nix'), () => {
     expect(items.map(({ what }) => what)).toEqual(['full'])
     const { stdout } = await b.run('status')
     expect(stdout).toMatch(/no space left for the Nix cache: \d+ downloads were passed to Nix without caching them/)
-    expect(stdout).toContain('agent unpin')
+    expect(stdout).toContain('agent pin rm')
     const refused = await b.run('pin', 'app')
-    expect(refused).toMatchObject({ code: 1, stderr: expect.stringMatching(/no room for .*\n.*agent pins/) as string })
+    expect(refused).toMatchObject({
+      code: 1,
+      stderr: expect.stringMatching(/no room for .*\n.*agent pin ls/) as string,
+    })
   })
 
   it('keeps a closure that is pinned with its manifest and signatures, so that Nix has it when its publisher is gone', async () => {

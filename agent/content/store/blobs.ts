@@ -383,7 +383,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
       'limit',
       `no room for ${sizeText(blobBytes)}: the quota is ${sizeText(this.#quotaBytes)}, of which ${sizeText(pinnedBytes)} is published or pinned`,
       {
-        next: 'Raise `quota` in the configuration, or free some space: `agent pins`, `agent unpin`, `agent unpublish`.',
+        next: 'Raise `quota` in the configuration, or free some space: `agent pin ls`, `agent pin rm`, `agent unpublish`.',
       },
     )
   }

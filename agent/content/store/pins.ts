@@ -74,16 +74,12 @@ export class Pins {
     return pinned
   }
 
-  /**
-   * Unpins an artifact. Its blobs stay until they are evicted or `agent gc` runs.
-   *
-   * @throws {AgentError} `not-found`; `usage` if `ref` is ambiguous.
-   */
-  remove(ref: string, network?: string): PinnedArtifact {
+  /** @throws {AgentError} `not-found`; `usage` if `ref` is ambiguous. */
+  resolve(ref: string, network?: string): PinnedArtifact {
     const [pinned, ...others] = this.find(ref, network)
     if (pinned === undefined) {
       throw new AgentError('not-found', `no pinned artifact is named ${JSON.stringify(ref)}`, {
-        next: '`agent pins` lists what is pinned.',
+        next: '`agent pin ls` lists what is pinned.',
       })
     }
     if (others.length > 0) {
@@ -93,6 +89,12 @@ export class Pins {
           new Set(cids).size > 1 ? `Choose one by its CID: ${cids.join(' or ')}.` : 'Choose a network with --network.',
       })
     }
+    return pinned
+  }
+
+  /** Unpins an artifact. Its blobs stay until they are evicted or `agent gc` runs. @throws {AgentError} as `resolve` does */
+  remove(ref: string, network?: string): PinnedArtifact {
+    const pinned = this.resolve(ref, network)
     transaction(this.#deps.db, () => {
       this.#sql.drop.run(pinned.network, pinned.cid)
       this.#deps.index.unpinAll(reasonOfPin(pinned))

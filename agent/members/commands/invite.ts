@@ -1,8 +1,9 @@
 /** `agent invite`: tokens that let other machines in. */
 
+import { type Command, Option } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { count, readCount, readDuration } from '../../cli/measures.ts'
-import { table } from '../../cli/table.ts'
+import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
@@ -42,8 +43,6 @@ export function addInvite(line: CommandLine): void {
           "invite --name 'ci-*' --uses 20 --expires 7d > tokens",
           'for a fleet, to use with join_file in the configuration',
         ],
-        ['invite --list', 'invitations created on this machine'],
-        ['invite --withdraw 3f2a', 'cancel an invitation'],
       ],
     })
     .option(...IN_NETWORK)
@@ -51,13 +50,44 @@ export function addInvite(line: CommandLine): void {
     .option('--label <k=v>', 'label for the new member; repeatable', collect)
     .option('--uses <number>', 'how many machines may use it', '1')
     .option('--expires <duration>', 'how long it is valid: 90m, 24h, 7d', EXPIRES_DEFAULT)
-    .option('--list', 'show the invitations made on this machine (also: agent invite ls)')
-    .option('--withdraw <id>', 'cancel an invitation (also: agent invite rm)')
+    // The former spellings of `ls` and `rm`, which scripts may use.
+    .addOption(new Option('--list').hideHelp())
+    .addOption(new Option('--withdraw <id>').hideHelp())
   line.asks<[], Options>(command, async (session, options) => {
     if (options.withdraw !== undefined) await withdraw(session, options.withdraw)
     else if (options.list) await list(session, options.network)
     else await invite(session, options)
   })
+  addVerbs(line, command)
+}
+
+function addVerbs(line: CommandLine, parent: Command): void {
+  const listing = line
+    .command({
+      parent,
+      usage: 'ls',
+      summary: 'list the invitations created on this machine',
+      examples: [['invite ls', 'with their uses and expiry']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[], { network?: string }>(listing, (session, { network }) => list(session, network))
+
+  const showing = line.command({
+    parent,
+    usage: 'show <id>',
+    summary: 'show an invitation, without its token',
+    examples: [['invite show 3f2a', 'the first digits of its id are enough']],
+  })
+  line.asks<[string]>(showing, (session, _options, id) => show(session, id))
+
+  const removing = line.command({
+    parent,
+    usage: 'rm <id>',
+    summary: 'cancel an invitation',
+    details: 'Machines that have already joined with it remain members.',
+    examples: [['invite rm 3f2a', 'its token stops working']],
+  })
+  line.asks<[string]>(removing, (session, _options, id) => withdraw(session, id))
 }
 
 /** Prints the token for the first machines of a new network. */
@@ -76,7 +106,7 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
     '',
     `On ${uses === 1 ? 'the' : 'each'} other machine run \`agent join\` and paste this token. Keep it secret: anyone who has it can join.`,
     `It lets ${count(uses, 'machine')} into ${printable(network)} and expires ${endingOf(result.invitation, Date.now()).text} (${minuteText(expires)}).`,
-    `To cancel it: agent invite --withdraw ${printable(id)}`,
+    `To cancel it: agent invite rm ${printable(id)}`,
   )
 }
 
@@ -100,11 +130,36 @@ async function list({ client, terminal, isJson }: Session, network: string | und
   terminal.print(...invitationTable(reply.invitations, terminal, Date.now()))
 }
 
-async function withdraw({ client, terminal, isJson }: Session, id: string): Promise<void> {
+async function show({ client, terminal, isJson }: Session, id: string): Promise<void> {
+  checkId(id)
+  const { invitations } = await client.get<InvitationList>('invitations')
+  const [found, ...others] = invitations.filter((one) => one.id.startsWith(id))
+  const next = '`agent invite ls` lists the invitations with their full ids.'
+  if (found === undefined) throw new AgentError('not-found', `this machine has no invitation ${id}`, { next })
+  if (others.length > 0) throw new AgentError('usage', `${id} matches several invitations`, { next })
+  if (isJson) return terminal.json(found)
+  terminal.print(
+    ...fields([
+      ['Id', printable(found.id)],
+      ['Network', printable(found.network)],
+      ['Name', printable(found.name ?? 'chosen by the new member')],
+      ['Labels', printable(labelsText(found.labels, '-'))],
+      ['Used', `${found.used} of ${found.uses}`],
+      ['Created', minuteText(found.issued)],
+      [found.state === 'expired' ? 'Expired' : 'Expires', minuteText(found.expires)],
+    ]),
+  )
+}
+
+function checkId(id: string): void {
   if (!/^[0-9a-f]{4,16}$/.test(id))
     throw new AgentError('usage', `${JSON.stringify(id)} is not the id of an invitation`, {
-      next: 'Give at least its first 4 hexadecimal digits, as shown by `agent invite --list`.',
+      next: 'Give at least its first 4 hexadecimal digits, as shown by `agent invite ls`.',
     })
+}
+
+async function withdraw({ client, terminal, isJson }: Session, id: string): Promise<void> {
+  checkId(id)
   const invitation = await client.delete<InvitationView>(`invitations/${id}`)
   if (isJson) return terminal.json(invitation)
   terminal.print(`Withdrew invitation ${printable(invitation.id)} to ${printable(invitation.network)}.`)

@@ -16,7 +16,7 @@ export function addTrust(line: CommandLine): void {
     usage: 'trust',
     summary: 'manage the keys trusted to sign Nix store paths',
     details:
-      'A store path from a peer is passed to Nix only if one of these keys has signed it. The agent then adds its own signature.',
+      'A store path from a peer is passed to Nix only if it is signed by one of these keys, or by a member that has the permission content:sign. The agent then adds its own signature.',
     examples: [
       ['trust ls', 'the keys'],
       ['trust add apple-1:c2VjcmV0...=', 'trust paths signed by the node apple'],
@@ -38,6 +38,8 @@ export function addTrust(line: CommandLine): void {
       )
     const rows = reply.keys.map(({ name, key, origin }) => [name, ORIGINS[origin], key])
     terminal.print(...table([{ title: 'NAME' }, { title: 'FROM' }, { title: 'KEY' }], rows, terminal.columns))
+    if (terminal.isInteractive)
+      terminal.note('', 'Members that have the permission content:sign are trusted too: agent policy show')
   })
 
   const add = line.command({

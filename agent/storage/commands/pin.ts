@@ -1,10 +1,11 @@
-/** `agent pin`, `agent unpin` and `agent pins`: keep artifacts regardless of the quota. */
+/** `agent pin`: keeps artifacts regardless of the quota. */
 
+import type { Command } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
-import { table } from '../../cli/table.ts'
+import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
 import type { PinEvent, PinList, PinView } from '../api.ts'
@@ -18,12 +19,13 @@ export function addPin(line: CommandLine): void {
       usage: 'pin <ref>',
       summary: 'fetch an artifact and keep it, even when space runs short',
       details:
-        'The reference is a name, publisher/name, or a content id. All its parts are kept until it is unpinned, even if its publisher withdraws it. Store paths that this node shares from its own Nix store stay there: use a GC root to keep those. `agent pin ls` lists the pins, and `agent pin rm` removes one.',
+        'The reference is a name, publisher/name, or a content id. All its parts are kept until it is unpinned, even if its publisher withdraws it. Store paths that this node shares from its own Nix store stay there: use a GC root to keep those.',
       examples: [
         ['pin hello', 'by name'],
         ['pin apple/toolchain --network home', 'the one published in home by the node apple'],
       ],
     })
+    .usage('[options] <ref> | <command>')
     .option(...IN_NETWORK)
   line.asks<[string], { network?: string }>(command, async (session, { network }, ref) => {
     const { terminal, isJson } = session
@@ -39,15 +41,43 @@ export function addPin(line: CommandLine): void {
       throw error
     }
   })
+  addList(line, command)
+  addShow(line, command)
+  addRemove(line, command)
 }
 
-export function addUnpin(line: CommandLine): void {
+function addShow(line: CommandLine, parent: Command): void {
   const command = line
     .command({
-      usage: 'unpin <ref>',
+      parent,
+      usage: 'show <ref>',
+      summary: 'show which content a pin keeps, and how much of it is here',
+      examples: [['pin show hello', 'by its pinned name or content id']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string], { network?: string }>(command, async ({ client, terminal, isJson }, { network }, ref) => {
+    const pin = await client.get<PinView>(`pins/${encodeURIComponent(ref)}`, { network })
+    if (isJson) return terminal.json(pin)
+    terminal.print(
+      pinText(pin),
+      '',
+      ...fields([
+        ['Content id', printable(pin.cid)],
+        ['Pinned', `${ageText(pin.pinned, Date.now())} ago`],
+        ['Here', `${pin.parts - pin.missing} of ${count(pin.parts, 'part')}`],
+      ]),
+    )
+  })
+}
+
+function addRemove(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'rm <ref>',
       summary: 'remove the pin from an artifact',
       details: 'It stays until the space is needed, or `agent gc --all` frees it.',
-      examples: [['unpin hello', 'by its pinned name, content id or store path']],
+      examples: [['pin rm hello', 'by its pinned name, content id or store path']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], { network?: string }>(command, async ({ client, terminal, isJson }, { network }, ref) => {
@@ -57,13 +87,14 @@ export function addUnpin(line: CommandLine): void {
   })
 }
 
-export function addPins(line: CommandLine): void {
+function addList(line: CommandLine, parent: Command): void {
   const command = line.command({
-    usage: 'pins',
+    parent,
+    usage: 'ls',
     summary: 'list pinned artifacts and whether they are complete',
     examples: [
-      ['pins', 'oldest first'],
-      ["pins --json | jq -r '.pins[].cid'", 'for scripts'],
+      ['pin ls', 'oldest first'],
+      ["pin ls --json | jq -r '.pins[].cid'", 'for scripts'],
     ],
   })
   line.asks(command, async ({ client, terminal, isJson }) => {

@@ -75,6 +75,7 @@ export function fakeStorage(replaced: Partial<StorageApi> = {}): StorageApi {
   return {
     pins: () => ({ pins: [pin] }),
     pin: async () => pin,
+    pinned: () => pin,
     unpin: () => pin,
     content: async () => contentList,
     gc: async ({ dryRun }) => ({ ...gcResult, dryRun }),

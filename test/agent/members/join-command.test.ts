@@ -28,7 +28,7 @@ describe('agent invite', () => {
     expect(plain(out)).toBe('un1token\n')
     expect(err).toMatch(/other machine run `agent join`/)
     expect(err).toMatch(/lets 3 machines into home and expires in 1 d \(\d{4}-\d\d-\d\d \d\d:\d\dZ\)/)
-    expect(err).toMatch(/agent invite --withdraw 0123456789abcdef/)
+    expect(err).toMatch(/agent invite rm 0123456789abcdef/)
   })
 
   it('asks for what was said', async () => {

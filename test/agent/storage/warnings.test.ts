@@ -25,7 +25,7 @@ it('tell of a quota that is full of what must stay', () => {
     {
       code: 'content.full',
       message: 'almost no space is left for fetched content: 19.5 GiB of the 20.0 GiB quota is published or pinned',
-      next: expect.stringMatching(/Raise `quota`.*agent unpin/) as string,
+      next: expect.stringMatching(/Raise `quota`.*agent pin rm/) as string,
     },
   ])
 })
