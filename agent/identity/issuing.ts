@@ -31,6 +31,7 @@ import { GivenNames } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame, isSameLabels } from './issued-certificates.ts'
 import { checkLabels, memberNameFor } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
+import { missingRight } from './missing-right.ts'
 
 /** Certificates renew at half their lifetime, so a machine can be off for six weeks and still rejoin unattended. */
 export const LIFETIME_MS = 90 * 24 * 3_600_000
@@ -552,12 +553,7 @@ function vouchersFor({ revocations }: Membership, { name, labels }: Wanted, held
 function way(membership: Membership, right: Right): Issuing {
   const found = membership.can(right)
   if (found !== undefined) return found
-  // A new delegation replaces the old one, so it has to repeat the rights that this node has.
-  const rights = (['issue', 'revoke', 'policy'] as const).filter((one) => one === right || membership.can(one))
-  const words = { issue: 'invite others', revoke: 'revoke members', policy: 'set the policy' }
-  throw new AgentError('not-allowed', `this machine is not allowed to ${words[right]} in "${membership.name}"`, {
-    next: `Run this on the machine that has the root key, usually the one that created the network. Or allow it from there: \`agent network delegate ${membership.name} ${membership.self.name} --may ${rights.join(',')}\``,
-  })
+  throw missingRight(right, membership.name, membership.self.name, (one) => membership.can(one) !== undefined)
 }
 
 /** A statement that peers would reject comes from a local request, so report a usage error. */

@@ -99,6 +99,8 @@ const serviceFields = {
   proto,
   instanceCount: count,
   healthyCount: count,
+  /** Set if the policy lets this node use none of the instances. */
+  refusal: z.object({ message: z.string(), next: z.string() }).exactOptional(),
   /** This node's own offer, if any. */
   offer: z
     .object({
@@ -131,8 +133,6 @@ export type ServiceList = z.infer<typeof services>
 const serviceDetail = z.object({
   ...serviceFields,
   instances: z.array(instance),
-  /** Set if the policy lets this node use none of the instances. */
-  refusal: z.object({ message: z.string(), next: z.string() }).exactOptional(),
   /** For this node's own offer: the other members, by whether the policy lets them use it. */
   access: z.object({ allowed: z.array(z.string()), denied: z.array(z.string()) }).exactOptional(),
 })

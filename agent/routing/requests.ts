@@ -3,6 +3,7 @@ import { lookup } from 'node:dns/promises'
 import { once } from 'node:events'
 import { isGoodName } from '../../protocols/membership/words.ts'
 import { withTimeout } from '../abort.ts'
+import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import type {
@@ -186,7 +187,7 @@ export class ServiceRequests {
       const [first] = router.dialer.candidates(target)
       if (first === undefined) throw notFound(name)
       const rtt = first.rttMs === undefined ? 'not connected yet' : `${first.rttMs.toFixed(1)} ms away`
-      return [first, `${first.node} (${first.id}), ${first.peerId === self ? 'this node' : rtt}`]
+      return [first, `${first.node}, ${first.peerId === self ? 'this node' : rtt}`]
     })
     if (instance.peerId !== self) {
       await step('rule', () => [undefined, this.#ruleFor(instance)])
@@ -261,7 +262,10 @@ export class ServiceRequests {
       .networks()
       .flatMap((one) => (network === undefined || one.name === network ? one.instances.offline() : []))
       .find((one) => one.service === service && (node === undefined || one.node === node))
-    if (offline === undefined) return notFound(name)
+    if (offline === undefined) {
+      const known = this.services().services.map((one) => one.name)
+      return notFound(name, service === undefined || known.includes(service) ? undefined : intended(service, known))
+    }
     return new AgentError('not-found', `${service} runs on ${offline.node}, which is offline`, {
       next: `Check that ${offline.node} is switched on and its agent is running.`,
     })
@@ -272,6 +276,7 @@ export class ServiceRequests {
     const offer = routed.offers.get(name)
     const proto = offer?.proto ?? instances[0]?.proto
     if (proto === undefined) return undefined
+    const refusal = refusalOf(routed, instances, this.#deps.self)
     return {
       network: routed.name,
       name,
@@ -279,6 +284,7 @@ export class ServiceRequests {
       proto,
       instanceCount: instances.length,
       healthyCount: instances.filter(({ state }) => state === 'healthy').length,
+      ...(refusal !== undefined && { refusal }),
       offer: offer === undefined ? null : offerView(offer, unseenIn(routed, name)),
     }
   }
@@ -381,8 +387,8 @@ function offerView(offer: Offer, unseen: string | undefined): OfferView {
   }
 }
 
-function notFound(name: string): AgentError {
+function notFound(name: string, similar?: string): AgentError {
   return new AgentError('not-found', `no member offers a service ${JSON.stringify(name)} to this node`, {
-    next: '`agent service ls` shows the available services.',
+    next: similar === undefined ? '`agent service ls` shows the available services.' : `Did you mean ${similar}?`,
   })
 }

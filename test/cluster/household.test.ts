@@ -60,6 +60,9 @@ describe('a household', () => {
     const first = await type(nas, 'policy show')
     expect(await type(nas, 'deny laptop web')).toMatch(/^laptop loses service:connect web\n.*agent policy undo\n$/)
     await reach(false, true)
+    await soon(() => type(laptop, 'service ls')).toMatch(/not allowed from this machine.*agent allow laptop web/)
+    expect(await type(pi, 'service ls')).not.toContain('not allowed')
+    expect(await run(['deny', 'nas', 'web'], { socket: pi.socket })).toMatchObject({ status: 4, out: '' })
     const shown = await type(nas, 'policy show')
     expect(shown).toContain('# laptop\nto = "*"\ndeny = ["service:connect web"]')
     expect(await type(nas, `policy set ${lab.file('same.toml', shown)}`)).toContain('No changes')
@@ -79,6 +82,9 @@ describe('a household', () => {
     expect(await type(nas, 'deny laptop content:fech', 2)).toContain('did you mean "content:fetch"?')
     const asked = await run(['deny', 'laptop', 'wbe'], { socket: nas.socket, answers: ['n'] })
     expect(asked).toMatchObject({ status: 1, out: expect.stringContaining('Did you mean web?') })
+    const folder = await run(['deny', 'laptop', 'photos'], { socket: nas.socket, answers: ['n'] })
+    expect(folder.out).toContain('does not affect files or folders')
+    expect(await type(pi, 'open wbe', 5)).toContain('Did you mean web?')
     const typos = lab.file(
       'typos.toml',
       '[[grants]]\nfrom = "name:lapto"\nto = "*"\nallow = ["content:fetch", "api:read"]',

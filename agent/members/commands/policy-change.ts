@@ -21,6 +21,7 @@ import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
 import { intended } from '../../config/nearest.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { missingRight } from '../../identity/missing-right.ts'
 import { printable } from '../../printable.ts'
 import type { ServiceList } from '../../routing/api.ts'
 import type { MemberList, PolicyView } from '../api.ts'
@@ -54,6 +55,8 @@ export async function changePolicy(session: Session, { network, before, text, ye
     )
   }
   const { members, network: name } = await client.get<MemberList>('members', { network })
+  const { may, member } = await networkNamed(client, name)
+  if (!may.includes('policy')) throw missingRight('policy', name, member.name, (one) => may.includes(one))
   if (kind === 'edit' && before !== undefined && !yes) checkSigner(before, members)
   const { services } = await client.get<ServiceList>('services', { network: name })
   const effects = effectsOf(old, grants, members)

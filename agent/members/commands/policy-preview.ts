@@ -81,7 +81,7 @@ export function doubtsAbout(
     if (UNUSED_VERBS.includes(verb)) return `${verb} has no effect.`
     const [word, name = ''] = verb.split(' ')
     if (word !== 'service:connect' || name === '*' || services.includes(name)) return []
-    return `No service called ${name} is known here.${suggestion(name, services)}`
+    return `No service called ${name} is known here.${suggestion(name, services) || ' This does not affect files or folders.'}`
   })
   return [...unmatched, ...idle]
 }

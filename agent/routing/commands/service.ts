@@ -132,6 +132,8 @@ function addList(line: CommandLine, parent: Parent): void {
       offer === null ? '-' : `${offer.host}:${offer.port}, ${showState(offer.state)}`,
     ])
     if (rows.length > 0) terminal.print(...table(columns, rows, terminal.columns))
+    for (const { address, refusal } of services)
+      if (refusal !== undefined) terminal.print(printable(`${address}: not allowed from this machine. ${refusal.next}`))
     for (const { address, node, seconds } of offline)
       terminal.print(printable(`${address} on ${node}: offline, last seen ${showShortDuration(seconds)} ago`))
   })

@@ -1,0 +1,18 @@
+/** The error for a change that this node may not sign. It is separate so that commands can refuse before they show a preview. */
+import type { Right } from '../../protocols/membership/certificate.ts'
+import { AgentError } from '../error.ts'
+
+const WORDS = { issue: 'invite others', revoke: 'revoke members', policy: 'set the policy' }
+
+export function missingRight(
+  right: Right,
+  network: string,
+  member: string,
+  has: (right: Right) => boolean,
+): AgentError {
+  // A new delegation replaces the old one, so it has to repeat the rights that this node has.
+  const rights = (['issue', 'revoke', 'policy'] as const).filter((one) => one === right || has(one))
+  return new AgentError('not-allowed', `this machine is not allowed to ${WORDS[right]} in "${network}"`, {
+    next: `Run this on the machine that has the root key, usually the one that created the network. Or allow it from there: \`agent network delegate ${network} ${member} --may ${rights.join(',')}\``,
+  })
+}
