@@ -10,7 +10,7 @@ import { count, showMs, showSize } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import type { Changes } from '../../folders/commands/mirror.ts'
-import { Retries } from '../../folders/commands/retries.ts'
+import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { type Destination, type Kept, type Placed, place } from './place.ts'
@@ -67,6 +67,7 @@ async function keepUp(session: Session, asked: Wanted, signal: AbortSignal): Pro
   const { client, terminal } = session
   const latest = async ({ ref, network }: Wanted) =>
     (await client.get<History>('history', { ref, network })).versions[0]
+  await waitForAgent(session, signal)
   const first = await latest(asked)
   if (first === undefined || first.type === 'nix')
     throw new AgentError('usage', '--follow works only with folders and files')

@@ -6,6 +6,7 @@ import { count, showSize } from '../../cli/measures.ts'
 import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import type { FolderResult } from '../../folders/api.ts'
+import { waitForAgent } from '../../folders/commands/retries.ts'
 import type { ArtifactView, PublishResult } from '../api.ts'
 import { artifactText, audienceText } from './search.ts'
 import type { Source } from './source.ts'
@@ -42,6 +43,7 @@ export function addPublish(line: CommandLine): void {
     const publisher = new Publisher(session, source.path, { name: source.name, ...naming })
     if (!follow) return reportFolder(session, await publisher.copy(signal), false)
     try {
+      await waitForAgent(session, signal)
       await publisher.follow((result, isFirst) => {
         if (isFirst || session.isJson) reportFolder(session, result, true)
         else session.terminal.print(`Published ${artifactText(result.artifact)}`)

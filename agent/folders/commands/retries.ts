@@ -1,4 +1,6 @@
 /** Keeps a command with --follow going through failures: reports each problem once, and tells how long to wait. */
+import { setTimeout as delay } from 'node:timers/promises'
+import type { Session } from '../../cli/command-line.ts'
 import { explained } from '../../cli/explained.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
@@ -27,5 +29,20 @@ export class Retries {
     if (this.#failures > 0) this.#terminal.note('Resumed.')
     this.#reported = undefined
     this.#failures = 0
+  }
+}
+
+/** At boot, a user's unit starts before the agent and cannot be ordered after it. A person at a terminal gets the error instead. */
+export async function waitForAgent({ client, terminal }: Session, signal: AbortSignal): Promise<void> {
+  if (terminal.isInteractive) return
+  const retries = new Retries(terminal)
+  for (;;) {
+    try {
+      await client.get('status')
+      return retries.succeeded()
+    } catch (error) {
+      if (explained(error).code !== 'not-running') throw error
+      await delay(retries.failed(error), undefined, { signal })
+    }
   }
 }
