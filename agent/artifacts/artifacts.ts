@@ -353,7 +353,7 @@ export function unknownArtifact(ref: string, similar: readonly string[] = []): A
     next:
       similar.length > 0
         ? `Did you mean ${similar.slice(0, SUGGESTED_MAX).join(' or ')}?`
-        : 'Look for it with `agent search`. Newly published artifacts appear within seconds if this node has peers.',
+        : 'Look for it with `agent search`, or `agent service ls` if it is a service. If it should be there, check `agent status`.',
   })
 }
 

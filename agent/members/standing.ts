@@ -26,6 +26,6 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
   return {
     fault: refusal.fault,
     why: `it was ${when}${because}`,
-    next: `A revoked key cannot rejoin. \`agent network leave ${network}\` removes the remaining data. To join again, this machine needs a new key: \`sudo agent uninstall --purge\` deletes the old one with all content; then install the agent again.`,
+    next: `A revoked key cannot rejoin. \`agent network leave ${network}\` removes the remaining data. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one with all content; then install the agent again.`,
   }
 }

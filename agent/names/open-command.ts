@@ -39,7 +39,9 @@ export function addOpen(line: CommandLine): void {
     const local = instances.some(({ own }) => own) ? { port: 0 } : {}
     await runForward(session, { name, ...local }, ({ port }) => {
       show(session, `http://127.0.0.1:${Number(port)}/`)
-      session.terminal.note('This address works until you press Ctrl-C. For a permanent one: sudo agent install --dns')
+      session.terminal.note(
+        'This address works until you press Ctrl-C. `agent doctor` shows how to get a permanent one.',
+      )
     })
   })
 }

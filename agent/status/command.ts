@@ -95,6 +95,7 @@ function closedText({ name, nodes, member, members = 0 }: Status['networks'][num
   const here = `${shown}: this node is ${printable(member.name)}`
   if (member.state === 'member')
     return `${here}, ${nodes} of ${count(Math.max(nodes, members), 'member')} online${endingOf(member, nowMs).style === undefined ? '' : `, ${certificate}`}`
+  if (member.state === 'revoked') return `${here}, but revoked: agent network show ${shown}`
   const state = member.state === 'expired' ? '' : `${printable(member.state.replaceAll('-', ' '))}, `
   return `${here}, but ${state}${certificate}: agent network show ${shown}`
 }

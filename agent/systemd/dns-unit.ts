@@ -19,7 +19,7 @@ export const RESOLVED_UNIT = 'systemd-resolved.service'
 export const RESOLVED_DIRECTORY = '/run/systemd/resolve'
 /** Debian does not install resolved by default. Doing so replaces the machine's DNS settings, so that is left to its owner. */
 export const WITHOUT_RESOLVED =
-  'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `agent doctor`. `agent open NAME` works without it.'
+  'Service names need systemd-resolved: run `sudo apt install systemd-resolved` (it takes over /etc/resolv.conf), reboot, then run `sudo agent install --dns`. `agent open NAME` works without it.'
 const LINK = `${SERVICE_NAME}-dns`
 const NEW_ZONES = `/run/${SERVICE_NAME}/${NEW_ZONES_NAME}`
 const ZONES = `/run/${SERVICE_NAME}/dns-zones`

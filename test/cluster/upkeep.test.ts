@@ -146,7 +146,11 @@ describe('a node that is lost', () => {
       code: 4,
       stderr: expect.stringContaining('passphrase'),
     })
-    expect(await done(oak, 'restore', file, '--passphrase-file', passphrase)).toContain(peerId)
+    expect(await lab.run(oak, 'restore', file, '--passphrase-file', passphrase)).toMatchObject({
+      code: 0,
+      stdout: expect.stringContaining(peerId),
+      stderr: expect.stringContaining('`agent doctor` lists what is missing'),
+    })
 
     oak = await lab.restart(oak)
     expect((await oak.status()).peerId).toBe(peerId)

@@ -167,5 +167,6 @@ function nothingFound(words: string): string[] {
   return [
     `Nothing found for ${printable(words)}.`,
     `${words.includes(' ') ? 'Try fewer words. ' : ''}\`agent search\` alone lists everything, and \`agent peers\` shows the connected machines.`,
+    'Search does not cover services (`agent service ls`) or Nix builds that were not published.',
   ]
 }

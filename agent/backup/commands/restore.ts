@@ -62,6 +62,7 @@ export function addRestore(line: CommandLine): void {
     if (config !== undefined && config !== configPlace)
       terminal.print(`The agent reads ${configPlace} instead. To see what differs: diff -N ${configPlace} ${config}`)
     terminal.note(
+      'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       isService || directory === SERVICE_STATE
         ? 'Start it: sudo systemctl start undernet. Never start the old one again: two nodes with one key conflict.'
         : 'Start it: agent start. Never start the old one again: two nodes with one key conflict.',

@@ -163,13 +163,13 @@ async function installParts(asked: readonly OtherPart[], isUpgrade: boolean, wor
   const chosen = new Set<Part>([...asked, ...manifest.entries.map(({ part }) => part)])
   const canAsk = asked.length === 0 && !options.dryRun && !session.isJson && session.terminal.canAsk
   // Names are the default, but an upgrade must not give the agent more rights than it had.
-  if (asked.length === 0 && !isUpgrade && options.dns !== false) {
-    if (isHere('dns', root)) chosen.add('dns')
-    else session.terminal.note(WITHOUT_RESOLVED)
-  }
+  const wantsNames = asked.length === 0 && !isUpgrade && options.dns !== false
+  if (wantsNames && isHere('dns', root)) chosen.add('dns')
   for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
     if (chosen.has(part)) await installPart(part, work)
     else if (canAsk && isHere(part, root)) await installPart(part, work, QUESTIONS[part])
+  // Last, so that the questions do not bury it.
+  if (wantsNames && !chosen.has('dns')) session.terminal.note(WITHOUT_RESOLVED)
 }
 
 /** Shows and applies the settings for another program. With a `question`, applies them only if the user agrees. */

@@ -62,7 +62,8 @@ function addExport(line: CommandLine, parent: Command): void {
     const shown = printable(name)
     terminal.print(`The root key of ${shown} is in ${to}.`)
     terminal.note(
-      'Test the file before you rely on it (age --decrypt), keep it elsewhere, delegate to a member, and then remove the key from here:',
+      'Test the file before you rely on it (age --decrypt), and keep it on another machine.',
+      'Optionally, to keep the key offline, delegate to a member and then run:',
       `  agent network remove-root ${shown}`,
     )
   })

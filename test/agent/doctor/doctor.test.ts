@@ -437,7 +437,7 @@ describe('beside the agent', () => {
       /agent dns-conf dnsmasq/,
     )
     const plain = await checkDns(dns, { ...lost, exists: () => false })
-    expectFinding(plain, 'dns.not-routed', 'optional', /./, /apt install systemd-resolved/)
+    expectFinding(plain, 'dns.not-routed', 'optional', /./, /apt install systemd-resolved.*agent install --dns/)
     const broken = await checkDns(dns, { ...lost, exists: () => true })
     expectFinding(broken, 'dns.not-routed', 'warning', /./, /status undernet-dns/)
     expect(ids(await checkDns(dns, machine()))).toEqual(['dns'])
