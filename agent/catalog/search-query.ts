@@ -28,6 +28,8 @@ const TEXT_LENGTH_MAX = 3_000_000
 const OCCURRENCES_MAX = 2_000
 /** Where a typo is forgiven. In a number or a short word, another character means something else. */
 const LETTERS = /\p{L}{4,}/gu
+/** Has an extension or an underscore, unlike a package such as `hello-2.12`, whose words must stay in order. */
+const FILE_NAME = /_|\.\d?[a-z][a-z\d]*$/i
 /** Approximate classes for lower-case text: Unicode properties are several times slower. */
 const IN_WORD = '[0-9a-z\\xdf-\\u1fff\\u3040-\\ud7ff]'
 const LETTER = '[a-z\\xdf-\\u1fff]'
@@ -42,9 +44,19 @@ export function queryOf(typed: string, widen: (word: string) => string[] = () =>
     .filter((word) => /[\p{L}\p{N}]/u.test(word))
     .slice(0, WORDS_MAX)
   return words
-    .map((word, nth) => [`${quoted(word)}${nth === words.length - 1 ? '*' : ''}`, ...widen(word).map(quoted)])
+    .map((word, nth) => [
+      `${quoted(word)}${nth === words.length - 1 ? '*' : ''}`,
+      ...widen(word).map(quoted),
+      ...asFileName(word),
+    ])
     .map((terms) => `(${terms.join(' OR ')})`)
     .join(' AND ')
+}
+
+/** A folder's record has the words of its file names in no useful order, so `IMG_12.jpg` cannot match as a phrase. */
+function asFileName(word: string): string[] {
+  const parts = word.match(/[\p{L}\p{M}\p{N}]+/gu) ?? []
+  return FILE_NAME.test(word) ? [`(${parts.slice(0, WORDS_MAX).map(quoted).join(' AND ')})`] : []
 }
 
 /** The words of one FTS5 table. */

@@ -15,6 +15,7 @@ beforeAll(async () => {
   await joinWith(laptop, await invite(nas))
   mkdirSync(lab.path('holidays'))
   lab.file('holidays/beach.jpg', 'sand')
+  lab.file('holidays/IMG_12.jpg', 'sea')
   await says(nas, 'publish', lab.path('holidays'))
   await publish(lab, nas, 'notes.pdf', 'first')
   for (const name of ['holidays', 'notes.pdf']) await findsNamed(laptop, name)
@@ -24,6 +25,12 @@ afterAll(() => lab[Symbol.asyncDispose]())
 test('part of a name is found, and a typo gets a suggestion', async () => {
   for (const word of ['days', 'baech']) expect(await says(laptop, 'search', word)).toMatch(/holidays +home/)
   expect(await refuses(laptop, 'get', 'holidsys')).toContain('Did you mean holidays?')
+})
+
+test('a folder is found by the whole name of a file in it', async () => {
+  for (const word of ['beach.jpg', 'IMG_12.jpg', 'img_12'])
+    expect(await says(laptop, 'search', word)).toMatch(/holidays +home/)
+  expect(await says(laptop, 'search', 'IMG_13.jpg')).toContain('Nothing found')
 })
 
 test('an ambiguous name is listed by machine and age', async () => {
