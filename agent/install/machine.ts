@@ -5,7 +5,8 @@ import { existsSync, mkdirSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { promisify } from 'node:util'
 import { PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../config/paths.ts'
-import { AgentError, reasonOf } from '../error.ts'
+import { AgentError } from '../error.ts'
+import { lockFile } from '../file-lock.ts'
 import { UNIT } from './layout.ts'
 import { AS_ROOT, type Root } from './root.ts'
 
@@ -95,18 +96,9 @@ export function checkWritable(root: Root, paths: readonly string[]): void {
  * @throws {AgentError} `taken`
  */
 export async function lockInstallation(root: Root): Promise<Disposable> {
-  const { DatabaseSync } = await import('node:sqlite')
   const place = process.geteuid?.() === 0 ? '/run' : dirname(stateDirectory(process.env))
   const directory = join(place, 'undernet-install')
   mkdirSync(directory, { recursive: true, mode: 0o700 })
   const name = createHash('sha256').update(root.directory).digest('hex').slice(0, 16)
-  const lock = new DatabaseSync(join(directory, name), { timeout: 0 })
-  try {
-    lock.exec('BEGIN IMMEDIATE')
-  } catch (cause) {
-    lock.close()
-    if (!/locked|busy/.test(reasonOf(cause))) throw cause
-    throw new AgentError('taken', 'another installation is in progress', { cause, next: 'Wait for it to finish.' })
-  }
-  return { [Symbol.dispose]: () => lock.close() }
+  return await lockFile(join(directory, name), 'another installation is in progress')
 }

@@ -7,7 +7,9 @@ import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import type { History, PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import type { FolderResult } from '../../agent/folders/api.ts'
+import { Notes } from '../../agent/folders/commands/notes.ts'
 import { layoutNar } from '../../protocols/nar/write.ts'
+import { run as type } from '../agent/cli/capture.ts'
 import { type RealAgent, run, until } from '../agents.ts'
 import { findsNamed, invite, joinWith, Lab, refuses, says } from './members.ts'
 
@@ -70,6 +72,17 @@ function background(agent: RealAgent, ...args: string[]) {
 }
 
 describe('a folder', () => {
+  it('does not replace its namesake without asking, and is written by one command at a time', async () => {
+    await publish(write(lab.path('2025/trip'), { a: 'a' }))
+    const other = write(lab.path('2026/trip'), { b: 'b' })
+    expect((await type(['publish', other], { socket: nas.socket, answers: ['n'] })).err).toContain(
+      'nothing was changed',
+    )
+    using _lock = await new Notes('received', join(to, 'trip')).lock('')
+    expect(await refuses(laptop, 'get', 'trip', '--to', to)).toContain('another `agent get` is writing')
+    await nas.client.post('unpublish', { ref: 'trip' })
+  })
+
   it('keeps modes and times, sends only changes, spares local edits, and has versions', async () => {
     const large = randomBytes(3 * MIB)
     const folder = write(lab.path('docs'), {

@@ -41,6 +41,7 @@ export function addPublish(line: CommandLine): void {
     }
     const { Publisher } = await import('../../folders/commands/publisher.ts')
     const publisher = new Publisher(session, source.path, { name: source.name, ...naming })
+    if (naming.name === undefined) await publisher.confirmName()
     if (!follow) return reportFolder(session, await publisher.copy(signal), false)
     try {
       await waitForAgent(session, signal)

@@ -6,20 +6,32 @@ import { hash } from 'node:crypto'
 import { lstatSync, mkdirSync, readFileSync, renameSync, writeFileSync } from 'node:fs'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
+import { AgentError } from '../../error.ts'
+import { lockFile } from '../../file-lock.ts'
 
 export const NOTES_DIRECTORY = 'undernet-folders'
 
 export class Notes<Value> {
   readonly #name: string
 
-  constructor(kind: 'published' | 'received' | 'mounts', folder: string) {
-    this.#name = `${kind}-${hash('sha256', folder)}.json`
+  constructor(kind: 'published' | 'received' | 'mounts' | 'named', subject: string) {
+    this.#name = `${kind}-${hash('sha256', subject)}.json`
   }
 
   read(): Value | undefined {
     try {
       return JSON.parse(readFileSync(this.path(), 'utf8')) as Value
     } catch {
+      return undefined
+    }
+  }
+
+  /** Keeps this user's other commands out. Undefined without a writable cache directory. @throws {AgentError} as lockFile */
+  async lock(conflict: string): Promise<Disposable | undefined> {
+    try {
+      return await lockFile(`${this.path()}.lock`, conflict)
+    } catch (error) {
+      if (error instanceof AgentError) throw error
       return undefined
     }
   }

@@ -2,8 +2,11 @@
  * `agent publish` for a folder. The command reads the files, because the agent may run as a user who cannot. The agent therefore needs a
  * copy, unless the command keeps running (--follow) and supplies blocks as peers request them.
  */
+
+import { existsSync } from 'node:fs'
 import { setTimeout as delay } from 'node:timers/promises'
 import { pathText } from '../../../protocols/artifact/tree.ts'
+import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
 import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
@@ -11,6 +14,7 @@ import { printable } from '../../printable.ts'
 import type { FolderEvent, FolderResult } from '../api.ts'
 import { Directory } from './directory.ts'
 import { Mounts } from './mounts.ts'
+import { Notes } from './notes.ts'
 import { Retries } from './retries.ts'
 import { Hashes, listFolder } from './scan.ts'
 import { Supplier } from './supplier.ts'
@@ -41,6 +45,16 @@ export class Publisher {
     this.#naming = { ...naming }
     this.#hashes = new Hashes(folder)
     this.#retries = new Retries(session.terminal)
+  }
+
+  /** For a name that the user did not choose: two folders called `photos` would replace each other in every mirror. */
+  async confirmName(): Promise<void> {
+    const { name, network } = this.#naming
+    const notes = new Notes<string>('named', `${network} ${name}`)
+    const earlier = notes.read() ?? this.#folder
+    const question = `You last published ${printable(earlier)} as ${name}; add --name to keep both. Replace it, also in its mirrors?`
+    await agreed(this.#session, earlier === this.#folder || !existsSync(earlier), question)
+    notes.write(this.#folder)
   }
 
   async copy(signal: AbortSignal): Promise<FolderResult> {

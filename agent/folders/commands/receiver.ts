@@ -1,9 +1,7 @@
 /** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
 import { hash, randomBytes } from 'node:crypto'
-import { once } from 'node:events'
 import { lstatSync, mkdirSync, realpathSync, renameSync, rmSync } from 'node:fs'
 import { readdir } from 'node:fs/promises'
-import { createServer } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { CID } from 'multiformats/cid'
 import { blobOf, decodeManifest } from '../../../protocols/artifact/artifact.ts'
@@ -27,6 +25,7 @@ import { ByteReader } from '../byte-reader.ts'
 import { Directory } from './directory.ts'
 import { type Changes, Mirror, PARTIAL_PATTERN, type ReadBlobs } from './mirror.ts'
 import { Mounts } from './mounts.ts'
+import { Notes } from './notes.ts'
 import { Receipts } from './receipts.ts'
 
 /** Keeps the network busy while a batch is being written. */
@@ -53,7 +52,7 @@ export async function receiveFolder(
   if (update) new Mounts(path).update()
   mkdirSync(dirname(path), { recursive: true })
   const folder = join(realpathSync(dirname(path)), basename(path))
-  await using _lock = await lock(folder)
+  using _lock = await new Notes('received', folder).lock(`another \`agent get\` is writing to ${folder}`)
   const existing = lstatSync(folder, { throwIfNoEntry: false })
   if (existing?.isSymbolicLink()) {
     throw new AgentError('taken', `${path} is a symbolic link, which is never followed`, {
@@ -64,7 +63,8 @@ export async function receiveFolder(
   const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
   if (!existing) receipts.begin(entries.slice(0, 1))
   else if (receipts.load() && update && !namesPublisher) {
-    const publisher = artifact.publisher?.name ?? artifact.publisher?.peerId
+    // Strangers choose their own names.
+    const publisher = (artifact.network !== 'open' && artifact.publisher?.name) || artifact.publisher?.peerId
     throw new AgentError(
       'usage',
       `${artifact.name} is now published by ${publisher}, but ${path} came from another machine`,
@@ -193,18 +193,4 @@ function batchesOf(blobs: readonly SizedBlob[]): SizedBlob[][] {
     else batches.push([{ digest, sizeBytes }])
   }
   return batches
-}
-
-/** An abstract socket, which the kernel releases even after kill -9. */
-async function lock(folder: string): Promise<AsyncDisposable> {
-  const server = createServer((socket) => socket.destroy())
-  try {
-    await once(server.listen(`\0undernet-get-${hash('sha256', folder)}`), 'listening')
-    return server
-  } catch (cause) {
-    throw new AgentError('taken', `another \`agent get\` is writing to ${folder}`, {
-      cause,
-      next: 'Wait for it to finish.',
-    })
-  }
 }
