@@ -42,6 +42,8 @@ const CONNECTIONS_MAX = 2_048
 const DIAL_MS_MAX = 30_000
 /** `http` services also get a listener on the default port, if the agent's user may bind it. */
 const HTTP_PORT = 80
+/** How long a client has to read an error page. */
+const ERROR_PAGE_MS = 2_000
 /** Fixed, because Prometheus identifies a target by its address and port. */
 const LISTED_PORT = 7481
 /** Sets a listed instance apart from its ordinary name in the table of addresses. No service has such a name. */
@@ -342,7 +344,9 @@ export class NameListeners implements AsyncDisposable {
       await splice(socket, tunnel, readChecked(socket, entry.target, this.#init.services))
     } catch (error) {
       if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
-      socket.resetAndDestroy()
+      const resolved = this.#resolve(entry.name)
+      if (socket.localPort === HTTP_PORT && resolved && isWeb(resolved)) sendErrorPage(socket, error)
+      else socket.resetAndDestroy()
     }
   }
 
@@ -368,6 +372,19 @@ export class NameListeners implements AsyncDisposable {
     }
     return { port, isUdp: true, [Symbol.asyncDispose]: close }
   }
+}
+
+/** The page names nothing, because the request's Host has not been checked. */
+function sendErrorPage(socket: Socket, error: unknown): void {
+  const [status, why] =
+    error instanceof AgentError && error.code === 'not-allowed'
+      ? ['403 Forbidden', 'This machine is not allowed to use this service.']
+      : ['502 Bad Gateway', 'This service is not responding.']
+  const text = `${why} To see why, run "agent trace" with its name.\n`
+  const fields = ['Content-Type: text/plain', `Content-Length: ${text.length}`, 'Connection: close']
+  // Closing with the request unread would reset the connection.
+  socket.resume().end(`HTTP/1.1 ${status}\r\n${fields.join('\r\n')}\r\n\r\n${text}`)
+  setTimeout(() => socket.destroy(), ERROR_PAGE_MS).unref()
 }
 
 function isWeb({ instances }: Resolved): boolean {

@@ -77,6 +77,7 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
     expect(command).toContain('allow laptop web')
     await expect.poll(() => agent(laptop, 'trace web'), SOON).toContain('no grant')
     for (const line of ['forward web 8000', 'open web']) expect(await agent(laptop, line)).toContain(command)
+    expect((await laptop.type(`curl -s ${URL}`)).stdout).toContain('not allowed to use this service')
     await agent(nas, command)
     await expect.poll(async () => (await laptop.type(`curl -s ${URL}`)).stdout, SOON).toBe(PAGE)
   })
