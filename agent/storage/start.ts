@@ -17,10 +17,12 @@ import { freeBytesOf } from '../state/disk.ts'
 import { storageRoutes } from './api.ts'
 import type { StorageDeps } from './storage.ts'
 import { Storage } from './storage.ts'
-import { diskWarnings, lieWarnings, missingContentChecks, quotaChecks, storageWarnings } from './warnings.ts'
+import { diskWarnings, lieWarnings, missingContentWarnings, quotaChecks, storageWarnings } from './warnings.ts'
 
 /** Liars that `agent status` names. The database keeps all of them. */
 const LIARS_SHOWN_MAX = 3
+/** Between searches for missing content that find none: each reads all pins. */
+const RECHECK_MS = 60_000
 
 type StartDeps = Omit<StorageDeps, 'log'> & {
   nix: Nix
@@ -76,6 +78,13 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
   const { content, nixStore, nix } = deps
   const { blobs, pins, fetcher, pieces, bulkServer, passThrough, lies } = content
   const storage = new Storage({ ...deps, log })
+  let completeMs = Number.NEGATIVE_INFINITY
+  const missing = () => {
+    if (performance.now() - completeMs < RECHECK_MS) return []
+    const incomplete = blobs.index.incomplete(PUBLICATION_PIN)
+    if (incomplete.length === 0) completeMs = performance.now()
+    return incomplete.map((pin) => publicationOf(pin.slice(PUBLICATION_PIN.length)).name)
+  }
   const part: Part = {
     routes: storageRoutes(storage),
     metrics: meter(METRICS, { ...deps, ...content, directory }),
@@ -90,17 +99,14 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
         pins: storage.pins().pins,
         now: Date.now(),
       }),
+      ...missingContentWarnings(missing()),
       ...content.faults.list().map((one) => ({ ...one, message: deps.networks.withNames(one.message) })),
       ...lieWarnings(
         lies.liars(LIARS_SHOWN_MAX).filter(({ peerId }) => !deps.admission.isRevoked(peerId)),
         content.describe,
       ),
     ],
-    checks() {
-      const incomplete = blobs.index.pinReasons(PUBLICATION_PIN).filter((pin) => blobs.index.absent(pin).length > 0)
-      const names = incomplete.map((pin) => publicationOf(pin.slice(PUBLICATION_PIN.length)).name)
-      return [...quotaChecks(blobs.stats, freeBytesOf(directory)), ...missingContentChecks(names)]
-    },
+    checks: () => quotaChecks(blobs.stats, freeBytesOf(directory)),
     async join(network, stack) {
       if (network instanceof ClosedNetwork) stack.use(await content.shared.serve(network.id, network.streams))
     },

@@ -111,14 +111,12 @@ export function quotaChecks(
 }
 
 /** Artifacts that this node publishes but does not hold, as after restoring a backup, which has no content. */
-export function missingContentChecks(missing: readonly string[]): Check[] {
+export function missingContentWarnings(missing: readonly string[]): Warning[] {
   if (missing.length === 0) return []
   const shown = `${missing.slice(0, SHOWN_MAX).join(', ')}${missing.length > SHOWN_MAX ? ', …' : ''}`
   return [
     {
-      id: 'content.missing',
-      name: 'content',
-      state: 'warning',
+      code: 'content.missing',
       message: `${count(missing.length, 'published artifact is', 'published artifacts are')} missing locally: ${shown}`,
       next: `\`agent get ${missing[0]} --to DIR\` restores one from a peer that has it. Otherwise publish them again, or run \`agent unpublish ${missing[0]}\`.`,
     },

@@ -169,6 +169,7 @@ describe('a node that is lost', () => {
       return checks.find(({ id }) => id === 'content.missing')?.message
     }
     expect(await missing()).toMatch(/1 .*artifact .*: before$/)
+    expect((await oak.status()).warnings.map(({ code }) => code)).toContain('content.missing')
     await done(oak, 'get', 'before', '--to', lab.path('back'))
     expect(await missing()).toBeUndefined()
     // Two truths with one seq are a proof that anybody would keep.

@@ -85,6 +85,9 @@ export class BlobIndex {
       absent: db.prepare(
         'SELECT digest FROM content_pins WHERE reason = ? AND digest NOT IN (SELECT digest FROM content_blobs)',
       ),
+      incomplete: db.prepare(
+        'SELECT DISTINCT reason FROM content_pins WHERE digest NOT IN (SELECT digest FROM content_blobs)',
+      ),
       // Uses the index, because a full store runs this query for every new blob.
       evictable: db.prepare(`
         SELECT digest, size_bytes AS sizeBytes, used_ms AS usedMs FROM content_blobs AS b
@@ -284,6 +287,12 @@ export class BlobIndex {
   /** Blobs pinned for `reason` that are not stored. */
   absent(reason: string): Digest[] {
     return [...digestsOf(this.#sql.absent.all(reason))]
+  }
+
+  /** The pin reasons with this prefix that have absent blobs. Reads every pin. */
+  incomplete(prefix: string): string[] {
+    const rows = this.#sql.incomplete.all() as { reason: string }[]
+    return rows.map(({ reason }) => reason).filter((reason) => reason.startsWith(prefix))
   }
 
   /** Removes a pin from all blobs without deleting them. Joins the caller's transaction, if any. */

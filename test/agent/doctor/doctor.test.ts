@@ -29,7 +29,7 @@ import { storeCheck } from '../../../agent/nix/warnings.ts'
 import { ociConf } from '../../../agent/oci/client-conf.ts'
 import { type Examined, peerChecks } from '../../../agent/peers/warnings.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
-import { missingContentChecks, quotaChecks } from '../../../agent/storage/warnings.ts'
+import { missingContentWarnings, quotaChecks } from '../../../agent/storage/warnings.ts'
 import { oldDatabase } from '../../first-days.ts'
 import { needs } from '../../needs.ts'
 
@@ -101,12 +101,9 @@ describe('the running agent', () => {
 
   it('finds nothing where all is well', () => {
     expect(
-      [
-        ...peerChecks(well),
-        storeCheck(true),
-        ...quotaChecks({ bytes: 10, quotaBytes: 100 }, 1_000),
-        ...missingContentChecks([]),
-      ].map(({ state }) => state),
+      [...peerChecks(well), storeCheck(true), ...quotaChecks({ bytes: 10, quotaBytes: 100 }, 1_000)].map(
+        ({ state }) => state,
+      ),
     ).toEqual(['ok', 'ok'])
     expect(ids([storeCheck(false)])).toContain('nix.none')
   })
@@ -137,7 +134,7 @@ describe('the running agent', () => {
 
   it('says that what it publishes is not here', () => {
     const unheld = ['letter', 'bundle', 'c', 'd']
-    const checks = missingContentChecks(unheld)
+    const checks = findingsOf([{ warnings: () => missingContentWarnings(unheld) }])
     expectFinding(
       checks,
       'content.missing',
@@ -468,8 +465,8 @@ describe('every finding', () => {
     const declared = new Set([...sources.flatMap((pattern) => globSync(pattern).flatMap(idsIn)), ...engines])
     const own = [...declared].filter((id) => !codes.includes(id) && !WELL.includes(id) && !id.endsWith('.ts'))
     expect(own.filter((id) => !provoked.has(id))).toEqual([])
-    // config.invalid is both a finding and a warning, so it is not among `own`.
-    expect(own.length).toBeGreaterThanOrEqual(provoked.size - 2)
+    // config.invalid and content.missing are warnings, so they are not among `own`.
+    expect(own.length).toBeGreaterThanOrEqual(provoked.size - 3)
     const tests = globSync(['test/**/*.test.ts', 'test/**/*.ts']).map(text).join('\n')
     expect([...new Set(codes)].filter((code) => !tests.includes(code))).toEqual([])
   })
