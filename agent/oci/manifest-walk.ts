@@ -1,5 +1,7 @@
 /** Bounds a walk through nested indexes. Other nodes write them, and a few small ones can name each other billions of times. */
+import { withTimeout } from '../abort.ts'
 import { wholeOf } from './fetched-manifests.ts'
+import type { ImageTag } from './image-tags.ts'
 import { type Manifest, readManifest } from './manifests.ts'
 import type { OciDigest } from './names.ts'
 import type { HeldManifest } from './repositories.ts'
@@ -7,6 +9,12 @@ import type { HeldManifest } from './repositories.ts'
 /** Manifests read at any depth, and their total size, which also bounds the references in them. */
 const MANIFESTS_MAX = 4_096
 const BYTES_MAX = 16 * 1024 * 1024
+/** Tags whose images are searched for a digest, and the time for that: a pushing client is waiting for its 404. */
+export const SEARCHED_TAGS_MAX = 32
+export const SEARCH_MS_MAX = 3_000
+/** Manifests that a search fetches at once, and in all. */
+const SEARCHED_AT_ONCE = 8
+const SEARCHED_MAX = 256
 
 export class ManifestWalk {
   readonly #seen = new Set<OciDigest>()
@@ -27,4 +35,29 @@ export class ManifestWalk {
     const bytes = await wholeOf(await held.open(signal), held.sizeBytes, signal)
     return { bytes, manifest: readManifest(bytes, held.mediaType) }
   }
+}
+
+/** Fetches the manifests of images, which records their parts, until `find` has a result. Unavailable ones are skipped. */
+export async function searchImages<T>(
+  images: readonly ImageTag[],
+  resolve: (digest: OciDigest, signal: AbortSignal) => Promise<HeldManifest | undefined>,
+  find: () => T | undefined,
+  signal: AbortSignal,
+): Promise<T | undefined> {
+  const walk = new ManifestWalk()
+  const limited = withTimeout(SEARCH_MS_MAX, signal)
+  const childrenOf = async (digest: OciDigest) => {
+    const held = walk.isNew(digest) ? await resolve(digest, limited) : undefined
+    const read = held && (await walk.read(held, limited))
+    return read?.manifest.manifests.map((child) => child.digest) ?? []
+  }
+  let waiting = images.map(({ body }) => body.digest as OciDigest)
+  for (let count = 0; count < SEARCHED_MAX; count += SEARCHED_AT_ONCE) {
+    if (waiting.length === 0 || limited.aborted || find() !== undefined) break
+    const batch = waiting.splice(0, SEARCHED_AT_ONCE)
+    const children = await Promise.all(batch.map((digest) => childrenOf(digest).catch(() => [])))
+    waiting = [...children.flat(), ...waiting]
+  }
+  signal.throwIfAborted()
+  return find()
 }

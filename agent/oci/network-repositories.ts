@@ -17,11 +17,12 @@ import { OciError } from './errors.ts'
 import { type FetchedManifests, opened, type WantedManifest } from './fetched-manifests.ts'
 import type { AnnouncedManifest, ImageTag, ImageTags } from './image-tags.ts'
 import type { LocalRepositories } from './local-repositories.ts'
-import { ManifestWalk } from './manifest-walk.ts'
+import { ManifestWalk, SEARCH_MS_MAX, SEARCHED_TAGS_MAX, searchImages } from './manifest-walk.ts'
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Reference, type Tag } from './names.ts'
 import type { Part, Parts } from './parts.ts'
 import { onLastByte } from './read-hooks.ts'
+import { descriptorOf, matching, mergeReferrers } from './referrers.ts'
 import type {
   Descriptor,
   Held,
@@ -35,9 +36,6 @@ import type {
   TagPage,
 } from './repositories.ts'
 
-/** Tags whose indexes are searched for a digest, and the time for that: a pushing client is waiting for its 404. */
-const SEARCHED_TAGS_MAX = 32
-const SEARCH_MS_MAX = 3_000
 /** Referrers fetched for one listing, and the time for that. The rest are described from their records. */
 const FETCHED_REFERRERS_MAX = 16
 const REFERRERS_MS_MAX = 2_000
@@ -153,7 +151,7 @@ export class NetworkRepositories implements Repositories {
     const { local, parts, blobs } = this.#init
     const held = await local.blob(name, digest)
     if (held) return held
-    const part = parts.find(name, digest)
+    const part = parts.find(name, digest) ?? (await this.#searchBlob(name, digest, signal))
     signal.throwIfAborted()
     if (part?.blob === undefined) return undefined
     const { blob, sizeBytes } = part
@@ -180,20 +178,10 @@ export class NetworkRepositories implements Repositories {
     signal: AbortSignal,
   ): Promise<ReferrerPage> {
     const network = this.#networkOf(name)
-    const announced = network.tags
-      .referrers(calledIn(network, name), digest)
-      .map(descriptorOf)
-      .filter((one) => query.artifactType === undefined || one.artifactType === query.artifactType)
-      .filter((one) => one.digest > (query.last ?? ''))
+    const announced = matching(network.tags.referrers(calledIn(network, name), digest).map(descriptorOf), query)
     if (query.withAllAnnotations) await this.#fetchReferrers(name, announced, signal)
     const page = await this.#init.local.referrers(name, digest, query)
-    const end = page.hasMore ? page.descriptors.at(-1)?.digest : undefined
-    const all = new Map([...announced, ...page.descriptors].map((one) => [one.digest, one]))
-    const descriptors = [...all.values()]
-      .filter((one) => end === undefined || one.digest <= end)
-      .filter((one) => !network.tags.isDeleted(calledIn(network, name), one.digest))
-      .sort((a, b) => (a.digest < b.digest ? -1 : 1))
-    return { descriptors, hasMore: page.hasMore }
+    return mergeReferrers(page, announced, (one) => network.tags.isDeleted(calledIn(network, name), one))
   }
 
   async putManifest(name: RepositoryName, push: ManifestPush, signal: AbortSignal): Promise<PushedManifest> {
@@ -273,6 +261,17 @@ export class NetworkRepositories implements Repositories {
     const limited = withTimeout(REFERRERS_MS_MAX, signal)
     await Promise.allSettled(missing.map((digest) => this.#resolve(name, { digest }, { evenIfHere: true }, limited)))
     signal.throwIfAborted()
+  }
+
+  /** Looks for a blob in the images that other nodes have tagged. A client that has cached a manifest asks only for its layers. */
+  async #searchBlob(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<Part | undefined> {
+    const network = this.#networkOf(name)
+    const images = network.tags.newest(calledIn(network, name), SEARCHED_TAGS_MAX).filter(({ isOwn }) => !isOwn)
+    if (images.length === 0) return undefined
+    // Most unknown blobs are the new layers of a push, which no peer has.
+    if (algorithmOf(digest) === 'sha256' && !(await network.isHeld([], digestHex(digest), signal))) return undefined
+    const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
+    return await searchImages(images, resolve, () => this.#init.parts.find(name, digest), signal)
   }
 
   /** Whether one of the repository's indexes names the manifest. */
@@ -445,15 +444,4 @@ function announceUntagged({ tags }: ImageNetwork, { path }: RepositoryName, mani
 function ignoreNotFound(error: unknown): undefined {
   if (error instanceof AgentError && error.code === 'not-found') return undefined
   throw error
-}
-
-function descriptorOf({ body }: ImageTag): Descriptor {
-  const { mediaType, digest, sizeBytes, artifactType, labels } = body
-  return {
-    mediaType,
-    digest: digest as OciDigest,
-    size: sizeBytes,
-    ...(artifactType !== undefined && { artifactType }),
-    ...(Object.keys(labels).length > 0 && { annotations: labels }),
-  }
 }

@@ -50,6 +50,14 @@ describe('what HEAD confirms', () => {
     await put(`${b}/retag`, index, 'latest')
   })
 
+  it('includes the layers of an image whose manifest nobody has read on that node', async () => {
+    const image = await pushImage(`${a}/unread`)
+    const other = await pushImage(`${a}/unrelated`, '1')
+    await put(`${a}/unread`, indexOf(image), 'all')
+    await answers(`${b}/unread/blobs/${image.layer.digest}`, 200)
+    expect(await ask('GET', `${b}/unread/blobs/${other.layer.digest}`)).toBe(404)
+  })
+
   it('excludes a layer that no peer has', async () => {
     const layer = contentOf(randomBytes(10), 'application/vnd.oci.image.layer.nondistributable.v1.tar')
     await pushImage(`${a}/foreign`, '1', { layers: [layer.descriptor] })

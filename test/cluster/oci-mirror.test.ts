@@ -8,7 +8,7 @@ import type { ImageList } from '../../agent/oci/api.ts'
 import { OCI_INDEX, OCI_MANIFEST } from '../../agent/oci/manifests.ts'
 import { digestOf } from '../agent/oci/registry.ts'
 import { type RealAgent, until } from '../agents.ts'
-import { signer } from '../images.ts'
+import { BUNDLE_TYPE, signer } from '../images.ts'
 import { needs } from '../needs.ts'
 import { connectAs, NOBODY } from '../users.ts'
 import { invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
@@ -20,12 +20,15 @@ const LAYERED = JSON.stringify({ schemaVersion: 2, mediaType: OCI_MANIFEST, conf
 const SIGNED = ['open/mine', 'docker.io/short', 'docker.io/acme/*', 'bare/*', 'home/docker.io/inner/*']
 /** The status with which the registry refuses a repository. Outages are 429 here, which leaves other repositories usable. */
 const refusals = new Map<string, number>()
-/** Every repository but `layered/app` has the same unsigned image. */
+const ci = signer()
+/** Responses by path. */
+const bodies = new Map<string, string>()
+/** Otherwise, every repository outside `layered/` has the same unsigned image. */
 const upstream = createServer(({ url = '' }, response) => {
   const refusal = refusals.get(url.split('/').slice(2, 4).join('/'))
   if (refusal) return response.writeHead(refusal, { 'retry-after': '60' }).end()
   if (url.includes('/sha256-')) return response.writeHead(404).end()
-  const body = url.includes('/blobs/') ? '{}' : url.includes('/layered/') ? LAYERED : IMAGE
+  const body = bodies.get(url) ?? (url.includes('/blobs/') ? '{}' : url.includes('/layered/') ? LAYERED : IMAGE)
   return response
     .writeHead(200, { 'content-length': body.length, 'docker-content-digest': digestOf(Buffer.from(body)) })
     .end(body)
@@ -40,7 +43,7 @@ beforeAll(async () => {
   lab = await Lab.open()
   await once(upstream.listen(0, '127.0.0.1'), 'listening')
   const flags = ['--registries', `http://127.0.0.1:${(upstream.address() as AddressInfo).port}?prefix=docker.io`]
-  flags.push('--registry-fresh', '1s', '--image-keys', lab.file('ci.pub', signer().publicPem))
+  flags.push('--registry-fresh', '1s', '--image-keys', lab.file('ci.pub', ci.publicPem))
   flags.push(...SIGNED.flatMap((pattern) => ['--signed-images', pattern]))
   first = await lab.start({ name: 'a', flags })
   await says(first, 'network', 'create', 'home')
@@ -101,6 +104,42 @@ it('serves a member’s public image to an unprivileged user during an outage', 
   await answers(`${b}/layered/app/tags/list`, 200)
   expect(await readAsNobody(`${b}/layered/app/manifests/${digestOf(Buffer.from(LAYERED))}`)).toBe(LAYERED)
   expect(await readAsNobody(`${b}/layered/app/blobs/${CONFIG.digest}`)).toBe('{}')
+})
+
+it('serves a layer during an outage before its manifest was read on that node', async () => {
+  for (const path of ['manifests/1', `blobs/${CONFIG.digest}`]) await answers(`${a}/layered/unread/${path}`, 200)
+  refusals.set('layered/unread', 429)
+  await answers(`${b}/layered/unread/blobs/${CONFIG.digest}`, 200)
+})
+
+it('accepts a signature that a member fetched during an outage, unless the registry had withdrawn it', async () => {
+  const serve = (kind: string, mediaType: string, body: string) => {
+    const digest = digestOf(Buffer.from(body))
+    bodies.set(`/v2/acme/signed/${kind}/${digest}`, body)
+    return { mediaType, digest, size: body.length, artifactType: BUNDLE_TYPE }
+  }
+  const layers = [serve('blobs', BUNDLE_TYPE, ci.bundle(DIGEST).toString())]
+  const subject = { mediaType: OCI_INDEX, digest: DIGEST, size: IMAGE.length }
+  const signature = {
+    schemaVersion: 2,
+    mediaType: OCI_MANIFEST,
+    artifactType: BUNDLE_TYPE,
+    config: CONFIG,
+    layers,
+    subject,
+  }
+  const manifests = [serve('manifests', OCI_MANIFEST, JSON.stringify(signature))]
+  const [list, tag] = [`/v2/acme/signed/referrers/${DIGEST}`, 'acme/signed/manifests/1']
+  bodies.set(list, JSON.stringify({ schemaVersion: 2, mediaType: OCI_INDEX, manifests }))
+  await answers(`${a}/${tag}`, 200)
+  refusals.set('acme/signed', 429)
+  await answers(`${b}/${tag}`, 200)
+
+  bodies.delete(list)
+  refusals.delete('acme/signed')
+  await answers(`${a}/${tag}`, 403)
+  refusals.set('acme/signed', 429)
+  for (const node of [a, b]) await answers(`${node}/${tag}`, 503)
 })
 
 async function readAsNobody(url: string): Promise<string> {

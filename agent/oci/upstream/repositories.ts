@@ -18,6 +18,7 @@ import { OciError } from '../errors.ts'
 import { type FetchedManifests, opened } from '../fetched-manifests.ts'
 import type { ImageTag } from '../image-tags.ts'
 import type { LocalRepositories } from '../local-repositories.ts'
+import { SEARCHED_TAGS_MAX, searchImages } from '../manifest-walk.ts'
 import {
   algorithmOf,
   digestHex,
@@ -32,11 +33,13 @@ import {
 import { announcementOf, type ImageNetwork } from '../network-repositories.ts'
 import type { Parts } from '../parts.ts'
 import { onFirstChunk } from '../read-hooks.ts'
+import { descriptorOf, matching, mergeReferrers } from '../referrers.ts'
 import type {
   Descriptor,
   Held,
   HeldManifest,
   ReferrerPage,
+  ReferrerQuery,
   Repositories,
   RepositoryName,
   TagPage,
@@ -145,11 +148,15 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     if (exists === false) return undefined
     const blob = remote ? hexOf(remote.body.blob) : sha256Of(digest)
     const near = network?.tags.holders(called, digest) ?? []
-    return await this.#fetch(
+    const found = await this.#fetch(
       target,
       { digest, blob, near, sizeBytes: remote?.body.sizeBytes, isUnlisted: exists === undefined },
       signal,
     )
+    // A registry may keep a manifest that it no longer lists, so only its list undoes a deletion.
+    if (exists && !isListed && !network?.tags.isDeleted(called, digest))
+      await this.#shareReferrer(target, digest, signal)
+    return found
   }
 
   async blob(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<Held | undefined> {
@@ -166,9 +173,13 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     try {
       sizeBytes ??= await target.registry.sizeOf(target.path, digest, signal)
     } catch (error) {
-      if (part === undefined || !this.#membersStandIn(target, error)) throw error
-      const wanted = { blob, sizeBytes: part.sizeBytes }
-      return { digest, sizeBytes: part.sizeBytes, open: (until) => this.#fromMembers(target, wanted, until) }
+      if (!this.#membersStandIn(target, error)) throw error
+      const images = target.network?.tags.newest(`${target.registry.prefix}/${target.path}`, SEARCHED_TAGS_MAX) ?? []
+      const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
+      const known = await searchImages(images, resolve, () => parts.find(name, digest), signal)
+      if (known === undefined) throw error
+      const wanted = { blob, sizeBytes: known.sizeBytes }
+      return { digest, sizeBytes: known.sizeBytes, open: (until) => this.#fromMembers(target, wanted, until) }
     }
     if (sizeBytes === undefined) return undefined
     if (blobs.has(blob)) return { digest, sizeBytes, open: () => opened(blobs, blob) }
@@ -200,10 +211,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   async referrers(
     name: RepositoryName,
     digest: OciDigest,
-    { artifactType, last }: { artifactType: string | undefined; last: string | undefined },
+    query: ReferrerQuery,
     signal: AbortSignal,
   ): Promise<ReferrerPage> {
-    const { registry, path } = this.#targetOf(name)
+    const target = this.#targetOf(name)
+    const { registry, path, network } = target
     let remote: Descriptor[] | undefined
     try {
       // Where the referrers API is missing, clients keep the same list under a tag.
@@ -211,22 +223,82 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       remote =
         (await registry.referrers(path, digest, signal)) ??
         (await registry.manifest(path, { tag }, signal).then((index) => index && referrersIn(index.bytes)))
+      // Some registries answer 404 to a client that lacks the login.
+      if (!this.#init.parts.isPrivate(name) && !network?.tags.isPrivate(`${registry.prefix}/${path}`)) remote ??= []
     } catch (error) {
-      // Fall back to the local referrers. An error would stop clients that list referrers as part of a pull.
+      // Fall back to the cached referrers. An error would stop clients that list referrers as part of a pull.
       signal.throwIfAborted()
       this.#init.log.debug({ registry: registry.prefix, reason: reasonOf(error) }, 'registry.referrers_failed')
       if (error instanceof AgentError && error.code === 'failed') {
-        const cached = await this.#init.local.referrers(name, digest, { artifactType, last })
-        return { ...cached, warning: `${error.message}; only the referrers cached on this node are known` }
+        const cached = await this.#cachedReferrers(target, digest, query)
+        return { ...cached, warning: `${error.message}; only the referrers that were fetched earlier are known` }
       }
     }
-    // Cached referrers never add to the registry's own list: it may have deleted them.
-    if (remote === undefined) return await this.#init.local.referrers(name, digest, { artifactType, last })
-    const wanted = remote
-      .filter((one) => artifactType === undefined || one.artifactType === artifactType)
-      .filter((one) => one.digest > (last ?? ''))
-    const all = new Map(wanted.map((one) => [one.digest, one]))
+    if (remote === undefined) return await this.#cachedReferrers(target, digest, query)
+    await this.#settleReferrers(target, digest, new Set(remote.map((one) => one.digest)), signal)
+    const all = new Map(matching(remote, query).map((one) => [one.digest, one]))
     return { descriptors: [...all.values()].sort((a, b) => (a.digest < b.digest ? -1 : 1)), hasMore: false }
+  }
+
+  /** The referrers that this node or a member has fetched from the registry. */
+  async #cachedReferrers(
+    { name, registry, path, network }: Target,
+    subject: OciDigest,
+    query: ReferrerQuery,
+  ): Promise<ReferrerPage> {
+    const page = await this.#init.local.referrers(name, subject, query)
+    if (network === undefined) return page
+    const called = `${registry.prefix}/${path}`
+    const announced = network.tags
+      .referrers(called, subject)
+      .filter(({ body }) => body.upstream && !(body.private && name.isForAnyone))
+    return mergeReferrers(page, matching(announced.map(descriptorOf), query), (one) =>
+      network.tags.isDeleted(called, one),
+    )
+  }
+
+  /** Makes the cached referrers follow the registry's list, or a withdrawn signature would count during the next outage. */
+  async #settleReferrers(
+    target: Target,
+    subject: OciDigest,
+    listed: ReadonlySet<string>,
+    signal: AbortSignal,
+  ): Promise<void> {
+    const { name, registry, path, network } = target
+    const { local, log } = this.#init
+    const called = `${registry.prefix}/${path}`
+    const { descriptors } = await local.referrers(name, subject, { artifactType: undefined, last: undefined })
+    for (const { digest } of descriptors) {
+      if (listed.has(digest)) await this.#shareReferrer(target, digest, signal)
+      else await local.deleteManifest(name, digest)
+    }
+    try {
+      for (const { body, tag } of network?.tags.referrers(network.tags.callOf(called), subject) ?? []) {
+        if (!body.upstream || tag !== undefined || listed.has(body.digest)) continue
+        if (!network?.tags.isDeleted(called, body.digest)) network?.tags.removeManifest(called, body.digest)
+      }
+    } catch (error) {
+      log.warn({ image: `${called}@${subject}`, reason: reasonOf(error) }, 'image.announce_failed')
+    }
+  }
+
+  /** Announces a manifest that the registry has just confirmed, if it is a referrer that members do not know. */
+  async #shareReferrer(target: Target, digest: OciDigest, signal: AbortSignal): Promise<void> {
+    const { name, registry, path, network } = target
+    const { local, parts } = this.#init
+    if (network === undefined) return
+    const called = network.tags.callOf(`${registry.prefix}/${path}`)
+    if (network.tags.announcement(called, digest) && !network.tags.isDeleted(called, digest)) return
+    const held = await local.resolve(name, { digest })
+    const blob = local.blobNamed(digest)
+    if (held === undefined || blob === undefined) return
+    await this.#share(
+      target,
+      undefined,
+      held,
+      { blob, isPrivate: parts.isPrivate(name), checkedMs: this.#now() },
+      signal,
+    )
   }
 
   /** Members do not say whether what they supply is private, but the registry's answer does. Undefined if it gives none. */
@@ -338,21 +410,32 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     return held
   }
 
-  /** Announces the lookup result to the network, if it may be shared. */
-  async #share(target: Target, tag: Tag, held: HeldManifest, answer: Answer, signal: AbortSignal): Promise<void> {
+  /** Announces a tag's lookup result or an untagged referrer to the network, if it may be shared. */
+  async #share(
+    target: Target,
+    tag: Tag | undefined,
+    held: HeldManifest,
+    answer: Pick<Answer, 'blob' | 'isPrivate' | 'checkedMs'>,
+    signal: AbortSignal,
+  ): Promise<void> {
     const { network, registry, path } = target
     const { fetched, local, log } = this.#init
+    const called = `${registry.prefix}/${path}`
     if (network === undefined || this.#sharedIn(target, answer.isPrivate) === undefined) return
     try {
       const { longDigests, ...facts } = await fetched.facts(target.name, held, signal)
       const manifest = announcementOf(held, answer.blob, facts, longDigests, (digest) => local.blobNamed(digest))
       // Every member can read the record, so it omits a private image's labels.
       const marks = { upstream: true as const, ...(answer.isPrivate && { private: true as const, labels: {} }) }
-      network.tags.move(`${registry.prefix}/${path}`, tag, { ...manifest, ...marks }, answer.checkedMs)
+      if (tag !== undefined) network.tags.move(called, tag, { ...manifest, ...marks }, answer.checkedMs)
+      else if (manifest.subject !== undefined) network.tags.addManifest(called, { ...manifest, ...marks })
     } catch (error) {
       // The pull succeeds regardless.
       signal.throwIfAborted()
-      log.warn({ image: `${registry.prefix}/${path}:${tag}`, reason: reasonOf(error) }, 'image.announce_failed')
+      log.warn(
+        { image: tag === undefined ? `${called}@${held.digest}` : `${called}:${tag}`, reason: reasonOf(error) },
+        'image.announce_failed',
+      )
     }
   }
 
