@@ -162,9 +162,11 @@ function dnsAdvice({ resolvers }: DnsConfView, machine: Machine): string {
   const hasResolved = machine.exists(RESOLVED_DIRECTORY)
   if (!hasResolved && !machine.exists('/etc/dnsmasq.conf')) return WITHOUT_RESOLVED
   const name = hasResolved ? 'systemd-resolved' : 'dnsmasq'
-  const { file, restart } = resolvers.find(({ resolver }) => resolver === name) ?? {}
+  const { file = '', lines = [], restart } = resolvers.find(({ resolver }) => resolver === name) ?? {}
   const byHand = `Run \`agent dns-conf ${name} | sudo install -Dm644 /dev/stdin ${file} && sudo ${restart}\`.`
-  return hasResolved ? (serviceAdvice('dns', machine) ?? byHand) : byHand
+  if (!hasResolved) return byHand
+  const ignored = `${file} is up to date. If \`sudo ${restart}\` does not help, look for another global DNS server in \`resolvectl dns\`: systemd-resolved asks only one of them. Move that one to your network connection's settings, or run the agent as a service (\`agent install\`), which has no such conflict.`
+  return serviceAdvice('dns', machine) ?? (hasLines(machine.read(file), lines) ? ignored : byHand)
 }
 
 /** Asks systemd about synchronization. The agent itself reports actual skew against its peers. */
