@@ -22,6 +22,7 @@ const SCHEMA = [
      network TEXT NOT NULL, path TEXT NOT NULL, PRIMARY KEY (network, path)
    ) STRICT, WITHOUT ROWID;`,
   `ALTER TABLE nix_held ADD COLUMN ultimate INTEGER NOT NULL DEFAULT 0;`,
+  `ALTER TABLE nix_held ADD COLUMN shared_in TEXT;`,
 ]
 
 type Row = {
@@ -33,6 +34,7 @@ type Row = {
   ca: string | null
   deriver: string | null
   ultimate: number
+  shared_in: string | null
 }
 
 export class HeldPaths {
@@ -52,17 +54,33 @@ export class HeldPaths {
   }
 
   byHashPart(hashPart: string): PathInfo | undefined {
+    return infoOf(this.#rowOf(hashPart))
+  }
+
+  /** A path from an upstream cache that is shared in the network. */
+  sharedIn(network: string, hashPart: string): PathInfo | undefined {
+    const row = this.#rowOf(hashPart)
+    return row?.shared_in === network ? infoOf(row) : undefined
+  }
+
+  /** Inserts or replaces a path from an upstream cache that is shared in the network. */
+  putShared(info: PathInfo, network: string): void {
+    this.put(info)
+    this.#db.prepare('UPDATE nix_held SET shared_in = ? WHERE path = ?').run(network, info.path)
+  }
+
+  #rowOf(hashPart: string): Row | undefined {
     const least = `${this.#directory}/${hashPart}-`
     const statement = 'SELECT * FROM nix_held WHERE path >= ? ORDER BY path LIMIT 1'
     const row = this.#db.prepare(statement).get(least) as Row | undefined
-    return row?.path.startsWith(least) ? infoOf(row) : undefined
+    return row?.path.startsWith(least) ? row : undefined
   }
 
   /** Inserts or replaces a path. If `network` is given, also queues it for publication there. */
   put(info: PathInfo, network?: string): void {
     transaction(this.#db, () => {
       this.#db
-        .prepare('INSERT OR REPLACE INTO nix_held VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)')
+        .prepare('INSERT OR REPLACE INTO nix_held VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL)')
         .run(
           info.path,
           info.narHash,

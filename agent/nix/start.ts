@@ -94,7 +94,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
       const { records, nodes } = network
       filters.set(network, stack.use(new Filters({ records, nodes, ...publishersOf(network) })))
     },
-    join: (network, stack) => nixStore.join(network, stack),
+    join: (network, stack) => nixStore.join(network, stack, content.blobs),
     withdraw({ records }) {
       const own = records.own(FILTER_KIND)
       for (const { kind, name } of own) records.remove(kind, name)
@@ -129,7 +129,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
 function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDeps) {
   const { host, networks, content, catalog, nixStore } = deps
   const { blobs, fetcher, passThrough, shared } = content
-  const { store, cacheKey, published, held } = nixStore
+  const { store, cacheKey, published, held, paths } = nixStore
   const trust = new TrustedKeys(db, cacheKey.publicKey, config.trustedKeys, config.requireSignatures)
   const filters = new PerNetwork<Filters>()
   const misses = new RecentWarnings()
@@ -141,8 +141,14 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
   const netrc = config.netrcFile === undefined ? undefined : new Netrc(config.netrcFile, log)
+  const membersOf = (id: string) => [
+    ...(networks
+      .closed()
+      .find((one) => one.id === id)
+      ?.connected() ?? []),
+  ]
   const upstreams = stack.use(
-    new Upstreams({ urls, netrc, blobs, held, trust, storeDirectory, networkOf, shared, log }),
+    new Upstreams({ urls, netrc, blobs, held, trust, storeDirectory, networkOf, membersOf, paths, shared, log }),
   )
   const substituter = stack.use(
     new Substituter({
@@ -161,7 +167,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       candidates: (hashPart) => catalog.catalogs.candidates(hashPart).filter(({ peerId }) => peerId !== host.peerId),
       stores: new StorePeers({
         holders: (hashPart) => networks.list().flatMap((network) => filters.of(network).holders(hashPart)),
-        paths: nixStore.paths,
+        paths,
         isConnected: (peerId) => host.isConnected(peerId),
         isTrusted: (signer) => trust.has(signer),
       }),

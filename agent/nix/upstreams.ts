@@ -4,7 +4,7 @@
  *
  * Misses are cached for a while. So are NARs that did not match their narinfo, in which case the next cache is tried.
  * Concurrent requests share one download. If a closed network shares a cache's content, its members first agree on
- * which of them downloads it (see shared-fetches.ts).
+ * which of them downloads it (see shared-fetches.ts), and ask each other for narinfos while the cache is down.
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
@@ -17,6 +17,7 @@ import { hashPartOf } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
 import { type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
 import type { PathInfo } from './store/nix-store.ts'
+import type { StorePaths } from './store/store-paths.ts'
 import type { TrustedKeys } from './trust.ts'
 import { Upstream, type UpstreamOptions } from './upstream.ts'
 
@@ -30,6 +31,8 @@ const SPOILT_MS = 10 * 60_000
 /** How long to avoid a NAR that the cache failed to deliver: just long enough to try the other caches. */
 const FAILED_MS = 10_000
 const SPOILT_MAX = 1_000
+/** Members asked for a path while its cache is down. Every miss costs that many queries. */
+const MEMBERS_ASKED_MAX = 16
 
 /** Coordinates downloads among the members of a network. */
 type SharedFetch = {
@@ -50,18 +53,22 @@ export type UpstreamsInit = {
   urls: readonly string[]
   netrc?: UpstreamOptions['netrc']
   blobs: Pick<BlobStore, 'write' | 'has'>
-  held: Pick<HeldPaths, 'put'>
+  held: Pick<HeldPaths, 'put' | 'putShared'>
   trust: Pick<TrustedKeys, 'judge'>
   storeDirectory: string
   /** Id of the network in which a cache's content is shared: the named one, or the only one. Undefined if it is not shared. */
   networkOf: (name: string | undefined) => string | undefined
+  /** The connected members of a network; none in the open one. */
+  membersOf: (network: string) => readonly string[]
+  paths: Pick<StorePaths, 'ask' | 'isShunned'>
   shared: SharedFetch
   log: Log
   now?: () => number
   limits?: Omit<UpstreamOptions, 'now' | 'netrc'>
 }
 
-type Found = { narinfo: ForeignNarinfo; info: PathInfo; upstream: Upstream }
+/** `narinfo` is missing if a member answered in place of the cache. */
+type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream }
 type Job = { promise: Promise<void>; stop: AbortController; waiting: number }
 export type UpstreamAnswer =
   | { info: PathInfo; refusals?: undefined }
@@ -108,7 +115,7 @@ export class Upstreams implements AsyncDisposable {
   async find(hashPart: string, signal: AbortSignal): Promise<UpstreamAnswer> {
     if (this.#all.length === 0) return { refusals: [] }
     const known = this.#found.get(hashPart)
-    if (known && this.#whySpoilt(known.upstream, known.info.narHash) === undefined) return { info: known.info }
+    if (known?.narinfo && this.#whySpoilt(known.upstream, known.info.narHash) === undefined) return { info: known.info }
     if ((this.#absent.get(hashPart) ?? 0) > this.#now()) return { refusals: [] }
     const refusals: string[] = []
     const answers = this.#all.map((upstream) => this.#askOne(upstream, hashPart, signal, refusals))
@@ -191,11 +198,13 @@ export class Upstreams implements AsyncDisposable {
     if (network === undefined) return await this.#download(found, undefined, signal)
     const fetch = () => this.#download(found, network, signal)
     await this.#init.shared.once(info.narHash, info.narSize, network, fetch, signal)
-    this.#init.held.put(info)
+    this.#init.held.putShared(info, network)
   }
 
   async #download({ narinfo, info, upstream }: Found, network: string | undefined, signal: AbortSignal): Promise<void> {
     const { blobs, held, log } = this.#init
+    if (narinfo === undefined)
+      throw new AgentError('failed', `${upstream.host} is down, and no member supplied the NAR`)
     const bytes = decompressed(upstream.nar(narinfo.url, signal), narinfo.compression, signal)
     const options = network === undefined ? { isLate: true } : { isLate: true, network }
     await blobs.write(info.narHash, this.#counted(bytes, info.narSize), signal, options)
@@ -239,8 +248,28 @@ export class Upstreams implements AsyncDisposable {
         refusals.push(`${upstream.host}: ${reasonOf(error)}`)
         log.debug({ url: upstream.url, hashPart, reason: reasonOf(error) }, 'upstream.refused')
       }
-      return 'refused'
+      const isOutage = !signal.aborted && error instanceof AgentError && error.code === 'failed'
+      return isOutage ? await this.#askMembers(upstream, hashPart, signal) : 'refused'
     }
+  }
+
+  /** A member's answer needs the same signatures as the cache's. Never rejects. */
+  async #askMembers(upstream: Upstream, hashPart: string, signal: AbortSignal): Promise<Found | 'refused'> {
+    const { networkOf, membersOf, paths, trust, storeDirectory } = this.#init
+    const network = networkOf(upstream.network)
+    if (network === undefined) return 'refused'
+    const ask = async (peerId: string): Promise<Found | 'refused'> => {
+      const entry = await paths.ask(peerId, network, hashPart, signal)
+      if (!entry?.path.startsWith(`${storeDirectory}/${hashPart}-`)) return 'refused'
+      const verdict = trust.judge(entry, entry.signatures)
+      if (!verdict.ok || this.#whySpoilt(upstream, entry.narHash) !== undefined) return 'refused'
+      const lists = { references: [...entry.references], signatures: [...entry.signatures] }
+      return { upstream, info: { ...entry, ...lists, ca: verdict.ca, ultimate: false } }
+    }
+    const members = membersOf(network).filter((peerId) => !paths.isShunned(peerId, network))
+    return await Promise.any(members.slice(0, MEMBERS_ASKED_MAX).map(ask).map(foundOrWait)).catch(
+      () => 'refused' as const,
+    )
   }
 
   #remember(found: Found): void {

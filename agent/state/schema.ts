@@ -24,7 +24,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'name-addresses': 1,
   networks: 1,
   nix: 2,
-  'nix-held': 2,
+  'nix-held': 3,
   'nix-side-files': 1,
   oci: 3,
   'oci-answers': 1,

@@ -64,14 +64,17 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
   let agents: RealAgent[]
   let nginx: Nginx
   let closure: NixClosure
+  /** Only one member fetches it while the cache is up. */
+  let rare: NixClosure
   beforeAll(async () => {
     lab = await Lab.open()
     closure = await NixClosure.make({ paths: PATHS, bytesEach: 50_000, bytesInRoot: 3_000_000 })
+    rare = await NixClosure.make({ paths: 2, bytesEach: 1_000, bytesInRoot: 1_000 })
     const [secret, open] = [lab.path('secret'), lab.path('public')]
     execFileSync('nix-store', ['--generate-binary-cache-key', 'upstream-1', secret, open])
     const cache = lab.path('cache')
     const nix = ['--extra-experimental-features', 'nix-command', 'copy', '--to', `file://${cache}?secret-key=${secret}`]
-    execFileSync('nix', [...nix, closure.root], { stdio: 'pipe' })
+    execFileSync('nix', [...nix, closure.root, rare.root], { stdio: 'pipe' })
     nginx = await Nginx.start(lab.path('nginx'), cache)
     const key = readFileSync(open, 'utf8').trim()
     const flags = ['--no-open', '--upstreams', nginx.url, '--trusted-keys', key]
@@ -94,20 +97,21 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
   afterAll(async () => {
     await nginx?.[Symbol.asyncDispose]()
     await closure?.[Symbol.asyncDispose]()
+    await rare?.[Symbol.asyncDispose]()
     await lab?.[Symbol.asyncDispose]()
   })
 
-  async function installs(agent: RealAgent): Promise<number> {
+  async function installs(agent: RealAgent, { root, paths } = closure): Promise<number> {
     await using store = await SecondStore.make()
-    const { ok, stderr, ms } = await store.realise(closure.root, await takeFrom(agent))
+    const { ok, stderr, ms } = await store.realise(root, await takeFrom(agent))
     expect(ok, `${agent.name}: ${stderr}`).toBe(true)
-    expect(await store.requisites(closure.root)).toEqual(closure.paths)
+    expect(await store.requisites(root)).toEqual(paths)
     expect(await store.verify()).not.toMatch(/modified|error|disappeared/)
     return ms
   }
 
   it('is fetched from once by three that install at the same time, and not at all by a fourth', async () => {
-    const took = await Promise.all(agents.slice(0, 3).map(installs))
+    const took = await Promise.all(agents.slice(0, 3).map((agent) => installs(agent)))
     const together = nginx.nars().length
     expect(new Set(nginx.nars()).size).toBe(PATHS)
     expect(together).toBeLessThanOrEqual(PATHS * COPIES_MAX)
@@ -118,10 +122,12 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
     )
   })
 
-  it('is not missed by who has it when it is gone, and its misses cost nothing', async () => {
-    const [a] = agents as [RealAgent]
+  it('is replaced by the members that have its paths when it is down, and misses stay cheap', async () => {
+    const [a, b] = agents as [RealAgent, RealAgent]
+    await installs(a, rare)
     await nginx[Symbol.asyncDispose]()
     await installs(a)
+    await installs(b, rare)
     const { substituters } = await takeFrom(a)
     const ask = async (nth: number) => {
       const answer = await fetch(`${substituters[0]}/${`${nth}`.padStart(32, '0')}.narinfo`)
@@ -132,7 +138,7 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
     for (let nth = 5; nth < 105; nth++) await ask(nth)
     const each = (performance.now() - startMs) / 100
     console.log(`a miss with a cache that is down: ${each.toFixed(2)} ms`)
-    expect(each).toBeLessThan(10)
+    expect(each).toBeLessThan(100)
     const { warnings } = await a.status()
     expect(warnings.map(({ code }) => code)).toContain('upstream.unavailable')
   })

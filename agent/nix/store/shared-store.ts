@@ -17,7 +17,7 @@ import { NarSource } from './nar-source.ts'
 import { NixStore } from './nix-store.ts'
 import { FILTER_LEASE_MS, StoreFilter } from './store-filter.ts'
 import { StoreIndex } from './store-index.ts'
-import { StorePaths } from './store-paths.ts'
+import { type CachedPaths, StorePaths } from './store-paths.ts'
 import { StoreRules } from './store-rules.ts'
 import { StoreShares } from './store-shares.ts'
 import { StoreSource } from './store-source.ts'
@@ -75,8 +75,12 @@ export class SharedStore {
   }
 
   /** Answers and sends path queries in a network, and announces what this node shares there. */
-  async join(network: Network, stack: AsyncDisposableStack): Promise<void> {
-    stack.use(await this.paths.serve(network.id, network.streams))
+  async join(network: Network, stack: AsyncDisposableStack, blobs: Pick<Blobs, 'networksOf'>): Promise<void> {
+    const cached: CachedPaths = (hashPart) => {
+      const info = this.held.sharedIn(network.id, hashPart)
+      return info && blobs.networksOf(info.narHash).has(network.id) ? info : undefined
+    }
+    stack.use(await this.paths.serve(network.id, network.streams, network.id === OPEN_NETWORK_ID ? undefined : cached))
     stack.use(this.#filter.join(network.id, network.records))
     stack.use(network.renew(FILTER_KIND, FILTER_LEASE_MS))
   }

@@ -1,5 +1,5 @@
 /**
- * Queries peers for store path metadata, and answers their queries in networks where the store is shared. Wire format:
+ * Queries peers for store path metadata, and answers their queries about a shared store or a shared upstream cache. Wire format:
  * protocols/paths/spec.md.
  *
  * Concurrent queries to one peer are batched. A silent or misbehaving peer is skipped for a while; its faults have no other effect.
@@ -73,6 +73,9 @@ type Init = {
   answerMs?: number
 }
 
+/** Looks up a path that this node has from an upstream cache that it shares in the network. */
+export type CachedPaths = (hashPart: string) => PathInfo | undefined
+
 type Question = { hashPart: string; resolve: (facts: PathFacts | null) => void; reject: (error: Error) => void }
 /** The query queue for one peer in one network. */
 type Line = {
@@ -99,9 +102,9 @@ export class StorePaths implements AsyncDisposable {
   }
 
   /** Runs the protocol in a network until disposed. */
-  async serve(network: string, scope: PathsScope): Promise<AsyncDisposable> {
+  async serve(network: string, scope: PathsScope, cached?: CachedPaths): Promise<AsyncDisposable> {
     this.#scopes.set(network, scope)
-    const handler = (stream: Stream, peerId: string) => this.#answer(stream, peerId, network)
+    const handler = (stream: Stream, peerId: string) => this.#answer(stream, peerId, network, cached)
     await scope.handle(PATHS_PROTOCOL, handler, { maxInboundStreams: STREAMS_MAX, maxStreams: ANSWERED_MAX })
     return {
       [Symbol.asyncDispose]: async () => {
@@ -230,7 +233,7 @@ export class StorePaths implements AsyncDisposable {
     this.#backoffs.set(key, { untilMs: now + Math.min(BACKOFF_MS_MAX, BACKOFF_MS * 2 ** times), times: times + 1 })
   }
 
-  async #answer(stream: Stream, peerId: string, network: string): Promise<void> {
+  async #answer(stream: Stream, peerId: string, network: string, cached?: CachedPaths): Promise<void> {
     const frames = new Frames(stream)
     const signal = () => withTimeout(QUIET_MS_MAX, this.#stopping.signal)
     let judged = { isAllowed: false, ms: Number.NEGATIVE_INFINITY }
@@ -240,7 +243,7 @@ export class StorePaths implements AsyncDisposable {
       return judged.isAllowed
     }
     try {
-      await answerPaths(frames, (hashPart) => this.#factsFor(hashPart, mayFetch, network), signal)
+      await answerPaths(frames, (hashPart) => this.#factsFor(hashPart, mayFetch, network, cached), signal)
       await frames.close(signal())
     } catch (error) {
       frames.abort(error instanceof Error ? error : new Error(reasonOf(error)))
@@ -248,22 +251,28 @@ export class StorePaths implements AsyncDisposable {
     }
   }
 
-  async #factsFor(hashPart: string, mayFetch: () => boolean, network: string): Promise<PathFacts | null> {
+  async #factsFor(
+    hashPart: string,
+    mayFetch: () => boolean,
+    network: string,
+    cached?: CachedPaths,
+  ): Promise<PathFacts | null> {
     if (this.#workedMs >= REST_MS_MIN) {
       this.#pause = delay(this.#workedMs)
       this.#workedMs = 0
     }
     await this.#pause
-    const { index, isShared, storeDirectory } = this.#init
+    const { index, isShared, storeDirectory, key } = this.#init
     const startMs = performance.now()
-    const info = isShared(network) && mayFetch() ? index.byHashPart(hashPart) : undefined
+    const stored = isShared(network) && mayFetch() ? index.byHashPart(hashPart) : undefined
+    const info = stored ?? (cached && mayFetch() ? cached(hashPart) : undefined)
     if (info === undefined || !info.path.startsWith(`${storeDirectory}/`)) return null
-    const facts = this.#factsOf(info)
+    const facts = this.#factsOf(info, stored ? signaturesOf(stored, key) : info.signatures)
     this.#workedMs += performance.now() - startMs
     return factsFit(facts) ? facts : null
   }
 
-  #factsOf(info: PathInfo): PathFacts {
+  #factsOf(info: PathInfo, signatures: readonly string[]): PathFacts {
     const { path, narHash, narSize, references, ca, deriver } = info
     // Reveal the deriver only if its name would also be shareable as an output name.
     const hasPublicDeriver =
@@ -273,7 +282,7 @@ export class StorePaths implements AsyncDisposable {
       nar: fromHex(narHash),
       sizeBytes: narSize,
       references: references.map(baseName),
-      signatures: signaturesOf(info, this.#init.key).slice(0, SIGNATURES_MAX),
+      signatures: signatures.slice(0, SIGNATURES_MAX),
       ...(ca !== undefined && { ca }),
       ...(hasPublicDeriver && { deriver: baseName(deriver) }),
     }

@@ -67,7 +67,7 @@ export async function restate(
 }
 
 type ReceiverOptions = { wholeBytesMax?: number; logDirectory?: string; isFull?: () => Promise<never> } & Partial<
-  Pick<UpstreamsInit, 'urls' | 'netrc' | 'networkOf' | 'shared' | 'limits' | 'now'>
+  Pick<UpstreamsInit, 'urls' | 'netrc' | 'networkOf' | 'shared' | 'paths' | 'limits' | 'now'>
 >
 
 /** This node: its binary cache, and what it knows of the others. */
@@ -123,6 +123,8 @@ export class Receiver implements AsyncDisposable {
       trust: this.trust,
       storeDirectory: store.directory,
       networkOf,
+      membersOf: () => (options.paths ? ['member'] : []),
+      paths: options.paths ?? { ask: async () => undefined, isShunned: () => false },
       shared: options.shared ?? { once: (_digest, _sizeBytes, _network, fetch) => fetch() },
       log: this.log,
       ...(limits && { limits }),

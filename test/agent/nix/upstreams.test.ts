@@ -105,6 +105,29 @@ describe('a cache upstream', () => {
     expect(upstream.nars).toHaveLength(1)
   })
 
+  it('is replaced by a member only while it is down, and only with a trusted signature', async () => {
+    const root = await path('root')
+    const info = await upstream.add(nix.store, root)
+    const ask = vi.fn(async () => ({ ...info, signatures: [upstream.key.sign(info)] }))
+    const here = receiver({ networkOf: () => 'home', paths: { ask, isShunned: () => false }, limits: patient })
+    const find = (hashPart: string) => here.upstreams.find(hashPart, new AbortController().signal)
+    await find('a'.repeat(32))
+    expect(ask).not.toHaveBeenCalled()
+    await upstream.down()
+    expect((await find(hashPartOf(root))).info?.narHash).toBe(info.narHash)
+    ask.mockResolvedValue({ ...info, narSize: 1, signatures: [upstream.key.sign(info)] })
+    expect((await find(hashPartOf(root))).info).toBeUndefined()
+  })
+
+  it('has its paths passed on only in the network that shares it', async () => {
+    const root = await path('root')
+    const { narHash } = await upstream.add(nix.store, root)
+    const here = receiver({ networkOf: () => 'home', limits: patient })
+    await here.upstreams.fetch(narHash, hashPartOf(root), new AbortController().signal)
+    expect(here.held.sharedIn('home', hashPartOf(root))?.path).toBe(root)
+    expect(here.held.sharedIn('work', hashPartOf(root))).toBeUndefined()
+  })
+
   it('is not asked again for what it does not have', async () => {
     const here = receiver()
     const absent = `${nix.directory}/${'a'.repeat(32)}-absent`
