@@ -222,7 +222,6 @@ in
       undernet = {
         isSystemUser = true;
         group = "undernet";
-        home = "/var/lib/undernet";
         description = "undernet agent";
       };
     }

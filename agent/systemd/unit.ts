@@ -72,10 +72,10 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
   ]
 }
 
-/** For sysusers.d: the user, and with it the group whose members may use the agent. */
+/** For sysusers.d: the user, and with it the group whose members may use the agent. Its home is read-only, since a session would run what is there. */
 export function sysusersConf(): string {
   return `# Members of the group may use the agent: usermod -aG ${SERVICE_NAME} NAME
-u ${SERVICE_NAME} - "undernet agent" /var/lib/${SERVICE_NAME} -
+u ${SERVICE_NAME} - "undernet agent" / -
 `
 }
 
@@ -141,7 +141,7 @@ function limits(): Setting[] {
     { key: 'MemoryHigh', value: '1G' },
     { key: 'MemoryMax', value: '2G' },
     { key: 'TasksMax', value: '256' },
-    { key: 'LimitNOFILE', value: '65536', comment: 'Two for each tunnel, of which there are at most 4096.' },
+    { key: 'LimitNOFILE', value: '65536', comment: 'Two for each tunnel, of which there are at most 4096 each way.' },
     { key: 'LimitCORE', value: '0', comment: 'Keys are in memory.' },
   ]
 }
@@ -154,6 +154,11 @@ function sandbox(): Setting[] {
     { key: 'AmbientCapabilities', value: '' },
     { key: 'ProtectSystem', value: 'strict' },
     { key: 'ProtectHome', value: 'yes' },
+    {
+      key: 'InaccessiblePaths',
+      value: '-/run/dbus',
+      comment: 'logind would start processes for it outside the sandbox.',
+    },
     { key: 'ProtectProc', value: 'invisible' },
     { key: 'ProcSubset', value: 'pid' },
     { key: 'PrivateTmp', value: 'yes' },

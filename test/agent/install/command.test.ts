@@ -70,9 +70,7 @@ describe('agent install --root', needs('root', 'systemd'), () => {
 
     const first = await run(['install', ...to])
     expect(first.status, first.err).toBe(0)
-    expect(tree.read('etc/passwd')).toMatch(
-      /^undernet:x:\d+:\d+:undernet agent:\/var\/lib\/undernet:\/usr\/sbin\/nologin$/m,
-    )
+    expect(tree.read('etc/passwd')).toMatch(/^undernet:x:\d+:\d+:undernet agent:\/:\/usr\/sbin\/nologin$/m)
     const after = tree.snapshot()
     expect(after['etc/systemd/system/multi-user.target.wants/undernet.service']).toBe(
       '-> /etc/systemd/system/undernet.service',
