@@ -73,7 +73,8 @@ export class Mirror {
     const steps: Step[] = []
     for (const entry of entries) {
       const isUnchanged = entry.type !== 'directory' && receipts.isUnchanged(entry)
-      if (isUnchanged && looksLike(entry, this.#root.stat(entry.path))) continue
+      const isSameMode = 'mode' in entry && entry.mode === receipts.modeOf(entry.path)
+      if (isUnchanged && isSameMode && looksLike(entry, this.#root.stat(entry.path))) continue
       const found = await this.#find(entry.path)
       if (found?.content && idOf(found.content) === idOf(entry)) continue
       if (found && isUnchanged) this.#edited.add(entry.path)
@@ -272,7 +273,8 @@ export class Mirror {
     const stats = this.#root.stat(path)
     if (stats === undefined || (stats.isDirectory() && this.#removeIfEmpty(path))) return false
     if (!stats.isDirectory() && this.#isReplaceable(path, found)) return true
-    const movedTo = keptNameOf(path, (other) => this.#root.stat(other) !== undefined)
+    // Under a name that has a receipt, it would pass for the publisher's.
+    const movedTo = keptNameOf(path, (other) => this.#root.stat(other) !== undefined || this.#init.receipts.has(other))
     this.#rename(path, movedTo)
     this.#init.onKept({ path: pathText(path), movedTo: pathText(movedTo) })
     return false

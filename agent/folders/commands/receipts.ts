@@ -42,6 +42,10 @@ export class Receipts {
     return [...this.#receipts.keys()]
   }
 
+  has(path: string): boolean {
+    return this.#receipts.has(path)
+  }
+
   isPending(path: string): boolean {
     return this.#receipts.get(path)?.pending !== undefined
   }

@@ -228,3 +228,12 @@ describe('a mirror', () => {
     expect(await textsIn(root)).toEqual(['one'])
   })
 })
+
+it('never lets a file that was set aside pass for the publisher’s', async () => {
+  using root = new Directory(fs.mkdtempSync(join(top, 'decoy-')))
+  await update(root, treeOf(['none', 'one']))
+  fs.rmSync(join(root.path, 'a.local-1'))
+  fs.writeFileSync(join(root.path, 'a'), 'key', { mode: 0o600 })
+  await update(root, treeOf(['two']))
+  expect(fs.readdirSync(root.path)).toEqual(['a', 'a.local-2'])
+})
