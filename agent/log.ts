@@ -9,6 +9,9 @@ import { printable } from './printable.ts'
 
 /** Longer than any host name and most paths. */
 const URL_LENGTH_MAX = 300
+/** Others can cause these events at will, so each is logged only so often. Metrics count all of them. */
+const LIMITED_EVENT = /(refused|failed)$/
+const ENTRIES_PER_MINUTE_MAX = 100
 
 export type Log = Pick<Logger, 'debug' | 'info' | 'warn' | 'error'>
 export type LogLevel = 'debug' | 'info' | 'warn' | 'error' | 'silent'
@@ -26,7 +29,7 @@ type Told = {
 export function makeLog(level: LogLevel, { journal, terminal = process.stderr.isTTY, onEntry }: Told = {}): Logger {
   const options: LoggerOptions = {
     level,
-    ...(onEntry !== undefined && { hooks: { logMethod: counting(onEntry) } }),
+    hooks: { logMethod: counting(onEntry) },
     base: null,
     timestamp: pino.stdTimeFunctions.isoTime,
     formatters: { level: (label: string) => ({ level: label }) },
@@ -43,13 +46,22 @@ function shownUrl(url: string): string {
 }
 
 /** The event name is the second argument of a log call. */
-function counting(
-  onEntry: NonNullable<Told['onEntry']>,
-): NonNullable<NonNullable<LoggerOptions['hooks']>['logMethod']> {
+function counting(onEntry: Told['onEntry']): NonNullable<NonNullable<LoggerOptions['hooks']>['logMethod']> {
+  const counts = new Map<string, number>()
+  let sinceMs = performance.now()
   return function logMethod(args, method, level) {
-    const [, event] = args as unknown[]
-    onEntry(levels.labels[level] ?? String(level), typeof event === 'string' ? event : '')
-    method.apply(this, args)
+    const [, second] = args as unknown[]
+    const event = typeof second === 'string' ? second : ''
+    onEntry?.(levels.labels[level] ?? String(level), event)
+    if (this.level === 'debug' || !LIMITED_EVENT.test(event)) return method.apply(this, args)
+    if (performance.now() - sinceMs > 60_000) {
+      counts.clear()
+      sinceMs = performance.now()
+    }
+    const count = counts.get(event) ?? 0
+    counts.set(event, count + 1)
+    if (count < ENTRIES_PER_MINUTE_MAX) method.apply(this, args)
+    else if (count === ENTRIES_PER_MINUTE_MAX) method.call(this, { of: event }, 'log.rate_limited')
   }
 }
 

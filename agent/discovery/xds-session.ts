@@ -14,6 +14,8 @@ import { RESOURCE_KINDS, type ResourceKind, TYPE_URLS } from './xds-schema.ts'
 
 /** Per kind. Envoy names every cluster that it knows. */
 const NAMES_MAX = 2_048
+/** Of all names of one kind together, which a stream keeps in memory. */
+const NAMES_LENGTH_MAX = 128 * 1024
 /** Limits client-supplied text in the log. */
 const REASON_LENGTH_MAX = 500
 
@@ -59,7 +61,8 @@ export class XdsSession {
     const kind = only ?? RESOURCE_KINDS.find((one) => TYPE_URLS[one] === request.type_url)
     // Ignore other kinds, such as secrets and runtimes: an empty response would delete those that the client has.
     if (kind === undefined) return
-    this.#node ||= printable(request.node?.id ?? '').slice(0, REASON_LENGTH_MAX)
+    // A slice would keep the whole string in memory.
+    this.#node ||= structuredClone(printable((request.node?.id ?? '').slice(0, REASON_LENGTH_MAX)))
     const watch = this.#watches.get(kind)
     const names = wantedOf(kind, request.resource_names, watch)
     const nonce = request.response_nonce ?? ''
@@ -105,7 +108,14 @@ function wantedOf(kind: ResourceKind, names: readonly string[], watch: Watch | u
   const mayWantAll = WITH_ALL.includes(kind)
   if (mayWantAll && (names.includes(ALL) || (names.length === 0 && (watch === undefined || watch.names === 'all'))))
     return 'all'
-  return [...new Set(names)].sort().slice(0, NAMES_MAX)
+  let length = 0
+  return [...new Set(names)]
+    .sort()
+    .slice(0, NAMES_MAX)
+    .filter((name) => {
+      length += name.length
+      return length <= NAMES_LENGTH_MAX
+    })
 }
 
 function isPart(names: readonly string[], of: readonly string[] | 'all'): boolean {

@@ -124,6 +124,15 @@ describe('a client', () => {
     expect((await next(4)).slice(3)).toEqual(['Cluster 1'])
   })
 
+  it('cannot subscribe to names of unlimited length', async () => {
+    const { say, next } = ads()
+    say(endpoints('web.home.internal'))
+    await next(1)
+    say(endpoints('web.home.internal', 'x'.repeat(200_000)))
+    say(clusters)
+    expect(await next(2)).toEqual(['ClusterLoadAssignment 1', 'Cluster 2'])
+  })
+
   it('is sent more names at once, nothing for fewer, and an empty list for what is gone', async () => {
     const { say, heard, next } = ads()
     say(endpoints('web.home.internal'))
