@@ -12,7 +12,7 @@ import type { HttpAddress } from '../config/values.ts'
 import { reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
-import { sendTo } from '../routing/datagram-flows.ts'
+import { sendTo } from '../udp.ts'
 import { RCODE, readQuery, writeFault, writeReply } from './dns-message.ts'
 import { answer, type Zones } from './dns-zone.ts'
 

@@ -14,7 +14,7 @@ import { NameAddresses } from './name-addresses.ts'
 import { type Held, type Listed, NameListeners } from './name-listeners.ts'
 
 /** Hosts that mean that the application is reachable at 127.0.0.1. One on ::1 is not, and another user could listen there. */
-const OWN_HOSTS = ['127.0.0.1', 'localhost', '0.0.0.0', '::']
+const OWN_HOSTS = ['127.0.0.1', '0.0.0.0', '::']
 
 type Init = {
   db: Database

@@ -9,9 +9,10 @@ import { once } from 'node:events'
 import type { Socket } from 'node:net'
 import { onAbort, withTimeout } from '../abort.ts'
 import type { Log } from '../log.ts'
-import { DatagramFlows, sendTo } from '../routing/datagram-flows.ts'
+import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
 import { splice } from '../routing/splice.ts'
+import { sendTo } from '../udp.ts'
 import { type Destinations, destinationOf, refusalOf } from './destination.ts'
 import {
   NO_AUTHENTICATION,
@@ -32,6 +33,8 @@ import {
 export const HANDSHAKE_MS_MAX = 10_000
 /** Deadline for opening a tunnel, across all instances tried. */
 export const DIAL_MS_MAX = 30_000
+/** At once, per UDP association. Each takes a tunnel or a socket, although the association counts as one connection. */
+const DESTINATIONS_MAX = 8
 
 export type SocksDeps = {
   destinations: Destinations
@@ -116,7 +119,7 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
   const udp = createSocket(local.includes(':') ? 'udp6' : 'udp4')
   const refused = (error: Error, key: string) =>
     deps.log.info({ way: 'socks-udp', to: key, reason: refusalOf(error).text }, 'proxy.refused')
-  using flows = new DatagramFlows(refused)
+  using flows = new DatagramFlows(refused, DESTINATIONS_MAX)
   try {
     await once(udp.bind({ address: local, port: 0, exclusive: true }), 'listening')
     udp.on('error', (error) => deps.log.debug({ reason: error.message }, 'proxy.udp_failed'))

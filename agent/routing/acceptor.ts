@@ -202,7 +202,7 @@ export class Acceptor implements AsyncDisposable {
       audit.append({ event: 'access.refused', network: membership.name, peerId, name, why: decision.missing })
       return { error: 'refused', why: decision.missing }
     }
-    if (flows.isFull) return { error: 'limit', why: 'this node has too many tunnels' }
+    if (flows.isFull('in')) return { error: 'limit', why: 'this node has too many tunnels' }
     const offer = this.#availableOffer(service, carrier)
     return 'error' in offer ? offer : { offer, member, rule: decision.rule.text }
   }

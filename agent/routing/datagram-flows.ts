@@ -4,7 +4,6 @@
  *
  * As on any network, datagrams can be dropped: when the tunnel cannot be opened, or when too many are queued while it opens.
  */
-import type { Socket } from 'node:dgram'
 import { withTimeout } from '../abort.ts'
 import { type AgentError, reasonOf } from '../error.ts'
 import type { DatagramTunnel } from './dialer.ts'
@@ -31,10 +30,12 @@ type Flow = {
 
 export class DatagramFlows implements Disposable {
   readonly #flows = new Map<string, Flow>()
+  readonly #flowsMax: number
   readonly #onRefused: (error: AgentError | Error, key: string) => void
 
   /** `onRefused` receives the error when a flow's tunnel cannot be opened. */
-  constructor(onRefused: (error: Error, key: string) => void) {
+  constructor(onRefused: (error: Error, key: string) => void, flowsMax = FLOWS_MAX) {
+    this.#flowsMax = flowsMax
     this.#onRefused = onRefused
   }
 
@@ -56,7 +57,7 @@ export class DatagramFlows implements Disposable {
   }
 
   #makeRoom(): boolean {
-    if (this.#flows.size < FLOWS_MAX) return true
+    if (this.#flows.size < this.#flowsMax) return true
     const now = performance.now()
     const [key] = this.#flows.entries().find(([, { keptUntilMs }]) => keptUntilMs <= now) ?? []
     if (key !== undefined) this.#close(key)
@@ -108,14 +109,5 @@ export class DatagramFlows implements Disposable {
     clearTimeout(flow.timer)
     flow.end.abort()
     flow.tunnel?.close()
-  }
-}
-
-/** Sends a datagram to a local client. Errors are ignored: the client may have exited. */
-export function sendTo(socket: Socket, bytes: Uint8Array, to: { address: string; port: number }): void {
-  try {
-    socket.send(bytes, to.port, to.address, () => undefined)
-  } catch {
-    // The socket was closed in the meantime.
   }
 }

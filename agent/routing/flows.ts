@@ -5,7 +5,7 @@
 import type { AuditFields } from '../identity/audit.ts'
 import type { Log } from '../log.ts'
 
-/** An idle flow uses about 20 KB. */
+/** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
 const FLOWS_MAX = 4_096
 /** The minimum NAT timeout for UDP mappings (RFC 4787). TCP tunnels need no limit: splice.ts detects dead ends. */
 export const DATAGRAM_IDLE_MS_MAX = 2 * 60_000
@@ -56,6 +56,7 @@ export class Flows implements Disposable {
   readonly #audit: { append(fields: AuditFields): void }
   readonly #log: Pick<Log, 'warn'>
   readonly #flows = new Set<OpenFlow>()
+  readonly #counts = { in: 0, out: 0 }
   /** Flows that receive in bulk or have stalled while doing so, with the time at which each last asked for its share. */
   readonly #busy = new Map<OpenFlow, number>()
   readonly #sums = new Map<string, Sum>()
@@ -75,8 +76,8 @@ export class Flows implements Disposable {
     ]
   }
 
-  get isFull(): boolean {
-    return this.#flows.size >= FLOWS_MAX
+  isFull(direction: Flow['direction']): boolean {
+    return this.#counts[direction] >= FLOWS_MAX
   }
 
   /** Oldest first. */
@@ -95,6 +96,7 @@ export class Flows implements Disposable {
   add(flow: Flow): void {
     const open = { ...flow, openedMs: performance.now() }
     this.#flows.add(open)
+    this.#counts[flow.direction]++
     flow.stream.shareWindow?.(() => this.#shareOf(open))
     flow.stream.once('close', () => this.#closed(open))
     if (flow.stream.destroyed) this.#closed(open)
@@ -140,6 +142,7 @@ export class Flows implements Disposable {
 
   #closed(flow: OpenFlow): void {
     if (!this.#flows.delete(flow)) return
+    this.#counts[flow.direction]--
     this.#busy.delete(flow)
     addTo(this.#ended[flow.direction], flow.stream)
     const { direction, network, service, peerId, node: name, path, rule, stream } = flow

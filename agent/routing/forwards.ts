@@ -9,6 +9,7 @@ import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
+import { sendTo } from '../udp.ts'
 import { DatagramFlows } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
 import { readChecked } from './host-check.ts'
@@ -99,7 +100,7 @@ export class Forward implements AsyncDisposable {
     this.#datagrams = socket
     socket.on('message', (bytes, { address, port: from }) => {
       const open = (signal: AbortSignal) => this.#options.dialer.openDatagrams(this.#target(), signal)
-      this.#flows.send(`${address} ${from}`, bytes, open, (reply) => socket.send(reply, from, address, () => undefined))
+      this.#flows.send(`${address} ${from}`, bytes, open, (reply) => sendTo(socket, reply, { address, port: from }))
     })
     await once(socket.bind(port, host), 'listening')
     socket.on('error', (error) => this.#refused(error))

@@ -185,7 +185,9 @@ export class Offers implements Disposable {
   }
 
   #watch(entry: Settings): Entry {
-    const { offering } = entry
+    // The name has two addresses, and another user could listen on the one that the application leaves free.
+    const offering =
+      entry.offering.host.toLowerCase() === 'localhost' ? { ...entry.offering, host: '127.0.0.1' } : entry.offering
     const { name, host, port, check, detectsHttp } = offering
     const onChange = (state: string, why: string | undefined) => {
       this.#options.log.info({ service: name, state, ...(why !== undefined && { why }) }, 'service.health_changed')
@@ -193,7 +195,7 @@ export class Offers implements Disposable {
     }
     const detection = detectsHttp ? new HttpDetection(offering, (proto) => this.#detected(offering, proto)) : undefined
     const onPass = () => detection?.passed()
-    const watched = { ...entry, detection, health: new HealthCheck({ host, port, check, onChange, onPass }) }
+    const watched = { ...entry, offering, detection, health: new HealthCheck({ host, port, check, onChange, onPass }) }
     this.#offers.set(name, watched)
     return watched
   }

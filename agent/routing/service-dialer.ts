@@ -213,7 +213,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     carrier: Carrier,
     signal: AbortSignal,
   ): Promise<Accepted & { path: string }> {
-    if (this.#options.flows.isFull) throw new AgentError('limit', 'this node has too many tunnels open')
+    if (this.#options.flows.isFull('out')) throw new AgentError('limit', 'this node has too many tunnels open')
     const open = (limited: AbortSignal) => network.openStream(peerId, TUNNEL_PROTOCOL, limited)
     const request = { service, carrier }
     const pooled = this.#pool.take(`${network.name} ${peerId}`, open)

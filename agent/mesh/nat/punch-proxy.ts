@@ -6,6 +6,7 @@ import { createSocket, type RemoteInfo, type Socket } from 'node:dgram'
 import { once } from 'node:events'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Place } from '../../../protocols/reflect/reflect.ts'
+import { sendTo } from '../../udp.ts'
 
 const LOOPBACK = '127.0.0.1'
 /** One QUIC window on a fast link; the system may grant less. */
@@ -58,7 +59,7 @@ export class PunchProxy implements AsyncDisposable {
 }
 
 function send(socket: Socket, bytes: Uint8Array, { address, port }: Place): void {
-  if (socket.getSendQueueSize() < WAITING_BYTES_MAX) socket.send(bytes, port, address, () => undefined)
+  if (socket.getSendQueueSize() < WAITING_BYTES_MAX) sendTo(socket, bytes, { address, port })
 }
 
 function enlarge(socket: Socket): void {

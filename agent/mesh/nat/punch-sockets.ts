@@ -6,6 +6,7 @@ import type { RemoteInfo, Socket } from 'node:dgram'
 import { setTimeout as delay } from 'node:timers/promises'
 import { PUNCH_PORT_MIN, PUNCH_PROBES_MAX, PUNCH_SOCKETS_MAX, PUNCH_TAG_BYTES } from '../../../protocols/punch/punch.ts'
 import type { Place } from '../../../protocols/reflect/reflect.ts'
+import { sendTo } from '../../udp.ts'
 import { openSocket } from './stun-client.ts'
 
 /** One may be lost. */
@@ -21,7 +22,10 @@ const PORT_MAX = 65_535
 
 /** Sends the tag a few times, best effort. Resolves once it is sent, since closing the socket earlier would drop it. */
 export async function sendTag(socket: Socket, tag: Uint8Array, { address, port }: Place): Promise<void> {
-  const sent = Array.from({ length: TAGS }, () => new Promise((resolve) => socket.send(tag, port, address, resolve)))
+  const sent = Array.from(
+    { length: TAGS },
+    () => new Promise<void>((resolve) => sendTo(socket, tag, { address, port }, resolve)),
+  )
   await Promise.all(sent)
 }
 
@@ -48,7 +52,7 @@ export async function probe(
     const ports = randomPorts(PUNCH_PROBES_MAX)
     for (let at = 0; at < ports.length && place === undefined; at += PROBES_BURST) {
       signal.throwIfAborted()
-      for (const port of ports.slice(at, at + PROBES_BURST)) socket.send(tags.own, port, address, () => undefined)
+      for (const port of ports.slice(at, at + PROBES_BURST)) sendTo(socket, tags.own, { address, port })
       await delay(PROBES_EVERY_MS)
     }
     return await Promise.race([met.promise, delay(ANSWER_MS_MAX, undefined, { signal })])
@@ -77,8 +81,7 @@ export class ManySockets implements AsyncDisposable {
     }
     void this.met.then((socket) => this.#sockets.delete(socket))
     const knock = () => {
-      for (const socket of sockets)
-        if (this.#sockets.has(socket)) socket.send(tags.own, place.port, place.address, () => undefined)
+      for (const socket of sockets) if (this.#sockets.has(socket)) sendTo(socket, tags.own, place)
     }
     knock()
     this.#timer = setInterval(knock, AGAIN_MS).unref()

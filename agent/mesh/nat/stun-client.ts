@@ -24,6 +24,7 @@ import {
 import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { sendTo } from '../../udp.ts'
 import { isPublicHost } from '../addresses.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
@@ -217,7 +218,7 @@ async function ask(socket: Socket, question: Question, outer: AbortSignal): Prom
   socket.on('message', onMessage)
   try {
     while (!signal.aborted) {
-      socket.send(bytes, place.port, place.address, () => undefined)
+      sendTo(socket, bytes, place)
       await delay(AGAIN_MS, undefined, { signal })
     }
   } catch {

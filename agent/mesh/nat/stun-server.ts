@@ -28,6 +28,7 @@ import {
 } from '../../../protocols/reflect/reflect.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { sendTo } from '../../udp.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
 
@@ -153,7 +154,7 @@ export class StunServer implements AsyncDisposable {
     if (answer === undefined || !this.#hasRoom(from.address)) return
     key.left--
     // The client retries if sending fails.
-    socket.send(answer, from.port, from.address, () => undefined)
+    sendTo(socket, answer, from)
   }
 
   #hasRoom(address: string): boolean {

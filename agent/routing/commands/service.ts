@@ -56,7 +56,7 @@ function addAdd(line: CommandLine, parent: Parent): void {
       usage: 'add <name> <endpoint>',
       summary: 'make an application available to the other members',
       details:
-        'The endpoint is [HOST:]PORT; the host defaults to this machine. The agent sends it an HTTP request to see whether it is a web app, unless you pass --proto or --check none. It is checked every few seconds and gets no connections while the check fails. Adding a name again replaces its settings.',
+        'The endpoint is [HOST:]PORT; the host defaults to 127.0.0.1, which is also what localhost means. For an application that listens only on IPv6, write [::1]:PORT. The agent sends it an HTTP request to see whether it is a web app, unless you pass --proto or --check none. It is checked every few seconds and gets no connections while the check fails. Adding a name again replaces its settings.',
       examples: [
         ['service add web 8080', 'a web app, at http://web.NETWORK.internal/ on every member'],
         ['service add web 8080 --proto http --check http:/health', 'with an HTTP health check'],

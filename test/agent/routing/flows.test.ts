@@ -109,8 +109,8 @@ describe('open tunnels', () => {
 
   it('are so many at most', () => {
     for (let nth = 0; nth < 4_096; nth++) flows.add(flow(new FakeStream()))
-    expect(flows.isFull).toBe(true)
+    expect([flows.isFull('in'), flows.isFull('out')]).toEqual([true, false])
     expect(flows.cut(({ service }) => service === 'web', 'enough')).toBe(4_096)
-    expect(flows.isFull).toBe(false)
+    expect(flows.isFull('in')).toBe(false)
   })
 })
