@@ -7,6 +7,8 @@ const KEEP_ALIVE_MS = 15_000
 /** An end that ignores probes for half a minute is gone. */
 const PROBE_EVERY_MS = 5_000
 const PROBES_MAX = 6
+/** An end that has stopped sending has usually closed altogether, which only a probe reveals once its kernel forgets it after a minute. */
+const HALF_CLOSED_MS = 2_000
 const NOTHING = new Uint8Array(0)
 
 /**
@@ -50,6 +52,7 @@ export function splice(
 export function keepAlive(socket: Socket): void {
   if (socket.destroyed) return
   socket.setKeepAlive(true, KEEP_ALIVE_MS, PROBE_EVERY_MS, PROBES_MAX)
+  socket.once('end', () => socket.setKeepAlive(true, HALF_CLOSED_MS, PROBE_EVERY_MS, PROBES_MAX))
   // Node does not watch a socket that it is not reading. An empty write sends nothing, but reports a failed probe.
   const timer = setInterval(() => {
     const isUnwatched = socket.readableEnded || socket.isPaused()
