@@ -117,11 +117,17 @@ export function edited(
 ): { text: string; remaining: Access[] } {
   const fault = selectorFault(from) ?? verbMistake(verb)
   if (fault !== undefined) throw new AgentError('usage', fault)
+  const { grants, mistakes } = grantsIn(text)
+  // A denial must restrict every grant that it overlaps, which takes understanding them all.
+  if (mistakes.length > 0)
+    throw new AgentError('usage', `the current policy has a rule that this agent does not know: ${mistakes[0]}`, {
+      next: 'Upgrade this machine, or run `agent policy show > policy.toml`, remove the rule, and run `agent policy set policy.toml`.',
+    })
   const wanted = { from, to: '*', verb }
   const opposite = effect === 'allow' ? 'deny' : 'allow'
   // Allowing everyone does not lift the denial of one member.
   const isReplaced = (one: Access) => isPartOf(one, wanted) && (effect === 'deny' || one.from === from)
-  const rules: Rule[] = rulesOf(validGrants(text, 'the current policy'))
+  const rules: Rule[] = rulesOf(grants)
     .map((rule) => ({ ...rule, [opposite]: rule[opposite].filter((one) => !isReplaced({ ...rule, verb: one })) }))
     .filter(({ allow, deny }) => allow.length + deny.length > 0)
   const entries = (field: Effect) => rules.flatMap((rule) => rule[field].map((one) => ({ ...rule, verb: one })))
