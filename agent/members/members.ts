@@ -58,7 +58,8 @@ import type {
 import type { Joining } from './joining.ts'
 import type { PolicyHistory } from './policy-history.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
-import { iso, type Known, MembershipViews } from './views.ts'
+import { iso } from './times.ts'
+import { type Known, MembershipViews } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
 const HAND_OVER_MS_MAX = 5_000

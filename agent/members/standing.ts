@@ -4,6 +4,7 @@ import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
+import { iso } from './times.ts'
 
 /** `why` and `next` are shown to the user. */
 export type Lapse = { readonly fault: Fault; readonly why: string; readonly next: string }
@@ -17,7 +18,9 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
   const again = `To rejoin, run \`agent invite --name ${self.name}\` on a machine that may invite, then \`agent join TOKEN\` here.`
   if (revocation === undefined) return { ...refusal, next: again }
   const { key, issued, reason } = revocation.statement
-  const when = `revoked on ${new Date(issued).toISOString().slice(0, 16).replace('T', ' at ')} UTC`
+  const when = `revoked on ${iso(issued)
+    .replace(/:[^:]+$/, '')
+    .replace('T', ' at ')} UTC`
   const because = reason === undefined ? '' : ` ("${reason}")`
   if (!sameBytes(key, self.key)) {
     const issuer = names.nameOf(id, key) ?? peerIdOf(key)

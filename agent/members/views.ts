@@ -18,6 +18,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { ShareMode } from '../nix/api.ts'
 import type { InvitationView, MemberView, NetworkDetail, OwnMembership, Right, SignerView } from './api.ts'
 import { lapseOf } from './standing.ts'
+import { iso } from './times.ts'
 
 /** Peer ids listed in the error about an ambiguous name. */
 const NAMED_MAX = 5
@@ -222,9 +223,4 @@ const STANDING = ['not-yet-valid', 'expired', 'revoked', 'issuer-revoked'] as co
 
 function isStanding(fault: string | undefined): fault is (typeof STANDING)[number] {
   return STANDING.some((one) => one === fault)
-}
-
-/** Times beyond the range of Date are clamped to its maximum. */
-export function iso(ms: number): string {
-  return new Date(Math.min(ms, 8.64e15)).toISOString()
 }

@@ -48,6 +48,15 @@ describe('warnings of closed networks', () => {
     ])
   })
 
+  it('report a revocation that is dated beyond the range of Date', () => {
+    const founder = makeFounder()
+    const guest = makeHome()
+    const net = letIn(founder, guest)
+    founder.clock.at = 9e15
+    net.takeRevocation(founder.issuer.revoke(founder.net, { key: guest.key.publicKey, scope: 'member' }).bytes)
+    expect(networkWarnings({ ...well, memberships: [net] })).toMatchObject([{ code: 'membership.revoked' }])
+  })
+
   it('count hours when there are few', () => {
     const { net } = makeFounder()
     const left = (ms: number) => networkWarnings({ ...well, memberships: [net], now: NOW + 90 * DAY - ms })[0]?.message
