@@ -2,7 +2,6 @@
  * The nodes that are online: an in-memory view of the presence records, without those that expired or were withdrawn.
  * In a closed network it also provides the addresses that nodes advertise.
  */
-import { multiaddr } from '@multiformats/multiaddr'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import {
   addressesIn,
@@ -13,7 +12,7 @@ import {
   relaysIn,
 } from '../../protocols/records/presence.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
-import { peerIdIn } from '../mesh/addresses.ts'
+import { dialable } from '../mesh/addresses.ts'
 import type { Change, Records } from './records.ts'
 
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
@@ -89,7 +88,7 @@ export class Nodes implements Names, Disposable {
     const before = this.#nodes.get(peerId)
     const body = record && !record.deleted ? presenceBody.safeParse(record.body) : undefined
     if (record && body?.success) {
-      const addresses = usableAddresses(body.data, peerId)
+      const addresses = dialable(addressesIn(body.data), peerId).map(String)
       const relays = relaysIn(body.data).map(peerIdOf)
       const { name: said, ...rest } = body.data
       const called = said !== undefined && !looksLikeId(said) && { name: said }
@@ -100,16 +99,4 @@ export class Nodes implements Names, Disposable {
     if (this.#nodes.get(peerId)?.name === before?.name) return
     for (const listener of this.#renamed) listener(publisher)
   }
-}
-
-/** The advertised addresses that are dialable and lead to this peer. */
-function usableAddresses(body: PresenceBody, peerId: string): string[] {
-  return addressesIn(body).filter((text) => {
-    try {
-      const named = peerIdIn(multiaddr(text))
-      return named === undefined || named === peerId
-    } catch {
-      return false
-    }
-  })
 }

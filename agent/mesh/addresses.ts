@@ -1,8 +1,8 @@
 /**
  * Which addresses this node announces, which of a peer's addresses it keeps, and in what order it dials them.
  *
- * A node announces loopback only if it has no other address; otherwise two agents on one machine use the machine's own address. Only such a node keeps a
- * peer's loopback address, so that a stranger cannot point us at services on our own machine.
+ * A node announces loopback only if it has no other address; otherwise two agents on one machine use the machine's own address.
+ * Every multiaddr that comes from a peer passes through `dialable`, and through `fromStranger` unless it is in a member's record or a token.
  */
 import { BlockList, isIP } from 'node:net'
 import { networkInterfaces } from 'node:os'
@@ -17,6 +17,13 @@ const CODE_TCP = 6
 const CODE_IP6 = 41
 const CODE_UDP = 273
 const CODE_P2P = 421
+
+/** Two transports on sixteen IP addresses. At 25 bytes each, they keep a full DHT response under its limit (limits/stream-input.ts). */
+export const PEER_ADDRESSES_MAX = 32
+const PORT_MAX = 65_535
+/** A host, a TCP or QUIC port, and optionally a peer id. */
+const DIALABLE =
+  /^\/(?:ip4\/[\d.]{7,15}|ip6\/[\da-fA-F:.]{2,45}|dns[46]?\/\w[\w.-]{0,252})\/(?:tcp\/([1-9]\d{0,4})|udp\/([1-9]\d{0,4})\/quic-v1)(?:\/p2p\/(\w{1,64}))?$/
 
 /** How long the list of local subnets is cached for sorting. */
 const INTERFACES_MS_MAX = 10_000
@@ -41,6 +48,41 @@ const nonUnicast = blocks(
   ['::', 128, 'ipv6'],
   ['ff00::', 8, 'ipv6'],
 )
+
+/** No peer listens on these. Dialling an unspecified address would reach our own loopback. */
+const undialable = blocks(
+  ['0.0.0.0', 8, 'ipv4'],
+  ['224.0.0.0', 4, 'ipv4'],
+  ['255.255.255.255', 32, 'ipv4'],
+  [DNS_LINK_ADDRESS, 32, 'ipv4'],
+  ['::', 128, 'ipv6'],
+  ['fe80::', 10, 'ipv6'],
+  ['ff00::', 8, 'ipv6'],
+)
+
+type Claimed = readonly (Multiaddr | Uint8Array | string)[]
+
+/** The allow-list: those of a peer's first addresses that are direct, name no other peer, and are valid both as text and as bytes. */
+export function dialable(addresses: Claimed, peerId: string): Multiaddr[] {
+  return addresses.slice(0, PEER_ADDRESSES_MAX).flatMap((claimed) => {
+    try {
+      const text = String(claimed instanceof Uint8Array ? multiaddr(claimed) : claimed)
+      const [isMatch, tcp, udp, named = peerId] = DIALABLE.exec(text) ?? []
+      if (!isMatch || Number(tcp ?? udp) > PORT_MAX || named !== peerId) return []
+      const address = multiaddr(multiaddr(text).bytes)
+      return isIn(undialable, address) ? [] : [address]
+    } catch {
+      return []
+    }
+  })
+}
+
+/** A stranger must not point us at loopback, unless that is all we have ourselves, nor at a DNS name, which could resolve to it. */
+export function fromStranger(addresses: Claimed, peerId: string, own: () => Multiaddr[]): Multiaddr[] {
+  const numeric = dialable(addresses, peerId).filter((address) => hostIn(address) !== undefined)
+  const remote = numeric.filter((address) => !isLoopback(address))
+  return remote.length === numeric.length || own().every(isLoopback) ? numeric : remote
+}
 
 /** The listen addresses to announce. */
 export function announced(addresses: Multiaddr[]): Multiaddr[] {

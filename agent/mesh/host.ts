@@ -16,7 +16,7 @@ import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { NodeKey } from '../identity/node-key.ts'
 import type { Log } from '../log.ts'
-import { hostIn, parseAddress } from './addresses.ts'
+import { fromStranger, hostIn, parseAddress } from './addresses.ts'
 import { Admission } from './admission/duplicates.ts'
 import type { Gate } from './admission/gate.ts'
 import { Newcomers } from './admission/newcomers.ts'
@@ -416,8 +416,9 @@ export class Host implements Streams, AsyncDisposable {
   }
 
   #reportFound(found: Found): void {
-    if (found.peerId === this.peerId || found.addresses.length === 0) return
-    for (const listener of this.#onFound) listener(found)
+    const addresses = fromStranger(found.addresses, found.peerId, () => this.#node.getMultiaddrs())
+    if (found.peerId === this.peerId || addresses.length === 0) return
+    for (const listener of this.#onFound) listener({ ...found, addresses })
   }
 
   async #connect(peer: PeerId, signal: AbortSignal): Promise<Connection> {

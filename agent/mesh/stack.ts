@@ -16,8 +16,8 @@ import {
   type Ed25519PrivateKey,
   type Libp2p,
   NotFoundError,
+  type Peer,
   type PeerId,
-  type PeerInfo,
   type PeerStore,
 } from '@libp2p/interface'
 import { type KadDHT, kadDHT, MessageType, type QueryEvent } from '@libp2p/kad-dht'
@@ -25,14 +25,16 @@ import { type Ping, ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import type { Multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p, type Libp2pOptions } from 'libp2p'
-import { announced, byReach, isLoopback } from './addresses.ts'
+import { base58btc } from 'multiformats/bases/base58'
+import { announced, byReach, fromStranger, PEER_ADDRESSES_MAX } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
 import { makeGossip } from './gossip.ts'
 import { withFrameLimit } from './limits/frame-size.ts'
-import { ADDRESS_BYTES_MAX, ADDRESSES_MAX } from './limits/protobuf.ts'
+import { ADDRESSES_MAX } from './limits/protobuf.ts'
 import { inputGuards, KAD_PROTOCOL } from './limits/stream-input.ts'
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { BoundedDatastore } from './peering/datastore.ts'
+import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
 import { eager } from './transports/eager-noise.ts'
 import { endable } from './transports/last-words.ts'
@@ -67,6 +69,8 @@ const ASKED_MAX = 3
  * learns from every connection and query.
  */
 const KAD_REFRESH_MS = 60 * 60_000
+/** Per response: twice what a lookup wants. They are drawn at random, so that neither the first nor the last to announce can hide the rest. */
+const PROVIDERS_LISTED_MAX = 40
 
 export type Services = {
   identify: Identify
@@ -127,7 +131,6 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     connectionGater: {
       ...options.gater,
       denyDialMultiaddr: () => false,
-      filterMultiaddrForPeer: (peer, address) => keepsAddress(node, peer, address),
     },
     connectionManager: {
       maxConnections: UNLIMITED,
@@ -156,6 +159,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
   })) as unknown as Libp2p<Services>
   // `node.use` does not work: libp2p appends the handler to the registered list for every inbound stream.
   componentsOf(node).registrar.getMiddleware = inputGuards
+  guardPeerStore(node)
   return node
 }
 
@@ -206,15 +210,11 @@ export async function dialBeside(node: Libp2p<Services>, address: Multiaddr, sig
 export async function askPeers(node: Libp2p<Services>, signal: AbortSignal): Promise<void> {
   const { dht } = node.services
   if (dht === undefined) return
-  const asked = node
-    .getPeers()
-    .map((peer) => ({ peer, rank: Math.random() }))
-    .sort((a, b) => a.rank - b.rank)
-    .slice(0, ASKED_MAX)
-  const { network } = dht as unknown as { network: KadNetwork }
+  const asked = sample(node.getPeers(), ASKED_MAX)
+  const { network } = dht as unknown as KadParts
   const path = { index: 0, queued: 0, running: 0, total: 0 }
   await Promise.all(
-    asked.map(async ({ peer }, index) => {
+    asked.map(async (peer, index) => {
       const key = index === 0 ? node.peerId.toMultihash().bytes : randomBytes(32)
       for await (const _ of network.sendRequest(peer, { type: MessageType.FIND_NODE, key }, { signal, path })) {
         // An error is an event, too, and a peer that does not answer tells us nothing.
@@ -239,7 +239,7 @@ function makeDht(components: DhtComponents): KadDHT {
     protocol: KAD_PROTOCOL,
     // The default waits for a public address, and drops private ones.
     clientMode: false,
-    peerInfoMapper: withinLimits,
+    peerInfoMapper: ({ id, multiaddrs }) => ({ id, multiaddrs: multiaddrs.slice(0, PEER_ADDRESSES_MAX) }),
     // The default makes a lone node's query hang for 180 s.
     allowQueryWithZeroPeers: true,
     querySelfInterval: KAD_SELF_QUERY_MS,
@@ -247,9 +247,39 @@ function makeDht(components: DhtComponents): KadDHT {
     // Alpha 10 asks half of a small network at once; 3 is what Kademlia was designed with.
     alpha: 3,
   })(connectedOnly(components))
-  ;(dht as unknown as { routingTableRefresh: { refreshInterval: number } }).routingTableRefresh.refreshInterval =
-    KAD_REFRESH_MS
+  const parts = dht as unknown as KadParts
+  parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
+  filterResponses(parts, () => components.addressManager.getAddresses())
+  limitProviders(parts)
   return dht
+}
+
+/** A lookup resolves and dials the addresses in a response directly, bypassing the peer store. */
+function filterResponses({ network }: KadParts, own: () => Multiaddr[]): void {
+  const exchange = network._writeReadMessage.bind(network)
+  network._writeReadMessage = async (...request) => {
+    const response = await exchange(...request)
+    for (const peer of [...response.closer, ...response.providers])
+      peer.multiaddrs = fromStranger(peer.multiaddrs, base58btc.baseEncode(peer.id), own).map(({ bytes }) => bytes)
+    return response
+  }
+}
+
+/** The library lists every provider of a key, and fails the request if it cannot look up one of them. It omits those without addresses. */
+function limitProviders({ providers, rpc }: KadParts): void {
+  const all = providers.getProviders.bind(providers)
+  providers.getProviders = async (...query) => sample(await all(...query), PROVIDERS_LISTED_MAX)
+  const handler = rpc.handlers.GET_PROVIDERS
+  const { peerStore } = handler
+  handler.peerStore = { get: (id) => peerStore.get(id).catch(() => ({ id, addresses: [] })) }
+}
+
+function sample(peers: PeerId[], count: number): PeerId[] {
+  return peers
+    .map((peer) => ({ peer, rank: Math.random() }))
+    .sort((a, b) => a.rank - b.rank)
+    .slice(0, count)
+    .map(({ peer }) => peer)
 }
 
 /**
@@ -264,14 +294,6 @@ function connectedOnly(components: DhtComponents): DhtComponents {
     },
   }
   return withThese(components, { ping: quietPing, peerStore: participantsOf(components.peerStore) })
-}
-
-/** A peer can accumulate addresses in our peer store. Passing them all on would make others reject our responses. */
-function withinLimits({ id, multiaddrs }: PeerInfo): PeerInfo {
-  return {
-    id,
-    multiaddrs: multiaddrs.filter(({ bytes }) => bytes.byteLength <= ADDRESS_BYTES_MAX).slice(0, ADDRESSES_MAX),
-  }
 }
 
 /** The same object with some members overridden. */
@@ -298,18 +320,7 @@ function participantsOf(peerStore: PeerStore): PeerStore {
     await get(id, options)
     return await peerStore.getInfo(id, options)
   }
-  const views: Record<string, unknown> = { get, getInfo }
-  return new Proxy(peerStore, {
-    get: (target, name) => {
-      const own: unknown = views[String(name)] ?? Reflect.get(target, name)
-      return typeof own === 'function' ? own.bind(target) : own
-    },
-  })
-}
-
-/** A stranger must not point us at services on our own machine, unless loopback is all that we have ourselves. */
-function keepsAddress(node: Libp2p<Services>, peer: PeerId, address: Multiaddr): boolean {
-  return !isLoopback(address) || peer.equals(node.peerId) || node.getMultiaddrs().every(isLoopback)
+  return withThese(peerStore, { get, getInfo })
 }
 
 /** The peer store's own entry, and those of connected peers. */
@@ -317,8 +328,18 @@ function keysInUse(node: Libp2p<Services>): ReadonlySet<string> {
   return new Set([node.peerId, ...node.getPeers()].map((peer) => `/peers/${peer.toCID().toString()}`))
 }
 
-/** kad-dht's messages, public in its class (16.x). */
+/** kad-dht's parts, which its interface does not show (16.x). */
+type KadParts = {
+  network: KadNetwork
+  routingTableRefresh: { refreshInterval: number }
+  providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
+  rpc: { handlers: { GET_PROVIDERS: { peerStore: { get(id: PeerId): Promise<Pick<Peer, 'id' | 'addresses'>> } } } }
+}
+
+type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
+
 type KadNetwork = {
+  _writeReadMessage(...request: unknown[]): Promise<{ closer: KadPeer[]; providers: KadPeer[] }>
   sendRequest(
     to: PeerId,
     message: { type: MessageType; key: Uint8Array },

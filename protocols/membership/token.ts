@@ -17,7 +17,7 @@ export const TOKEN_ID_BYTES = 8
 export const TOKEN_SECRET_BYTES = 16
 const TOKEN_ADDRESSES_MAX = 8
 /** A DNS name of full length, and a port. */
-const TOKEN_ADDRESS_BYTES_MAX = 272
+export const TOKEN_ADDRESS_BYTES_MAX = 272
 /** Eight of the longest addresses; it still fits a terminal and a QR code is out of the question then. */
 export const TOKEN_LENGTH_MAX = 4_096
 

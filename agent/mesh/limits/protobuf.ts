@@ -22,7 +22,7 @@ export const ID: Field = { bytesMax: 256 }
 export const PUBLIC_KEY: Field = { bytesMax: 2_048 }
 
 /** The longest DNS name with a port, a relay and a peer id takes 346 bytes. */
-export const ADDRESS_BYTES_MAX = 384
+const ADDRESS_BYTES_MAX = 384
 /** Per peer: about as many as fit in an identify message. */
 export const ADDRESSES_MAX = 256
 export const ADDRESS: Field = { bytesMax: ADDRESS_BYTES_MAX, countMax: ADDRESSES_MAX }

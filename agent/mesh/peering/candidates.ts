@@ -65,7 +65,8 @@ export class Candidates {
       return
     }
     const hasMoved = source === 'network' && addresses.some((one) => !known.addresses.some((old) => old.equals(one)))
-    known.addresses = merge(addresses, known.addresses)
+    // Anyone can make claims in the DHT, so they never displace known addresses.
+    known.addresses = source === 'dht' ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
     known.heardMs = nowMs
     if (ORDER.indexOf(source) <= ORDER.indexOf(known.source)) known.source = source
     if (source === 'lan' || hasMoved) {

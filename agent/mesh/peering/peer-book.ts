@@ -3,6 +3,7 @@
  * are never displaced by strangers; the rest rank by recency.
  */
 import { type Database, migrate } from '../../state/database.ts'
+import { dialable, hostIn } from '../addresses.ts'
 
 /** Some 300 bytes each; after a few dozen that do not answer, older ones are no better. */
 const PEERS_MAX = 1_000
@@ -55,7 +56,10 @@ export class PeerBook {
       .all(limit) as Row[]
     return rows.map((row) => ({
       peerId: row.peer_id,
-      addresses: JSON.parse(row.addresses) as string[],
+      // Older agents stored whatever a peer announced.
+      addresses: dialable(JSON.parse(row.addresses) as string[], row.peer_id)
+        .filter((address) => hostIn(address) !== undefined)
+        .map(String),
       connectedMs: row.connected_ms,
       isMember: row.is_member === 1,
     }))

@@ -13,7 +13,7 @@ import { RELAY_GUEST_PROTOCOL } from '../../../protocols/relay/exchange.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
-import { withPeer } from '../addresses.ts'
+import { dialable, withPeer } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { refusalIn } from '../admission/refusals.ts'
 import type { Host } from '../host.ts'
@@ -68,7 +68,7 @@ export class Guests implements AsyncDisposable {
     const over = new AbortController()
     const limited = AbortSignal.any([signal, over.signal])
     const ways = pass === undefined ? [] : addresses.filter(isRelayed)
-    const direct = addresses.filter((one) => !isRelayed(one)).map((address) => withPeer(address, issuer))
+    const direct = dialable(addresses, issuer).map((address) => withPeer(address, issuer))
     const dialled = this.#options.host.dial(direct, limited)
     const isDirect = dialled.then(
       () => true,
@@ -120,7 +120,7 @@ export class Guests implements AsyncDisposable {
     if (relay === undefined) throw new AgentError('usage', `${way.toString()} does not name a relay`)
     gate.passes.set(relay, pass)
     try {
-      if (gate.admitted(relay) === undefined) await host.dial([way.decapsulate(CIRCUIT)], signal)
+      if (gate.admitted(relay) === undefined) await host.dial(dialable([way.decapsulate(CIRCUIT)], relay), signal)
       if (gate.admitted(relay)?.guest === undefined) await gate.refresh(relay, signal)
     } catch (cause) {
       // A relay's refusal must not look like the issuer's.

@@ -197,7 +197,16 @@ describe('addresses', () => {
     const told: unknown[] = []
     const stop = nodes.onAddresses((peerId, addresses) => void told.push([peerId, addresses]))
     say(
-      [here, 'nonsense', '/unknown/x', 7, `${there}/p2p/${ephemeralNodeKey().peerId}`, `${there}/p2p/${alice.peerId}`],
+      [
+        here,
+        'nonsense',
+        '/unknown/x',
+        `${here}/certhash/!!`,
+        `${here}/dns4/${'a'.repeat(450)}`,
+        7,
+        `${there}/p2p/${ephemeralNodeKey().peerId}`,
+        `${there}/p2p/${alice.peerId}`,
+      ],
       1,
     )
     const usable = [here, `${there}/p2p/${alice.peerId}`]

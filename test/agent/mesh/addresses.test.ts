@@ -1,9 +1,52 @@
 /** Which addresses are told, kept and dialled first. */
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, test } from 'vitest'
-import { announced, byReach, isLoopback, parseAddress, peerIdIn, rangeOf } from '../../../agent/mesh/addresses.ts'
+import {
+  announced,
+  byReach,
+  dialable,
+  fromStranger,
+  isLoopback,
+  parseAddress,
+  peerIdIn,
+  rangeOf,
+} from '../../../agent/mesh/addresses.ts'
 
 const PEER = '12D3KooWQws5HgsbpXoUPGzrg2PvDqYSyxuUorGy9kGdQTZboGus'
+
+describe('addresses from peers', () => {
+  const remote = ['/ip4/10.0.0.1/tcp/65535', '/ip4/198.19.0.1/tcp/1', `/ip6/2001:db8::1/udp/1/quic-v1/p2p/${PEER}`]
+  const names = ['/dns4/localhost/tcp/1', '/dns/Node-1.example./tcp/1']
+  const local = ['/ip4/127.0.0.2/tcp/1', '/ip6/::1/tcp/1']
+
+  test.each([
+    '',
+    '/unix/%2Frun%2Fx',
+    '/dnsaddr/a.example',
+    '/dns4/a/bogus/tcp/80',
+    `/dns4/${'a'.repeat(254)}/tcp/1`,
+    '/ip4/0.0.0.0/tcp/1',
+    '/ip6/0:0::0/tcp/1',
+    '/ip6/::ffff:0:0/tcp/1',
+    '/ip4/224.0.0.251/udp/5353/quic-v1',
+    '/ip4/10.0.0.256/tcp/1',
+    '/ip4/10.0.0.1/udp/0/quic-v1',
+    '/ip4/10.0.0.1/tcp/65536',
+    '/ip4/10.0.0.1/tcp/1/certhash/!!',
+    '/ip4/10.0.0.1/tcp/1/dns4/a',
+    '/ip4/10.0.0.1/tcp/1/p2p/12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS',
+    `/ip4/10.0.0.1/tcp/1/p2p/${PEER}/p2p-circuit`,
+  ])('%s is dropped, and the others are kept', (odd) => {
+    const good = [...remote, ...names, ...local]
+    expect(dialable([odd, ...good], PEER).map(String)).toEqual(good)
+  })
+
+  test('a stranger supplies no names, and loopback only to a node that has nothing else', () => {
+    const kept = (claimed: string[], own: string[]) => fromStranger(claimed, PEER, () => own.map(multiaddr)).map(String)
+    expect(kept([...remote, ...names, ...local, '/ip6/::ffff:7f00:1/tcp/1'], remote)).toEqual(remote)
+    expect(kept([...names, ...local], local)).toEqual(local)
+  })
+})
 
 describe('addresses', () => {
   test('loopback and link-local addresses are told only where there is nothing else', () => {

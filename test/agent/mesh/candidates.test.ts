@@ -20,6 +20,14 @@ describe('Candidates', () => {
     expect(ids(larger.due(2_000, false, nobody))).toEqual(['a'])
   })
 
+  test('claims in the DHT do not displace remembered addresses', () => {
+    const candidates = new Candidates('a', half)
+    const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
+    candidates.hear('b', at, 'book', 0)
+    candidates.hear('b', claimed, 'dht', 0)
+    expect(candidates.due(0, false, nobody)[0]?.addresses[0]).toBe(at[0])
+  })
+
   test('the LAN goes before remembered peers, and those before the DHT; who failed less goes first', () => {
     const candidates = new Candidates('a', half)
     candidates.hear('dht', at, 'dht', 0)

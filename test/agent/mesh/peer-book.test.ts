@@ -17,6 +17,12 @@ describe('PeerBook', () => {
     expect(new PeerBook(db).recent(1)).toHaveLength(1)
   })
 
+  test('skips the unusable addresses that an older agent stored', () => {
+    const book = new PeerBook(memoryDatabase())
+    book.remember('a', ['/dns4/a/bogus/tcp/80', '/dns4/localhost/tcp/1', '/ip4/192.0.2.1/tcp/1'], true, 1)
+    expect(book.recent(1)[0]?.addresses).toEqual(['/ip4/192.0.2.1/tcp/1'])
+  })
+
   test('does not write again for a peer that comes and goes', () => {
     const book = new PeerBook(memoryDatabase())
     book.remember('a', ['/ip4/192.0.2.1/tcp/1'], false, 1_000)

@@ -1,13 +1,18 @@
 /** Who has what, asked of a DHT of a few real nodes. */
+import { multiaddr } from '@multiformats/multiaddr'
+import { base58btc } from 'multiformats/bases/base58'
 import { CID } from 'multiformats/cid'
 import * as raw from 'multiformats/codecs/raw'
 import { sha256 } from 'multiformats/hashes/sha2'
 import { describe, expect, onTestFinished, test } from 'vitest'
+import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { PEER_ADDRESSES_MAX } from '../../../agent/mesh/addresses.ts'
+import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import { Providers } from '../../../agent/mesh/peering/providers.ts'
-import { Frames } from '../../../protocols/frame.ts'
+import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
-import { join, type Node, quiet, startNode, until } from './nodes.ts'
+import { join, type Node, quiet, startHost, startNode, until } from './nodes.ts'
 
 async function cidOf(text: string): Promise<string> {
   return CID.createV1(raw.code, await sha256.digest(new TextEncoder().encode(text))).toString()
@@ -35,7 +40,73 @@ async function ask(from: MemberHost, to: MemberHost, message: Uint8Array): Promi
   return hexOf(answer ?? new Uint8Array())
 }
 
+/** A length-delimited protobuf field. */
+function field(number: number, ...parts: Uint8Array[]): Uint8Array {
+  return Buffer.concat([Buffer.of(8 * number + 2), encodeFrame(Buffer.concat(parts)).subarray()])
+}
+
+function peerField(number: number, peerId: string, addresses: string[]): Uint8Array {
+  return field(
+    number,
+    field(1, base58btc.baseDecode(peerId)),
+    ...addresses.map((one) => field(2, multiaddr(one).bytes)),
+  )
+}
+
 describe('The DHT', () => {
+  test('neither uses nor stores the forbidden addresses in a response', async () => {
+    const [host, liar] = await Promise.all([startHost(), startHost({ open: false })])
+    const { peerId } = ephemeralNodeKey()
+    const good = '/ip4/127.0.0.1/tcp/1'
+    const closer = peerField(8, peerId, ['/unix/%2Fx', '/ip4/0.0.0.0/tcp/1', '/dns4/localhost/tcp/1', good])
+    const signal = AbortSignal.timeout(20_000)
+    await liar.handle(
+      KAD_PROTOCOL,
+      async (stream) => {
+        const frames = new Frames(stream)
+        await frames.read(signal)
+        await frames.write(Buffer.concat([Buffer.of(8, 4), closer]), signal)
+        await frames.close()
+      },
+      { maxInboundStreams: 8 },
+    )
+    await join(host, liar)
+    const used = new Set<string>()
+    await until('the liar is asked', async () => {
+      for await (const event of host.dht?.getClosestPeers(Buffer.of(1), { signal }) ?? [])
+        if (event.name === 'PEER_RESPONSE') used.add(String(event.closer[0]?.multiaddrs))
+      return used.size > 0
+    })
+    expect([...used]).toEqual([good])
+    expect((await host.addressesOf(peerId)).map(String)).toEqual([good])
+  })
+
+  test('lists providers although one cannot be looked up, and bounds the addresses that they pile up', async () => {
+    const [server, honest, odd] = await Promise.all([
+      startMember('server', []),
+      startMember('honest', []),
+      startMember('odd', []),
+    ])
+    await odd.host.unhandle(KAD_PROTOCOL)
+    const key = field(2, Buffer.of(0x12, 32), Buffer.alloc(32, 7))
+    const signal = AbortSignal.timeout(20_000)
+    for (const { host, peerId } of [honest, odd]) {
+      const stored = async () => (await server.host.addressesOf(peerId)).map((one) => `${one.toString()}/p2p/${peerId}`)
+      await join(host, server.host)
+      await until('identified', async () => (await stored()).length > 0)
+      for (const ip of ['10.0.0.1', '10.0.0.2']) {
+        const addresses = Array.from({ length: 256 }, (_, nth) => `/ip4/${ip}/tcp/${nth + 1}`)
+        const frames = new Frames(await host.openStream(server.peerId, KAD_PROTOCOL, signal))
+        await frames.write(Buffer.concat([Buffer.of(8, 2), key, peerField(9, peerId, addresses)]), signal)
+        await until('stored', async () => (await stored()).some((one) => one.includes(ip)))
+      }
+      expect(await stored()).toHaveLength(PEER_ADDRESSES_MAX)
+      expect(await stored()).toContain(host.addresses()[0])
+    }
+    const response = await ask(odd, server, Buffer.concat([Buffer.of(8, 3), key]))
+    expect(response).toContain(hexOf(honest.key.publicKey))
+  })
+
   test('tells nobody of peers that take no part in it, and are here as members of a closed network', async () => {
     const home = makeNetwork()
     const [between, hidden, open, stranger] = await Promise.all([
