@@ -109,7 +109,7 @@ export class BulkServer implements AsyncDisposable {
     return this.#serving.size
   }
 
-  /** Unused offers plus open connections. */
+  /** Unused offers, handshakes that have used one, and open connections. */
   get pendingCount(): number {
     return this.#countOf(() => true)
   }
@@ -270,6 +270,9 @@ export class BulkServer implements AsyncDisposable {
     this.#offers.delete(identity)
     if (offer.untilMs < performance.now() || offer.control.isOver) return null
     this.#used.set(socket, offer.control)
+    // The handshake takes the offer's place in the quotas.
+    offer.control.sockets.add(socket)
+    socket.once('close', () => offer.control.sockets.delete(socket))
     return offer.key
   }
 
@@ -283,11 +286,7 @@ export class BulkServer implements AsyncDisposable {
       socket.destroy()
       return
     }
-    control.sockets.add(socket)
-    const serving = this.#serve(socket, control).finally(() => {
-      this.#serving.delete(serving)
-      control.sockets.delete(socket)
-    })
+    const serving = this.#serve(socket, control).finally(() => this.#serving.delete(serving))
     this.#serving.add(serving)
   }
 

@@ -1,6 +1,7 @@
 /** Who gets a bulk connection and who does not: the server of bulk connections against clients of TLS that do it right, and otherwise. */
 import { once } from 'node:events'
-import { connect as connectTcp, createServer } from 'node:net'
+import { connect as connectTcp, createConnection, createServer } from 'node:net'
+import { Duplex } from 'node:stream'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import type { Stream } from '@libp2p/interface'
 import { describe, expect, onTestFinished, test } from 'vitest'
@@ -96,6 +97,18 @@ describe('a bulk connection', () => {
   test.each(LANE_SUITES.split(':'))('takes %s', async (ciphers) => {
     const { frames } = await controlStreamTo(await server())
     expect((await connection(await offerOf(frames), { ciphers })).getCipher()).toMatchObject({ standardName: ciphers })
+  })
+
+  test('counts against the quotas while its handshake is unfinished', async () => {
+    const node = await server()
+    const taken = await offerOf((await controlStreamTo(node)).frames)
+    const raw = createConnection(taken.port, '127.0.0.1')
+    const deaf = new Duplex({ read: () => undefined, write: (bytes, _encoding, done) => void raw.write(bytes, done) })
+    void opened(taken, { socket: deaf })
+    await once(raw, 'data')
+    expect(node.bulkServer.pendingCount).toBe(1)
+    raw.destroy()
+    await until(() => node.bulkServer.pendingCount === 0)
   })
 
   test('is closed with its stream, and so are offers', async () => {
