@@ -29,10 +29,12 @@ import { base58btc } from 'multiformats/bases/base58'
 import { announced, byReach, fromStranger, PEER_ADDRESSES_MAX } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
 import { makeGossip } from './gossip.ts'
-import { withFrameLimit } from './limits/frame-size.ts'
+import { mergeInLibp2p } from './limits/chunks.ts'
+import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
 import { inputGuards, KAD_PROTOCOL } from './limits/stream-input.ts'
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
+import { withBufferLimits } from './limits/yamux-buffers.ts'
 import { BoundedDatastore } from './peering/datastore.ts'
 import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
@@ -127,7 +129,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     ],
     connectionProtector,
     connectionEncrypters: [options.gate.secure(quick(connectionEncrypter))],
-    streamMuxers: [roomed(thrifty(endable(withFrameLimit(WINDOW_BYTES_MAX, muxer))))],
+    streamMuxers: [roomed(thrifty(endable(withBufferLimits(WINDOW_BYTES_MAX, muxer))))],
     connectionGater: {
       ...options.gater,
       denyDialMultiaddr: () => false,
@@ -160,6 +162,8 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
   // `node.use` does not work: libp2p appends the handler to the registered list for every inbound stream.
   componentsOf(node).registrar.getMiddleware = inputGuards
   guardPeerStore(node)
+  limitNegotiation(componentsOf(node))
+  mergeInLibp2p()
   return node
 }
 
@@ -348,7 +352,7 @@ type KadNetwork = {
 }
 
 /** libp2p's parts, which its interface does not show (public in the class, 3.x). */
-type Components = {
+type Components = Negotiators & {
   registrar: { getMiddleware: typeof inputGuards }
   connectionManager: { reconnectQueue: { stop(): void } }
   addressManager: { confirmObservedAddr(address: Multiaddr, options: { type: 'transport' }): void }

@@ -7,6 +7,7 @@
 import { Duplex } from 'node:stream'
 import { WireError } from '../../protocols/error.ts'
 import { CreditDecoder, encodeData, encodeGrant, FIRST_CREDIT_BYTES } from '../../protocols/tunnel/credit.ts'
+import { pushMerged, unpinned } from '../mesh/limits/chunks.ts'
 import { WINDOW_BYTES_MAX } from '../mesh/transports/quick-channel.ts'
 import { resetError, type TunnelStream } from './tunnel-stream.ts'
 
@@ -119,7 +120,7 @@ export class CreditStream extends Duplex {
       if (this.receivedBytes > this.#receivedBytesMax) throw new WireError('too-large', 'more data than was granted')
       this.#sentBytesMax += grantedBytes
       this.#send()
-      if (data.byteLength > 0) this.push(data)
+      if (data.byteLength > 0) pushMerged(this, unpinned(data))
       if (wasEnded || !this.#decoder.isEnded) return
       this.push(null)
       if (this.#isComplete) this.#inner.end()

@@ -12,6 +12,7 @@ import { onDrained } from '../../protocols/drained.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame } from '../../protocols/frame.ts'
 import { untilAborted } from '../abort.ts'
+import { pushMerged } from '../mesh/limits/chunks.ts'
 import { QuicStream } from '../mesh/transports/quic-stream.ts'
 import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/transports/quick-channel.ts'
 
@@ -259,7 +260,7 @@ export class TunnelStream extends Duplex {
     }
     limitWindow(this.#stream, this.#windowBytesMax, chunk.byteLength)
     // Wrap without copying, as Readable itself would do with a Uint8Array.
-    if (!this.push(Buffer.from(chunk.buffer, chunk.byteOffset, chunk.byteLength))) this.#pause()
+    if (!pushMerged(this, Buffer.from(chunk.buffer, chunk.byteOffset, chunk.byteLength))) this.#pause()
   }
 
   #pause(): void {

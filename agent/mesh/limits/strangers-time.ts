@@ -49,7 +49,7 @@ export class StrangersTime {
     const hold = (stream: Stream) => holdStream(stream as unknown as Held, isMember, inTurn)
     for (const stream of connection.streams) if (stream.direction === 'inbound') hold(stream)
     muxer?.addEventListener('stream', ({ detail }) => hold(detail))
-    if (muxer?.decoder !== undefined) holdFrames(muxer as Framed, maConn, isMember, inTurn)
+    if (muxer?.decoder !== undefined) holdFrames(muxer as Framed, maConn, isMember, inTurn, (ms) => this.#charge(ms))
   }
 
   #isMember({ remotePeer }: Connection): boolean {
@@ -84,17 +84,21 @@ export class StrangersTime {
     setImmediate(() => this.#rest(cpuMs() - startedMs))
   }
 
+  #charge(workedMs: number): void {
+    this.#restedMs = Math.max(this.#restedMs, performance.now() - workedMs) + 2 * workedMs
+  }
+
   #rest(workedMs: number): void {
-    const now = performance.now()
-    this.#restedMs = Math.max(this.#restedMs, now - workedMs) + 2 * workedMs
-    const restMs = this.#restedMs - now - BURST_MS
+    this.#charge(workedMs)
+    const restMs = this.#restedMs - performance.now() - BURST_MS
     if (restMs > 0) setTimeout(() => this.#next(), restMs)
     else this.#next()
   }
 }
 
 /** Private in libp2p's types, but present in 3.x. */
-type Internals = { muxer?: Muxer; maConn: MultiaddrConnection }
+type Internals = { muxer?: Muxer; maConn: Raw }
+type Raw = MultiaddrConnection & Pick<Stream, 'readStatus'> & { onData(data: Uint8Array): void }
 type Muxer = Partial<Framed> & {
   addEventListener(type: 'stream', listener: (event: { detail: Stream }) => void): void
   abort(error: Error): void
@@ -121,9 +125,10 @@ type Held = Stream & {
 /** Pauses the connection until its next turn once frames have used up their time slice. */
 function holdFrames(
   muxer: Framed,
-  raw: MultiaddrConnection,
+  raw: Raw,
   isMember: () => boolean,
   inTurn: (work: Work) => void,
+  charge: (workedMs: number) => void,
 ): void {
   const { decoder } = muxer
   let isHeld = false
@@ -155,6 +160,19 @@ function holdFrames(
     }
     take(data)
     if (!isHeld) return
+    raw.pause()
+    inTurn(goOn)
+  }
+  // One read may hold thousands of Noise messages, each too small to use up a slice.
+  const read = raw.onData.bind(raw)
+  raw.onData = (data) => {
+    const startedMs = isMember() ? undefined : cpuMs()
+    read(data)
+    const workedMs = startedMs === undefined ? 0 : cpuMs() - startedMs
+    if (workedMs < FRAMES_MS_MAX) return
+    charge(workedMs)
+    if (isHeld || raw.readStatus !== 'readable') return
+    isHeld = true
     raw.pause()
     inTurn(goOn)
   }

@@ -1,5 +1,6 @@
 /** Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and responses. */
 import type { Stream, StreamMessageEvent, StreamMiddleware } from '@libp2p/interface'
+import { mergeTail } from './chunks.ts'
 import {
   ADDRESS,
   BYTES,
@@ -28,6 +29,8 @@ const IDENTIFY_BYTES_MAX = 17 * 1024
 const PING_BYTES_MAX = 32_000
 /** Per stream. Agents send one; go-libp2p splits a large identify message in two. */
 const MESSAGES_MAX = 2
+/** Enough for any length allowed here. The library never finds the end of a prefix that is padded beyond eight bytes. */
+const PREFIX_BYTES_MAX = 3
 
 /** https://github.com/libp2p/specs/tree/master/kad-dht#rpc-messages */
 const KAD_PEER: Shape = { 1: ID, 2: ADDRESS, 3: VARINT }
@@ -60,42 +63,56 @@ export function inputGuards(protocol: string): StreamMiddleware[] {
   return limits ? [(stream, connection, next) => next(guarded(stream, limits), connection)] : []
 }
 
-/** Checks data on delivery rather than on arrival, because some may be buffered already. A violation resets the stream. */
-function guarded(stream: Stream, limits: Limits): Stream {
-  const shape = limits[stream.direction]
-  const check = shape && messageChecker(shape)
+/** Checks data on delivery rather than on arrival, because some may be buffered already. If `check` throws, the stream is reset. */
+export function checkInput(stream: Stream, check: (data: StreamMessageEvent['data']) => void): void {
   const dispatch = stream.dispatchEvent.bind(stream)
-  let leftBytes = limits.bytesMax
+  // Aborting has no effect on a closed stream, which may still hold data.
+  let hasFailed = false
   stream.dispatchEvent = (event) => {
     if (event.type !== 'message') return dispatch(event)
-    const { data } = event as StreamMessageEvent
+    if (hasFailed) return false
     try {
-      leftBytes -= data.byteLength
-      if (leftBytes < 0) throw new RangeError(`more than ${limits.bytesMax} bytes`)
-      check?.(data.subarray())
+      check((event as StreamMessageEvent).data)
     } catch (error) {
-      // Aborting has no effect on a closed stream, which may still hold data.
-      leftBytes = -1
+      hasFailed = true
       stream.abort(error as Error)
       return false
     }
     return dispatch(event)
   }
+}
+
+function guarded(stream: Stream, limits: Limits): Stream {
+  const shape = limits[stream.direction]
+  const check = shape && messageChecker(shape)
+  let leftBytes = limits.bytesMax
+  checkInput(stream, (data) => {
+    leftBytes -= data.byteLength
+    if (leftBytes < 0) throw new RangeError(`more than ${limits.bytesMax} bytes`)
+    check?.(data.subarray())
+  })
   return stream
 }
 
 /** Reassembles length-prefixed messages, and throws on the chunk that completes an invalid one. */
 function messageChecker(shape: Shape): (chunk: Uint8Array) => void {
-  let pending = Buffer.alloc(0)
+  let chunks: Uint8Array[] = []
+  let missingBytes = 0
   let messages = 0
   return (chunk) => {
-    pending = Buffer.concat([pending, chunk])
-    for (let length = readVarint(pending, 0); length; length = readVarint(pending, 0)) {
+    chunks.push(chunk)
+    mergeTail(chunks)
+    missingBytes -= chunk.byteLength
+    while (missingBytes <= 0) {
+      const pending = Buffer.concat(chunks)
+      const length = readVarint(pending, 0, PREFIX_BYTES_MAX)
+      if (length === undefined) return
       const end = length.end + length.value
-      if (end > pending.byteLength) return
+      missingBytes = end - pending.byteLength
+      if (missingBytes > 0) return
       if (++messages > MESSAGES_MAX) throw new RangeError('too many messages on one stream')
       checkFields(pending.subarray(length.end, end), shape)
-      pending = pending.subarray(end)
+      chunks = [pending.subarray(end)]
     }
   }
 }

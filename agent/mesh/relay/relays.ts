@@ -35,6 +35,8 @@ const EXCHANGE_MS_MAX = 5_000
 const ACCEPT_MS_MAX = 10_000
 /** Connections relayed at once. Each may buffer two yamux windows, on top of the cost of its traffic. */
 const CARRIED_MAX = 128
+/** Divided among the windows of relayed connections, in each direction. A window that is already larger shrinks as it is used. */
+const WINDOWS_BYTES = 64 * 1024 * 1024
 /** The share of one member, and also the number of streams that one relay may open to this node. */
 const PER_MEMBER_MAX = 32
 /** Relays that are tried for one peer: those that it names, and some that may know it. */
@@ -282,7 +284,7 @@ export class Relays implements AsyncDisposable {
       }
       other = to
       await say('ok')
-      const spliced = splice(stream, other)
+      const spliced = splice(stream, other, () => WINDOWS_BYTES / this.#carried.size)
       prelude.release()
       const bytes = await spliced
       this.#options.log.debug({ peerId: from, bytes }, 'relay.carried')

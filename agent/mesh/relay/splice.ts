@@ -1,6 +1,7 @@
 /** Joins two streams, forwarding data, half-closes and resets with back-pressure. Yamux's window bounds the data in flight after a pause. */
 import type { Stream } from '@libp2p/interface'
 import { onDrained } from '../../../protocols/drained.ts'
+import { limitWindow } from '../transports/quick-channel.ts'
 
 /** What yamux may let a peer send after a pause, with its largest window: libp2p resets the stream above this. */
 const PAUSED_BYTES_MAX = 17 * 1024 * 1024
@@ -21,16 +22,16 @@ type Side = Pick<
   | 'writeBufferLength'
 >
 
-/** Resolves with the bytes that went through, when both streams are closed. Never rejects. */
-export async function splice(one: Side, other: Side): Promise<number> {
+/** Resolves with the bytes that went through, when both streams are closed. Never rejects. `windowBytes` limits each side's window. */
+export async function splice(one: Side, other: Side, windowBytes: () => number): Promise<number> {
   const counted = { bytes: 0 }
-  pour(one, other, counted)
-  pour(other, one, counted)
+  pour(one, other, counted, windowBytes)
+  pour(other, one, counted, windowBytes)
   await Promise.all([closed(one), closed(other)])
   return counted.bytes
 }
 
-function pour(from: Side, to: Side, counted: { bytes: number }): void {
+function pour(from: Side, to: Side, counted: { bytes: number }, windowBytes: () => number): void {
   from.maxReadBufferLength = PAUSED_BYTES_MAX
   // Either peer can make a call throw, for example by sending data after its end.
   const guarded = (work: () => void) => {
@@ -40,14 +41,29 @@ function pour(from: Side, to: Side, counted: { bytes: number }): void {
       for (const side of [from, to]) side.abort(error as Error)
     }
   }
+  let isFull = false
+  let isResuming = false
+  const pauseIfFull = () => {
+    if (isFull && !isResuming && from.readStatus === 'readable') from.pause()
+  }
   onDrained(to, () => {
-    if (from.readStatus === 'paused') guarded(() => from.resume())
+    if (from.readStatus !== 'paused') return
+    guarded(() => {
+      // A pause from inside resume() would be undone by its second half, which opens the window.
+      isFull = false
+      isResuming = true
+      from.resume()
+      isResuming = false
+      pauseIfFull()
+    })
   })
   from.addEventListener('message', ({ data }) => {
     if (to.status !== 'open') return
     counted.bytes += data.byteLength
     guarded(() => {
-      if (!to.send(data) && from.readStatus === 'readable') from.pause()
+      limitWindow(from, windowBytes(), data.byteLength)
+      isFull = !to.send(data)
+      pauseIfFull()
     })
   })
   const end = () => void to.close().catch((error: unknown) => to.abort(error as Error))

@@ -14,12 +14,11 @@ import type {
 } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
+import { WORD_BYTES_MAX } from '../limits/negotiation.ts'
 import { Prelude } from './prelude.ts'
 
 /** What the listener answers, and what the dialler proposed. */
 const WORDS = ['/multistream/1.0.0\n', '/noise\n'].map((word) => Buffer.from(word))
-/** The longest protocol name that libp2p reads. */
-const WORD_BYTES_MAX = 1_024
 
 type MakeEncrypter<Components> = (components: Components) => ConnectionEncrypter
 

@@ -4,6 +4,7 @@
  */
 import type { MultiaddrConnection } from '@libp2p/interface'
 import { AbstractStream } from '@libp2p/utils'
+import { unpinned } from '../limits/chunks.ts'
 
 /** For quiet streams, since each pending read holds this much native memory. */
 const READ_SMALL_BYTES = 4 * 1024
@@ -88,10 +89,11 @@ export class QuicStream extends AbstractStream {
         const chunk = await this.#native.read(wanted)
         if (this.#isOver) return
         if (chunk === null || chunk === undefined) break
+        const data = unpinned(chunk, wanted)
         if (chunk.byteLength === wanted) wanted = READ_LARGE_BYTES
         else if (chunk.byteLength < READ_SMALL_BYTES) wanted = READ_SMALL_BYTES
         this.#heard()
-        this.onData(chunk)
+        this.onData(data)
       }
       this.onRemoteCloseWrite()
     } catch (error) {

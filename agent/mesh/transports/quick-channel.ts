@@ -27,12 +27,17 @@ const UPDATE_MS_MAX = 500
 const ROUND_TRIP_MS_MIN = 20
 /** StreamState.Established. In other states a window update carries flags, or none is due. */
 const ESTABLISHED = 3
+/** A read that takes this long ends the socket's turn. 64 KiB of ordinary data takes a fiftieth of it. */
+const READ_MS_MAX = 5
+/** Per connection. Empty Noise messages cost time but count against no byte limit, and no known implementation sends them. */
+const EMPTY_MESSAGES_MAX = 64
 
 type Bytes = Parameters<MessageStream['send']>[0]
 /** Private in their types. */
 type Secured = { decrypt(sealed: Bytes): Bytes; handshake?: { decrypt(sealed: Bytes): Bytes } }
 type Raw = {
   socket?: Socket
+  readStatus: Stream['readStatus']
   writableNeedsDrain: boolean
   sendData(data: Iterable<Uint8Array> & { byteLength: number }): { sentBytes: number; canSendMore: boolean }
   safeDispatchEvent(name: 'drain'): void
@@ -58,6 +63,7 @@ export function quick<Components>(make: MakeEncrypter<Components>): MakeEncrypte
     const quicken = <T extends { connection: MessageStream }>(raw: MessageStream, secured: T): T => {
       openAtOnce(secured.connection)
       writeAtOnce(raw)
+      readInTurns(raw)
       return secured
     }
     return {
@@ -92,7 +98,7 @@ export function thrifty(make: MakeYamux): MakeYamux {
  * Limits how far the peer may send ahead; call it as data arrives. A larger window shrinks by half of what arrived, so that the sender still gets the
  * updates that liveness.ts counts on. QUIC streams have fixed windows and are left alone.
  */
-export function limitWindow(stream: Stream, bytesMax: number, arrivedBytes: number): void {
+export function limitWindow(stream: Pick<Stream, 'status'>, bytesMax: number, arrivedBytes: number): void {
   if (!('recvWindow' in stream)) return
   const windowed = stream as unknown as Windowed
   const wanted = Math.max(bytesMax, WINDOW_BYTES_MIN, windowed.recvWindow - arrivedBytes / 2)
@@ -104,8 +110,29 @@ export function limitWindow(stream: Stream, bytesMax: number, arrivedBytes: numb
 function openAtOnce(connection: MessageStream): void {
   const secured = connection as unknown as Secured
   const { handshake } = secured
-  if (handshake !== undefined && typeof secured.decrypt === 'function')
-    secured.decrypt = (sealed) => handshake.decrypt(sealed)
+  if (handshake === undefined || typeof secured.decrypt !== 'function') return
+  let emptyMessages = 0
+  secured.decrypt = (sealed) => {
+    const opened = handshake.decrypt(sealed)
+    if (opened.byteLength === 0 && ++emptyMessages > EMPTY_MESSAGES_MAX) throw new RangeError('too many empty messages')
+    return opened
+  }
+}
+
+/** Node reads up to 2 MiB from a socket in one event loop turn, which takes seconds if it consists of tiny messages. */
+function readInTurns(connection: MessageStream): void {
+  const raw = connection as unknown as Raw
+  const { socket } = raw
+  if (socket === undefined) return
+  let startedMs = 0
+  socket.prependListener('data', () => {
+    startedMs = performance.now()
+  })
+  socket.on('data', () => {
+    if (performance.now() - startedMs < READ_MS_MAX) return
+    socket.pause()
+    setImmediate(() => raw.readStatus === 'paused' || socket.resume())
+  })
 }
 
 function writeAtOnce(connection: MessageStream): void {

@@ -38,7 +38,7 @@ async function carried(): Promise<{ client: Stream; relay: [Stream, Stream]; pee
 test('a relay holds no more for a peer that makes room by the byte, and all arrives', async () => {
   const { client, relay, peer } = await carried()
   const [inbound, outbound] = relay
-  const spliced = splice(inbound, outbound)
+  const spliced = splice(inbound, outbound, () => BYTES)
   peer.pause()
   for (let sent = 0; sent < BYTES; sent += 65_536) client.send(new Uint8Array(65_536))
   await until('the relay has to wait', () => outbound.writeBufferLength > 0 && inbound.readStatus === 'paused')
@@ -58,9 +58,27 @@ test('a relay holds no more for a peer that makes room by the byte, and all arri
   expect(await spliced).toBe(BYTES)
 })
 
+test('a slow reader keeps the sender within its share of the windows', async () => {
+  const { client, relay, peer } = await carried()
+  const shareBytes = 256 * 1024
+  void splice(...relay, () => shareBytes)
+  let [receivedBytes, heldBytes] = [0, 0]
+  peer.addEventListener('message', ({ data }) => {
+    receivedBytes += data.byteLength
+  })
+  client.send(new Uint8Array(2 * BYTES))
+  await until('all is there', () => {
+    heldBytes = Math.max(heldBytes, relay[0].readBufferLength)
+    peer.resume()
+    peer.pause()
+    return receivedBytes === 2 * BYTES
+  })
+  expect(heldBytes).toBeLessThanOrEqual(shareBytes)
+})
+
 test('data after the end of a stream resets both sides', async () => {
   const { client, relay, peer } = await carried()
-  const spliced = splice(...relay)
+  const spliced = splice(...relay, () => BYTES)
   await (client as unknown as { sendCloseWrite(): Promise<void> }).sendCloseWrite()
   client.send(new Uint8Array(1))
   await spliced

@@ -3,9 +3,9 @@ import { yamux } from '@chainsafe/libp2p-yamux'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
-import { withFrameLimit } from '../../../agent/mesh/limits/frame-size.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { inputGuards, KAD_PROTOCOL as KAD } from '../../../agent/mesh/limits/stream-input.ts'
+import { withBufferLimits } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
@@ -43,6 +43,10 @@ test.each([
   expect(passes(protocol, direction, encodeFrame(field(path, 1_000)))).toBe(false)
 })
 
+test('a padded length is refused', () => {
+  expect(passes(KAD, 'inbound', Buffer.from('808080808080808000', 'hex'))).toBe(false)
+})
+
 test('providers, addresses and messages are counted', () => {
   const provider = field([9, 1], 38)
   expect(passes(KAD, 'outbound', encodeFrame(times(500, provider)))).toBe(true)
@@ -77,7 +81,7 @@ test.each([
 ])('a yamux data header of length 0x%s causes %i aborts', (length, aborts) => {
   const log = Object.assign(vi.fn(), { trace: vi.fn(), error: vi.fn(), newScope: (): unknown => log })
   const channel = Object.assign(new EventTarget(), { log, send: vi.fn(), abort: vi.fn() })
-  withFrameLimit(0x400, yamux({ enableKeepAlive: false }))().createStreamMuxer(channel as never)
+  withBufferLimits(0x400, yamux({ enableKeepAlive: false }))().createStreamMuxer(channel as never)
   channel.dispatchEvent(new StreamMessageEvent(Buffer.from(`0000000000000001${length}`, 'hex')))
   expect(channel.abort).toHaveBeenCalledTimes(aborts)
 })

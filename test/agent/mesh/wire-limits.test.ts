@@ -1,0 +1,126 @@
+/** Below the protocols, neither tiny chunks, unread replies nor endless negotiation cost more than their bytes. */
+import { randomBytes } from 'node:crypto'
+import { connect } from 'node:net'
+import { PassThrough } from 'node:stream'
+import { buffer } from 'node:stream/consumers'
+import type { Connection, MessageStream, Stream, StreamMuxer } from '@libp2p/interface'
+import { describe, expect, test, vi } from 'vitest'
+import { Identifying } from '../../../agent/mesh/identifying.ts'
+import { type ChunkList, pushMerged } from '../../../agent/mesh/limits/chunks.ts'
+import { UNSENT_HEADERS_MAX } from '../../../agent/mesh/limits/yamux-buffers.ts'
+import { WINDOW_BYTES_MAX } from '../../../agent/mesh/transports/quick-channel.ts'
+import { join, startHost, until } from './nodes.ts'
+
+const [DATA, WINDOW_UPDATE, PING] = [0, 1, 2]
+const BYTES = randomBytes(6_000)
+const CHUNKS_MAX = 32
+
+type Muxer = StreamMuxer & {
+  maConn: MessageStream & { handshake: { encrypt(bytes: Uint8Array): Uint8Array } }
+  decoder: { buffer: ChunkList }
+}
+type End = Connection & { muxer: Muxer; maConn: MessageStream }
+
+/** Both ends of a connection, and a stream on it that `feed` can reach as if the peer were sending. */
+async function connected() {
+  using watch = vi.spyOn(Identifying.prototype, 'watch')
+  await join(await startHost(), await startHost())
+  await until('both have the connection', () => watch.mock.calls.length === 2)
+  const [near, far] = watch.mock.calls.map(([connection]) => connection) as [End, End]
+  const stream = (await near.muxer.createStream()) as Stream & { readBuffer: ChunkList }
+  // The prototype's method is not throttled for strangers.
+  const feed = (bytes: Uint8Array): void => Object.getPrototypeOf(near.muxer).onData.call(near.muxer, bytes)
+  return { near, far, stream, feed }
+}
+
+function header(type: number, streamId: string, length: number): Buffer {
+  const bytes = Buffer.alloc(12)
+  bytes.set([0, type, 0, type === PING ? 1 : 0])
+  bytes.writeUInt32BE(Number(streamId), 4)
+  bytes.writeUInt32BE(length, 8)
+  return bytes
+}
+
+test('single bytes are merged in an incomplete frame and in an unread stream', async () => {
+  const { near, stream, feed } = await connected()
+  feed(header(DATA, stream.id, BYTES.byteLength))
+  for (const byte of BYTES.subarray(0, -1)) feed(Uint8Array.of(byte))
+  expect(near.muxer.decoder.buffer.bufs.length).toBeLessThan(CHUNKS_MAX)
+  feed(BYTES.subarray(-1))
+  for (const byte of BYTES) feed(Uint8Array.of(...header(DATA, stream.id, 1), byte))
+  expect(stream.readBuffer.bufs.length).toBeLessThan(2 * CHUNKS_MAX)
+  expect(Buffer.concat(stream.readBuffer.bufs).equals(Buffer.concat([BYTES, BYTES]))).toBe(true)
+})
+
+test("single bytes are merged for a tunnel's slow reader", async () => {
+  const readable = new PassThrough()
+  const read: Buffer[] = []
+  for (const byte of BYTES) {
+    pushMerged(readable, Uint8Array.of(byte))
+    if (byte < 8) read.push(readable.read(1))
+  }
+  expect(Reflect.get(readable, 'readableBuffer').filter(Boolean).length).toBeLessThan(CHUNKS_MAX)
+  expect(Buffer.concat([...read, await buffer(readable.end())]).equals(BYTES)).toBe(true)
+})
+
+test('a buffered byte does not keep its message alive', async () => {
+  const { stream, feed } = await connected()
+  feed(Buffer.concat([header(DATA, stream.id, 1), Buffer.of(7), header(DATA, '999', BYTES.byteLength), BYTES]))
+  expect(stream.readBuffer.bufs.map((chunk) => chunk.buffer.byteLength)).toEqual([1])
+})
+
+test('on a congested connection data waits in its stream, and too many replies end it', async () => {
+  const { near, stream, feed } = await connected()
+  const channel = Object.assign(near.muxer.maConn, { writableNeedsDrain: true })
+  const piece = new Uint8Array(WINDOW_BYTES_MAX / 8)
+  for (let nth = 0; nth < 32; nth++) {
+    stream.send(piece)
+    feed(header(WINDOW_UPDATE, stream.id, piece.byteLength))
+    await Promise.resolve()
+  }
+  expect(channel.writeBufferLength).toBeLessThan(2 * WINDOW_BYTES_MAX)
+  expect(near.status).toBe('open')
+  feed(Buffer.alloc(12 * UNSENT_HEADERS_MAX, header(PING, '0', 1)))
+  await Promise.resolve()
+  expect(near.status).toBe('aborted')
+})
+
+test('a flood of empty Noise messages ends the connection', async () => {
+  const { near, far } = await connected()
+  for (let nth = 0; nth < 100; nth++)
+    near.maConn.send(Uint8Array.of(0, 16, ...near.muxer.maConn.handshake.encrypt(new Uint8Array())))
+  await until('it is aborted', () => far.status === 'aborted')
+})
+
+describe('negotiation', () => {
+  const ENDLESS = Buffer.alloc(2_000, 0xff)
+  const PROPOSALS = Buffer.alloc(2_000, '\x01\n')
+
+  test('on a new connection answers only a few proposals', async () => {
+    const port = Number((await startHost()).addresses()[0]?.split('/')[4])
+    const socket = connect(port, '127.0.0.1').on('error', () => undefined)
+    socket.resume().write(PROPOSALS)
+    await until('it is closed', () => socket.closed)
+    expect(socket.bytesRead).toBeLessThan(100)
+  })
+
+  test.each([
+    ['too long', ENDLESS],
+    ['too many', PROPOSALS],
+  ])('on an inbound stream ends with "%s"', async (reason, bytes) => {
+    const { far, stream } = await connected()
+    const errors: unknown[] = []
+    far.muxer.addEventListener('stream', ({ detail }) =>
+      detail.addEventListener('close', ({ error }) => errors.push(error)),
+    )
+    stream.send(bytes)
+    await until('it is reset', () => stream.status === 'reset')
+    expect(errors.join()).toContain(reason)
+  })
+
+  test('on an outbound stream refuses an endless length', async () => {
+    const { near, far } = await connected()
+    far.muxer.addEventListener('stream', ({ detail }) => detail.send(ENDLESS))
+    await expect(near.newStream('/test/1')).rejects.toThrow('too long')
+  })
+})
