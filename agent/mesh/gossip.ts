@@ -101,7 +101,7 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
 export function makeGossip(components: GossipSubComponents): GossipSub {
   const pubsub = gossipsub(GOSSIP_OPTIONS)(components)
   pubsub.addEventListener('gossipsub:graft', ({ detail }) => offerRecent(pubsub, detail))
-  guardIntake(pubsub)
+  guardIntake(pubsub, RPC_BYTES_MAX)
   return pubsub
 }
 

@@ -8,7 +8,9 @@
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { GossipSub } from '@libp2p/gossipsub'
 import type { PeerId, Stream } from '@libp2p/interface'
+import { varint } from 'multiformats'
 import { checkRpc } from './gossip-fields.ts'
+import { checkInput } from './stream-input.ts'
 
 /** Processing time before yielding to the event loop. */
 const TURN_MS_MAX = 10
@@ -30,13 +32,13 @@ type Internals = {
 type Rpc = { subarray(): Uint8Array }
 
 /** To be called once, before it starts. Its options must have `awaitRpcHandler` and `awaitRpcMessageHandler`. */
-export function guardIntake(pubsub: GossipSub): void {
+export function guardIntake(pubsub: GossipSub, rpcBytesMax: number): void {
   const insides = pubsub as unknown as Internals
   const streamOf = (peerId: PeerId) => insides.streamsInbound.get(peerId.toString())?.rawStream
   const read = insides.pipePeerReadStream.bind(pubsub)
   insides.pipePeerReadStream = (peerId, rpcs) => {
     const stream = streamOf(peerId)
-    return read(peerId, stream ? oneByOne(rpcs, stream) : rpcs)
+    return read(peerId, stream ? oneByOne(rpcs, stream, rpcBytesMax) : rpcs)
   }
   const receive = insides.handleReceivedMessage.bind(pubsub)
   const turns = new Turns()
@@ -56,16 +58,23 @@ export function guardIntake(pubsub: GossipSub): void {
 }
 
 /** Yields one RPC at a time, pausing the stream while it is processed. */
-async function* oneByOne(rpcs: AsyncIterable<Rpc>, stream: Stream): AsyncGenerator<Rpc> {
+async function* oneByOne(rpcs: AsyncIterable<Rpc>, stream: Stream, rpcBytesMax: number): AsyncGenerator<Rpc> {
   stream.maxReadBufferLength = PAUSED_BYTES_MAX
   const turns = new Turns()
+  const framed = (length: number) => varint.encodingLength(length) + length
+  let queuedBytes = 0
+  checkInput(stream, (data) => {
+    queuedBytes += data.byteLength
+  })
   for await (const rpc of rpcs) {
     setPaused(stream, true)
     await turns.take()
     const bytes = rpc.subarray()
     checkRpc(bytes)
     yield bytes
-    setPaused(stream, false)
+    queuedBytes -= framed(bytes.byteLength)
+    // Resuming admits a whole window, however small this RPC was, so do it only if the next one may be incomplete.
+    if (queuedBytes < framed(rpcBytesMax)) setPaused(stream, false)
   }
 }
 

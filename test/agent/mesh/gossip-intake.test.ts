@@ -2,8 +2,9 @@
 import { randomBytes } from 'node:crypto'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
+import { type Stream, StreamMessageEvent } from '@libp2p/interface'
 import fc from 'fast-check'
-import { expect, test } from 'vitest'
+import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { Turns } from '../../../agent/mesh/limits/gossip-intake.ts'
@@ -69,6 +70,21 @@ test.each([
   stream.send(Uint8Array.from(bytes))
   await until('it is reset', () => stream.status !== 'open')
   expect((await a.ping(b.peerId, AbortSignal.timeout(5_000))).rttMs).toBeGreaterThan(0)
+})
+
+test('a sender cannot get far ahead of the RPCs that have been processed', async () => {
+  const [a, b] = [await startHost(), await startHost()]
+  const topics = [a, b].map((host) => Topic.join(pubsubOf(host), 't', quiet))
+  await join(a, b)
+  await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
+  const { streamsInbound } = pubsubOf(b) as unknown as { streamsInbound: Map<string, { rawStream: Stream }> }
+  const stream = streamsInbound.get(a.peerId)?.rawStream as Stream
+  const resume = vi.spyOn(stream, 'resume')
+  const handle = vi.spyOn(pubsubOf(b) as unknown as { handleReceivedRpc(): unknown }, 'handleReceivedRpc')
+  const rpc = Buffer.from(sized(field(15, times(65_536, [0]))))
+  stream.dispatchEvent(new StreamMessageEvent(Buffer.alloc(128 * rpc.byteLength, rpc)))
+  await until('all are processed', () => handle.mock.calls.length >= 128 && stream.readStatus === 'readable')
+  expect(resume.mock.calls.length).toBeLessThan(80)
 })
 
 test('turns are taken now and then, and at once where nothing else goes on', async () => {

@@ -80,6 +80,11 @@ test('on a congested connection data waits in its stream, and too many replies e
   }
   expect(channel.writeBufferLength).toBeLessThan(2 * WINDOW_BYTES_MAX)
   expect(near.status).toBe('open')
+  vi.spyOn(near.maConn, 'send').mockReturnValue(true)
+  channel.dispatchEvent(new Event('drain'))
+  await until('the rest is sent', () => stream.writeBufferLength === 0)
+  channel.writableNeedsDrain = true
+  channel.send(piece)
   feed(Buffer.alloc(12 * UNSENT_HEADERS_MAX, header(PING, '0', 1)))
   await Promise.resolve()
   expect(near.status).toBe('aborted')
