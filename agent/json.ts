@@ -5,7 +5,12 @@ const [QUOTE, BACKSLASH, COMMA, LIST, MAP] = Buffer.from('"\\,[{')
 /** @throws {SyntaxError} for what is not JSON in UTF-8, and for more than `valuesMax` values, before any is built */
 export function parseJson(bytes: Uint8Array, valuesMax: number): unknown {
   if (hasMoreValues(bytes, valuesMax)) throw new SyntaxError(`it has more than ${valuesMax} values`)
-  return JSON.parse(new TextDecoder('utf-8', { fatal: true }).decode(bytes))
+  try {
+    return JSON.parse(new TextDecoder('utf-8', { fatal: true }).decode(bytes))
+  } catch {
+    // The parser's message quotes the input, which the requester may have named by its hash without being allowed to read it.
+    throw new SyntaxError('its syntax or encoding is wrong')
+  }
 }
 
 /** Each value but the outermost follows a comma, or what opens a list or map. */

@@ -94,6 +94,8 @@ export type FetchOptions = {
   network: string
   /** The image repository that the blob is for, by its name in the network. Peers withhold the blobs of other repositories. */
   repository?: string
+  /** Called if this request starts a transfer, rather than joining or awaiting another. Disposed when the transfer ends. */
+  guard?: () => Disposable
   /** Peers of the network that may have it, best first; pulled one by one as they are needed. */
   sources: Iterable<string> | AsyncIterable<string>
   signal: AbortSignal

@@ -2,11 +2,11 @@
  * Decides which grants entitle a peer to a blob of an image.
  *
  * A blob is exposed in a network by a pin or by having been fetched there. Image pins name their origin, and fetches are
- * recorded here before they begin. Such a blob is served only under the grants of a repository that has it: without one
+ * recorded here unless they fail. Such a blob is served only under the grants of a repository that has it: without one
  * (it was deleted, its mirror left the network, it proved not to be a manifest) it is served to nobody.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
-import type { BlobFetcher, BlobHolder, BlobStore } from '../content/content.ts'
+import type { BlobFetcher, BlobHolder, BlobStore, FetchOptions } from '../content/content.ts'
 import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN } from '../content/publication-key.ts'
 import type { BlobIndex } from '../content/store/blob-index.ts'
 import { type Database, migrate } from '../state/database.ts'
@@ -35,6 +35,8 @@ export type BlobGrantsInit = {
 export class BlobGrants {
   readonly #init: BlobGrantsInit
   readonly #sql
+  /** Running fetches, by blob and network. */
+  readonly #running = new Map<string, number>()
 
   /** Construct after LocalRepositories, whose tables this reads. */
   constructor(init: BlobGrantsInit) {
@@ -43,31 +45,47 @@ export class BlobGrants {
     migrate(db, 'oci-fetched', SCHEMA)
     // No fetch is running yet, so the rows of absent blobs guard nothing.
     db.exec(`DELETE FROM oci_fetched AS o
-      WHERE NOT EXISTS (SELECT 1 FROM content_fetched WHERE digest = o.blob AND network = o.network)
-        AND NOT EXISTS (SELECT 1 FROM content_partials WHERE digest = o.blob AND network = o.network)`)
+      WHERE NOT EXISTS (SELECT 1 FROM content_fetched WHERE digest = o.blob AND network = o.network)`)
     this.#sql = {
       add: db.prepare('INSERT OR IGNORE INTO oci_fetched VALUES (?, ?)'),
+      drop: db.prepare('DELETE FROM oci_fetched WHERE blob = ? AND network = ?'),
       has: db.prepare('SELECT 1 FROM oci_fetched WHERE blob = ? AND network = ?'),
     }
   }
 
-  /** Call before fetching a blob for an image. One that was fetched earlier keeps its kind. */
-  guard(blob: Digest, network: string | undefined): void {
-    if (network !== undefined && !this.#init.index.fetchedIn(blob).includes(network)) this.#sql.add.run(blob, network)
+  /**
+   * Hold this while fetching a blob for an image. One that was fetched earlier keeps its kind. A failed fetch leaves no
+   * trace, or an image that names a file's hash would acquire the file when it arrives later.
+   */
+  guard(blob: Digest, network: string): Disposable {
+    const key = `${blob} ${network}`
+    const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
+    if (!isStored()) this.#sql.add.run(blob, network)
+    this.#running.set(key, (this.#running.get(key) ?? 0) + 1)
+    return {
+      [Symbol.dispose]: () => {
+        const others = (this.#running.get(key) ?? 1) - 1
+        if (others > 0) return void this.#running.set(key, others)
+        this.#running.delete(key)
+        try {
+          if (!isStored()) this.#sql.drop.run(blob, network)
+        } catch {
+          // A full disk must not mask the fetch's own error. The next start drops the row.
+        }
+      },
+    }
   }
 
   /** Wraps the two ways to store content for a network, so that their users cannot forget `guard`. */
   guarding(fetcher: BlobFetcher, blobs: BlobStore) {
+    const withGuard = (blob: Digest, options: FetchOptions) => ({
+      ...options,
+      guard: () => this.guard(blob, options.network),
+    })
     const guarded: { fetcher: BlobFetcher; blobs: Pick<BlobStore, 'has' | 'sizeOf' | 'open' | 'write'> } = {
       fetcher: {
-        fetch: async (blob, options) => {
-          this.guard(blob, options.network)
-          await fetcher.fetch(blob, options)
-        },
-        open: async (blob, options) => {
-          this.guard(blob, options.network)
-          return await fetcher.open(blob, options)
-        },
+        fetch: (blob, options) => fetcher.fetch(blob, withGuard(blob, options)),
+        open: (blob, options) => fetcher.open(blob, withGuard(blob, options)),
       },
       blobs: {
         has: (blob) => blobs.has(blob),
@@ -75,7 +93,7 @@ export class BlobGrants {
         open: (blob) => blobs.open(blob),
         write: async (blob, chunks, signal, options) => {
           if (blob === undefined) throw new TypeError('a fetched blob must have a digest')
-          this.guard(blob, options?.network)
+          using _guard = options?.network === undefined ? undefined : this.guard(blob, options.network)
           return await blobs.write(blob, chunks, signal, options)
         },
       },
@@ -84,8 +102,8 @@ export class BlobGrants {
   }
 
   /**
-   * The verbs that each entitle a peer to the blob, which may be none; undefined if it is not part of an image in this network.
-   * The peer will serve the blob under the grants of `repository`, so its rights to other repositories do not count.
+   * The verbs that each entitle a peer to the blob, which may be none; undefined if neither it nor the request concerns an image.
+   * The peer will serve the blob under the grants of `repository`, so its rights to files and to other repositories do not count.
    */
   verbsFor(blob: Digest, network: string, repository?: string): string[] | undefined {
     const { index, holdings, parts, nameIn, isPrivate } = this.#init
@@ -95,24 +113,28 @@ export class BlobGrants {
     const named = places.filter(({ name }) => name !== undefined)
     const holding = named.filter(({ isExpected }) => !isExpected)
     const pins = index.pins(blob).filter((pin) => networkOfPin(pin) === network)
+    const isForImage = Boolean(repository)
+    const isGuarded = this.#sql.has.get(blob, network) !== undefined
     const isImage =
       holding.length > 0 ||
       named.some((one) => one.isPrivate) ||
       pins.some((pin) => !pin.startsWith(PUBLICATION_PIN)) ||
-      this.#sql.has.get(blob, network) !== undefined
-    if (!isImage) return undefined
+      isGuarded
+    if (!isImage) return isForImage ? [] : undefined
     const isStorePath = !index.networksOf(blob).has(network) && [...holdings.networksOf(blob)].includes(network)
     const isPublished = isStorePath || pins.some((pin) => pin.startsWith(PUBLICATION_PIN))
     // Anyone can reference any digest, so a repository that merely expects the blob must not widen access to it.
     const isPrivateAnywhere = places.some((one) => one.isPrivate)
     const entitling =
-      holding.length > 0 || isPublished ? holding : named.filter((one) => one.isPrivate || !isPrivateAnywhere)
+      holding.length > 0 || isPublished || !isGuarded
+        ? holding
+        : named.filter((one) => one.isPrivate || !isPrivateAnywhere)
     const verbs = entitling
       // The open network grants every verb to everybody.
       .filter((one) => !(one.isPrivate && network === OPEN_NETWORK_ID))
       .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
-    return isPublished ? ['content:fetch', ...verbs] : verbs
+    return isPublished && !isForImage ? ['content:fetch', ...verbs] : verbs
   }
 }
 

@@ -60,7 +60,7 @@ export class Registry {
       haveTagged: ({ space, path }: Place, digest: OciDigest) =>
         this.network(space)?.tags.isTaggedByPeer(path, digest) ?? false,
       keepServing: (blob: Digest, network: string) => {
-        this.grants.guard(blob, network)
+        using _guard = this.grants.guard(blob, network)
         blobs.index.addFetched(blob, network)
       },
     }
@@ -88,10 +88,8 @@ export class Registry {
       fetched,
       answers: new TagCache(db),
       arrivals: {
-        open: async (wanted, signal) => {
-          grants.guard(wanted.digest, wanted.network)
-          return await this.arrivals.open(wanted, signal)
-        },
+        open: (wanted, signal) =>
+          this.arrivals.open({ ...wanted, guard: (network) => grants.guard(wanted.digest, network) }, signal),
       },
       ...guarded,
       passThrough,

@@ -202,6 +202,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   #begin(digest: Digest, terms: FetchOptions): FetchJob {
     const { network } = terms
     const { blobs, self, mayAsk, log } = this.#init
+    const guard = terms.guard?.()
     const job = new FetchJob({
       digest,
       terms,
@@ -226,7 +227,10 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       log,
     })
     this.#jobs.set(digest, job)
-    void job.ended.then(() => this.#jobs.delete(digest))
+    void job.ended.then(() => {
+      this.#jobs.delete(digest)
+      guard?.[Symbol.dispose]()
+    })
     return job
   }
 

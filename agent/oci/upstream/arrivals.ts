@@ -80,6 +80,8 @@ export type WantedBlob = {
   network: string | undefined
   /** The repository's name in that network. */
   repository: string
+  /** Held for the duration of a shared download. */
+  guard?: (network: string) => Disposable
   /** Streams the blob from upstream, starting at an offset. */
   fromOutside: (from: number, signal: AbortSignal) => AsyncIterable<Uint8Array>
   /** Opens the blob from a peer with a complete copy. */
@@ -171,6 +173,7 @@ export class Arrivals implements AsyncDisposable {
   async #run(arrival: Arrival, wanted: WantedBlob): Promise<string | undefined> {
     const { digest, network } = wanted
     const { blobs, shared, log } = this.#init
+    using _guard = network === undefined ? undefined : wanted.guard?.(network)
     const isAlone = network === undefined || this.#isSpoilt(digest)
     using claim = isAlone ? undefined : await shared.claim(digest, wanted.sizeBytes, network, arrival.signal)
     if (claim?.isHere) return claim.peerId

@@ -53,6 +53,22 @@ it('leaves a file alone that an image merely names', async () => {
   registry.repositories.expectBlob(junk, blob)
   grants.guard(blob, HOME)
   expect(grants.verbsFor(blob, HOME)).toBeUndefined()
+  expect(grants.verbsFor(blob, HOME, '')).toBeUndefined()
+  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual([])
+  parts.markPrivate(junk)
+  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual([])
+})
+
+it('leaves a file alone that arrives after an image failed to fetch it', async () => {
+  const grants = start()
+  registry.repositories.expectBlob(junk, blob)
+  const [first, second] = [grants.guard(blob, HOME), grants.guard(blob, HOME)]
+  first[Symbol.dispose]()
+  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual(['image:pull junk'])
+  second[Symbol.dispose]()
+  await registry.blobs.write(blob, [bytes], never, { network: HOME })
+  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual([])
+  expect(grants.verbsFor(blob, HOME, '')).toBeUndefined()
 })
 
 it('serves nothing private in the open network', async () => {
@@ -76,6 +92,6 @@ function start(): BlobGrants {
 }
 
 async function fetchAsImage(network: string): Promise<void> {
-  start().guard(blob, network)
+  using _guard = start().guard(blob, network)
   await registry.blobs.write(blob, [bytes], never, { network })
 }

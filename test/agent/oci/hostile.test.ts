@@ -20,6 +20,12 @@ const put = (name: string, body: Uint8Array | readonly Uint8Array[], type = OCI_
   registry.fault('PUT', `${name}/manifests/v1`, { body, headers: { 'content-type': type } })
 
 describe('manifests', () => {
+  it('that are not JSON are refused without being quoted', () => {
+    expect(() => readManifest(Buffer.from('SECRET'), undefined)).toThrow(
+      /not valid JSON: its syntax or encoding is wrong$/,
+    )
+  })
+
   it('of a million small values are refused before any is read', () => {
     const config = { mediaType: OCI_MANIFEST, digest: NONE, size: 1 }
     const values = Array.from({ length: 300_000 }, (_, nth) => [nth.toString(36), ''])
