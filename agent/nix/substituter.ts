@@ -107,10 +107,14 @@ type Answered = { path: string; sizeBytes: number; hashPart: string; network: st
 type Wanted = Answered & { moreBytes?: number }
 
 /**
- * `undersigned` offers become faults only if no other peer supplies the missing signatures. A stranger's `unsigned` offer is the last resort, because a
+ * `undersigned` offers become faults only if no other peer supplies the missing signatures. An `unsigned` offer is the last resort, because a
  * content address does not cover the size, and a wrong size makes Nix fail.
  */
-type Lookup = { refusals: string[]; undersigned: [Provider, Fault][]; unsigned?: PublishedPath }
+type Lookup = {
+  refusals: string[]
+  undersigned: [Provider, Fault][]
+  unsigned?: { entry: PublishedPath; network: string }
+}
 
 export class Substituter implements AsyncDisposable {
   readonly #deps: Deps
@@ -295,8 +299,8 @@ export class Substituter implements AsyncDisposable {
     for (const [provider, fault] of lookup.undersigned) this.#faults.report(provider, fault, refusals)
     const { info, refusals: others = [] } = await this.#deps.upstreams.find(hashPart, signal)
     if (!info && lookup.unsigned) {
-      this.#remember(lookup.unsigned, hashPart, OPEN_NETWORK_ID)
-      return { narinfo: lookup.unsigned }
+      this.#remember(lookup.unsigned.entry, hashPart, lookup.unsigned.network)
+      return { narinfo: { ...lookup.unsigned.entry, deriver: undefined } }
     }
     if (!info) return { refusals: [...refusals, ...others] }
     this.#remember(info, hashPart, undefined)
@@ -322,7 +326,10 @@ export class Substituter implements AsyncDisposable {
     const worthIt = candidates.filter((candidate) => this.#deps.closures.delayMs(candidate) < ANSWER_MS_MAX)
     const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, hashPart, lookup)
     const { stores } = this.#deps
-    const asked = [...worthIt.map(ask), ...(stores ? [stores.find(hashPart, judge, deadline)] : [])]
+    const asked = [
+      ...worthIt.map(ask),
+      ...(stores ? [stores.find(hashPart, judge, deadline, () => hasMemberOffer(lookup))] : []),
+    ]
     const narinfo = await Promise.any(asked).catch(() => undefined)
     signal.throwIfAborted()
     return narinfo
@@ -366,13 +373,14 @@ export class Substituter implements AsyncDisposable {
       else this.#faults.report(provider, fault, lookup.refusals)
       return undefined
     }
-    if (verdict.by === 'content' && provider.network === OPEN_NETWORK_ID) {
-      lookup.unsigned ??= entry
+    if (verdict.by === 'content') {
+      const { network } = provider
+      if (!lookup.unsigned || (network !== OPEN_NETWORK_ID && !hasMemberOffer(lookup)))
+        lookup.unsigned = { entry, network }
       return undefined
     }
     this.#remember(entry, hashPart, provider.network)
-    const signatures = verdict.by === 'signature' ? this.#signaturesOf(entry, verdict.signatures) : entry.signatures
-    return { ...entry, signatures, ca: verdict.ca }
+    return { ...entry, signatures: this.#signaturesOf(entry, verdict.signatures), ca: verdict.ca }
   }
 
   /** The first reason to distrust a closure. */
@@ -499,6 +507,10 @@ export class Substituter implements AsyncDisposable {
   #holders(hashPart: string): readonly Holder[] {
     return this.#deps.stores?.holders(hashPart) ?? []
   }
+}
+
+function hasMemberOffer({ unsigned }: Lookup): boolean {
+  return unsigned !== undefined && unsigned.network !== OPEN_NETWORK_ID
 }
 
 /** The distinct networks, starting with `first`. */

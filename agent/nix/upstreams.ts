@@ -69,6 +69,7 @@ export type UpstreamsInit = {
 
 /** `narinfo` is missing if a member answered in place of the cache. */
 type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream }
+type Miss = 'absent' | 'refused' | 'down'
 type Job = { promise: Promise<void>; stop: AbortController; waiting: number }
 export type UpstreamAnswer =
   | { info: PathInfo; refusals?: undefined }
@@ -118,8 +119,11 @@ export class Upstreams implements AsyncDisposable {
     if (known?.narinfo && this.#whySpoilt(known.upstream, known.info.narHash) === undefined) return { info: known.info }
     if ((this.#absent.get(hashPart) ?? 0) > this.#now()) return { refusals: [] }
     const refusals: string[] = []
-    const answers = this.#all.map((upstream) => this.#askOne(upstream, hashPart, signal, refusals))
-    const found = await Promise.any(answers.map(foundOrWait)).catch(() => undefined)
+    const asked = this.#all
+    const answers = asked.map((upstream) => this.#askOne(upstream, hashPart, signal, refusals))
+    const standIn = async (upstream: Upstream, nth: number) =>
+      (await answers[nth]) === 'down' ? await this.#askMembers(upstream, hashPart, signal) : 'refused'
+    const found = (await firstFound(answers)) ?? (await firstFound(asked.map(standIn)))
     signal.throwIfAborted()
     if (found) {
       this.#remember(found)
@@ -223,12 +227,7 @@ export class Upstreams implements AsyncDisposable {
   }
 
   /** Never rejects. */
-  async #askOne(
-    upstream: Upstream,
-    hashPart: string,
-    signal: AbortSignal,
-    refusals: string[],
-  ): Promise<Found | 'absent' | 'refused'> {
+  async #askOne(upstream: Upstream, hashPart: string, signal: AbortSignal, refusals: string[]): Promise<Found | Miss> {
     const { storeDirectory, trust, log } = this.#init
     try {
       const text = await upstream.narinfo(hashPart, signal)
@@ -249,11 +248,11 @@ export class Upstreams implements AsyncDisposable {
         log.debug({ url: upstream.url, hashPart, reason: reasonOf(error) }, 'upstream.refused')
       }
       const isOutage = !signal.aborted && error instanceof AgentError && error.code === 'failed'
-      return isOutage ? await this.#askMembers(upstream, hashPart, signal) : 'refused'
+      return isOutage ? 'down' : 'refused'
     }
   }
 
-  /** A member's answer needs the same signatures as the cache's. Never rejects. */
+  /** A member's answer must be signed, because a content address does not cover the size. Nothing covers the deriver. Never rejects. */
   async #askMembers(upstream: Upstream, hashPart: string, signal: AbortSignal): Promise<Found | 'refused'> {
     const { networkOf, membersOf, paths, trust, storeDirectory } = this.#init
     const network = networkOf(upstream.network)
@@ -262,14 +261,13 @@ export class Upstreams implements AsyncDisposable {
       const entry = await paths.ask(peerId, network, hashPart, signal)
       if (!entry?.path.startsWith(`${storeDirectory}/${hashPart}-`)) return 'refused'
       const verdict = trust.judge(entry, entry.signatures)
-      if (!verdict.ok || this.#whySpoilt(upstream, entry.narHash) !== undefined) return 'refused'
+      if (!verdict.ok || verdict.by !== 'signature' || this.#whySpoilt(upstream, entry.narHash) !== undefined)
+        return 'refused'
       const lists = { references: [...entry.references], signatures: [...entry.signatures] }
-      return { upstream, info: { ...entry, ...lists, ca: verdict.ca, ultimate: false } }
+      return { upstream, info: { ...entry, ...lists, deriver: undefined, ca: verdict.ca, ultimate: false } }
     }
     const members = membersOf(network).filter((peerId) => !paths.isShunned(peerId, network))
-    return await Promise.any(members.slice(0, MEMBERS_ASKED_MAX).map(ask).map(foundOrWait)).catch(
-      () => 'refused' as const,
-    )
+    return (await firstFound(members.slice(0, MEMBERS_ASKED_MAX).map(ask))) ?? 'refused'
   }
 
   #remember(found: Found): void {
@@ -297,8 +295,12 @@ export class Upstreams implements AsyncDisposable {
   }
 }
 
+function firstFound(answers: readonly Promise<Found | Miss>[]): Promise<Found | undefined> {
+  return Promise.any(answers.map(foundOrWait)).catch(() => undefined)
+}
+
 /** Rejects on a miss, so that Promise.any waits for the others. */
-async function foundOrWait(answer: Promise<Found | 'absent' | 'refused'>): Promise<Found> {
+async function foundOrWait(answer: Promise<Found | Miss>): Promise<Found> {
   const given = await answer
   if (typeof given === 'string') throw new AgentError('not-found', 'not from this one')
   return given

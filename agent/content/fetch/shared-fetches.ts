@@ -43,6 +43,8 @@ const AWAIT_MS_MAX = 20_000
 /** How long to wait for another member's fetch, plus an allowance for size. */
 const PATIENCE_MS = 10_000
 const PATIENCE_BYTES_PER_MS = 500
+/** The size may be false, and a member can answer `coming` for ever. */
+const PATIENCE_MS_MAX = 10 * 60_000
 /** After this many rounds, this node fetches regardless. */
 const ROUNDS_MAX = 5
 /** Per member: Nix takes a few NARs at a time, and each may be waited for. */
@@ -206,7 +208,9 @@ export class SharedFetches implements AsyncDisposable {
     peerId: string,
     signal: AbortSignal,
   ): Promise<boolean> {
-    const patience = AbortSignal.timeout(PATIENCE_MS + Math.ceil(sizeBytes / PATIENCE_BYTES_PER_MS))
+    const patience = AbortSignal.timeout(
+      Math.min(PATIENCE_MS_MAX, PATIENCE_MS + Math.ceil(sizeBytes / PATIENCE_BYTES_PER_MS)),
+    )
     const limited = AbortSignal.any([signal, patience])
     try {
       let state: UpstreamState = 'coming'

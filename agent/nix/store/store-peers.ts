@@ -43,12 +43,14 @@ export class StorePeers {
 
   /**
    * The first answer that `judge` accepts. Strangers are asked only if no member has the path, since the question tells them what is being installed.
+   * @param hasMemberOffer whether `judge` has kept a member's answer as a last resort
    * @throws {AgentError} `not-found` if there is none before the signal fires
    */
   async find<T>(
     hashPart: string,
     judge: (provider: Provider, info: StorePath) => T | undefined,
     signal: AbortSignal,
+    hasMemberOffer = () => false,
   ): Promise<T> {
     const { members = [], strangers = [] } = Object.groupBy(this.holders(hashPart), ({ network }) =>
       network === OPEN_NETWORK_ID ? 'strangers' : 'members',
@@ -63,6 +65,6 @@ export class StorePeers {
       throw new AgentError('not-found', 'not in any store')
     }
     const among = (waiting: Holder[]) => Promise.any(Array.from({ length: ASKED_AT_ONCE }, () => askOn(waiting)))
-    return await among(members).catch(() => among(strangers))
+    return await among(members).catch(() => among(hasMemberOffer() ? [] : strangers))
   }
 }

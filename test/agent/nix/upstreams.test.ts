@@ -69,11 +69,14 @@ describe('a cache upstream', () => {
     expect(upstream.nars).toHaveLength(1)
   })
 
-  it("comes before a stranger's unsigned offer, whose size nothing proves", async () => {
+  it.each([
+    ['stranger', undefined],
+    ['member', 'home'],
+  ])("comes before a %s's unsigned offer, whose size nothing proves", async (who, network) => {
     const root = await path('root')
     await upstream.add(nix.store, root)
     const here = receiver()
-    here.meet(await publisher('stranger', nix.store, root))
+    here.meet(await publisher(who, nix.store, root, undefined, network))
     vi.spyOn(here.trust, 'judge').mockReturnValueOnce({ ok: true, by: 'content', ca: '' })
     expect((await here.server.inject(narinfoUrl(root))).body).toContain(`Sig: ${upstream.key.publicKey.name}:`)
   })
@@ -117,6 +120,20 @@ describe('a cache upstream', () => {
     expect((await find(hashPartOf(root))).info?.narHash).toBe(info.narHash)
     ask.mockResolvedValue({ ...info, narSize: 1, signatures: [upstream.key.sign(info)] })
     expect((await find(hashPartOf(root))).info).toBeUndefined()
+    vi.spyOn(here.trust, 'judge').mockReturnValueOnce({ ok: true, by: 'content', ca: '' })
+    expect((await find(hashPartOf(root))).info).toBeUndefined()
+  })
+
+  it('is not replaced by a member if another cache has the path', async () => {
+    const root = await path('root')
+    const slow = stack.use(await UpstreamServer.start(upstream.key))
+    await slow.add(nix.store, root)
+    slow.delayMs = 100
+    await upstream.down()
+    const paths = { ask: vi.fn(), isShunned: () => false }
+    const here = receiver({ urls: [upstream.url, slow.url], networkOf: () => 'home', paths, limits: patient })
+    expect((await here.upstreams.find(hashPartOf(root), new AbortController().signal)).info?.path).toBe(root)
+    expect(paths.ask).not.toHaveBeenCalled()
   })
 
   it('has its paths passed on only in the network that shares it', async () => {
