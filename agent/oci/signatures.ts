@@ -44,7 +44,12 @@ const SIGNATURE_TYPES =
 const manifestShape = z.object({
   layers: z
     .array(
-      z.object({ mediaType: z.string(), digest: z.string(), annotations: z.record(z.string(), z.string()).optional() }),
+      z.object({
+        mediaType: z.string(),
+        digest: z.string(),
+        size: z.number(),
+        annotations: z.record(z.string(), z.string()).optional(),
+      }),
     )
     .max(1_024),
 })
@@ -168,13 +173,13 @@ export class Signatures {
       throw new AgentError('not-found', 'the signature is not available')
     const bytes = await wholeOf(await manifest.open(signal), manifest.sizeBytes, signal)
     const { layers } = manifestShape.parse(parseJson(bytes, VALUES_MAX))
-    for (const { mediaType, digest: named, annotations } of layers.slice(0, LAYERS_MAX)) {
+    for (const { mediaType, digest: named, size, annotations } of layers.slice(0, LAYERS_MAX)) {
       const part = parseDigest(named)
       const isBundle = mediaType.startsWith(BUNDLE_TYPE)
-      if ((!isBundle && mediaType !== PAYLOAD_TYPE) || part === undefined) continue
+      if ((!isBundle && mediaType !== PAYLOAD_TYPE) || part === undefined || size > PAYLOAD_BYTES_MAX) continue
       const held = await this.#repositories.blob(name, part, signal)
-      if (held === undefined) throw new AgentError('not-found', 'the signed payload is not available')
-      if (held.sizeBytes > PAYLOAD_BYTES_MAX) continue
+      // The verdict is cached for all repositories, so it must not depend on a size that another manifest claims.
+      if (held?.sizeBytes !== size) throw new AgentError('not-found', 'the signed payload is not available')
       const payload = await wholeOf(await held.open(signal), held.sizeBytes, signal)
       const claim = isBundle
         ? bundleClaim(payload, image)

@@ -1,7 +1,7 @@
 /** Which Sigstore bundles count as an image's signature. */
 import { createPublicKey } from 'node:crypto'
 import { pino } from 'pino'
-import { expect, it } from 'vitest'
+import { expect, it, vi } from 'vitest'
 import type { OciDigest } from '../../../agent/oci/names.ts'
 import { Signatures } from '../../../agent/oci/signatures.ts'
 import { BUNDLE_TYPE, signer } from '../../images.ts'
@@ -26,6 +26,24 @@ it.each<[string, (digest: string) => Uint8Array, boolean]>([
   expect(await signatures.of(named(APP), digest as OciDigest, new AbortController().signal)).toMatchObject([
     { verified },
   ])
+})
+
+it('does not remember a verdict that rests on a false payload size', async () => {
+  await using registry = await Registry.start()
+  const { digest, descriptor } = await registry.pushImage(APP, '1')
+  const layer = await registry.push(APP, ci.bundle(digest), 'sha256', BUNDLE_TYPE)
+  await registry.pushImage(APP, undefined, { artifactType: BUNDLE_TYPE, subject: descriptor, layers: [layer] })
+  const keys = [{ name: 'ci.pub', key: createPublicKey(ci.publicPem) }]
+  const signatures = new Signatures(keys, registry.repositories, pino({ level: 'silent' }))
+  vi.spyOn(registry.repositories, 'blob').mockResolvedValueOnce({
+    digest: layer.digest as OciDigest,
+    sizeBytes: 99_999,
+    open: vi.fn(),
+  })
+  for (const verified of [undefined, true])
+    expect(await signatures.of(named(APP), digest as OciDigest, new AbortController().signal)).toMatchObject([
+      { verified },
+    ])
 })
 
 it('finds a valid signature behind many others', async () => {
