@@ -18,6 +18,8 @@ import { prefixOf, upstreamSpace } from './upstream/repositories.ts'
 
 /** Deadline for fetching signatures. The user is waiting, and sees those that arrived in time. */
 const SIGNATURES_MS_MAX = 3_000
+/** The history includes moves that do not count, whose times can be anything. RFC 3339 ends with this year. */
+const SHOWN_TIME_MS_MAX = Date.UTC(9999, 11, 31)
 
 export type ImagesDeps = {
   registry: Registry
@@ -85,7 +87,7 @@ export class Images {
     return {
       name: `${name.text}:${tag}`,
       moves: moves.map(({ moved, digest, peerId, counts }) => ({
-        moved: new Date(moved).toISOString(),
+        moved: new Date(Math.min(moved, SHOWN_TIME_MS_MAX)).toISOString(),
         digest: digest ?? null,
         publisher: { peerId, name: this.#deps.nameOf(peerId, network) },
         counts,

@@ -1,7 +1,15 @@
-/** `agent image ls` follows the local API's pages. */
+/** `agent image ls` follows the local API's pages, and `agent image history` shows whatever peers have claimed. */
 import { expect, it } from 'vitest'
 import type { ImageView } from '../../../agent/oci/api.ts'
 import { listPages } from '../../../agent/oci/commands/image.ts'
+import { Images, type ImagesDeps } from '../../../agent/oci/images.ts'
+
+it('shows a move whose time is beyond the range of dates', () => {
+  const tags = { callOf: () => 'app', history: () => [{ moved: Number.MAX_SAFE_INTEGER }] }
+  const registry = { places: { locate: () => ({ space: 'home' }) }, network: () => ({ tags }) }
+  const images = new Images({ registry, nameOf: () => null } as unknown as ImagesDeps)
+  expect(images.history('home/app:1', 1).moves[0]?.moved).toMatch(/^9999-/)
+})
 
 it('lists more images than the agent returns at once', async () => {
   const all = Array.from({ length: 2_500 }, (_, nth) => ({ name: `home/app:${nth}` }) as ImageView)
