@@ -10,7 +10,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'artifact-pins': 1,
   artifacts: 2,
   catalog: 2,
-  content: 4,
+  content: 5,
   'content-lies': 1,
   'content-notes': 1,
   'content-progress': 1,

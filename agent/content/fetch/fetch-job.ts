@@ -127,7 +127,7 @@ export class FetchJob {
     if (init.isResumed) this.#gaveMs = performance.now()
     this.#outcomes = new Outcomes(init.digest, init.onFault)
     this.#filling = new Filling({
-      fetching: { digest: this.digest, network: this.network },
+      fetching: { digest: this.digest, network: this.network, repository: this.repository },
       self: init.self,
       blobs: init.blobs,
       onSupply: (supply) => this.#begin(supply),

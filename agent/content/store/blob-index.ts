@@ -42,11 +42,16 @@ const SCHEMA = [
   ) STRICT, WITHOUT ROWID;
   `,
   'CREATE INDEX content_pins_reason ON content_pins (reason)',
+  // Older partial blobs of closed networks may belong to any repository, so they get a name that matches none.
+  `
+  ALTER TABLE content_partials ADD COLUMN repository TEXT NOT NULL DEFAULT '';
+  UPDATE content_partials SET repository = '?' WHERE network != '${OPEN_NETWORK_ID}';
+  `,
 ]
 
 export type BlobRow = { digest: Digest; sizeBytes: number; usedMs: number }
-/** A half-fetched blob, and the network that it is fetched for. */
-type PartialRow = { digest: Digest; sizeBytes: number; network: string }
+/** A half-fetched blob, and the network and image repository that it is fetched for. */
+type PartialRow = { digest: Digest; sizeBytes: number; network: string; repository?: string }
 /** `partialOf` is the network of a half-fetched blob; undefined when it is whole. */
 export type Evictable = BlobRow & { partialOf: string | undefined }
 /** Sort key for listings, descending. */
@@ -109,10 +114,13 @@ export class BlobIndex {
       dropFetched: db.prepare('DELETE FROM content_fetched WHERE digest = ? AND network = ?'),
       dropFetchedIn: db.prepare('DELETE FROM content_fetched WHERE network = ? RETURNING digest'),
       networks: db.prepare('SELECT DISTINCT network FROM content_fetched UNION SELECT network FROM content_partials'),
-      partial: db.prepare('SELECT digest, size_bytes AS sizeBytes, network FROM content_partials WHERE digest = ?'),
-      putPartial: db.prepare(`INSERT INTO content_partials (digest, size_bytes, used_ms, network) VALUES (?, ?, ?, ?)
+      partial: db.prepare(
+        'SELECT digest, size_bytes AS sizeBytes, network, repository FROM content_partials WHERE digest = ?',
+      ),
+      putPartial:
+        db.prepare(`INSERT INTO content_partials (digest, size_bytes, used_ms, network, repository) VALUES (?, ?, ?, ?, ?)
         ON CONFLICT DO UPDATE SET
-          size_bytes = excluded.size_bytes, used_ms = excluded.used_ms, network = excluded.network`),
+          size_bytes = excluded.size_bytes, used_ms = excluded.used_ms, network = excluded.network, repository = excluded.repository`),
       unsynced: db.prepare('INSERT OR REPLACE INTO content_unsynced VALUES (?, ?)'),
       synced: db.prepare('DELETE FROM content_unsynced WHERE digest = ?'),
       allUnsynced: db.prepare('SELECT digest, boot FROM content_unsynced'),
@@ -305,8 +313,8 @@ export class BlobIndex {
     return this.#sql.partial.get(digest) as PartialRow | undefined
   }
 
-  putPartial({ digest, sizeBytes, network }: PartialRow, usedMs: number): void {
-    this.#sql.putPartial.run(digest, sizeBytes, usedMs, network)
+  putPartial({ digest, sizeBytes, network, repository = '' }: PartialRow, usedMs: number): void {
+    this.#sql.putPartial.run(digest, sizeBytes, usedMs, network, repository)
   }
 
   dropPartial(digest: Digest): void {

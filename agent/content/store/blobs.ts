@@ -273,14 +273,16 @@ export class Blobs implements BlobStore, AsyncDisposable {
    * Reserves a partial blob's full size until it is adopted, dropped or evicted. Pieces fetched for another network are
    * discarded: a peer can advertise a list without having the pieces, so a blob mixed from two networks could be served
    * in neither. The file name includes the network too, because after a power cut the row may be older than the file.
+   * Pieces fetched for another image repository are discarded too, since different grants cover them.
    */
-  keepPartial({ digest, network }: Fetching, sizeBytes: number): void {
+  keepPartial({ digest, network, repository = '' }: Fetching, sizeBytes: number): void {
     const before = this.index.partial(digest)
-    if (before !== undefined && before.network !== network) this.dropPartial(before)
+    if (before !== undefined && (before.network !== network || before.repository !== repository))
+      this.dropPartial(before)
     const heldBytes = this.index.partial(digest)?.sizeBytes ?? 0
     this.makeRoom(sizeBytes - heldBytes, sizeBytes)
     this.makeDiskRoom(sizeBytes - heldBytes)
-    this.index.putPartial({ digest, sizeBytes, network }, this.#now())
+    this.index.putPartial({ digest, sizeBytes, network, repository }, this.#now())
     this.#partialBytes += sizeBytes - heldBytes
   }
 

@@ -33,6 +33,7 @@ const ZEROS_HASH = hash('sha256', ZEROS, 'buffer')
 export class PartialBlob implements PartSource {
   readonly digest: Digest
   readonly network: string
+  readonly repository: string
   /** The signed form of the current list, relayed with it. */
   signed: Uint8Array | undefined
   readonly #blobs: Blobs
@@ -73,9 +74,10 @@ export class PartialBlob implements PartSource {
     }
   }
 
-  private constructor(blobs: Blobs, { digest, network }: Fetching, list: PieceList, file: FileHandle) {
+  private constructor(blobs: Blobs, { digest, network, repository = '' }: Fetching, list: PieceList, file: FileHandle) {
     this.digest = digest
     this.network = network
+    this.repository = repository
     this.#blobs = blobs
     this.#list = list
     this.#file = file

@@ -321,6 +321,18 @@ describe('what was half fetched for a network', () => {
     expect(after.index.partialBytes()).toBe(0)
   })
 
+  test('is resumed only for the image repository that it was fetched for', async () => {
+    using store = new Store()
+    const resumed: boolean[] = []
+    for (const repository of ['private', 'private', 'public', '']) {
+      const partial = await PartialBlob.open(store.blobs, { digest: DIGEST, network: N1, repository }, LIST, never)
+      resumed.push(partial.has(0))
+      if (!partial.has(0)) await partial.write(0, piece(0))
+      await partial.leave()
+    }
+    expect(resumed).toEqual([false, true, false, false])
+  })
+
   test('is not taken for that of another when a power cut brought its row back', async () => {
     using before = await halfFetched(N1)
     writeFileSync(before.blobs.partialPathOf({ digest: DIGEST, network: N2 }), BLOB)
