@@ -12,7 +12,7 @@ import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../conten
 import { AgentError } from '../error.ts'
 import { factsOf, type ImageFacts } from './image-facts.ts'
 import type { LocalRepositories } from './local-repositories.ts'
-import { MANIFEST_BYTES_MAX, readManifest } from './manifests.ts'
+import { MANIFEST_BYTES_MAX, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest } from './names.ts'
 import type { Part, Parts } from './parts.ts'
 import type { HeldManifest, RepositoryName } from './repositories.ts'
@@ -22,7 +22,7 @@ const HASTE_MS = 1_000
 
 export type FetchedManifestsInit = {
   local: Pick<LocalRepositories, 'resolve' | 'blob' | 'adoptManifest'>
-  parts: Pick<Parts, 'note' | 'placesOf'>
+  parts: Pick<Parts, 'note' | 'isNoted' | 'placesOf'>
   blobs: Pick<BlobStore, 'has' | 'open' | 'write'>
   fetcher: Pick<BlobFetcher, 'fetch'>
 }
@@ -41,11 +41,23 @@ export type WantedManifest = {
   isMirrored?: boolean
 }
 
+type NotedManifest = Pick<WantedManifest, 'digest' | 'aliases' | 'isMirrored'>
+
 export class FetchedManifests {
   readonly #init: FetchedManifestsInit
 
   constructor(init: FetchedManifestsInit) {
     this.#init = init
+  }
+
+  /** The repository's copy of a manifest, if it has one. Records its parts again, since they may have been dropped. */
+  async held(name: RepositoryName, wanted: NotedManifest, signal: AbortSignal): Promise<HeldManifest | undefined> {
+    const { local, parts } = this.#init
+    const held = await local.resolve(name, { digest: wanted.digest })
+    if (held === undefined || parts.isNoted(name, wanted.digest)) return held
+    const bytes = await wholeOf(await held.open(signal), held.sizeBytes, signal)
+    this.#note(name, wanted, readManifest(bytes, held.mediaType))
+    return held
   }
 
   /** Fetches a manifest from a network's peers. @throws {AgentError} as BlobFetcher.fetch */
@@ -97,14 +109,25 @@ export class FetchedManifests {
     })
   }
 
+  #note(name: RepositoryName, { digest, aliases = [], isMirrored }: NotedManifest, manifest: Manifest): void {
+    const named = new Map(aliases.map((one) => [one.digest, hexOf(one.blob)]))
+    const partOf = ({ digest: part, size }: { digest: OciDigest; size: number }): Part => ({
+      digest: part,
+      blob: algorithmOf(part) === 'sha256' ? digestHex(part) : named.get(part),
+      sizeBytes: size,
+    })
+    const layers = manifest.blobs.filter(({ isForeign }) => !(isForeign && isMirrored))
+    this.#init.parts.note(name, digest, [...layers, ...manifest.manifests].map(partOf))
+  }
+
   async #take(
     name: RepositoryName,
     wanted: WantedManifest,
     isFetched: boolean,
     signal: AbortSignal,
   ): Promise<HeldManifest> {
-    const { local, parts, blobs } = this.#init
-    const { digest, blob, mediaType, aliases = [] } = wanted
+    const { local, blobs } = this.#init
+    const { digest, blob, mediaType } = wanted
     const source = await blobs.open(blob)
     if (source === undefined)
       throw new AgentError('not-found', `the manifest ${digest} is no longer stored on this node`)
@@ -115,14 +138,7 @@ export class FetchedManifests {
     const bytes = await wholeOf(source, source.sizeBytes, signal)
     checkDigest(bytes, digest)
     const manifest = readManifest(bytes, mediaType === '' ? undefined : mediaType)
-    const named = new Map(aliases.map((one) => [one.digest, hexOf(one.blob)]))
-    const partOf = ({ digest: part, size }: { digest: OciDigest; size: number }): Part => ({
-      digest: part,
-      blob: algorithmOf(part) === 'sha256' ? digestHex(part) : named.get(part),
-      sizeBytes: size,
-    })
-    const layers = manifest.blobs.filter(({ isForeign }) => !(isForeign && wanted.isMirrored))
-    parts.note(name, [...layers, ...manifest.manifests].map(partOf))
+    this.#note(name, wanted, manifest)
     if (isFetched && !wanted.isUnlisted)
       await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: manifest.mediaType }, signal)
     return { digest, sizeBytes: bytes.byteLength, mediaType: manifest.mediaType, open: () => opened(blobs, blob) }

@@ -2,7 +2,7 @@
 import { withTimeout } from '../abort.ts'
 import { wholeOf } from './fetched-manifests.ts'
 import type { ImageTag } from './image-tags.ts'
-import { type Manifest, readManifest } from './manifests.ts'
+import { isIndex, type Manifest, readManifest } from './manifests.ts'
 import type { OciDigest } from './names.ts'
 import type { HeldManifest } from './repositories.ts'
 
@@ -15,6 +15,8 @@ export const SEARCH_MS_MAX = 3_000
 /** Manifests that a search fetches at once, and in all. */
 const SEARCHED_AT_ONCE = 8
 const SEARCHED_MAX = 256
+/** Their total size. Any local user can start a search, and ordinary manifests have a few kilobytes. */
+const SEARCHED_BYTES_MAX = 2 * 1024 * 1024
 
 export class ManifestWalk {
   readonly #seen = new Set<OciDigest>()
@@ -46,16 +48,21 @@ export async function searchImages<T>(
 ): Promise<T | undefined> {
   const walk = new ManifestWalk()
   const limited = withTimeout(SEARCH_MS_MAX, signal)
-  const childrenOf = async (digest: OciDigest) => {
-    const held = walk.isNew(digest) ? await resolve(digest, limited) : undefined
-    const read = held && (await walk.read(held, limited))
-    return read?.manifest.manifests.map((child) => child.digest) ?? []
+  let leftBytes = SEARCHED_BYTES_MAX
+  const childrenOf = async ({ digest, size }: { digest: OciDigest; size: number }) => {
+    if (size > leftBytes || !walk.isNew(digest)) return []
+    // The claimed size is reserved, and corrected once the true one is known.
+    leftBytes -= size
+    const held = await resolve(digest, limited).catch(() => undefined)
+    leftBytes += size - (held?.sizeBytes ?? 0)
+    if (held === undefined || leftBytes < 0 || !isIndex(held.mediaType)) return []
+    return (await walk.read(held, limited))?.manifest.manifests ?? []
   }
-  let waiting = images.map(({ body }) => body.digest as OciDigest)
+  let waiting = images.map(({ body }) => ({ digest: body.digest as OciDigest, size: body.sizeBytes }))
   for (let count = 0; count < SEARCHED_MAX; count += SEARCHED_AT_ONCE) {
     if (waiting.length === 0 || limited.aborted || find() !== undefined) break
     const batch = waiting.splice(0, SEARCHED_AT_ONCE)
-    const children = await Promise.all(batch.map((digest) => childrenOf(digest).catch(() => [])))
+    const children = await Promise.all(batch.map((one) => childrenOf(one).catch(() => [])))
     waiting = [...children.flat(), ...waiting]
   }
   signal.throwIfAborted()

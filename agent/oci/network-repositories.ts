@@ -95,7 +95,10 @@ export class NetworkRepositories implements Repositories {
     if (reference.tag !== undefined && announced === undefined) return undefined
     const digest = reference.digest ?? parseDigest(announced?.body.digest ?? '')
     if (digest === undefined || network.tags.isDeleted(calledIn(network, name), digest)) return undefined
-    const held = await this.#init.local.resolve(name, { digest })
+    // What was pushed here has all its parts.
+    const held = announced?.isOwn
+      ? await this.#init.local.resolve(name, { digest })
+      : await this.#init.fetched.held(name, { digest, aliases: announced?.body.aliases }, signal)
     if (held) return held
     const wanted = announced
       ? { ...announced.body, digest, blob: hexOf(announced.body.blob) }
@@ -160,7 +163,12 @@ export class NetworkRepositories implements Repositories {
       network.isHeld(network.tags.publishers(calledIn(network, name)), blob, until)
     // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users, peers must supply the blob.
     if (!name.isForAnyone && blobs.has(blob) && algorithmOf(digest) === 'sha256')
-      return { digest, sizeBytes, isAvailable, open: () => opened(blobs, blob) }
+      return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, isAvailable, open: () => opened(blobs, blob) }
+    if (part.isDisputed) {
+      // Only the blob itself shows which manifest is right about its size.
+      await this.#fetchBlob(name, digest, { isPushed: false }, signal).catch(ignoreNotFound)
+      return await local.blob(name, digest)
+    }
     return { digest, sizeBytes, isAvailable, open: (until) => this.#open(name, { ...part, blob }, until) }
   }
 
@@ -303,7 +311,7 @@ export class NetworkRepositories implements Repositories {
     for (const { digest, isForeign } of manifest.blobs) {
       if (isForeign || (await local.blob(name, digest))) continue
       wasIncomplete = true
-      await this.#fetchBlob(name, digest, signal).catch(ignoreNotFound)
+      await this.#fetchBlob(name, digest, { isPushed: true }, signal).catch(ignoreNotFound)
     }
     for (const { digest } of manifest.manifests) {
       if (!walk.isNew(digest)) continue
@@ -319,8 +327,13 @@ export class NetworkRepositories implements Repositories {
     return wasIncomplete
   }
 
-  /** Stores a blob as if it had been uploaded, provided that one of the repository's manifests references it. */
-  async #fetchBlob(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<void> {
+  /** Adds a blob to the repository, provided that one of its manifests references it. */
+  async #fetchBlob(
+    name: RepositoryName,
+    digest: OciDigest,
+    { isPushed }: { isPushed: boolean },
+    signal: AbortSignal,
+  ): Promise<void> {
     const { local, parts, fetcher } = this.#init
     const found = parts.find(name, digest)
     if (found?.blob === undefined) return
@@ -330,10 +343,14 @@ export class NetworkRepositories implements Repositories {
     const options = this.#fetchOptions(name, part, signal)
     if (algorithmOf(digest) === 'sha256') await fetcher.fetch(part.blob, options)
     else await (await this.#openLong(part, options)).close?.()
-    local.addBlob(name, part.blob, true)
+    local.addBlob(name, part.blob, isPushed)
   }
 
-  #fetchOptions(name: RepositoryName, { blob, sizeBytes }: Part & { blob: Digest }, signal: AbortSignal): FetchOptions {
+  #fetchOptions(
+    name: RepositoryName,
+    { blob, sizeBytes, isDisputed }: Part & { blob: Digest },
+    signal: AbortSignal,
+  ): FetchOptions {
     const network = this.#networkOf(name)
     const near = network.tags.publishers(calledIn(network, name))
     return {
@@ -341,7 +358,7 @@ export class NetworkRepositories implements Repositories {
       repository: name.path,
       sources: network.sources(near, blob, signal),
       signal,
-      sizeBytes,
+      ...(isDisputed ? { sizeBytesMax: sizeBytes } : { sizeBytes }),
       evenIfHere: true,
     }
   }

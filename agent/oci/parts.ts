@@ -4,11 +4,13 @@
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
-import type { OciDigest, RepositoryPath } from './names.ts'
+import { algorithmOf, type OciDigest, type RepositoryPath } from './names.ts'
 import type { RepositoryName } from './repositories.ts'
 
-/** The oldest parts are dropped, and restored when their manifest is read again. */
+/** Per network or upstream registry. The oldest parts are dropped, and restored when their manifest is read again. */
 const PARTS_MAX = 200_000
+/** Manifests per space that are remembered as noted, which saves parsing them at every request. */
+const NOTED_MAX = 10_000
 /** Any row of `oci_private` makes its repository private. Earlier versions wrote digests where these go. */
 const KNOWN = 'known'
 const PRESUMED = 'presumed'
@@ -23,16 +25,23 @@ const SCHEMA = [
     space TEXT NOT NULL, path TEXT NOT NULL, blob TEXT NOT NULL, PRIMARY KEY (space, path, blob)
   ) STRICT, WITHOUT ROWID;
   `,
+  `
+  ALTER TABLE oci_parts ADD COLUMN disputed INTEGER NOT NULL DEFAULT 0;
+  CREATE INDEX oci_parts_space ON oci_parts (space);
+  `,
 ]
 
-/** `blob` is undefined for a SHA-512 with no known alias. */
-export type Part = { digest: OciDigest; blob: Digest | undefined; sizeBytes: number }
+/** `blob` is undefined for a SHA-512 with no known alias. If manifests disagree on the size, it is disputed, and this is the largest. */
+export type Part = { digest: OciDigest; blob: Digest | undefined; sizeBytes: number; isDisputed?: boolean }
 export type Place = Pick<RepositoryName, 'space' | 'path'>
+type PartRow = { blob: Digest | null; sizeBytes: number; disputed: number }
 type BlobPlace = Place & { isExpected: boolean }
 
 export class Parts {
   readonly #db: Database
   readonly #sql
+  /** By space: the manifests whose parts are all in the table, as `path@digest`. */
+  readonly #noted = new Map<string, Set<string>>()
 
   /** Construct after LocalRepositories, whose tables this reads. */
   constructor(db: Database) {
@@ -40,10 +49,12 @@ export class Parts {
     this.#db = db
     this.#sql = {
       put: db.prepare(`INSERT INTO oci_parts (space, path, digest, blob, size_bytes) VALUES (?, ?, ?, ?, ?)
-        ON CONFLICT DO UPDATE SET blob = coalesce(excluded.blob, blob), size_bytes = excluded.size_bytes`),
-      trim: db.prepare('DELETE FROM oci_parts WHERE nth <= (SELECT max(nth) FROM oci_parts) - ?'),
+        ON CONFLICT DO UPDATE SET blob = coalesce(excluded.blob, blob), size_bytes = max(size_bytes, excluded.size_bytes),
+          disputed = disputed OR size_bytes != excluded.size_bytes`),
+      trim: db.prepare(`DELETE FROM oci_parts WHERE space = :space
+        AND nth <= (SELECT nth FROM oci_parts WHERE space = :space ORDER BY nth DESC LIMIT 1 OFFSET ${PARTS_MAX})`),
       find: db.prepare(
-        'SELECT digest, blob, size_bytes AS sizeBytes FROM oci_parts WHERE space = ? AND path = ? AND digest = ?',
+        'SELECT blob, size_bytes AS sizeBytes, disputed FROM oci_parts WHERE space = ? AND path = ? AND digest = ?',
       ),
       drop: db.prepare('DELETE FROM oci_parts WHERE space = ? AND path = ? AND digest = ?'),
       hide: db.prepare('INSERT OR IGNORE INTO oci_private VALUES (?, ?, ?)'),
@@ -58,22 +69,35 @@ export class Parts {
     }
   }
 
-  note({ space, path }: Place, parts: readonly Part[]): void {
-    transaction(this.#db, () => {
+  note(place: Place, manifest: OciDigest, parts: readonly Part[]): void {
+    const { space, path } = place
+    const replacesAlias = parts.some(
+      ({ digest, blob }) =>
+        algorithmOf(digest) === 'sha512' && blob && (this.find(place, digest)?.blob ?? blob) !== blob,
+    )
+    const trimmed = transaction(this.#db, () => {
       for (const { digest, blob, sizeBytes } of parts) this.#sql.put.run(space, path, digest, blob ?? null, sizeBytes)
-      this.#sql.trim.run(PARTS_MAX)
+      return this.#sql.trim.run({ space }).changes
     })
+    const noted = this.#noted.get(space) ?? new Set()
+    if (replacesAlias || trimmed > 0 || noted.size >= NOTED_MAX) noted.clear()
+    if (trimmed === 0) this.#noted.set(space, noted.add(`${path}@${manifest}`))
+  }
+
+  isNoted({ space, path }: Place, manifest: OciDigest): boolean {
+    return this.#noted.get(space)?.has(`${path}@${manifest}`) ?? false
   }
 
   drop({ space, path }: Place, digests: readonly OciDigest[]): void {
+    this.#noted.delete(space)
     transaction(this.#db, () => {
       for (const digest of digests) this.#sql.drop.run(space, path, digest)
     })
   }
 
   find({ space, path }: Place, digest: OciDigest): Part | undefined {
-    const row = this.#sql.find.get(space, path, digest) as (Omit<Part, 'blob'> & { blob: Digest | null }) | undefined
-    return row && { ...row, blob: row.blob ?? undefined }
+    const row = this.#sql.find.get(space, path, digest) as PartRow | undefined
+    return row && { digest, blob: row.blob ?? undefined, sizeBytes: row.sizeBytes, isDisputed: row.disputed === 1 }
   }
 
   /** Records that the repository required credentials. This covers all of its content, and is never undone. */
@@ -105,6 +129,7 @@ export class Parts {
   }
 
   forgetSpace(space: string): void {
+    this.#noted.delete(space)
     this.#sql.forget.run(space)
   }
 }

@@ -29,7 +29,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   oci: 3,
   'oci-answers': 1,
   'oci-fetched': 1,
-  'oci-parts': 1,
+  'oci-parts': 2,
   'oci-uploads': 1,
   peers: 2,
   'piece-lists': 1,

@@ -112,6 +112,22 @@ it('serves a layer during an outage before its manifest was read on that node', 
   await answers(`${b}/layered/unread/blobs/${CONFIG.digest}`, 200)
 })
 
+it('serves a layer whose size another manifest misstates, also during an outage', async () => {
+  const digest = digestOf(Buffer.from('disputed'))
+  const layer = `two/sizes/blobs/${digest}`
+  bodies.set(`/v2/${layer}`, 'disputed')
+  for (const size of [8, 99, 5]) {
+    const body = JSON.stringify({ schemaVersion: 2, mediaType: OCI_MANIFEST, config: { digest, size }, layers: [] })
+    const path = `two/sizes/manifests/${digestOf(Buffer.from(body))}`
+    bodies.set(`/v2/${path}`, body)
+    for (const node of [a, b]) await answers(`${node}/${path}`, 200)
+  }
+  for (const node of [a, b]) {
+    expect(await (await fetch(`${node}/${layer}`)).text()).toBe('disputed')
+    refusals.set('two/sizes', 429)
+  }
+})
+
 it('accepts a signature that a member fetched during an outage, unless the registry had withdrawn it', async () => {
   const serve = (kind: string, mediaType: string, body: string) => {
     const digest = digestOf(Buffer.from(body))

@@ -80,6 +80,9 @@ export type RegistryManifest = {
   isPrivate: boolean
 }
 
+/** `isComplete` is false if the list was cut short, or if any of it was unreadable. */
+export type ReferrerList = { descriptors: Descriptor[]; isComplete: boolean }
+
 type Token = { header: string | undefined; isPrivate: boolean; untilMs: number }
 type RegistryRequest = { path: string; method?: 'GET' | 'HEAD'; headers?: Record<string, string>; signal: AbortSignal }
 
@@ -184,13 +187,16 @@ export class UpstreamRegistry {
   }
 
   /** A manifest's referrers; undefined if the registry lacks the referrers API. @throws {AgentError} as head */
-  async referrers(path: RepositoryPath, digest: OciDigest, signal: AbortSignal): Promise<Descriptor[] | undefined> {
-    let found: Descriptor[] | undefined
+  async referrers(path: RepositoryPath, digest: OciDigest, signal: AbortSignal): Promise<ReferrerList | undefined> {
+    let found: ReferrerList | undefined
+    let isIntact = true
     let sizeBytes = 0
-    for await (const { bytes } of this.#pages(path, `referrers/${digest}`, '', signal)) {
-      found = [...(found ?? []), ...referrersIn(bytes)]
+    for await (const { bytes, hasNext } of this.#pages(path, `referrers/${digest}`, '', signal)) {
+      const page = referrersIn(bytes)
+      isIntact &&= page.isComplete
+      found = { descriptors: [...(found?.descriptors ?? []), ...page.descriptors], isComplete: isIntact && !hasNext }
       sizeBytes += bytes.byteLength
-      if (found.length >= DESCRIPTORS_MAX || sizeBytes >= LIST_BYTES_MAX) break
+      if (found.descriptors.length >= DESCRIPTORS_MAX || sizeBytes >= LIST_BYTES_MAX) break
     }
     return found
   }
@@ -436,15 +442,16 @@ function jsonOf(bytes: Uint8Array): object {
 }
 
 /** The valid descriptors in an upstream referrers response. Empty if it is not an index. */
-export function referrersIn(bytes: Uint8Array | undefined): Descriptor[] {
+export function referrersIn(bytes: Uint8Array | undefined): ReferrerList {
   let all: unknown
   try {
     all = (parseJson(bytes ?? new Uint8Array(), VALUES_MAX) as { manifests?: unknown } | null)?.manifests
   } catch {
-    return []
+    return { descriptors: [], isComplete: false }
   }
-  if (!Array.isArray(all)) return []
-  return all.slice(0, DESCRIPTORS_MAX).flatMap((one): Descriptor[] => {
+  // Go encodes an empty list as null.
+  if (!Array.isArray(all)) return { descriptors: [], isComplete: all === null }
+  const descriptors = all.slice(0, DESCRIPTORS_MAX).flatMap((one): Descriptor[] => {
     const { data } = descriptor.safeParse(one)
     if (data === undefined) return []
     const { mediaType, digest, size, artifactType, annotations } = data
@@ -458,4 +465,5 @@ export function referrersIn(bytes: Uint8Array | undefined): Descriptor[] {
       },
     ]
   })
+  return { descriptors, isComplete: descriptors.length === all.length }
 }

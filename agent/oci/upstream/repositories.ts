@@ -31,11 +31,10 @@ import {
   type Tag,
 } from '../names.ts'
 import { announcementOf, type ImageNetwork } from '../network-repositories.ts'
-import type { Parts } from '../parts.ts'
+import type { Part, Parts } from '../parts.ts'
 import { onFirstChunk } from '../read-hooks.ts'
 import { descriptorOf, matching, mergeReferrers } from '../referrers.ts'
 import type {
-  Descriptor,
   Held,
   HeldManifest,
   ReferrerPage,
@@ -45,7 +44,7 @@ import type {
   TagPage,
 } from '../repositories.ts'
 import type { Arrivals, WantedBlob } from './arrivals.ts'
-import type { UpstreamRegistry } from './registry.ts'
+import type { ReferrerList, UpstreamRegistry } from './registry.ts'
 import { referrersIn } from './registry.ts'
 import type { Answer, TagCache } from './tag-cache.ts'
 
@@ -69,8 +68,8 @@ export type UpstreamRepositoriesInit = {
   fetched: FetchedManifests
   answers: TagCache
   arrivals: Pick<Arrivals, 'open'>
-  blobs: Pick<BlobStore, 'has' | 'open'>
-  fetcher: Pick<BlobFetcher, 'open'>
+  blobs: Pick<BlobStore, 'sizeOf' | 'open'>
+  fetcher: Pick<BlobFetcher, 'fetch' | 'open'>
   /** Used when there is no space to store a blob. */
   passThrough: Pick<PassThrough, 'open' | 'openFrom'>
   upstreamOf: (prefix: string) => Upstream | undefined
@@ -128,7 +127,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const target = this.#targetOf(name)
     if (reference.tag !== undefined) return await this.#tagged(target, reference.tag, signal)
     const { digest } = reference
-    const held = await this.#init.local.resolve(name, { digest })
+    const held = await this.#init.fetched.held(name, { digest, isMirrored: true }, signal)
     if (held) return held
     const { registry, path, network } = target
     const called = `${registry.prefix}/${path}`
@@ -169,20 +168,22 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     // Upstream registries identify blobs by SHA-256.
     if (blob === undefined) return undefined
     // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users, check with the registry.
-    let sizeBytes = name.isForAnyone ? undefined : part?.sizeBytes
+    let sizeBytes =
+      name.isForAnyone || !part ? undefined : (blobs.sizeOf(blob) ?? (part.isDisputed ? undefined : part.sizeBytes))
     try {
       sizeBytes ??= await target.registry.sizeOf(target.path, digest, signal)
     } catch (error) {
+      if (part?.isDisputed && !name.isForAnyone && target.network)
+        return await this.#fromMembers(target, { ...part, blob }, signal)
       if (!this.#membersStandIn(target, error)) throw error
       const images = target.network?.tags.newest(`${target.registry.prefix}/${target.path}`, SEARCHED_TAGS_MAX) ?? []
       const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
       const known = await searchImages(images, resolve, () => parts.find(name, digest), signal)
       if (known === undefined) throw error
-      const wanted = { blob, sizeBytes: known.sizeBytes }
-      return { digest, sizeBytes: known.sizeBytes, open: (until) => this.#fromMembers(target, wanted, until) }
+      return await this.#fromMembers(target, { ...known, blob }, signal)
     }
     if (sizeBytes === undefined) return undefined
-    if (blobs.has(blob)) return { digest, sizeBytes, open: () => opened(blobs, blob) }
+    if (blobs.sizeOf(blob) !== undefined) return { digest, sizeBytes, open: () => opened(blobs, blob) }
     return { digest, sizeBytes, open: (until) => this.#open(target, { digest, blob, sizeBytes }, until) }
   }
 
@@ -216,7 +217,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   ): Promise<ReferrerPage> {
     const target = this.#targetOf(name)
     const { registry, path, network } = target
-    let remote: Descriptor[] | undefined
+    let remote: ReferrerList | undefined
     try {
       // Where the referrers API is missing, clients keep the same list under a tag.
       const tag = `${algorithmOf(digest)}-${digestHex(digest).slice(0, 64)}` as Tag
@@ -224,7 +225,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
         (await registry.referrers(path, digest, signal)) ??
         (await registry.manifest(path, { tag }, signal).then((index) => index && referrersIn(index.bytes)))
       // Some registries answer 404 to a client that lacks the login.
-      if (!this.#init.parts.isPrivate(name) && !network?.tags.isPrivate(`${registry.prefix}/${path}`)) remote ??= []
+      if (!this.#init.parts.isPrivate(name) && !network?.tags.isPrivate(`${registry.prefix}/${path}`))
+        remote ??= { descriptors: [], isComplete: true }
     } catch (error) {
       // Fall back to the cached referrers. An error would stop clients that list referrers as part of a pull.
       signal.throwIfAborted()
@@ -235,8 +237,10 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       }
     }
     if (remote === undefined) return await this.#cachedReferrers(target, digest, query)
-    await this.#settleReferrers(target, digest, new Set(remote.map((one) => one.digest)), signal)
-    const all = new Map(matching(remote, query).map((one) => [one.digest, one]))
+    // A referrer that is missing from a partial list may still exist.
+    if (remote.isComplete)
+      await this.#settleReferrers(target, digest, new Set(remote.descriptors.map((one) => one.digest)), signal)
+    const all = new Map(matching(remote.descriptors, query).map((one) => [one.digest, one]))
     return { descriptors: [...all.values()].sort((a, b) => (a.digest < b.digest ? -1 : 1)), hasMore: false }
   }
 
@@ -320,17 +324,23 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   }
 
   /** Ignores a copy on disk, which may belong to a private repository. */
-  #fromMembers(
+  async #fromMembers(
     { registry, path, network, name }: Target,
-    { blob, sizeBytes }: { blob: Digest; sizeBytes: number },
+    { digest, blob, sizeBytes, isDisputed }: Part & { blob: Digest },
     signal: AbortSignal,
-  ): Promise<BlobSource> {
+  ): Promise<Held> {
+    const { local, fetcher, blobs } = this.#init
     const repository = `${registry.prefix}/${path}`
-    this.#init.local.expectBlob(name, blob)
-    return this.#fromHolder(blob, () => {
-      const sources = network?.sources(network.tags.publishers(repository), blob, signal) ?? []
-      return { network: network?.id ?? '', repository, sources, signal, sizeBytes, evenIfHere: true }
-    })
+    const options = (until: AbortSignal) => {
+      const sources = network?.sources(network.tags.publishers(repository), blob, until) ?? []
+      return { network: network?.id ?? '', repository, sources, signal: until, evenIfHere: true }
+    }
+    local.expectBlob(name, blob)
+    if (!isDisputed)
+      return { digest, sizeBytes, open: (until) => this.#fromHolder(blob, () => ({ ...options(until), sizeBytes })) }
+    // Only the blob itself shows which manifest is right about its size.
+    await fetcher.fetch(blob, { ...options(signal), sizeBytesMax: sizeBytes })
+    return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, open: () => opened(blobs, blob) }
   }
 
   /** Whether this node, or a member whose records count, has looked up one of the repository's tags. */
@@ -492,10 +502,10 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     signal: AbortSignal,
   ): Promise<HeldManifest | undefined> {
     const { name, network, registry, path } = target
-    const { local, parts, fetched } = this.#init
+    const { parts, fetched } = this.#init
     const { digest, blob, near, sizeBytes, isPrivate, isUnlisted = false } = wanted
     if (isPrivate || network?.tags.isPrivate(`${registry.prefix}/${path}`)) parts.markPrivate(name)
-    const held = await local.resolve(name, { digest })
+    const held = await fetched.held(name, { digest, isMirrored: true }, signal)
     if (held) return held
     if (network !== undefined && blob !== undefined) {
       try {

@@ -89,8 +89,8 @@ describe('referrers of a registry', () => {
   it('are the descriptors among what it answers', () => {
     const good = { mediaType: OCI_MANIFEST, digest: `sha256:${'0'.repeat(64)}`, size: 1, artifactType: 'application/x' }
     const answer = { manifests: [good, { ...good, digest: 'sha256:x' }, { ...good, size: -1 }, 7] }
-    expect(referrersIn(Buffer.from(JSON.stringify(answer)))).toEqual([good])
-    fc.assert(fc.property(fc.uint8Array(), (bytes) => Array.isArray(referrersIn(bytes))))
-    expect(referrersIn(undefined)).toEqual([])
+    expect(referrersIn(Buffer.from(JSON.stringify(answer)))).toEqual({ descriptors: [good], isComplete: false })
+    fc.assert(fc.property(fc.uint8Array(), (bytes) => Array.isArray(referrersIn(bytes).descriptors)))
+    expect(referrersIn(undefined)).toEqual({ descriptors: [], isComplete: false })
   })
 })

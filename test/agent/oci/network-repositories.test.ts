@@ -1,10 +1,11 @@
 /** Anybody can publish an image that names any digest. What that names is given through the image's repository only if somebody who has the image gives it. */
 import { createHash } from 'node:crypto'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { FetchedManifests } from '../../../agent/oci/fetched-manifests.ts'
-import type { ImageTags } from '../../../agent/oci/image-tags.ts'
+import type { ImageTag, ImageTags } from '../../../agent/oci/image-tags.ts'
 import { LocalRepositories } from '../../../agent/oci/local-repositories.ts'
+import { searchImages } from '../../../agent/oci/manifest-walk.ts'
 import { OCI_INDEX, OCI_MANIFEST } from '../../../agent/oci/manifests.ts'
 import type { OciDigest, RepositoryPath, Tag } from '../../../agent/oci/names.ts'
 import { NetworkRepositories } from '../../../agent/oci/network-repositories.ts'
@@ -88,6 +89,38 @@ it('stops serving a deleted manifest that another network keeps on disk', async 
   expect([...here.store.blobs.networksOf(digest.slice(7))]).toEqual([HOME])
   await local.deleteManifest(name, digest)
   expect([...here.store.blobs.networksOf(digest.slice(7))]).toEqual([])
+})
+
+it.each([1, 99_999])('serves a layer although another manifest gives its size as %i', async (sizeBytes) => {
+  const layer = Buffer.from(`not ${sizeBytes} bytes`)
+  const digest = digestOf(layer)
+  await stranger.store.publish(layer, HOME)
+  const name = await publish('disputed', layer)
+  parts.note(name, digestOf(Buffer.from('liar')), [{ digest, blob: digest.slice(7), sizeBytes }])
+  expect(await read(repositories.blob(anyone(name), digest, never))).toEqual(layer)
+})
+
+it('keeps the parts of a manifest when another network has many, and restores dropped ones', async () => {
+  const layer = Buffer.from('flushed')
+  const digest = digestOf(layer)
+  const name = await publish('flushed', layer)
+  here.store.db.exec(`UPDATE sqlite_sequence SET seq = seq + 1000000 WHERE name = 'oci_parts'`)
+  parts.note({ ...name, space: OTHER }, digest, [{ digest, blob: undefined, sizeBytes: 1 }])
+  expect(parts.find(name, digest)).toBeDefined()
+  parts.drop(name, [digest])
+  await repositories.resolve(name, { tag: TAG }, never)
+  expect(parts.find(name, digest)).toBeDefined()
+})
+
+it('does not fetch more manifests for a search than its budget allows', async () => {
+  const sizeBytes = 1_000_000
+  const images = Array.from(
+    { length: 32 },
+    (_, nth) => ({ body: { digest: digestOf(Buffer.of(nth)), sizeBytes } }) as unknown as ImageTag,
+  )
+  const resolve = vi.fn(async (digest: OciDigest) => ({ digest, sizeBytes, mediaType: OCI_MANIFEST, open: vi.fn() }))
+  await searchImages(images, resolve, () => undefined, never)
+  expect(resolve).toHaveBeenCalledTimes(2)
 })
 
 describe('an image that names the blob of a private one', () => {

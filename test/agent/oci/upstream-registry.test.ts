@@ -166,9 +166,18 @@ describe('what it says', () => {
     const list = (n: number) => registry.tags(path, { n, last: undefined }, never)
     expect(await list(10)).toEqual({ tags: ['v1', 'v2', 'v3'], hasMore: false })
     expect(await list(2)).toEqual({ tags: ['v1', 'v2'], hasMore: true })
-    expect(await registry.referrers(path, digest, never)).toHaveLength(3)
+    expect(await registry.referrers(path, digest, never)).toMatchObject({
+      descriptors: { length: 3 },
+      isComplete: true,
+    })
     pages = Number.POSITIVE_INFINITY
     expect(await list(1_000)).toMatchObject({ tags: { length: 100 }, hasMore: true })
+  })
+
+  it('is an incomplete list of referrers if a later page is missing', async () => {
+    answer = ({ url = '' }, response) =>
+      void response.writeHead(url.includes('?') ? 404 : 200, { link: '<?page=2>; rel="next"' }).end('{"manifests":[]}')
+    expect(await registry.referrers(path, digest, never)).toMatchObject({ isComplete: false })
   })
 
   it('of a blob begins where it is wanted, also from a server that knows no ranges', async () => {
