@@ -24,6 +24,7 @@ import { Connections, isBusy, isGone, type Link } from './connections.ts'
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
+import { StrangersMemory } from './limits/strangers-memory.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
 import { Lan } from './peering/lan.ts'
@@ -102,6 +103,7 @@ export class Host implements Streams, AsyncDisposable {
   /** Each peer's latest connection, which the disconnect event does not include. */
   readonly #latest = new Map<string, Connection>()
   readonly #strangersTime: StrangersTime
+  readonly #strangersMemory: StrangersMemory
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
 
@@ -124,6 +126,7 @@ export class Host implements Streams, AsyncDisposable {
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, log })
     this.#strangersTime = new StrangersTime(gate)
+    this.#strangersMemory = new StrangersMemory(gate)
     this.#log = log
   }
 
@@ -380,6 +383,7 @@ export class Host implements Streams, AsyncDisposable {
       this.#latest.set(detail.remotePeer.toString(), detail)
       this.#connections.makeRoomFor(detail)
       this.#strangersTime.watch(detail)
+      this.#strangersMemory.watch(detail)
     })
     node.addEventListener('peer:identify', ({ detail }) => this.#reportPeer(detail))
     node.addEventListener('peer:disconnect', ({ detail }) => {

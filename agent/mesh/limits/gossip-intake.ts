@@ -10,6 +10,7 @@ import type { GossipSub } from '@libp2p/gossipsub'
 import type { PeerId, Stream } from '@libp2p/interface'
 import { varint } from 'multiformats'
 import { checkRpc } from './gossip-fields.ts'
+import { countBuffer } from './strangers-memory.ts'
 import { checkInput } from './stream-input.ts'
 
 /** Processing time before yielding to the event loop. */
@@ -63,6 +64,7 @@ async function* oneByOne(rpcs: AsyncIterable<Rpc>, stream: Stream, rpcBytesMax: 
   const turns = new Turns()
   const framed = (length: number) => varint.encodingLength(length) + length
   let queuedBytes = 0
+  countBuffer(stream, () => queuedBytes)
   checkInput(stream, (data) => {
     queuedBytes += data.byteLength
   })

@@ -25,7 +25,7 @@ type Work = () => void
 export class StrangersTime {
   readonly #gate: Pick<Gate, 'isMember'>
   /** Queued work by address range; the first range is next. */
-  readonly #waiting = new Map<string, Work[]>()
+  readonly #waiting = new Map<string, Set<Work>>()
   #isRunning = false
   /** When strangers will have rested for as long as they worked. */
   #restedMs = 0
@@ -46,7 +46,8 @@ export class StrangersTime {
     const range = groupOf(connection)
     const isMember = () => this.#isMember(connection)
     const inTurn = (work: Work) => this.#add(range, work)
-    const hold = (stream: Stream) => holdStream(stream as unknown as Held, isMember, inTurn)
+    const cancel = (work: Work) => void this.#waiting.get(range)?.delete(work)
+    const hold = (stream: Stream) => holdStream(stream as unknown as Held, isMember, inTurn, cancel)
     for (const stream of connection.streams) if (stream.direction === 'inbound') hold(stream)
     muxer?.addEventListener('stream', ({ detail }) => hold(detail))
     if (muxer?.decoder !== undefined) holdFrames(muxer as Framed, maConn, isMember, inTurn, (ms) => this.#charge(ms))
@@ -58,8 +59,8 @@ export class StrangersTime {
 
   #add(range: string, work: Work): void {
     const waiting = this.#waiting.get(range)
-    if (waiting === undefined) this.#waiting.set(range, [work])
-    else waiting.push(work)
+    if (waiting === undefined) this.#waiting.set(range, new Set([work]))
+    else waiting.add(work)
     if (this.#isRunning) return
     this.#isRunning = true
     this.#next()
@@ -72,9 +73,10 @@ export class StrangersTime {
       return
     }
     const [range, waiting] = first
-    const work = waiting.shift()
+    const [work] = waiting
+    if (work !== undefined) waiting.delete(work)
     this.#waiting.delete(range)
-    if (waiting.length > 0) this.#waiting.set(range, waiting)
+    if (waiting.size > 0) this.#waiting.set(range, waiting)
     let startedMs = 0
     setImmediate(() => {
       startedMs = cpuMs()
@@ -178,8 +180,16 @@ function holdFrames(
   }
 }
 
-/** Holds a stream's input until its turn, unless the sender is a member. */
-function holdStream(stream: Held, isMember: () => boolean, inTurn: (work: Work) => void): void {
+/**
+ * Holds a stream's input until its turn, unless the sender is a member. Input is dropped once the stream has closed: it can no longer be answered, and
+ * no limit counts it, so a peer could queue any amount by resetting its streams.
+ */
+function holdStream(
+  stream: Held,
+  isMember: () => boolean,
+  inTurn: (work: Work) => void,
+  cancel: (work: Work) => void,
+): void {
   const dispatch = stream.dispatchReadBuffer.bind(stream)
   const end = stream.onRemoteCloseWrite.bind(stream)
   const update = stream.sendWindowUpdate?.bind(stream)
@@ -192,10 +202,17 @@ function holdStream(stream: Held, isMember: () => boolean, inTurn: (work: Work) 
   }
   let isHeld = false
   let isEnding = false
+  // The gate forgets a member when its connection closes.
+  const wasMember = isMember()
   const isReady = () =>
     stream.readBuffer.byteLength > 0 && stream.readStatus === 'readable' && stream.listenerCount('message') > 0
+  const dropIfClosed = () => {
+    if (stream.status === 'open' || stream.status === 'closing' || wasMember) return
+    stream.readBuffer.consume(stream.readBuffer.byteLength)
+  }
   const handOn = () => {
     isHeld = false
+    dropIfClosed()
     if (isReady()) {
       const piece = stream.readBuffer.sublist(0, Math.min(PIECE_BYTES, stream.readBuffer.byteLength))
       stream.readBuffer.consume(piece.byteLength)
@@ -211,6 +228,7 @@ function holdStream(stream: Held, isMember: () => boolean, inTurn: (work: Work) 
       stream.checkReadBufferLength()
       return
     }
+    dropIfClosed()
     if (!isReady() || isMember()) {
       dispatch()
       return
@@ -218,6 +236,11 @@ function holdStream(stream: Held, isMember: () => boolean, inTurn: (work: Work) 
     isHeld = true
     inTurn(handOn)
   }
+  stream.addEventListener('close', () => {
+    if (!isHeld) return
+    cancel(handOn)
+    handOn()
+  })
   // Readers act on the end of the stream immediately, and would miss held data.
   stream.onRemoteCloseWrite = () => {
     isEnding = isHeld

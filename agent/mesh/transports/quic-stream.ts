@@ -5,7 +5,10 @@
 import type { MultiaddrConnection } from '@libp2p/interface'
 import { AbstractStream } from '@libp2p/utils'
 import { unpinned } from '../limits/chunks.ts'
+import { countBuffer } from '../limits/strangers-memory.ts'
 
+/** At 50 ms that is 80 MB/s for one stream. */
+export const STREAM_WINDOW_BYTES = 4 * 1024 * 1024
 /** For quiet streams, since each pending read holds this much native memory. */
 const READ_SMALL_BYTES = 4 * 1024
 /** While reads come back full. */
@@ -42,6 +45,8 @@ export class QuicStream extends AbstractStream {
     this.#native = native
     this.#heard = heard
     this.addEventListener('close', () => this.#hasRoom?.(), { once: true })
+    // The native code does not tell how much it holds, so assume the worst of a stream whose reader lags.
+    countBuffer(this, () => (this.readBufferLength >= HELD_BYTES_MAX / 2 ? STREAM_WINDOW_BYTES : 0))
     void this.#read()
   }
 

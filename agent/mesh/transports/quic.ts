@@ -28,6 +28,7 @@ import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
 import { type NativeServer, QuicIntake } from './quic-intake.ts'
 import { type NativeConnection, QuicMuxer } from './quic-muxer.ts'
+import { STREAM_WINDOW_BYTES } from './quic-stream.ts'
 
 /** Multiaddr protocol code: https://github.com/multiformats/multiaddr/blob/master/protocols.csv */
 const CODE_QUIC_V1 = 461
@@ -36,8 +37,6 @@ const CODE_QUIC_V1 = 461
 const IDLE_MS = 5_000
 /** An idle connection costs a datagram in each direction a second; routers forget a UDP mapping after half a minute. */
 const KEEP_ALIVE_MS = 1_000
-/** At 50 ms that is 80 MB/s for one stream. */
-const STREAM_WINDOW_BYTES = 4 * 1024 * 1024
 /** For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see routing/credit-stream.ts. */
 const CONNECTION_WINDOW_BYTES = 64 * 1024 * 1024
 /** Buffer size of dialling sockets; the system may grant less. */

@@ -4,14 +4,17 @@ import { connect } from 'node:net'
 import { PassThrough } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
 import type { Connection, MessageStream, Stream, StreamMuxer } from '@libp2p/interface'
+import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, test, vi } from 'vitest'
 import { Identifying } from '../../../agent/mesh/identifying.ts'
 import { type ChunkList, pushMerged } from '../../../agent/mesh/limits/chunks.ts'
+import { countBuffer, STRANGERS_BYTES_MAX, StrangersMemory } from '../../../agent/mesh/limits/strangers-memory.ts'
 import { UNSENT_HEADERS_MAX } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { WINDOW_BYTES_MAX } from '../../../agent/mesh/transports/quick-channel.ts'
 import { join, startHost, until } from './nodes.ts'
 
 const [DATA, WINDOW_UPDATE, PING] = [0, 1, 2]
+const [SYN, RST] = [1, 8]
 const BYTES = randomBytes(6_000)
 const CHUNKS_MAX = 32
 
@@ -33,9 +36,9 @@ async function connected() {
   return { near, far, stream, feed }
 }
 
-function header(type: number, streamId: string, length: number): Buffer {
+function header(type: number, streamId: string, length: number, flags = type === PING ? SYN : 0): Buffer {
   const bytes = Buffer.alloc(12)
-  bytes.set([0, type, 0, type === PING ? 1 : 0])
+  bytes.set([0, type, 0, flags])
   bytes.writeUInt32BE(Number(streamId), 4)
   bytes.writeUInt32BE(length, 8)
   return bytes
@@ -95,6 +98,53 @@ test('a flood of empty Noise messages ends the connection', async () => {
   for (let nth = 0; nth < 100; nth++)
     near.maConn.send(Uint8Array.of(0, 16, ...near.muxer.maConn.handshake.encrypt(new Uint8Array())))
   await until('it is aborted', () => far.status === 'aborted')
+})
+
+test('input that waits for its turn is dropped when a stranger resets the stream', async () => {
+  const { near, stream, feed } = await connected()
+  const id = String(Number(stream.id) + 1_001)
+  feed(header(WINDOW_UPDATE, id, 0, SYN))
+  const opened = near.streams.at(-1)
+  feed(Buffer.concat([header(DATA, id, BYTES.byteLength), BYTES]))
+  expect(opened?.readBufferLength).toBe(BYTES.byteLength)
+  feed(header(WINDOW_UPDATE, id, 0, RST))
+  expect(opened?.readBufferLength).toBe(0)
+})
+
+describe("the total of strangers' buffers", () => {
+  test('includes unread streams and incomplete frames', async () => {
+    const { near, far, stream, feed } = await connected()
+    countBuffer(stream, () => STRANGERS_BYTES_MAX - 1.5 * BYTES.byteLength)
+    feed(
+      Buffer.concat([header(DATA, stream.id, BYTES.byteLength), BYTES, header(DATA, '999', WINDOW_BYTES_MAX), BYTES]),
+    )
+    const abort = vi.spyOn(near, 'abort')
+    await until('it is aborted', () => {
+      if (far.status === 'open') far.muxer.maConn.send(Uint8Array.of(0))
+      return near.status === 'aborted'
+    })
+    expect(abort.mock.calls.join()).toContain('buffered for strangers')
+  })
+
+  test('is restored at the cost of the range that holds the most, and never of a member', () => {
+    const memory = new StrangersMemory({ isMember: (peerId) => peerId === 'member' })
+    const aborted: string[] = []
+    const hold = (remotePeer: string, host: string, share: number) => {
+      const maConn = Object.assign(new EventTarget(), {
+        readBufferLength: 0,
+        writeBufferLength: share * STRANGERS_BYTES_MAX,
+      })
+      const remoteAddr = multiaddr(`/ip4/${host}/tcp/1`)
+      const abort = () => aborted.push(remotePeer)
+      memory.watch({ status: 'open', streams: [], remotePeer, remoteAddr, maConn, abort } as unknown as Connection)
+      return maConn
+    }
+    hold('member', '192.0.2.1', 2)
+    hold('elsewhere', '198.51.100.1', 0.5)
+    hold('larger', '192.0.2.2', 0.4)
+    hold('smaller', '192.0.2.3', 0.3).dispatchEvent(new Event('message'))
+    expect(aborted).toEqual(['larger'])
+  })
 })
 
 describe('negotiation', () => {
