@@ -29,6 +29,8 @@ const ROUND_TRIP_MS_MIN = 20
 const ESTABLISHED = 3
 /** A read that takes this long ends the socket's turn. 64 KiB of ordinary data takes a fiftieth of it. */
 const READ_MS_MAX = 5
+/** Once all sockets together have read for this long in one turn, each gets only one more read. */
+const ALL_READS_MS_MAX = 50
 /** Per connection. Empty Noise messages cost time but count against no byte limit, and no known implementation sends them. */
 const EMPTY_MESSAGES_MAX = 64
 
@@ -55,6 +57,9 @@ type Making = { _newStream?(...args: unknown[]): Windowed; getRTT(): number }
 
 type MakeEncrypter<Components> = (components: Components) => ConnectionEncrypter
 type MakeYamux = ReturnType<typeof yamux>
+
+/** Time spent on reads in this turn of the event loop, if there were any. */
+let allReadsMs: number | undefined
 
 /** Wraps an encrypter to patch its connections. */
 export function quick<Components>(make: MakeEncrypter<Components>): MakeEncrypter<Components> {
@@ -119,7 +124,7 @@ function openAtOnce(connection: MessageStream): void {
   }
 }
 
-/** Node reads up to 2 MiB from a socket in one event loop turn, which takes seconds if it consists of tiny messages. */
+/** Node reads up to 2 MiB from a socket in one event loop turn, which takes seconds if it consists of tiny messages or a hundred sockets are full. */
 function readInTurns(connection: MessageStream): void {
   const raw = connection as unknown as Raw
   const { socket } = raw
@@ -129,7 +134,13 @@ function readInTurns(connection: MessageStream): void {
     startedMs = performance.now()
   })
   socket.on('data', () => {
-    if (performance.now() - startedMs < READ_MS_MAX) return
+    const readMs = performance.now() - startedMs
+    if (allReadsMs === undefined)
+      setImmediate(() => {
+        allReadsMs = undefined
+      })
+    allReadsMs = (allReadsMs ?? 0) + readMs
+    if (readMs < READ_MS_MAX && allReadsMs < ALL_READS_MS_MAX) return
     socket.pause()
     setImmediate(() => raw.readStatus === 'paused' || socket.resume())
   })

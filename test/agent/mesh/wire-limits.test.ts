@@ -1,6 +1,6 @@
 /** Below the protocols, neither tiny chunks, unread replies nor endless negotiation cost more than their bytes. */
 import { randomBytes } from 'node:crypto'
-import { connect } from 'node:net'
+import { connect, type Socket } from 'node:net'
 import { PassThrough } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
 import type { Connection, MessageStream, Stream, StreamMuxer } from '@libp2p/interface'
@@ -98,6 +98,19 @@ test('a flood of empty Noise messages ends the connection', async () => {
   for (let nth = 0; nth < 100; nth++)
     near.maConn.send(Uint8Array.of(0, 16, ...near.muxer.maConn.handshake.encrypt(new Uint8Array())))
   await until('it is aborted', () => far.status === 'aborted')
+})
+
+test('sockets share the time for reading in one turn of the event loop', async () => {
+  const { near, far } = await connected()
+  const [busy, other] = [near, far].map(({ maConn }) => Reflect.get(maConn, 'socket')) as [Socket, Socket]
+  await until('it reads', () => !other.isPaused())
+  let nowMs = performance.now()
+  const clock = vi.spyOn(performance, 'now').mockImplementation(() => nowMs++)
+  for (let nth = 0; nth < 100; nth++) busy.emit('data', Buffer.alloc(0))
+  other.emit('data', Buffer.alloc(0))
+  clock.mockRestore()
+  expect(other.isPaused()).toBe(true)
+  await until('it reads again', () => !other.isPaused())
 })
 
 test('input that waits for its turn is dropped when a stranger resets the stream', async () => {
