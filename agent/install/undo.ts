@@ -1,6 +1,6 @@
 /**
  * Undoes the changes in the manifest, newest first. Files edited since installation are kept and reported, and other programs' files lose only the
- * marked block. Every step can be interrupted and repeated.
+ * marked block. Every step can be interrupted and repeated. An edited mirror setting is kept under another name, which disables it.
  */
 import { rmdirSync, rmSync } from 'node:fs'
 import { withoutBlock } from './block.ts'
