@@ -7,6 +7,7 @@
 import { closeSync, constants, lstatSync, openSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
+import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import type { GroupConnector } from './group-connector.ts'
@@ -35,6 +36,13 @@ type Exchange = {
   /** Long-running work has no timeout. */
   isWork?: boolean
 }
+
+/** An open WebSocket. Iterating ends when the agent has finished, and throws if it failed. Dispose it to hang up. */
+export type Conversation<Received, Sent> = AsyncIterable<Received | Uint8Array> &
+  Disposable & {
+    /** Waits for a slow agent. Rejects with `cancelled` once the socket has closed; iterating tells why it closed. */
+    send(message: Sent | Uint8Array): Promise<void>
+  }
 
 export class Client {
   readonly #candidates: () => Promise<readonly string[]>
@@ -114,6 +122,51 @@ export class Client {
     yield* parsedLines<Line>(await this.#request('GET', path, { query, signal, isWork: true }), signal)
   }
 
+  /** Opens a WebSocket. Bytes travel as binary messages, anything else as JSON. */
+  async webSocket<Received extends object, Sent extends object = never>(
+    path: string,
+    query: Query,
+    signal: AbortSignal,
+  ): Promise<Conversation<Received, Sent>> {
+    const [{ WebSocket }, { Channel, CHANNEL_OPTIONS, CLOSE }] = await Promise.all([
+      import('ws'),
+      import('./channel.ts'),
+    ])
+    const { socket } = await this.#connect()
+    const webSocket = new WebSocket(`ws://agent${targetOf(path, query)}`, {
+      ...CHANNEL_OPTIONS,
+      createConnection: () => socket,
+    })
+    const channel = new Channel<Received | ErrorLine, Sent>(webSocket, (json) => json as Received | ErrorLine)
+    const aborting = onAbort(signal, () => webSocket.terminate())
+    const hangUp = () => {
+      aborting[Symbol.dispose]()
+      webSocket.terminate()
+    }
+    await new Promise((resolve, reject) => {
+      webSocket.once('open', resolve)
+      webSocket.once('error', (cause) => reject(signal.aborted ? signal.reason : interrupted(cause)))
+      webSocket.once('unexpected-response', (_request, response) => {
+        readJson<ErrorBody>(response).then(errorOf).then(reject, reject)
+      })
+    }).catch((error) => {
+      hangUp()
+      throw error
+    })
+    return {
+      send: channel.send,
+      [Symbol.dispose]: hangUp,
+      async *[Symbol.asyncIterator]() {
+        for await (const message of channel) {
+          if ('type' in message && message.type === 'error') throw errorOf(message as ErrorLine)
+          yield message as Received | Uint8Array
+        }
+        signal.throwIfAborted()
+        if ((await channel.closed) !== CLOSE.done) throw interrupted()
+      },
+    }
+  }
+
   async #request(method: Method, path: string, details: Exchange): Promise<IncomingMessage> {
     const { socket } = await this.#connect()
     const response = await exchange(socket, method, path, details)
@@ -188,15 +241,19 @@ function openEntry(path: string): ({ path: string } & Disposable) | undefined {
   }
 }
 
+function targetOf(path: string, query: Query): string {
+  const search = new URLSearchParams()
+  for (const [key, value] of Object.entries(query)) if (value !== undefined) search.set(key, String(value))
+  return `${API_PREFIX}/${path}${search.size > 0 ? `?${search.toString()}` : ''}`
+}
+
 function exchange(socket: Socket, method: Method, path: string, details: Exchange): Promise<IncomingMessage> {
   const { request } = process.getBuiltinModule('node:http')
   const { query = {}, json, bytes, signal, isWork = false } = details
-  const search = new URLSearchParams()
-  for (const [key, value] of Object.entries(query)) if (value !== undefined) search.set(key, String(value))
   const body = json === undefined ? undefined : Buffer.from(JSON.stringify(json))
   const options: RequestOptions = {
     method,
-    path: `${API_PREFIX}/${path}${search.size > 0 ? `?${search.toString()}` : ''}`,
+    path: targetOf(path, query),
     createConnection: () => socket,
     headers: {
       host: 'agent',

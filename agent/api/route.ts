@@ -24,7 +24,13 @@ export type Call<Input> = {
 /** `emit` sends a line immediately. `progress` may be called at any rate: the server throttles it. */
 type EventCall<Input, Event> = Call<Input> & { emit: (event: Event) => void; progress: OnProgress }
 
-type Definition<Input, Reply> = {
+/** `messages` ends when the client closes, and `signal` then fires. Bytes travel as binary messages. See channel.ts. */
+type SocketCall<Input, Message, Reply> = Call<Input> & {
+  messages: AsyncIterable<Message | Uint8Array>
+  send: (message: Reply | Uint8Array) => Promise<void>
+}
+
+type Definition<Input, Reply, Message> = {
   method: Method
   path: string
   summary: string
@@ -36,16 +42,24 @@ type Definition<Input, Reply> = {
   bodyBytesMax?: number
 } & (
   | { answers?: 'json'; reply: z.ZodType<Reply>; handle(call: Call<Input>): Awaitable<NoInfer<Reply>> }
-  // Both stream JSON lines, and `reply` describes one line. Only `lines` waits for a slow client.
+  // Both stream JSON lines, and `reply` describes one line. Only `lines` waits for a slow client, and can also be read as a WebSocket.
   | { answers: 'events'; reply: z.ZodType<Reply>; handle(call: EventCall<Input, Reply>): Promise<void> }
   | { answers: 'lines'; reply: z.ZodType<Reply>; handle(call: Call<Input>): AsyncIterable<NoInfer<Reply>> }
   | { answers: 'bytes'; handle(call: Call<Input>): Promise<BlobReader> }
+  // `receives` and `reply` describe one text message each. The socket closes when the handler returns.
+  | {
+      method: 'GET'
+      answers: 'websocket'
+      receives: z.ZodType<Message>
+      reply: z.ZodType<Reply>
+      handle(call: SocketCall<Input, Message, Reply>): Promise<void>
+    }
 )
 
-export type Route = Definition<unknown, unknown> & { input: z.ZodType; takes: string; answers: string }
+export type Route = Definition<unknown, unknown, unknown> & { input: z.ZodType; takes: string; answers: string }
 
 /** Type-checks a handler against its schemas and fills in the defaults. An AgentError that it throws becomes the reply. */
-export function route<Input, Reply>(definition: Definition<Input, Reply>): Route {
+export function route<Input, Reply, Message>(definition: Definition<Input, Reply, Message>): Route {
   const { method, path } = definition
   const takes = method === 'GET' || method === 'DELETE' ? 'query' : 'json'
   return { takes, input: z.object({}), answers: 'json', ...definition, path: `${API_PREFIX}/${path}` } as Route
