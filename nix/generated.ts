@@ -4,12 +4,13 @@
 import { commandsPage } from './commands-page.ts'
 import { configurationPage } from './configuration-page.ts'
 import { metricsPage } from './metrics-page.ts'
-import { optionsJson, unitJson } from './options.ts'
+import { optionsJson, runJson, unitJson } from './options.ts'
 
 export const generated: ReadonlyMap<string, () => string> = new Map([
   ['agent/reference/commands.md', commandsPage],
   ['agent/reference/configuration.md', configurationPage],
   ['agent/reference/metrics.md', metricsPage],
   ['nix/options.json', optionsJson],
+  ['nix/run.json', runJson],
   ['nix/unit.json', unitJson],
 ])

@@ -1,7 +1,7 @@
 # services.undernet on NixOS: the agent as a systemd service, and its integration with Nix, containers and DNS.
 #
-# The `settings` options come from options.json and the unit from unit.json. Both are generated from the agent's code
-# (`npm run reference`), so unknown keys and invalid values fail at evaluation time.
+# The `settings` options come from options.json, the unit from unit.json, and Podman's setup from run.json. All are generated from
+# the agent's code (`npm run reference`), so unknown keys and invalid values fail at evaluation time.
 {
   config,
   lib,
@@ -12,6 +12,7 @@ let
   cfg = config.services.undernet;
   keys = builtins.fromJSON (builtins.readFile ./options.json);
   unit = builtins.fromJSON (builtins.readFile ./unit.json);
+  run = builtins.fromJSON (builtins.readFile ./run.json);
   inherit (lib) mkIf mkOption types;
 
   # Secrets are given as strings, because a Nix path would be copied to the world-readable store.
@@ -179,6 +180,12 @@ in
       description = "Whether podman, skopeo and buildah pull through the agent, using it as a mirror for `settings.registries`.";
     };
 
+    run.enable = mkOption {
+      type = types.bool;
+      default = false;
+      description = "Whether the agent can run containers, with a rootless Podman under the user undernet-run. Its volumes are in /var/lib/undernet-run.";
+    };
+
     dns = {
       enable = mkOption {
         type = types.bool;
@@ -225,15 +232,29 @@ in
         description = "undernet agent";
       };
     }
+    // lib.optionalAttrs cfg.run.enable {
+      undernet-run = {
+        isSystemUser = true;
+        group = "undernet-run";
+        description = "undernet containers";
+        inherit (run) home;
+        autoSubUidGidRange = true;
+        linger = true;
+      };
+    }
     // lib.genAttrs cfg.users (_: {
       extraGroups = [ "undernet" ];
     });
-    users.groups.undernet = { };
+    users.groups = {
+      undernet = { };
+    }
+    // lib.optionalAttrs cfg.run.enable { undernet-run = { }; };
 
     environment.systemPackages = [ cfg.package ];
     environment.etc = {
       "undernet/agent.toml".source = configFile;
     }
+    // lib.optionalAttrs cfg.run.enable run.etc
     // lib.optionalAttrs cfg.containers.enable {
       "containers/registries.conf.d/undernet.conf".text = ''
         [[registry]]
@@ -241,6 +262,33 @@ in
         insecure = true
       ''
       + lib.concatMapStrings (url: mirrorOf (prefixOf url)) (valueOf "registries");
+    };
+
+    # Explained in agent/systemd/podman-units.ts. NixOS already delegates the cpu, memory and pids controllers to users.
+    virtualisation.podman.enable = mkIf cfg.run.enable true;
+    systemd.tmpfiles.rules = mkIf cfg.run.enable run.tmpfiles;
+    # The uid is not known yet, so these apply to every user's service manager and check whose it is.
+    systemd.services."user@" = mkIf cfg.run.enable {
+      serviceConfig = lib.mapAttrs (
+        _:
+        map (
+          command:
+          "-/bin/sh -c '[ $$USER != undernet-run ] || PATH=/run/wrappers/bin:/run/current-system/sw/bin XDG_RUNTIME_DIR=/run/user/%i ${command}'"
+        )
+      ) run.manager;
+    };
+    systemd.user = mkIf cfg.run.enable {
+      sockets.undernet-podman = run.socket // {
+        wantedBy = [ "sockets.target" ];
+      };
+      services.undernet-podman = run.service // {
+        # For newuidmap.
+        path = [ "/run/wrappers" ];
+        serviceConfig = run.service.serviceConfig // {
+          ExecStartPre = "${pkgs.coreutils}/bin/${run.service.serviceConfig.ExecStartPre}";
+          ExecStart = "/run/current-system/sw/bin/${run.service.serviceConfig.ExecStart}";
+        };
+      };
     };
 
     # Explained in agent/systemd/dns-unit.ts.
@@ -303,6 +351,7 @@ in
             name
         ) unit.Service.LoadCredential;
       }
+      // lib.optionalAttrs cfg.run.enable run.agent.serviceConfig
       // lib.optionalAttrs cfg.dns.enable {
         # Lets service names answer on ports below 1024. sshd starts first, so that it gets its port.
         CapabilityBoundingSet = "CAP_NET_BIND_SERVICE";

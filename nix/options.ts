@@ -1,11 +1,12 @@
 /**
  * Generates the JSON that module.nix reads: an option for each configuration key in agent/keys.ts, and the unit settings from
- * agent/systemd/unit.ts. This keeps the NixOS module consistent with the agent.
+ * agent/systemd/. This keeps the NixOS module consistent with the agent.
  */
 
 import type { Environment } from '../agent/config/paths.ts'
 import type { Form } from '../agent/config/values.ts'
 import { KEYS } from '../agent/keys.ts'
+import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
 
 /** As systemd gives it to the service. */
@@ -103,6 +104,36 @@ export function posixPattern({ source, flags }: RegExp): string {
     else posix += POSIX_ESCAPED.test(token.slice(1)) ? token : token.slice(1)
   }
   return posix
+}
+
+/** What `agent install --run` writes, in the form of NixOS options. */
+export function runJson(): string {
+  const conf = (name: string, lines: readonly string[]) => ({
+    [`${podman.PODMAN_CONFIG.slice('/etc/'.length)}/${name}`]: { text: `${lines.join('\n')}\n` },
+  })
+  const managerCommands = (key: string) =>
+    podman.MANAGER_SETTINGS.flatMap((line) => (line.startsWith(`${key}=-`) ? line.slice(`${key}=-`.length) : []))
+  return json({
+    home: podman.RUN_HOME,
+    tmpfiles: podman.RUN_TMPFILES,
+    etc: { ...conf('containers.conf', podman.CONTAINERS_CONF), ...conf('storage.conf', podman.STORAGE_CONF) },
+    socket: unitOptions(podman.PODMAN_SOCKET_UNIT),
+    service: unitOptions(podman.PODMAN_SERVICE_UNIT),
+    manager: Object.fromEntries(['ExecStartPre', 'ExecStop'].map((key) => [key, managerCommands(key)])),
+    agent: unitOptions(podman.GATEWAY_ACCESS),
+  })
+}
+
+/** `[Unit]` becomes `unitConfig`, and so on. No key may be repeated. */
+function unitOptions(lines: readonly string[]): object {
+  const sections = lines.join('\n').matchAll(/^\[(\w+)\]$([^[]*)/gm)
+  const settings = (text: string) => [...text.matchAll(/^(\w+)=(.*)$/gm)].map(([, key, value]) => [key, value])
+  return Object.fromEntries(
+    [...sections].map(([, name = '', text = '']) => [
+      `${name.toLowerCase()}Config`,
+      Object.fromEntries(settings(text)),
+    ]),
+  )
 }
 
 function json(value: object): string {

@@ -21,6 +21,7 @@ import type { Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
 import { type Command, NO_SUCH_UNIT, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
+import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
 import { type Asking, dnsAddressOf, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
 
@@ -47,7 +48,7 @@ const LOW_PORTS = [
 /** The plugins that hold the registry settings in containerd 1 and 2. */
 const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 
-export type OtherPart = Exclude<Part, 'agent'>
+export type OtherPart = Exclude<Part, 'agent' | 'run'>
 export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 
 /** The commands that each file needs to take effect, in order. */
@@ -57,7 +58,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   // Before systemd forgets how to stop a removed unit.
   [[DNS_UNIT_FILE], ['systemctl', 'stop', DNS_UNIT]],
   [
-    [DNS_UNIT_FILE, DNS_UNIT_LINK, ZONES_PATH_FILE, ZONES_UNIT_FILE, LOW_PORTS_CONF],
+    [DNS_UNIT_FILE, DNS_UNIT_LINK, ZONES_PATH_FILE, ZONES_UNIT_FILE, LOW_PORTS_CONF, GATEWAY_ACCESS_FILE],
     ['systemctl', 'daemon-reload'],
   ],
   [

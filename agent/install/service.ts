@@ -69,7 +69,13 @@ function sysusersCommand(root: Root): Command {
 
 /** Whether /etc/passwd lists the service user. */
 export function hasUser(root: Root): boolean {
-  return hasLine(root, '/etc/passwd')
+  return accountOf(root, SERVICE_NAME) !== undefined
+}
+
+/** A user's entry in /etc/passwd. */
+export function accountOf(root: Root, name: string): { uid: number; gid: number; home: string } | undefined {
+  const [, , uid, gid, , home = ''] = lineOf(root, '/etc/passwd', name)?.split(':') ?? []
+  return uid === undefined ? undefined : { uid: Number(uid), gid: Number(gid), home }
 }
 
 /** The agent's existing data directories, one of which holds its identity. */
@@ -93,14 +99,14 @@ export async function forgetService(root: Root, run: Run): Promise<void> {
   await run(['systemctl', 'reset-failed', SOCKET_UNIT, UNIT])
 }
 
-/** Removes the user and its group, if the installer created them. */
-export async function removeUser(root: Root, run: Run, manifest: Manifest): Promise<void> {
-  if (manifest.get(SERVICE_NAME)?.kind !== 'user') return
+/** Removes a user with its group and subordinate ids, if the installer created them. */
+export async function removeUser(root: Root, run: Run, manifest: Manifest, name: string): Promise<void> {
+  if (manifest.get(name)?.kind !== 'user') return
   const where = root.isMachine ? [] : ['--prefix', root.directory]
-  if (hasUser(root)) await must(run, ['userdel', ...where, SERVICE_NAME])
+  if (accountOf(root, name)) await must(run, ['userdel', ...where, name])
   // userdel keeps a group that still has members.
-  if (hasLine(root, '/etc/group')) await must(run, ['groupdel', ...where, SERVICE_NAME])
-  manifest.forget(SERVICE_NAME)
+  if (lineOf(root, '/etc/group', name)) await must(run, ['groupdel', ...where, name])
+  manifest.forget(name)
 }
 
 /** The program directories of earlier versions, which are no longer in use. */
@@ -109,12 +115,7 @@ export function oldTrees(manifest: Manifest, steps: readonly Step[]): string[] {
   return manifest.entries.filter(({ kind, path }) => kind === 'tree' && !used.has(path)).map(({ path }) => path)
 }
 
-function hasLine(root: Root, file: string): boolean {
-  return (
-    root
-      .read(file)
-      ?.toString('latin1')
-      .split('\n')
-      .some((line) => line.startsWith(`${SERVICE_NAME}:`)) ?? false
-  )
+function lineOf(root: Root, file: string, name: string): string | undefined {
+  const lines = root.read(file)?.toString('latin1').split('\n')
+  return lines?.find((line) => line.startsWith(`${name}:`))
 }

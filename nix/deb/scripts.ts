@@ -3,6 +3,7 @@
  * The service keeps running while its files are replaced and restarts afterwards. Disabled or masked units stay that way. Removal keeps
  * the state; purge deletes the state and the user.
  */
+import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 
 const UNIT = `${SERVICE_NAME}.service`
@@ -91,7 +92,7 @@ set -e
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
   if [ -d /var/lib/${SERVICE_NAME}-install ]; then
-    agent uninstall --nix --containers --dns ||
+    agent uninstall --nix --containers --dns --run ||
       echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can now take the ports that they name." >&2
   fi
   deb-systemd-invoke stop ${UNITS} >/dev/null || true
@@ -111,9 +112,18 @@ if [ "$1" = purge ]; then
   fi
   # Purging also deletes the node's key.
   rm -rf "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}"
-  # The user and group own no more files. Exit status 6 means not found: userdel may already have removed the group.
-  for program in userdel groupdel; do
-    said=$("$program" \${DPKG_ROOT:+--prefix "$DPKG_ROOT"} ${SERVICE_NAME} 2>&1) || [ $? -eq 6 ] || echo "$said" >&2
+  users=${SERVICE_NAME}
+  # And the volumes that 'agent uninstall --run' kept, unless 'agent install' has taken over since.
+  record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
+  if grep -qs '"${RUN_USER}"' "$record/manifest.json" && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
+    rm -rf --one-file-system "\${DPKG_ROOT:-}${RUN_HOME}" "$record"
+    users="$users ${RUN_USER}"
+  fi
+  # The users and groups own no more files. Exit status 6 means not found: userdel may already have removed the group.
+  for user in $users; do
+    for program in userdel groupdel; do
+      said=$("$program" \${DPKG_ROOT:+--prefix "$DPKG_ROOT"} "$user" 2>&1) || [ $? -eq 6 ] || echo "$said" >&2
+    done
   done
 fi
 `,

@@ -26,6 +26,20 @@ export const DISKS = '/var/cache/undernet-machines/disks'
 /** Of control groups: one, or on older machines several, of which systemd writes to these. */
 const LEGACY_TREES = ['/sys/fs/cgroup/systemd', '/sys/fs/cgroup/unified'].filter((one) => existsSync(one))
 const TREES = LEGACY_TREES.length > 0 ? LEGACY_TREES : ['/sys/fs/cgroup']
+export const HAS_CONTROLLERS = LEGACY_TREES.length === 0
+/** Rootless Podman needs cgroup v2, and the kernel lets it mount /proc and /sys only if nothing covers parts of the machine's own. */
+const NESTING_ENVIRONMENT = ['env', 'SYSTEMD_NSPAWN_UNIFIED_HIERARCHY=1']
+const NESTING_FLAGS = ['--system-call-filter=@keyring bpf']
+const NESTING_UNIT = `[Unit]
+DefaultDependencies=no
+Before=sysinit.target
+[Service]
+Type=oneshot
+ExecStart=mount --mkdir -t proc proc /run/whole/proc
+ExecStart=mount --mkdir -o ro -t sysfs sysfs /run/whole/sys
+ExecStart=mount --bind /run/whole/proc/sys/net /proc/sys/net
+ExecStart=chmod 666 /dev/net/tun
+`
 
 export type MachineOptions = {
   name: string
@@ -34,6 +48,8 @@ export type MachineOptions = {
   namespace: string
   /** Seen by the machine as /mnt. */
   shared: string
+  /** Whether rootless containers work in it. */
+  runsContainers?: boolean
 }
 
 export class Machine implements AsyncDisposable {
@@ -91,6 +107,8 @@ export class Machine implements AsyncDisposable {
       '--capability=CAP_NET_ADMIN',
       `--bind=${shared}:/mnt`,
     )
+    if (this.#options.runsContainers) nspawn.unshift(...NESTING_ENVIRONMENT)
+    if (this.#options.runsContainers) nspawn.push(...NESTING_FLAGS, `--bind=${join(this.#disk, 'lib')}:/var/lib`)
     nspawn.push('-D', this.#place, `--machine=${this.name}`, '-b')
     const enter = groups.map((group) => `echo $$ >${group}/cgroup.procs`).join('; ')
     // Asked to end it turns the machine off. Killed it would leave it running.
@@ -189,6 +207,13 @@ export class Machine implements AsyncDisposable {
     const builders = readFileSync('/etc/passwd', 'utf8').match(/^_?nixbld.*\n/gm) ?? []
     const users = readFileSync(this.path('/etc/passwd'), 'utf8').replace(/:x:9(\d\d):/g, ':x:7$1:')
     writeFileSync(this.path('/etc/passwd'), users + builders.join(''))
+    if (!this.#options.runsContainers) return
+    // An overlay cannot hold the writable layer of another one.
+    execFileSync('cp', ['-a', this.path('/var/lib'), join(this.#disk, 'lib')])
+    writeFileSync(this.path('/etc/systemd/system/nesting.service'), NESTING_UNIT)
+    // Controllers that the host has on cgroup v1 are missing in the machine.
+    if (!HAS_CONTROLLERS) writeFileSync(this.path('/etc/containers/containers.conf'), '[containers]\npids_limit = 0\n')
+    execFileSync('systemctl', ['-q', `--root=${this.#place}`, 'add-wants', 'sysinit.target', 'nesting.service'])
   }
 
   async #isUp(): Promise<boolean> {

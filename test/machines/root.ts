@@ -17,6 +17,8 @@ const BASE = 'systemd-sysv,dbus,iproute2,curl,procps'
 /** What agents need and are used with; apt finds what these need. The resolver comes with them: with it alone no name is found here. */
 const TOOLS =
   'libstdc++6 login sudo nix-bin skopeo podman busybox-static python3 jq bind9-dnsutils systemd-resolved libnss-resolve'
+/** What rootless Podman needs, and its package only recommends. */
+const ROOTLESS = 'uidmap dbus-user-session netavark aardvark-dns iptables nftables slirp4netns passt catatonit'
 /** Debian's mirrors are slow now and then, and others wait for us. */
 const MAKE_MS_MAX = 15 * 60_000
 const OUTPUT_BYTES_MAX = 64 * 1024 * 1024
@@ -36,7 +38,7 @@ const MAKE = `
     awk '$1 !~ /-/ && $2 == "Debian" { print $3; exit }')
   debootstrap --variant=minbase --include=${BASE} "$suite" "$root.making" "$mirror"
   echo force-unsafe-io >"$root.making/etc/dpkg/dpkg.cfg.d/unsafe-io"
-  DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${TOOLS}
+  DEBIAN_FRONTEND=noninteractive chroot "$root.making" apt-get install -y --no-install-recommends ${TOOLS} ${ROOTLESS}
   chroot "$root.making" apt-get clean
   chroot "$root.making" systemctl mask systemd-networkd.service systemd-timesyncd.service apt-daily.timer apt-daily-upgrade.timer
   rm -rf "$root.making"/var/lib/apt/lists/* "$root.making/etc/hostname" "$root.making/etc/machine-id"

@@ -12,6 +12,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Form } from '../../agent/config/values.ts'
 import { KEYS, loadConfig } from '../../agent/keys.ts'
 import { dnsUnit } from '../../agent/systemd/dns-unit.ts'
+import { GATEWAY_SOCKETS, PODMAN_SOCKET, RUN_HOME, RUN_TMPFILES } from '../../agent/systemd/podman-units.ts'
 import { unitSections } from '../../agent/systemd/unit.ts'
 import { optionsJson } from '../../nix/options.ts'
 import { needs } from '../needs.ts'
@@ -158,6 +159,23 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       .map(({ key, value }) => `${key}=${value}`)
       .map((one) => (one === 'LoadCredential=undernet.join' ? `${one}:/run/secrets/token` : one))
     expect(settings.sort()).toEqual(installed.sort())
+  })
+
+  it('gives the agent a Podman under its own user, only if asked', async () => {
+    expect(Object.keys((await systemWith(lib, {})).users.users)).toEqual(['undernet'])
+    const { users, systemd, environment } = await systemWith(lib, { run: { enable: true } })
+    expect(users.users['undernet-run']).toMatchObject({ home: RUN_HOME, linger: true, autoSubUidGidRange: true })
+    const unitConfig = { ConditionUser: 'undernet-run' }
+    const serviceConfig = { KillMode: 'process', ExecStart: expect.stringMatching(/^\/\S+\/podman system service$/) }
+    expect(systemd).toMatchObject({
+      tmpfiles: { rules: RUN_TMPFILES },
+      user: {
+        sockets: { 'undernet-podman': { unitConfig, socketConfig: { ListenStream: PODMAN_SOCKET } } },
+        services: { 'undernet-podman': { unitConfig, serviceConfig } },
+      },
+      services: { undernet: { serviceConfig: { ProtectSystem: 'strict', ReadWritePaths: `-${GATEWAY_SOCKETS}` } } },
+    })
+    expect(environment.etc['undernet/podman/containers.conf']?.text).toContain('k8s-file')
   })
 
   it('has systemd hold the loopback ports of the configuration', async () => {

@@ -12,6 +12,7 @@ import { AgentError } from '../../error.ts'
 import type { Status } from '../../status/api.ts'
 import { statusScreen } from '../../status/command.ts'
 import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
+import { RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { applyChange, planChanges, type Step, withoutTakenOut } from '../change.ts'
 import { agentFiles, type SHELLS } from '../layout.ts'
@@ -26,15 +27,16 @@ import {
   systemdVersion,
 } from '../machine.ts'
 import { Manifest, type Part } from '../manifest.ts'
+import { CREATE_USER, checkPodman, podmanCommands, podmanFiles, podmanState, SYSUSERS_FILE } from '../podman.ts'
 import { runningProgram } from '../program.ts'
 import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
-import { hasUser, oldTrees, runOnService, serviceState, startCommands } from '../service.ts'
+import { accountOf, hasUser, oldTrees, runOnService, serviceState, startCommands } from '../service.ts'
 import { applyUndo } from '../undo.ts'
 import { doneLine, planLines, shownSteps, summarized } from './changes.ts'
 import { rerunAsRoot, rerunFromBundle } from './rerun.ts'
 
-type Options = { dryRun?: boolean; root?: string; force?: boolean; verbose?: boolean } & {
+type Options = { dryRun?: boolean; root?: string; force?: boolean; verbose?: boolean; run?: boolean } & {
   [part in OtherPart]?: boolean
 }
 
@@ -60,6 +62,7 @@ export function addInstall(line: CommandLine): void {
       ['install --dry-run', 'preview the changes'],
       ['install', 'install, and offer to set up Nix and other programs'],
       ['install --nix --containers --dns', 'the same, without prompts'],
+      ['install --run --dry-run', 'preview the setup for running containers'],
       ['install --root /mnt', 'install into a system image mounted at /mnt'],
     ],
   })
@@ -70,6 +73,7 @@ export function addInstall(line: CommandLine): void {
     .option('--containers', 'let podman and containerd pull through the agent')
     .option('--dns', 'let systemd-resolved resolve service names through the agent')
     .option('--no-dns', 'do not set up service names')
+    .option('--run', 'let the agent run containers, with a rootless Podman under its own user')
     .option('--force', 'replace conflicting files, keeping backups')
     .option('--root <directory>', 'install into this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => install(line, session, options))
@@ -95,15 +99,18 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const status = rerunFromBundle() ?? rerunAsRoot(root, isDryRun, session.terminal)
   if (status !== undefined) return line.endWith(status)
   checkMachine(root, isDryRun)
+  if (options.run) await checkPodman(root, runCommand)
   using _lock = isDryRun ? undefined : await lockInstallation(root)
   const manifest = Manifest.load(root)
   const client = new Client(async () => [serviceSocket()])
   const work: Work = { session, options, root, manifest, client, steps: [], commands: [] }
+  const wasInterrupted = manifest.isUnfinished
   const isUpgrade = manifest.get(UNIT_FILE) !== undefined && !manifest.isUnfinished
   if (!isPackaged(root)) await installAgent(line, version, work)
-  else if (asked.length === 0 && !session.isJson)
+  else if (asked.length === 0 && !options.run && !session.isJson)
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
   if (root.isMachine) await installParts(asked, isUpgrade, work)
+  if (root.isMachine && (options.run || manifest.file(SYSUSERS_FILE))) await installPodman(wasInterrupted, work)
   if (!isDryRun && manifest.isUnfinished) manifest.finish()
   await conclude(work)
 }
@@ -146,6 +153,10 @@ async function installAgent(line: CommandLine, version: number, work: Work): Pro
 /** The parts requested by flags. They need a running machine. */
 function askedParts(options: Options, root: Root): OtherPart[] {
   const asked = OTHER_PARTS.filter((part) => options[part])
+  if (options.run && !root.isMachine)
+    throw new AgentError('usage', '--run needs a running machine', {
+      next: 'Install with --root alone, then run this on the target machine: sudo agent install --run',
+    })
   if (asked.length > 0 && !root.isMachine)
     throw new AgentError(
       'usage',
@@ -161,9 +172,10 @@ function askedParts(options: Options, root: Root): OtherPart[] {
 async function installParts(asked: readonly OtherPart[], isUpgrade: boolean, work: Work): Promise<void> {
   const { session, options, root, manifest } = work
   const chosen = new Set<Part>([...asked, ...manifest.entries.map(({ part }) => part)])
-  const canAsk = asked.length === 0 && !options.dryRun && !session.isJson && session.terminal.canAsk
+  const isPlain = asked.length === 0 && !options.run
+  const canAsk = isPlain && !options.dryRun && !session.isJson && session.terminal.canAsk
   // Names are the default, but an upgrade must not give the agent more rights than it had.
-  const wantsNames = asked.length === 0 && !isUpgrade && options.dns !== false
+  const wantsNames = isPlain && !isUpgrade && options.dns !== false
   if (wantsNames && isHere('dns', root)) chosen.add('dns')
   for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
     if (chosen.has(part)) await installPart(part, work)
@@ -202,6 +214,40 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   if (changed.length > 0) manifest.begin()
   for (const step of steps) applyChange(step, root, manifest)
   terminal.note(...(await restartPrograms(commands)))
+}
+
+/** Sets up the Podman that runs the agent's containers. Without --run, only updates its files. */
+async function installPodman(isUnfinished: boolean, work: Work): Promise<void> {
+  const { session, options, root, manifest } = work
+  const plan = () => {
+    const planned = planChanges(podmanFiles(root), root, manifest, options.force)
+    return options.run ? planned : withoutTakenOut(planned, manifest)
+  }
+  const apply = async (steps: readonly Step[], commands: readonly Command[]) => {
+    work.steps.push(...steps)
+    work.commands.push(...commands)
+    const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
+    if (!session.isJson) session.terminal.print(...planLines(shown, commands))
+    if (options.dryRun) return
+    for (const step of steps) applyChange(step, root, manifest)
+    for (const command of commands) await runOnService(runCommand, command)
+  }
+  let steps = plan()
+  if (!options.run && !isUnfinished && shownSteps(steps).every(({ action }) => action === 'keep')) return
+  if (!options.dryRun) {
+    checkWritable(
+      root,
+      steps.map(({ wanted }) => wanted.path),
+    )
+    manifest.begin()
+  }
+  // The user comes first, because one of the paths contains its uid.
+  if (accountOf(root, RUN_USER) === undefined) {
+    if (!options.dryRun) manifest.record({ kind: 'user', path: RUN_USER, part: 'run' })
+    await apply(steps.slice(0, 1), [CREATE_USER])
+    steps = plan().slice(1)
+  }
+  await apply(steps, podmanCommands(steps, root, await podmanState(root, runCommand, isUnfinished)))
 }
 
 function removeTree(path: string, { root, manifest }: Work): void {

@@ -3,6 +3,8 @@
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
+import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
+import { SERVICE_NAME } from '../../systemd/unit.ts'
 import {
   type Command,
   checkMachine,
@@ -14,12 +16,15 @@ import {
   runCommand,
 } from '../machine.ts'
 import { Manifest, PARTS, type Part } from '../manifest.ts'
-import { commandsFor, OTHER_PARTS, restartPrograms } from '../programs.ts'
+import { stopPodmanCommands } from '../podman.ts'
+import { commandsFor, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
 import { forgetService, removeUser, stateDirectories, stopService } from '../service.ts'
 import { applyUndo, planUndo, removeDirectories, removeLastDirectories, type Undoing } from '../undo.ts'
 import { doneLine, planLines, shownUndoing } from './changes.ts'
 import { rerunAsRoot } from './rerun.ts'
+
+const VOLUMES = `the images and volumes of containers (${RUN_HOME})`
 
 type Options = { dryRun?: boolean; root?: string; purge?: boolean } & { [part in Exclude<Part, 'agent'>]?: boolean }
 
@@ -28,11 +33,12 @@ export function addUninstall(line: CommandLine): void {
     usage: 'uninstall',
     summary: 'remove what `agent install` added to this machine',
     details:
-      'Files you have changed since are kept and listed. The agent’s state (identity, networks and content) is also kept unless you pass --purge.',
+      'Files you have changed since are kept and listed. The agent’s state (identity, networks and content) and the volumes of its containers are also kept unless you pass --purge.',
     examples: [
       ['uninstall --dry-run', 'preview what would be removed and kept'],
       ['uninstall', 'everything but the state'],
       ['uninstall --nix', 'only the lines in nix.conf'],
+      ['uninstall --run', 'stop all containers, and keep their volumes'],
       ['uninstall --purge', 'the state too, which destroys this node’s identity'],
     ],
   })
@@ -41,7 +47,8 @@ export function addUninstall(line: CommandLine): void {
     .option('--nix', 'remove only the Nix settings')
     .option('--containers', 'remove only the podman and containerd settings')
     .option('--dns', 'remove only the systemd-resolved settings')
-    .option('--purge', 'also remove the agent’s state, configuration and user')
+    .option('--run', 'stop all containers, and remove only the setup for running them')
+    .option('--purge', 'also remove the agent’s state, configuration, users and volumes; with --run, only the volumes')
     .option('--root <directory>', 'uninstall from this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => uninstall(line, session, options))
 }
@@ -50,16 +57,17 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const { dryRun: isDryRun = false, purge: isPurge = false } = options
   const root = new Root(options.root)
   const named = PARTS.filter((part) => part !== 'agent' && options[part])
-  if (named.length > 0 && isPurge)
-    throw new AgentError('usage', `--purge removes the whole agent and cannot be combined with --${named[0]}`)
+  const other = named.find((part) => part !== 'run')
+  if (other !== undefined && isPurge)
+    throw new AgentError('usage', `--purge removes the whole agent and cannot be combined with --${other}`)
   const hasPackage = isPackaged(root)
-  if (hasPackage && isPurge)
+  if (hasPackage && isPurge && !options.run)
     throw new AgentError('taken', 'the agent was installed by a package', { next: 'Run `sudo apt purge undernet`.' })
   const status = rerunAsRoot(root, isDryRun, session.terminal)
   if (status !== undefined) return line.endWith(status)
   if (hasPackage && named.length === 0)
     session.terminal.note('The agent itself was installed by a package. To remove it: sudo apt remove undernet')
-  const parts = named.length > 0 ? named : hasPackage ? OTHER_PARTS : PARTS
+  const parts = named.length > 0 ? named : hasPackage ? PARTS.filter((part) => part !== 'agent') : PARTS
   checkMachine(root, isDryRun)
   // The state may belong to NixOS.
   if (isPurge) checkOwner(root)
@@ -68,7 +76,9 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const undoing = planUndo(root, manifest, parts, isPurge)
   const isWhole = parts === PARTS
   const state = isWhole ? stateDirectories(root) : []
-  const hasUser = isWhole && manifest.entries.some(({ kind }) => kind === 'user')
+  const hasUser = manifest.entries.some(({ kind, part }) => kind === 'user' && parts.includes(part))
+  const stops = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : []
+  const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0))) {
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
     const what = named.map((part) => ` --${part}`).join('')
@@ -81,11 +91,16 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       root,
       undoing.map(({ entry }) => entry.path),
     )
-    const question = `This deletes this node’s identity, networks and content (${state.join(', ')}). Continue?`
-    await agreed(session, !isPurge || state.length === 0, question)
+    const lost = [
+      ...(state.length > 0 ? [`this node’s identity, networks and content (${state.join(', ')})`] : []),
+      ...(hasVolumes ? [VOLUMES] : []),
+    ]
+    await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
+    for (const command of stops) await must(runCommand, command)
     await takeAway({ session, root, manifest, undoing, commands, parts, isPurge, isWhole, state })
-  } else if (!session.isJson) session.terminal.print(...planLines(shownUndoing(undoing), commands))
-  tell(session, { undoing, commands, state, isPurge, isWhole, isDryRun })
+  } else if (!session.isJson)
+    session.terminal.print(...planLines([], stops), ...planLines(shownUndoing(undoing), commands))
+  tell(session, { undoing, commands: [...stops, ...commands], state, isPurge, isWhole, isDryRun, hasVolumes })
 }
 
 type Work = {
@@ -111,6 +126,7 @@ async function takeAway(work: Work): Promise<void> {
   // Other programs first: once the agent stops, any user could bind its ports, and they would trust that user.
   undoPart(false)
   session.terminal.note(...(await restartPrograms(commands)))
+  if (parts.includes('run') && root.stat(RUN_HOME) === undefined) await removeUser(root, runCommand, manifest, RUN_USER)
   if (isWhole) await stopService(root, runCommand)
   undoPart(true)
   if (isWhole) {
@@ -118,7 +134,7 @@ async function takeAway(work: Work): Promise<void> {
     // rm follows no symlinks, even if one replaces a directory while it runs.
     if (isPurge) for (const path of state) await must(runCommand, ['rm', '-rf', '--', root.at(path)])
     // Keep the user as long as it owns any state.
-    if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest)
+    if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest, SERVICE_NAME)
   }
   if (isPurge) for (const { entry } of undoing) manifest.forget(entry.path)
   removeDirectories(root, manifest, parts)
@@ -143,18 +159,28 @@ function tell(
     isPurge,
     isWhole,
     isDryRun,
-  }: Pick<Work, 'undoing' | 'commands' | 'state' | 'isPurge' | 'isWhole'> & { isDryRun: boolean },
+    hasVolumes,
+  }: Pick<Work, 'undoing' | 'commands' | 'state' | 'isPurge' | 'isWhole'> & { isDryRun: boolean; hasVolumes: boolean },
 ): void {
   const kept = isPurge ? [] : state
+  const keepsVolumes = hasVolumes && !isPurge
   if (isJson) {
     const changes = shownUndoing(undoing).map(({ action, path, note }) => ({ action, path, ...(note && { note }) }))
-    terminal.json({ changes, commands: commands.map((command) => command.join(' ')), kept })
-  } else if (kept.length > 0)
+    const all = keepsVolumes ? [...kept, RUN_HOME] : kept
+    terminal.json({ changes, commands: commands.map((command) => command.join(' ')), kept: all })
+    return
+  }
+  if (keepsVolumes)
+    terminal.print(
+      `${isDryRun ? 'Would keep' : 'Kept'}: ${VOLUMES}, and the user ${RUN_USER}.`,
+      `To remove them as well: ${isWhole ? `sudo rm -r ${RUN_HOME}; sudo userdel ${RUN_USER}` : 'sudo agent uninstall --run --purge'}`,
+    )
+  if (kept.length > 0)
     terminal.print(
       `${isDryRun ? 'Would keep' : 'Kept'}: ${kept.join(', ')} (this node’s identity, networks and content), and the user undernet.`,
       isDryRun
         ? 'Add --purge to remove them too.'
         : `To remove them as well: sudo rm -r ${kept.join(' ')}; sudo userdel undernet`,
     )
-  else if (!isDryRun && isWhole) terminal.print('The agent has been removed completely.')
+  else if (!isDryRun && isWhole && !keepsVolumes) terminal.print('The agent has been removed completely.')
 }

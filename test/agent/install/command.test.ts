@@ -9,9 +9,13 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { parse } from 'smol-toml'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { applyChange, planChanges } from '../../../agent/install/change.ts'
 import { lockInstallation } from '../../../agent/install/machine.ts'
+import { Manifest } from '../../../agent/install/manifest.ts'
+import { podmanFiles } from '../../../agent/install/podman.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { loadConfig } from '../../../agent/keys.ts'
+import { LINGER_FILE } from '../../../agent/systemd/podman-units.ts'
 import { needs } from '../../needs.ts'
 import { run } from '../cli/capture.ts'
 import { Tree } from './tree.ts'
@@ -136,6 +140,31 @@ describe('agent install --root', needs('root', 'systemd'), () => {
     expect(purged.status, purged.err).toBe(0)
     expect(elsewhere.read('kept')).toBe('of somebody else')
     expect(tree.snapshot(OF_THEIR_OWN)).toEqual(before)
+  })
+
+  it('keeps the volumes of containers, and their user, until they are purged', async () => {
+    using tree = machine()
+    using elsewhere = new Tree()
+    elsewhere.put('kept', 'of somebody else')
+    const to = ['--root', tree.directory]
+    await run(['install', ...to])
+    const before = tree.snapshot(OF_THEIR_OWN)
+    expect((await run(['install', '--run', ...to])).err).toContain('--run needs a running machine')
+    const root = new Root(tree.directory)
+    const manifest = Manifest.load(root)
+    manifest.record({ kind: 'user', path: 'undernet-run', part: 'run' })
+    for (const step of planChanges(podmanFiles(root), root, manifest)) applyChange(step, root, manifest)
+    spawnSync('systemd-sysusers', [`--root=${tree.directory}`])
+    tree.put('var/lib/undernet-run/volume', 'data')
+    symlinkSync(elsewhere.directory, join(tree.directory, 'var/lib/undernet-run/link'))
+
+    expect((await run(['uninstall', '--run', ...to])).out).toContain('Kept: the images and volumes')
+    expect([tree.read('var/lib/undernet-run/volume'), root.stat(LINGER_FILE)]).toEqual(['data', undefined])
+    expect(tree.read('etc/passwd')).toContain('undernet-run:')
+    expect((await run(['uninstall', '--run', '--purge', ...to])).status).toBe(0)
+    expect(elsewhere.read('kept')).toBe('of somebody else')
+    const but = ({ 'var/lib/undernet-install/manifest.json': _, ...rest }: Record<string, string>) => rest
+    expect(but(tree.snapshot(OF_THEIR_OWN))).toEqual(but(before))
   })
 
   it('says as JSON what it does', async () => {

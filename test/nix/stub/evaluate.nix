@@ -23,8 +23,11 @@ let
     services.resolved.enable = anything false;
     systemd.services = anything { };
     systemd.sockets = anything { };
+    systemd.tmpfiles.rules = anything [ ];
+    systemd.user = anything { };
     users.groups = anything { };
     users.users = anything { };
+    virtualisation.podman.enable = anything false;
     virtualisation.writableStore = anything false;
   };
   evaluated = lib.evalModules {

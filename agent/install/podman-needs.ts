@@ -1,0 +1,51 @@
+/** What rootless Podman needs from a machine: programs, most of which its package only recommends, and subordinate ids for its user. */
+import { RUN_USER } from '../systemd/podman-units.ts'
+
+/** Enough for every user and group that an image normally has. */
+const IDS = 65_536
+/** Where useradd starts. */
+const FIRST_ID = 100_000
+export const ID_FILES = ['/etc/subuid', '/etc/subgid'] as const
+
+const inBin = (name: string) => ['/usr/bin', '/usr/sbin', '/usr/local/bin'].map((place) => `${place}/${name}`)
+const helper = (name: string) =>
+  ['/usr/lib', '/usr/libexec', '/usr/local/lib', '/usr/local/libexec'].map((place) => `${place}/podman/${name}`)
+
+/** By Debian's name. Any one of `files` shows that it is installed. Podman 5 replaced two of them. */
+const PACKAGES: readonly { name: string; files: string[]; isForOld?: boolean }[] = [
+  { name: 'podman', files: inBin('podman') },
+  { name: 'uidmap', files: inBin('newuidmap') },
+  { name: 'dbus-user-session', files: ['/usr/lib/systemd/user/dbus.socket'] },
+  { name: 'netavark', files: helper('netavark') },
+  { name: 'aardvark-dns', files: helper('aardvark-dns') },
+  { name: 'catatonit', files: [...helper('catatonit'), ...inBin('catatonit')] },
+  { name: 'iptables', files: inBin('iptables'), isForOld: true },
+  { name: 'slirp4netns', files: inBin('slirp4netns'), isForOld: true },
+  { name: 'nftables', files: inBin('nft'), isForOld: false },
+  { name: 'passt', files: inBin('pasta'), isForOld: false },
+]
+
+/** `version` is the output of `podman --version`. Before Podman is installed, the result suits every version. */
+export function missingPackages(exists: (path: string) => boolean, version = ''): string[] {
+  const [, major] = /version (\d+)\./.exec(version) ?? []
+  return PACKAGES.filter(({ isForOld }) => major === undefined || isForOld !== Number(major) >= 5)
+    .filter(({ files }) => !files.some((file) => exists(file)))
+    .map(({ name }) => name)
+}
+
+export function packageAdvice(missing: readonly string[], exists: (path: string) => boolean): string {
+  return exists('/usr/bin/apt')
+    ? `Run \`sudo apt install ${missing.join(' ')}\`.`
+    : 'Install them with your package manager (these are their names in Debian).'
+}
+
+/** Given the text of one of the ID_FILES, the lowest free range as `first-last`. Undefined if the user has enough ids. */
+export function missingIds(text: string): string | undefined {
+  const ranges = [...text.matchAll(/^([^:\n]+):(\d+):(\d+)$/gm)]
+    .map(([, user, first, count]) => ({ user, first: Number(first), count: Number(count) }))
+    .sort((one, other) => one.first - other.first)
+  if (ranges.some(({ user, count }) => user === RUN_USER && count >= IDS)) return undefined
+  let free = FIRST_ID
+  for (const { first, count } of ranges) if (first < free + IDS) free = Math.max(free, first + count)
+  return `${free}-${free + IDS - 1}`
+}

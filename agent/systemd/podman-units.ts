@@ -1,0 +1,103 @@
+/**
+ * Generates the files that give the agent a rootless Podman under a user of its own. `agent install --run` writes them, and the NixOS module is
+ * generated from them. All of them belong to root and are outside that user's home, which root therefore never has to enter.
+ */
+
+export const RUN_USER = 'undernet-run'
+/** Holds the images, containers and volumes. */
+export const RUN_HOME = `/var/lib/${RUN_USER}`
+/** Makes systemd run the user's service manager from boot on. */
+export const LINGER_FILE = `/var/lib/systemd/linger/${RUN_USER}`
+export const PODMAN_UNIT = 'undernet-podman'
+export const PODMAN_SOCKET = '/run/undernet-containers/podman.sock'
+export const PODMAN_CONFIG = '/etc/undernet/podman'
+/** The agent's sockets for gateway containers, which bind-mount them. */
+export const GATEWAY_SOCKETS = '/run/undernet-gateways'
+
+/**
+ * The agent's user reaches Podman's socket as the directory's owner. The group `undernet` must not, because it also holds the people who may use the
+ * agent, and the socket would let them bypass its checks.
+ */
+export const RUN_DIRECTORIES = [
+  { path: '/run/undernet-containers', mode: 0o170, user: 'undernet' },
+  { path: GATEWAY_SOCKETS, mode: 0o2710, user: 'undernet' },
+  { path: RUN_HOME, mode: 0o700, user: RUN_USER },
+] as const
+
+export const RUN_SYSUSERS = [`u ${RUN_USER} - "undernet containers" ${RUN_HOME} -`]
+
+export const RUN_TMPFILES = RUN_DIRECTORIES.map(
+  ({ path, mode, user }) => `d ${path} ${mode.toString(8).padStart(4, '0')} ${user} ${RUN_USER}`,
+)
+
+/** A user unit. Every user's service manager sees it, hence the condition. */
+export const PODMAN_SOCKET_UNIT = [
+  '[Unit]',
+  'Description=Podman API socket for the undernet agent',
+  `ConditionUser=${RUN_USER}`,
+  '[Socket]',
+  `ListenStream=${PODMAN_SOCKET}`,
+  '# Its directory decides who can connect.',
+  'SocketMode=0666',
+]
+
+/** Podman's own user unit, plus the configuration. As a system unit with User=, it could neither limit containers nor enter them. */
+export const PODMAN_SERVICE_UNIT = [
+  '[Unit]',
+  'Description=Podman API service for the undernet agent',
+  `ConditionUser=${RUN_USER}`,
+  `Requires=${PODMAN_UNIT}.socket`,
+  `After=${PODMAN_UNIT}.socket`,
+  'StartLimitIntervalSec=0',
+  '[Service]',
+  'Type=exec',
+  '# Links, not a variable: health checks run Podman outside this unit.',
+  'ConfigurationDirectory=containers',
+  `ExecStartPre=ln -sf ${PODMAN_CONFIG}/containers.conf ${PODMAN_CONFIG}/storage.conf %E/containers/`,
+  'ExecStart=podman system service',
+  'Restart=on-failure',
+  'RestartSec=2s',
+  'Delegate=yes',
+  '# Containers and their network helpers outlive this service, which exits when idle.',
+  'KillMode=process',
+]
+
+export const CONTAINERS_CONF = [
+  '[containers]',
+  '# With journald, the API returns empty logs.',
+  'log_driver = "k8s-file"',
+  'log_size_max = 16777216',
+  '[engine]',
+  'cgroup_manager = "systemd"',
+  'events_logger = "file"',
+  '[network]',
+  'network_backend = "netavark"',
+]
+
+export const STORAGE_CONF = [
+  '[storage]',
+  '# Podman 4 may default to vfs, which copies the whole image for each container.',
+  'driver = "overlay"',
+]
+
+/** A drop-in for the user's service manager. Its commands run as that user. */
+export const MANAGER_SETTINGS = [
+  '[Service]',
+  '# Lets Podman limit the resources of containers.',
+  'Delegate=cpu cpuset io memory pids',
+  'Restart=on-failure',
+  'RestartSec=2s',
+  'Environment=XDG_RUNTIME_DIR=/run/user/%i',
+  '# Podman cannot start while these files describe processes that ended with the previous manager.',
+  'ExecStartPre=-rm -rf /run/user/%i/libpod /run/user/%i/containers /run/user/%i/netns /run/user/%i/crun /dev/shm/libpod_rootless_lock_%i',
+  '# Gives each container its own stop signal and timeout. The socket goes first, so that the agent starts none again.',
+  `ExecStop=-systemctl --user stop ${PODMAN_UNIT}.socket`,
+  'ExecStop=-podman stop --all',
+]
+
+/** A drop-in for the agent's unit. RuntimeDirectory= would replace the directory on each restart, and running gateways would keep the old one. */
+export const GATEWAY_ACCESS = [
+  '# The agent listens here for containers that use services.',
+  '[Service]',
+  `ReadWritePaths=-${GATEWAY_SOCKETS}`,
+]

@@ -1,0 +1,76 @@
+/** What `agent install --run` decides. On machines that boot: `npm run soak -- run`. */
+import { chmodSync, chownSync, mkdirSync } from 'node:fs'
+import fc from 'fast-check'
+import { describe, expect, it } from 'vitest'
+import { applyChange, planChanges } from '../../../agent/install/change.ts'
+import { Manifest } from '../../../agent/install/manifest.ts'
+import { type PodmanState, podmanCommands, podmanFiles } from '../../../agent/install/podman.ts'
+import { missingIds, missingPackages } from '../../../agent/install/podman-needs.ts'
+import { Root } from '../../../agent/install/root.ts'
+import { RUN_DIRECTORIES } from '../../../agent/systemd/podman-units.ts'
+import { needs } from '../../needs.ts'
+import { Tree } from './tree.ts'
+
+it('names the missing packages that this version of Podman needs', () => {
+  const exists = (path: string) => !/iptables|nft|slirp|pasta|uidmap/.test(path)
+  expect(missingPackages(exists, 'podman version 4.3.1')).toEqual(['uidmap', 'iptables', 'slirp4netns'])
+  expect(missingPackages(exists, 'podman version 5.4.2')).toEqual(['uidmap', 'nftables', 'passt'])
+  expect(missingPackages(() => false, 'podman: command not found')).toHaveLength(10)
+})
+
+it('chooses subordinate ids that nobody else has', () => {
+  expect(missingIds('alice:100000:65536\n# a note\nbob:231072:65536\n')).toBe('165536-231071')
+  expect(missingIds('undernet-run:300000:65536\n')).toBeUndefined()
+  const range = fc.tuple(fc.nat(600_000), fc.integer({ min: 1, max: 100_000 }))
+  fc.assert(
+    fc.property(fc.array(range), (taken) => {
+      const text = taken.map(([from, count]) => `alice:${from}:${count}\n`).join('')
+      const [first = 0, last = 0] = missingIds(text)?.split('-').map(Number) ?? []
+      return last - first === 65_535 && taken.every(([from, count]) => last < from || first >= from + count)
+    }),
+  )
+})
+
+describe('installing again', needs('root'), () => {
+  const RUNNING = { isManagerActive: true, isListening: true, isUnfinished: false }
+
+  function commandsAfter(damage: (tree: Tree, root: Root) => void, state: Partial<PodmanState> = {}): string {
+    using tree = new Tree()
+    tree.put('etc/passwd', 'undernet:x:800:800::/:\nundernet-run:x:801:801::/var/lib/undernet-run:\n')
+    for (const file of ['etc/subuid', 'etc/subgid']) tree.put(file, 'undernet-run:100000:65536\n')
+    const root = new Root(tree.directory)
+    const manifest = Manifest.load(root)
+    const plan = () => planChanges(podmanFiles(root), root, manifest)
+    for (const step of plan()) applyChange(step, root, manifest)
+    for (const { path, mode, user } of RUN_DIRECTORIES) {
+      mkdirSync(root.at(path), { recursive: true })
+      chownSync(root.at(path), user === 'undernet' ? 800 : 801, 801)
+      chmodSync(root.at(path), mode)
+    }
+    damage(tree, root)
+    return podmanCommands(plan(), root, { ...RUNNING, ...state })
+      .map((command) => command.join(' '))
+      .join('\n')
+  }
+
+  it('does nothing if all is well', () => {
+    expect(commandsAfter(() => undefined)).toBe('')
+  })
+
+  it('leaves containers running after an interruption, or to restart the socket', () => {
+    for (const state of [{ isUnfinished: true }, { isListening: false }]) {
+      const commands = commandsAfter(() => undefined, state)
+      expect(commands).toContain('start undernet-podman.socket')
+      expect(commands).not.toContain('stop user@')
+    }
+  })
+
+  it('closes a directory that was opened to others', () => {
+    expect(commandsAfter((_, root) => chmodSync(root.at(RUN_DIRECTORIES[0].path), 0o777))).toMatch(/^systemd-tmpfiles/)
+  })
+
+  it('adds missing ids, and restarts Podman so that it uses them', () => {
+    const commands = commandsAfter((tree) => tree.put('etc/subgid', ''))
+    expect(commands).toMatch(/^usermod --add-subgids 100000-165535 undernet-run\n.*stop user@801.*start user@801/s)
+  })
+})
