@@ -103,9 +103,7 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
   if (needsDirectories) commands.push(['systemd-tmpfiles', '--create', TMPFILES_FILE])
   if (isChanged('/etc/systemd/system/')) commands.push(['systemctl', 'daemon-reload'])
   if (state.isManagerActive && isStale) commands.push(['systemctl', 'stop', managerUnit(root)])
-  const needsStart = !state.isManagerActive || isStale
-  if (needsStart || isChanged(LINGER_FILE)) commands.push(['loginctl', 'enable-linger', RUN_USER])
-  if (needsStart) commands.push(['systemctl', 'start', managerUnit(root)])
+  if (!state.isManagerActive || isStale) commands.push(['systemctl', 'start', managerUnit(root)])
   else if (!state.isListening || isChanged(USER_UNITS) || isChanged(PODMAN_CONFIG))
     commands.push([...AS_USER, 'daemon-reload'], [...AS_USER, 'stop', SOCKET], [...AS_USER, 'start', SOCKET])
   // The agent's sandbox only includes directories that existed when it started.
@@ -117,13 +115,9 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
 export function stopPodmanCommands(root: Root, manifest: Manifest, isPurge: boolean): Command[] {
   if (!manifest.entries.some(({ part, kind }) => part === 'run' && (kind === 'user' ? isPurge : kind === 'file')))
     return []
+  // The slice holds the manager and the unit that provides its runtime directory.
   const stop: Command[] =
-    root.isMachine && accountOf(root, RUN_USER)
-      ? [
-          ['loginctl', 'disable-linger', RUN_USER],
-          ['systemctl', 'stop', managerUnit(root)],
-        ]
-      : []
+    root.isMachine && accountOf(root, RUN_USER) ? [['systemctl', 'stop', `user-${uidOf(root)}.slice`]] : []
   const paths = RUN_DIRECTORIES.map(({ path }) => path).filter((path) => isPurge || path !== RUN_HOME)
   return [...stop, ['rm', '-rf', '--one-file-system', '--', ...paths.map((path) => root.at(path))]]
 }
