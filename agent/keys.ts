@@ -7,6 +7,7 @@ import { MESH_KEYS } from './mesh/keys.ts'
 import { NAMES_KEYS } from './names/keys.ts'
 import { NIX_KEYS } from './nix/keys.ts'
 import { OCI_KEYS } from './oci/keys.ts'
+import { REMOTE_KEYS } from './remote/keys.ts'
 import { ROUTING_KEYS } from './routing/keys.ts'
 import { STORAGE_KEYS } from './storage/keys.ts'
 
@@ -19,6 +20,7 @@ const TABLE = {
   ...ROUTING_KEYS,
   ...NAMES_KEYS,
   ...MEMBERS_KEYS,
+  ...REMOTE_KEYS,
 }
 
 export type Config = ValuesOf<typeof TABLE>

@@ -1,5 +1,5 @@
 /**
- * Calls a running agent over its unix socket. Rethrows the agent's errors as AgentError, or throws `not-running` if no agent responds. Each
+ * Calls a running agent over its unix socket, or through a `Remote`. Rethrows the agent's errors as AgentError, or throws `not-running` if no agent responds. Each
  * request opens its own connection, since a command makes only one or two.
  *
  * node:http is loaded with getBuiltinModule because importing it adds 50 ms to a short-lived command.
@@ -7,6 +7,7 @@
 import { closeSync, constants, lstatSync, openSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
+import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
@@ -37,6 +38,10 @@ type Exchange = {
   isWork?: boolean
 }
 
+export type Outgoing = { method: Method; path: string; body: Uint8Array | undefined; isUpload: boolean }
+/** The way to an agent on another machine. */
+export type Remote = { connect(): Promise<Duplex>; headers?(request: Outgoing): Record<string, string> }
+
 /** An open WebSocket. Iterating ends when the agent has finished, and throws if it failed. Dispose it to hang up. */
 export type Conversation<Received, Sent> = AsyncIterable<Received | Uint8Array> &
   Disposable & {
@@ -46,11 +51,18 @@ export type Conversation<Received, Sent> = AsyncIterable<Received | Uint8Array> 
 
 export class Client {
   readonly #candidates: () => Promise<readonly string[]>
+  readonly #remote: Remote | undefined
   #group: GroupConnector | undefined
 
-  /** Tries `candidates` in order and uses the first socket that accepts. */
-  constructor(candidates: () => Promise<readonly string[]>) {
-    this.#candidates = candidates
+  /** Given a list of sockets, tries them in order and uses the first that accepts. */
+  constructor(way: (() => Promise<readonly string[]>) | Remote) {
+    this.#candidates = typeof way === 'function' ? way : async () => []
+    this.#remote = typeof way === 'function' ? undefined : way
+  }
+
+  /** Whether the agent is on another machine, so that this one's files and programs say nothing about it. */
+  get isRemote(): boolean {
+    return this.#remote !== undefined
   }
 
   /**
@@ -58,6 +70,7 @@ export class Client {
    * socket owned by this one, but can link to one.
    */
   async isOwn(): Promise<boolean> {
+    if (this.isRemote) return false
     const { socket, path } = await this.#connect()
     socket.destroy()
     if (this.#group !== undefined) return false
@@ -132,10 +145,17 @@ export class Client {
       import('ws'),
       import('./channel.ts'),
     ])
-    const { socket } = await this.#connect()
-    const webSocket = new WebSocket(`ws://agent${targetOf(path, query)}`, {
+    const socket = await this.#open()
+    const url = new URL(`ws://agent${targetOf(path, query)}`)
+    const webSocket = new WebSocket(url, {
       ...CHANNEL_OPTIONS,
-      createConnection: () => socket,
+      headers: this.#remote?.headers?.({
+        method: 'GET',
+        path: url.pathname + url.search,
+        body: undefined,
+        isUpload: false,
+      }),
+      createConnection: () => socket as Socket,
     })
     const channel = new Channel<Received | ErrorLine, Sent>(webSocket, (json) => json as Received | ErrorLine)
     const aborting = onAbort(signal, () => webSocket.terminate())
@@ -153,6 +173,10 @@ export class Client {
       hangUp()
       throw error
     })
+    let failure: unknown
+    socket.once('error', (cause) => {
+      failure = cause
+    })
     return {
       send: channel.send,
       [Symbol.dispose]: hangUp,
@@ -162,16 +186,19 @@ export class Client {
           yield message as Received | Uint8Array
         }
         signal.throwIfAborted()
-        if ((await channel.closed) !== CLOSE.done) throw interrupted()
+        if ((await channel.closed) !== CLOSE.done) throw interrupted(failure)
       },
     }
   }
 
   async #request(method: Method, path: string, details: Exchange): Promise<IncomingMessage> {
-    const { socket } = await this.#connect()
-    const response = await exchange(socket, method, path, details)
+    const response = await exchange(await this.#open(), method, path, details, this.#remote)
     if ((response.statusCode ?? 500) < 400) return response
     throw errorOf(await readJson<ErrorBody>(response))
+  }
+
+  async #open(): Promise<Duplex> {
+    return this.#remote === undefined ? (await this.#connect()).socket : await this.#remote.connect()
   }
 
   async #connect(): Promise<{ socket: Socket; path: string }> {
@@ -247,13 +274,20 @@ function targetOf(path: string, query: Query): string {
   return `${API_PREFIX}/${path}${search.size > 0 ? `?${search.toString()}` : ''}`
 }
 
-function exchange(socket: Socket, method: Method, path: string, details: Exchange): Promise<IncomingMessage> {
+function exchange(
+  socket: Duplex,
+  method: Method,
+  path: string,
+  details: Exchange,
+  remote?: Remote,
+): Promise<IncomingMessage> {
   const { request } = process.getBuiltinModule('node:http')
   const { query = {}, json, bytes, signal, isWork = false } = details
   const body = json === undefined ? undefined : Buffer.from(JSON.stringify(json))
+  const target = targetOf(path, query)
   const options: RequestOptions = {
     method,
-    path: targetOf(path, query),
+    path: target,
     createConnection: () => socket,
     headers: {
       host: 'agent',
@@ -261,6 +295,7 @@ function exchange(socket: Socket, method: Method, path: string, details: Exchang
       connection: 'keep-alive',
       ...(body && { 'content-type': 'application/json', 'content-length': body.byteLength }),
       ...(bytes && { 'content-type': 'application/octet-stream', 'transfer-encoding': 'chunked' }),
+      ...remote?.headers?.({ method, path: target, body, isUpload: bytes !== undefined }),
     },
     ...(signal && { signal }),
   }
@@ -269,6 +304,8 @@ function exchange(socket: Socket, method: Method, path: string, details: Exchang
     if (!isWork) outgoing.setTimeout(ANSWER_MS_MAX, () => outgoing.destroy(new Error('it does not answer')))
     outgoing.once('response', (response) => {
       response.once('close', () => socket.destroy())
+      // Node would replace the reason by `aborted`.
+      socket.once('error', (cause) => response.complete || response.destroy(cause))
       resolve(response)
     })
     outgoing.once('error', (cause) => reject(signal?.aborted ? signal.reason : interrupted(cause)))
@@ -339,12 +376,12 @@ async function* parsedLines<Line extends object>(
     }
   } catch (cause) {
     signal.throwIfAborted()
-    if (cause instanceof AgentError) throw cause
     throw interrupted(cause)
   }
 }
 
 function interrupted(cause?: unknown): AgentError {
+  if (cause instanceof AgentError) return cause
   const reason = cause === undefined ? '' : ` (${reasonOf(cause)})`
   return new AgentError('failed', `the connection to the agent was interrupted${reason}`, {
     cause,

@@ -7,6 +7,7 @@
  */
 import { z } from 'zod'
 import type { BlobReader } from './blob-reader.ts'
+import type { Access, Caller } from './caller.ts'
 import { API_PREFIX, type Method } from './client.ts'
 
 export type Awaitable<T> = T | Promise<T>
@@ -15,6 +16,7 @@ export type OnProgress = (doneBytes: number, totalBytes: number) => void
 /** A parsed request. */
 export type Call<Input> = {
   input: Input
+  caller: Caller
   /** The raw body, for routes that take bytes. */
   upload: AsyncIterable<Uint8Array>
   /** Fires when the client disconnects or the agent stops. */
@@ -25,12 +27,12 @@ export type Call<Input> = {
 type EventCall<Input, Event> = Call<Input> & { emit: (event: Event) => void; progress: OnProgress }
 
 /** `messages` ends when the client closes, and `signal` then fires. Bytes travel as binary messages. See channel.ts. */
-type SocketCall<Input, Message, Reply> = Call<Input> & {
+export type SocketCall<Input, Message, Reply> = Call<Input> & {
   messages: AsyncIterable<Message | Uint8Array>
   send: (message: Reply | Uint8Array) => Promise<void>
 }
 
-type Definition<Input, Reply, Message> = {
+type Definition<Input, Reply, Message> = Access & {
   method: Method
   path: string
   summary: string
@@ -41,20 +43,20 @@ type Definition<Input, Reply, Message> = {
   /** Overrides the server's limit on JSON bodies. */
   bodyBytesMax?: number
 } & (
-  | { answers?: 'json'; reply: z.ZodType<Reply>; handle(call: Call<Input>): Awaitable<NoInfer<Reply>> }
-  // Both stream JSON lines, and `reply` describes one line. Only `lines` waits for a slow client, and can also be read as a WebSocket.
-  | { answers: 'events'; reply: z.ZodType<Reply>; handle(call: EventCall<Input, Reply>): Promise<void> }
-  | { answers: 'lines'; reply: z.ZodType<Reply>; handle(call: Call<Input>): AsyncIterable<NoInfer<Reply>> }
-  | { answers: 'bytes'; handle(call: Call<Input>): Promise<BlobReader> }
-  // `receives` and `reply` describe one text message each. The socket closes when the handler returns.
-  | {
-      method: 'GET'
-      answers: 'websocket'
-      receives: z.ZodType<Message>
-      reply: z.ZodType<Reply>
-      handle(call: SocketCall<Input, Message, Reply>): Promise<void>
-    }
-)
+    | { answers?: 'json'; reply: z.ZodType<Reply>; handle(call: Call<Input>): Awaitable<NoInfer<Reply>> }
+    // Both stream JSON lines, and `reply` describes one line. Only `lines` waits for a slow client, and can also be read as a WebSocket.
+    | { answers: 'events'; reply: z.ZodType<Reply>; handle(call: EventCall<Input, Reply>): Promise<void> }
+    | { answers: 'lines'; reply: z.ZodType<Reply>; handle(call: Call<Input>): AsyncIterable<NoInfer<Reply>> }
+    | { answers: 'bytes'; handle(call: Call<Input>): Promise<BlobReader> }
+    // `receives` and `reply` describe one text message each. The socket closes when the handler returns.
+    | {
+        method: 'GET'
+        answers: 'websocket'
+        receives: z.ZodType<Message>
+        reply: z.ZodType<Reply>
+        handle(call: SocketCall<Input, Message, Reply>): Promise<void>
+      }
+  )
 
 export type Route = Definition<unknown, unknown, unknown> & { input: z.ZodType; takes: string; answers: string }
 

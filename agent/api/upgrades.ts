@@ -6,6 +6,9 @@ import type { WebSocket } from 'ws'
 import { AgentError } from '../error.ts'
 import { CHANNEL_OPTIONS } from './channel.ts'
 
+/** Time for a refused client to read the reason. */
+const REFUSED_MS_MAX = 5_000
+
 /** The bytes that followed each handshake. */
 const heads = new WeakMap<IncomingMessage, Buffer>()
 
@@ -27,7 +30,10 @@ export function routeUpgrades(app: FastifyInstance): void {
     }
     heads.set(request, head)
     response.shouldKeepAlive = false
-    response.once('finish', () => socket.end(() => socket.destroy()))
+    response.once('finish', () => {
+      socket.end().resume()
+      setTimeout(() => socket.destroy(), REFUSED_MS_MAX).unref()
+    })
     app.routing(request, response)
   })
 }

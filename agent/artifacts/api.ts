@@ -165,6 +165,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'POST',
       path: 'upload',
+      remote: 'admin',
       summary: 'Publish the request body: a file, or a folder as a NAR',
       takes: 'query and bytes',
       input: uploadRequest,
@@ -174,6 +175,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'POST',
       path: 'unpublish',
+      remote: 'admin',
       summary: 'Withdraw an artifact that this node published',
       input: refRequest,
       reply: artifact,
@@ -182,6 +184,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'GET',
       path: 'search',
+      remote: 'admin',
       summary: 'Search artifacts and images; an empty query lists all, newest first',
       input: searchRequest,
       reply: searchResult,
@@ -190,6 +193,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'GET',
       path: 'artifacts/:ref',
+      remote: 'admin',
       summary: 'Show an artifact by CID, name or publisher/name (percent-encoded)',
       input: refRequest,
       reply: artifactDetail,
@@ -198,6 +202,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'GET',
       path: 'history',
+      remote: 'read',
       summary: 'List the versions of an artifact; `name@version` refers to one when fetching or pinning',
       input: refRequest,
       reply: history,
@@ -206,6 +211,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'POST',
       path: 'fetch',
+      remote: 'admin',
       summary: 'Fetch an artifact to this node; streams JSON lines that end with `done` or `error`',
       input: fetchRequest,
       answers: 'events',
@@ -217,6 +223,7 @@ export function artifactRoutes(api: ArtifactApi): Route[] {
     route({
       method: 'GET',
       path: 'blobs/:digest',
+      remote: 'admin',
       summary: 'Download a blob stored on this node',
       input: z.strictObject({ digest }),
       answers: 'bytes',

@@ -9,6 +9,14 @@ import { Client } from '../api/client.ts'
 import { AgentError, type AgentErrorCode } from '../error.ts'
 import { printable, printableJson } from '../printable.ts'
 import { VERSION } from '../version.ts'
+import {
+  addDestinationFlags,
+  type Destination,
+  type DestinationFlags,
+  destinationOf,
+  leadingFlags,
+  localOnly,
+} from './destination.ts'
 import { explained } from './explained.ts'
 import { socketCandidates } from './find-socket.ts'
 import { Interrupted, Interruption } from './interruption.ts'
@@ -73,6 +81,8 @@ export type Commands = {
   synonyms: ReadonlyMap<string, readonly string[]>
   /** What to suggest for words that people know from other tools. */
   hints: ReadonlyMap<string, string>
+  /** The commands that work on another machine's agent, each with all its subcommands, and how to reach that agent. */
+  remote: { commands: readonly string[]; client(to: Destination, local: Client, terminal: Terminal): Promise<Client> }
   /** Each entry loads the function that declares the command of that name. */
   byWord: Readonly<Record<string, () => Promise<(line: CommandLine) => void>>>
 }
@@ -83,6 +93,9 @@ export class CommandLine {
   /** Each command's examples, for the reference and the tests that run them. */
   readonly examples = new Map<Command, CommandSpec['examples']>()
   readonly #commands: Commands
+  /** The commands that talk to an agent. */
+  readonly #asking = new Set<Command>()
+  #leading: DestinationFlags = {}
   #isJson = false
   #status = 0
 
@@ -102,6 +115,10 @@ export class CommandLine {
       .commandsGroup(OTHER_COMMANDS)
       .helpCommand('help [command]', 'show help and examples for a command')
       .addHelpText('after', commands.epilogue)
+      .hook('preAction', (_program, command) => {
+        const destination = this.#asking.has(command) ? undefined : destinationOf(this.#leading, undefined, {})
+        if (destination !== undefined) throw localOnly(wordsOf(command), destination)
+      })
   }
 
   /** A new command line with every command declared, for generating completions and documentation. */
@@ -140,21 +157,30 @@ export class CommandLine {
     return command
   }
 
-  /** Sets the action of a command that talks to the agent, and adds --json and --socket. */
+  /** Sets the action of a command that talks to the agent, and adds --json and the flags that choose the agent. */
   asks<Arguments extends unknown[], Options extends object = object>(
     command: Command,
     work: Work<Options, Arguments>,
   ): void {
+    const { remote } = this.#commands
+    const worksRemotely = remote.commands.some((words) => `${wordsOf(command)} `.startsWith(`agent ${words} `))
+    this.#asking.add(command)
+    addDestinationFlags(command, worksRemotely)
     command
       .option('--json', 'print JSON, for scripts')
       .option('--socket <path>', 'socket of the agent to connect to')
       .action(async (...given: unknown[]) => {
         // A parent with an action of its own, such as `pin`, parses the flags that it shares with its subcommands.
-        const { json = false, socket, ...options } = command.optsWithGlobals<{ json?: boolean; socket?: string }>()
+        const flags = { ...this.#leading, ...command.optsWithGlobals<{ json?: boolean; socket?: string }>() }
+        const { json = false, socket, ...options } = flags
         this.#isJson = json
+        const destination = destinationOf(flags, socket, process.env)
+        if (destination !== undefined && !worksRemotely) throw localOnly(wordsOf(command), destination)
+        const local = new Client(async () => (socket === undefined ? await socketCandidates() : [socket]))
+        const client = destination === undefined ? local : await remote.client(destination, local, this.terminal)
         using interruption = new Interruption()
         const session: Session = {
-          client: new Client(async () => (socket === undefined ? await socketCandidates() : [socket])),
+          client,
           terminal: this.terminal,
           isJson: json,
           interrupted: () => interruption.begin(),
@@ -170,8 +196,10 @@ export class CommandLine {
   }
 
   /** Runs one command and returns its exit status. Errors are printed, not thrown. */
-  async run(typed: readonly string[]): Promise<number> {
+  async run(given: readonly string[]): Promise<number> {
     try {
+      const { flags, words: typed } = leadingFlags(given)
+      this.#leading = flags
       const next = this.#commands.hints.get(typed[0] ?? '')
       if (next !== undefined) throw new AgentError('usage', `unknown command '${typed[0]}'`, { next })
       const synonym = this.#commands.synonyms.get(typed[0] ?? '')

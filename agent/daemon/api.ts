@@ -26,6 +26,7 @@ export function configRoutes(getConfig: () => Awaitable<ConfigView>, reload: () 
     route({
       method: 'GET',
       path: 'config',
+      remote: 'admin',
       summary: 'Show each configuration value and its origin',
       reply: config,
       handle: () => getConfig(),
@@ -33,6 +34,7 @@ export function configRoutes(getConfig: () => Awaitable<ConfigView>, reload: () 
     route({
       method: 'POST',
       path: 'config/reload',
+      remote: 'admin',
       summary: 'Apply changes to the configuration file',
       reply: reloadResult,
       handle: () => reload(),

@@ -11,6 +11,7 @@ export function doctorRoutes(runChecks: (signal: AbortSignal) => Awaitable<Docto
     route({
       method: 'GET',
       path: 'doctor',
+      remote: 'admin',
       summary: 'Run the health checks',
       reply: doctorResult,
       handle: ({ signal }) => runChecks(signal),

@@ -30,7 +30,14 @@ const REPEATS_MAX = 32
 const OTHERS = ''
 
 /** Events that a peer can trigger at will. */
-const REPEATABLE = new Set<AuditEvent>(['peer.admitted', 'peer.refused', 'peer.cut', 'access.refused'])
+const REPEATABLE = new Set<AuditEvent>([
+  'peer.admitted',
+  'peer.refused',
+  'peer.cut',
+  'access.refused',
+  'api.read',
+  'api.admin',
+])
 
 /** These names are stable because users filter on them. */
 type AuditEvent =
@@ -39,6 +46,10 @@ type AuditEvent =
   | 'peer.cut'
   | 'peer.lied'
   | 'access.refused'
+  | 'api.read'
+  | 'api.admin'
+  | 'token.created'
+  | 'token.removed'
   | 'member.joined'
   | 'member.revoked'
   | 'member.labelled'

@@ -13,6 +13,7 @@ import {
   NAME_PATTERN,
   reasonFault,
 } from '../../protocols/membership/words.ts'
+import { networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
 import { count, networkRef, newPassphrase, PASSPHRASE_LENGTH_MAX, time } from '../api/schemas.ts'
 import type { MemberRequests } from './members.ts'
@@ -431,9 +432,17 @@ function networkRoutes(api: MembershipApi): Route[] {
     route({
       method: 'GET',
       path: 'networks',
+      remote: 'read',
+      confines: true,
       summary: 'List the networks that this node is in',
       reply: networkList,
-      handle: () => api.networks(),
+      handle: ({ caller }) => {
+        const { networks, open } = api.networks()
+        return {
+          networks: networks.filter(({ name }) => sees(caller, name)),
+          open: sees(caller, open?.name) ? open : null,
+        }
+      },
     }),
     route({
       method: 'POST',
@@ -446,10 +455,12 @@ function networkRoutes(api: MembershipApi): Route[] {
     route({
       method: 'GET',
       path: 'networks/:network',
+      remote: 'read',
+      confines: true,
       summary: 'Show a network by its local name or a prefix of its id',
       input: networkRequest,
       reply: networkDetail,
-      handle: ({ input }) => api.network(input.network),
+      handle: ({ input, caller }) => api.network(networkFor(caller, input.network) ?? input.network),
     }),
     route({
       method: 'DELETE',
@@ -544,18 +555,22 @@ function certificateRoutes(api: MembershipApi): Route[] {
     route({
       method: 'GET',
       path: 'members',
+      remote: 'read',
+      confines: true,
       summary: 'List the members of a network',
       input: ofNetworkRequest,
       reply: memberList,
-      handle: ({ input }) => api.members(input.network),
+      handle: ({ input, caller }) => api.members(networkFor(caller, input.network)),
     }),
     route({
       method: 'GET',
       path: 'members/:member',
+      remote: 'read',
+      confines: true,
       summary: 'Show a member by name or peer id',
       input: memberRequest,
       reply: memberView,
-      handle: ({ input }) => api.member(input.member, input.network),
+      handle: ({ input, caller }) => api.member(input.member, networkFor(caller, input.network)),
     }),
     route({
       method: 'GET',
@@ -597,10 +612,12 @@ function policyRoutes(api: MembershipApi): Route[] {
     route({
       method: 'GET',
       path: 'policy',
+      remote: 'read',
+      confines: true,
       summary: 'Show the policy of a network',
       input: ofNetworkRequest,
       reply: policyView,
-      handle: ({ input }) => api.policy(input.network),
+      handle: ({ input, caller }) => api.policy(networkFor(caller, input.network)),
     }),
     route({
       method: 'PUT',
@@ -623,6 +640,7 @@ function policyRoutes(api: MembershipApi): Route[] {
     route({
       method: 'POST',
       path: 'policy/explain',
+      remote: 'read',
       summary: 'Explain whether one member may perform an action on another, and by which rule',
       input: explainRequest,
       reply: explanation,
@@ -631,11 +649,19 @@ function policyRoutes(api: MembershipApi): Route[] {
     route({
       method: 'GET',
       path: 'audit',
+      remote: 'admin',
+      confines: true,
       summary: 'Stream the audit log as JSON lines; with `follow`, keep streaming new events',
       input: auditRequest,
       answers: 'lines',
       reply: auditEntry,
-      handle: ({ input, signal }) => api.audit(input, signal),
+      async *handle({ input, caller, signal }) {
+        // The log also covers networks that this node has left, where no member's grant applies.
+        const { networks, open } = api.networks()
+        const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
+        for await (const entry of api.audit(input, signal))
+          if (caller.kind !== 'member' || (current.has(entry.network) && sees(caller, entry.network))) yield entry
+      },
     }),
   ]
 }

@@ -7,6 +7,7 @@ export function metricsRoutes(render: () => Awaitable<{ text: string }>): Route[
     route({
       method: 'GET',
       path: 'metrics',
+      remote: 'read',
       summary: 'Show the metrics in the Prometheus text format',
       reply: z.object({ text: z.string() }),
       handle: () => render(),

@@ -41,6 +41,7 @@ export function nameRoutes(api: NamesApi): Route[] {
     route({
       method: 'GET',
       path: 'names',
+      remote: 'read',
       summary: 'List the service names that local programs use, with their loopback addresses',
       reply: nameList,
       handle: () => api.list(),

@@ -57,6 +57,7 @@ export function nixRoutes(api: NixApi): Route[] {
     route({
       method: 'GET',
       path: 'trust',
+      remote: 'read',
       summary: 'List the keys trusted to sign store paths',
       reply: z.object({ keys: z.array(trustedKey) }),
       handle: async () => ({ keys: await api.trustedKeys() }),

@@ -106,6 +106,7 @@ export function imageRoutes(api: ImageApi): Route[] {
     route({
       method: 'GET',
       path: 'images',
+      remote: 'admin',
       summary: 'Search images; an empty query lists all, most recently updated first',
       input: z.strictObject({ q: z.string().max(WORDS_LENGTH_MAX).default(''), limit, network, after }),
       reply: imageList,
@@ -114,6 +115,7 @@ export function imageRoutes(api: ImageApi): Route[] {
     route({
       method: 'GET',
       path: 'images/:ref',
+      remote: 'admin',
       summary: 'Show an image by network/repository:tag (percent-encoded)',
       input: refRequest,
       reply: imageDetail,
@@ -122,6 +124,7 @@ export function imageRoutes(api: ImageApi): Route[] {
     route({
       method: 'GET',
       path: 'images/:ref/history',
+      remote: 'read',
       summary: 'Show what a tag has pointed to, and who moved it',
       input: z.strictObject({ ref, limit }),
       reply: imageHistory,
@@ -130,6 +133,7 @@ export function imageRoutes(api: ImageApi): Route[] {
     route({
       method: 'DELETE',
       path: 'images/:ref',
+      remote: 'admin',
       summary: 'Delete a tag throughout its network',
       input: refRequest,
       reply: imageRemoved,

@@ -1,5 +1,6 @@
 /** The local API for connected peers. */
 import { z } from 'zod'
+import type { Caller } from '../api/caller.ts'
 import { type Awaitable, type Route, route } from '../api/route.ts'
 import { node, ref } from '../api/schemas.ts'
 
@@ -30,7 +31,7 @@ const pingResult = z.object({
 export type PingResult = z.infer<typeof pingResult>
 
 export type PeerApi = {
-  peers(): Awaitable<PeerView[]>
+  peers(confinedTo: Caller['confinedTo']): Awaitable<PeerView[]>
   /** A service name stands for the service's nearest instance. */
   ping(peer: string, signal: AbortSignal): Promise<PingResult>
 }
@@ -40,13 +41,16 @@ export function peerRoutes(api: PeerApi): Route[] {
     route({
       method: 'GET',
       path: 'peers',
+      remote: 'read',
+      confines: true,
       summary: 'List connected peers',
       reply: z.object({ peers: z.array(peer) }),
-      handle: async () => ({ peers: await api.peers() }),
+      handle: async ({ caller }) => ({ peers: await api.peers(caller.confinedTo) }),
     }),
     route({
       method: 'POST',
       path: 'ping',
+      remote: 'admin',
       summary: 'Measure the round-trip time to a peer (peer id, name, multiaddr or service name)',
       input: z.strictObject({ peer: ref }),
       reply: pingResult,

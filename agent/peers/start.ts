@@ -2,6 +2,7 @@
 
 import { multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../abort.ts'
+import type { Caller } from '../api/caller.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -64,7 +65,8 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   /** Dials nobody until the networks run. */
   let connections: ConnectionManager | undefined
   const bootstraps = () => connections?.bootstraps() ?? []
-  const list = () => listPeers(deps)
+  const list = (confinedTo?: Caller['confinedTo']) =>
+    confinedTo === undefined ? listPeers(deps) : confined(listPeers(deps), confinedTo, networks)
   const part: Part = {
     routes: peerRoutes({ peers: list, ping: (peer, signal) => ping(peer, deps, signal) }),
     metrics: meter(METRICS, { ...deps, bootstraps }),
@@ -157,6 +159,23 @@ function listPeers({ host, networks, admission }: PeersDeps): PeerView[] {
     connectedSeconds: Math.max(0, Math.round((Date.now() - connectedMs) / 1_000)),
     networks: admission.sharedWith(peerId),
   }))
+}
+
+/** The peers as one network knows them. A relay of another network is hidden, and so is the address, which names it. */
+function confined(
+  peers: PeerView[],
+  { id, name }: { id: string; name: string },
+  networks: RunningNetworks,
+): PeerView[] {
+  const nameOf = (peerId: string) => networks.getClosed(id)?.names.nameOf(peerId) ?? null
+  return peers
+    .filter((peer) => peer.networks.includes(name))
+    .map(({ relay, ...peer }) => {
+      const shown = { ...peer, name: nameOf(peer.peerId), networks: [name], relay: null }
+      if (relay === null) return shown
+      const relayName = nameOf(relay.peerId)
+      return relayName === null ? { ...shown, address: '' } : { ...shown, relay: { ...relay, name: relayName } }
+    })
 }
 
 async function ping(peer: string, { host, networks, router }: PeersDeps, signal: AbortSignal): Promise<PingResult> {

@@ -1,6 +1,7 @@
 /** The local API for services: offers, instances, tunnels, traces and port forwards. */
 import { z } from 'zod'
 import { LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, LABELS_MAX, NAME_PATTERN } from '../../protocols/membership/words.ts'
+import { networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
 import { count, errorLine } from '../api/schemas.ts'
 import type { ServiceRequests } from './requests.ts'
@@ -201,14 +202,17 @@ export function serviceRoutes(api: ServiceApi): Route[] {
     route({
       method: 'GET',
       path: 'services',
+      remote: 'read',
+      confines: true,
       summary: 'List the services in all networks, including those this node offers',
       input: z.strictObject({ network }),
       reply: services,
-      handle: ({ input }) => api.services(input.network),
+      handle: ({ input, caller }) => api.services(networkFor(caller, input.network)),
     }),
     route({
       method: 'POST',
       path: 'services',
+      remote: 'admin',
       summary: 'Offer a service to the members of a network, replacing an offer of the same name',
       input: addServiceRequest,
       reply: serviceDetail,
@@ -217,6 +221,7 @@ export function serviceRoutes(api: ServiceApi): Route[] {
     route({
       method: 'GET',
       path: 'services/:name',
+      remote: 'read',
       summary: 'Show a service and its instances',
       input: serviceRequest,
       reply: serviceDetail,
@@ -225,6 +230,7 @@ export function serviceRoutes(api: ServiceApi): Route[] {
     route({
       method: 'POST',
       path: 'services/drain',
+      remote: 'admin',
       summary: 'Refuse new streams to a local service and let open ones finish; `undo` reverses this',
       input: drainRequest,
       reply: serviceDetail,
@@ -233,6 +239,7 @@ export function serviceRoutes(api: ServiceApi): Route[] {
     route({
       method: 'DELETE',
       path: 'services/:name',
+      remote: 'admin',
       summary: 'Stop offering a service and reset its tunnels',
       input: serviceRequest,
       reply: serviceDetail,
@@ -241,13 +248,18 @@ export function serviceRoutes(api: ServiceApi): Route[] {
     route({
       method: 'GET',
       path: 'connections',
+      remote: 'read',
+      confines: true,
       summary: 'List open tunnels, both inbound and outbound',
       reply: connections,
-      handle: () => api.connections(),
+      handle: ({ caller }) => ({
+        connections: api.connections().connections.filter(({ network }) => sees(caller, network)),
+      }),
     }),
     route({
       method: 'POST',
       path: 'trace',
+      remote: 'admin',
       summary: 'Connect to a service, time each step, and disconnect',
       input: z.strictObject({ name }),
       reply: trace,

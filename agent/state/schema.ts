@@ -6,6 +6,7 @@
  * of a part they know.
  */
 export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
+  'access-tokens': 1,
   'address-range': 1,
   'artifact-pins': 1,
   artifacts: 2,

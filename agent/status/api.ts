@@ -1,5 +1,6 @@
 /** The local API for a node's overall status. */
 import { z } from 'zod'
+import type { Caller } from '../api/caller.ts'
 import { type Awaitable, type Route, route } from '../api/route.ts'
 import { count, node, warning } from '../api/schemas.ts'
 import { networkView } from '../members/api.ts'
@@ -42,14 +43,20 @@ const status = z.object({
 })
 export type Status = z.infer<typeof status>
 
-export function statusRoutes(getStatus: () => Awaitable<Status>): Route[] {
+/** What a member sees who is confined to one network: nothing that adds up, or may mention, the others. */
+const confinedStatus = status.partial({ listen: true, http: true, artifacts: true, content: true, warnings: true })
+export type ConfinedStatus = z.infer<typeof confinedStatus>
+
+export function statusRoutes(getStatus: (caller: Caller) => Awaitable<ConfinedStatus>): Route[] {
   return [
     route({
       method: 'GET',
       path: 'status',
+      remote: 'read',
+      confines: true,
       summary: 'Show the status of this node',
-      reply: status,
-      handle: () => getStatus(),
+      reply: confinedStatus,
+      handle: ({ caller }) => getStatus(caller),
     }),
   ]
 }

@@ -10,7 +10,7 @@ import type { PeerView } from '../peers/api.ts'
 import { shortAddress } from '../peers/command.ts'
 import { printable } from '../printable.ts'
 import { showState } from '../routing/services.ts'
-import type { Status } from './api.ts'
+import type { ConfinedStatus, Status } from './api.ts'
 
 /** More names than this fill the line; `agent peers` has them all. */
 const PEERS_SHOWN_MAX = 4
@@ -25,22 +25,24 @@ export function addStatus(line: CommandLine): void {
     ],
   })
   line.asks(command, async ({ client, terminal, isJson }) => {
-    const status = await client.get<Status>('status')
+    const status = await client.get<ConfinedStatus>('status')
     if (isJson) terminal.json(status)
     else terminal.print(...statusScreen(status, terminal))
   })
 }
 
 export function statusScreen(
-  status: Status,
+  status: ConfinedStatus,
   terminal: Pick<Terminal, 'style' | 'columns'>,
   nowMs = Date.now(),
 ): string[] {
-  const { warnings } = status
+  const { warnings = [], listen, http, artifacts, content, networks } = status
   const health =
-    warnings.length === 0
-      ? terminal.style('green', '● healthy')
-      : terminal.style('yellow', `● ${count(warnings.length, 'thing')} to look at`)
+    status.warnings === undefined
+      ? terminal.style('dim', 'as far as it concerns your network')
+      : warnings.length === 0
+        ? terminal.style('green', '● healthy')
+        : terminal.style('yellow', `● ${count(warnings.length, 'thing')} to look at`)
   const entries: [string, string | string[]][] = [
     ['Peer id', status.peerId],
     ['Version', `${printable(status.version)}, up ${showDuration(status.uptimeSeconds)}`],
@@ -48,12 +50,12 @@ export function statusScreen(
     ['Peers', peersText(status)],
     [
       'Listens',
-      status.listen.length > 0 ? status.listen.map(shortAddress) : 'nowhere: this node only makes outgoing connections',
+      listen?.length === 0 ? 'nowhere: this node only makes outgoing connections' : (listen ?? []).map(shortAddress),
     ],
-    ['Shares', sharesText(status)],
+    ['Shares', artifacts && content ? sharesText({ artifacts, content, networks }) : ''],
     ['Services', servicesText(status)],
-    ['Content', contentText(status)],
-    ['Nix cache', cacheText(status)],
+    ['Content', content ? contentText(content) : ''],
+    ['Nix cache', content ? cacheText(http ?? null, content) : ''],
   ]
   // Truncate everything to the terminal's width except the peer id, which users copy.
   const shown = fields(entries.filter(([, value]) => value.length > 0))
@@ -76,7 +78,7 @@ function warningText({ message, next }: Warning, terminal: Pick<Terminal, 'style
 }
 
 /** Lists closed networks before the open one. */
-function networksText({ networks }: Status, nowMs: number): string[] {
+function networksText({ networks }: ConfinedStatus, nowMs: number): string[] {
   const closed = networks.filter(({ kind }) => kind === 'closed').map((network) => closedText(network, nowMs))
   const open = networks.filter(({ kind }) => kind === 'open').map(openText)
   if (open.length > 0) return [...closed, ...open]
@@ -111,7 +113,7 @@ function coloured(text: string, endings: readonly Ending[], terminal: Pick<Termi
   return text
 }
 
-function peersText({ peers }: Status): string {
+function peersText({ peers }: ConfinedStatus): string {
   if (peers.length === 0) return 'none'
   const nearest = [...peers].sort((a, b) => (a.rttMs ?? Infinity) - (b.rttMs ?? Infinity))
   const names = nearest.slice(0, PEERS_SHOWN_MAX).map(peerText)
@@ -130,7 +132,7 @@ function peerText({ name, peerId, rttMs, networks }: PeerView): string {
   ].join(' ')
 }
 
-function sharesText({ artifacts, content, networks }: Status): string {
+function sharesText({ artifacts, content, networks }: Pick<Status, 'artifacts' | 'content' | 'networks'>): string {
   const paths = content.pathsShared > 0 ? ` (${count(content.pathsShared, 'store path')})` : ''
   const inStore = networks.filter(({ share }) => share === 'store').map(({ name }) => printable(name))
   const store = inStore.length > 0 ? `the Nix store in ${inStore.join(', ')}` : ''
@@ -142,7 +144,7 @@ function sharesText({ artifacts, content, networks }: Status): string {
 }
 
 /** Empty if there are no services. */
-function servicesText({ services }: Status): string {
+function servicesText({ services }: ConfinedStatus): string {
   if (services.length === 0) return ''
   const own = services.filter(({ offer }) => offer !== null)
   const states = own
@@ -153,7 +155,7 @@ function servicesText({ services }: Status): string {
   return [states === '' ? '' : `offers ${states}`, more].filter((text) => text !== '').join('; ')
 }
 
-function contentText({ content }: Status): string {
+function contentText(content: Status['content']): string {
   const { blobs, bytes, quotaBytes, fetchedBytes, servedBytes, lanes } = content
   const laneBytes = lanes.fetchedBytes + lanes.servedBytes
   const byLanes = laneBytes > 0 ? ` (${showSize(laneBytes)} of that over bulk connections)` : ''
@@ -164,7 +166,7 @@ function contentText({ content }: Status): string {
   return `${count(blobs, 'item')}, ${showSize(bytes)} of ${showSize(quotaBytes)}${moved}`
 }
 
-function cacheText({ http, content }: Status): string {
+function cacheText(http: string | null, content: Status['content']): string {
   if (http === null) return 'off'
   const asked = content.hits + content.misses
   return `${printable(http)}/nix${asked > 0 ? `, ${count(content.hits, 'hit')}, ${count(content.misses, 'miss', 'misses')}` : ''}`

@@ -1,5 +1,6 @@
 /** `agent status`: one overview of the main features, and the warnings of all. */
 
+import { type Caller, sees } from '../api/caller.ts'
 import type { Context } from '../context.ts'
 import type { DaemonConfig } from '../daemon/keys.ts'
 import type { Loopback } from '../http/loopback.ts'
@@ -11,14 +12,14 @@ import type { Part } from '../part.ts'
 import { warningsOf } from '../part.ts'
 import { summaryOf } from '../systemd/supervision.ts'
 import { VERSION } from '../version.ts'
-import type { Status } from './api.ts'
+import type { ConfinedStatus, Status } from './api.ts'
 import { statusRoutes } from './api.ts'
 
 type StatusDeps = {
   host: Pick<Host, 'peerId' | 'addresses' | 'connected'>
   networks: Pick<RunningNetworks, 'joined'>
   loopback: Pick<Loopback, 'url'>
-  peers: { list(): Status['peers'] }
+  peers: { list(confinedTo?: Caller['confinedTo']): Status['peers'] }
   members: { overview(): Status['networks'] }
   catalog: { catalogs: { count(): Status['artifacts'] } }
   storage: { overview(): Status['content'] }
@@ -48,6 +49,22 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
     ...routing.overview(),
     warnings: warningsOf(parts),
   })
+  const statusFor = (caller: Caller): ConfinedStatus => {
+    const whole = status()
+    if (caller.kind === 'local') return whole
+    if (caller.confinedTo === undefined) return { ...whole, warnings: whole.warnings.map(withoutValues) }
+    const { version, peerId, name, uptimeSeconds } = whole
+    return {
+      version,
+      peerId,
+      name,
+      uptimeSeconds,
+      networks: whole.networks.filter((network) => sees(caller, network.name)),
+      peers: peers.list(caller.confinedTo),
+      services: whole.services.filter(({ network }) => sees(caller, network)),
+      instances: whole.instances.filter(({ network }) => sees(caller, network)),
+    }
+  }
   /** One line, for `systemctl status`. */
   const summary = () =>
     summaryOf({
@@ -55,6 +72,11 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
       networks: networks.joined().length,
       artifacts: catalog.catalogs.count().known,
     })
-  const part: Part = { routes: statusRoutes(status), metrics: meter(METRICS, parts) }
+  const part: Part = { routes: statusRoutes(statusFor), metrics: meter(METRICS, parts) }
   return { summary, part }
+}
+
+/** An error in the configuration quotes the value, which may be a password. */
+function withoutValues(warning: Status['warnings'][number]): Status['warnings'][number] {
+  return warning.code === 'config.invalid' ? { ...warning, message: 'the configuration has an error' } : warning
 }

@@ -114,6 +114,7 @@ export function storageRoutes(api: StorageApi): Route[] {
     route({
       method: 'GET',
       path: 'pins',
+      remote: 'read',
       summary: 'List the artifacts that are kept regardless of the quota',
       reply: pins,
       handle: () => api.pins(),
@@ -121,6 +122,7 @@ export function storageRoutes(api: StorageApi): Route[] {
     route({
       method: 'POST',
       path: 'pins',
+      remote: 'admin',
       summary: 'Pin an artifact, fetching it if needed; streams JSON lines that end with `done` or `error`',
       input: pinRequest,
       answers: 'events',
@@ -132,6 +134,7 @@ export function storageRoutes(api: StorageApi): Route[] {
     route({
       method: 'GET',
       path: 'pins/:ref',
+      remote: 'read',
       summary: 'Show a pinned artifact',
       input: pinRequest,
       reply: pin,
@@ -140,6 +143,7 @@ export function storageRoutes(api: StorageApi): Route[] {
     route({
       method: 'DELETE',
       path: 'pins/:ref',
+      remote: 'admin',
       summary: 'Unpin an artifact, so that it can be evicted when space is needed',
       input: pinRequest,
       reply: pin,
@@ -148,6 +152,7 @@ export function storageRoutes(api: StorageApi): Route[] {
     route({
       method: 'GET',
       path: 'content',
+      remote: 'admin',
       summary: 'List stored blobs, or those of one artifact, with why each is kept and how often it was served',
       input: contentRequest,
       reply: contentList,
@@ -156,6 +161,7 @@ export function storageRoutes(api: StorageApi): Route[] {
     route({
       method: 'POST',
       path: 'gc',
+      remote: 'admin',
       summary: 'Free unneeded blobs; with `all`, everything that is not published, pinned or in use',
       input: gcRequest,
       reply: gcResult,

@@ -33,12 +33,10 @@ export const VERBS_PER_GRANT_MAX = 32
 const POLICY_VALUES_MAX = 16 * GRANTS_MAX
 
 /** Verbs that stand alone, those that name a service, and those that name a repository of images, or several by how they begin. */
-const VERBS = ['content:fetch', 'content:publish', 'content:sign', 'relay:use'] as const
+const VERBS = ['content:fetch', 'content:publish', 'content:sign', 'relay:use', 'api:read', 'api:admin'] as const
 const NAMED_VERBS = ['service:connect', 'service:offer'] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
 export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS]
-/** Nothing checks these, but policies written for earlier versions may list them. */
-export const UNUSED_VERBS: readonly string[] = ['api:read', 'api:admin']
 /** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */
 const DENY = 'deny'
 const GUARDED = 'guarded'
@@ -80,7 +78,7 @@ const POLICY: Form<PolicyFields> = {
   valuesMax: POLICY_VALUES_MAX,
 }
 
-/** The initial policy, for machines that trust each other: everything except images fetched with somebody's credentials. */
+/** The initial policy, for machines that trust each other: everything except images fetched with somebody's credentials, and each other's API. */
 export const DEFAULT_GRANTS: readonly Grant[] = [
   { from: '*', to: '*', allow: ['content:fetch', 'content:publish', 'relay:use', 'image:pull *', 'image:push *'] },
   { from: '*', to: '*', allow: ['content:sign'] },
@@ -227,7 +225,7 @@ export function ruleText({ from, to, allow, deny }: Rule): string {
 /** Returns an error message for an invalid verb. `*` matches any service or repository. */
 export function verbFault(verb: string): string | undefined {
   const [word = '', name, ...rest] = verb.split(' ')
-  if ((VERBS as readonly string[]).includes(word) || UNUSED_VERBS.includes(word))
+  if ((VERBS as readonly string[]).includes(word))
     return name === undefined ? undefined : `${word} takes no name, but got "${name}"`
   if ((IMAGE_VERBS as readonly string[]).includes(word)) {
     if (name === undefined || rest.length > 0) return `${word} takes the name of one repository, PREFIX/* or *`

@@ -85,12 +85,9 @@ describe('a household', () => {
     const folder = await run(['deny', 'laptop', 'photos'], { socket: nas.socket, answers: ['n'] })
     expect(folder.out).toContain('does not affect files or folders')
     expect(await type(pi, 'open wbe', 5)).toContain('Did you mean web?')
-    const typos = lab.file(
-      'typos.toml',
-      '[[grants]]\nfrom = "name:lapto"\nto = "*"\nallow = ["content:fetch", "api:read"]',
-    )
+    const typos = lab.file('typos.toml', '[[grants]]\nfrom = "name:lapto"\nto = "*"\nallow = ["content:fetch"]')
     expect(await type(nas, `policy set ${typos}`)).toMatch(
-      /laptop, nas, pi lose content:fetch.*Did you mean name:laptop\?.*api:read has no effect/s,
+      /laptop, nas, pi lose content:fetch.*Did you mean name:laptop\?/s,
     )
     await soon(() => warningsOf(laptop)).toContain('policy.allows-nothing')
     await type(nas, 'policy undo')

@@ -78,7 +78,7 @@ async function configView({ client, terminal }: Session): Promise<ConfigView> {
   try {
     return await client.get<ConfigView>('config')
   } catch (error) {
-    if (!(error instanceof AgentError && error.code === 'not-running')) throw error
+    if (client.isRemote || !(error instanceof AgentError && error.code === 'not-running')) throw error
     const { loadConfig } = await import('../../keys.ts')
     const { entries, file } = loadConfig({ env: filesEnvironment(process.env) })
     terminal.note('No agent is running; it would start with:', '')

@@ -26,8 +26,8 @@ export function addDoctor(line: CommandLine): void {
     ],
   })
   line.asks(command, async (session) => {
-    const { terminal, isJson } = session
-    const checks = await allChecks(session)
+    const { client, terminal, isJson } = session
+    const checks = client.isRemote ? (await client.get<DoctorResult>('doctor')).checks : await allChecks(session)
     if (isJson) terminal.json({ checks })
     else terminal.print(...doctorScreen(checks, terminal))
     if (checks.some(({ state }) => state === 'failed')) line.endWith(1)

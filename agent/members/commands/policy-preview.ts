@@ -7,7 +7,6 @@ import {
   rulesOf,
   type Subject,
   selects,
-  UNUSED_VERBS,
 } from '../../../protocols/membership/policy.ts'
 import { intended } from '../../config/nearest.ts'
 
@@ -21,7 +20,7 @@ const ANY_OTHER = 'any-other-name'
 /** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
 export function effectsOf(before: Grant[], after: Grant[], members: readonly Subject[]): string[] {
   const rules = [...rulesOf(before), ...rulesOf(after)]
-  const verbs = verbsIn(rules).filter((verb) => !UNUSED_VERBS.includes(verb))
+  const verbs = verbsIn(rules)
   const selectors = selectorsIn(rules)
   // Members that the same selectors match fare alike, which keeps a large fleet cheap.
   const groups = [
@@ -57,7 +56,7 @@ export function matchesOf(before: Grant[], after: Grant[], members: readonly Sub
   })
 }
 
-/** Warnings about newly used selectors that match no member, and verbs that match no service or have no effect. */
+/** Warnings about newly used selectors that match no member, and verbs that match no service. */
 export function doubtsAbout(
   before: Grant[],
   after: Grant[],
@@ -78,7 +77,6 @@ export function doubtsAbout(
       return `${selector} matches nobody yet.${suggestion(word, known[kind] ?? [], `${kind}:`)}`
     })
   const idle = fresh(verbsIn).flatMap((verb) => {
-    if (UNUSED_VERBS.includes(verb)) return `${verb} has no effect.`
     const [word, name = ''] = verb.split(' ')
     if (word !== 'service:connect' || name === '*' || services.includes(name)) return []
     return `No service called ${name} is known here.${suggestion(name, services) || ' This does not affect files or folders.'}`

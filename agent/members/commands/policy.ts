@@ -21,7 +21,7 @@ const POLICY_BYTES_MAX = 768 * 1024
 /** The usual exit status for "not allowed". */
 const EXIT_DENIED = 4
 const EXIT_USAGE = 2
-const VERBS_HELP = `The verbs are service:connect NAME and service:offer NAME (use or offer a service; * for any); content:fetch and content:publish (download or share files and Nix paths); content:sign (be trusted to build Nix paths); image:pull, image:push and image:private, each with a REPOSITORY, PREFIX/* or * (private: images fetched with a login); and relay:use (reach others through a member).`
+const VERBS_HELP = `The verbs are service:connect NAME and service:offer NAME (use or offer a service; * for any); content:fetch and content:publish (download or share files and Nix paths); content:sign (be trusted to build Nix paths); image:pull, image:push and image:private, each with a REPOSITORY, PREFIX/* or * (private: images fetched with a login); relay:use (reach others through a member); and api:read and api:admin (inspect or control a member with --on).`
 
 export function addPolicy(line: CommandLine): void {
   const parent = line.command({

@@ -1,0 +1,79 @@
+/** The calling side of `--on`: finds the member, and carries a local client's HTTP connection to it without looking inside. */
+import { API_PROTOCOL } from '../../protocols/api/api.ts'
+import { onAbort, withTimeout } from '../abort.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import type { Carried, Target } from './api.ts'
+import { connectionOn } from './member-access.ts'
+
+/** Enough to dial through a relay. */
+const OPEN_MS_MAX = 20_000
+
+type Networks = Pick<RunningNetworks, 'closed' | 'getClosed'>
+
+/** `reference` is a name or a peer id, optionally followed by `.NETWORK`. @throws {AgentError} `not-found`, `usage` */
+export function findTarget(networks: Networks, reference: string): Target {
+  const [member = '', within] = reference.split(/\.(.*)/)
+  const found = networks
+    .closed()
+    .filter(({ name }) => within === undefined || name === within)
+    .flatMap((network) =>
+      [network.members.get(member) ?? [], network.members.byName(member)].flat().map((one) => ({ ...one, network })),
+    )
+  const granting = (verb: string) =>
+    found.find(({ network: { membership }, ...to }) => membership.decide(membership.self, to, verb).allowed)
+  const best = granting('api:admin') ?? granting('api:read') ?? found[0]
+  if (best === undefined)
+    throw new AgentError('not-found', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
+  if (found.some(({ peerId }) => peerId !== best.peerId)) {
+    const isNetworkEnough = new Set(found.map(({ network }) => network)).size === found.length
+    const choices = found.map(({ network, peerId }) => `--on ${isNetworkEnough ? member : peerId}.${network.name}`)
+    throw new AgentError('usage', `several machines are called ${member}`, {
+      next: `Choose one: ${choices.join(' or ')}.`,
+    })
+  }
+  return { peerId: best.peerId, name: best.name, network: best.network.id, own: best.peerId === best.network.self }
+}
+
+/** Resolves when either end has closed. @throws {AgentError} `failed` if the member cannot be reached or cuts the connection */
+export async function carry(networks: Networks, { input, messages, send, signal }: Carried): Promise<void> {
+  const network = networks.getClosed(input.network)
+  const name = network?.members.get(input.peer)?.name
+  if (network === undefined || name === undefined)
+    throw new AgentError('not-found', `${input.peer} is not a member of that network`)
+  const connection = await open(network, input.peer, name, signal)
+  using _aborting = onAbort(signal, () => connection.destroy())
+  const sending = async () => {
+    for await (const bytes of messages) await new Promise((resolve) => connection.write(bytes, resolve))
+  }
+  sending().catch(() => connection.destroy())
+  try {
+    for await (const bytes of connection) await send(bytes as Uint8Array)
+  } catch (cause) {
+    signal.throwIfAborted()
+    if (connection.receivedBytes > 0)
+      throw new AgentError('failed', `the connection to ${name} was cut`, {
+        cause,
+        next: 'Its agent may have stopped, or your access was withdrawn. Run the command again to find out.',
+      })
+    throw new AgentError('failed', `${name} closed the connection without answering`, {
+      cause,
+      next: 'Its agent may be too old for --on, or busy with too many remote commands. Try again, or upgrade it.',
+    })
+  } finally {
+    connection.destroy()
+  }
+}
+
+async function open({ scope }: ClosedNetwork, peerId: string, name: string, signal: AbortSignal) {
+  try {
+    return connectionOn(await scope.openStream(peerId, API_PROTOCOL, withTimeout(OPEN_MS_MAX, signal)))
+  } catch (cause) {
+    signal.throwIfAborted()
+    throw new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, {
+      cause,
+      next: 'Check that its agent is running. `agent member ls` shows who is online.',
+    })
+  }
+}

@@ -1,0 +1,80 @@
+/** `agent access-token`: the credentials with which programs outside the network use the HTTPS endpoint. */
+import type { Command } from 'commander'
+import type { CommandLine } from '../cli/command-line.ts'
+import { table } from '../cli/table.ts'
+import { printable } from '../printable.ts'
+import type { NewToken, TokenList, TokenView } from './api.ts'
+
+const ENDPOINT_OFF =
+  'The HTTPS endpoint is off. Set endpoint = "0.0.0.0:7479" in the configuration, and restart the agent.'
+
+export function addAccessToken(line: CommandLine): void {
+  const parent = line.command({
+    usage: 'access-token',
+    summary: 'let programs outside the network use this agent over HTTPS',
+    details:
+      'Members need no token: they use --on. Elsewhere, commands that work with --on use the endpoint if AGENT_ENDPOINT_URL, AGENT_ACCESS_TOKEN and AGENT_SECRET_KEY are set, and AGENT_ENDPOINT_PIN for a generated certificate. The flags --endpoint-url, --access-token, --secret-key-file and --endpoint-pin override them.',
+    examples: [['access-token ls', 'the tokens, and the endpoint’s URL and pin']],
+  })
+  addCreate(line, parent)
+  const list = line.command({
+    parent,
+    usage: 'ls',
+    summary: 'list the access tokens',
+    examples: [['access-token ls --json', 'for scripts']],
+  })
+  line.asks(list, async ({ client, terminal, isJson }) => {
+    const { tokens, endpoint } = await client.get<TokenList>('access-tokens')
+    if (isJson) return terminal.json({ tokens, endpoint })
+    const columns = ['NAME', 'MAY', 'ACCESS TOKEN', 'CREATED'].map((title) => ({ title }))
+    const rows = tokens.map(({ name, may, accessToken, created }) => [name, may, accessToken, created.slice(0, 10)])
+    if (rows.length === 0) terminal.print('No access tokens yet. Create one: agent access-token create NAME')
+    else terminal.print(...table(columns, rows, terminal.columns))
+    if (endpoint === null) return terminal.note('', ENDPOINT_OFF)
+    terminal.note(
+      '',
+      printable(`Endpoint: ${endpoint.url}`),
+      ...(endpoint.pin ? [printable(`Pin: ${endpoint.pin}`)] : []),
+    )
+  })
+  const remove = line.command({
+    parent,
+    usage: 'rm <name>',
+    summary: 'remove an access token, and end its requests',
+    examples: [['access-token rm dashboard', 'its secret key stops working at once']],
+  })
+  line.asks<[string]>(remove, async ({ client, terminal, isJson }, _options, name) => {
+    const token = await client.delete<TokenView>(`access-tokens/${encodeURIComponent(name)}`)
+    if (isJson) terminal.json(token)
+    else terminal.print(`Removed the access token ${printable(token.name)}.`)
+  })
+}
+
+function addCreate(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'create <name>',
+      summary: 'create an access token, and print its secret key once',
+      details:
+        'A token covers this whole node, in all its networks. No token can manage members, policies, keys, backups or other tokens.',
+      examples: [
+        ['access-token create dashboard', 'may read status and lists'],
+        ['access-token create ci --admin > ci.env', 'may also make changes'],
+      ],
+    })
+    .option('--admin', 'also allow changes, logs and content')
+  line.asks<[string], { admin?: boolean }>(command, async ({ client, terminal, isJson }, { admin }, name) => {
+    const token = await client.post<NewToken>('access-tokens', { name, may: admin ? 'admin' : 'read' })
+    if (isJson) return terminal.json(token)
+    const variables = {
+      AGENT_ENDPOINT_URL: token.endpoint?.url,
+      AGENT_ENDPOINT_PIN: token.endpoint?.pin,
+      AGENT_ACCESS_TOKEN: token.accessToken,
+      AGENT_SECRET_KEY: token.secretKey,
+    }
+    terminal.print(...Object.entries(variables).flatMap(([key, value]) => (value ? printable(`${key}=${value}`) : [])))
+    terminal.note('', 'Treat the secret key like a password. It is not shown again.')
+    if (token.endpoint === null) terminal.note(ENDPOINT_OFF)
+  })
+}

@@ -1,0 +1,124 @@
+/**
+ * Serves this node's API to the members of its closed networks, as far as the policies allow. Wire format and rules: protocols/api/spec.md.
+ *
+ * One network's policy must not give away what belongs to another. A member therefore acts on the whole node only if every closed network
+ * grants it the right. Otherwise it is confined to the network that it came through, and gets only the routes that can confine it.
+ */
+import type { Duplex } from 'node:stream'
+import type { Stream } from '@libp2p/interface'
+import { API_PROTOCOL, STREAMS_PER_MEMBER_MAX } from '../../protocols/api/api.ts'
+import type { Caller, Right } from '../api/caller.ts'
+import type { Guard, Need } from '../api/remote-server.ts'
+import { AgentError } from '../error.ts'
+import type { Membership } from '../identity/membership.ts'
+import type { AdmissionControl } from '../networks/admission-control.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { CreditStream } from '../routing/credit-stream.ts'
+import { allowHint } from '../routing/services.ts'
+import { TunnelStream } from '../routing/tunnel-stream.ts'
+import type { RemoteConfig } from './keys.ts'
+
+/** For all members of one network together. */
+const STREAMS_MAX = 128
+/** What the other end may send ahead on one stream. */
+const WINDOW_BYTES = 1024 * 1024
+/** The verbs that give each right. */
+const VERBS: Record<Right, readonly string[]> = { read: ['api:read', 'api:admin'], admin: ['api:admin'] }
+
+type Deps = {
+  admission: Pick<AdmissionControl, 'networks' | 'gate' | 'audit'>
+  ceiling: () => RemoteConfig['memberApi']
+  serve(connection: Duplex, guard: Guard): void
+}
+type Granted = { caller: Caller; rule: string }
+
+export class MemberAccess implements Disposable {
+  readonly #deps: Deps
+  /** Whether the latest request on each connection would still be granted as it was. */
+  readonly #open = new Map<Duplex, () => boolean>()
+  readonly #unlisten: (() => void)[]
+
+  constructor(deps: Deps) {
+    this.#deps = deps
+    const { networks, gate } = deps.admission
+    this.#unlisten = [networks.onChange(this.recheck), gate.onProven(this.recheck)]
+  }
+
+  /** Accepts the network's members until `stack` is disposed. */
+  async join({ scope, membership }: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
+    const limits = { maxInboundStreams: STREAMS_PER_MEMBER_MAX, maxStreams: STREAMS_MAX }
+    await scope.handle(API_PROTOCOL, (stream, peerId) => this.#accept(connectionOn(stream), membership, peerId), limits)
+    stack.defer(() => scope.unhandle(API_PROTOCOL))
+  }
+
+  /** Cuts the requests that are no longer allowed. */
+  readonly recheck = (): void => {
+    for (const [connection, isAllowed] of this.#open) if (!isAllowed()) connection.destroy()
+  };
+
+  [Symbol.dispose](): void {
+    for (const unlisten of this.#unlisten) unlisten()
+  }
+
+  #accept(connection: Duplex, membership: Membership, peerId: string): void {
+    const { gate, audit } = this.#deps.admission
+    connection.once('close', () => this.#open.delete(connection))
+    this.#deps.serve(connection, () => (need) => {
+      const who = { network: membership.name, peerId, name: gate.memberOf(membership.network, peerId)?.name }
+      const granted = this.#decide(membership, peerId, need)
+      if (granted instanceof AgentError) {
+        audit.append({ event: 'access.refused', ...who, why: granted.message })
+        throw granted
+      }
+      if (connection.destroyed) throw new AgentError('cancelled', 'the client disconnected')
+      audit.append({ event: `api.${need.right}`, ...who, why: need.action, rule: granted.rule })
+      this.#open.set(connection, () => {
+        const now = this.#decide(membership, peerId, need)
+        return !(now instanceof AgentError) && now.caller.confinedTo?.id === granted.caller.confinedTo?.id
+      })
+      return granted.caller
+    })
+  }
+
+  #decide(membership: Membership, peerId: string, { right, confines }: Need): Granted | AgentError {
+    const { admission, ceiling } = this.#deps
+    const { id, name, self } = membership
+    const refusal = (message: string, next: string) => new AgentError('not-allowed', message, { next })
+    if (ceiling() !== 'admin' && ceiling() !== right)
+      return refusal(
+        `${self.name} does not accept api:${right} from any member`,
+        `Its configuration has member_api = "${ceiling()}". Run the command on ${self.name} itself.`,
+      )
+    const rule = this.#ruleFor(membership, peerId, right)
+    if (rule === undefined) {
+      const who = admission.gate.memberOf(membership.network, peerId)?.name ?? peerId
+      return refusal(
+        `${who} does not have api:${right} on ${self.name}`,
+        allowHint(who, `api:${right} --network ${name}`, name),
+      )
+    }
+    if (admission.networks.list().every((one) => this.#ruleFor(one, peerId, right) !== undefined))
+      return { rule, caller: { kind: 'member', peerId } }
+    if (confines) return { rule, caller: { kind: 'member', peerId, confinedTo: { id, name } } }
+    return refusal(
+      `this concerns all of ${self.name}, so it needs api:${right} in every network that ${self.name} is in`,
+      `Run the command on ${self.name} itself.`,
+    )
+  }
+
+  #ruleFor(membership: Membership, peerId: string, right: Right): string | undefined {
+    const member = this.#deps.admission.gate.memberOf(membership.network, peerId)
+    if (member === undefined) return undefined
+    const decisions = VERBS[right].map((verb) => membership.decide(member, membership.self, verb))
+    return decisions.find((decision) => decision.allowed)?.rule.text
+  }
+}
+
+/** The HTTP connection that a stream of the protocol carries, at either end. */
+export function connectionOn(stream: Stream): CreditStream {
+  const tunnel = new TunnelStream(stream)
+  tunnel.begin()
+  const connection = new CreditStream(tunnel)
+  connection.shareWindow(() => WINDOW_BYTES)
+  return connection
+}

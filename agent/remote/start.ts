@@ -1,0 +1,100 @@
+/** This node's API for other machines: for members through their networks, and for programs with an access token over HTTPS. */
+import { hostname } from 'node:os'
+import type { Duplex } from 'node:stream'
+import { type Guard, RemoteServer } from '../api/remote-server.ts'
+import type { Context } from '../context.ts'
+import type { DaemonConfig } from '../daemon/keys.ts'
+import type { AdmissionControl } from '../networks/admission-control.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import type { Part } from '../part.ts'
+import { diskError } from '../state/disk.ts'
+import { remoteRoutes } from './api.ts'
+import { carry, findTarget } from './carrier.ts'
+import type { Certificate, Endpoint } from './endpoint.ts'
+import { type RemoteConfig, showAddress } from './keys.ts'
+import { MemberAccess } from './member-access.ts'
+import { Tokens } from './tokens.ts'
+
+const KEY_FILE = 'endpoint.key'
+const ANY_HOST = ['0.0.0.0', '::']
+
+type Deps = { admission: AdmissionControl; networks: RunningNetworks; parts: readonly Part[] }
+type Https = { endpoint: Endpoint; url: string; certificate: Certificate; load(config: RemoteConfig): Certificate }
+
+export function startRemote(context: Context<RemoteConfig & DaemonConfig>, { admission, networks, parts }: Deps): Part {
+  const { config, db, log } = context
+  const { audit } = admission
+  const tokens = new Tokens(db)
+  let { memberApi } = config
+  /** Only while the parts are open. */
+  let server: Promise<RemoteServer> | undefined
+  let openServer: (() => Promise<RemoteServer>) | undefined
+  let https: Https | undefined
+
+  // Started on first use, since most nodes are never asked.
+  const serve = (connection: Duplex, guard: Guard) => {
+    server ??= openServer?.()
+    if (server === undefined) connection.destroy()
+    else server.then((started) => started.serve(connection, guard)).catch(() => connection.destroy())
+  }
+  const members = context.stack.use(new MemberAccess({ admission, ceiling: () => memberApi, serve }))
+  const endpointView = () => (https === undefined ? null : { url: https.url, pin: https.certificate.pin })
+
+  return {
+    routes: remoteRoutes({
+      find: (member) => findTarget(networks, member),
+      carry: (call) => carry(networks, call),
+      tokens: () => ({ tokens: tokens.list(), endpoint: endpointView() }),
+      createToken(request) {
+        const token = tokens.create(request)
+        audit.append({ event: 'token.created', name: token.name, why: token.may })
+        return { ...token, endpoint: endpointView() }
+      },
+      removeToken(name) {
+        const token = tokens.remove(name)
+        https?.endpoint.cut(token.accessToken)
+        audit.append({ event: 'token.removed', name: token.name })
+        return token
+      },
+    }),
+    async join(network, stack) {
+      if (network instanceof ClosedNetwork) await members.join(network, stack)
+    },
+    async open(stack) {
+      const routes = parts.flatMap((one) => one.routes ?? [])
+      openServer = () => RemoteServer.start({ routes, log, explain: (error) => diskError(error, config.state) })
+      stack.defer(async () => {
+        await using _stopping = await server
+        openServer = undefined
+        server = undefined
+      })
+      https = await startHttps(context, { server: { serve }, tokens, audit, log }, stack)
+    },
+    validate: (next) => void https?.load(next),
+    configure(next) {
+      memberApi = next.memberApi
+      members.recheck()
+      if (https === undefined) return
+      https.certificate = https.load(next)
+      https.endpoint.present(https.certificate)
+    },
+  }
+}
+
+/** Undefined if the endpoint is off, in which case TLS is not even loaded. */
+async function startHttps(
+  { config, state, log }: Context<RemoteConfig>,
+  deps: Parameters<typeof Endpoint.start>[2],
+  stack: AsyncDisposableStack,
+): Promise<Https | undefined> {
+  if (config.endpoint === undefined) return undefined
+  const { Endpoint, loadCertificate } = await import('./endpoint.ts')
+  const load = ({ endpointCert }: RemoteConfig) => loadCertificate(endpointCert, state.file(KEY_FILE))
+  const certificate = load(config)
+  const endpoint = stack.use(await Endpoint.start(config.endpoint, certificate, deps))
+  const { host } = config.endpoint
+  const url = `https://${showAddress({ host: ANY_HOST.includes(host) ? hostname() : host, port: endpoint.port })}`
+  log.info({ url, pin: certificate.pin }, 'endpoint.listening')
+  return { endpoint, url, certificate, load }
+}

@@ -1,0 +1,53 @@
+/** The endpoint's limits on connections that have not authenticated. */
+import { EventEmitter } from 'node:events'
+import { expect, it, onTestFinished, vi } from 'vitest'
+import { Strangers } from '../../../agent/remote/strangers.ts'
+
+class Connection extends EventEmitter {
+  isClosed = false
+  destroy(): void {
+    this.isClosed = true
+    this.emit('close')
+  }
+}
+
+function door() {
+  vi.useFakeTimers()
+  onTestFinished(() => void vi.useRealTimers())
+  const strangers = new Strangers(Date.now)
+  const knock = (count: number, host: (nth: number) => string) =>
+    Array.from({ length: count }, () => new Connection()).filter((one, nth) => strangers.admits(one, host(nth)))
+  return { strangers, knock }
+}
+
+it('limits the connections and the handshakes of one range, and no other', () => {
+  const { knock } = door()
+  const held = knock(100, (nth) => `192.0.2.${nth}`)
+  expect(held).toHaveLength(32)
+  vi.advanceTimersByTime(1_000)
+  expect(knock(1, () => '192.0.2.1')).toHaveLength(0)
+  for (const one of held) one.destroy()
+  for (const one of knock(100, () => '192.0.2.1')) one.destroy()
+  expect(knock(1, () => '192.0.2.1')).toHaveLength(0)
+  expect(knock(1, () => '198.51.100.1')).toHaveLength(1)
+})
+
+it('bounds a flood from many ranges, and still admits a range that has authenticated', () => {
+  const { strangers, knock } = door()
+  for (const one of knock(1, () => '192.0.2.1')) strangers.release(one, 'token')
+  const flood = [1, 2, 3].flatMap((second) => {
+    vi.advanceTimersByTime(1_000)
+    return knock(250, (nth) => `10.${second}.${nth}.1`)
+  })
+  expect(flood).toHaveLength(3 * 128)
+  expect(flood.filter(({ isClosed }) => !isClosed)).toHaveLength(256)
+  expect(knock(1, () => '192.0.2.1')).toHaveLength(1)
+})
+
+it('closes a connection that does not authenticate in time', () => {
+  const { strangers, knock } = door()
+  const [slow, good] = knock(2, () => '192.0.2.1') as [Connection, Connection]
+  strangers.release(good, 'token')
+  vi.advanceTimersByTime(10_000)
+  expect([slow.isClosed, good.isClosed]).toEqual([true, false])
+})
