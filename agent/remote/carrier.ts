@@ -59,7 +59,7 @@ export async function carry(networks: Networks, { input, messages, send, signal 
       })
     throw new AgentError('failed', `${name} closed the connection without answering`, {
       cause,
-      next: 'Its agent may be too old for --on, or busy with too many remote commands. Try again, or upgrade it.',
+      next: 'Try again. If it keeps happening, its agent is too old for --on, or you have too many commands open there.',
     })
   } finally {
     connection.destroy()

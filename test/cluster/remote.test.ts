@@ -229,11 +229,14 @@ describe('the HTTPS endpoint', () => {
     expect(await failure(following(client))).toMatchObject({ code: 'not-allowed' })
   })
 
-  it('answers a stranger without waiting for its body, and hangs up', async () => {
+  it.each([
+    ['POST /v1/upload', 403],
+    ['POST /%zz', 400],
+  ])('answers a stranger’s %s without waiting for its body, and hangs up', async (line, status) => {
     const socket = connect({ host: '127.0.0.1', port: Number(new URL(url).port), rejectUnauthorized: false })
-    socket.write('POST /v1/upload HTTP/1.1\r\nhost: nas\r\ncontent-length: 1000000000\r\n\r\n')
+    socket.write(`${line} HTTP/1.1\r\nhost: nas\r\ncontent-length: 1000000000\r\n\r\n`)
     const [[reply]] = await Promise.all([once(socket, 'data'), once(socket, 'close')])
-    expect(String(reply)).toMatch(/^HTTP\/1.1 403/)
+    expect(String(reply)).toMatch(new RegExp(`^HTTP/1.1 ${status}.*connection: close`, 's'))
   })
 
   it('works with curl, and refuses a replay even after a restart', needs('curl'), async () => {
