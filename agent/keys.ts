@@ -9,6 +9,7 @@ import { NIX_KEYS } from './nix/keys.ts'
 import { OCI_KEYS } from './oci/keys.ts'
 import { REMOTE_KEYS } from './remote/keys.ts'
 import { ROUTING_KEYS } from './routing/keys.ts'
+import { RUN_KEYS } from './run/keys.ts'
 import { STORAGE_KEYS } from './storage/keys.ts'
 
 const TABLE = {
@@ -19,6 +20,7 @@ const TABLE = {
   ...OCI_KEYS,
   ...ROUTING_KEYS,
   ...NAMES_KEYS,
+  ...RUN_KEYS,
   ...MEMBERS_KEYS,
   ...REMOTE_KEYS,
 }

@@ -77,6 +77,23 @@ const NEEDS = {
   nginx: programs('nginx-light', '/usr/sbin/nginx'),
   openssl: programs('openssl', 'openssl'),
   podman: programs('podman buildah runc busybox-static', 'podman', 'buildah', 'runc', '/bin/busybox'),
+  'rootless podman': {
+    isMet: () =>
+      isRoot &&
+      [
+        'podman',
+        'runc',
+        'newuidmap',
+        'slirp4netns',
+        'iptables',
+        'skopeo',
+        '/usr/lib/podman/netavark',
+        '/usr/lib/podman/aardvark-dns',
+        '/bin/busybox',
+      ].every(isInstalled),
+    packages: 'podman runc uidmap slirp4netns iptables netavark aardvark-dns catatonit skopeo busybox-static',
+    note: 'also requires root, to give Podman a user of its own',
+  },
   python3: programs('python3', 'python3'),
   redis: programs('redis-server', 'redis-server', 'redis-cli'),
   skopeo: programs('skopeo', 'skopeo'),

@@ -90,8 +90,8 @@ export class Client {
     return readJson(await this.#request('PUT', path, { json }))
   }
 
-  async delete<Reply>(path: string, query: Query = {}): Promise<Reply> {
-    return readJson(await this.#request('DELETE', path, { query }))
+  async delete<Reply>(path: string, query: Query = {}, signal?: AbortSignal): Promise<Reply> {
+    return readJson(await this.#request('DELETE', path, { query, signal, isWork: signal !== undefined }))
   }
 
   /** Streams the bytes. An early reply stops the upload. */

@@ -79,6 +79,8 @@ export type Commands = {
   groups: Readonly<Record<string, readonly string[]>>
   /** Words that stand for another command. */
   synonyms: ReadonlyMap<string, readonly string[]>
+  /** Commands that stand for another when a name follows them: `start web`. */
+  withArgument: ReadonlyMap<string, string>
   /** What to suggest for words that people know from other tools. */
   hints: ReadonlyMap<string, string>
   /** The commands that work on another machine's agent, each with all its subcommands, and how to reach that agent. */
@@ -202,7 +204,8 @@ export class CommandLine {
       this.#leading = flags
       const next = this.#commands.hints.get(typed[0] ?? '')
       if (next !== undefined) throw new AgentError('usage', `unknown command '${typed[0]}'`, { next })
-      const synonym = this.#commands.synonyms.get(typed[0] ?? '')
+      const named = /^\w/.test(typed[1] ?? '') ? this.#commands.withArgument.get(typed[0] ?? '') : undefined
+      const synonym = named === undefined ? this.#commands.synonyms.get(typed[0] ?? '') : [named]
       const words = synonym ? [...synonym, ...typed.slice(1)] : typed
       await this.#declare(words[0])
       await this.program.parseAsync(words, { from: 'user' })

@@ -113,6 +113,19 @@ export class Terminal {
     return /^y(es)?$/i.test((await this.ask(`${lines.at(-1)} [y/N]`)).trim())
   }
 
+  /** Whether a person sees this stream, rather than a pipe or file. */
+  isShown(stream: 'stdout' | 'stderr'): boolean {
+    return (stream === 'stdout' ? this.#out : this.#err).isTTY === true
+  }
+
+  /** Passes on another program's output as it is, and waits for a slow reader. @throws {Interrupted} once nobody reads it */
+  relay(stream: 'stdout' | 'stderr', data: string | Uint8Array): Promise<void> {
+    const output = stream === 'stdout' ? this.#out : this.#err
+    return new Promise(
+      (resolve, reject) => void output.write(data, (error) => (error ? reject(new Interrupted()) : resolve())),
+    )
+  }
+
   /** Prints to standard error. */
   note(...lines: string[]): void {
     if (lines.length > 0) write(this.#err, `${lines.join('\n')}\n`)

@@ -67,6 +67,7 @@ type AuditEvent =
   | 'root.removed'
   | 'certificate.renewed'
   | 'backup.made'
+  | 'instance.requested'
   | 'flow.used'
   | 'flow.served'
 

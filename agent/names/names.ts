@@ -109,7 +109,7 @@ export class LoopbackNames implements AsyncDisposable {
     const addresses = new NameAddresses(db, range.range)
     const ownHost = (network: string, service: string, port: number) => {
       const offer = router.get(network)?.offers.get(service)
-      if (offer === undefined || offer.port !== port || offer.proxyProtocol) return undefined
+      if (offer === undefined || offer.port !== port || offer.proxyProtocol || offer.instancePorts) return undefined
       return OWN_HOSTS.includes(offer.host) ? '127.0.0.1' : undefined
     }
     const { services, dialer } = router

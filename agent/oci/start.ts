@@ -68,5 +68,5 @@ export function startOci(
     open: () => registry.resume(),
     configure: (next) => registry.configure(next),
   }
-  return { registry, images, part }
+  return { registry, repositories, images, part }
 }

@@ -30,7 +30,7 @@ import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flows } from './flows.ts'
 import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
-import type { Offer, Offers } from './offers.ts'
+import { type Offer, type Offers, placeOf } from './offers.ts'
 import { isOwnPort, ownPortReason, type Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
 import type { Instance } from './services.ts'
@@ -122,8 +122,7 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in offer) throw new AgentError('failed', offer.why)
     await this.#expectHealthy(offer)
     const caller = { ...this.#self(), address: { host: '127.0.0.1', port: 0 } }
-    const { host, port } = offer
-    const socket = connect({ host, port, allowHalfOpen: true, noDelay: true })
+    const socket = connect({ ...placeOf(offer), allowHalfOpen: true, noDelay: true })
     await this.#connected(socket, offer, caller, signal)
     return socket
   }
@@ -166,7 +165,7 @@ export class Acceptor implements AsyncDisposable {
         const gone = new AbortController()
         tunnel.once('close', () => gone.abort(new Error('the caller disconnected')))
         const caller = { name: member.name, peerId, network: membership.name, address: link.address }
-        const { socket, readInto } = steadySocket(offer)
+        const { socket, readInto } = steadySocket(placeOf(offer))
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))
         opened = this.#open(tunnel, request.credit)
         void splice(socket, opened, readInto, (error) => resetAfterDelivery(opened, error))
@@ -227,14 +226,15 @@ export class Acceptor implements AsyncDisposable {
     signal: AbortSignal,
   ): Promise<void> {
     await connected(socket, withTimeout(CONNECT_MS_MAX, signal))
-    this.#expectApplication({ host: socket.remoteAddress ?? '', port: offer.port }, socket)
+    this.#expectApplication({ host: socket.remoteAddress ?? '', port: socket.remotePort ?? offer.port }, socket)
     readBeforeFailing(socket)
     if (offer.proxyProtocol) socket.write(proxyHeader(caller, offer))
   }
 
   async #connectDatagrams(offer: Offer): Promise<DatagramSocket> {
-    const socket = await connectDatagrams(offer)
-    this.#expectApplication({ host: socket.remoteAddress().address, port: offer.port }, socket)
+    const socket = await connectDatagrams(placeOf(offer))
+    const { address: host, port } = socket.remoteAddress()
+    this.#expectApplication({ host, port }, socket)
     return socket
   }
 
@@ -302,7 +302,7 @@ async function connected(socket: Socket, signal: AbortSignal): Promise<void> {
   await once(socket, 'connect')
 }
 
-async function connectDatagrams({ host, port }: Offer): Promise<DatagramSocket> {
+async function connectDatagrams({ host, port }: Place): Promise<DatagramSocket> {
   const { address } = await lookup(host)
   const socket = createSocket(isIPv6(address) ? 'udp6' : 'udp4')
   return await new Promise((resolve, reject) => {

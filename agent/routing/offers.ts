@@ -2,7 +2,8 @@
  * This node's service offers in one network. They are stored durably, health-checked (health.ts) and announced in leased `service` records, which are
  * withdrawn on disposal.
  *
- * Offers from the configuration are not stored and last only while it lists them. An offer added by hand takes precedence.
+ * Offers from the configuration are not stored and last only while it lists them. An offer added by hand takes precedence. Those of
+ * containers are not stored either, and cannot be changed by hand.
  */
 import {
   makeServiceBody,
@@ -40,7 +41,12 @@ export type Offering = {
   readonly weight: number
   /** Whether to identify the caller to the application with the PROXY protocol. */
   readonly proxyProtocol: boolean
+  /** Set if containers serve it: their ports on `host`. `port` is then only the number that clients use. */
+  readonly instancePorts?: readonly number[]
 }
+
+/** A service of this node's containers. Without ports it is draining. */
+export type InstanceOffering = { name: string; port: number; proto: 'tcp' | 'udp'; ports: readonly number[] }
 
 export type Offer = Offering & {
   readonly isDeclared: boolean
@@ -104,6 +110,7 @@ export class Offers implements Disposable {
   /** Adds an offer, replacing any with the same name. @throws {AgentError} `limit` */
   add(offering: Offering): Offer {
     this.#expectRoom(offering.name)
+    this.#expectNoContainer(offering.name)
     const entry = { offering, isDeclared: false, isDraining: false, sinceMs: this.#options.records.now() }
     this.#store(entry)
     return this.#begin(entry)
@@ -111,6 +118,7 @@ export class Offers implements Disposable {
 
   /** Stops or resumes accepting new streams. @throws {AgentError} `not-found` */
   drain(name: string, isDraining: boolean): Offer {
+    this.#expectNoContainer(name)
     const entry = this.#expect(name)
     const next = { ...entry, isDraining }
     this.#offers.set(name, next)
@@ -121,6 +129,7 @@ export class Offers implements Disposable {
 
   /** @throws {AgentError} `not-found`; `usage` for an offer from the configuration */
   remove(name: string): Offer {
+    this.#expectNoContainer(name)
     const entry = this.#expect(name)
     if (entry.isDeclared) {
       throw new AgentError('usage', `${name} is offered by the configuration`, {
@@ -142,6 +151,33 @@ export class Offers implements Disposable {
       if (isSame || before?.isDeclared === false) continue
       this.#expectRoom(offering.name)
       this.#begin({ offering, isDeclared: true, isDraining: false, sinceMs: this.#options.records.now() })
+    }
+  }
+
+  /** Replaces the offers of this node's containers. One whose name is in use, or for which there is no room, is left out. */
+  offerInstances(offerings: readonly InstanceOffering[]): void {
+    const names = new Set(offerings.map(({ name }) => name))
+    for (const [name, { offering }] of this.#offers) if (offering.instancePorts && !names.has(name)) this.#end(name)
+    for (const { name, port, proto, ports } of offerings) {
+      const before = this.#offers.get(name)
+      if (before ? !before.offering.instancePorts : this.#offers.size >= OFFERS_PER_NODE_MAX) continue
+      const isSame = before?.offering.port === port && before.offering.proto === proto
+      if (isSame && String(before.offering.instancePorts) === String(ports)) continue
+      const detected = isSame ? before.detected : undefined
+      const isChecked = proto === 'tcp' && ports.length > 0
+      const offering: Offering = {
+        ...{ name, host: '127.0.0.1', port, proto, instancePorts: ports, labels: {}, weight: 1, proxyProtocol: false },
+        check: { kind: isChecked ? 'tcp' : 'none' },
+        detectsHttp: isChecked && detected === undefined,
+      }
+      const sinceMs = isSame ? before.sinceMs : this.#options.records.now()
+      this.#begin({
+        offering,
+        isDeclared: false,
+        isDraining: ports.length === 0,
+        sinceMs,
+        ...(detected && { detected }),
+      })
     }
   }
 
@@ -170,7 +206,7 @@ export class Offers implements Disposable {
     entry.detected = proto
     this.#changed(offering.name)
     try {
-      if (!entry.isDeclared) this.#store(entry)
+      if (!entry.isDeclared && !offering.instancePorts) this.#store(entry)
     } catch (error) {
       this.#options.log.warn({ service: offering.name, reason: reasonOf(error) }, 'service.store_failed')
     }
@@ -188,12 +224,15 @@ export class Offers implements Disposable {
     // The name has two addresses, and another user could listen on the one that the application leaves free.
     const offering =
       entry.offering.host.toLowerCase() === 'localhost' ? { ...entry.offering, host: '127.0.0.1' } : entry.offering
-    const { name, host, port, check, detectsHttp } = offering
+    const { name, check, detectsHttp } = offering
+    const { host, port } = placeOf(offering)
     const onChange = (state: string, why: string | undefined) => {
       this.#options.log.info({ service: name, state, ...(why !== undefined && { why }) }, 'service.health_changed')
       this.#changed(name)
     }
-    const detection = detectsHttp ? new HttpDetection(offering, (proto) => this.#detected(offering, proto)) : undefined
+    const detection = detectsHttp
+      ? new HttpDetection({ host, port }, (proto) => this.#detected(offering, proto))
+      : undefined
     const onPass = () => detection?.passed()
     const watched = { ...entry, offering, detection, health: new HealthCheck({ host, port, check, onChange, onPass }) }
     this.#offers.set(name, watched)
@@ -248,6 +287,13 @@ export class Offers implements Disposable {
     })
   }
 
+  #expectNoContainer(name: string): void {
+    if (this.#offers.get(name)?.offering.instancePorts === undefined) return
+    throw new AgentError('taken', `${name} is offered by a container on this machine`, {
+      next: '`agent ps` shows which; `agent stop NAME` stops it.',
+    })
+  }
+
   #expect(name: string): Entry {
     const entry = this.#offers.get(name)
     if (entry !== undefined) return entry
@@ -277,6 +323,11 @@ export class Offers implements Disposable {
       }
     })
   }
+}
+
+/** Where the next connection goes. Replicas on one node share the connections at random. */
+export function placeOf({ host, port, instancePorts = [] }: Offering): { host: string; port: number } {
+  return { host, port: instancePorts[Math.floor(Math.random() * instancePorts.length)] ?? port }
 }
 
 type StoredFields = { check: string; isDraining: boolean; sinceMs: number }

@@ -175,7 +175,10 @@ export class Router implements AsyncDisposable {
       typeof forward === 'string' ? [{ text, reason: forward }] : [],
     )
     const withoutNetwork = this.#declared.filter((text) => this.#placeOf(parseOffer(text).network) === undefined)
-    const offered = [...this.#declared.map(parseOffer), ...this.networks().flatMap(({ offers }) => offers.list())]
+    const offered = [
+      ...this.#declared.map(parseOffer),
+      ...this.networks().flatMap(({ offers }) => offers.list().filter(({ instancePorts }) => !instancePorts)),
+    ]
     const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
     return [
       ...forwardWarnings(failed),

@@ -35,6 +35,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   peers: 2,
   'piece-lists': 1,
   'policy-history': 1,
+  run: 1,
   services: 1,
   'store-shares': 1,
   trust: 1,

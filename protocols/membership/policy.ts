@@ -32,9 +32,20 @@ export const VERBS_PER_GRANT_MAX = 32
 /** Seven for each grant, and its verbs: more than fit the bytes, if all are verbs that exist. */
 const POLICY_VALUES_MAX = 16 * GRANTS_MAX
 
-/** Verbs that stand alone, those that name a service, and those that name a repository of images, or several by how they begin. */
+/** Verbs that stand alone, those that name a service, app, volume or VPC, and those that name a repository of images, or several by how they begin. */
 const VERBS = ['content:fetch', 'content:publish', 'content:sign', 'relay:use', 'api:read', 'api:admin'] as const
-const NAMED_VERBS = ['service:connect', 'service:offer'] as const
+/** What it takes to run and manage apps inside their containers. `run:privileged` goes beyond that. */
+export const RUN_VERBS = [
+  'run:start',
+  'run:stop',
+  'run:logs',
+  'run:exec',
+  'run:host',
+  'run:publish',
+  'volume:use',
+  'vpc:use',
+] as const
+const NAMED_VERBS = ['service:connect', 'service:offer', ...RUN_VERBS, 'run:privileged'] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
 export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS]
 /** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */
@@ -78,11 +89,12 @@ const POLICY: Form<PolicyFields> = {
   valuesMax: POLICY_VALUES_MAX,
 }
 
-/** The initial policy, for machines that trust each other: everything except images fetched with somebody's credentials, and each other's API. */
+/** The initial policy, for machines that trust each other: everything except private images, privileged containers and the remote API. */
 export const DEFAULT_GRANTS: readonly Grant[] = [
   { from: '*', to: '*', allow: ['content:fetch', 'content:publish', 'relay:use', 'image:pull *', 'image:push *'] },
   { from: '*', to: '*', allow: ['content:sign'] },
   { from: '*', to: '*', allow: ['service:offer *', 'service:connect *'] },
+  { from: '*', to: '*', allow: RUN_VERBS.map((one) => `${one} *`) },
 ]
 
 /** Checks a policy against known revocations; see Revocations. */
@@ -153,7 +165,7 @@ export function decide(
   if (fault !== undefined || verb.endsWith('*'))
     return {
       allowed: false,
-      missing: fault ?? `${verb} names no ${verb.startsWith('image:') ? 'repository' : 'service'}`,
+      missing: fault ?? `${verb} names no ${nounOf(verb)}`,
     }
   const rules = rulesOf(policy.grants)
   const matching = (rule: Rule, verbs: readonly string[]): Access[] =>
@@ -232,8 +244,14 @@ export function verbFault(verb: string): string | undefined {
     return isRepositories(name) ? undefined : `"${name}" is not a valid repository name`
   }
   if (!(NAMED_VERBS as readonly string[]).includes(word)) return `"${verb}" is not a verb; the verbs are ${verbsText()}`
-  if (name === undefined || rest.length > 0) return `${word} takes the name of one service, or *`
-  return name === '*' || NAME_PATTERN.test(name) ? undefined : `"${name}" is not a valid service name`
+  if (name === undefined || rest.length > 0) return `${word} takes the name of one ${nounOf(word)}, or *`
+  return name === '*' || NAME_PATTERN.test(name) ? undefined : `"${name}" is not a valid ${nounOf(word)} name`
+}
+
+/** What a verb's argument names. */
+function nounOf(verb: string): string {
+  const [family = ''] = verb.split(':')
+  return { image: 'repository', run: 'app', vpc: 'VPC' }[family] ?? family
 }
 
 /** Returns an error message for an invalid selector. */

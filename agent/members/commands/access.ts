@@ -7,7 +7,8 @@ import type { MemberList, MemberView, PolicyView } from '../api.ts'
 import { memberPath, networkOfMember } from './network-named.ts'
 import type { Effect } from './policy-change.ts'
 
-const WHAT = "<what> is a service, '*' for all services, or a verb from `agent policy --help`."
+const WHAT =
+  "<what> is a service, '*' for all services, 'run:*' for running apps, or a verb from `agent policy --help`."
 
 export function addAllow(line: CommandLine): void {
   const command = line.command({
@@ -56,11 +57,23 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
     const what = words.join(' ')
     const { changePolicy, edited } = await import('./policy-change.ts')
     const before = await client.get<PolicyView>('policy', { network })
-    const { text, remaining } = edited(before.text, effect, from, what.includes(':') ? what : `service:connect ${what}`)
+    let { text } = before
+    const remaining = (await verbsIn(what, effect)).flatMap((verb) => {
+      const result = edited(text, effect, from, verb)
+      text = result.text
+      return result.remaining
+    })
     await changePolicy(session, { network, before, text, yes: options.yes === true, kind: 'edit' })
     const verbs = [...new Set(remaining.map(({ verb }) => verb))].join(', ')
     if (verbs !== '') terminal.note(`A denial of ${printable(verbs)} still applies: see \`agent policy show\`.`)
   })
+}
+
+/** `run:*` allows everything short of privileged containers, and denies those as well. */
+async function verbsIn(what: string, effect: Effect): Promise<string[]> {
+  if (what !== 'run:*') return [what.includes(':') ? what : `service:connect ${what}`]
+  const { RUN_VERBS } = await import('../../../protocols/membership/policy.ts')
+  return [...RUN_VERBS, ...(effect === 'deny' ? ['run:privileged'] : [])].map((verb) => `${verb} *`)
 }
 
 /** The selector for a word that means several members; undefined for one member. @throws {AgentError} `usage` */

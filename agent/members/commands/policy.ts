@@ -21,7 +21,7 @@ const POLICY_BYTES_MAX = 768 * 1024
 /** The usual exit status for "not allowed". */
 const EXIT_DENIED = 4
 const EXIT_USAGE = 2
-const VERBS_HELP = `The verbs are service:connect NAME and service:offer NAME (use or offer a service; * for any); content:fetch and content:publish (download or share files and Nix paths); content:sign (be trusted to build Nix paths); image:pull, image:push and image:private, each with a REPOSITORY, PREFIX/* or * (private: images fetched with a login); relay:use (reach others through a member); and api:read and api:admin (inspect or control a member with --on).`
+const VERBS_HELP = `The verbs are service:connect NAME and service:offer NAME (use or offer a service; * for any); content:fetch and content:publish (download or share files and Nix paths); content:sign (be trusted to build Nix paths); image:pull, image:push and image:private, each with a REPOSITORY, PREFIX/* or * (private: images fetched with a login); relay:use (reach others through a member); run:start, run:stop, run:logs and run:exec, each with the NAME of an app or * (manage it on another member); run:host NAME (be chosen to run it, and so learn its secrets); run:publish NAME (open its ports to the outside); run:privileged NAME (give it paths or devices of the machine, and so control all containers there); volume:use NAME and vpc:use NAME; and api:read and api:admin (inspect or control a member with --on).`
 
 export function addPolicy(line: CommandLine): void {
   const parent = line.command({

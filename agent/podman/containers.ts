@@ -1,0 +1,78 @@
+/** The parts of Podman's container API that the agent uses. Field names are Podman's. */
+import { AgentError } from '../error.ts'
+import type { Podman } from './podman.ts'
+
+/** Before each piece of a container's output: the stream in one byte, three unused, and the length in four. */
+const HEADER_BYTES = 8
+
+/** Podman's SpecGenerator. */
+export type ContainerSpec = {
+  name: string
+  labels: Record<string, string>
+  env: Record<string, string>
+  mounts: { type: string; source: string; destination: string; options: string[] }[]
+  volumes: { Name: string; Dest: string; Options: string[] }[]
+  portmappings: { host_ip?: string; host_port?: number; container_port: number; protocol: string }[]
+  devices: { path: string }[]
+  image?: string
+  healthconfig?: HealthConfig
+  [other: string]: unknown
+}
+
+/** Times are in nanoseconds. */
+export type HealthConfig = {
+  Test: string[]
+  Interval?: number
+  Timeout?: number
+  Retries?: number
+  StartPeriod?: number
+}
+
+export type Container = {
+  State: { Running: boolean; OOMKilled: boolean; ExitCode: number; StartedAt: string; FinishedAt: string }
+  /** By `8080/tcp`. */
+  NetworkSettings: { Ports: Record<string, { HostIp: string; HostPort: string }[] | null> | null }
+  /** What it has written outside its volumes. Only if asked for. */
+  SizeRw?: number
+}
+
+export type Output = { stream: 'stdout' | 'stderr'; bytes: Uint8Array }
+
+/** Undefined if there is no such container. */
+export function inspect(podman: Podman, container: string, { size = false } = {}): Promise<Container | undefined> {
+  return podman.find<Container>('GET', `/containers/${container}/json`, { query: { size } })
+}
+
+/** Names and states of the containers with a label, written `key=value`. */
+export async function listContainers(podman: Podman, label: string): Promise<{ name: string; isRunning: boolean }[]> {
+  const query = { all: true, filters: { label: [label] } }
+  const all = await podman.call<{ Names: string[]; State: string }[]>('GET', '/containers/json', { query })
+  return all.map(({ Names: [name = ''], State }) => ({ name, isRunning: State === 'running' }))
+}
+
+/** Kills it if necessary. Anonymous volumes go with it; named ones stay. */
+export async function removeContainer(podman: Podman, container: string): Promise<void> {
+  await podman.find('DELETE', `/containers/${container}`, { query: { force: true, timeout: 0, v: true } })
+}
+
+/** Splits what Podman sends of logs, and of commands without a terminal, into the two streams. Buffers nothing but a header. */
+export async function* outputOf(multiplexed: AsyncIterable<Uint8Array>): AsyncGenerator<Output> {
+  const header = Buffer.alloc(HEADER_BYTES)
+  let headerBytes = 0
+  let leftBytes = 0
+  for await (const chunk of multiplexed) {
+    for (let at = 0; at < chunk.byteLength; ) {
+      const part = chunk.subarray(at, at + (leftBytes || HEADER_BYTES - headerBytes))
+      at += part.byteLength
+      if (leftBytes > 0) {
+        leftBytes -= part.byteLength
+        yield { stream: header[0] === 1 ? 'stdout' : 'stderr', bytes: part }
+        continue
+      }
+      header.set(part, headerBytes)
+      headerBytes = (headerBytes + part.byteLength) % HEADER_BYTES
+      if (headerBytes === 0) leftBytes = header.readUInt32BE(4)
+    }
+  }
+  if (headerBytes > 0 || leftBytes > 0) throw new AgentError('failed', 'Podman’s output ended in the middle of a line')
+}

@@ -1,0 +1,209 @@
+/**
+ * A client for Podman's own ("libpod") HTTP API on a unix socket: https://docs.podman.io/en/latest/_static/api.html. It works with 4.3 and 5.
+ *
+ * Only a rootless Podman is accepted, because access to a rootful one is access to root.
+ */
+import { type IncomingMessage, request } from 'node:http'
+import type { Socket } from 'node:net'
+import { Readable } from 'node:stream'
+import { pipeline } from 'node:stream/promises'
+import { withTimeout } from '../abort.ts'
+import { AgentError, reasonOf } from '../error.ts'
+
+const PREFIX = '/v4.0.0/libpod'
+/** Debian 12's. */
+const VERSION_MIN = [4, 3] as const
+/** Creating a container can copy an image's files into a new volume, on a slow disk. */
+const ANSWER_MS_MAX = 120_000
+/** The list of a few hundred containers is far smaller. */
+const REPLY_BYTES_MAX = 32 * 1024 * 1024
+const LINE_LENGTH_MAX = 1024 * 1024
+/** `info` costs Podman half a second, and changes only when the machine is reconfigured. */
+const ENGINE_KEPT_MS = 5 * 60_000
+const SET_UP = 'Run `sudo agent install --run` on that machine; `agent doctor` there shows what is missing.'
+
+export type Method = 'GET' | 'POST' | 'PUT' | 'DELETE'
+export type Call = {
+  /** Objects are sent as JSON, as Podman wants its filters. */
+  query?: Readonly<Record<string, string | number | boolean | object | undefined>>
+  json?: unknown
+  tar?: AsyncIterable<Uint8Array>
+  headers?: Readonly<Record<string, string>>
+  /** Without one, the call has ANSWER_MS_MAX. Podman finishes most changes even if the call is aborted. */
+  signal?: AbortSignal
+}
+
+export type Engine = {
+  version: string
+  /** As images name it: `amd64`, `arm64`. */
+  architecture: string
+  /** The cgroup controllers that containers can be limited with. */
+  controllers: readonly string[]
+  /** Of the disk that holds images and volumes. */
+  freeDiskBytes: number
+}
+
+type Info = {
+  host: { arch: string; cgroupVersion: string; cgroupControllers: string[] | null; security: { rootless: boolean } }
+  store: { graphRootAllocated: number; graphRootUsed: number }
+  version: { Version: string }
+}
+
+export class Podman {
+  /** Undefined if running containers is turned off. */
+  readonly socket: string | undefined
+  #engine: { known: Promise<Engine>; atMs: number } | undefined
+
+  constructor(socket: string | undefined) {
+    this.socket = socket
+  }
+
+  /** @throws {AgentError} `failed` if Podman is absent, too old or rootful */
+  async engine(): Promise<Engine> {
+    if (this.#engine === undefined || performance.now() - this.#engine.atMs > ENGINE_KEPT_MS) {
+      this.#engine = { known: this.call<Info>('GET', '/info').then(engineOf), atMs: performance.now() }
+      this.#engine.known.catch(() => this.#forgetEngine())
+    } else (await this.stream('GET', '/_ping')).resume()
+    return await (this.#engine?.known ?? this.engine())
+  }
+
+  /** The JSON reply; undefined if there is none. @throws {AgentError} `not-found`, `taken` (a conflict), `limit` (a full disk), `failed` */
+  async call<Reply = undefined>(method: Method, path: string, call: Call = {}): Promise<Reply> {
+    return (await jsonOf(await this.stream(method, path, call))) as Reply
+  }
+
+  /** Like `call`, but undefined for something that does not exist. */
+  async find<Reply>(method: Method, path: string, call: Call = {}): Promise<Reply | undefined> {
+    try {
+      return await this.call<Reply>(method, path, call)
+    } catch (error) {
+      if (error instanceof AgentError && error.code === 'not-found') return undefined
+      throw error
+    }
+  }
+
+  /** A reply of JSON lines. */
+  async *lines<Line>(method: Method, path: string, call: Call): AsyncGenerator<Line> {
+    yield* linesOf<Line>(await this.stream(method, path, call))
+  }
+
+  /** The raw reply, which the caller reads or destroys. */
+  async stream(method: Method, path: string, call: Call = {}): Promise<IncomingMessage> {
+    return (await this.#exchange(method, path, call)).response
+  }
+
+  /** Takes over the connection, for input and output at once. */
+  async upgrade(path: string, call: Call): Promise<Socket> {
+    const headers = { connection: 'Upgrade', upgrade: 'tcp' }
+    const { response, socket } = await this.#exchange('POST', path, { ...call, headers })
+    if (socket !== undefined) return socket
+    response.destroy()
+    throw new AgentError('failed', `Podman did not upgrade the connection for ${path}`)
+  }
+
+  async #exchange(method: Method, path: string, call: Call): Promise<{ response: IncomingMessage; socket?: Socket }> {
+    const { socket: socketPath } = this
+    if (socketPath === undefined)
+      throw new AgentError('failed', 'running containers is turned off (podman = "off")', {
+        next: 'Remove `podman` from that machine’s configuration, and restart its agent.',
+      })
+    const { json, tar, signal = withTimeout(ANSWER_MS_MAX) } = call
+    const type = tar ? 'application/x-tar' : 'application/json'
+    const headers = { 'content-type': type, ...call.headers }
+    const answer = await new Promise<{ response: IncomingMessage; socket?: Socket }>((resolve, reject) => {
+      const outgoing = request({ socketPath, method, path: targetOf(path, call), headers, signal, agent: false })
+      outgoing.once('response', (response) => resolve({ response }))
+      outgoing.once('upgrade', (response, socket, head) => {
+        socket.unshift(head)
+        resolve({ response, socket })
+      })
+      outgoing.on('error', (cause) => {
+        if (call.signal?.aborted) return reject(signal.reason)
+        this.#forgetEngine()
+        reject(unreachable(socketPath, cause))
+      })
+      if (tar) pipeline(Readable.from(tar).once('error', reject), outgoing).catch(() => undefined)
+      else outgoing.end(json === undefined ? undefined : JSON.stringify(json))
+    })
+    const status = answer.response.statusCode ?? 500
+    if (status < 400) return answer
+    const body = (await jsonOf(answer.response).catch(() => undefined)) as { message?: string } | undefined
+    throw podmanError(body?.message ?? `HTTP ${status}`, status)
+  }
+
+  #forgetEngine(): void {
+    this.#engine = undefined
+  }
+}
+
+/** An error that Podman reported, in a reply or in a line of one. */
+export function podmanError(message: string, status = 500): AgentError {
+  if (/no space left on device|disk quota exceeded/i.test(message))
+    return new AgentError('limit', 'the disk that holds the containers is full', {
+      next: 'Free some space there. `agent rm NAME --volumes` removes an app with its data.',
+    })
+  const code = status === 404 ? 'not-found' : status === 409 ? 'taken' : 'failed'
+  return new AgentError(code, `Podman: ${message.trim()}`)
+}
+
+export async function* linesOf<Line>(response: IncomingMessage): AsyncGenerator<Line> {
+  let rest = ''
+  for await (const chunk of response.setEncoding('utf8')) {
+    const lines = (rest + chunk).split('\n')
+    rest = lines.pop() ?? ''
+    if (rest.length > LINE_LENGTH_MAX) throw new AgentError('failed', 'Podman sent a line that is too long')
+    for (const line of lines) if (line !== '') yield JSON.parse(line) as Line
+  }
+}
+
+function targetOf(path: string, { query = {} }: Call): string {
+  const search = new URLSearchParams()
+  for (const [key, value] of Object.entries(query))
+    if (value !== undefined) search.set(key, typeof value === 'object' ? JSON.stringify(value) : String(value))
+  return `${PREFIX}${path}?${search.toString()}`
+}
+
+async function jsonOf(response: IncomingMessage): Promise<unknown> {
+  const chunks: Buffer[] = []
+  let sizeBytes = 0
+  try {
+    for await (const chunk of response as AsyncIterable<Buffer>) {
+      sizeBytes += chunk.byteLength
+      if (sizeBytes > REPLY_BYTES_MAX) throw new Error('it is too long')
+      chunks.push(chunk)
+    }
+    const text = Buffer.concat(chunks).toString().trim()
+    return text === '' ? undefined : JSON.parse(text)
+  } catch (cause) {
+    throw new AgentError('failed', `cannot read Podman’s reply: ${reasonOf(cause)}`, { cause })
+  }
+}
+
+function engineOf({ host, store, version: { Version: version } }: Info): Engine {
+  const [major = 0, minor = 0] = version.split('.').map(Number)
+  if (major < VERSION_MIN[0] || (major === VERSION_MIN[0] && minor < VERSION_MIN[1]))
+    throw new AgentError('failed', `Podman ${version} is too old`, {
+      next: `Install Podman ${VERSION_MIN.join('.')} or later on that machine.`,
+    })
+  if (!host.security.rootless)
+    throw new AgentError('failed', 'Podman runs as root, so every container could take over the machine', {
+      next: 'Remove `podman` from that machine’s configuration, and run `sudo agent install --run` there.',
+    })
+  return {
+    version,
+    architecture: host.arch,
+    // A rootless Podman ignores limits on cgroup v1.
+    controllers: host.cgroupVersion === 'v2' ? (host.cgroupControllers ?? []) : [],
+    freeDiskBytes: store.graphRootAllocated - store.graphRootUsed,
+  }
+}
+
+function unreachable(socket: string, cause: NodeJS.ErrnoException): AgentError {
+  if (cause.code === 'ENOENT')
+    return new AgentError('failed', 'the machine is not set up to run containers', { cause, next: SET_UP })
+  const why = cause.name === 'AbortError' ? 'timed out' : (cause.code ?? cause.message)
+  return new AgentError('failed', `Podman does not answer on ${socket} (${why})`, {
+    cause,
+    next: 'Run `agent doctor` on that machine.',
+  })
+}

@@ -1,0 +1,200 @@
+/** The local API for apps and their instances, on any member. */
+import { z } from 'zod'
+import { appFields, name } from '../../protocols/run/app.ts'
+import { terminalSize, usage } from '../../protocols/run/exchange.ts'
+import { cidText, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
+import { type Route, route } from '../api/route.ts'
+import type { RunRequests } from './requests.ts'
+
+/** Room for an app's files in base64. */
+const DEPLOY_BYTES_MAX = 2 * 1024 * 1024
+
+const network = z.string().max(128).optional()
+const yes = z.stringbool().default(false)
+/** An app's name, `web.1` for one replica, or an instance's id. */
+const ref = z.strictObject({ ref: z.string().max(128), network })
+
+/** The image is named as people write it. */
+const draft = appFields.extend({ image: z.string().max(1_024).exactOptional() })
+
+const deployRequest = z
+  .strictObject({
+    network,
+    /** Deploying a name again updates it. Without one, the app is named after its image. */
+    name: name.optional(),
+    app: draft.optional(),
+    /** Instead of `app`: one that runs somewhere or was published. */
+    cid: cidText.optional(),
+    /** Names or peer ids. Several get one replica each, unless `replicas` is given. */
+    nodes: z.array(z.string().max(128)).max(REPLICAS_MAX).optional(),
+    /** Only members with all of these labels. */
+    labels: z.record(z.string(), z.string()).optional(),
+    /** By default as many as there are, or one. */
+    replicas: z.int().min(1).max(REPLICAS_MAX).optional(),
+    /** A label by which to spread the replicas. */
+    spread: z.string().max(64).optional(),
+    everywhere: z.boolean().optional(),
+    project: name.optional(),
+    /** What to wait for at each replica; `healthy` by default. */
+    until: z.enum(['started', 'healthy']).optional(),
+    /** Moves an instance away from an offline node, or from its volumes. */
+    force: z.boolean().optional(),
+    dryRun: z.boolean().optional(),
+  })
+  .refine(({ app, cid }) => (app === undefined) !== (cid === undefined), 'give either app or cid')
+
+const instanceView = z.object({
+  /** The instance's own content address. */
+  id: z.string(),
+  network: z.string(),
+  name: z.string(),
+  slot: z.int(),
+  node: z.string(),
+  peerId: z.string(),
+  /** If not, the state is the last that the node reported. */
+  online: z.boolean(),
+  /** A newer instance has taken its slot; it stops when its node hears of that. */
+  replaced: z.boolean(),
+  app: z.string(),
+  earlier: z.string().nullable(),
+  source: z.string(),
+  project: z.string().nullable(),
+  services: z.array(z.object({ name: z.string(), address: z.string(), port: z.int() })),
+  volumes: z.array(z.string()),
+  vpcs: z.array(z.string()),
+  state: z.enum(STATES),
+  since: z.iso.datetime(),
+  restarts: z.int(),
+  exitCode: z.int().nullable(),
+  why: z.string().nullable(),
+})
+const instanceList = z.object({ instances: z.array(instanceView) })
+
+const planStep = z.object({
+  slot: z.int(),
+  node: z.string(),
+  peerId: z.string(),
+  action: z.enum(['create', 'update', 'move', 'start', 'keep', 'remove']),
+  why: z.string(),
+})
+const deployEvent = z.discriminatedUnion('type', [
+  z.object({ type: z.literal('note'), text: z.string() }),
+  z.object({ type: z.literal('plan'), name: z.string(), steps: z.array(planStep) }),
+  z.object({ type: z.literal('step'), slot: z.int(), node: z.string(), text: z.string() }),
+  z.object({ type: z.literal('done'), name: z.string(), cid: z.string(), ...instanceList.shape }),
+])
+
+const logLine = z.discriminatedUnion('type', [
+  /** `data` is base64, since a container may write anything. */
+  z.object({
+    type: z.literal('output'),
+    slot: z.int(),
+    node: z.string(),
+    stream: z.enum(['stdout', 'stderr']),
+    data: z.base64(),
+  }),
+  z.object({ type: z.literal('ended'), slot: z.int(), node: z.string(), exitCode: z.int().nullable() }),
+])
+
+const statsList = z.object({
+  instances: z.array(instanceView.extend({ usage: usage.nullable(), error: z.string().nullable() })),
+})
+
+/** Sent after `command`. Binary messages are standard input. */
+const execMessage = z.discriminatedUnion('type', [
+  z.strictObject({
+    type: z.literal('command'),
+    command: z.array(z.string()).min(1).max(1_024),
+    user: z.string().max(255).exactOptional(),
+    terminal: terminalSize.exactOptional(),
+  }),
+  z.strictObject({ type: z.literal('resize'), ...terminalSize.shape }),
+  z.strictObject({ type: z.literal('end') }),
+])
+/** Binary messages are standard output. */
+const execReply = z.discriminatedUnion('type', [
+  z.object({ type: z.literal('stderr'), data: z.base64() }),
+  z.object({ type: z.literal('ended'), exitCode: z.int() }),
+])
+
+export type Ref = z.infer<typeof ref>
+export type AppDraft = z.infer<typeof draft>
+export type DeployRequest = z.infer<typeof deployRequest>
+export type DeployEvent = z.infer<typeof deployEvent>
+export type PlanStep = z.infer<typeof planStep>
+export type InstanceView = z.infer<typeof instanceView>
+export type InstanceList = z.infer<typeof instanceList>
+export type LogLine = z.infer<typeof logLine>
+export type StatsList = z.infer<typeof statsList>
+export type ExecMessage = z.infer<typeof execMessage>
+export type ExecReply = z.infer<typeof execReply>
+
+export function runRoutes(api: RunRequests): Route[] {
+  const change = (op: 'start' | 'stop' | 'rollback', summary: string) =>
+    route({
+      method: 'POST',
+      path: `instances/:ref/${op}`,
+      summary,
+      input: ref,
+      reply: instanceList,
+      handle: ({ input, signal }) => api.change(op, input, signal),
+    })
+  return [
+    route({
+      method: 'POST',
+      path: 'apps',
+      summary: 'Run an app, or update it',
+      input: deployRequest,
+      bodyBytesMax: DEPLOY_BYTES_MAX,
+      answers: 'events',
+      reply: deployEvent,
+      handle: ({ input, emit, signal }) => api.deploy(input, emit, signal),
+    }),
+    route({
+      method: 'GET',
+      path: 'instances',
+      summary: 'List the instances of all members',
+      input: ref.partial(),
+      reply: instanceList,
+      handle: ({ input }) => api.list(input),
+    }),
+    route({
+      method: 'GET',
+      path: 'stats',
+      summary: 'Measure the CPU and memory that instances use',
+      input: ref.partial(),
+      reply: statsList,
+      handle: ({ input, signal }) => api.stats(input, signal),
+    }),
+    change('start', 'Start an app that was stopped'),
+    change('stop', 'Stop an app'),
+    change('rollback', 'Return an app to its previous version'),
+    route({
+      method: 'DELETE',
+      path: 'instances/:ref',
+      summary: 'Remove an app, and optionally its volumes',
+      input: ref.extend({ volumes: yes }),
+      reply: instanceList,
+      handle: ({ input, signal }) => api.remove(input, signal),
+    }),
+    route({
+      method: 'GET',
+      path: 'instances/:ref/logs',
+      summary: 'Read or follow the output of an app',
+      input: ref.extend({ follow: yes, tail: z.coerce.number().int().min(0).optional() }),
+      answers: 'lines',
+      reply: logLine,
+      handle: ({ input, signal }) => api.logs(input, signal),
+    }),
+    route({
+      method: 'GET',
+      path: 'instances/:ref/exec',
+      summary: 'Run a command in an instance; the first message names the command',
+      input: ref,
+      answers: 'websocket',
+      receives: execMessage,
+      reply: execReply,
+      handle: ({ input, ...socket }) => api.exec(input, socket),
+    }),
+  ]
+}

@@ -1,0 +1,102 @@
+/** `agent stop`, `resume`, `rollback` and `rm`: change an app on whichever members run it. */
+import { agreed } from '../../cli/agreement.ts'
+import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../cli/command-line.ts'
+import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import type { InstanceList } from '../api.ts'
+import { instancePath, labelOf, reportInstances } from './ps.ts'
+
+const REPLICA = 'NAME.1 means one replica.'
+const STOP_AGENT =
+  'Name one, as in `agent stop web`. To stop the agent, run `sudo systemctl stop undernet.socket`, or press Ctrl-C where `agent start` is running.'
+const OTHER_THINGS =
+  '`agent ps` lists the apps. For other things, see `agent unpublish`, `agent member rm`, `agent service rm` and `agent image rm`.'
+
+export function addStop(line: CommandLine): void {
+  addChange(line, 'stop', {
+    usage: 'stop [name...]',
+    summary: 'stop an app',
+    details: `It stays stopped, also after a reboot, until you run \`agent start NAME\`. ${REPLICA}`,
+    examples: [['stop web', 'let open requests finish, then stop it']],
+  })
+}
+
+export function addResume(line: CommandLine): void {
+  addChange(line, 'start', {
+    usage: 'resume <name...>',
+    summary: 'start an app that was stopped',
+    details: `\`agent start NAME\` does the same. A job runs again. ${REPLICA}`,
+    examples: [['resume web', 'start it where it was, and wait until it is healthy']],
+  })
+}
+
+export function addRollback(line: CommandLine): void {
+  addChange(line, 'rollback', {
+    usage: 'rollback <name...>',
+    summary: 'return an app to its previous version',
+    details: 'Volumes keep their current data. A second rollback undoes the first.',
+    examples: [['rollback web', 'one replica after the other']],
+  })
+}
+
+export function addRm(line: CommandLine): void {
+  const command = line
+    .command({
+      usage: 'rm <name...>',
+      summary: 'stop an app and remove it',
+      details: `Its volumes are kept, and the next app that names them runs on that machine. ${REPLICA}`,
+      examples: [['rm web', 'remove it, but keep its data']],
+    })
+    .option('--volumes', 'also delete its volumes, unless another app uses them')
+    .option('-y, --yes', 'do not ask')
+    .option(...IN_NETWORK)
+  type Options = { volumes?: boolean; yes?: boolean; network?: string }
+  line.asks<[string[]], Options>(command, async (session, { volumes = false, yes = false, network }, refs) => {
+    const { client, terminal, isJson } = session
+    const listed = await Promise.all(
+      refs.map((ref) =>
+        client.get<InstanceList>('instances', { ref, network }).catch((error: unknown) => {
+          if (!(error instanceof AgentError && error.message.startsWith('no app'))) throw error
+          throw new AgentError(error.code, error.message, { next: OTHER_THINGS })
+        }),
+      ),
+    )
+    const data = listed.flatMap(({ instances }) =>
+      instances.flatMap((one) => one.volumes.map((name) => `${name} on ${one.node}`)),
+    )
+    const question = `Permanently delete ${printable([...new Set(data)].join(', '))}?`
+    await agreed(session, yes || !volumes || data.length === 0, question)
+    const instances: InstanceList['instances'] = []
+    for (const ref of new Set(refs)) {
+      const removed = await client.delete<InstanceList>(
+        instancePath(ref),
+        { network, volumes: String(volumes) },
+        session.interrupted(),
+      )
+      instances.push(...removed.instances)
+      for (const one of isJson ? [] : removed.instances) {
+        const kept = volumes || one.volumes.length === 0 ? '' : ` Its data is kept there: ${one.volumes.join(', ')}.`
+        terminal.print(printable(`Removed ${labelOf(one, removed.instances)} from ${one.node}.${kept}`))
+      }
+    }
+    if (isJson) terminal.json({ instances })
+  })
+}
+
+function addChange(line: CommandLine, action: string, spec: CommandSpec): void {
+  const command = line.command(spec).option(...IN_NETWORK)
+  line.asks<[string[]], { network?: string }>(
+    command,
+    async ({ client, terminal, isJson, interrupted }, { network }, refs) => {
+      if (refs.length === 0) throw new AgentError('usage', 'which app should be stopped?', { next: STOP_AGENT })
+      const signal = interrupted()
+      const instances: InstanceList['instances'] = []
+      for (const ref of refs) {
+        const changed = await client.post<InstanceList>(instancePath(ref, action), { network }, signal)
+        instances.push(...changed.instances)
+        if (!isJson) reportInstances(terminal, changed.instances)
+      }
+      if (isJson) terminal.json({ instances })
+    },
+  )
+}

@@ -1,0 +1,145 @@
+/** Turns the flags of `agent run` into an app. */
+import { readFileSync } from 'node:fs'
+import { readCount } from '../../cli/measures.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import type { AppDraft } from '../api.ts'
+
+const PORT = { min: 1, max: 65_535 }
+const SIZE_UNITS = 'bkmgt'
+/** Sooner than Docker's 30 s, since traffic follows the result. */
+const HEALTH = { intervalMs: 10_000, timeoutMs: 10_000, retries: 3, startMs: 60_000 }
+
+export type AppFlags = {
+  image?: string
+  envPath?: string[]
+  entrypoint?: string
+  env?: string[]
+  envFile?: string
+  user?: string
+  dir?: string
+  memory?: string
+  cpu?: string
+  disk?: string
+  offer?: string[]
+  publish?: string[]
+  use?: string[]
+  vpc?: string[]
+  volume?: string[]
+  health?: string
+  restart?: string
+  stopTimeout?: string
+  gpu?: boolean
+  device?: string[]
+  privileged?: boolean
+}
+
+/** `isServer` sets the default of --restart. @throws {AgentError} `usage` */
+export function draftOf(flags: AppFlags, command: readonly string[], isServer: boolean): AppDraft {
+  const {
+    image,
+    entrypoint,
+    user,
+    dir,
+    memory,
+    cpu,
+    disk,
+    health,
+    stopTimeout,
+    restart = isServer ? 'always' : 'no',
+  } = flags
+  if (restart !== 'always' && restart !== 'on-failure' && restart !== 'no')
+    throw new AgentError('usage', `--restart must be always, on-failure or no, not ${JSON.stringify(restart)}`)
+  const mounts = (flags.volume ?? []).map(mountIn)
+  return {
+    ...(image !== undefined && { image }),
+    environments: flags.envPath ?? [],
+    ...(entrypoint !== undefined && { entrypoint: entrypoint === '' ? [] : [entrypoint] }),
+    command: [...command],
+    variables: Object.fromEntries([...linesOf(flags.envFile), ...(flags.env ?? [])].map(variableIn)),
+    ...(user !== undefined && { user }),
+    ...(dir !== undefined && { directory: dir }),
+    ...(memory !== undefined && { memoryBytes: sizeIn(memory, '--memory') }),
+    ...(cpu !== undefined && { milliCpus: milliCpusIn(cpu) }),
+    ...(disk !== undefined && { diskBytes: sizeIn(disk, '--disk') }),
+    offers: (flags.offer ?? []).map(offerIn),
+    publishes: (flags.publish ?? []).map((text) => portsIn(text, '--publish')),
+    uses: flags.use ?? [],
+    vpcs: (flags.vpc ?? []).map((name) => ({ name })),
+    volumes: mounts
+      .filter(({ source }) => !source.startsWith('/'))
+      .map(({ source, ...rest }) => ({ name: source, ...rest })),
+    binds: mounts.filter(({ source }) => source.startsWith('/')),
+    ...(health !== undefined && { health: { ...HEALTH, command: health === 'none' ? [] : ['/bin/sh', '-c', health] } }),
+    ...(restart !== 'no' && { restart }),
+    ...(stopTimeout !== undefined && { stopSeconds: readCount(stopTimeout, '--stop-timeout', { min: 0, max: 600 }) }),
+    ...(flags.gpu && { gpu: true }),
+    devices: flags.device ?? [],
+    ...(flags.privileged && { privileged: true }),
+  }
+}
+
+/** `512M`, `1.5g`, `2GiB`. As in Docker, all units are powers of 1,024. @throws {AgentError} `usage` */
+export function sizeIn(text: string, what: string): number {
+  const [, digits, unit = 'b'] = /^(\d{1,15}(?:\.\d{1,9})?) ?(?:([kmgt])i?)?b?$/i.exec(text) ?? []
+  const bytes = Math.floor(Number(digits) * 1_024 ** SIZE_UNITS.indexOf(unit.toLowerCase()))
+  if (bytes > 0 && Number.isSafeInteger(bytes)) return bytes
+  throw new AgentError('usage', `${what} must be a size like 512M or 2G, not ${JSON.stringify(text)}`)
+}
+
+function milliCpusIn(text: string): number {
+  const milliCpus = /^\d*\.?\d+$/.test(text) ? Math.round(Number(text) * 1_000) : 0
+  if (milliCpus >= 10) return milliCpus
+  throw new AgentError('usage', `--cpu must be a number of cores like 0.5 or 2, not ${JSON.stringify(text)}`)
+}
+
+function offerIn(text: string): NonNullable<AppDraft['offers']>[number] {
+  const at = text.indexOf('=')
+  return { ...(at >= 0 && { service: text.slice(0, at) }), ...portsIn(text.slice(at + 1), '--offer') }
+}
+
+function portsIn(text: string, flag: string): { port: number; target: number; proto: 'tcp' | 'udp' } {
+  const [, port, target = port, proto] = /^(\d+)(?::(\d+))?(?:\/(tcp|udp))?$/.exec(text) ?? []
+  if (port === undefined || target === undefined)
+    throw new AgentError('usage', `${flag} must be like 8080, 80:8080 or 53/udp, not ${JSON.stringify(text)}`)
+  const read = (digits: string) => readCount(digits, `the port of ${flag}`, PORT)
+  return { port: read(port), target: read(target), proto: proto === 'udp' ? 'udp' : 'tcp' }
+}
+
+/** A volume without a path is mounted at /NAME. */
+function mountIn(text: string): { source: string; path: string; readOnly?: true } {
+  const [source = '', path = source.startsWith('/') ? source : `/${source}`, mode = 'rw', ...more] = text.split(':')
+  if (source.startsWith('.'))
+    throw new AgentError(
+      'usage',
+      `--volume cannot use ${source}: the app may run on another machine, and as another user`,
+      {
+        next: `Use a named volume, as in \`--volume data:${path.startsWith('/.') ? '/data' : path}\`, or an absolute path on the machine that runs it.`,
+      },
+    )
+  if (!path.startsWith('/') || !['ro', 'rw'].includes(mode) || more.length > 0)
+    throw new AgentError(
+      'usage',
+      `--volume must be like data:/var/lib/app or data:/srv:ro, not ${JSON.stringify(text)}`,
+    )
+  return { source, path, ...(mode === 'ro' && { readOnly: true }) }
+}
+
+/** A name alone takes its value from this shell, which keeps a secret out of the process list. */
+function variableIn(text: string): [string, string] {
+  const at = text.indexOf('=')
+  if (at >= 0) return [text.slice(0, at), text.slice(at + 1)]
+  const value = process.env[text]
+  if (value !== undefined) return [text, value]
+  throw new AgentError('usage', `the variable ${text} has no value`, {
+    next: `Write ${text}=VALUE, or export it first.`,
+  })
+}
+
+function linesOf(file: string | undefined): string[] {
+  try {
+    const lines = file === undefined ? [] : readFileSync(file, 'utf8').split(/\r?\n/)
+    return lines.map((line) => line.trimStart()).filter((line) => line !== '' && !line.startsWith('#'))
+  } catch (cause) {
+    throw new AgentError('usage', `cannot read --env-file: ${reasonOf(cause)}`, { cause })
+  }
+}

@@ -1,0 +1,80 @@
+/** `agent logs`: the output of an app on any member. */
+import { StringDecoder } from 'node:string_decoder'
+import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
+import { readCount } from '../../cli/measures.ts'
+import { printable, printableJson } from '../../printable.ts'
+import type { InstanceList, LogLine } from '../api.ts'
+import { instancePath } from './ps.ts'
+
+/** A line that never ends is printed in parts of this length. */
+const LINE_LENGTH_MAX = 64 * 1024
+/** Tabs and colours. Other control characters could take over the terminal. */
+// biome-ignore lint/suspicious/noControlCharactersInRegex: it matches the escape sequence of a colour
+const HARMLESS = /(\t|\u001b\[[\d;]{0,32}m)/
+/** For a job whose exit status is unknown, as `podman run` has it. */
+const EXIT_UNKNOWN = 125
+
+type Reading = { network?: string | undefined; follow: boolean; tail?: number | undefined; isLabelled: boolean }
+
+export function addLogs(line: CommandLine): void {
+  const command = line
+    .command({
+      usage: 'logs <name>',
+      summary: 'show the output of an app',
+      details: 'NAME.1 means one replica. Following ends when the container does.',
+      examples: [['logs web --tail 20', 'the last lines; add -f to keep watching']],
+    })
+    .option('-f, --follow', 'keep showing new output')
+    .option('-n, --tail <lines>', 'begin this many lines before the end')
+    .option(...IN_NETWORK)
+  type Options = { follow?: boolean; tail?: string; network?: string }
+  line.asks<[string], Options>(command, async (session, { follow = false, tail, network }, ref) => {
+    const lines = tail === undefined ? undefined : readCount(tail, '--tail', { min: 0, max: 999_999_999 })
+    const { instances } = await session.client.get<InstanceList>('instances', { ref, network })
+    await showLogs(
+      session,
+      ref,
+      { network, follow, tail: lines, isLabelled: instances.length > 1 },
+      session.interrupted(),
+    )
+  })
+}
+
+/** Resolves with the highest exit status. Output to a pipe or file is passed on byte for byte, unless lines are labelled. */
+export async function showLogs(
+  { client, terminal, isJson }: Session,
+  ref: string,
+  { network, follow, tail, isLabelled }: Reading,
+  signal: AbortSignal,
+): Promise<number> {
+  const unfinished = new Map<string, { decoder: StringDecoder; rest: string; print(line: string): Promise<void> }>()
+  let status = 0
+  const query = { network, tail, follow: String(follow) }
+  for await (const line of client.lines<LogLine>(instancePath(ref, 'logs'), query, signal)) {
+    if (isJson) terminal.print(printableJson(line))
+    if (line.type === 'ended') status = Math.max(status, line.exitCode ?? EXIT_UNKNOWN)
+    if (line.type === 'ended' || isJson) continue
+    const { stream, slot, node } = line
+    const bytes = Buffer.from(line.data, 'base64')
+    const isShown = terminal.isShown(stream)
+    if (!isShown && !isLabelled) {
+      await terminal.relay(stream, bytes)
+      continue
+    }
+    const label = isLabelled ? printable(`${node}.${slot} | `) : ''
+    const print = (text: string) => terminal.relay(stream, `${label}${isShown ? harmless(text) : text}\n`)
+    const state = unfinished.get(label + stream) ?? { decoder: new StringDecoder(), rest: '', print }
+    unfinished.set(label + stream, state)
+    const texts = (state.rest + state.decoder.write(bytes)).split(/\r?\n/)
+    state.rest = (texts.at(-1)?.length ?? 0) > LINE_LENGTH_MAX ? '' : (texts.pop() ?? '')
+    for (const text of texts) await print(text)
+  }
+  for (const { rest, print } of unfinished.values()) if (rest !== '') await print(rest)
+  return status
+}
+
+function harmless(text: string): string {
+  const parts = text.split(HARMLESS)
+  const reset = text.includes('\u001b[') ? '\u001b[0m' : ''
+  return parts.map((part, at) => (at % 2 === 1 ? part : printable(part))).join('') + reset
+}

@@ -1,0 +1,115 @@
+/** `agent ps` and `agent stats`: the instances of all members. */
+import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { count, showShortDuration, showSize } from '../../cli/measures.ts'
+import { type Column, table } from '../../cli/table.ts'
+import type { Style, Terminal } from '../../cli/terminal.ts'
+import { printable } from '../../printable.ts'
+import type { InstanceList, InstanceView, StatsList } from '../api.ts'
+
+const STYLES: Partial<Record<InstanceView['state'], Style>> = {
+  healthy: 'green',
+  running: 'green',
+  unhealthy: 'red',
+  restarting: 'red',
+  failed: 'red',
+  starting: 'yellow',
+}
+
+type InNetwork = { network?: string }
+
+export function addPs(line: CommandLine): void {
+  const command = line
+    .command({
+      usage: 'ps [name]',
+      summary: 'list the apps on all your machines',
+      examples: [
+        ['ps', 'what runs where, and how it is doing'],
+        ['ps --json', 'with the CID of each app, for scripts'],
+      ],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string | undefined], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
+    const list = await client.get<InstanceList>('instances', { network, ref })
+    const { instances } = list
+    if (isJson) return terminal.json(list)
+    if (instances.length === 0) return terminal.note('No apps. Start one with `agent run` or `agent up`.')
+    const style = (text: string, row: number) => terminal.style(styleOf(instances[row]), text)
+    const columns: Column[] = [
+      { title: 'NAME' },
+      { title: 'NODE' },
+      { title: 'STATE', style },
+      { title: 'IMAGE', cut: 'middle' },
+      { title: 'SERVICES', cut: 'end' },
+    ]
+    const rows = instances.map((one) => [
+      labelOf(one, instances),
+      one.node,
+      stateOf(one),
+      one.source,
+      one.services.map(({ name, port }) => `${name}:${port}`).join(' '),
+    ])
+    terminal.print(...table(columns, rows, terminal.columns))
+    for (const one of instances)
+      if (one.why !== null) terminal.print(printable(`${labelOf(one, instances)}: ${one.why}`))
+  })
+}
+
+export function addStats(line: CommandLine): void {
+  const command = line
+    .command({
+      usage: 'stats [name]',
+      summary: 'show the CPU and memory that apps use',
+      details: '100% is one core.',
+      examples: [['stats', 'all apps that are running']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string | undefined], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
+    const list = await client.get<StatsList>('stats', { network, ref })
+    const { instances } = list
+    if (isJson) return terminal.json(list)
+    if (instances.length === 0) return terminal.note(`${ref ?? 'No app'} is ${ref ? 'not ' : ''}running.`)
+    const numbers = ['CPU', 'MEMORY', 'PROCESSES'].map((title): Column => ({ title, align: 'right' }))
+    const rows = instances.map(({ usage, ...one }) => [
+      labelOf(one, instances),
+      one.node,
+      ...(usage ? [`${usage.cpuPercent}%`, showSize(usage.memoryBytes), String(usage.processes)] : ['-', '-', '-']),
+    ])
+    terminal.print(...table([{ title: 'NAME' }, { title: 'NODE' }, ...numbers], rows, terminal.columns))
+    for (const error of new Set(instances.flatMap(({ error }) => error ?? []))) terminal.note(printable(error))
+  })
+}
+
+/** Says how instances are doing after a change, and where their services are. */
+export function reportInstances(terminal: Terminal, instances: readonly InstanceView[]): void {
+  for (const one of instances) {
+    const state = one.state === 'exited' ? `has exited with status ${one.exitCode}` : `is ${one.state}`
+    terminal.print(printable(`${labelOf(one, instances)} ${state} on ${one.node}.`))
+  }
+  const [first] = instances
+  if (first?.state !== 'healthy' && first?.state !== 'running') return
+  for (const { address, port } of first.services)
+    terminal.print(`Offered as ${terminal.style('bold', printable(`${address}:${port}`))}`)
+}
+
+export function instancePath(ref: string, action?: string): string {
+  return `instances/${encodeURIComponent(ref)}${action === undefined ? '' : `/${action}`}`
+}
+
+/** The name, with the replica and the network where they are needed. */
+export function labelOf({ name, slot, network }: InstanceView, all: readonly InstanceView[]): string {
+  const hasReplicas = all.some((one) => one.name === name && one.slot > 0)
+  return `${name}${hasReplicas ? `.${slot}` : ''}${all.some((one) => one.network !== network) ? ` (${network})` : ''}`
+}
+
+function stateOf({ state, online, replaced, since, exitCode, restarts }: InstanceView): string {
+  if (replaced) return 'replaced'
+  if (!online) return `node offline (was ${state})`
+  const age = showShortDuration(Math.max(0, Date.now() - Date.parse(since)) / 1_000)
+  const code = exitCode === null ? '' : ` (exit ${exitCode})`
+  const time = state === 'exited' || state === 'stopped' ? `${age} ago` : `for ${age}`
+  return `${state}${code}${state === 'restarting' ? '' : ` ${time}`}${restarts > 0 ? `, ${count(restarts, 'restart')}` : ''}`
+}
+
+function styleOf(instance: InstanceView | undefined): Style {
+  return (instance?.online && !instance.replaced && STYLES[instance.state]) || 'dim'
+}

@@ -1,0 +1,186 @@
+/** `agent run`: starts or updates an app on some member. */
+import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
+import { Interrupted } from '../../cli/interruption.ts'
+import { readCount } from '../../cli/measures.ts'
+import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import { labelsIn } from '../../routing/service-values.ts'
+import type { DeployEvent, DeployRequest, InstanceList, PlanStep } from '../api.ts'
+import { type AppFlags, draftOf } from './flags.ts'
+import { showLogs } from './logs.ts'
+import { instancePath, reportInstances } from './ps.ts'
+
+const REPLICAS = { min: 1, max: 256 }
+const CID = /^baf[a-z2-7]{56}$/
+const ACTIONS: Record<PlanStep['action'], string> = {
+  create: 'Starting',
+  update: 'Updating',
+  move: 'Moving',
+  start: 'Starting',
+  keep: 'Keeping',
+  remove: 'Removing',
+}
+
+type Done = Extract<DeployEvent, { type: 'done' }>
+type Options = AppFlags & {
+  name?: string
+  node?: string[]
+  label?: string[]
+  replicas?: string
+  spread?: string
+  everywhere?: boolean
+  force?: boolean
+  dryRun?: boolean
+  detach?: boolean
+  network?: string
+}
+
+export function addRun(line: CommandLine): void {
+  const repeated = (one: string, all: string[] = []) => [...all, one]
+  const command = line
+    .command({
+      usage: 'run [command...]',
+      summary: 'run a container on one of your machines',
+      details:
+        'The agent picks a machine where `sudo agent install --run` has been run, and waits until the app is healthy. An app with a name or a port is a server: it restarts after a crash or a reboot, and running the same name again updates it. Any other is a job: you get its output and exit status. Put -- before the command. Instead of flags and a command, you can give the CID of an app.',
+      examples: [
+        ['run --image team/app:1 --name web --offer 8080', 'a web app, at web.NETWORK.internal on every member'],
+        ['run --image team/app:1 -- echo hello', 'run one command, and show its output'],
+        ['run --image team/app:1 --name web --offer 8080 --replicas 2 --dry-run', 'show where two replicas would go'],
+      ],
+    })
+    .optionsGroup('What to run:')
+    .option('--image <name>', 'an image of your network or of a registry')
+    .option('--env-path <name>', 'a Nix environment: a published build or a store path; repeatable', repeated)
+    .option('--name <name>', 'name of the app (default: that of its image)')
+    .option('--entrypoint <program>', 'replace the image’s entrypoint')
+    .option('-e, --env <name=value>', 'a variable; a name alone takes the value from your shell; repeatable', repeated)
+    .option('--env-file <file>', 'read variables from a file')
+    .option('-u, --user <user>', 'user in the container')
+    .option('--dir <path>', 'working directory in the container')
+    .option(
+      '-v, --volume <name:path>',
+      'a named volume, or an absolute path of the machine; :ro for read-only; repeatable',
+      repeated,
+    )
+    .option(
+      '--health <command>',
+      'shell command that checks the app, or none (default: the image’s check, or the port)',
+    )
+    .option('--restart <when>', 'always, on-failure or no (default: always for a server)')
+    .option('--stop-timeout <seconds>', 'time to stop before it is killed (default: 10)')
+    .optionsGroup('Connections:')
+    .option('--offer <port>', 'offer [SERVICE=]PORT[:CONTAINER_PORT][/udp] to the members; repeatable', repeated)
+    .option('--use <service>', 'let the container reach a service by its name; repeatable', repeated)
+    .option('--vpc <name>', 'join a VPC, whose containers reach each other by name; repeatable', repeated)
+    .option(
+      '--publish <port>',
+      'open PORT[:CONTAINER_PORT][/udp] to everybody who can reach the machine; repeatable',
+      repeated,
+    )
+    .optionsGroup('Resources:')
+    .option('--memory <size>', 'memory limit, such as 512M')
+    .option('--cpu <cores>', 'CPU limit, such as 0.5')
+    .option('--disk <size>', 'stop it if it writes more than this outside its volumes; checked every minute')
+    .option('--gpu', 'prefer a machine with a GPU, and hand that to the container')
+    .option('--device <path>', 'a device of the machine; repeatable', repeated)
+    .option('--privileged', 'give it all the rights of Podman’s user')
+    .optionsGroup('Where:')
+    .option('--node <name>', 'this member; repeat it for one replica on each', repeated)
+    .option('--label <key=value>', 'only members with this label; repeatable', repeated)
+    .option('--replicas <count>', 'number of copies (default: as many as now, or 1)')
+    .option('--spread <label>', 'spread the replicas over the values of a label, such as zone')
+    .option('--everywhere', 'one replica on each machine that can run it now')
+    .option('--force', 'move it even if its machine is offline or has its data')
+    .option(...IN_NETWORK)
+    .optionsGroup('Options:')
+    .option('-d, --detach', 'do not wait for a job to end')
+    .option('--dry-run', 'show the plan and change nothing')
+  line.asks<[string[]], Options>(command, async (session, options, words) => {
+    const request = requestOf(options, words)
+    const signal = session.interrupted()
+    const done = await deploy(session, request, signal)
+    const isJob = request.app !== undefined && request.app.restart === undefined
+    if (session.isJson || options.dryRun) return session.isJson ? session.terminal.json(done) : undefined
+    if (isJob && !options.detach) return line.endWith(await followJob(session, done, options, signal))
+    reportInstances(session.terminal, done.instances)
+    session.terminal.note(session.terminal.styleNote('dim', `App ${printable(done.cid)}`))
+  })
+}
+
+/** Sends a request, and tells the user how it goes. */
+export async function deploy({ client, terminal, isJson }: Session, request: DeployRequest, signal: AbortSignal) {
+  const say = (text: string) => !isJson && terminal.note(printable(text))
+  let plan: PlanStep[] = []
+  let done: Done | undefined
+  for await (const event of client.events<DeployEvent>('apps', request, signal)) {
+    if (event.type === 'done') done = event
+    else if (event.type === 'note') say(`Note: ${event.text}.`)
+    else if (event.type === 'step') say(`  ${event.node}: ${event.text}`)
+    else {
+      plan = event.steps
+      for (const { action, slot, node, why } of plan) {
+        const name = plan.length > 1 ? `${event.name}.${slot}` : event.name
+        const verb = request.dryRun ? `Would ${action}` : ACTIONS[action]
+        const reason = action === 'keep' ? 'nothing has changed' : why
+        say(`${verb} ${name} ${action === 'move' ? 'to' : 'on'} ${node}${action === 'update' ? '' : `: ${reason}`}.`)
+      }
+    }
+  }
+  const { type, ...result } = done as Done
+  return { ...result, plan }
+}
+
+function requestOf(options: Options, words: readonly string[]): DeployRequest {
+  const { name, node, label, replicas, spread, everywhere, force, dryRun, detach, network, ...flags } = options
+  if (everywhere && replicas !== undefined) throw new AgentError('usage', 'give either --everywhere or --replicas')
+  const where = {
+    ...{ name, network, nodes: node, spread, everywhere, force, dryRun },
+    labels: label && labelsIn(label),
+    replicas: replicas === undefined ? undefined : readCount(replicas, '--replicas', REPLICAS),
+  }
+  const [first] = words
+  if (flags.image !== undefined || flags.envPath !== undefined) {
+    const isServer = [name, flags.offer, flags.publish, replicas].some((one) => one !== undefined)
+    return { ...where, app: draftOf(flags, words, isServer) }
+  }
+  if (first === undefined || !CID.test(first))
+    throw new AgentError('usage', 'nothing to run: give --image, --env-path or the CID of an app', {
+      next: `For example: agent run --image ${first ?? 'team/app:1'}`,
+    })
+  if (words.length > 1 || Object.keys(flags).length > 0)
+    throw new AgentError(
+      'usage',
+      'an app’s CID fixes its command and settings, so you can only choose its name and machine',
+    )
+  return { ...where, cid: first }
+}
+
+/** Resolves with the job's exit status. A job that succeeded and was given no name is removed; so is one that is interrupted. */
+async function followJob(
+  session: Session,
+  { name, instances }: Omit<Done, 'type'>,
+  options: Options,
+  signal: AbortSignal,
+) {
+  const { client, terminal } = session
+  const query = { network: instances[0]?.network }
+  const remove = () => client.delete<InstanceList>(instancePath(name), query)
+  let status: number
+  try {
+    status = await showLogs(session, name, { ...query, follow: true, isLabelled: instances.length > 1 }, signal)
+  } catch (error) {
+    if (!(error instanceof Interrupted)) throw error
+    terminal.note(`Stopping ${name}. Press Ctrl-C again to leave.`)
+    await remove()
+    throw error
+  }
+  if (status === 0 && options.name === undefined) await remove()
+  if (status === 0) return 0
+  const [ended] = (await client.get<InstanceList>('instances', { ...query, ref: name })).instances
+  const why = ended?.why ? `: ${printable(ended.why)}` : ''
+  terminal.note(
+    `${name} exited with status ${status}${why}. It stays in \`agent ps\` until you run \`agent rm ${name}\`.`,
+  )
+  return status
+}

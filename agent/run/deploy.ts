@@ -1,0 +1,224 @@
+/**
+ * Deploys an app from the asking node: asks the members for room, chooses, then creates or replaces the replicas one after the other. If one
+ * fails, those before it are put back as they were.
+ */
+import { randomInt } from 'node:crypto'
+import { manifestCid } from '../../protocols/artifact/artifact.ts'
+import { type App, decodeApp, encodeApp } from '../../protocols/run/app.ts'
+import type { RunRequest } from '../../protocols/run/exchange.ts'
+import { withTimeout } from '../abort.ts'
+import type { MemberView } from '../catalog/members.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { allowHint } from '../routing/services.ts'
+import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
+import type { Directory, Placed } from './directory.ts'
+import type { Hosts } from './hosts.ts'
+import { type Candidate, place } from './placement.ts'
+
+/** Podman's service may have to start first, and the image's manifest be fetched. */
+const FIT_MS_MAX = 20_000
+/** In a larger network, this many members are asked, drawn at random. */
+const ASKED_MAX = 32
+/** Putting a replica back includes starting it. */
+const UNDO_MS_MAX = 10 * 60_000
+
+export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts }
+export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'network'> & { name: string; manifest: Uint8Array }
+type Job = { site: Site; wanted: Deployment; emit(event: DeployEvent): void; signal: AbortSignal }
+/** `before` is what holds the slot now. */
+type Step = PlanStep & { before: Placed | undefined }
+
+/** Resolves with the replicas as they are afterwards; none for a dry run. @throws {AgentError} */
+export async function deploy(job: Job): Promise<Placed[]> {
+  const { site, wanted, emit } = job
+  const steps = await plan(job)
+  emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, ...step }) => step) })
+  if (wanted.dryRun) return []
+  const undo: (() => Promise<unknown>)[] = []
+  const placed: Placed[] = []
+  try {
+    for (const step of steps) if (step.action !== 'remove') placed.push(await carryOut(job, step, undo))
+  } catch (error) {
+    for (const step of undo.reverse())
+      await step().catch((cause: unknown) => emit({ type: 'note', text: `could not undo a step: ${reasonOf(cause)}` }))
+    throw error
+  }
+  for (const { before, action } of steps) {
+    if (before === undefined || !['remove', 'move'].includes(action) || !site.hosts.isOnline(before.peerId)) continue
+    const request = { op: 'remove', name: before.name, slot: before.slot, withVolumes: false } as const
+    await site.hosts.ask(before.peerId, request, 'removed', job)
+  }
+  return placed
+}
+
+async function plan(job: Job): Promise<Step[]> {
+  const { site, wanted } = job
+  const { directory, hosts } = site
+  const { name, manifest, nodes = [], force = false } = wanted
+  const app = decodeApp(manifest)
+  const current = directory.current(name)
+  const foreign = current.find(({ project }) => project !== wanted.project)
+  if (foreign !== undefined) throw takenBy(foreign)
+  const away = current.find(({ peerId }) => !hosts.isOnline(peerId))
+  if (away !== undefined && !force) throw unreachable(away, hosts)
+  const reachable = current.filter(({ peerId }) => hosts.isOnline(peerId))
+  const volumes = new Set(app.volumes?.map((one) => one.name))
+  const holders = directory.list().filter((one) => one.volumes.some((volume) => volumes.has(volume)))
+  const candidates = await candidatesOf(job, app, new Set([...reachable, ...holders].map(({ peerId }) => peerId)))
+  const isOnEach = wanted.everywhere === true || (nodes.length > 1 && wanted.replicas === undefined)
+  const refused = nodes.length > 0 && candidates.find(({ refusal }) => refusal !== undefined)?.refusal
+  if (refused) throw refused
+  const choices = place(
+    {
+      name,
+      app,
+      replicas: isOnEach ? 'each' : (wanted.replicas ?? Math.max(1, current.length)),
+      spread: wanted.spread,
+      existing: new Map(reachable.map(({ slot, peerId }) => [slot, peerId])),
+      holders: new Set(holders.map(({ peerId }) => peerId)),
+      isNamed: nodes.length > 0,
+    },
+    candidates,
+  )
+  const cid = manifestCid(manifest).toString()
+  const steps = choices.map(({ slot, peerId, why }): Step => {
+    const before = current.find((one) => one.slot === slot)
+    return { slot, peerId, node: hosts.nameOf(peerId), why, before, action: actionOf(before, peerId, cid) }
+  })
+  const leaving = steps.find(
+    ({ action, before }) => action === 'move' && before?.volumes.some((one) => volumes.has(one)),
+  )
+  if (leaving?.before !== undefined && !force)
+    throw new AgentError(
+      'usage',
+      `${name} has its data on ${hosts.nameOf(leaving.before.peerId)}, and volumes do not move`,
+      {
+        next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept.`,
+      },
+    )
+  const surplus = current.filter(({ slot }) => !choices.some((one) => one.slot === slot))
+  for (const before of surplus) {
+    const { slot, peerId } = before
+    steps.push({ slot, peerId, node: hosts.nameOf(peerId), why: 'it is not needed any more', before, action: 'remove' })
+  }
+  return steps
+}
+
+function actionOf(before: Placed | undefined, peerId: string, cid: string): PlanStep['action'] {
+  if (before === undefined) return 'create'
+  if (before.peerId !== peerId) return 'move'
+  if (before.app !== cid) return 'update'
+  return ['stopped', 'exited', 'failed'].includes(before.state) ? 'start' : 'keep'
+}
+
+/** Asks the members that match the request. Those in `involved` are always among them. */
+async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: Set<string>): Promise<Candidate[]> {
+  const { network, hosts } = site
+  const { name, nodes = [], labels = {}, everywhere } = wanted
+  const named = nodes.length > 0 ? [...new Set(nodes.map((one) => memberNamed(network, one)))] : network.members.list()
+  const matching = named
+    .map((member) => ({ ...member, labels: network.membership.labelsOf(member) }))
+    .filter((member) => Object.entries(labels).every(([key, value]) => member.labels[key] === value))
+  if (matching.length === 0) {
+    const text = Object.entries(labels).map(([key, value]) => `${key}=${value}`)
+    throw new AgentError('not-found', `no such member has the label ${text.join(' and ')}`, {
+      next: '`agent member ls` shows the labels, and `agent member label` sets them.',
+    })
+  }
+  const rank = ({ peerId }: MemberView) => (involved.has(peerId) ? 0 : hosts.isOnline(peerId) ? 1 + Math.random() : 2)
+  const drawn = matching.map((member) => ({ member, rank: rank(member) })).sort((a, b) => a.rank - b.rank)
+  const count = everywhere || nodes.length > 0 ? drawn.length : ASKED_MAX + involved.size
+  // Only the chosen node learns the secrets.
+  const { variables, command, entrypoint, files, health, ...outline } = app
+  const request: RunRequest = { op: 'fit', name, app: encodeApp(outline) }
+  const roomOf = async ({ peerId, key, name: node }: MemberView) => {
+    if (peerId !== network.self && !network.allows(key, `run:host ${name}`))
+      throw new AgentError('not-allowed', `${node}: the policy does not let it run ${name} (run:host)`, {
+        next: allowHint('everyone', "'run:*'", network.name),
+      })
+    if (!hosts.isOnline(peerId))
+      throw new AgentError('failed', `${node}: offline`, { next: '`agent member ls` shows who is online.' })
+    return (await hosts.ask(peerId, request, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })).room
+  }
+  return await Promise.all(
+    drawn.slice(0, count).map(async ({ member }): Promise<Candidate> => {
+      try {
+        return { ...member, room: await roomOf(member) }
+      } catch (cause) {
+        signal.throwIfAborted()
+        if (cause instanceof AgentError) return { ...member, refusal: cause }
+        const next = 'Try again, or run `agent doctor` on that machine.'
+        return { ...member, refusal: new AgentError('failed', `${member.name}: ${reasonOf(cause)}`, { cause, next }) }
+      }
+    }),
+  )
+}
+
+async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]): Promise<Placed> {
+  const { site, wanted, emit, signal } = job
+  const { hosts, network } = site
+  const { name, manifest, project, until = 'healthy' } = wanted
+  const { slot, peerId, node, action, before } = step
+  const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
+    undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
+  if (action === 'move' && before !== undefined && hosts.isOnline(before.peerId)) {
+    emit({ type: 'step', slot, node: hosts.nameOf(before.peerId), text: 'stopping' })
+    await hosts.ask(before.peerId, { op: 'stop', name, slot }, 'instance', job)
+    if (before.state !== 'stopped') later(before.peerId, { op: 'start', name, slot }, 'instance')
+  } else if (action === 'move' && before !== undefined) {
+    const text = `${name} may still be running on ${hosts.nameOf(before.peerId)}; that copy stops when the machine is back`
+    emit({ type: 'note', text })
+  }
+  // The clock orders two deployments that did not know of each other.
+  const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
+  const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...(project && { project }) }
+  const { instance } = await hosts.ask(peerId, request, 'instance', {
+    signal,
+    onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
+  })
+  if (action === 'update') later(peerId, { op: 'rollback', name, slot }, 'instance')
+  if (action === 'create' || action === 'move')
+    later(peerId, { op: 'remove', name, slot, withVolumes: false }, 'removed')
+  return { ...instance, name, slot, peerId, key: memberNamed(network, peerId).key }
+}
+
+/** A name or peer id. @throws {AgentError} `not-found`, `usage` */
+function memberNamed(network: ClosedNetwork, reference: string): MemberView {
+  const byId = network.members.get(reference)
+  const [member, ...others] = byId ? [byId] : network.members.byName(reference)
+  if (member === undefined)
+    throw new AgentError('not-found', `${network.name} has no member ${JSON.stringify(reference)}`, {
+      next: '`agent member ls` lists the members.',
+    })
+  if (others.length === 0) return member
+  throw new AgentError('usage', `${others.length + 1} members are named ${reference}`, {
+    next: `Give the peer id: ${[member, ...others].map(({ peerId }) => peerId).join(' or ')}.`,
+  })
+}
+
+/** For an app that was given no name: its image or environment, and for a job a number. */
+export function defaultName({ image, environments = [], restart }: App): string {
+  const source = image?.repository.split('/').at(-1) ?? environments[0]?.replace(/^.*\/\w{32}-|-\d.*$/g, '') ?? ''
+  const base =
+    source
+      .toLowerCase()
+      .replace(/[^a-z0-9]+/g, '-')
+      .slice(0, 40)
+      .replace(/^-|-$/g, '') || 'app'
+  return restart === undefined ? `${base}-${randomInt(10_000, 100_000)}` : base
+}
+
+function takenBy({ name, project }: Placed): AgentError {
+  const owner = project === undefined ? 'was started by `agent run`' : `belongs to the compose project ${project}`
+  return new AgentError('taken', `${name} exists already, and ${owner}`, {
+    next: `Choose another name, or remove it with \`agent rm ${name}\`.`,
+  })
+}
+
+function unreachable({ name, peerId }: Placed, hosts: Hosts): AgentError {
+  const node = hosts.nameOf(peerId)
+  return new AgentError('failed', `${name} is on ${node}, which is offline and may still be running it`, {
+    next: `Wait for ${node}, or add --force to start another copy elsewhere. The old one stops when ${node} is back.`,
+  })
+}

@@ -1,0 +1,80 @@
+/** Which instances run where in one network: a view of the `instance` records. Those of members without `run:host` are left out. */
+
+import type { SignedRecord } from '../../protocols/records/record.ts'
+import { INSTANCE_KIND, type InstanceBody, instanceId, instanceIn } from '../../protocols/run/instance.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+
+/** An instance of some member. */
+export type Placed = InstanceBody & { peerId: string; key: Uint8Array }
+
+export class Directory implements Disposable {
+  readonly #network: ClosedNetwork
+  /** By the app's name, then by peer id and record name. */
+  readonly #apps = new Map<string, Map<string, Placed>>()
+  readonly #listeners = new Set<(name: string) => void>()
+  readonly #unlisten: () => void
+
+  constructor(network: ClosedNetwork) {
+    this.#network = network
+    for (const record of network.records.list(INSTANCE_KIND)) this.#apply(record.publisher, record.name, record)
+    this.#unlisten = network.records.onChange((changes) => {
+      for (const { kind, publisher, name, record } of changes)
+        if (kind === INSTANCE_KIND) this.#apply(publisher, name, record)
+    })
+  }
+
+  [Symbol.dispose](): void {
+    this.#unlisten()
+  }
+
+  /** By name, then as `of` sorts them. */
+  list(): Placed[] {
+    return [...this.#apps.keys()].sort().flatMap((name) => this.of(name))
+  }
+
+  /** All instances of an app, by slot and newest first. A slot has several while a replaced one has not stopped yet. */
+  of(name: string): Placed[] {
+    const { self } = this.#network
+    return [...(this.#apps.get(name)?.values() ?? [])]
+      .filter(({ peerId, key }) => peerId === self || this.#network.allows(key, `run:host ${name}`))
+      .sort((a, b) => a.slot - b.slot || b.epoch - a.epoch || (a.peerId < b.peerId ? 1 : -1))
+  }
+
+  /** The newest instance of each of an app's slots. */
+  current(name: string): Placed[] {
+    return this.of(name).filter(({ slot }, at, all) => all[at - 1]?.slot !== slot)
+  }
+
+  /** Calls the listener with the name of an app whose records have changed. Returns a function that unsubscribes. */
+  onChange(listener: (name: string) => void): () => void {
+    this.#listeners.add(listener)
+    return () => void this.#listeners.delete(listener)
+  }
+
+  /** Resolves once the condition holds, or after `msMax`. */
+  async settled(condition: () => boolean, msMax: number): Promise<void> {
+    const { promise, resolve } = Promise.withResolvers<void>()
+    const unlisten = this.onChange(() => condition() && resolve())
+    const timer = setTimeout(resolve, msMax)
+    if (!condition()) await promise
+    clearTimeout(timer)
+    unlisten()
+  }
+
+  #apply(key: Uint8Array, recordName: string, record: SignedRecord | undefined): void {
+    const peerId = peerIdOf(key)
+    const [name = ''] = recordName.split('.')
+    const body = record && instanceIn(record)
+    const app = this.#apps.get(name) ?? new Map<string, Placed>()
+    if (body === undefined) app.delete(`${peerId} ${recordName}`)
+    else app.set(`${peerId} ${recordName}`, { ...body, peerId, key })
+    if (app.size === 0) this.#apps.delete(name)
+    else this.#apps.set(name, app)
+    for (const listener of this.#listeners) listener(name)
+  }
+}
+
+export function idOf(placed: Placed): string {
+  return instanceId(placed.key, placed)
+}

@@ -1,0 +1,62 @@
+/** Publishes a record for each of this node's instances. The rate is bounded, because a container decides how often its state changes. */
+import { isDeepStrictEqual } from 'node:util'
+import { LEASE_MS_MAX } from '../../../protocols/records/record.ts'
+import { INSTANCE_KIND, type InstanceBody } from '../../../protocols/run/instance.ts'
+import type { Records } from '../../catalog/records.ts'
+import { reasonOf } from '../../error.ts'
+import type { Log } from '../../log.ts'
+
+/** The longest possible: a name must stay taken while its node is away. Presence shows whether the node is online. */
+export const INSTANCE_LEASE_MS = LEASE_MS_MAX
+/** At most twenty records a second. */
+const PAUSE_MS = 50
+/** After a failure, such as a full disk. */
+const RETRY_MS = 5_000
+
+export class Announcer implements Disposable {
+  readonly #records: Pick<Records, 'ownAt' | 'put' | 'remove'>
+  readonly #bodyOf: (name: string) => InstanceBody | undefined
+  readonly #log: Log
+  readonly #due = new Set<string>()
+  #timer: NodeJS.Timeout | undefined
+
+  /** `bodyOf` takes a record's name, and gives undefined for an instance that is gone. */
+  constructor(records: Records, bodyOf: (name: string) => InstanceBody | undefined, log: Log) {
+    this.#records = records
+    this.#bodyOf = bodyOf
+    this.#log = log
+  }
+
+  [Symbol.dispose](): void {
+    clearTimeout(this.#timer)
+  }
+
+  changed(name: string): void {
+    this.#due.add(name)
+    if (this.#timer === undefined) this.#next()
+  }
+
+  #next(): void {
+    this.#timer = undefined
+    for (const name of this.#due) {
+      try {
+        const isPublished = this.#publish(name)
+        this.#due.delete(name)
+        if (!isPublished) continue
+        this.#timer = setTimeout(() => this.#next(), PAUSE_MS).unref()
+      } catch (error) {
+        this.#log.warn({ instance: name, reason: reasonOf(error) }, 'instance.announce_failed')
+        this.#timer = setTimeout(() => this.#next(), RETRY_MS).unref()
+      }
+      return
+    }
+  }
+
+  #publish(name: string): boolean {
+    const body = this.#bodyOf(name)
+    if (body === undefined) return this.#records.remove(INSTANCE_KIND, name) !== undefined
+    if (isDeepStrictEqual(this.#records.ownAt(INSTANCE_KIND, name)?.body, body)) return false
+    this.#records.put({ kind: INSTANCE_KIND, name, body, leaseMs: INSTANCE_LEASE_MS })
+    return true
+  }
+}

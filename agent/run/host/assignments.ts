@@ -1,0 +1,63 @@
+/** The instances that this node has agreed to run, in the state database. A row is written only once its container has come up. */
+import type { AppHealth } from '../../../protocols/run/app.ts'
+import { type Slot, slotName } from '../../../protocols/run/instance.ts'
+import { type Database, durably, migrate } from '../../state/database.ts'
+import type { Status } from './supervisor.ts'
+
+const STEPS = [
+  `CREATE TABLE run_assignments (
+    network TEXT NOT NULL, slot TEXT NOT NULL, fields TEXT NOT NULL, manifest BLOB NOT NULL, earlier BLOB, PRIMARY KEY (network, slot)
+  ) STRICT;`,
+]
+
+export type Assignment = Slot & {
+  epoch: number
+  /** The encoded app. */
+  manifest: Uint8Array
+  /** The app that ran here before. */
+  earlier: Uint8Array | undefined
+  /** Podman's name for it. Each deployment gets a new container. */
+  container: string
+  /** The check of the app, or else of its image. */
+  health: AppHealth | undefined
+  project: string | undefined
+  askedBy: string
+  /** Set once it was stopped by hand or has exited for good. It is then not supervised. */
+  ended: Status | undefined
+}
+
+type Row = { fields: string; manifest: Uint8Array; earlier: Uint8Array | null }
+
+export class Assignments {
+  readonly #db: Database
+
+  constructor(db: Database) {
+    this.#db = db
+    migrate(db, 'run', STEPS)
+  }
+
+  list(network: string): Assignment[] {
+    const rows = this.#db.prepare('SELECT * FROM run_assignments WHERE network = ?').all(network) as Row[]
+    return rows.map(({ fields, manifest, earlier }) => ({
+      ...(JSON.parse(fields) as Assignment),
+      manifest,
+      earlier: earlier ?? undefined,
+    }))
+  }
+
+  /** Ids of the networks that have any. */
+  networks(): string[] {
+    const rows = this.#db.prepare('SELECT DISTINCT network FROM run_assignments').all()
+    return rows.map(({ network }) => String(network))
+  }
+
+  put(network: string, { manifest, earlier, ...fields }: Assignment): void {
+    const insert = this.#db.prepare('INSERT OR REPLACE INTO run_assignments VALUES (?, ?, ?, ?, ?)')
+    durably(this.#db, () => insert.run(network, slotName(fields), JSON.stringify(fields), manifest, earlier ?? null))
+  }
+
+  delete(network: string, slot: Slot): void {
+    const remove = this.#db.prepare('DELETE FROM run_assignments WHERE network = ? AND slot = ?')
+    durably(this.#db, () => remove.run(network, slotName(slot)))
+  }
+}

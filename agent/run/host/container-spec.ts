@@ -1,0 +1,98 @@
+/** Translates an app into Podman's description of a container. Supplies add the image, volumes and networks. */
+import { existsSync } from 'node:fs'
+import type { App, AppHealth } from '../../../protocols/run/app.ts'
+import { AgentError } from '../../error.ts'
+import type { ContainerSpec } from '../../podman/containers.ts'
+import type { Engine } from '../../podman/podman.ts'
+import { isPublicFile } from './rights.ts'
+import type { Supplied } from './supply.ts'
+
+/** Marks everything that one node has created for one network. */
+export const OWNER_LABEL = 'undernet.owner'
+export const STOP_SECONDS = 10
+/** Podman empties a log that grows beyond this. */
+const LOG_BYTES_MAX = 16 * 1024 * 1024
+/** The kernel's default period for CPU quotas. */
+const CPU_PERIOD_US = 100_000
+export const NS_PER_MS = 1_000_000
+/** A file that shows that the machine has a GPU (the agent's sandbox hides /dev), and the devices that Podman hands over for it. */
+const GPUS = [
+  { sign: '/etc/cdi/nvidia.yaml', devices: ['nvidia.com/gpu=all'] },
+  { sign: '/var/run/cdi/nvidia.yaml', devices: ['nvidia.com/gpu=all'] },
+  { sign: '/sys/class/kfd/kfd', devices: ['/dev/kfd', '/dev/dri'] },
+  { sign: '/sys/class/drm/renderD128', devices: ['/dev/dri'] },
+]
+
+export function containerSpec({ name, app, container }: Supplied, owner: string): ContainerSpec {
+  const { offers = [], publishes = [], binds = [], devices = [], memoryBytes, milliCpus, health } = app
+  const offered = new Map(offers.map((one) => [portKey(one), one]))
+  return {
+    name: container,
+    hostname: name,
+    labels: { [OWNER_LABEL]: owner },
+    entrypoint: app.entrypoint,
+    command: app.command,
+    env: { ...app.variables },
+    // Otherwise the proxy variables of Podman's own environment would reach the container.
+    httpproxy: false,
+    user: app.user,
+    work_dir: app.directory,
+    create_working_dir: true,
+    privileged: app.privileged,
+    stop_timeout: app.stopSeconds ?? STOP_SECONDS,
+    // With journald, the API returns no logs.
+    log_configuration: { driver: 'k8s-file', size: LOG_BYTES_MAX },
+    resource_limits: (memoryBytes ?? milliCpus) && {
+      memory: memoryBytes && { limit: memoryBytes, swap: memoryBytes },
+      cpu: milliCpus && { period: CPU_PERIOD_US, quota: (milliCpus * CPU_PERIOD_US) / 1_000 },
+    },
+    ...(health && { healthconfig: healthConfig(health) }),
+    mounts: binds.map(({ source, path, readOnly }) => ({
+      type: 'bind',
+      source,
+      destination: path,
+      options: ['rbind', readOnly || isPublicFile(source) ? 'ro' : 'rw'],
+    })),
+    volumes: [],
+    devices: [...devices, ...(app.gpu ? gpuDevices() : [])].map((path) => ({ path })),
+    portmappings: [
+      ...offered
+        .values()
+        .map(({ target, proto }) => ({ host_ip: '127.0.0.1', container_port: target, protocol: proto })),
+      ...publishes.map(({ port, target, proto }) => ({ host_port: port, container_port: target, protocol: proto })),
+    ],
+  }
+}
+
+/** Podman runs the check only when the supervisor asks: without an interval, it starts no systemd timer of its own. */
+export function healthConfig({ command, timeoutMs }: AppHealth): NonNullable<ContainerSpec['healthconfig']> {
+  if (command.length === 0) return { Test: ['NONE'] }
+  return { Test: ['CMD', ...command], Interval: 0, Timeout: timeoutMs * NS_PER_MS, Retries: 1 }
+}
+
+/** As Podman names a container's port. */
+export function portKey({ target, proto }: { target: number; proto: string }): string {
+  return `${target}/${proto}`
+}
+
+/** Empty if this machine has no GPU. */
+export function gpuDevices(): string[] {
+  return GPUS.find(({ sign }) => existsSync(sign))?.devices ?? []
+}
+
+/** Podman would ignore a limit that it cannot enforce, or fail with a message about a missing file. @throws {AgentError} `failed` */
+export function expectLimits({ memoryBytes, milliCpus }: App, { controllers }: Engine): void {
+  for (const [limit, controller, flag] of [
+    [memoryBytes, 'memory', '--memory'],
+    [milliCpus, 'cpu', '--cpu'],
+  ] as const) {
+    if (limit === undefined || controllers.includes(controller)) continue
+    throw new AgentError(
+      'failed',
+      `${flag} cannot be enforced: Podman lacks the cgroup v2 controller "${controller}"`,
+      {
+        next: `Leave out ${flag}, or run \`agent doctor\` on that machine.`,
+      },
+    )
+  }
+}

@@ -1,0 +1,413 @@
+/**
+ * The instances that this node runs for one network. Changes to one instance happen one at a time, and each either succeeds or is undone.
+ *
+ * The database says what should run, and a container that it does not name is removed. So after a crash in the middle of a change, the state
+ * before the change comes back.
+ */
+import { createHash, randomBytes } from 'node:crypto'
+import { freemem, totalmem } from 'node:os'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { type App, decodeApp } from '../../../protocols/run/app.ts'
+import type { RequestOf, Room } from '../../../protocols/run/exchange.ts'
+import {
+  INSTANCE_KIND,
+  INSTANCES_PER_NODE_MAX,
+  type InstanceBody,
+  type Slot,
+  slotName,
+} from '../../../protocols/run/instance.ts'
+import type { Warning } from '../../api/schemas.ts'
+import { showSize } from '../../cli/measures.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import { listContainers, removeContainer } from '../../podman/containers.ts'
+import type { Podman } from '../../podman/podman.ts'
+import { Announcer, INSTANCE_LEASE_MS } from './announcer.ts'
+import type { Assignment, Assignments } from './assignments.ts'
+import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
+import { Instance, type InstanceDeps } from './instance.ts'
+import type { InstanceServices } from './instance-services.ts'
+import { type Asker, verbsFor } from './rights.ts'
+import type { Supply } from './supply.ts'
+import type { Volumes } from './volumes.ts'
+import { watchContainers } from './watcher.ts'
+
+/** How often Podman's containers are compared with the instances, in case an event was lost. */
+const SWEEP_MS = 30_000
+
+export type HostDeps = {
+  network: Pick<ClosedNetwork, 'id' | 'name' | 'records' | 'renew' | 'log'>
+  podman: Podman
+  /** See `ownerOf`. */
+  owner: string
+  assignments: Assignments
+  services: InstanceServices
+  volumes: Volumes
+  supplies: readonly Supply[]
+}
+
+/** A change that somebody waits for. */
+export type Work = { asker: Asker; step(text: string): void; signal: AbortSignal }
+
+export class Host implements AsyncDisposable {
+  readonly #deps: HostDeps
+  readonly #instanceDeps: InstanceDeps
+  readonly #stack = new DisposableStack()
+  readonly #stopping = new AbortController()
+  readonly #announcer: Announcer
+  /** By `slotName`. */
+  readonly #instances = new Map<string, Instance>()
+  /** Instances that are being deployed, and have no row yet. */
+  readonly #coming = new Set<Instance>()
+  /** The last change in line for each instance. */
+  readonly #changes = new Map<string, Promise<unknown>>()
+  #watching: AbortController | undefined
+  #sweeping: Promise<void> = Promise.resolve()
+  #isSweepQueued = false
+  /** Whether Podman may hold something that no instance needs. */
+  #isUntidy = true
+  #engineFault: string | undefined
+
+  constructor(deps: HostDeps) {
+    const { network, podman, owner, supplies, assignments } = deps
+    this.#deps = deps
+    this.#instanceDeps = {
+      podman,
+      owner,
+      supplies,
+      store: (instance) => {
+        try {
+          if (this.#isCurrent(instance)) assignments.put(network.id, instance.assignment)
+        } catch (error) {
+          network.log.warn(
+            { instance: slotName(instance.assignment), reason: reasonOf(error) },
+            'instance.store_failed',
+          )
+        }
+      },
+      onChange: (instance) => this.#isCurrent(instance) && this.#changed(instance.assignment),
+    }
+    this.#announcer = this.#stack.use(
+      new Announcer(network.records, (name) => this.#instances.get(name)?.body, network.log),
+    )
+    this.#stack.use(network.renew(INSTANCE_KIND, INSTANCE_LEASE_MS))
+    for (const one of assignments.list(network.id))
+      this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
+    for (const name of network.records.ownNames(INSTANCE_KIND))
+      if (!this.#instances.has(name)) this.#announcer.changed(name)
+  }
+
+  /** Brings the instances back. Call once the agent serves images. */
+  open(): void {
+    const timer = setInterval(() => (this.#isUntidy || this.#instances.size > 0) && this.#sweep(), SWEEP_MS).unref()
+    this.#stack.defer(() => clearInterval(timer))
+    this.#watch()
+    this.#sweep()
+    // The sweep comes first: after a crash, a half-deployed container may hold the volumes and ports.
+    const swept = this.#sweeping
+    for (const instance of this.list()) {
+      void this.#inTurn(instance.assignment, async () => {
+        await swept
+        if (instance.assignment.ended === undefined) instance.supervise({ mustStart: false })
+        else this.#changed(instance.assignment)
+      }).catch(() => undefined)
+    }
+  }
+
+  /** Leaves the containers running. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
+    await Promise.allSettled([...this.#changes.values(), this.#sweeping])
+    await Promise.all(this.list().map((one) => one[Symbol.asyncDispose]()))
+    this.#stack.dispose()
+  }
+
+  list(): Instance[] {
+    return [...this.#instances.values()]
+  }
+
+  /** @throws {AgentError} `not-found` */
+  get(slot: Slot): Instance {
+    const instance = this.#instances.get(slotName(slot))
+    if (instance !== undefined) return instance
+    throw new AgentError('not-found', `${slot.name} is no longer there`, { next: '`agent ps` lists what runs.' })
+  }
+
+  warnings(): Warning[] {
+    const { name: network } = this.#deps.network
+    const ailing = this.list()
+      .map(({ body }) => body)
+      .filter(({ state }) => ['failed', 'unhealthy', 'restarting'].includes(state))
+      .map(({ name, state, why }) => ({
+        code: `instance.${state}`,
+        message: `${name} in ${network} ${state === 'failed' ? 'has' : 'is'} ${state}${why ? `: ${why}` : ''}`,
+        next: `\`agent logs ${name}\` shows its output.`,
+      }))
+    if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
+    const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
+    return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
+  }
+
+  /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
+  async fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
+    const { podman, services, supplies, volumes } = this.#deps
+    for (const verb of verbsFor(name, app)) asker.expect(verb)
+    const engine = await podman.engine()
+    expectLimits(app, engine)
+    const all = [...this.list(), ...this.#coming]
+    services.check(name, app, all)
+    const others = all.filter(({ assignment }) => assignment.name !== name && assignment.ended === undefined)
+    const unreservedBytes = totalmem() - others.reduce((sum, one) => sum + (one.app.memoryBytes ?? 0), 0)
+    const isHere = all.some(({ assignment }) => assignment.name === name)
+    // An instance that is here already is among those that use the memory.
+    const freeBytes = Math.max(0, isHere ? unreservedBytes : Math.min(unreservedBytes, freemem()))
+    expectRoom('memory', app.memoryBytes, freeBytes)
+    if (!isHere) expectRoom('disk space', app.diskBytes, engine.freeDiskBytes)
+    for (const supply of supplies) await supply.check?.({ name, app, asker }, signal)
+    const held: string[] = []
+    for (const volume of app.volumes ?? []) if (await volumes.has(volume.name)) held.push(volume.name)
+    return { freeBytes, instances: this.#instances.size, volumes: held, hasGpu: gpuDevices().length > 0 }
+  }
+
+  /** Creates or replaces an instance. One that runs this app already stays, but a job that has ended runs again. */
+  run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
+    return this.#inTurn(request, async () => {
+      const old = this.#instances.get(slotName(request))
+      const isSame = old?.cid === manifestCid(request.app).toString()
+      if (isSame && !['exited', 'failed'].includes(old.status.state))
+        return await this.#resume(old, request.until, work)
+      const { name, slot, epoch, app: manifest, project, until } = request
+      const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
+      return await this.#replace(old, { name, slot, epoch, manifest, earlier, project }, until, work)
+    })
+  }
+
+  /** Swaps the app with the one before it. */
+  rollback(slot: Slot, work: Work): Promise<InstanceBody> {
+    return this.#inTurn(slot, async () => {
+      const old = this.get(slot)
+      const { manifest, earlier } = old.assignment
+      if (earlier === undefined) throw new AgentError('not-found', `${slot.name} has no earlier version there`)
+      return await this.#replace(old, { ...old.assignment, manifest: earlier, earlier: manifest }, 'healthy', work)
+    })
+  }
+
+  start(slot: Slot, work: Work): Promise<InstanceBody> {
+    return this.#inTurn(slot, () => this.#resume(this.get(slot), 'healthy', work))
+  }
+
+  /** Stops an instance until it is started by hand. */
+  stop(slot: Slot): Promise<InstanceBody> {
+    return this.#inTurn(slot, async () => {
+      const instance = this.get(slot)
+      await this.#deps.podman.engine()
+      await this.#keepStopped(instance)
+      return instance.body
+    })
+  }
+
+  /** Succeeds for an instance that is gone. Volumes that another container uses are kept. */
+  remove(slot: Slot, { withVolumes }: { withVolumes: boolean }): Promise<void> {
+    return this.#inTurn(slot, async () => {
+      const { podman, assignments, network, volumes } = this.#deps
+      const instance = this.#instances.get(slotName(slot))
+      if (instance === undefined) return
+      await podman.engine()
+      await this.#halt(instance)
+      // This frees disk space, which the database may need.
+      await removeContainer(podman, instance.assignment.container)
+      assignments.delete(network.id, slot)
+      this.#instances.delete(slotName(slot))
+      this.#changed(slot)
+      if (withVolumes) for (const { name } of instance.app.volumes ?? []) await volumes.remove(name)
+      this.#sweep()
+    })
+  }
+
+  async #replace(
+    old: Instance | undefined,
+    wanted: Pick<Assignment, 'name' | 'slot' | 'epoch' | 'manifest' | 'earlier' | 'project'>,
+    until: 'started' | 'healthy',
+    work: Work,
+  ): Promise<InstanceBody> {
+    const { owner, assignments, network, services } = this.#deps
+    const signal = AbortSignal.any([work.signal, this.#stopping.signal])
+    const app = decodeApp(wanted.manifest)
+    await this.fit(wanted.name, app, work)
+    // Again, since other instances may have come meanwhile.
+    services.check(wanted.name, app, [...this.list(), ...this.#coming])
+    if (old === undefined && this.#instances.size + this.#coming.size >= INSTANCES_PER_NODE_MAX)
+      throw new AgentError('limit', `a machine runs at most ${INSTANCES_PER_NODE_MAX} instances in a network`, {
+        next: 'Remove some with `agent rm`, or choose another machine with --node.',
+      })
+    const container = `${owner}-${slotName(wanted)}-${randomBytes(3).toString('hex')}`
+    const fresh = { container, askedBy: peerIdOf(work.asker.member.key), health: undefined, ended: undefined }
+    const next = new Instance({ ...wanted, ...fresh }, this.#instanceDeps)
+    const undo = new AsyncDisposableStack()
+    let mustResume = false
+    this.#coming.add(next)
+    try {
+      this.#watch()
+      await next.create({ step: work.step, undo }, signal)
+      signal.throwIfAborted()
+      if (old !== undefined) {
+        work.step('stopping the previous version')
+        mustResume = old.assignment.ended === undefined
+        await this.#halt(old)
+      }
+      work.step('starting')
+      undo.use(next)
+      next.supervise({ mustStart: true })
+      await next.comeUp(until, signal)
+      assignments.put(network.id, next.assignment)
+      this.#instances.set(slotName(wanted), next)
+      return next.body
+    } catch (error) {
+      // What cannot be undone now, the sweep removes.
+      await undo.disposeAsync().catch(() => undefined)
+      if (mustResume) old?.supervise({ mustStart: false })
+      throw error
+    } finally {
+      this.#coming.delete(next)
+      this.#changed(wanted)
+      if (old !== undefined || !this.#isCurrent(next)) this.#sweep()
+    }
+  }
+
+  async #resume(instance: Instance, until: 'started' | 'healthy', { signal }: Work): Promise<InstanceBody> {
+    await this.#deps.podman.engine()
+    const wasDown = ['stopped', 'exited', 'failed'].includes(instance.status.state)
+    try {
+      if (wasDown) {
+        await instance[Symbol.asyncDispose]()
+        this.#store(instance, { ended: undefined })
+        instance.supervise({ mustStart: true })
+      }
+      await instance.comeUp(until, AbortSignal.any([signal, this.#stopping.signal]))
+      return instance.body
+    } catch (error) {
+      if (wasDown) await this.#keepStopped(instance).catch(() => undefined)
+      throw error
+    }
+  }
+
+  async #keepStopped(instance: Instance): Promise<void> {
+    this.#store(instance, { ended: instance.assignment.ended ?? { state: 'stopped', since: Date.now(), restarts: 0 } })
+    try {
+      await this.#halt(instance)
+    } finally {
+      instance.isDraining = false
+      this.#changed(instance.assignment)
+    }
+  }
+
+  /** Takes an instance out of service, lets its requests finish, and stops it. */
+  async #halt(instance: Instance): Promise<void> {
+    instance.isDraining = true
+    this.#deps.services.update(this.list())
+    await this.#deps.services.drained(instance)
+    await instance.stop()
+  }
+
+  #store({ assignment }: Instance, change: Partial<Assignment>): void {
+    this.#deps.assignments.put(this.#deps.network.id, { ...assignment, ...change })
+    Object.assign(assignment, change)
+  }
+
+  #isCurrent(instance: Instance): boolean {
+    return this.#instances.get(slotName(instance.assignment)) === instance
+  }
+
+  #changed(slot: Slot): void {
+    if (this.#stopping.signal.aborted) return
+    const { services, network } = this.#deps
+    const { state = 'removed', why } = this.#instances.get(slotName(slot))?.status ?? {}
+    network.log.info({ instance: slotName(slot), state, ...(why && { why }) }, 'instance.state_changed')
+    this.#announcer.changed(slotName(slot))
+    services.update(this.list())
+    this.#watch()
+  }
+
+  #inTurn<T>(slot: Slot, change: () => Promise<T>): Promise<T> {
+    const key = slotName(slot)
+    const result = (this.#changes.get(key) ?? Promise.resolve()).then(() => {
+      this.#stopping.signal.throwIfAborted()
+      return change()
+    })
+    const over: Promise<unknown> = result
+      .catch(() => undefined)
+      .then(() => this.#changes.get(key) === over && this.#changes.delete(key))
+    this.#changes.set(key, over)
+    return result
+  }
+
+  /** Listens to Podman only while there are instances, so that its service can end on an idle machine. */
+  #watch(): void {
+    if (this.#instances.size + this.#coming.size === 0) {
+      this.#watching?.abort()
+      this.#watching = undefined
+    } else if (this.#watching === undefined) {
+      this.#watching = new AbortController()
+      const listeners = {
+        onEnded: (name: string) => this.#named(name)?.supervisor?.ended(),
+        onGap: () => this.#sweep(),
+      }
+      const signal = AbortSignal.any([this.#watching.signal, this.#stopping.signal])
+      void watchContainers(this.#deps.podman, `${OWNER_LABEL}=${this.#deps.owner}`, listeners, signal)
+    }
+  }
+
+  #named(container: string): Instance | undefined {
+    return [...this.list(), ...this.#coming].find(({ assignment }) => assignment.container === container)
+  }
+
+  #sweep(): void {
+    this.#isUntidy = true
+    if (this.#isSweepQueued) return
+    this.#isSweepQueued = true
+    this.#sweeping = this.#sweeping.then(async () => {
+      this.#isSweepQueued = false
+      if (this.#stopping.signal.aborted) return
+      try {
+        await this.#tidy()
+        this.#isUntidy = this.#isSweepQueued
+        this.#engineFault = undefined
+      } catch (error) {
+        if (this.#engineFault === undefined && this.#instances.size > 0)
+          this.#deps.network.log.warn({ reason: reasonOf(error) }, 'instances.sweep_failed')
+        this.#engineFault = reasonOf(error)
+      }
+    })
+  }
+
+  async #tidy(): Promise<void> {
+    const { podman, owner, supplies } = this.#deps
+    const containers = await listContainers(podman, `${OWNER_LABEL}=${owner}`)
+    const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
+    for (const { name } of containers) if (this.#named(name) === undefined) await removeContainer(podman, name)
+    for (const instance of [...this.list(), ...this.#coming]) {
+      const { container, ended } = instance.assignment
+      if (!running.has(container)) instance.supervisor?.ended()
+      // A crash interrupted its stop.
+      else if (ended !== undefined)
+        void this.#inTurn(instance.assignment, async () => instance.supervisor ?? instance.stop()).catch(
+          () => undefined,
+        )
+    }
+    const instances = () => [...this.list(), ...this.#coming].map(({ supplied }) => supplied)
+    for (const supply of supplies) await supply.sweep?.(instances, this.#stopping.signal)
+  }
+}
+
+/** Begins the names of all that a node creates in Podman for a network, so that networks and agents that share an engine stay apart. */
+export function ownerOf(peerId: string, network: string): string {
+  return `un${createHash('sha256').update(`${peerId} ${network}`).digest('hex').slice(0, 20)}`
+}
+
+function expectRoom(what: string, wantedBytes: number | undefined, freeBytes: number): void {
+  if (wantedBytes === undefined || wantedBytes <= freeBytes) return
+  throw new AgentError('limit', `not enough ${what}: ${showSize(freeBytes)} free, ${showSize(wantedBytes)} needed`, {
+    next: 'Ask for less, or remove an app there with `agent rm`.',
+  })
+}

@@ -1,0 +1,185 @@
+/** One instance on this node: an assignment, its container, and the supervisor while it is meant to run. */
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { type App, decodeApp, imageText, servicesOf } from '../../../protocols/run/app.ts'
+import type { InstanceBody } from '../../../protocols/run/instance.ts'
+import { untilAborted, withTimeout } from '../../abort.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
+import type { Podman } from '../../podman/podman.ts'
+import type { Assignment } from './assignments.ts'
+import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
+import { lastOutput } from './output.ts'
+import { isServing, type Status, Supervisor } from './supervisor.ts'
+import type { Preparation, Supplied, Supply } from './supply.ts'
+
+/** For Podman to clean up, after the time that the application has to stop. */
+const STOPPED_MS_MAX = 60_000
+/** Docker's, for what an image's health check leaves open. */
+const IMAGE_HEALTH = { intervalMs: 30_000, timeoutMs: 30_000, retries: 3 }
+
+export type InstanceDeps = {
+  podman: Podman
+  owner: string
+  supplies: readonly Supply[]
+  /** Stores an assignment that has changed by itself. Never throws. */
+  store(instance: Instance): void
+  onChange(instance: Instance): void
+}
+
+export class Instance implements AsyncDisposable {
+  readonly assignment: Assignment
+  readonly app: App
+  readonly cid: string
+  /** It gets no new connections, because it is about to stop. */
+  isDraining = false
+  supervisor: Supervisor | undefined
+  readonly #deps: InstanceDeps
+
+  constructor(assignment: Assignment, deps: InstanceDeps) {
+    this.assignment = assignment
+    this.app = decodeApp(assignment.manifest)
+    this.cid = manifestCid(assignment.manifest).toString()
+    this.#deps = deps
+  }
+
+  get status(): Status {
+    return this.assignment.ended ?? this.supervisor?.status ?? { state: 'unknown', since: Date.now(), restarts: 0 }
+  }
+
+  get supplied(): Supplied {
+    const { name, slot, askedBy, container } = this.assignment
+    return { name, slot, askedBy, container, app: this.app }
+  }
+
+  /** Its record. */
+  get body(): InstanceBody {
+    const { name, slot, epoch, earlier, project } = this.assignment
+    const { image, environments = [], volumes = [], vpcs = [] } = this.app
+    return {
+      name,
+      slot,
+      epoch,
+      app: this.cid,
+      ...(earlier && { earlier: manifestCid(earlier).toString() }),
+      source: image ? imageText(image) : (environments[0] ?? '').replace(/^.*\/\w{32}-/, ''),
+      ...(project && { project }),
+      services: servicesOf(name, this.app).map(({ service, port }) => ({ name: service, port })),
+      volumes: volumes.map((one) => one.name),
+      vpcs: vpcs.map((one) => one.name),
+      ...this.status,
+    }
+  }
+
+  /** Fetches what the container needs, and creates it. */
+  async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
+    const { podman, owner, supplies } = this.#deps
+    const preparation = { ...this.supplied, ...progress }
+    const spec = containerSpec(preparation, owner)
+    for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
+    const health = this.app.health ?? imageHealth(spec.healthconfig)
+    this.assignment.health = health
+    signal.throwIfAborted()
+    progress.undo.defer(() => removeContainer(podman, spec.name))
+    const json = { ...spec, healthconfig: health && healthConfig(health) }
+    await podman.call('POST', '/containers/create', { json })
+    for (const supply of supplies) await supply.fill?.(preparation, signal)
+  }
+
+  /** Begins to supervise the container. With `mustStart`, a job runs again. */
+  supervise({ mustStart }: { mustStart: boolean }): void {
+    const { container, health } = this.assignment
+    this.isDraining = false
+    this.supervisor = new Supervisor({
+      podman: this.#deps.podman,
+      container,
+      app: this.app,
+      health,
+      mustStart,
+      start: (isMissing, signal) => this.#start(isMissing, signal),
+      onChange: (status) => {
+        if (status.state === 'exited') {
+          this.assignment.ended ??= status
+          this.#deps.store(this)
+        }
+        this.#deps.onChange(this)
+      },
+    })
+  }
+
+  /** Waits for the start to succeed. A job that has ended counts, whatever its exit code. @throws {AgentError} if it fails */
+  async comeUp(until: 'started' | 'healthy', signal: AbortSignal): Promise<void> {
+    const { supervisor } = this
+    while (supervisor !== undefined) {
+      const { changed, status } = supervisor
+      if (isServing(status) || status.state === 'exited') return
+      if (status.state === 'failed') throw supervisor.failure ?? new AgentError('failed', status.why ?? 'it failed')
+      if (status.state !== 'unknown' && until === 'started') return
+      if (status.state === 'restarting' || status.state === 'unhealthy') throw await this.#failedToStart(status)
+      await untilAborted(changed, signal)
+    }
+  }
+
+  /** Ends the supervision and stops the container. */
+  async stop(): Promise<void> {
+    await this[Symbol.asyncDispose]()
+    const signal = withTimeout((this.app.stopSeconds ?? STOP_SECONDS) * 1_000 + STOPPED_MS_MAX)
+    await this.#deps.podman.find('POST', `/containers/${this.assignment.container}/stop`, { signal })
+  }
+
+  /** Leaves the container as it is. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.supervisor?.[Symbol.asyncDispose]()
+    this.supervisor = undefined
+  }
+
+  async #start(isMissing: boolean, signal: AbortSignal): Promise<void> {
+    const { podman, supplies, store } = this.#deps
+    if (isMissing) {
+      await using undo = new AsyncDisposableStack()
+      await this.create({ step: () => undefined, undo }, signal)
+      store(this)
+      undo.move()
+    }
+    for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
+    signal.throwIfAborted()
+    await podman.call('POST', `/containers/${this.assignment.container}/start`).catch((error: unknown) => {
+      throw startError(error)
+    })
+  }
+
+  async #failedToStart({ state, exitCode, why }: Status): Promise<AgentError> {
+    const { name, container } = this.assignment
+    const how = state === 'unhealthy' ? 'did not become healthy' : `exited with status ${exitCode}`
+    const output = await lastOutput(this.#deps.podman, container)
+    const said = output === '' ? '' : `. Its last output:\n${output}`
+    return new AgentError('failed', `${name} ${how}${why ? `: ${why}` : ''}${said}`)
+  }
+}
+
+/** The image's own check, which the supply of images has put into the spec. */
+function imageHealth(config: HealthConfig | undefined): Assignment['health'] {
+  const [kind, ...words] = config?.Test ?? []
+  if (config === undefined || (kind !== 'CMD' && kind !== 'CMD-SHELL')) return undefined
+  const ms = (ns: number | undefined, otherwise: number) =>
+    ns ? Math.max(1_000, Math.ceil(ns / NS_PER_MS)) : otherwise
+  return {
+    command: kind === 'CMD' ? words : ['/bin/sh', '-c', words.join(' ')],
+    intervalMs: ms(config.Interval, IMAGE_HEALTH.intervalMs),
+    timeoutMs: ms(config.Timeout, IMAGE_HEALTH.timeoutMs),
+    retries: config.Retries || IMAGE_HEALTH.retries,
+    startMs: ms(config.StartPeriod, 0),
+  }
+}
+
+function startError(cause: unknown): unknown {
+  const reason = reasonOf(cause)
+  const [, port] = /(\d+):? (?:bind: )?address already in use/i.exec(reason) ?? []
+  if (port !== undefined)
+    return new AgentError('taken', `port ${port} is in use by another program`, {
+      cause,
+      next: 'Publish another port, or choose another machine with --node.',
+    })
+  const [, program] = /(?:exec: "|executable file `)([^"`]+)["`]/.exec(reason) ?? []
+  if (program === undefined || !/not found|no such file/i.test(reason)) return cause
+  return new AgentError('failed', `the container has no program "${program}"`, { cause, next: 'Check the command.' })
+}

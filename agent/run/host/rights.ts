@@ -1,0 +1,53 @@
+/** Which grants a member needs to have this node run an app. The node's own user needs none. See protocols/run/spec.md. */
+import type { Member } from '../../../protocols/membership/certificate.ts'
+import { type App, servicesOf } from '../../../protocols/run/app.ts'
+import type { RunRequest } from '../../../protocols/run/exchange.ts'
+
+/** Files that every container may read. */
+const PUBLIC_FILES = ['/etc/localtime', '/etc/timezone']
+
+const VERBS: Record<RunRequest['op'], string> = {
+  fit: 'run:start',
+  run: 'run:start',
+  rollback: 'run:start',
+  start: 'run:start',
+  stop: 'run:stop',
+  remove: 'run:stop',
+  logs: 'run:logs',
+  stats: 'run:logs',
+  exec: 'run:exec',
+  // The manifest holds the app's secrets, which `exec` can read as well.
+  app: 'run:exec',
+}
+
+export type Asker = {
+  member: Member
+  /** @throws {AgentError} `not-allowed` unless the member has this verb on this node */
+  expect(verb: string): void
+}
+
+export function verbOf({ op, name }: RunRequest): string {
+  return `${VERBS[op]} ${name}`
+}
+
+/** Besides `run:start`. Supplies check the verbs for what they fetch. */
+export function verbsFor(name: string, app: App): string[] {
+  const { volumes = [], vpcs = [], publishes = [] } = app
+  return [
+    ...servicesOf(name, app).map(({ service }) => `service:offer ${service}`),
+    ...volumes.map((one) => `volume:use ${one.name}`),
+    ...vpcs.map((one) => `vpc:use ${one.name}`),
+    ...(publishes.length > 0 ? [`run:publish ${name}`] : []),
+    ...(isPrivileged(app) ? [`run:privileged ${name}`] : []),
+  ]
+}
+
+/** Whether the app could reach beyond its container, and so control every container of this node, in any network. */
+function isPrivileged({ privileged, devices = [], binds = [] }: App): boolean {
+  return privileged === true || devices.length > 0 || binds.some(({ source }) => !isPublicFile(source))
+}
+
+/** These are always mounted read-only. */
+export function isPublicFile(path: string): boolean {
+  return PUBLIC_FILES.includes(path)
+}

@@ -1,0 +1,249 @@
+/**
+ * Answers requests about this node's instances, from members and from the node's own API. Wire format: protocols/run/spec.md.
+ *
+ * The grant is checked before anything else, and again whenever the policy or a certificate changes: a request that has lost it is aborted.
+ */
+import type { Stream } from '@libp2p/interface'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { encodeCbor } from '../../../protocols/cbor.ts'
+import { WireError } from '../../../protocols/error.ts'
+import { Frames } from '../../../protocols/frame.ts'
+import { decodeApp } from '../../../protocols/run/app.ts'
+import {
+  CHUNK_BYTES_MAX,
+  decodeRunInput,
+  decodeRunRequest,
+  ERROR_CODES,
+  MESSAGE_LENGTH_MAX,
+  REQUEST_BYTES_MAX,
+  type RequestOf,
+  RUN_PROTOCOL,
+  RUN_STREAMS_MAX,
+  type RunInput,
+  type RunReply,
+  type RunRequest,
+} from '../../../protocols/run/exchange.ts'
+import { untilAborted, withTimeout } from '../../abort.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import type { Audit } from '../../identity/audit.ts'
+import type { Gate } from '../../mesh/admission/gate.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import { inspect, type Output } from '../../podman/containers.ts'
+import type { Podman } from '../../podman/podman.ts'
+import { allowHint } from '../../routing/services.ts'
+import type { Host } from './host.ts'
+import type { Instance } from './instance.ts'
+import { execIn, logOf, usageOf } from './output.ts'
+import { type Asker, verbOf } from './rights.ts'
+
+/** For the request to arrive, and for the asker to take the last reply. */
+const FRAME_MS_MAX = 30_000
+/** For the supervisor to learn that a container whose log has ended has ended too. */
+const ENDED_MS_MAX = 5_000
+const UPGRADE = 'If that machine has an older agent, upgrade it.'
+const AUDITED = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'stop', 'remove', 'exec', 'app'])
+
+/** The asker's side of a request, apart from its last reply. */
+export type Exchange = {
+  input: AsyncIterable<RunInput>
+  /** Resolves when the asker is ready for more. */
+  send(reply: RunReply): Promise<void>
+  signal: AbortSignal
+}
+
+export type RunServerDeps = {
+  network: ClosedNetwork
+  host: Host
+  podman: Podman
+  gate: Pick<Gate, 'onProven'>
+  audit: Pick<Audit, 'append'>
+}
+
+export class RunServer implements AsyncDisposable {
+  readonly #deps: RunServerDeps
+  readonly #stopping = new AbortController()
+
+  private constructor(deps: RunServerDeps) {
+    this.#deps = deps
+  }
+
+  static async start(deps: RunServerDeps): Promise<RunServer> {
+    const server = new RunServer(deps)
+    const handler = (stream: Stream, peerId: string) => server.#serve(stream, peerId)
+    await deps.network.scope.handle(RUN_PROTOCOL, handler, { maxInboundStreams: RUN_STREAMS_MAX })
+    return server
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.#deps.network.scope.unhandle(RUN_PROTOCOL)
+    this.#stopping.abort(new AgentError('failed', 'the agent is stopping'))
+  }
+
+  /** Resolves with the last reply. @throws {AgentError} */
+  async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
+    const { network, gate, audit } = this.#deps
+    const asker = this.#askerOf(peerId)
+    asker.expect(verbOf(request))
+    const lost = new AbortController()
+    const recheck = () => {
+      try {
+        this.#askerOf(peerId).expect(verbOf(request))
+      } catch (error) {
+        lost.abort(error)
+      }
+    }
+    using listening = new DisposableStack()
+    listening.defer(network.membership.onChange(recheck))
+    listening.defer(gate.onProven((proven) => proven === peerId && recheck()))
+    if (AUDITED.has(request.op)) {
+      const { name } = asker.member
+      audit.append({
+        event: 'instance.requested',
+        network: network.name,
+        peerId,
+        name,
+        why: `${request.op} ${request.name}`,
+      })
+    }
+    const signal = AbortSignal.any([exchange.signal, lost.signal, this.#stopping.signal])
+    try {
+      return await this.#perform(request, asker, { ...exchange, signal })
+    } catch (error) {
+      signal.throwIfAborted()
+      throw error instanceof WireError
+        ? new AgentError('usage', `invalid app: ${error.message}`, { next: UPGRADE })
+        : error
+    }
+  }
+
+  async #perform(request: RunRequest, asker: Asker, exchange: Exchange): Promise<RunReply> {
+    const { host, podman } = this.#deps
+    const { send, signal } = exchange
+    // Progress is not worth waiting for, and an asker that has gone aborts the signal.
+    const step = (text: string) =>
+      void send({ type: 'step', text: text.slice(0, MESSAGE_LENGTH_MAX) }).catch(() => undefined)
+    const work = { asker, step, signal }
+    switch (request.op) {
+      case 'fit':
+        return { type: 'room', room: await host.fit(request.name, decodeApp(request.app), work) }
+      case 'run':
+        return { type: 'instance', instance: await host.run(request, work) }
+      case 'rollback':
+      case 'start':
+      case 'stop':
+        return { type: 'instance', instance: await host[request.op](request, work) }
+      case 'remove':
+        if (request.withVolumes)
+          for (const { name } of host.get(request).app.volumes ?? []) asker.expect(`volume:use ${name}`)
+        await host.remove(request, request)
+        return { type: 'removed' }
+      case 'app': {
+        const { manifest, earlier } = host.get(request).assignment
+        const app = [manifest, earlier].find((one) => one && manifestCid(one).toString() === request.cid)
+        if (app === undefined) throw new AgentError('not-found', `${request.name} no longer runs that app`)
+        return { type: 'app', app }
+      }
+      case 'logs':
+        return await this.#logs(request, exchange)
+      case 'stats':
+        return { type: 'usage', usage: await usageOf(podman, await this.#running(request), signal) }
+      case 'exec': {
+        const io = { input: exchange.input, emit: (output: Output) => sendOutput(output, exchange) }
+        return { type: 'ended', exitCode: await execIn(podman, await this.#running(request), request, io, signal) }
+      }
+    }
+  }
+
+  async #logs(request: RequestOf<'logs'>, exchange: Exchange): Promise<RunReply> {
+    const instance = this.#deps.host.get(request)
+    for await (const output of logOf(this.#deps.podman, instance.assignment.container, request, exchange.signal))
+      await sendOutput(output, exchange)
+    if (request.follow && instance.app.restart === undefined) await jobEnded(instance, exchange.signal)
+    const { state, exitCode } = instance.status
+    return { type: 'ended', ...(state === 'exited' && exitCode !== undefined && { exitCode }) }
+  }
+
+  /** The name of the instance's container. @throws {AgentError} `failed` unless it runs */
+  async #running(request: RequestOf<'stats' | 'exec'>): Promise<string> {
+    const { container } = this.#deps.host.get(request).assignment
+    if ((await inspect(this.#deps.podman, container))?.State.Running) return container
+    throw new AgentError('failed', `${request.name} is not running`, {
+      next: `Start it with \`agent start ${request.name}\`.`,
+    })
+  }
+
+  /** @throws {AgentError} `not-allowed` for a peer that is no member */
+  #askerOf(peerId: string): Asker {
+    const { network, audit } = this.#deps
+    const { membership } = network
+    if (peerId === network.self) return { member: membership.self, expect: () => undefined }
+    const member = network.memberOf(peerId)
+    if (member === undefined) throw new AgentError('not-allowed', 'not a member')
+    const expect = (verb: string) => {
+      const decision = membership.decide(member, membership.self, verb)
+      if (decision.allowed) return
+      audit.append({ event: 'access.refused', network: network.name, peerId, name: member.name, why: decision.missing })
+      const what = verb.startsWith('run:start') ? `'run:*'` : verb
+      throw new AgentError('not-allowed', decision.missing, { next: allowHint(member.name, what, 'the network') })
+    }
+    return { member, expect }
+  }
+
+  async #serve(stream: Stream, peerId: string): Promise<void> {
+    const frames = new Frames(stream)
+    const gone = new AbortController()
+    stream.addEventListener('close', () => gone.abort(new AgentError('cancelled', 'the asker disconnected')))
+    const signal = AbortSignal.any([gone.signal, this.#stopping.signal])
+    const first = await frames.read(withTimeout(FRAME_MS_MAX, signal), REQUEST_BYTES_MAX)
+    if (first === undefined) return await frames.close()
+    // Each frame must be written whole before the next begins.
+    let sent = Promise.resolve()
+    const send = (reply: RunReply) => {
+      sent = sent.then(() => frames.write(encodeCbor(reply), gone.signal))
+      return sent
+    }
+    let last: RunReply
+    try {
+      last = await this.answer(decodeRunRequest(first), peerId, { input: inputOf(frames, signal), send, signal })
+    } catch (error) {
+      if (gone.signal.aborted) return
+      if (!(error instanceof AgentError || error instanceof WireError))
+        this.#deps.network.log.error({ err: error, peerId }, 'instance.request_failed')
+      last = errorReply(error)
+    }
+    const limited = withTimeout(FRAME_MS_MAX)
+    await untilAborted(send(last), limited)
+    await frames.close(limited)
+  }
+}
+
+async function* inputOf(frames: Frames, signal: AbortSignal): AsyncGenerator<RunInput> {
+  for (;;) {
+    const frame = await frames.read(signal, 2 * CHUNK_BYTES_MAX)
+    if (frame === undefined) return
+    yield decodeRunInput(frame)
+  }
+}
+
+async function sendOutput({ stream, bytes }: Output, { send, signal }: Exchange): Promise<void> {
+  for (let at = 0; at < bytes.byteLength; at += CHUNK_BYTES_MAX)
+    await untilAborted(send({ type: 'output', stream, bytes: bytes.subarray(at, at + CHUNK_BYTES_MAX) }), signal)
+}
+
+async function jobEnded({ supervisor }: Instance, signal: AbortSignal): Promise<void> {
+  const limited = withTimeout(ENDED_MS_MAX, signal)
+  supervisor?.ended()
+  while (supervisor !== undefined && supervisor.status.state !== 'exited' && !limited.aborted)
+    await untilAborted(supervisor.changed, limited).catch(() => undefined)
+}
+
+function errorReply(error: unknown): RunReply {
+  const known = error instanceof AgentError ? error : undefined
+  const next = error instanceof WireError ? UPGRADE : known?.next
+  return {
+    type: 'error',
+    code: ERROR_CODES.find((code) => code === known?.code) ?? 'failed',
+    message: reasonOf(error).slice(0, MESSAGE_LENGTH_MAX),
+    ...(next !== undefined && { next }),
+  }
+}

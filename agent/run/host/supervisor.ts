@@ -1,0 +1,264 @@
+/**
+ * Keeps one container running as its app asks, and knows how it is doing, from construction until disposed. Disposing leaves the container alone,
+ * so it outlives the agent.
+ *
+ * Restarts and health checks are timed here rather than by Podman, which restarts without backoff and forgets its containers at a reboot.
+ */
+import { connect } from 'node:net'
+import { setTimeout as delay } from 'node:timers/promises'
+import type { App, AppHealth } from '../../../protocols/run/app.ts'
+import { type InstanceBody, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
+import { withTimeout } from '../../abort.ts'
+import { showSize } from '../../cli/measures.ts'
+import { reasonOf } from '../../error.ts'
+import { type Container, inspect } from '../../podman/containers.ts'
+import type { Podman } from '../../podman/podman.ts'
+import { portKey } from './container-spec.ts'
+
+/** The wait before a restart doubles from the first to the second, and is reset by a run that lasts STABLE_MS. */
+const BACKOFF_MS = { first: 250, max: 60_000 }
+const STABLE_MS = 10_000
+/** While Podman itself does not answer. */
+const RETRY_MS_MAX = 5_000
+/** Until it first passes, a check is repeated after this, and then less often. */
+const STARTING_CHECK_MS = { first: 50, max: 2_000 }
+/** A server without a check counts as running once it has lived this long. Most mistakes in a command end it sooner. */
+const SETTLE_MS = 300
+/** For an app that offers a TCP port and has no check of its own. */
+const PORT_CHECK = { intervalMs: 10_000, retries: 3, startMs: 90_000 }
+/** Podman's proxy accepts every connection, and closes it at once if the container refuses. */
+const REFUSED_WITHIN_MS = 200
+/** Podman can enforce a size only on XFS, so the agent measures it. */
+const DISK_CHECK_MS = 60_000
+/** 128 + SIGKILL. */
+const EXIT_KILLED = 137
+
+export type Status = Pick<InstanceBody, 'state' | 'since' | 'restarts' | 'exitCode' | 'why'>
+
+export type SupervisorInit = {
+  podman: Podman
+  container: string
+  app: App
+  health: AppHealth | undefined
+  /** Starts the container even if it has ended for good. */
+  mustStart: boolean
+  /** Starts the container, after creating it again if it has gone. */
+  start(isMissing: boolean, signal: AbortSignal): Promise<void>
+  onChange(status: Status): void
+}
+
+export class Supervisor implements AsyncDisposable {
+  status: Status = { state: 'unknown', since: Date.now(), restarts: 0 }
+  /** Why the last start failed. */
+  failure: unknown
+  /** The loopback port of each offered port, by `portKey`. */
+  ports: ReadonlyMap<string, number> = new Map()
+  readonly #init: SupervisorInit
+  readonly #stopping = new AbortController()
+  readonly #done: Promise<void>
+  /** Aborted when the container may have ended. */
+  #ended = new AbortController()
+  #changed = Promise.withResolvers<void>()
+  #restarts = 0
+
+  constructor(init: SupervisorInit) {
+    this.#init = init
+    this.#done = this.#supervise()
+  }
+
+  /** Resolves at the next change of status. */
+  get changed(): Promise<void> {
+    return this.#changed.promise
+  }
+
+  /** Call when Podman reports that the container is not running. */
+  ended(): void {
+    this.#ended.abort()
+  }
+
+  /** Waits for a start that is under way, so that the caller can stop the container for certain. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.#stopping.abort()
+    await this.#done
+  }
+
+  async #supervise(): Promise<void> {
+    const { podman, container, app, start } = this.#init
+    const { signal } = this.#stopping
+    let { mustStart } = this.#init
+    /** Whether it has run under this supervisor. Otherwise it is down because of a reboot, and need not wait. */
+    let hasRun = false
+    let failures = 0
+    while (!signal.aborted) {
+      let isAnswering = false
+      try {
+        this.#ended = new AbortController()
+        const seen = await inspect(podman, container)
+        isAnswering = true
+        if (seen?.State.Running) {
+          ;[hasRun, mustStart] = [true, false]
+          if ((await this.#watch(seen)) === 'over') return
+          if (Date.now() - Date.parse(seen.State.StartedAt) > STABLE_MS) failures = 0
+          continue
+        }
+        const ending = endingOf(seen, app, hasRun)
+        if (!mustStart && !restarts(app, ending.exitCode)) return this.#set({ state: 'exited', ...ending })
+        if (hasRun) {
+          this.#set({ state: 'restarting', ...ending })
+          await delay(backoffMs(failures++), undefined, { signal })
+          this.#restarts++
+        }
+        signal.throwIfAborted()
+        hasRun = false
+        await start(seen === undefined, signal)
+        ;[hasRun, mustStart] = [true, false]
+        this.#set({ state: 'starting', since: Date.now() })
+      } catch (error) {
+        if (signal.aborted) return
+        this.failure = error
+        // A container runs on while Podman's service is down.
+        if (isAnswering || !isServing(this.status))
+          this.#set({ state: isAnswering || mustStart ? 'failed' : 'unknown', since: Date.now(), why: reasonOf(error) })
+        const waitMs = Math.min(backoffMs(failures++), isAnswering ? BACKOFF_MS.max : RETRY_MS_MAX)
+        await delay(waitMs, undefined, { signal }).catch(() => undefined)
+      }
+    }
+  }
+
+  /** Follows a running container until it may have ended. `over` means that it must not be started again. */
+  async #watch(seen: Container): Promise<'over' | undefined> {
+    const until = new AbortController()
+    const signal = AbortSignal.any([this.#stopping.signal, this.#ended.signal, until.signal])
+    this.ports = portsOf(seen)
+    const checking = this.#checkHealth(Date.parse(seen.State.StartedAt), signal).catch(() => undefined)
+    const why = await this.#outgrown(signal).catch(() => undefined)
+    until.abort()
+    await checking
+    if (why === undefined) return undefined
+    await this.#init.podman.call('POST', `/containers/${this.#init.container}/stop`)
+    this.#set({ state: 'exited', since: Date.now(), why })
+    return 'over'
+  }
+
+  /** Resolves with the reason once the container exceeds its disk limit. Rejects when the signal fires. */
+  async #outgrown(signal: AbortSignal): Promise<string> {
+    const { podman, container, app } = this.#init
+    for (;;) {
+      await delay(DISK_CHECK_MS, undefined, { signal })
+      if (app.diskBytes === undefined) continue
+      const { SizeRw = 0 } = (await inspect(podman, container, { size: true }).catch(() => undefined)) ?? {}
+      if (SizeRw > app.diskBytes)
+        return `it wrote ${showSize(SizeRw)}, more than its limit of ${showSize(app.diskBytes)}`
+    }
+  }
+
+  async #checkHealth(startedMs: number, signal: AbortSignal): Promise<void> {
+    const check = this.#check()
+    if (check === undefined) {
+      const leftMs = Math.min(startedMs + SETTLE_MS - Date.now(), SETTLE_MS)
+      if (this.#init.app.restart === 'always' && leftMs > 0) await delay(leftMs, undefined, { signal })
+      return this.#set({ state: 'running', since: startedMs })
+    }
+    const { intervalMs, retries, startMs, probe, why } = check
+    let goodUntilMs = performance.now() + Math.max(0, Math.min(startedMs + startMs - Date.now(), startMs))
+    for (let waitMs = STARTING_CHECK_MS.first; ; waitMs = Math.min(waitMs * 1.5, STARTING_CHECK_MS.max)) {
+      // Podman's own failure says nothing about the application.
+      const isWell = await probe(signal).catch(() => undefined)
+      signal.throwIfAborted()
+      if (isWell) {
+        goodUntilMs = performance.now()
+        this.#set({ state: 'healthy', since: startedMs })
+      } else if (isWell === false && performance.now() - goodUntilMs >= retries * intervalMs)
+        this.#set({ state: 'unhealthy', since: Date.now(), why })
+      else if (!['healthy', 'unhealthy'].includes(this.status.state)) this.#set({ state: 'starting', since: startedMs })
+      await delay(this.status.state === 'starting' ? Math.min(waitMs, intervalMs) : intervalMs, undefined, { signal })
+    }
+  }
+
+  #check() {
+    const { podman, container, app, health } = this.#init
+    if (health !== undefined && health.command.length > 0) {
+      const probe = async (signal: AbortSignal) => {
+        const call = { signal: withTimeout(health.timeoutMs + RETRY_MS_MAX, signal) }
+        try {
+          const { Status } = await podman.call<{ Status: string }>('GET', `/containers/${container}/healthcheck`, call)
+          return Status === 'healthy'
+        } catch (error) {
+          // Podman 4 waits for a check that hangs.
+          if (call.signal.aborted) return false
+          throw error
+        }
+      }
+      return { ...health, probe, why: 'its health check fails' }
+    }
+    const offers = app.offers?.filter(({ proto }) => proto === 'tcp') ?? []
+    if (offers.length === 0) return undefined
+    const probe = async () =>
+      (await Promise.all(offers.map((one) => listens(this.ports.get(portKey(one)))))).includes(true)
+    const why = `nothing in the container listens on port ${offers[0]?.target} (it must listen on 0.0.0.0, not 127.0.0.1)`
+    return { ...PORT_CHECK, probe, why }
+  }
+
+  #set({ why, ...rest }: Omit<Status, 'restarts'>): void {
+    const status = { ...rest, restarts: this.#restarts, ...(why && { why: why.slice(0, WHY_LENGTH_MAX) }) }
+    const before = this.status
+    if (status.state === before.state && status.why === before.why && status.restarts === before.restarts) return
+    this.status = status
+    this.#init.onChange(status)
+    this.#changed.resolve()
+    this.#changed = Promise.withResolvers()
+  }
+}
+
+/** Whether the instance should get traffic. */
+export function isServing({ state }: Pick<Status, 'state'>): boolean {
+  return state === 'running' || state === 'healthy'
+}
+
+function backoffMs(failures: number): number {
+  return Math.min(BACKOFF_MS.first * 2 ** failures, BACKOFF_MS.max)
+}
+
+function restarts({ restart }: App, exitCode: number | undefined): boolean {
+  return restart === 'always' || (restart === 'on-failure' && exitCode !== 0)
+}
+
+/** `wasWatched` rules out a reboot, after which Podman has no exit code. */
+function endingOf(
+  seen: Container | undefined,
+  { memoryBytes }: App,
+  wasWatched: boolean,
+): Pick<Status, 'since' | 'exitCode' | 'why'> {
+  if (seen === undefined) return { since: Date.now(), why: 'its container was removed' }
+  const { ExitCode: exitCode, OOMKilled, StartedAt, FinishedAt } = seen.State
+  const since = Math.max(0, Date.parse(FinishedAt))
+  if (!wasWatched && !(since > Date.parse(StartedAt))) return { since: Date.now(), why: 'the machine was restarted' }
+  // Podman often misses that the kernel killed it.
+  if (!OOMKilled && !(exitCode === EXIT_KILLED && memoryBytes !== undefined)) return { since, exitCode }
+  const limit = memoryBytes === undefined ? '' : ` (${showSize(memoryBytes)})`
+  return { since, exitCode, why: `${OOMKilled ? '' : 'probably '}out of memory${limit}` }
+}
+
+function portsOf({ NetworkSettings: { Ports } }: Container): Map<string, number> {
+  return new Map(
+    Object.entries(Ports ?? {}).flatMap(([key, bound]) => {
+      const local = bound?.find(({ HostIp }) => HostIp === '127.0.0.1')
+      return local === undefined ? [] : [[key, Number(local.HostPort)]]
+    }),
+  )
+}
+
+/** Never rejects. */
+function listens(port: number | undefined): Promise<boolean> {
+  return new Promise((resolve) => {
+    if (port === undefined) return resolve(false)
+    const socket = connect({ host: '127.0.0.1', port })
+    const settle = (isOpen: boolean) => () => {
+      resolve(isOpen)
+      socket.destroy()
+    }
+    // After a stall, timers run before the close that was already waiting.
+    socket.setTimeout(REFUSED_WITHIN_MS, () => setImmediate(settle(!socket.connecting)))
+    socket.on('data', settle(true)).on('error', settle(false)).on('end', settle(false))
+  })
+}

@@ -1,0 +1,28 @@
+/** What a container needs before it can run (an image, volumes, a network) comes from a list of supplies, in ../start.ts. */
+import type { App } from '../../../protocols/run/app.ts'
+import type { Slot } from '../../../protocols/run/instance.ts'
+import type { ContainerSpec } from '../../podman/containers.ts'
+import type { Asker } from './rights.ts'
+
+/** An instance as supplies see it. `askedBy` is the peer id of the member that last deployed it. */
+export type Supplied = Slot & { app: App; askedBy: string; container: string }
+
+export type Preparation = Supplied & {
+  /** Tells the waiting user what is happening. */
+  step(text: string): void
+  /** Disposed if the instance does not come up, after its container has been removed. */
+  undo: AsyncDisposableStack
+}
+
+export type Supply = {
+  /** Refuses, with an AgentError, an app that this node cannot run or that the asker may not. Changes nothing. */
+  check?(wanted: { name: string; app: App; asker: Asker }, signal: AbortSignal): Promise<void> | void
+  /** Fetches or creates what the container needs, and adds it to `spec`. */
+  prepare?(instance: Preparation, spec: ContainerSpec, signal: AbortSignal): Promise<void> | void
+  /** Runs between the container's creation and its first start. */
+  fill?(instance: Preparation, signal: AbortSignal): Promise<void>
+  /** Runs before every start, also after a crash or a reboot. */
+  beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
+  /** Releases what no instance needs. Runs after changes and now and then. `instances` includes those that are being deployed. */
+  sweep?(instances: () => Supplied[], signal: AbortSignal): Promise<void>
+}

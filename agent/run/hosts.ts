@@ -1,0 +1,107 @@
+/** Sends requests to the members that run apps, this node included. Errors name the machine that they are about. */
+import { encodeCbor } from '../../protocols/cbor.ts'
+import { Frames } from '../../protocols/frame.ts'
+import {
+  decodeRunReply,
+  REQUEST_BYTES_MAX,
+  type ReplyOf,
+  RUN_PROTOCOL,
+  type RunInput,
+  type RunReply,
+  type RunRequest,
+} from '../../protocols/run/exchange.ts'
+import { withTimeout } from '../abort.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { Exchange, RunServer } from './host/server.ts'
+
+/** Includes dialling through a relay. */
+const OPEN_MS_MAX = 15_000
+
+export type Asking = {
+  signal: AbortSignal
+  /** Gets the replies before the last. The next one waits for it. */
+  onReply?(reply: ReplyOf<'step' | 'output'>): Promise<void> | void
+  input?: AsyncIterable<RunInput>
+}
+
+export class Hosts {
+  readonly #network: ClosedNetwork
+  readonly #local: Pick<RunServer, 'answer'>
+
+  constructor(network: ClosedNetwork, local: Pick<RunServer, 'answer'>) {
+    this.#network = network
+    this.#local = local
+  }
+
+  nameOf(peerId: string): string {
+    return this.#network.members.nameOf(peerId) ?? peerId
+  }
+
+  isOnline(peerId: string): boolean {
+    return peerId === this.#network.self || this.#network.stateOf(peerId) === 'here'
+  }
+
+  /** Resolves with the last reply, which must have the given type. @throws {AgentError} */
+  async ask<Type extends RunReply['type']>(
+    peerId: string,
+    request: RunRequest,
+    type: Type,
+    { signal, onReply, input = noInput() }: Asking,
+  ): Promise<ReplyOf<Type>> {
+    const send = async (reply: RunReply) => {
+      if (reply.type === 'step' || reply.type === 'output') await onReply?.(reply)
+    }
+    const exchange = { signal, input, send }
+    const isLocal = peerId === this.#network.self
+    try {
+      const last = await (isLocal
+        ? this.#local.answer(request, peerId, exchange)
+        : this.#askPeer(peerId, request, exchange))
+      if (last.type === type) return last as ReplyOf<Type>
+      if (last.type !== 'error') throw new AgentError('failed', `its reply is "${last.type}", not "${type}"`)
+      throw new AgentError(last.code, last.message, last.next === undefined ? {} : { next: last.next })
+    } catch (cause) {
+      signal.throwIfAborted()
+      if (!(cause instanceof AgentError)) throw cause
+      const { code, message, next } = cause
+      throw new AgentError(code, `${this.nameOf(peerId)}: ${message}`, { cause, ...(next && { next }) })
+    }
+  }
+
+  async #askPeer(peerId: string, request: RunRequest, { signal, input, send }: Exchange): Promise<RunReply> {
+    const name = this.nameOf(peerId)
+    const stream = await this.#network.scope
+      .openStream(peerId, RUN_PROTOCOL, withTimeout(OPEN_MS_MAX, signal))
+      .catch((cause: unknown) => {
+        throw new AgentError('failed', 'cannot be reached', { cause, next: `\`agent ping ${name}\` shows why.` })
+      })
+    const frames = new Frames(stream)
+    try {
+      await frames.write(encodeCbor(request), signal)
+      // A failure to write shows as a failure to read.
+      pump(input, frames, signal).catch(() => undefined)
+      for (;;) {
+        const frame = await frames.read(signal, REQUEST_BYTES_MAX)
+        if (frame === undefined) throw new Error('the stream ended early')
+        const reply = decodeRunReply(frame)
+        if (reply.type !== 'step' && reply.type !== 'output') return reply
+        await send(reply)
+      }
+    } catch (cause) {
+      if (cause instanceof AgentError) throw cause
+      throw new AgentError('failed', `the connection was lost (${reasonOf(cause)})`, {
+        cause,
+        next: `It undoes a start that it had not finished. \`agent ps\` shows what runs. If ${name} is online, its agent may need an upgrade.`,
+      })
+    } finally {
+      frames.abort(new Error('the request is over'))
+    }
+  }
+}
+
+async function pump(input: AsyncIterable<RunInput>, frames: Frames, signal: AbortSignal): Promise<void> {
+  for await (const message of input) await frames.write(encodeCbor(message), signal)
+}
+
+async function* noInput(): AsyncGenerator<RunInput> {}

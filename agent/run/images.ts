@@ -1,0 +1,184 @@
+/**
+ * The image of an app. The asking node pins a tag to a digest, and the running node has Podman pull that from the agent's own registry, which gets
+ * the layers from peers. An image of a registry that the network does not mirror keeps its tag, and Podman pulls it from there.
+ */
+import { type Image, imageText } from '../../protocols/run/app.ts'
+import { AgentError } from '../error.ts'
+import type { Loopback } from '../http/loopback.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { factsOf } from '../oci/image-facts.ts'
+import { parsePath, parseReference } from '../oci/names.ts'
+import type { Registry } from '../oci/registry.ts'
+import type { Held, Repositories, RepositoryName } from '../oci/repositories.ts'
+import { prefixOf } from '../oci/upstream/repositories.ts'
+import type { HealthConfig } from '../podman/containers.ts'
+import { type Podman, podmanError } from '../podman/podman.ts'
+import type { Supply } from './host/supply.ts'
+
+const DOCKER_HUB = 'docker.io'
+/** Through these, an asker could read the images of this node's other networks. */
+const LOOPBACK = /^(?:localhost|.*\.localhost|127\.[\d.]+|0[\d.x]*|\d+)\.?(?::\d+)?$/
+const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
+
+export type AppImagesDeps = {
+  network: Pick<ClosedNetwork, 'id' | 'name'>
+  registry: Pick<Registry, 'places' | 'networkOfUpstream'>
+  repositories: Pick<Repositories, 'exists' | 'resolve' | 'blob'>
+  loopback: Pick<Loopback, 'url'>
+  podman: Podman
+}
+
+export class AppImages implements Supply {
+  readonly #deps: AppImagesDeps
+
+  constructor(deps: AppImagesDeps) {
+    this.#deps = deps
+  }
+
+  /**
+   * What a person means by `team/app:1`: the network's image if it has such a repository, and otherwise Docker Hub's.
+   *
+   * @throws {AgentError} `usage`, `not-found`
+   */
+  async pin(text: string, note: (text: string) => void, signal: AbortSignal): Promise<Image> {
+    const { network, repositories } = this.#deps
+    const { image: said, isOurs } = parseImage(text, network.name)
+    const inNetwork =
+      said.registry === undefined && (isOurs || (await repositories.exists(this.#inNetwork(said), signal)))
+    const image = inNetwork ? said : onRegistry(said)
+    if (!inNetwork && said.registry === undefined)
+      note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
+    const name = this.#nameOf(image)
+    if (name !== undefined) return { ...image, digest: (await this.#manifestOf(name, image, signal)).digest }
+    if (image.digest === undefined)
+      note(`${image.registry} is not in \`registries\`, so each machine downloads ${imageText(image)} by itself`)
+    return image
+  }
+
+  check: NonNullable<Supply['check']> = async ({ app: { image }, asker }, signal) => {
+    const name = image && this.#nameOf(image)
+    if (image === undefined || name === undefined) return
+    const { registry, repositories, podman } = this.#deps
+    const repository = image.registry === undefined ? name.path : `${prefixOf(name.space)}/${name.path}`
+    asker.expect(`image:pull ${repository}`)
+    const held = await this.#manifestOf(name, image, signal)
+    if (registry.places.isPrivate(name)) asker.expect(`image:private ${repository}`)
+    const { platforms } = await factsOf(await bytesOf(held, signal), held.mediaType, async (digest, bytesMax) => {
+      // An index names the platforms of its manifests, so only a config is ever needed.
+      const config = held.mediaType.includes('manifest.v') ? await repositories.blob(name, digest, signal) : undefined
+      return config && config.sizeBytes <= bytesMax ? await bytesOf(config, signal) : undefined
+    })
+    const { architecture } = await podman.engine()
+    if (platforms.length > 0 && !platforms.some((one) => `${one}/`.startsWith(`linux/${architecture}/`)))
+      throw new AgentError('failed', `${imageText(image)} is for ${platforms.join(', ')}, not ${architecture}`, {
+        next: 'Build it for that architecture, or choose another machine with --node.',
+      })
+  }
+
+  prepare: NonNullable<Supply['prepare']> = async ({ app: { image }, step }, spec, signal) => {
+    if (image === undefined) return
+    const { podman } = this.#deps
+    const name = this.#nameOf(image)
+    const version = image.digest === undefined ? `:${image.tag ?? 'latest'}` : `@${image.digest}`
+    const reference = `${name ? `${this.#address()}/${name.text}` : `${image.registry}/${image.repository}`}${version}`
+    type Inspected = { Id: string; Healthcheck?: HealthConfig }
+    const find = () => podman.find<Inspected>('GET', `/images/${encodeURIComponent(reference)}/json`)
+    let found = await find()
+    if (found === undefined) {
+      step(`pulling ${imageText(image)}`)
+      const query = { reference, quiet: true, ...(name && { tlsVerify: false }) }
+      for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', { query, signal }))
+        if (error) throw pullError(image, error)
+      found = await find()
+    }
+    if (found === undefined) throw pullError(image, 'Podman does not have it after pulling it')
+    spec.image = found.Id
+    if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
+  }
+
+  /** Where this node's registry has the image; undefined if Podman must fetch it itself. @throws {AgentError} `usage` */
+  #nameOf(image: Image): RepositoryName | undefined {
+    const { registry, network } = this.#deps
+    if (image.registry === undefined) return this.#inNetwork(image)
+    if (LOOPBACK.test(image.registry))
+      throw new AgentError('usage', `${imageText(image)} exists on one machine only`, {
+        next: `Push it to the network: \`podman push ${imageText(image)} ${this.#address()}/${network.name}/${image.repository}\`.`,
+      })
+    const path = parsePath(image.repository)
+    const name = path && registry.places.locate(path, image.registry)
+    const prefix = name && prefixOf(name.space)
+    if (name === undefined || prefix === undefined || registry.networkOfUpstream(prefix) !== network.id)
+      return undefined
+    return { ...name, text: `${prefix}/${name.path}` }
+  }
+
+  #inNetwork({ repository }: Image): RepositoryName {
+    const { id, name } = this.#deps.network
+    const path = parsePath(repository)
+    if (path === undefined) throw notAnImage(repository)
+    return { space: id, path, text: `${name}/${path}` }
+  }
+
+  async #manifestOf(name: RepositoryName, image: Image, signal: AbortSignal) {
+    const reference = parseReference(image.digest ?? image.tag ?? 'latest')
+    const held = reference && (await this.#deps.repositories.resolve(name, reference, signal))
+    if (held !== undefined) return held
+    throw new AgentError('not-found', `nobody has the image ${imageText(image)}`, {
+      next: '`agent image ls` lists the images of your networks, and who has them.',
+    })
+  }
+
+  #address(): string {
+    const { url } = this.#deps.loopback
+    if (url !== undefined) return new URL(url).host
+    throw new AgentError('failed', 'the registry is off (http = "off"), so Podman cannot pull the image', {
+      next: 'Remove `http` from that machine’s configuration, and restart its agent.',
+    })
+  }
+}
+
+/** `isOurs` if the text names the network, as in `home/app` or `127.0.0.1:7478/home/app`. @throws {AgentError} `usage` */
+export function parseImage(text: string, network: string): { image: Image; isOurs: boolean } {
+  const { path, tag, digest } = (text.length > 1_024 ? undefined : REFERENCE.exec(text)?.groups) ?? {}
+  const parts = path?.split('/') ?? []
+  let registry = parts.length > 1 && /[.:]|^localhost$/.test(parts[0] ?? '') ? parts.shift()?.toLowerCase() : undefined
+  const isOurs = parts.length > 1 && parts[0] === network && (registry === undefined || LOOPBACK.test(registry))
+  if (isOurs) [registry] = [undefined, parts.shift()]
+  const repository = parsePath(parts.join('/'))
+  const isValid = [tag, digest].every((one) => one === undefined || parseReference(one) !== undefined)
+  if (repository === undefined || !isValid || digest?.startsWith('sha256:') === false) throw notAnImage(text)
+  const version = digest === undefined ? { tag: tag ?? 'latest' } : { digest, ...(tag && { tag }) }
+  return { image: { ...(registry && { registry }), repository, ...version }, isOurs }
+}
+
+function onRegistry({ registry = DOCKER_HUB, repository, ...version }: Image): Image {
+  const isOfficial = registry === DOCKER_HUB && !repository.includes('/')
+  return { registry, repository: isOfficial ? `library/${repository}` : repository, ...version }
+}
+
+async function bytesOf(held: Held, signal: AbortSignal): Promise<Uint8Array> {
+  const source = await held.open(signal)
+  try {
+    return Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))
+  } finally {
+    await source.close?.()
+  }
+}
+
+function notAnImage(text: string): AgentError {
+  return new AgentError('usage', `${JSON.stringify(text)} is not the name of an image`, {
+    next: 'Write it like team/app:1 or docker.io/library/nginx:1, in lower case.',
+  })
+}
+
+function pullError(image: Image, reason: string): AgentError {
+  const cause = podmanError(reason)
+  if (cause.code === 'limit') return cause
+  return new AgentError('failed', `cannot pull ${imageText(image)}: ${reason.trim()}`, {
+    cause,
+    next:
+      image.registry === undefined
+        ? `\`agent image show ${imageText(image)}\` shows who has it.`
+        : `Check the name, and that the machine can reach ${image.registry}. \`agent image ls\` lists your own images.`,
+  })
+}

@@ -1,0 +1,29 @@
+/** Removes an instance of this node once another member has taken its slot with a higher epoch: after `--force`, or when two askers raced. */
+import { slotName } from '../../protocols/run/instance.ts'
+import { reasonOf } from '../error.ts'
+import type { Site } from './deploy.ts'
+import type { Host } from './host/host.ts'
+
+/** Until disposed. The instance's volumes are kept. */
+export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host, 'remove'>): Disposable {
+  const leaving = new Set<string>()
+  const look = (name: string) => {
+    const all = directory.of(name)
+    for (const [at, own] of all.entries()) {
+      if (own.peerId !== network.self || leaving.has(slotName(own))) continue
+      const newer = all
+        .slice(0, at)
+        .find(({ slot, key }) => slot === own.slot && network.allows(key, `run:stop ${name}`))
+      if (newer === undefined) continue
+      const instance = slotName(own)
+      leaving.add(instance)
+      network.log.warn({ instance, peerId: newer.peerId }, 'instance.replaced')
+      void host
+        .remove(own, { withVolumes: false })
+        .catch((error: unknown) => network.log.warn({ instance, reason: reasonOf(error) }, 'instance.remove_failed'))
+        .finally(() => leaving.delete(instance))
+    }
+  }
+  for (const { name, peerId } of directory.list()) if (peerId === network.self) look(name)
+  return { [Symbol.dispose]: directory.onChange(look) }
+}

@@ -1,0 +1,334 @@
+/** Carries out what the local API is asked about apps, on whichever members run them. */
+import { PassThrough } from 'node:stream'
+import { manifestCid } from '../../protocols/artifact/artifact.ts'
+import { WireError } from '../../protocols/error.ts'
+import { decodeApp, encodeApp } from '../../protocols/run/app.ts'
+import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
+import { slotName } from '../../protocols/run/instance.ts'
+import { withTimeout } from '../abort.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import { serviceName } from '../routing/internal-names.ts'
+import type {
+  AppDraft,
+  DeployEvent,
+  DeployRequest,
+  ExecMessage,
+  ExecReply,
+  InstanceList,
+  InstanceView,
+  LogLine,
+  Ref,
+  StatsList,
+} from './api.ts'
+import { defaultName, deploy, type Site } from './deploy.ts'
+import { idOf, type Placed } from './directory.ts'
+import { isServing } from './host/supervisor.ts'
+import type { AppImages } from './images.ts'
+
+/** For a node's record to arrive after its reply, so that the next command sees the change. */
+const RECORD_MS_MAX = 3_000
+/** For a request that changes nothing. */
+const READ_MS_MAX = 15_000
+/** Measurements under way at once. */
+const STATS_AT_ONCE = 16
+
+export type RunSite = Site & { images: Pick<AppImages, 'pin'> }
+type Filter = { ref?: string | undefined; network?: string | undefined }
+type Found = { site: RunSite; instances: Placed[] }
+type ExecSocket = {
+  messages: AsyncIterable<ExecMessage | Uint8Array>
+  send(message: ExecReply | Uint8Array): Promise<void>
+  signal: AbortSignal
+}
+
+export class RunRequests {
+  readonly #networks: Pick<RunningNetworks, 'find'>
+  readonly #sites: ReadonlyMap<string, RunSite>
+
+  /** `sites` has the running closed networks, by id. */
+  constructor(networks: Pick<RunningNetworks, 'find'>, sites: ReadonlyMap<string, RunSite>) {
+    this.#networks = networks
+    this.#sites = sites
+  }
+
+  async deploy(request: DeployRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
+    const { app, cid, network, ...rest } = request
+    const site = this.#onlySite(network)
+    const { directory } = site
+    const note = (text: string) => emit({ type: 'note', text })
+    const manifest = app ? await bake(site, app, note, signal) : await manifestOf(site, cid ?? '', signal)
+    const name = request.name ?? defaultName(decodeApp(manifest))
+    if (request.name === undefined && directory.of(name).length > 0)
+      throw new AgentError('taken', `an app called ${name} exists already`, {
+        next: `Add \`--name ${name}\` to update it, or give this one another name.`,
+      })
+    const placed = await deploy({ site, wanted: { ...rest, name, manifest }, emit, signal })
+    const { instances } = await settled(site, placed)
+    if (placed.length > 0)
+      await directory.settled(() => online(site, directory.of(name)).length <= placed.length, RECORD_MS_MAX)
+    emit({ type: 'done', name, cid: manifestCid(manifest).toString(), instances })
+  }
+
+  list(asked: Filter): InstanceList {
+    return { instances: this.#all(asked).flatMap(({ site, instances }) => instances.map((one) => viewOf(site, one))) }
+  }
+
+  /** One replica after the other, so that the others go on serving. */
+  async change(op: 'start' | 'stop' | 'rollback', ref: Ref, signal: AbortSignal): Promise<InstanceList> {
+    const { site, instances } = this.#reachable(ref)
+    const first = instances.find(({ earlier }) => earlier === undefined)
+    if (op === 'rollback' && first !== undefined)
+      throw new AgentError('not-found', `${first.name} has no earlier version on ${site.hosts.nameOf(first.peerId)}`, {
+        next: 'Run the version that you want with `agent run`.',
+      })
+    const placed: Placed[] = []
+    for (const { name, slot, peerId, key } of instances) {
+      const { instance } = await site.hosts.ask(peerId, { op, name, slot }, 'instance', { signal })
+      placed.push({ ...instance, name, slot, peerId, key })
+    }
+    return await settled(site, placed)
+  }
+
+  /** Removes what it can reach before it reports an offline node. */
+  async remove(ref: Ref & { volumes: boolean }, signal: AbortSignal): Promise<InstanceList> {
+    const { site, instances } = this.#find(ref)
+    const removed = online(site, instances)
+    const views = removed.map((one) => viewOf(site, one))
+    for (const { name, slot, peerId } of removed)
+      await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
+    await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
+    const away = instances.find((one) => !removed.includes(one))
+    if (away !== undefined) throw offline(site, away)
+    return { instances: views }
+  }
+
+  async *logs(ref: Ref & { follow: boolean; tail?: number | undefined }, signal: AbortSignal): AsyncGenerator<LogLine> {
+    const { site, instances } = this.#reachable(ref, { isPartial: true })
+    const { follow, tail } = ref
+    const lines = new PassThrough({ objectMode: true }).setMaxListeners(0)
+    const write = (line: LogLine) =>
+      new Promise<void>((resolve, reject) => void lines.write(line, (error) => (error ? reject(error) : resolve())))
+    const over = new AbortController()
+    const read = async ({ name, slot, peerId }: Placed) => {
+      const from = { slot, node: site.hosts.nameOf(peerId) }
+      const request = { op: 'logs', name, slot, follow, ...(tail !== undefined && { tail }) } as const
+      const { exitCode = null } = await site.hosts.ask(peerId, request, 'ended', {
+        signal: AbortSignal.any([signal, over.signal]),
+        async onReply(reply) {
+          if (reply.type === 'output')
+            await write({ type: 'output', ...from, stream: reply.stream, data: base64Of(reply.bytes) })
+        },
+      })
+      await write({ type: 'ended', ...from, exitCode })
+    }
+    const readAll = async () => {
+      if (follow) await Promise.all(instances.map(read))
+      else for (const one of instances) await read(one)
+    }
+    readAll().then(
+      () => lines.end(),
+      (error: Error) => lines.destroy(error),
+    )
+    try {
+      yield* lines
+    } finally {
+      over.abort(new AgentError('cancelled', 'the client disconnected'))
+    }
+  }
+
+  async stats(asked: Filter, signal: AbortSignal): Promise<StatsList> {
+    const all = this.#all(asked).flatMap(({ site, instances }) =>
+      online(site, instances)
+        .filter((one) => isServing(one) || ['starting', 'unhealthy'].includes(one.state))
+        .map((one) => ({ site, one })),
+    )
+    const measure = async ({ site, one }: (typeof all)[number]) => {
+      const request = { op: 'stats', name: one.name, slot: one.slot } as const
+      try {
+        const { usage } = await site.hosts.ask(one.peerId, request, 'usage', {
+          signal: withTimeout(READ_MS_MAX, signal),
+        })
+        return { ...viewOf(site, one), usage, error: null }
+      } catch (error) {
+        signal.throwIfAborted()
+        return { ...viewOf(site, one), usage: null, error: reasonOf(error) }
+      }
+    }
+    const instances: StatsList['instances'] = []
+    for (let at = 0; at < all.length; at += STATS_AT_ONCE)
+      instances.push(...(await Promise.all(all.slice(at, at + STATS_AT_ONCE).map(measure))))
+    return { instances }
+  }
+
+  /** In the first replica that serves, unless the reference names one. */
+  async exec(ref: Ref, { messages, send, signal }: ExecSocket): Promise<void> {
+    const { site, instances } = this.#reachable(ref, { isPartial: true })
+    const { name, slot, peerId } = instances.find(isServing) ?? (instances[0] as Placed)
+    const rest = messages[Symbol.asyncIterator]()
+    const { value: first } = (await rest.next()) as IteratorResult<ExecMessage | Uint8Array, undefined>
+    if (first === undefined || first instanceof Uint8Array || first.type !== 'command')
+      throw new AgentError('usage', 'the first message must be { "type": "command", "command": [...] }')
+    const { type, ...command } = first
+    const { exitCode = -1 } = await site.hosts.ask(peerId, { op: 'exec', name, slot, ...command }, 'ended', {
+      signal,
+      input: inputOf({ [Symbol.asyncIterator]: () => rest }),
+      async onReply(reply) {
+        if (reply.type !== 'output') return
+        await send(reply.stream === 'stdout' ? reply.bytes : { type: 'stderr', data: base64Of(reply.bytes) })
+      },
+    })
+    await send({ type: 'ended', exitCode })
+  }
+
+  #all({ ref, network }: Filter): Found[] {
+    if (ref !== undefined) return [this.#find({ ref, network })]
+    return this.#sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
+  }
+
+  /** @throws {AgentError} `not-found`; `usage` if several networks have it */
+  #find({ ref, network }: Ref): Found {
+    const matches = (one: Placed) => one.name === ref || slotName(one) === ref
+    const inSite = ({ directory }: Site) =>
+      ref.startsWith('bafyrei') && ref.length === 59
+        ? directory.list().filter((one) => idOf(one) === ref)
+        : directory.of(ref.split('.')[0] ?? '').filter(matches)
+    const [found, ...others] = this.#sitesOf(network)
+      .map((site) => ({ site, instances: inSite(site) }))
+      .filter(({ instances }) => instances.length > 0)
+    if (found === undefined)
+      throw new AgentError('not-found', `no app ${JSON.stringify(ref)} is known`, {
+        next: '`agent ps` lists the apps.',
+      })
+    if (others.length === 0) return found
+    throw new AgentError('usage', `${others.length + 1} networks have an app ${ref}`, {
+      next: `Choose one with --network: ${[found, ...others].map(({ site }) => site.network.name).join(' or ')}.`,
+    })
+  }
+
+  /** The current instances. Their nodes must all be online, or with `isPartial` at least one. */
+  #reachable(ref: Ref, { isPartial = false } = {}): Found {
+    const { site, instances: all } = this.#find(ref)
+    const current = all.filter(({ slot }, at) => all[at - 1]?.slot !== slot)
+    const instances = online(site, current)
+    const away = current.find((one) => !instances.includes(one))
+    if (away !== undefined && (!isPartial || instances.length === 0)) throw offline(site, away)
+    return { site, instances }
+  }
+
+  #sitesOf(network: string | undefined): RunSite[] {
+    if (network === undefined) return [...this.#sites.values()]
+    const site = this.#sites.get(this.#networks.find(network).id)
+    if (site === undefined) throw new AgentError('usage', 'apps run in private networks only, not in the open one')
+    return [site]
+  }
+
+  #onlySite(network: string | undefined): RunSite {
+    const [site, ...others] = this.#sitesOf(network)
+    if (site === undefined)
+      throw new AgentError('usage', 'apps run in a network, and this machine is not in one yet', {
+        next: 'Run `agent network create home`, or `agent join`.',
+      })
+    if (others.length === 0) return site
+    throw new AgentError('usage', `this machine is in ${others.length + 1} networks`, {
+      next: `Choose one with --network: ${[site, ...others].map((one) => one.network.name).join(' or ')}.`,
+    })
+  }
+}
+
+async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void, signal: AbortSignal) {
+  const { image, ...fields } = draft
+  const pinned = image === undefined ? {} : { image: await site.images.pin(image, note, signal) }
+  try {
+    return encodeApp({ ...fields, ...pinned })
+  } catch (cause) {
+    throw cause instanceof WireError ? new AgentError('usage', `invalid app: ${cause.message}`, { cause }) : cause
+  }
+}
+
+/** Gets an app's manifest from a member that runs it. @throws {AgentError} `not-found`, or that member's refusal */
+async function manifestOf(site: Site, cid: string, signal: AbortSignal): Promise<Uint8Array> {
+  let failure: unknown = new AgentError('not-found', `no member that is online has the app ${cid}`, {
+    next: '`agent ps --json` shows the CID of each app.',
+  })
+  for (const { name, slot, peerId, app, earlier } of online(site, site.directory.list())) {
+    if (app !== cid && earlier !== cid) continue
+    try {
+      const asking = { signal: withTimeout(READ_MS_MAX, signal) }
+      const reply = await site.hosts.ask(peerId, { op: 'app', name, slot, cid }, 'app', asking)
+      if (manifestCid(reply.app).toString() === cid) return reply.app
+    } catch (error) {
+      signal.throwIfAborted()
+      if (error instanceof AgentError) failure = error
+    }
+  }
+  throw failure
+}
+
+/** Waits for the records of instances that have just changed. */
+async function settled(site: Site, placed: readonly Placed[]): Promise<InstanceList> {
+  const hasArrived = (one: Placed) => {
+    const known = recordOf(site, one)
+    return known?.app === one.app && (known.state === one.state || known.since > one.since)
+  }
+  await site.directory.settled(() => placed.every(hasArrived), RECORD_MS_MAX)
+  return { instances: placed.map((one) => viewOf(site, one)) }
+}
+
+function recordOf({ directory }: Site, { name, slot, peerId }: Placed): Placed | undefined {
+  return directory.of(name).find((one) => one.slot === slot && one.peerId === peerId)
+}
+
+function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
+  return instances.filter(({ peerId }) => hosts.isOnline(peerId))
+}
+
+function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceView {
+  const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts } = placed
+  return {
+    id: idOf(placed),
+    network: network.name,
+    name,
+    slot,
+    node: hosts.nameOf(peerId),
+    peerId,
+    online: hosts.isOnline(peerId),
+    replaced: directory.of(name).some((one) => one.slot === slot && one.epoch > epoch),
+    app,
+    earlier: placed.earlier ?? null,
+    source,
+    project: placed.project ?? null,
+    services: placed.services.map((one) => ({
+      ...one,
+      address: serviceName({ network: network.name, service: one.name }),
+    })),
+    volumes,
+    vpcs,
+    state,
+    // Years beyond 9999 are no ISO date.
+    since: new Date(Math.min(placed.since, Date.now())).toISOString(),
+    restarts,
+    exitCode: placed.exitCode ?? null,
+    why: placed.why ?? null,
+  }
+}
+
+async function* inputOf(messages: AsyncIterable<ExecMessage | Uint8Array>): AsyncGenerator<RunInput> {
+  for await (const message of messages) {
+    if (message instanceof Uint8Array)
+      for (let at = 0; at < message.byteLength; at += CHUNK_BYTES_MAX)
+        yield { type: 'input', bytes: message.subarray(at, at + CHUNK_BYTES_MAX) }
+    else if (message.type !== 'command') yield message
+  }
+}
+
+function base64Of(bytes: Uint8Array): string {
+  return Buffer.from(bytes).toString('base64')
+}
+
+function offline({ hosts }: Site, { name, peerId }: Placed): AgentError {
+  const node = hosts.nameOf(peerId)
+  return new AgentError('failed', `${name} is on ${node}, which is offline`, {
+    next: `Try again when it is back. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
+  })
+}

@@ -1,0 +1,97 @@
+/** Running apps in each closed network: this node's own instances, and requests about those of any member. */
+import type { Context } from '../context.ts'
+import { reasonOf } from '../error.ts'
+import type { Loopback } from '../http/loopback.ts'
+import { gauge, type MetricTable, meter } from '../metric.ts'
+import type { AdmissionControl } from '../networks/admission-control.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import type { Part } from '../part.ts'
+import { listContainers, removeContainer } from '../podman/containers.ts'
+import { Podman } from '../podman/podman.ts'
+import type { Router } from '../routing/router.ts'
+import { runRoutes } from './api.ts'
+import { Directory } from './directory.ts'
+import { Assignments } from './host/assignments.ts'
+import { OWNER_LABEL } from './host/container-spec.ts'
+import { Host, ownerOf } from './host/host.ts'
+import { InstanceServices } from './host/instance-services.ts'
+import { RunServer } from './host/server.ts'
+import type { Supply } from './host/supply.ts'
+import { Volumes } from './host/volumes.ts'
+import { Hosts } from './hosts.ts'
+import { AppImages, type AppImagesDeps } from './images.ts'
+import type { RunConfig } from './keys.ts'
+import { yieldWhenReplaced } from './replaced.ts'
+import { RunRequests, type RunSite } from './requests.ts'
+
+type Deps = Pick<AppImagesDeps, 'registry' | 'repositories'> & {
+  admission: AdmissionControl
+  networks: RunningNetworks
+  loopback: Loopback
+  router: Router
+}
+type Running = RunSite & { host: Host; open(): void }
+
+export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
+  undernet_instances: gauge('Instances of apps on this node, by state.', ['network', 'state'], (sites) =>
+    [...sites.values()].flatMap(({ network, host }) =>
+      host.list().map(({ status }) => [1, network.name, status.state] as const),
+    ),
+  ),
+}
+
+export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Deps): Part {
+  const { admission, networks, router } = deps
+  const podman = new Podman(config.podman)
+  const assignments = new Assignments(db)
+  const sites = new Map<string, Running>()
+  let isOpen = false
+
+  async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
+    const routed = router.get(network.name)
+    if (routed === undefined) throw new Error('routing must join a network before running does')
+    const owner = ownerOf(key.peerId, network.id)
+    const images = new AppImages({ ...deps, network, podman })
+    const volumes = new Volumes(podman, owner)
+    const supplies: Supply[] = [images, volumes]
+    const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
+    const directory = stack.use(new Directory(network))
+    const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, supplies }))
+    const { gate, audit } = admission
+    const server = stack.use(await RunServer.start({ network, host, podman, gate, audit }))
+    const site = { network, directory, hosts: new Hosts(network, server), images }
+    const opened = stack.use(new DisposableStack())
+    const open = () => {
+      host.open()
+      opened.use(yieldWhenReplaced(site, host))
+    }
+    sites.set(network.id, { ...site, host, open })
+    stack.defer(() => void sites.delete(network.id))
+    if (isOpen) open()
+  }
+
+  return {
+    routes: runRoutes(new RunRequests(networks, sites)),
+    metrics: meter(METRICS, sites),
+    warnings: () => [...sites.values()].flatMap(({ host }) => host.warnings()),
+    join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
+    open() {
+      isOpen = true
+      for (const site of sites.values()) site.open()
+    },
+    storedFor: () => assignments.networks(),
+    // Volumes are kept, and found again if the node rejoins.
+    async forget(id) {
+      const left = assignments.list(id)
+      if (left.length === 0) return
+      try {
+        for (const { name } of await listContainers(podman, `${OWNER_LABEL}=${ownerOf(key.peerId, id)}`))
+          await removeContainer(podman, name)
+        for (const one of left) assignments.delete(id, one)
+      } catch (error) {
+        log.warn({ reason: reasonOf(error) }, 'instances.remove_failed')
+      }
+    },
+  }
+}

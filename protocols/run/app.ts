@@ -1,0 +1,153 @@
+/**
+ * An app: everything needed to start a container, in one manifest with one CID. See spec.md.
+ *
+ * The manifest is closed. A node refuses a field that it does not know, because ignoring one would run something other than what was asked for.
+ * All values can also be written as JSON, so the local API uses the same schema.
+ */
+import { z } from 'zod'
+import { storePath } from '../artifact/artifact.ts'
+import { decodeCbor, encodeCbor } from '../cbor.ts'
+import { WireError } from '../error.ts'
+import { NAME_PATTERN, REPOSITORY_PATTERN } from '../membership/words.ts'
+
+/** A manifest travels in one frame. Most of this is room for `files`. */
+export const APP_BYTES_MAX = 768 * 1024
+const APP_VALUES_MAX = 8_192
+export const ENVIRONMENTS_MAX = 32
+/** Of ports, volumes and the like. */
+export const ITEMS_MAX = 64
+const WORDS_MAX = 1_024
+/** Linux's limit for one argument or variable. */
+const TEXT_LENGTH_MAX = 128 * 1024 - 1
+const DAY_MS = 86_400_000
+/** The least that Podman accepts. */
+const MEMORY_BYTES_MIN = 6 * 1024 * 1024
+export const STOP_SECONDS_MAX = 600
+
+export const name = z.string().regex(NAME_PATTERN, 'must be lower-case letters, digits and dashes, at most 63')
+const text = z
+  .string()
+  .max(TEXT_LENGTH_MAX)
+  .refine((one) => !one.includes('\0'), 'must not contain a NUL character')
+const word = z.string().regex(/^[!-~]{1,255}$/, 'must be one word')
+const port = z.int().min(1).max(65_535)
+const proto = z.enum(['tcp', 'udp'])
+const bytes = z.int().min(1).max(Number.MAX_SAFE_INTEGER)
+const path = z
+  .string()
+  .max(4_095)
+  .regex(/^\/[^\p{Cc}]*$/u, 'must be an absolute path')
+  .refine((one) => !one.split('/').includes('..'), 'must not contain ..')
+const flag = z.literal(true).exactOptional()
+const list = <T extends z.ZodType>(item: T, max = ITEMS_MAX) => z.array(item).max(max).exactOptional()
+
+/** Without `registry`, the repository belongs to the network in which the app runs. */
+const image = z.strictObject({
+  registry: z
+    .string()
+    .regex(/^[a-z0-9][a-z0-9.-]{0,252}(?::\d{1,5})?$/, 'not a registry')
+    .exactOptional(),
+  repository: z.string().regex(REPOSITORY_PATTERN, 'not a repository'),
+  /** For display, if there is a digest. */
+  tag: z
+    .string()
+    .regex(/^\w[\w.-]{0,127}$/, 'not a tag')
+    .exactOptional(),
+  digest: z
+    .string()
+    .regex(/^sha256:[0-9a-f]{64}$/, 'not a SHA-256 digest')
+    .exactOptional(),
+})
+
+/** Members reach `target` in the container as `port` of the service. See `servicesOf` for the default name. */
+const offer = z.strictObject({ service: name.exactOptional(), port, target: port, proto })
+
+const health = z.strictObject({
+  /** Runs in the container; exit status 0 means healthy. An empty command turns off the image's own check. */
+  command: z.array(text).max(WORDS_MAX),
+  intervalMs: z.int().min(100).max(DAY_MS),
+  timeoutMs: z.int().min(100).max(DAY_MS),
+  /** Consecutive failures that make the instance unhealthy. */
+  retries: z.int().min(1).max(10_000),
+  /** Failures this soon after the start do not count. */
+  startMs: z.int().min(0).max(DAY_MS),
+})
+
+/** What people choose. The manifest adds its version and type. */
+export const appFields = z.strictObject({
+  image: image.exactOptional(),
+  /** Nix store paths. Their closures appear under /nix/store, and their bin directories on the PATH. */
+  environments: z.array(storePath).max(ENVIRONMENTS_MAX).exactOptional(),
+  entrypoint: list(text, WORDS_MAX),
+  command: list(text, WORDS_MAX),
+  variables: z.record(z.string().regex(/^[^=\p{Cc}]{1,255}$/u, 'not the name of a variable'), text).exactOptional(),
+  user: word.exactOptional(),
+  directory: path.exactOptional(),
+  memoryBytes: bytes.min(MEMORY_BYTES_MIN, 'must be at least 6 MiB').exactOptional(),
+  /** 1,000 is one core. */
+  milliCpus: z.int().min(10).max(1_024_000).exactOptional(),
+  /** What the container may write outside its volumes. */
+  diskBytes: bytes.exactOptional(),
+  offers: list(offer),
+  /** Ports opened on all addresses of the machine, for clients outside the network. */
+  publishes: list(z.strictObject({ port: port.min(1_024, 'must be 1024 or above'), target: port, proto })),
+  /** Services of the network that the container reaches by these names. */
+  uses: list(name),
+  vpcs: list(z.strictObject({ name, aliases: list(word) })),
+  volumes: list(z.strictObject({ name, path, readOnly: flag })),
+  /** Paths of the machine. */
+  binds: list(z.strictObject({ source: path, path, readOnly: flag })),
+  /** Written into the container before its first start. `content` is base64. */
+  files: list(z.strictObject({ path, mode: z.int().min(0).max(0o777), content: z.base64() }), 256),
+  health: health.exactOptional(),
+  /** Without it, the app is a job: it runs once. */
+  restart: z.enum(['always', 'on-failure']).exactOptional(),
+  stopSeconds: z.int().min(0).max(STOP_SECONDS_MAX).exactOptional(),
+  /** Hands the machine's GPUs to the container, if it has any. */
+  gpu: flag,
+  devices: list(path.regex(/^\/dev\//, 'must be below /dev')),
+  privileged: flag,
+})
+
+const app = appFields
+  .extend({ v: z.literal(1), type: z.literal('app') })
+  .refine((one) => one.image !== undefined || (one.environments?.length ?? 0) > 0, 'needs an image or an environment')
+
+export type App = z.infer<typeof app>
+export type AppFields = z.infer<typeof appFields>
+export type Image = z.infer<typeof image>
+export type AppHealth = z.infer<typeof health>
+export type AppOffer = z.infer<typeof offer>
+
+/** Leaves out empty lists and maps, so that the same app always has the same CID. @throws {WireError} `too-large`, `malformed` */
+export function encodeApp(fields: AppFields): Uint8Array {
+  // An empty entrypoint differs from none: it removes the image's.
+  const isEmpty = (key: string, value: unknown) =>
+    key !== 'entrypoint' && typeof value === 'object' && Object.keys(value ?? {}).length === 0
+  const said = Object.entries(fields).filter(([key, value]) => !isEmpty(key, value))
+  const encoded = encodeCbor({ ...Object.fromEntries(said), v: 1, type: 'app' })
+  decodeApp(encoded)
+  return encoded
+}
+
+/** @throws {WireError} `too-large`, `malformed` */
+export function decodeApp(encoded: Uint8Array): App {
+  if (encoded.byteLength > APP_BYTES_MAX)
+    throw new WireError('too-large', `an app of ${encoded.byteLength} bytes; the limit is ${APP_BYTES_MAX}`)
+  return decodeCbor(encoded, app, APP_VALUES_MAX)
+}
+
+/** The app's offers when it runs under a name: the first unnamed one is called `web`, later ones `web-9090` or `web-53-udp`. */
+export function servicesOf(appName: string, { offers = [] }: Pick<App, 'offers'>): Required<AppOffer>[] {
+  const first = offers.find(({ service }) => service === undefined)
+  return offers.map((one) => {
+    const suffix = one === first ? '' : `-${one.port}${one.proto === 'udp' ? '-udp' : ''}`
+    return { ...one, service: one.service ?? `${appName}${suffix}` }
+  })
+}
+
+/** `docker.io/library/nginx:1`, with the digest only if there is no tag. */
+export function imageText({ registry, repository, tag, digest }: Image): string {
+  const version = tag === undefined ? (digest === undefined ? '' : `@${digest}`) : `:${tag}`
+  return `${registry === undefined ? '' : `${registry}/`}${repository}${version}`
+}

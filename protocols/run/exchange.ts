@@ -1,0 +1,116 @@
+/** Requests to a node that runs apps, and its replies. A stream carries one request. See spec.md. */
+import { z } from 'zod'
+import { decodeCbor } from '../cbor.ts'
+import { APP_BYTES_MAX, ITEMS_MAX, name } from './app.ts'
+import { cidText, epoch, instanceBody, slot } from './instance.ts'
+
+export const RUN_PROTOCOL = '/undernet/run/1'
+/** Per member: a large compose project starts, and has its logs followed, all at once. */
+export const RUN_STREAMS_MAX = 128
+export const REQUEST_BYTES_MAX = APP_BYTES_MAX + 4_096
+/** Of a container's input or output in one message. */
+export const CHUNK_BYTES_MAX = 64 * 1024
+export const MESSAGE_LENGTH_MAX = 4_000
+const VALUES_MAX = 4_096
+
+const bytes = (max: number) =>
+  z.custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= max, `not ${max} bytes or fewer`)
+const count = z.int().min(0)
+const text = z.string().max(MESSAGE_LENGTH_MAX)
+export const terminalSize = z.strictObject({ columns: z.int().min(1).max(9_999), rows: z.int().min(1).max(9_999) })
+const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Shape) =>
+  z.strictObject({ op: z.literal(word), name, ...shape })
+
+const request = z.discriminatedUnion('op', [
+  /** Whether the node would run this app. The asker leaves out its command, variables and files. */
+  op('fit', { app: bytes(APP_BYTES_MAX) }),
+  /** Creates or replaces an instance. If that fails, or the stream is reset first, the node undoes it. */
+  op('run', {
+    slot,
+    epoch,
+    app: bytes(APP_BYTES_MAX),
+    project: name.exactOptional(),
+    until: z.enum(['started', 'healthy']),
+  }),
+  op('rollback', { slot }),
+  op('start', { slot }),
+  op('stop', { slot }),
+  op('remove', { slot, withVolumes: z.boolean() }),
+  /** The manifest of the instance's current or earlier app. */
+  op('app', { slot, cid: cidText }),
+  /** With `follow`, until the container ends. */
+  op('logs', { slot, follow: z.boolean(), tail: count.exactOptional() }),
+  op('stats', { slot }),
+  op('exec', {
+    slot,
+    command: z.array(z.string()).min(1),
+    user: z.string().max(255).exactOptional(),
+    terminal: terminalSize.exactOptional(),
+  }),
+])
+
+/** What the asker sends after `exec`. */
+const input = z.discriminatedUnion('type', [
+  z.object({ type: z.literal('input'), bytes: bytes(CHUNK_BYTES_MAX) }),
+  z.object({ type: z.literal('end') }),
+  z.object({ type: z.literal('resize'), ...terminalSize.shape }),
+])
+
+export const ERROR_CODES = ['failed', 'usage', 'not-allowed', 'not-found', 'taken', 'limit'] as const
+
+const room = z.object({
+  /** Available memory, less what the limits of the node's instances reserve. */
+  freeBytes: count,
+  instances: count,
+  /** Those of the app's volumes that the node has. */
+  volumes: z.array(name).max(ITEMS_MAX),
+  hasGpu: z.boolean(),
+})
+
+export const usage = z.object({
+  /** 100 is one core. */
+  cpuPercent: count,
+  memoryBytes: count,
+  processes: count,
+})
+
+/** Any number of `step` and `output`, then one of the others. Unknown fields are ignored. */
+const reply = z.discriminatedUnion('type', [
+  z.object({ type: z.literal('step'), text }),
+  z.object({ type: z.literal('output'), stream: z.enum(['stdout', 'stderr']), bytes: bytes(CHUNK_BYTES_MAX) }),
+  z.object({ type: z.literal('room'), room }),
+  z.object({ type: z.literal('instance'), instance: instanceBody }),
+  z.object({ type: z.literal('removed') }),
+  z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX) }),
+  z.object({ type: z.literal('usage'), usage }),
+  z.object({ type: z.literal('ended'), exitCode: z.int().exactOptional() }),
+  z.object({
+    type: z.literal('error'),
+    code: z.enum(ERROR_CODES).catch('failed'),
+    message: text,
+    next: text.optional(),
+  }),
+])
+
+export type RunRequest = z.infer<typeof request>
+export type RunInput = z.infer<typeof input>
+export type RunReply = z.infer<typeof reply>
+export type RequestOf<Op extends RunRequest['op']> = Extract<RunRequest, { op: Op }>
+export type ReplyOf<Type extends RunReply['type']> = Extract<RunReply, { type: Type }>
+export type Room = z.infer<typeof room>
+export type Usage = z.infer<typeof usage>
+
+/** @throws {WireError} `too-large`, `malformed` */
+export function decodeRunRequest(frame: Uint8Array): RunRequest {
+  return decodeCbor(frame, request, VALUES_MAX)
+}
+
+/** @throws {WireError} `too-large`, `malformed` */
+export function decodeRunInput(frame: Uint8Array): RunInput {
+  return decodeCbor(frame, input)
+}
+
+/** @throws {WireError} `too-large`, `malformed` */
+export function decodeRunReply(frame: Uint8Array): RunReply {
+  return decodeCbor(frame, reply)
+}

@@ -1,0 +1,78 @@
+/** The body of an `instance` record, in which a node writes down that it has accepted an app, and how the app is doing. See spec.md. */
+import { z } from 'zod'
+import { manifestCid, TIME_MS_MAX } from '../artifact/artifact.ts'
+import { encodeCbor } from '../cbor.ts'
+import { ITEMS_MAX, name } from './app.ts'
+
+export const INSTANCE_KIND = 'instance'
+/** In one network. A quarter of a publisher's records. */
+export const INSTANCES_PER_NODE_MAX = 256
+/** Of one app. */
+export const REPLICAS_MAX = 256
+export const WHY_LENGTH_MAX = 500
+
+/** `running` has no check to pass; `failed` means that the node cannot start it; `exited` that it ended and stays so. */
+export const STATES = [
+  'starting',
+  'running',
+  'healthy',
+  'unhealthy',
+  'restarting',
+  'stopped',
+  'exited',
+  'failed',
+  'unknown',
+] as const
+
+export const cidText = z.string().regex(/^bafyrei[a-z2-7]{52}$/, 'not the CID of an app')
+export const slot = z
+  .int()
+  .min(0)
+  .max(REPLICAS_MAX - 1)
+export const epoch = z.int().min(0).max(TIME_MS_MAX)
+
+/** Unknown fields are ignored, and an unknown state is `unknown`: later versions add some. */
+export const instanceBody = z.object({
+  name,
+  /** Which of the app's replicas this is. */
+  slot,
+  /** Of two instances with the same name and slot, the one with the lower epoch stops. */
+  epoch,
+  app: cidText,
+  /** The app that a rollback returns to. */
+  earlier: cidText.exactOptional(),
+  /** The image or first environment, for display. */
+  source: z.string().max(700),
+  /** The compose project that it belongs to. */
+  project: name.exactOptional(),
+  services: z.array(z.object({ name, port: z.int().min(1).max(65_535) })).max(ITEMS_MAX),
+  volumes: z.array(name).max(ITEMS_MAX),
+  vpcs: z.array(name).max(ITEMS_MAX),
+  state: z.enum(STATES).catch('unknown'),
+  /** When it entered this state, in milliseconds since 1970. */
+  since: z.int().min(0).max(TIME_MS_MAX),
+  /** Since the agent started. */
+  restarts: z.int().min(0),
+  exitCode: z.int().exactOptional(),
+  why: z.string().max(WHY_LENGTH_MAX).exactOptional(),
+})
+
+export type InstanceBody = z.infer<typeof instanceBody>
+export type InstanceState = InstanceBody['state']
+export type Slot = Pick<InstanceBody, 'name' | 'slot'>
+
+/** The name of an instance's record: `web.0`. */
+export function slotName({ name, slot }: Slot): string {
+  return `${name}.${slot}`
+}
+
+/** Parses a record; undefined unless the body matches the record's name. */
+export function instanceIn(record: { name: string; body: unknown }): InstanceBody | undefined {
+  const body = instanceBody.safeParse(record.body).data
+  return body !== undefined && slotName(body) === record.name ? body : undefined
+}
+
+/** The instance's own address. `node` is the publisher's key. */
+export function instanceId(node: Uint8Array, { app, name, slot }: Slot & Pick<InstanceBody, 'app'>): string {
+  return manifestCid(encodeCbor({ app, name, node, slot })).toString()
+}

@@ -1,0 +1,187 @@
+/** Apps on real agents with real rootless Podmans: started from another machine, updated, inspected, and back after crashes. */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { createServer } from 'node:net'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import type { InstanceList, StatsList } from '../../agent/run/api.ts'
+import { freePort, until } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { pushBusybox } from '../podman.ts'
+import { refuses, SOON_MS_MAX, says } from './members.ts'
+import { instancesOf, openRunLab, pageOf, type RunLab, whenInstances } from './run-lab.ts'
+
+const APP = ['run', '--image', 'team/app:1']
+const WEB = ['--name', 'web', '--offer', '80:8080']
+const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
+
+describe('apps', needs('rootless podman'), () => {
+  let net: RunLab
+  const over = new AbortController()
+  let page: () => Promise<string>
+  const running = async (node: 'nas' | 'pi', name: string) =>
+    (await net.engines[node].containers()).filter(
+      ({ Names, State }) => State === 'running' && Names[0]?.includes(`-${name}.`),
+    )
+
+  beforeAll(async () => {
+    net = await openRunLab()
+  })
+  afterAll(async () => {
+    over.abort()
+    await net?.[Symbol.asyncDispose]()
+  })
+
+  test('runs an image that only the asker has on another machine, where members reach it by name', async () => {
+    const { code, stdout, stderr } = await net.laptop.run(...APP, ...WEB, '--node', 'nas', '-e', 'SECRET=hunter2')
+    expect({ code, stderr }).toMatchObject({ code: 0, stderr: expect.stringContaining('Starting web on nas') })
+    expect(stdout).toBe('web is healthy on nas.\nOffered as web.home.internal:80\n')
+    page = await pageOf(net.laptop, 'web', over.signal)
+    expect(await page()).toBe('home/team/app:1')
+    expect(await says(net.pi, 'ps')).toMatch(/^web +nas +healthy for .* team\/app:1 +web:80$/m)
+  })
+
+  test('shows its log and usage, and runs commands in it with input, a terminal and exit status', async () => {
+    expect((await net.pi.run('logs', 'web')).stderr).toContain('response:200')
+    const { instances } = await net.pi.json<StatsList>('stats', 'web')
+    expect(instances[0]?.usage?.memoryBytes).toBeGreaterThan(100_000)
+    const result = await net.pi.run('exec', 'web', '--', 'sh', '-c', 'echo $SECRET; echo oh >&2; exit 7')
+    expect(result).toEqual({ code: 7, stdout: 'hunter2\n', stderr: 'oh\n' })
+    expect(await says(net.nas, 'exec', '-t', 'web', 'tty')).toMatch(/^\/dev\/pts\/\d$/)
+    const [node = '', ...entry] = net.lab.command
+    const child = spawn(node, [...entry, 'exec', '-i', 'web', '--socket', net.pi.socket, '--', 'wc', '-c'])
+    child.stdin.end(Buffer.alloc(3_000_000))
+    expect((await Array.fromAsync(child.stdout)).join('')).toBe('3000000\n')
+  })
+
+  test('gives a job’s output and exit status, and keeps only one that failed', async () => {
+    expect(await net.laptop.run(...APP, '--', 'echo', 'hello')).toMatchObject({ code: 0, stdout: 'hello\n' })
+    const failed = await net.laptop.run(...APP, '--', 'sh', '-c', 'exit 3')
+    expect(failed.code).toBe(3)
+    const { instances } = await net.laptop.json<InstanceList>('ps')
+    expect(instances.map(({ state, exitCode }) => [state, exitCode])).toEqual([
+      ['exited', 3],
+      ['healthy', null],
+    ])
+    await says(net.laptop, 'rm', instances[0]?.name ?? '')
+  })
+
+  test('starts the same app elsewhere by its CID, and changes nothing when asked again', async () => {
+    const [first] = await instancesOf(net.pi, 'web')
+    const [before] = await running('nas', 'web')
+    await says(net.pi, 'run', first?.app ?? '', '--name', 'web', '--replicas', '2')
+    const all = await instancesOf(net.pi, 'web')
+    expect(all.map(({ node, app }) => [node, app])).toEqual([
+      ['nas', first?.app],
+      ['pi', first?.app],
+    ])
+    expect(all[1]?.id).not.toBe(first?.id)
+    expect(await running('nas', 'web')).toEqual([before])
+  })
+
+  test('updates and rolls back two replicas without a failed request', async () => {
+    await pushBusybox(net.laptop, 'home/team/app:2')
+    const seen = new Set<string>()
+    let isOver = false
+    const asking = (async () => {
+      while (!isOver) seen.add(await page())
+    })()
+    await says(net.laptop, 'run', '--image', 'team/app:2', ...WEB).finally(() => {
+      isOver = true
+    })
+    await asking
+    expect([...seen].sort()).toEqual(['home/team/app:1', 'home/team/app:2'])
+    await says(net.laptop, 'rollback', 'web')
+    expect(await page()).toBe('home/team/app:1')
+  })
+
+  test('keeps the old version when the new one does not start, and shows its last words', async () => {
+    const said = await refuses(net.laptop, ...APP, ...WEB, '--', 'sh', '-c', 'echo no database; exit 4')
+    expect(said).toMatch(/nas: web exited with status 4\. Its last output:\s+no database/)
+    await whenInstances(net.laptop, 'web', (all) => all.every(({ state }) => state === 'healthy'))
+    expect(await net.engines.nas.containers()).toHaveLength(1)
+    await says(net.laptop, 'rm', 'web.1')
+  })
+
+  test('says what is wrong with a request, and leaves nothing behind', async () => {
+    const taken = createServer().listen(await freePort())
+    onTestFinished(() => void taken.close())
+    await once(taken, 'listening')
+    const { port } = taken.address() as { port: number }
+    await pushBusybox(net.laptop, 'home/team/odd:1', { architecture: 's390x' })
+    const onPi = [...APP, '--name', 'bad', '--node', 'pi', '--volume', 'fresh']
+    const cases: [string[], RegExp][] = [
+      [[...onPi, '--publish', `${port}:8080`], /pi: port \d+ is in use/],
+      [[...onPi, '--', 'nonsense'], /no program "nonsense"/],
+      [[...onPi, '--volume', '/etc:/host'], /run:privileged bad/],
+      [['run', '--image', 'team/app:9'], /nobody has the image team\/app:9/],
+      [['run', '--image', 'team/odd:1'], /no machine can run.*nas: team\/odd:1 is for linux\/s390x/s],
+      [['run', '--image', '127.0.0.1:7478/work/app'], /exists on one machine only/],
+      [[...APP, '--node', 'laptop'], /not set up to run containers.*install --run/s],
+      [[...APP, ...Array.from({ length: 300 }, () => ['--env-path', 'hello']).flat()], /32/],
+    ]
+    for (const [words, expected] of cases) expect(await refuses(net.laptop, ...words)).toMatch(expected)
+    expect(await net.engines.pi.containers()).toEqual([])
+    expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+  })
+
+  test('runs an app where its volume is, and deletes the data only when asked', async () => {
+    const withData = [...APP, '--volume', 'data', '--name', 'job', '--restart', 'no']
+    await says(net.laptop, ...withData, '--node', 'pi', '--', 'sh', '-c', 'echo kept > /data/note')
+    expect(await refuses(net.laptop, ...withData, '--node', 'nas')).toContain('has its data on pi')
+    await says(net.laptop, 'rm', 'job')
+    const { stdout, stderr } = await net.laptop.run(...withData, '--', 'cat', '/data/note')
+    expect([stdout, stderr]).toEqual(['kept\n', expect.stringContaining('on pi: it has the volume data')])
+    await says(net.laptop, 'rm', 'job', '--volumes')
+    expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+  })
+
+  test('ends an open command when its grant is withdrawn', async () => {
+    const command = net.pi.run('exec', 'web', '--', 'sh', '-c', 'touch /tmp/in; sleep 100')
+    await until(async () => (await net.nas.run('exec', 'web', 'ls', '/tmp/in')).code === 0, soon('the command runs'))
+    await says(net.laptop, 'deny', 'pi', 'run:*', '--yes')
+    expect(await command).toMatchObject({ code: 4, stderr: expect.stringContaining('run:exec web') })
+    expect(await refuses(net.pi, 'stop', 'web')).toContain('run:stop web')
+    expect(await refuses(net.laptop, ...APP, '--node', 'pi')).toContain('run:host')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+  })
+
+  test('restarts a container that crashes, and leaves it running when the agent is killed', async () => {
+    await net.nas.run('exec', 'web', 'killall', 'httpd')
+    await whenInstances(net.laptop, 'web', ([one]) => one?.state === 'healthy' && one.restarts === 1)
+    const before = await running('nas', 'web')
+    const unfinished = net.laptop.run(...APP, '--name', 'half', '--node', 'nas', '--health', 'false')
+    await until(async () => (await running('nas', 'half')).length > 0, soon('the container starts'))
+    await net.nas.end('SIGKILL')
+    expect((await unfinished).stderr).toContain('nas: the connection was lost')
+    net.nas = await net.lab.restart(net.nas)
+    await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
+    expect(await net.engines.nas.containers()).toEqual(before)
+  })
+
+  test('brings apps back after a power cut, except those that were stopped', async () => {
+    await says(net.laptop, ...APP, '--name', 'idle', '--node', 'nas')
+    expect(await says(net.laptop, 'stop', 'idle')).toBe('idle is stopped on nas.')
+    await net.nas.end('SIGKILL')
+    await net.engines.nas.powerOff()
+    net.nas = await net.lab.restart(net.nas)
+    await net.engines.nas.powerOn()
+    await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
+    expect(await running('nas', 'idle')).toEqual([])
+    expect(await says(net.laptop, 'start', 'idle')).toBe('idle is running on nas.')
+  })
+
+  test('starts no second copy while a machine is offline unless forced, and then the old copy yields', async () => {
+    await net.lab.end(net.nas)
+    await whenInstances(net.laptop, 'web', ([one]) => one?.online === false)
+    expect(await refuses(net.laptop, ...APP, ...WEB)).toContain('offline and may still be running it')
+    await says(net.laptop, ...APP, ...WEB, '--force')
+    net.nas = await net.lab.restart(net.nas)
+    await whenInstances(net.laptop, 'web', (all) => all.length === 1 && all[0]?.node === 'pi')
+    expect(await running('nas', 'web')).toEqual([])
+  })
+
+  test('removes its containers when the node leaves the network', async () => {
+    await says(net.nas, 'network', 'leave', 'home', '--yes')
+    expect(await net.engines.nas.containers()).toEqual([])
+  })
+})

@@ -1,0 +1,148 @@
+/**
+ * A real rootless Podman for tests, as `agent install --run` sets one up, but without systemd and without touching the machine: its user exists
+ * only in a mount namespace, and all its processes end with its PID namespace.
+ */
+import { type ChildProcess, spawn } from 'node:child_process'
+import { once } from 'node:events'
+import {
+  chmodSync,
+  chownSync,
+  copyFileSync,
+  mkdirSync,
+  mkdtempSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { Podman } from '../agent/podman/podman.ts'
+import { type RealAgent, run, until } from './agents.ts'
+import { copy, imageAt } from './images.ts'
+
+export const PODMAN_UID = 41_999
+const BUSYBOX = '/bin/busybox'
+
+/** `$1` is the engine's directory. The service is started again if it is killed, as its socket unit would. */
+const ENTER = `set -e
+mount --bind $1/passwd /etc/passwd; mount --bind $1/subids /etc/subuid; mount --bind $1/subids /etc/subgid
+mount -t tmpfs tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
+mount -t tmpfs -o mode=1777 tmpfs /dev/shm
+mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
+mount --make-rshared /; cd $1
+while :; do
+  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=/usr/bin:/usr/sbin HOME=$1/home XDG_RUNTIME_DIR=$1/run \\
+    CONTAINERS_CONF=$1/containers.conf CONTAINERS_STORAGE_CONF=$1/storage.conf podman system service -t 0 unix://$1/podman.sock || sleep 0.1
+done`
+
+export class TestPodman implements AsyncDisposable {
+  readonly directory = mkdtempSync(join(tmpdir(), 'undernet-podman-'))
+  readonly socket = join(this.directory, 'podman.sock')
+  readonly api = new Podman(this.socket)
+  #process: ChildProcess | undefined
+  #log = ''
+
+  static async start(): Promise<TestPodman> {
+    const podman = new TestPodman()
+    const { directory } = podman
+    const write = (name: string, text: string) => writeFileSync(join(directory, name), text, { mode: 0o644 })
+    chmodSync(directory, 0o755)
+    for (const name of ['home', 'run']) mkdirSync(join(directory, name))
+    for (const name of ['.', 'home']) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
+    write(
+      'passwd',
+      `${readFileSync('/etc/passwd', 'utf8')}tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`,
+    )
+    write('subids', 'tested:2000000:65536\n')
+    // crun refuses machines that mix cgroup v1 and v2.
+    write('containers.conf', '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n')
+    write(
+      'storage.conf',
+      `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,
+    )
+    await podman.powerOn()
+    return podman
+  }
+
+  /** For an agent that runs its containers here. */
+  get flags(): string[] {
+    return ['--podman', this.socket]
+  }
+
+  /** With an empty runtime directory, as after a reboot. */
+  async powerOn(): Promise<void> {
+    const namespaces = ['unshare', '--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    const args = ['--pdeathsig', 'KILL', ...namespaces, 'bash', '-c', ENTER, 'bash', this.directory]
+    this.#process = spawn('setpriv', args, { stdio: ['ignore', 'ignore', 'pipe'] })
+    this.#process.stderr?.on('data', (chunk: Buffer) => {
+      this.#log = (this.#log + chunk.toString()).slice(-4_000)
+    })
+    const answers = () => this.api.call('GET', '/version').catch(() => undefined)
+    await until(answers, { what: () => `Podman answers:\n${this.#log}`, ms: 60_000, everyMs: 100 })
+  }
+
+  /** Kills Podman and all its containers. */
+  async powerOff(): Promise<void> {
+    const child = this.#process
+    this.#process = undefined
+    if (child === undefined || child.exitCode !== null) return
+    // Its output closes when the last process of the namespace has gone.
+    child.kill('SIGKILL')
+    await once(child, 'close')
+  }
+
+  /** All containers. `Pid` counts within the engine's PID namespace. */
+  containers(): Promise<{ Names: string[]; State: string; Pid: number }[]> {
+    return this.api.call('GET', '/containers/json', { query: { all: true } })
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.powerOff()
+    rmSync(this.directory, { recursive: true, force: true, maxRetries: 10 })
+  }
+}
+
+/**
+ * Pushes an image of busybox to an agent, as `home/team/app:1`. It serves /www on port 8080 and stops at once when asked; `files` are added by
+ * their absolute paths.
+ */
+export async function pushBusybox(
+  agent: RealAgent,
+  reference: string,
+  { files = {}, config = {}, architecture = process.arch === 'x64' ? 'amd64' : process.arch }: ImageContents = {},
+): Promise<void> {
+  const directory = mkdtempSync(join(tmpdir(), 'undernet-image-'))
+  try {
+    const root = join(directory, 'root')
+    for (const path of ['bin', 'www', 'tmp', 'etc']) mkdirSync(join(root, path), { recursive: true })
+    chmodSync(join(root, 'tmp'), 0o1777)
+    copyFileSync(BUSYBOX, join(root, BUSYBOX))
+    for (const applet of (await run(BUSYBOX, ['--list'])).stdout.split('\n'))
+      if (applet !== '' && applet !== 'busybox') symlinkSync('busybox', join(root, 'bin', applet))
+    for (const [path, text] of Object.entries({ '/www/index.html': reference, ...files }))
+      writeFileSync(join(root, path), text, { mode: 0o755 })
+    await run('tar', ['-C', root, '-cf', join(directory, 'layer.tar'), '.'])
+    const layer = (await run('sha256sum', [join(directory, 'layer.tar')])).stdout.slice(0, 64)
+    const Cmd = ['sh', '-c', 'trap exit TERM; httpd -f -v -p 8080 -h /www & wait']
+    const rootfs = { type: 'layers', diff_ids: [`sha256:${layer}`] }
+    const image = { architecture, os: 'linux', rootfs, config: { Cmd, Env: ['PATH=/bin'], ...config } }
+    writeFileSync(join(directory, 'config.json'), JSON.stringify(image))
+    writeFileSync(join(directory, 'manifest.json'), JSON.stringify([{ Config: 'config.json', Layers: ['layer.tar'] }]))
+    await run('tar', [
+      '-C',
+      directory,
+      '-cf',
+      join(directory, 'image.tar'),
+      'layer.tar',
+      'config.json',
+      'manifest.json',
+    ])
+    const { url } = await agent.client.get<{ url: string }>('oci-conf/podman')
+    await copy(`docker-archive:${join(directory, 'image.tar')}`, imageAt(url, reference))
+  } finally {
+    rmSync(directory, { recursive: true, force: true })
+  }
+}
+
+type ImageContents = { files?: Record<string, string>; config?: object; architecture?: string }
