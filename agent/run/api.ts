@@ -3,7 +3,8 @@ import { z } from 'zod'
 import { appFields, name } from '../../protocols/run/app.ts'
 import { terminalSize, usage } from '../../protocols/run/exchange.ts'
 import { cidText, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
-import { type Route, route } from '../api/route.ts'
+import { networkFor } from '../api/caller.ts'
+import { type Call, type Route, route } from '../api/route.ts'
 import type { RunRequests } from './requests.ts'
 
 /** Room for an app's files in base64. */
@@ -134,15 +135,19 @@ export function runRoutes(api: RunRequests): Route[] {
     route({
       method: 'POST',
       path: `instances/:ref/${op}`,
+      remote: 'admin',
+      confines: true,
       summary,
       input: ref,
       reply: instanceList,
-      handle: ({ input, signal }) => api.change(op, input, signal),
+      handle: (call) => api.change(op, confined(call), call.signal),
     })
   return [
     route({
       method: 'POST',
       path: 'apps',
+      remote: 'admin',
+      // Not confined: an app may name an image or store path that this node has from another network.
       summary: 'Run an app, or update it',
       input: deployRequest,
       bodyBytesMax: DEPLOY_BYTES_MAX,
@@ -153,18 +158,22 @@ export function runRoutes(api: RunRequests): Route[] {
     route({
       method: 'GET',
       path: 'instances',
+      remote: 'read',
+      confines: true,
       summary: 'List the instances of all members',
       input: ref.partial(),
       reply: instanceList,
-      handle: ({ input }) => api.list(input),
+      handle: (call) => api.list(confined(call)),
     }),
     route({
       method: 'GET',
       path: 'stats',
+      remote: 'admin',
+      confines: true,
       summary: 'Measure the CPU and memory that instances use',
       input: ref.partial(),
       reply: statsList,
-      handle: ({ input, signal }) => api.stats(input, signal),
+      handle: (call) => api.stats(confined(call), call.signal),
     }),
     change('start', 'Start an app that was stopped'),
     change('stop', 'Stop an app'),
@@ -172,29 +181,40 @@ export function runRoutes(api: RunRequests): Route[] {
     route({
       method: 'DELETE',
       path: 'instances/:ref',
+      remote: 'admin',
+      confines: true,
       summary: 'Remove an app, and optionally its volumes',
       input: ref.extend({ volumes: yes }),
       reply: instanceList,
-      handle: ({ input, signal }) => api.remove(input, signal),
+      handle: (call) => api.remove(confined(call), call.signal),
     }),
     route({
       method: 'GET',
       path: 'instances/:ref/logs',
+      remote: 'admin',
+      confines: true,
       summary: 'Read or follow the output of an app',
       input: ref.extend({ follow: yes, tail: z.coerce.number().int().min(0).optional() }),
       answers: 'lines',
       reply: logLine,
-      handle: ({ input, signal }) => api.logs(input, signal),
+      handle: (call) => api.logs(confined(call), call.signal),
     }),
     route({
       method: 'GET',
       path: 'instances/:ref/exec',
+      remote: 'admin',
+      confines: true,
       summary: 'Run a command in an instance; the first message names the command',
       input: ref,
       answers: 'websocket',
       receives: execMessage,
       reply: execReply,
-      handle: ({ input, ...socket }) => api.exec(input, socket),
+      handle: (call) => api.exec(confined(call), call),
     }),
   ]
+}
+
+/** The input, limited to the network that the caller may see. */
+function confined<Input extends { network?: string | undefined }>({ input, caller }: Call<Input>): Input {
+  return { ...input, network: networkFor(caller, input.network) }
 }

@@ -53,6 +53,19 @@ describe('apps', needs('rootless podman'), () => {
     expect((await Array.fromAsync(child.stdout)).join('')).toBe('3000000\n')
   })
 
+  test('lists apps with --on for a reader, and shows logs and runs commands only for an admin', async () => {
+    const onNas = (...args: string[]) => net.laptop.run('--on', 'nas', ...args)
+    const granted = async (verb: string, ...args: string[]) => {
+      await says(net.laptop, 'allow', 'laptop', verb)
+      const attempt = () => onNas(...args).then((outcome) => outcome.code !== 4 && outcome)
+      return await until(attempt, soon(`nas knows of ${verb}`))
+    }
+    expect((await granted('api:read', 'ps')).stdout).toMatch(/^web +nas +healthy/m)
+    expect((await onNas('logs', 'web')).stderr).toContain('does not have api:admin on nas')
+    const result = await granted('api:admin', 'exec', 'web', '--', 'sh', '-c', 'echo $SECRET; exit 7')
+    expect(result).toEqual({ code: 7, stdout: 'hunter2\n', stderr: '' })
+  })
+
   test('gives a job’s output and exit status, and keeps only one that failed', async () => {
     expect(await net.laptop.run(...APP, '--', 'echo', 'hello')).toMatchObject({ code: 0, stdout: 'hello\n' })
     const failed = await net.laptop.run(...APP, '--', 'sh', '-c', 'exit 3')
