@@ -24,6 +24,7 @@ const NAMES = [
   'swarm',
 
   'oci',
+  'run',
   'image-crowd',
   'hello',
   'propagation',

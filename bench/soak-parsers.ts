@@ -34,6 +34,7 @@ import {
 import { addressesIn, presenceBody } from '../protocols/records/presence.ts'
 import { decodeRecord, encodeRecord, OPEN_NETWORK, type RecordFields } from '../protocols/records/record.ts'
 import { Random } from './random.ts'
+import { appParsers } from './soak-apps.ts'
 import { helloParsers } from './soak-hello.ts'
 import { membershipParsers, signerOf } from './soak-membership.ts'
 import { pathsParsers } from './soak-paths.ts'
@@ -73,6 +74,7 @@ export function parsers(seed: number): Parser[] {
     ...helloParsers(random),
     ...pathsParsers(random),
     ...serviceParsers(random),
+    ...appParsers(),
   ]
 }
 

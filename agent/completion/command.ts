@@ -9,6 +9,7 @@ import type { CommandLine } from '../cli/command-line.ts'
 import { AgentError } from '../error.ts'
 import type { InvitationList, MemberList, NetworkList } from '../members/api.ts'
 import type { TrustedKeyView } from '../nix/api.ts'
+import type { InstanceList } from '../run/api.ts'
 import type { PinList } from '../storage/api.ts'
 
 const SHELLS = { bash, zsh, fish } as const
@@ -20,6 +21,7 @@ export function completionScript(shell: keyof typeof SHELLS, program: Command): 
 /** Commands whose first argument the agent can complete, by kind of name. */
 const TAKES = {
   artifact: ['get', 'history', 'show', 'unpublish', 'pin', 'content'],
+  app: ['ps', 'logs', 'exec', 'stats', 'stop', 'resume', 'rollback', 'rm'],
   pinned: ['pin show', 'pin rm'],
   invitation: ['invite show', 'invite rm'],
   key: ['trust rm'],
@@ -90,6 +92,7 @@ async function namesOf(client: Client, kind: string | undefined): Promise<string
     return [...networks, ...(open === null ? [] : [open])].map(({ name }) => name)
   }
   if (kind === 'member') return (await client.get<MemberList>('members')).members.map(({ name }) => name)
+  if (kind === 'app') return (await client.get<InstanceList>('instances')).instances.map(({ name }) => name)
   if (kind === 'pinned') return (await client.get<PinList>('pins')).pins.map(({ name }) => name)
   if (kind === 'invitation') return (await client.get<InvitationList>('invitations')).invitations.map(({ id }) => id)
   if (kind === 'key') {

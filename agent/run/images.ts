@@ -18,6 +18,8 @@ import type { Supply } from './host/supply.ts'
 const DOCKER_HUB = 'docker.io'
 /** Through these, an asker could read the images of this node's other networks. */
 const LOOPBACK = /^(?:localhost|.*\.localhost|127\.[\d.]+|0[\d.x]*|\d+)\.?(?::\d+)?$/
+/** A first component that names a registry: it has a dot or a port, or is localhost. */
+const HOST = /^(?=localhost$|.*[.:])[a-z0-9][a-z0-9.-]*(?::\d+)?$/i
 const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
@@ -141,7 +143,7 @@ export class AppImages implements Supply {
 export function parseImage(text: string, network: string): { image: Image; isOurs: boolean } {
   const { path, tag, digest } = (text.length > 1_024 ? undefined : REFERENCE.exec(text)?.groups) ?? {}
   const parts = path?.split('/') ?? []
-  let registry = parts.length > 1 && /[.:]|^localhost$/.test(parts[0] ?? '') ? parts.shift()?.toLowerCase() : undefined
+  let registry = parts.length > 1 && HOST.test(parts[0] ?? '') ? parts.shift()?.toLowerCase() : undefined
   const isOurs = parts.length > 1 && parts[0] === network && (registry === undefined || LOOPBACK.test(registry))
   if (isOurs) [registry] = [undefined, parts.shift()]
   const repository = parsePath(parts.join('/'))

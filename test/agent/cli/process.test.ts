@@ -166,7 +166,7 @@ _agent; printf '%s\\n' "\${COMPREPLY[@]}"`,
   }
 
   it('offers commands, their commands, and their flags', async () => {
-    expect(await offered('agent st')).toEqual(['status', 'start'])
+    expect(await offered('agent statu')).toEqual(['status'])
     expect(await offered('agent trust ')).toEqual(expect.arrayContaining(['list', 'add', 'remove']))
     expect(await offered('agent search --li')).toEqual(['--limit'])
     expect(await offered('agent trust list --j')).toEqual(['--json'])
@@ -212,7 +212,7 @@ _agent; printf '%s\\n' "\${COMPREPLY[@]}"`,
         .split('\n')
         .map((one) => one.split('\t')[0])
         .filter((one) => one !== '')
-    expect(complete('agent st')).toEqual(['start', 'status'])
+    expect(complete('agent sta')).toEqual(['start', 'stats', 'status'])
     expect(complete('agent trust ')).toEqual(expect.arrayContaining(['list', 'add', 'remove']))
     expect(complete('agent trust list --j')).toEqual(['--json'])
     expect(complete('agent search --li')).toEqual(['--limit'])

@@ -1,0 +1,69 @@
+/** Engines that a test cannot install: rootful, too old, stopped, out of disk space. test/cluster/run.test.ts uses a real one. */
+import { once } from 'node:events'
+import { mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+import { createServer } from 'node:http'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { Readable } from 'node:stream'
+import fc from 'fast-check'
+import { describe, expect, it, onTestFinished } from 'vitest'
+import { outputOf } from '../../../agent/podman/containers.ts'
+import { Podman } from '../../../agent/podman/podman.ts'
+
+function socketPath(): string {
+  const directory = mkdtempSync(join(tmpdir(), 'undernet-engine-'))
+  onTestFinished(() => rmSync(directory, { recursive: true }))
+  return join(directory, 'podman.sock')
+}
+
+async function answering(status: number, body: unknown): Promise<Podman> {
+  const path = socketPath()
+  const server = createServer((_request, response) => response.writeHead(status).end(JSON.stringify(body)))
+  onTestFinished(() => void server.close())
+  await once(server.listen(path), 'listening')
+  return new Podman(path)
+}
+
+const info = (Version: string, rootless: boolean) => ({
+  version: { Version },
+  host: { security: { rootless } },
+  store: {},
+})
+
+describe('Podman', () => {
+  it('is refused if it is too old or runs as root', async () => {
+    await expect((await answering(200, info('3.4.4', true))).engine()).rejects.toThrow('Podman 3.4.4 is too old')
+    await expect((await answering(200, info('5.4.2', false))).engine()).rejects.toThrow('Podman runs as root')
+    await expect((await answering(200, info('5.0.0-dev', true))).engine()).resolves.toMatchObject({ controllers: [] })
+  })
+
+  it('is told apart when it was never set up, is stopped, or has a full disk', async () => {
+    const path = socketPath()
+    await expect(new Podman(path).engine()).rejects.toMatchObject({ next: expect.stringContaining('install --run') })
+    writeFileSync(path, '')
+    await expect(new Podman(path).engine()).rejects.toThrow('Podman does not answer')
+    const full = await answering(500, { message: 'write /var/lib/x: no space left on device' })
+    await expect(full.call('POST', '/containers/create')).rejects.toMatchObject({ code: 'limit' })
+  })
+
+  it('has its output split into the two streams, wherever the chunks end', async () => {
+    const pieces = fc.array(fc.tuple(fc.constantFrom(1, 2), fc.string()))
+    const property = fc.asyncProperty(pieces, fc.integer({ min: 1, max: 20 }), async (written, size) => {
+      const bytes = Buffer.concat(
+        written.map(([id, text]) => Buffer.from([id, 0, 0, 0, 0, 0, 0, text.length, ...Buffer.from(text)])),
+      )
+      const chunks = Array.from({ length: Math.ceil(bytes.length / size) }, (_, at) =>
+        bytes.subarray(at * size, (at + 1) * size),
+      )
+      const read = await Array.fromAsync(outputOf(Readable.from(chunks)))
+      for (const [id, stream] of [
+        [1, 'stdout'],
+        [2, 'stderr'],
+      ] as const)
+        expect(read.flatMap((one) => (one.stream === stream ? String(one.bytes) : [])).join('')).toBe(
+          written.flatMap(([from, text]) => (from === id ? text : [])).join(''),
+        )
+    })
+    await fc.assert(property)
+  })
+})

@@ -1,0 +1,45 @@
+/**
+ * The README's blocks marked `<!-- run with Podman -->`, and the examples in --help of the commands for apps, typed word for word on a member
+ * without Podman, in a directory with the files that they expect.
+ */
+import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { CommandLine } from '../../agent/cli/command-line.ts'
+import { commands } from '../../agent/commands.ts'
+import { run } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { pushBusybox } from '../podman.ts'
+import { openRunLab, type RunLab } from './run-lab.ts'
+
+const FILES: Readonly<Record<string, string>> = {}
+
+const readme = [...readFileSync('README.md', 'utf8').matchAll(/<!-- run with Podman -->\n```sh\n(.*?)^```$/gms)]
+const typed = readme.flatMap(([, block = '']) => block.replaceAll('\\\n', ' ').trim().split('\n'))
+const declared = await new CommandLine(commands).withAllCommands()
+const examples = (commands.groups.Apps ?? []).flatMap((word) =>
+  [...declared.examples]
+    .filter(([one]) => (one.parent?.parent ? one.parent : one).name() === word)
+    .flatMap(([, all]) => all.map(([line]) => `agent ${line}`)),
+)
+
+describe('typed as it stands', needs('rootless podman'), () => {
+  let net: RunLab
+  let home: string
+
+  beforeAll(async () => {
+    net = await openRunLab()
+    await pushBusybox(net.laptop, 'home/team/app:2')
+    home = net.lab.path('project')
+    mkdirSync(home)
+    for (const [name, text] of Object.entries(FILES)) writeFileSync(join(home, name), text)
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  it.each([...typed, ...examples])('%s', async (line) => {
+    const script = `agent() { ${net.lab.command.join(' ')} "$@"; }; cd ${home}; ${line}`
+    const env = { ...net.lab.env, UNDERNET_SOCKET: net.laptop.socket }
+    const { code, stdout, stderr } = await run('bash', ['-eo', 'pipefail', '-c', script], env)
+    expect(code, stderr + stdout).toBe(0)
+  })
+})

@@ -1,0 +1,62 @@
+/** Manifests, instance records and requests, against the vectors. bench/soak-apps.ts feeds the same parsers hostile input. */
+import { describe, expect, it } from 'vitest'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { encodeCbor } from '../../../protocols/cbor.ts'
+import { fromHex, hexOf } from '../../../protocols/hex.ts'
+import { type AppFields, decodeApp, encodeApp, servicesOf } from '../../../protocols/run/app.ts'
+import { decodeRunRequest } from '../../../protocols/run/exchange.ts'
+import { instanceId, instanceIn } from '../../../protocols/run/instance.ts'
+import vectors from '../../../protocols/run/vectors.json' with { type: 'json' }
+
+const image = { repository: 'team/app' }
+
+describe('an app', () => {
+  it.each(vectors.apps)('is $cid', ({ fields, bytes, cid }) => {
+    expect(hexOf(encodeApp(fields as AppFields))).toBe(bytes)
+    expect(manifestCid(fromHex(bytes)).toString()).toBe(cid)
+    expect(decodeApp(fromHex(bytes))).toEqual({ ...fields, v: 1, type: 'app' })
+  })
+
+  it.each(vectors.refused)('is refused with $why', ({ bytes }) => {
+    expect(() => decodeApp(fromHex(bytes))).toThrow(expect.objectContaining({ code: 'malformed' }))
+  })
+
+  it('has the same address with and without empty lists', () => {
+    expect(encodeApp({ image, command: [], variables: {} })).toEqual(encodeApp({ image }))
+  })
+
+  it('names its services after itself, unless they have a name', () => {
+    const offers = [
+      { service: 'admin', port: 9_090, target: 9_090, proto: 'tcp' as const },
+      ...(['tcp', 'udp'] as const).map((proto) => ({ port: 53, target: 5_353, proto })),
+    ]
+    expect(servicesOf('dns', { offers }).map(({ service }) => service)).toEqual(['admin', 'dns', 'dns-53-udp'])
+  })
+})
+
+describe('an instance', () => {
+  const { node, id, ...slot } = vectors.instance
+  const body = { ...slot, epoch: 1, source: '', services: [], volumes: [], vpcs: [], since: 1, restarts: 0 }
+
+  it('has an address of its own', () => {
+    expect(instanceId(fromHex(node), slot)).toBe(id)
+  })
+
+  it('may have states and fields of later versions, but not another name than its record', () => {
+    expect(instanceIn({ name: 'web.1', body: { ...body, state: 'frozen', more: 1 } })).toEqual({
+      ...body,
+      state: 'unknown',
+    })
+    expect(instanceIn({ name: 'db.1', body: { ...body, state: 'running' } })).toBeUndefined()
+  })
+})
+
+describe('a request', () => {
+  it.each(vectors.requests)(
+    '$request.op is read as written, and refused with an unknown field',
+    ({ request, bytes }) => {
+      expect(decodeRunRequest(fromHex(bytes))).toEqual(request)
+      expect(() => decodeRunRequest(encodeCbor({ ...request, more: 1 }))).toThrow(/more/)
+    },
+  )
+})
