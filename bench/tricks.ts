@@ -13,10 +13,9 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { Readable } from 'node:stream'
 import type { Plugin } from 'esbuild'
-import type { FetchEvent } from '../agent/artifacts/api.ts'
-import { encodeNix32 } from '../agent/nix/nix32.ts'
+import { formatNarinfo } from '../agent/nix/narinfo.ts'
+import { CacheKey } from '../agent/nix/signing.ts'
 import { bundle } from '../nix/build.ts'
-import { fromHex } from '../protocols/hex.ts'
 import { layoutNar } from '../protocols/nar/write.ts'
 import { type Bundle, type RealAgent, until } from '../test/agents.ts'
 import { startForwarding } from './forward-agents.ts'
@@ -131,15 +130,22 @@ async function narFrom(agent: RealAgent, signal: AbortSignal): Promise<() => Pro
   const folder = mkdtempSync(join(agent.state, 'folder-'))
   writeFileSync(join(folder, 'file'), Buffer.alloc(RUN_BYTES, 7))
   const nar = await layoutNar(folder)
-  await agent.client.upload(
-    'upload',
-    { type: 'folder', name: 'folder', network: 'home' },
-    nar.read(0, nar.sizeBytes, signal),
-    signal,
-  )
-  const done = (await Array.fromAsync(agent.client.events<FetchEvent>('fetch', { ref: 'folder' }, signal))).at(-1)
-  const digest = done?.type === 'done' ? done.result.parts[0]?.digest : undefined
-  const url = `${(await agent.status()).http}/nix/nar/${encodeNix32(fromHex(digest ?? ''))}.nar`
+  const body = Buffer.concat(await Array.fromAsync(nar.read(0, nar.sizeBytes, signal)))
+  const path = `/nix/store/${'0'.repeat(32)}-bench`
+  const facts = { path, narHash: hash('sha256', body), narSize: body.byteLength, references: [] }
+  const key = CacheKey.ephemeral('bench')
+  await agent.client.post('trust', { key: key.publicKey.text })
+  const narinfo = formatNarinfo({ ...facts, signatures: [key.sign(facts)] })
+  const [, file] = /^URL: (.*)$/m.exec(narinfo) ?? []
+  const cache = `${(await agent.status()).http}/nix`
+  for (const [name, bytes] of [
+    [file, body],
+    [`${'0'.repeat(32)}.narinfo`, narinfo],
+  ] as const) {
+    const response = await fetch(`${cache}/in/home/${name}`, { method: 'PUT', body: bytes })
+    if (!response.ok) throw new Error(`the push failed: ${await response.text()}`)
+  }
+  const url = `${cache}/${file}`
   return async () => execFileSync('curl', ['-fsS', '-o', '/dev/null', url])
 }
 

@@ -8,7 +8,7 @@
  * publisher is tried.
  *
  * Peers are queried in the network whose record named them. Each network is tried separately, and content fetched for
- * one is not served in another: see fetcher.ts. The local Nix may read every local NAR, but no other blob.
+ * one is not served in another: see fetcher.ts. The local Nix may read the NARs of store paths, but no other blob: see #openStored.
  *
  * A stalled narinfo fails a whole Nix command, so `narinfo` waits for peers no longer than ANSWER_MS_MAX.
  */
@@ -67,7 +67,7 @@ type Deps = {
   closures: Pick<Closures, 'peek' | 'load' | 'delayMs'>
   key: Pick<CacheKey, 'sign'>
   trust: Pick<TrustedKeys, 'judge' | 'has'>
-  blobs: Pick<BlobStore, 'open' | 'has'>
+  blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'>
   held: Pick<HeldPaths, 'byHashPart'>
   fetcher: BlobFetcher
   upstreams: Pick<Upstreams, 'find' | 'fetch'>
@@ -101,8 +101,8 @@ type Sources = (
   signal: AbortSignal,
 ) => Iterable<string> | AsyncIterable<string>
 
-/** `network` is where the accepted answer came from; undefined for an upstream cache. */
-type Answered = { path: string; sizeBytes: number; hashPart: string; network: string | undefined }
+/** `network` is where the accepted answer came from; undefined for an upstream cache. Anyone can make an unsigned offer, for any hash. */
+type Answered = { path: string; sizeBytes: number; hashPart: string; network: string | undefined; isUnsigned: boolean }
 /** `moreBytes` is the total size queued behind this NAR. */
 type Wanted = Answered & { moreBytes?: number }
 
@@ -156,7 +156,9 @@ export class Substituter implements AsyncDisposable {
 
   /** The size of a NAR; undefined if unavailable. `hashPart` identifies its store path, if the request included it. */
   async narSize(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<number | undefined> {
-    const here = (await this.#deps.published.open(digest)) ?? (await openNarBlob(this.#deps.blobs, digest, signal))
+    const own = await this.#deps.published.open(digest)
+    const here =
+      own ?? (this.#isOwn(digest, hashPart) ? await openNarBlob(this.#deps.blobs, digest, signal) : undefined)
     if (!here) return (await this.#answeredFor(digest, hashPart, signal))?.sizeBytes
     await here.close?.()
     return here.sizeBytes
@@ -165,7 +167,7 @@ export class Substituter implements AsyncDisposable {
   /** Opens a local or remote NAR; undefined if unavailable. The caller closes it. Rejects only when the signal fires. */
   async openNar(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<BlobSource | undefined> {
     const own = await this.#deps.published.open(digest)
-    const here = own ?? (await openNarBlob(this.#deps.blobs, digest, signal))
+    const here = own ?? (await this.#openStored(digest, hashPart, signal))
     if (here) {
       this.#prefetch.claim(digest, here.sizeBytes)
       return own === undefined && this.#answered.isFresh(digest) ? here : checkedSource(digest, here)
@@ -191,14 +193,40 @@ export class Substituter implements AsyncDisposable {
     }
   }
 
+  /** Opens a stored blob if it is the NAR of a store path. Older agents publish folders as NARs too, and those are not for every local user. */
+  async #openStored(
+    digest: Digest,
+    hashPart: string | undefined,
+    signal: AbortSignal,
+  ): Promise<BlobSource | undefined> {
+    const { blobs } = this.#deps
+    if (!blobs.has(digest)) return undefined
+    if (!this.#isOwn(digest, hashPart)) {
+      const answered = await this.#answeredFor(digest, hashPart, signal)
+      if (answered === undefined || this.#needsProof(digest, answered)) return undefined
+    }
+    return await openNarBlob(blobs, digest, signal)
+  }
+
+  /** Whether this is the NAR of a path that was published, pushed or cached here. */
+  #isOwn(digest: Digest, hashPart: string | undefined): boolean {
+    const { published, held } = this.#deps
+    return hashPart !== undefined && [published, held].some((paths) => paths.byHashPart(hashPart)?.narHash === digest)
+  }
+
+  /** An unsigned offer gives access only to bytes that its own network has supplied. */
+  #needsProof(digest: Digest, { isUnsigned, network }: Answered): boolean {
+    return isUnsigned && !Array.from(this.#deps.blobs.networksOf(digest)).some((one) => one === network)
+  }
+
   /** Fetches the NAR and stores it for later requests. */
   async #openKept(digest: Digest, wanted: Answered, signal: AbortSignal): Promise<BlobSource | undefined> {
-    const { fetcher, blobs } = this.#deps
+    const { fetcher } = this.#deps
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined)
       return await this.#inEachNetwork(wanted, signal, (how) => fetcher.open(digest, { ...how, evenIfHere: true }))
     const fetching = this.#fetchHere(digest, wanted, signal)
     this.#prefetch.claim(digest, wanted.sizeBytes)
-    return await fetching.then(() => openNarBlob(blobs, digest, signal))
+    return await fetching.then(() => this.#openStored(digest, wanted.hashPart, signal))
   }
 
   /** Streams the NAR without storing it, if lack of space was the only problem. */
@@ -299,7 +327,7 @@ export class Substituter implements AsyncDisposable {
     for (const [provider, fault] of lookup.undersigned) this.#faults.report(provider, fault, refusals)
     const { info, refusals: others = [] } = await this.#deps.upstreams.find(hashPart, signal)
     if (!info && lookup.unsigned) {
-      this.#remember(lookup.unsigned.entry, hashPart, lookup.unsigned.network)
+      this.#remember(lookup.unsigned.entry, hashPart, lookup.unsigned.network, true)
       return { narinfo: { ...lookup.unsigned.entry, deriver: undefined } }
     }
     if (!info) return { refusals: [...refusals, ...others] }
@@ -440,8 +468,10 @@ export class Substituter implements AsyncDisposable {
       })
   }
 
-  #remember(facts: SignedFacts, hashPart: string, network: string | undefined): void {
-    this.#answered.set(facts.narHash, { path: facts.path, sizeBytes: facts.narSize, hashPart, network })
+  #remember(facts: SignedFacts, hashPart: string, network: string | undefined, isUnsigned = false): void {
+    // An unsigned offer must not displace a signed one for the same NAR.
+    if (!isUnsigned || this.#answered.get(facts.narHash)?.isUnsigned !== false)
+      this.#answered.set(facts.narHash, { path: facts.path, sizeBytes: facts.narSize, hashPart, network, isUnsigned })
     if (facts.narSize <= this.#wholeBytesMax) this.#prefetch.want(facts)
   }
 
@@ -461,7 +491,7 @@ export class Substituter implements AsyncDisposable {
   }
 
   async #fetchHere(digest: Digest, wanted: Wanted, signal: AbortSignal): Promise<void> {
-    if (this.#deps.blobs.has(digest)) return
+    if (this.#deps.blobs.has(digest) && !this.#needsProof(digest, wanted)) return
     await this.#fetchRemote(digest, wanted, signal)
     this.#answered.markFresh(digest)
   }
@@ -469,9 +499,10 @@ export class Substituter implements AsyncDisposable {
   /** Tries peers, then upstream caches. @throws {AgentError} the first failure */
   async #fetchRemote(digest: Digest, wanted: Wanted, signal: AbortSignal): Promise<void> {
     const { fetcher, upstreams } = this.#deps
+    const evenIfHere = wanted.isUnsigned
     try {
       if (wanted.network !== undefined)
-        return await this.#inEachNetwork(wanted, signal, (options) => fetcher.fetch(digest, options))
+        return await this.#inEachNetwork(wanted, signal, (options) => fetcher.fetch(digest, { ...options, evenIfHere }))
     } catch (failure) {
       signal.throwIfAborted()
       return await upstreams.fetch(digest, wanted.hashPart, signal).catch(() => Promise.reject(failure as Error))
@@ -480,17 +511,17 @@ export class Substituter implements AsyncDisposable {
   }
 
   /**
-   * Tries each network in which the path is published, starting with the one that supplied the narinfo.
+   * Tries each network in which the path is published, starting with the one that supplied the narinfo. An unsigned offer is fetched only there.
    * @throws {AgentError} the last failure.
    */
   async #inEachNetwork<T>(
-    { hashPart, network: first, sizeBytes, moreBytes = 0 }: Wanted,
+    { hashPart, network: first, sizeBytes, isUnsigned, moreBytes = 0 }: Wanted,
     signal: AbortSignal,
     fetch: (options: FetchOptions) => Promise<T>,
   ): Promise<T> {
     const [candidates, holders] = [this.#ranked(hashPart), this.#holders(hashPart)]
     let failure: unknown
-    for (const network of networksOf(first, [...candidates, ...holders])) {
+    for (const network of networksOf(first, isUnsigned ? [] : [...candidates, ...holders])) {
       const isHere = (one: { network: string }) => one.network === network
       const who = { candidates: candidates.filter(isHere), holders: holders.filter(isHere) }
       const sources = narPeers(who, this.#deps.sources, signal)

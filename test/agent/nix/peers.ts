@@ -28,13 +28,15 @@ export function memoryLog(): Log & { events: { event: string; fields: Record<str
 export class MemoryBlobs implements BlobStore {
   readonly blobs = new Map<Digest, Buffer>()
   readonly pins: string[] = []
+  /** Where each blob was fetched. */
+  readonly networks = new Map<Digest, string[]>()
   open(digest: Digest): Promise<BlobSource | undefined> {
     const bytes = this.blobs.get(digest)
     if (!bytes) return Promise.resolve(undefined)
     return Promise.resolve({ ...sourceOf(bytes), reportCorrupt: () => void this.blobs.delete(digest) })
   }
-  networksOf(): string[] {
-    return []
+  networksOf(digest: Digest): string[] {
+    return this.networks.get(digest) ?? []
   }
   has(digest: Digest): boolean {
     return this.blobs.has(digest)
@@ -87,8 +89,8 @@ export class MemoryPeers implements BlobFetcher {
     this.peers = peers
   }
 
-  async fetch(digest: Digest, { network, sources, signal }: FetchOptions): Promise<void> {
-    if (this.#blobs.has(digest)) return
+  async fetch(digest: Digest, { network, sources, signal, evenIfHere }: FetchOptions): Promise<void> {
+    if (!evenIfHere && this.#blobs.has(digest)) return
     const lies: string[] = []
     for await (const peerId of sources) {
       const peer = this.peers.get(peerId)
@@ -100,6 +102,7 @@ export class MemoryPeers implements BlobFetcher {
       if (peer?.lies?.(digest)) bytes[bytes.byteLength >> 1] = (bytes[bytes.byteLength >> 1] ?? 0) ^ 1
       if (sha256(bytes) === digest) {
         this.#blobs.blobs.set(digest, bytes)
+        this.#blobs.networks.set(digest, [...this.#blobs.networksOf(digest), network])
         return
       }
       const reason = 'it sent bytes with another hash'

@@ -1,5 +1,6 @@
 /** What the local Nix is answered: own paths, paths of peers, and nothing else; and whom a refusal names. */
 import { describe, expect, it, vi } from 'vitest'
+import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { AgentError } from '../../../agent/error.ts'
 import { encodeNix32 } from '../../../agent/nix/nix32.ts'
@@ -89,7 +90,7 @@ it('answers 404 for what nobody publishes, and for what is no store path', async
   expect(here.faults).toEqual([])
 })
 
-it('gives a NAR by its hash, and nothing else that is on disk', async () => {
+it('gives nothing by its hash alone, not even a folder that is stored as a NAR', async () => {
   using nix = new FakeNix()
   const { root } = await closureOn(nix)
   await using here = new Receiver(nix.store)
@@ -103,8 +104,30 @@ it('gives a NAR by its hash, and nothing else that is on disk', async () => {
     const both = (['GET', 'HEAD'] as const).map((method) => here.server.inject({ url, method }))
     return (await Promise.all(both)).map(({ statusCode }) => statusCode)
   }
-  expect(await answers(nar.digest)).toEqual([200, 200])
-  for (const { digest } of others) expect(await answers(digest)).toEqual([404, 404])
+  for (const { digest } of [nar, ...others]) expect(await answers(digest)).toEqual([404, 404])
+})
+
+it.each(['here', 'at a member'])('gives a stranger’s unsigned offer no access to a NAR that is %s', async (where) => {
+  using nix = new FakeNix()
+  const [claimed, other] = [await nix.add('claimed', 'a private folder'), await nix.add('other', 'a member’s path')]
+  await using here = new Receiver(nix.store)
+  const stranger = await publisher('stranger', nix.store, claimed)
+  const member = await publisher('member', nix.store, other, undefined, 'home')
+  const digest = nix.store.info(claimed)?.narHash ?? ''
+  const source = await stranger.holds.open(digest)
+  if (source === undefined) throw new Error('no NAR')
+  await (where === 'here' ? here : member).blobs.write(undefined, source.read(0, source.sizeBytes, never), never)
+  here.meet(member)
+  here.meet({ ...stranger, holds: new Holdings([stranger.blobs]) })
+  vi.spyOn(here.trust, 'judge').mockReturnValue({ ok: true, by: 'content', ca: '' })
+  const url = narUrl((await here.server.inject(narinfoUrl(claimed))).body)
+  for (const asked of [url, url.replace(hashPartOf(claimed), hashPartOf(other))])
+    expect((await here.server.inject(asked)).statusCode).toBe(404)
+  // Once it has supplied the bytes, they are served without it.
+  here.meet(stranger)
+  expect(sha256((await here.server.inject(url)).rawPayload)).toBe(digest)
+  here.peers.peers.clear()
+  expect((await here.server.inject(url)).statusCode).toBe(200)
 })
 
 it('refuses a path that no trusted key signed, naming peer and reason, and takes it once the key is trusted', async () => {
