@@ -12,7 +12,7 @@ import { connectedUsers, endsOf } from './caller.ts'
 /** Higher uids are assigned to users' containers in ranges of this size. Each range counts as one user. */
 const RANGE_USERS = 65_536
 /** Reading a large socket table takes tens of milliseconds. */
-const READ_EVERY_MS = 100
+export const READ_EVERY_MS = 100
 /** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one of any user. */
 const SURGE = 2
 
@@ -76,6 +76,7 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   }
 }
 
-function accountOf(user = -1): number {
+/** What a uid is counted as. All unknown users count as one. */
+export function accountOf(user = -1): number {
   return user < RANGE_USERS ? user : -1 - Math.floor(user / RANGE_USERS)
 }

@@ -117,7 +117,7 @@ async function connect(
   try {
     const place = authorityOf(incoming.url ?? '')
     if (place === undefined) throw new AgentError('usage', 'CONNECT takes HOST:PORT')
-    const tunnel = await dial(place, deps, goneOf(socket, stopping))
+    const tunnel = await dial(place, incoming.socket, deps, goneOf(socket, stopping))
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
     if (head.byteLength > 0) socket.unshift(head)
     await splice(socket as Socket, tunnel)
@@ -138,7 +138,7 @@ async function forward(
     const { socket } = incoming
     const place = placeOf(incoming)
     const reused = kept.take(socket, hostOf(place), (tunnel) => isStillUsable(tunnel, deps.destinations))
-    const tunnel = reused ?? (await dial(place, deps, gone))
+    const tunnel = reused ?? (await dial(place, socket, deps, gone))
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const connection = answer.shouldKeepAlive ? 'keep-alive' : 'close'
     const te = /\btrailers\b/i.test(String(incoming.headers.te)) && { te: 'trailers' }
@@ -229,7 +229,7 @@ async function upgrade(
   const gone = goneOf(socket, stopping)
   try {
     const place = placeOf(incoming)
-    const tunnel = await dial(place, deps, gone)
+    const tunnel = await dial(place, socket, deps, gone)
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const reply = await replyTo(requestOn(tunnel, incoming, place, upgradeOf(incoming)).end())
     const { statusCode = 502, statusMessage = '' } = reply
@@ -309,9 +309,14 @@ function placeOf(incoming: IncomingMessage): Place {
   return place
 }
 
-async function dial(place: { host: string; port: number }, deps: HttpProxyDeps, gone: AbortSignal): Promise<Tunnel> {
+async function dial(
+  place: { host: string; port: number },
+  client: Socket,
+  deps: HttpProxyDeps,
+  gone: AbortSignal,
+): Promise<Tunnel> {
   const target = destinationOf(place, 'stream', deps.destinations)
-  return await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone))
+  return await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), client)
 }
 
 /** Fires when the client disconnects, its response is complete, or the agent stops. */

@@ -59,7 +59,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     requested = request
     if (request.command === 'udp-associate') return await associate(socket, request, deps, gone)
     const target = destinationOf(request, 'stream', deps.destinations)
-    const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone))
+    const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), socket)
     socket.write(writeReply(SUCCEEDED))
     await splice(socket, tunnel)
   } catch (error) {
@@ -130,7 +130,7 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
       if (datagram === undefined) return
       const { host, port } = datagram
       const open = async (signal: AbortSignal) =>
-        await deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal)
+        await deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal, socket)
       const reply = (data: Uint8Array) => sendTo(udp, writeDatagram({ host, port }, data), from)
       flows.send(`${host}:${port}`, datagram.data, open, reply)
     })

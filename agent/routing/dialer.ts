@@ -1,4 +1,5 @@
 /** The interface through which forwards, the proxy and name listeners open tunnels to services. Implemented by service-dialer.ts. */
+import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import type { Instance } from './services.ts'
 
@@ -29,7 +30,11 @@ export type DatagramTunnel = {
 }
 
 export interface TunnelDialer {
-  /** @throws {AgentError} `not-found` if there is no instance, `not-allowed` with the missing verb, `failed` if no instance responds. */
-  open(target: Target, signal: AbortSignal): Promise<Tunnel>
-  openDatagrams(target: Target, signal: AbortSignal): Promise<DatagramTunnel>
+  /**
+   * The tunnel counts towards the share of the user at the other end of `client`.
+   *
+   * @throws {AgentError} `not-found` if there is no instance, `not-allowed` with the missing verb, `failed` if no instance responds.
+   */
+  open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel>
+  openDatagrams(target: Target, signal: AbortSignal, client?: Socket): Promise<DatagramTunnel>
 }

@@ -6,7 +6,7 @@ import type { AuditFields } from '../identity/audit.ts'
 import type { Log } from '../log.ts'
 
 /** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
-const FLOWS_MAX = 4_096
+export const FLOWS_MAX = 4_096
 /** The minimum NAT timeout for UDP mappings (RFC 4787). TCP tunnels need no limit: splice.ts detects dead ends. */
 export const DATAGRAM_IDLE_MS_MAX = 2 * 60_000
 /**

@@ -117,7 +117,7 @@ export class Forward implements AsyncDisposable {
     try {
       const { services, webHosts } = this.#options
       const target = this.#target()
-      const tunnel = await this.#options.dialer.open(target, signal)
+      const tunnel = await this.#options.dialer.open(target, signal, socket)
       // The Host check applies only on loopback: this machine's names on the LAN are unknown.
       const isLoopback = /^(?:::ffff:)?127\.|^::1$/.test(socket.localAddress ?? '')
       await splice(socket, tunnel, isLoopback ? readChecked(socket, target, services, webHosts) : undefined)

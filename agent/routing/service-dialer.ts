@@ -2,6 +2,7 @@
  * Opens tunnels to services. Instances are tried in the order given by balance.ts, moving on as soon as one fails. If one is slow, the next is tried
  * in parallel and the first to open wins, so a node that died silently costs only a fraction of a second.
  */
+import type { Socket } from 'node:net'
 import { WireError } from '../../protocols/error.ts'
 import {
   ANSWER_BYTES_MAX,
@@ -24,6 +25,7 @@ import { serviceName } from './internal-names.ts'
 import { localDatagrams, localStream } from './local.ts'
 import { allowHint, type Instance, type ServiceSource } from './services.ts'
 import { StreamPool } from './stream-pool.ts'
+import { TunnelShares } from './tunnel-shares.ts'
 import { TunnelStream } from './tunnel-stream.ts'
 
 /** Allows for a round trip and the application's accept. After this, the next instance is tried in parallel. */
@@ -68,17 +70,22 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   /** Instances to avoid, with the performance.now() time at which that ends. */
   readonly #failed = new Map<string, number>()
   readonly #pool = new StreamPool()
+  readonly #shares = new TunnelShares()
 
   constructor(options: DialerOptions) {
     this.#options = options
   }
 
-  open(target: Target, signal: AbortSignal): Promise<Tunnel> {
-    return this.#first(target, signal, (network, instance, limited) => this.#openStream(network, instance, limited))
+  open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel> {
+    return this.#first(target, signal, (network, instance, limited) =>
+      this.#openStream(network, instance, client, limited),
+    )
   }
 
-  openDatagrams(target: Target, signal: AbortSignal): Promise<DatagramTunnel> {
-    return this.#first(target, signal, (network, instance, limited) => this.#openDatagrams(network, instance, limited))
+  openDatagrams(target: Target, signal: AbortSignal, client?: Socket): Promise<DatagramTunnel> {
+    return this.#first(target, signal, (network, instance, limited) =>
+      this.#openDatagrams(network, instance, client, limited),
+    )
   }
 
   [Symbol.dispose](): void {
@@ -173,7 +180,9 @@ export class ServiceDialer implements TunnelDialer, Disposable {
 
   #noteFailure(instance: Instance, error: unknown): Failure {
     const isRefused = error instanceof AgentError && error.code === 'not-allowed'
-    if (!isRefused) this.#avoid(instance)
+    // One user's exhausted share says nothing about the instance.
+    const isOverShare = error instanceof AgentError && error.code === 'limit'
+    if (!isRefused && !isOverShare) this.#avoid(instance)
     return { instance, reason: reasonOf(error), isRefused }
   }
 
@@ -183,25 +192,42 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     this.#failed.set(keyOf(instance), performance.now() + FAILED_MS)
   }
 
-  async #openStream(network: RoutedNetwork, instance: Instance, signal: AbortSignal): Promise<Tunnel> {
+  async #openStream(
+    network: RoutedNetwork,
+    instance: Instance,
+    client: Socket | undefined,
+    signal: AbortSignal,
+  ): Promise<Tunnel> {
     if (instance.peerId === this.#options.self) {
-      const socket = await network.acceptor.connectLocal(instance.service, signal)
-      this.#count(instance, 'local', localStream(socket))
+      const { socket, stream } = await this.#shares.open({ peerId: undefined, client }, signal, async (limited) => {
+        const connected = await network.acceptor.connectLocal(instance.service, limited)
+        return { socket: connected, stream: localStream(connected) }
+      })
+      this.#count(instance, 'local', stream)
       return Object.assign(socket, { instance, path: 'local' })
     }
-    const { stream: plain, hasCredit, path } = await this.#openRemote(network, instance, 'tcp', signal)
-    const stream = hasCredit ? new CreditStream(plain) : plain
+    const { stream, path } = await this.#shares.open({ peerId: instance.peerId, client }, signal, async (limited) => {
+      const opened = await this.#openRemote(network, instance, 'tcp', limited)
+      return { path: opened.path, stream: opened.hasCredit ? new CreditStream(opened.stream) : opened.stream }
+    })
     this.#count(instance, path, stream)
     return Object.assign(stream, { instance, path })
   }
 
-  async #openDatagrams(network: RoutedNetwork, instance: Instance, signal: AbortSignal): Promise<DatagramTunnel> {
+  async #openDatagrams(
+    network: RoutedNetwork,
+    instance: Instance,
+    client: Socket | undefined,
+    signal: AbortSignal,
+  ): Promise<DatagramTunnel> {
     if (instance.peerId === this.#options.self) {
       const local = localDatagrams(instance)
       joinDatagrams(await network.acceptor.connectLocalDatagrams(instance.service), local.far)
       return local.near
     }
-    const { stream, path } = await this.#openRemote(network, instance, 'udp', signal)
+    const { stream, path } = await this.#shares.open({ peerId: instance.peerId, client }, signal, (limited) =>
+      this.#openRemote(network, instance, 'udp', limited),
+    )
     this.#count(instance, path, stream)
     return new Datagrams(stream, { instance, path })
   }
@@ -213,7 +239,6 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     carrier: Carrier,
     signal: AbortSignal,
   ): Promise<Accepted & { path: string }> {
-    if (this.#options.flows.isFull('out')) throw new AgentError('limit', 'this node has too many tunnels open')
     const open = (limited: AbortSignal) => network.openStream(peerId, TUNNEL_PROTOCOL, limited)
     const request = { service, carrier }
     const pooled = this.#pool.take(`${network.name} ${peerId}`, open)

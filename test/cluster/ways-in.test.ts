@@ -11,10 +11,12 @@ import type { AddressInfo } from 'node:net'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { DnsConfView, NameList } from '../../agent/names/api.ts'
 import type { ServiceDetail } from '../../agent/routing/api.ts'
+import { TUNNELS_PER_PEER_MAX } from '../../protocols/tunnel/tunnel.ts'
 import { freePort, type RealAgent, run, until } from '../agents.ts'
 import { nodeClient, pythonClient, useXds, whoServer } from '../grpc-clients.ts'
 import { ENVOY, has, needs } from '../needs.ts'
 import { startDnsmasq, startEnvoy, startHaproxy } from '../other-programs.ts'
+import { connectAs, NOBODY } from '../users.ts'
 import { webServer } from '../web-server.ts'
 import { allSee, invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
 
@@ -125,6 +127,26 @@ describe('services by their names', () => {
     expect(stdout).toMatch(/service:connect web/)
     expect(stdout).toMatch(/403$/)
   })
+
+  test(
+    'a user who fills a name with tunnels does not keep others from the proxy',
+    needs('root', 'curl', 'dig'),
+    async () => {
+      const place = { hostname: await lookup('web.home.internal'), port: ports.web ?? 0 }
+      using held = new DisposableStack()
+      let refused = 0
+      // More than the member accepts, and fewer than the name's own limit.
+      for (let batch = 0; batch < TUNNELS_PER_PEER_MAX / 128; batch++)
+        for (const socket of await Promise.all(Array.from({ length: 128 }, () => connectAs(NOBODY, place)))) {
+          held.defer(() => void socket.destroy())
+          socket.on('error', () => refused++).resume()
+        }
+      await until(() => refused >= 32, { what: 'all tunnels to the member are in use', ms: SOON_MS_MAX })
+      const proxy = ['--noproxy', '', '-x', `http://${proxies.get(client)}`]
+      const { stdout, stderr } = await run('curl', ['-sS', ...proxy, 'http://web.home.internal/x'])
+      expect(stdout, stderr).toBe('web /x')
+    },
+  )
 
   test('HTTP/2, WebSocket and UDP clients connect by the address', needs('dig'), async () => {
     const h2 = connectHttp2(`http://${await lookup('h2.home.internal')}:${ports.h2}`)

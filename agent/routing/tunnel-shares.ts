@@ -1,0 +1,121 @@
+/**
+ * Shares this node's outgoing tunnels among local users, whichever front-end they use. When there is no room, a user with more tunnels than the caller
+ * loses the one that has been idle for longest. If there is no such user, the caller is refused.
+ *
+ * Clients that the kernel cannot identify count as one user: senders of datagrams, other machines, and programs that have closed their socket.
+ */
+import type { Socket } from 'node:net'
+import { setTimeout as delay } from 'node:timers/promises'
+import { TUNNELS_PER_PEER_MAX } from '../../protocols/tunnel/tunnel.ts'
+import { AgentError } from '../error.ts'
+import { connectedUsers, endsOf } from '../http/caller.ts'
+import { accountOf, READ_EVERY_MS } from '../http/connection-limit.ts'
+import { FLOWS_MAX, type Flow } from './flows.ts'
+
+/** The member also counts pooled streams, and those whose end it has not seen yet. */
+const PER_MEMBER_MAX = TUNNELS_PER_PEER_MAX - 32
+
+type Stream = Pick<Flow['stream'], 'activeMs' | 'destroyed' | 'destroy' | 'once'>
+type Slot = {
+  readonly peerId: string | undefined
+  readonly client: Socket | undefined
+  readonly evicted: AbortController
+  ends?: string
+  /** Looked up only when there is no room. */
+  user?: number | undefined
+  /** Missing while the tunnel opens. */
+  stream?: Stream
+}
+
+export class TunnelShares {
+  readonly #limits: { perMember: number; total: number }
+  readonly #slots = new Set<Slot>()
+  readonly #counts = new Map<string | undefined, number>()
+  #reading: Promise<Map<string, number>> | undefined
+  #readMs = Number.NEGATIVE_INFINITY
+
+  constructor(limits = { perMember: PER_MEMBER_MAX, total: FLOWS_MAX }) {
+    this.#limits = limits
+  }
+
+  /**
+   * Opens a tunnel if there is room, and counts it until it closes. `peerId` is undefined for this node's own services.
+   *
+   * @throws {AgentError} `limit`; errors of `open` pass through
+   */
+  async open<T extends { stream: Stream }>(
+    { peerId, client }: Pick<Slot, 'peerId' | 'client'>,
+    signal: AbortSignal,
+    open: (signal: AbortSignal) => Promise<T>,
+  ): Promise<T> {
+    const slot: Slot = { peerId, client, evicted: new AbortController() }
+    if (this.#isFull(peerId)) {
+      const users = await this.#users()
+      signal.throwIfAborted()
+      if (this.#isFull(peerId)) this.#makeRoom(slot, users)
+    }
+    this.#slots.add(slot)
+    this.#counts.set(peerId, this.#countOf(peerId) + 1)
+    try {
+      const opened = await open(AbortSignal.any([signal, slot.evicted.signal]))
+      slot.stream = opened.stream
+      opened.stream.once('close', () => this.#release(slot))
+      if (opened.stream.destroyed) this.#release(slot)
+      return opened
+    } catch (error) {
+      this.#release(slot)
+      throw error
+    }
+  }
+
+  #countOf(peerId: string | undefined): number {
+    return this.#counts.get(peerId) ?? 0
+  }
+
+  #isMemberFull(peerId: string | undefined): boolean {
+    return peerId !== undefined && this.#countOf(peerId) >= this.#limits.perMember
+  }
+
+  #isFull(peerId: string | undefined): boolean {
+    return this.#isMemberFull(peerId) || this.#slots.size >= this.#limits.total
+  }
+
+  #makeRoom(wanted: Slot, users: Map<string, number>): void {
+    const isMemberFull = this.#isMemberFull(wanted.peerId)
+    const rivals = this.#slots.values().filter(({ peerId }) => !isMemberFull || peerId === wanted.peerId)
+    const byAccount = Map.groupBy(rivals, (slot) => accountOf(userOf(slot, users)))
+    const own = byAccount.get(accountOf(userOf(wanted, users))) ?? []
+    const most = byAccount.values().reduce((one, other) => (other.length > one.length ? other : one))
+    if (most.length <= own.length + 1)
+      throw new AgentError('limit', `this node has too many tunnels open${isMemberFull ? ' to that member' : ''}`)
+    const activeMs = ({ stream }: Slot) => stream?.activeMs ?? Number.POSITIVE_INFINITY
+    const idlest = most.reduce((one, other) => (activeMs(other) < activeMs(one) ? other : one))
+    const why = new AgentError('limit', 'this user has too many tunnels open, and another user needed one')
+    this.#release(idlest)
+    if (idlest.stream === undefined) idlest.evicted.abort(why)
+    else idlest.stream.destroy(why)
+  }
+
+  #release(slot: Slot): void {
+    if (!this.#slots.delete(slot)) return
+    const count = this.#countOf(slot.peerId) - 1
+    if (count === 0) this.#counts.delete(slot.peerId)
+    else this.#counts.set(slot.peerId, count)
+  }
+
+  /** All callers share the next read of the socket table. */
+  #users(): Promise<Map<string, number>> {
+    this.#reading ??= delay(Math.max(0, this.#readMs + READ_EVERY_MS - performance.now())).then(() => {
+      this.#reading = undefined
+      this.#readMs = performance.now()
+      return connectedUsers()
+    })
+    return this.#reading
+  }
+}
+
+function userOf(slot: Slot, users: Map<string, number>): number | undefined {
+  slot.ends ??= slot.client === undefined ? '' : endsOf(slot.client)
+  slot.user ??= users.get(slot.ends)
+  return slot.user
+}

@@ -1,0 +1,59 @@
+/** Who gets a tunnel when there is no room for one more. */
+import { once } from 'node:events'
+import { createServer, type Socket } from 'node:net'
+import { PassThrough } from 'node:stream'
+import { describe, expect, it, onTestFinished } from 'vitest'
+import { TunnelShares } from '../../../agent/routing/tunnel-shares.ts'
+import { needs } from '../../needs.ts'
+import { connectAs, NOBODY } from '../../users.ts'
+
+const ROOT = 0
+const never = new AbortController().signal
+
+/** The accepted end of a user's connection, each at another front-end. */
+async function clientOf(uid: number): Promise<Socket> {
+  const server = createServer().listen(0, '127.0.0.1')
+  await once(server, 'listening')
+  const accepted = once(server, 'connection')
+  const client = await connectAs(uid, { hostname: '127.0.0.1', port: (server.address() as { port: number }).port })
+  onTestFinished(() => void client.destroy())
+  const [socket] = (await accepted) as [Socket]
+  server.close()
+  return socket
+}
+
+async function open(shares: TunnelShares, uid: number | undefined, peerId: string | undefined, activeMs = 0) {
+  const client = uid === undefined ? undefined : await clientOf(uid)
+  const stream = Object.assign(new PassThrough(), { activeMs }).on('error', () => undefined)
+  await shares.open({ peerId, client }, never, async () => ({ stream }))
+  return stream
+}
+
+describe('tunnels', needs('root'), () => {
+  it('to a member are shared equally, and the longest idle one goes first', async () => {
+    const shares = new TunnelShares({ perMember: 4, total: 100 })
+    const held = await Promise.all([3, 1, 4, 2].map((activeMs) => open(shares, NOBODY, 'nas', activeMs)))
+    await expect(open(shares, NOBODY, 'nas')).rejects.toMatchObject({ code: 'limit' })
+    await open(shares, NOBODY, 'laptop')
+    const own = [await open(shares, ROOT, 'nas'), await open(shares, ROOT, 'nas')]
+    expect(held.map(({ destroyed }) => destroyed)).toEqual([false, true, false, true])
+    for (const uid of [ROOT, NOBODY]) await expect(open(shares, uid, 'nas')).rejects.toThrow('to that member')
+    await Promise.all(own.map((stream) => once(stream.destroy(), 'close')))
+    await open(shares, NOBODY, 'nas')
+  })
+
+  it('are shared in total too, including local ones and those of unknown clients', async () => {
+    const shares = new TunnelShares({ perMember: 2, total: 3 })
+    const held = await Promise.all([1, 2, 3].map((activeMs) => open(shares, undefined, undefined, activeMs)))
+    await open(shares, ROOT, 'nas')
+    expect(held.map(({ destroyed }) => destroyed)).toEqual([true, false, false])
+  })
+
+  it('count while they open, and are cancelled for another user', async () => {
+    const shares = new TunnelShares({ perMember: 2, total: 100 })
+    const client = await clientOf(NOBODY)
+    const stalls = async (signal: AbortSignal) => await once(signal, 'abort').then(() => Promise.reject(signal.reason))
+    const stalled = Promise.race([1, 2].map(() => shares.open({ peerId: 'nas', client }, never, stalls)))
+    await Promise.all([expect(stalled).rejects.toMatchObject({ code: 'limit' }), open(shares, ROOT, 'nas')])
+  })
+})
