@@ -10,6 +10,8 @@ const LINE_PATTERN = /^ *\d+: ([0-9A-F]+):([0-9A-F]{4}) \S+ (\S\S) \S+ \S+ \S+ +
 const OPEN = { tcp: '0A', udp: '07' }
 /** Bound to all addresses of this machine. */
 const ALL_PATTERN = /^0+$/
+/** The prefix of an IPv4 address on an IPv6 socket, as Java binds it. */
+const MAPPED_PATTERN = /^0{16}FFFF0000/
 
 export type Protocol = keyof typeof TABLES
 export type BoundSocket = { protocol: Protocol; address: string; port: number; uid: number; inode: string }
@@ -28,8 +30,8 @@ export function isBoundTo({ address, port }: BoundSocket, place: { host: string;
 }
 
 /** Whether a program accepts TCP connections on exactly this loopback address and port. */
-export function isListenedOn(place: { host: string; port: number }): boolean {
-  return boundSockets('tcp').some((socket) => isBoundTo(socket, place))
+export function isListenedOn(place: { host: string; port: number }, sockets = boundSockets('tcp')): boolean {
+  return sockets.some((socket) => isBoundTo({ ...socket, address: socket.address.replace(MAPPED_PATTERN, '') }, place))
 }
 
 /** Describes the owner of a port that is in use: `a program of user alice`. */

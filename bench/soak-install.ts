@@ -43,6 +43,18 @@ setInterval(() => {
 }, 5)
 process.on('SIGTERM', () => process.exit(console.log('refused ' + refused.length + ', taken ' + taken.join())))
 `
+/** Another user, who binds a UDP port that systemd has marked as shareable. */
+const SHARES =
+  "require('node:dgram').createSocket({ type: 'udp4', reuseAddr: true }).bind(453, '127.0.0.1', process.exit)"
+/** A compromised agent, which asks the helper for the resolver's address and for a name's. Prints each errno. */
+const ASKS_HELPER = `
+import socket
+channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+channel.bind('')
+for address in ['127.0.0.53', '0.0.0.0', '127.200.0.1']:
+    channel.sendto(bytes([2, 0, 54]) + socket.inet_aton(address), '/run/undernet-low-ports.sock')
+    print(channel.recv(1)[0], end=' ')
+`
 const TAKER = `[Service]
 User=nobody
 SyslogIdentifier=taker
@@ -79,6 +91,10 @@ const STEPS: readonly Step[] = [
   ['it reloads; a mistake in the configuration ends it for good, and says why', configuration],
   ['killed, hanging, without its socket: systemd starts it again', failures],
   ['Nix and the resolver are told; a path of a shared store, a large file and a name come through', programs],
+  [
+    'names have low ports though the agent has no capability, and the resolver asks a port that no user can share',
+    lowPorts,
+  ],
   ['somebody at a terminal is shown what engines would be told, and asked', containers],
   ['a newer program takes the place of the older, which goes', upgrade],
   ['what was changed since stays; the state does, and is the same node again', uninstall],
@@ -371,6 +387,41 @@ async function programs({ first, second }: Machines): Promise<string> {
       everyMs: POLL_MS,
     })
   return path
+}
+
+async function lowPorts({ second }: Machines): Promise<string> {
+  const page = () => second.does('curl', '-sS', '--max-time', '30', 'http://web.home.internal/')
+  same(await page(), 'web')
+  same(
+    await second.does('grep', 'CapEff', `/proc/${await property(second, 'MainPID')}/status`),
+    `CapEff:\t${'0'.repeat(16)}`,
+  )
+  const asks = (user: string) => second.run('runuser', '-u', user, '--', 'python3', '-c', ASKS_HELPER)
+  same((await asks('undernet')).stdout.trim(), '13 13 0')
+  same((await asks('nobody')).stderr.includes('PermissionError'), true)
+  same((await second.does('resolvectl', 'dns', 'undernet-dns')).endsWith(' 127.0.0.1:453'), true)
+  same(
+    (await second.run('runuser', '-u', 'nobody', '--', ...BROUGHT.slice(0, 1), '-e', SHARES)).stderr.includes('EACCES'),
+    true,
+  )
+  await second.does('systemctl', 'stop', 'undernet.socket')
+  same((await second.run('systemctl', 'is-active', 'undernet-resolver.socket')).stdout.trim(), 'inactive')
+  await second.powerOff()
+  await second.boot()
+  await until(async () => (await page().catch(() => '')) === 'web', {
+    what: 'the name answers after a reboot',
+    ms: SOON_MS_MAX,
+    everyMs: POLL_MS,
+  })
+  same((await second.does('dig', '+short', '-p', '7453', '@127.0.0.1', 'web.home.internal')).startsWith('127.'), true)
+  const helper = () => second.does('systemctl', 'show', '-P', 'ActiveState', 'undernet-low-ports.service')
+  await until(async () => (await helper()) === 'inactive', {
+    what: 'the idle helper exits',
+    ms: SOON_MS_MAX,
+    everyMs: 1_000,
+  })
+  const judged = await second.does('systemd-analyze', 'security', '--no-pager', 'undernet-low-ports.service')
+  return /Overall exposure.*: [\d.]+/.exec(judged)?.[0] ?? ''
 }
 
 async function containers({ second }: Machines): Promise<string> {

@@ -26,7 +26,7 @@ import { fileURLToPath } from 'node:url'
 import { parseArgs } from 'node:util'
 import { gzipSync } from 'node:zlib'
 import type { Metafile } from 'esbuild'
-import { SERVICE_CONFIG } from '../agent/config/paths.ts'
+import { PACKAGE_LAUNCHER, SERVICE_CONFIG } from '../agent/config/paths.ts'
 import { commentedConfig } from '../agent/install/commented-config.ts'
 import { YOUNG_HEAP_FLAG } from '../agent/memory.ts'
 import { portsGenerator, socketUnit } from '../agent/systemd/socket-unit.ts'
@@ -41,7 +41,6 @@ import { tarballOf } from './tarball.ts'
 
 const root = fileURLToPath(new URL('..', import.meta.url))
 const LIBRARY = '/usr/lib/undernet'
-const LAUNCHER = '/usr/bin/agent'
 /** The package's maintainer, set by the builder in the same way as for Debian's tools. */
 const MAINTAINER = `${process.env.DEBFULLNAME ?? 'undernet'} <${process.env.DEBEMAIL ?? 'undernet@localhost'}>`
 const ARCHITECTURES: readonly Architecture[] = ['amd64', 'arm64']
@@ -103,14 +102,14 @@ function writeService(stage: string): void {
   // Only the daemon needs the flag.
   write(
     stage,
-    LAUNCHER,
+    PACKAGE_LAUNCHER,
     `#!/bin/sh
 if [ "$1" = start ]; then exec ${node} ${YOUNG_HEAP_FLAG} ${LIBRARY}/main.js "$@"; fi
 exec ${node} ${LIBRARY}/main.js "$@"
 `,
     0o755,
   )
-  write(stage, `/usr/lib/systemd/system/${SERVICE_NAME}.service`, serviceUnit({ program: [LAUNCHER] }))
+  write(stage, `/usr/lib/systemd/system/${SERVICE_NAME}.service`, serviceUnit({ program: [PACKAGE_LAUNCHER] }))
   write(stage, `/usr/lib/systemd/system/${SERVICE_NAME}.socket`, socketUnit())
   write(stage, `/usr/lib/systemd/system-generators/${SERVICE_NAME}`, portsGenerator(), 0o755)
   write(stage, `/usr/lib/sysusers.d/${SERVICE_NAME}.conf`, sysusersConf())

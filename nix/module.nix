@@ -94,6 +94,7 @@ let
     "dns"
   ];
   agent = "${cfg.package}/bin/agent";
+  resolverAddress = "127.0.0.1:453";
 
   # The image name prefix of a mirrored registry. Must match the agent's parsing of `registries`.
   prefixOf =
@@ -265,11 +266,40 @@ in
         "resolvectl dnssec undernet-dns no"
         "resolvectl dnsovertls undernet-dns no"
         "resolvectl domain undernet-dns ${lib.concatMapStringsSep " " (domain: "'~${domain}'") cfg.dns.domains}"
-        "resolvectl dns undernet-dns '${valueOf "dns"}'"
+        "resolvectl dns undernet-dns ${resolverAddress}"
       ];
       postStop = "ip link delete undernet-dns || true";
     };
     networking.dhcpcd.denyInterfaces = mkIf cfg.dns.enable [ "undernet-dns" ];
+
+    # Explained in agent/systemd/low-ports-unit.ts.
+    systemd.sockets.undernet-resolver = mkIf cfg.dns.enable {
+      description = "undernet agent: its DNS port for systemd-resolved";
+      partOf = [ "undernet.socket" ];
+      unitConfig.StartLimitIntervalSec = 0;
+      socketConfig = {
+        ListenStream = resolverAddress;
+        ListenDatagram = resolverAddress;
+        Service = "undernet.service";
+        TriggerLimitIntervalSec = 0;
+      };
+    };
+    systemd.sockets.undernet-low-ports = mkIf cfg.dns.enable {
+      description = "undernet agent: requests for ports below 1024";
+      wantedBy = [ "sockets.target" ];
+      socketConfig = {
+        ListenDatagram = "/run/undernet-low-ports.sock";
+        SocketUser = "undernet";
+        SocketMode = "0600";
+        RemoveOnStop = "yes";
+      };
+    };
+    systemd.services.undernet-low-ports = mkIf cfg.dns.enable {
+      description = "undernet agent: bind ports below 1024 for service names";
+      serviceConfig = unit.LowPorts // {
+        ExecStart = builtins.replaceStrings [ "@agent@" ] [ agent ] unit.LowPorts.ExecStart;
+      };
+    };
 
     systemd.sockets.undernet = mkIf (heldStreams != [ ]) {
       description = "undernet agent: its loopback ports";
@@ -284,6 +314,7 @@ in
 
     systemd.services.undernet = {
       description = unit.Unit.Description;
+      # sshd must get its port before a service name does.
       after = lib.splitString " " unit.Unit.After ++ (if cfg.dns.enable then [ "sshd.service" ] else [ ]);
       wantedBy = [ unit.Install.WantedBy ];
       unitConfig = removeAttrs unit.Unit [
@@ -304,11 +335,7 @@ in
         ) unit.Service.LoadCredential;
       }
       // lib.optionalAttrs cfg.dns.enable {
-        # Lets service names answer on ports below 1024. sshd starts first, so that it gets its port.
-        CapabilityBoundingSet = "CAP_NET_BIND_SERVICE";
-        AmbientCapabilities = "CAP_NET_BIND_SERVICE";
-        # The agent must not take the place of the system's resolver.
-        SocketBindDeny = "53";
+        Sockets = "${unit.Service.Sockets} undernet-resolver.socket";
       };
       # With stop and start, NixOS would release the ports in between.
       stopIfChanged = false;

@@ -6,6 +6,7 @@
 import type { Environment } from '../agent/config/paths.ts'
 import type { Form } from '../agent/config/values.ts'
 import { KEYS } from '../agent/keys.ts'
+import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
 
 /** As systemd gives it to the service. */
@@ -31,9 +32,12 @@ export function optionsJson(): string {
   return json(Object.fromEntries(options))
 }
 
-/** By section and setting; a repeated setting is a list. */
+/** By section and setting; a repeated setting is a list. `LowPorts` is the helper's [Service] section. */
 export function unitJson(): string {
-  const sections = unitSections({ program: [PROGRAM], systemdVersion: SYSTEMD_VERSION })
+  const sections = [
+    ...unitSections({ program: [PROGRAM], systemdVersion: SYSTEMD_VERSION }),
+    { section: 'LowPorts', settings: lowPortsSettings(PROGRAM) },
+  ]
   return json(
     Object.fromEntries(
       sections.map(({ section, settings }) => {

@@ -16,11 +16,17 @@ export const SERVICE_STATE = '/var/lib/undernet'
 export const SOCKET_NAME = 'agent.sock'
 /** In the service's runtime directory: a list of DNS zones that the resolver has not been given yet. */
 export const NEW_ZONES_NAME = 'dns-zones.new'
+/** Where the helper for ports below 1024 takes requests, and the word that starts it: see names/low-ports.ts. */
+export const LOW_PORTS_SOCKET = '/run/undernet-low-ports.sock'
+export const LOW_PORTS_COMMAND = 'bind-low-ports'
 
 /** Where distribution packages install the unit. */
 export const PACKAGE_UNITS = ['/usr/lib/systemd/system/undernet.service', '/lib/systemd/system/undernet.service']
 /** Where `agent install` and NixOS do. */
 export const UNIT_FILE = '/etc/systemd/system/undernet.service'
+/** The drop-in that `agent install --dns` adds. */
+export const LOW_PORTS_CONF = `${UNIT_FILE}.d/low-ports.conf`
+export const PACKAGE_LAUNCHER = '/usr/bin/agent'
 
 /** Whether the agent is installed as a service on this machine, running or not. */
 export function hasService(exists: (path: string) => boolean = existsSync): boolean {

@@ -5,7 +5,7 @@
 import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
-import { UNIT_FILE } from '../config/paths.ts'
+import { LOW_PORTS_CONF, PACKAGE_LAUNCHER } from '../config/paths.ts'
 import {
   DNS_UNIT,
   dnsUnit,
@@ -16,13 +16,21 @@ import {
   zonesPathUnit,
   zonesUnit,
 } from '../systemd/dns-unit.ts'
+import {
+  LOW_PORTS_UNIT,
+  lowPortsDropIn,
+  lowPortsServiceUnit,
+  lowPortsSocketUnit,
+  RESOLVER_UNIT,
+  resolverSocketUnit,
+} from '../systemd/low-ports-unit.ts'
 import { withBlock, withoutBlock } from './block.ts'
 import type { Wanted } from './change.ts'
-import { UNIT } from './layout.ts'
-import { type Command, NO_SUCH_UNIT, runCommand } from './machine.ts'
+import { LAUNCHER, UNIT } from './layout.ts'
+import { type Command, isPackaged, NO_SUCH_UNIT, runCommand } from './machine.ts'
 import type { Part } from './manifest.ts'
 import type { Root } from './root.ts'
-import { type Asking, dnsAddressOf, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
+import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
 
 const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
@@ -32,18 +40,10 @@ const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
 const ZONES_PATH_FILE = `/etc/systemd/system/${ZONES_UNIT}.path`
 const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
-const LOW_PORTS_CONF = `${UNIT_FILE}.d/low-ports.conf`
-const LOW_PORTS = [
-  '# Lets service names answer on ports below 1024, such as 22, 80 and 443.',
-  '[Unit]',
-  "# This machine's own SSH server must get its port first.",
-  'After=ssh.service sshd.service',
-  '[Service]',
-  'CapabilityBoundingSet=CAP_NET_BIND_SERVICE',
-  'AmbientCapabilities=CAP_NET_BIND_SERVICE',
-  "# The agent must not take the place of the system's resolver.",
-  'SocketBindDeny=53',
-]
+const LOW_PORTS_SOCKET_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.socket`
+const LOW_PORTS_UNIT_FILE = `/etc/systemd/system/${LOW_PORTS_UNIT}.service`
+const RESOLVER_FILE = `/etc/systemd/system/${RESOLVER_UNIT}`
+const LOW_PORTS_FILES = [LOW_PORTS_CONF, LOW_PORTS_SOCKET_FILE, LOW_PORTS_UNIT_FILE, RESOLVER_FILE]
 /** The plugins that hold the registry settings in containerd 1 and 2. */
 const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 
@@ -56,15 +56,16 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   [[CONTAINERD_CONF], ['systemctl', 'try-restart', 'containerd.service']],
   // Before systemd forgets how to stop a removed unit.
   [[DNS_UNIT_FILE], ['systemctl', 'stop', DNS_UNIT]],
+  [LOW_PORTS_FILES, ['systemctl', 'stop', RESOLVER_UNIT, `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],
   [
-    [DNS_UNIT_FILE, DNS_UNIT_LINK, ZONES_PATH_FILE, ZONES_UNIT_FILE, LOW_PORTS_CONF],
+    [DNS_UNIT_FILE, DNS_UNIT_LINK, ZONES_PATH_FILE, ZONES_UNIT_FILE, ...LOW_PORTS_FILES],
     ['systemctl', 'daemon-reload'],
   ],
   [
     [DNS_UNIT_FILE, DNS_UNIT_LINK, RESOLVED_CONF],
     ['systemctl', 'try-restart', RESOLVED_UNIT],
   ],
-  [[LOW_PORTS_CONF], ['systemctl', 'try-restart', UNIT]],
+  [LOW_PORTS_FILES, ['systemctl', 'try-restart', UNIT]],
 ]
 
 /** `notes` lists manual steps. */
@@ -102,12 +103,16 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
     return { wanted: [{ kind: 'block', part, path: NIX_CONF, lines }], notes: [] }
   }
   if (part === 'dns') {
+    checkDnsIsOn(config)
     const wanted: Wanted[] = [
-      wholeFile(part, DNS_UNIT_FILE, dnsUnit(dnsAddressOf(config))),
+      wholeFile(part, DNS_UNIT_FILE, dnsUnit()),
       wholeFile(part, ZONES_PATH_FILE, zonesPathUnit()),
       wholeFile(part, ZONES_UNIT_FILE, zonesUnit()),
       { kind: 'link', part, path: DNS_UNIT_LINK, target: DNS_UNIT_FILE },
-      wholeFile(part, LOW_PORTS_CONF, LOW_PORTS),
+      wholeFile(part, RESOLVER_FILE, resolverSocketUnit()),
+      wholeFile(part, LOW_PORTS_SOCKET_FILE, lowPortsSocketUnit()),
+      wholeFile(part, LOW_PORTS_UNIT_FILE, lowPortsServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER)),
+      wholeFile(part, LOW_PORTS_CONF, lowPortsDropIn()),
     ]
     if (!isHere(part, root)) return { wanted, notes: [WITHOUT_RESOLVED] }
     const obsolete = `${RESOLVED_CONF} is no longer needed: delete it, then restart systemd-resolved.`

@@ -90,8 +90,8 @@ async function configOf(agent: Asking): Promise<Config | undefined> {
 }
 
 /** @throws {AgentError} `failed` if the configuration has no fixed address */
-export function dnsAddressOf(config: Config): string {
-  return String(dns.show(fixed('dns', config.dns)))
+export function checkDnsIsOn(config: Config): void {
+  fixed('dns', config.dns)
 }
 
 function urlOf(config: Config): string {

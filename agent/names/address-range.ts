@@ -10,9 +10,9 @@ import { createServer, type Server } from 'node:net'
 import { AgentError, reasonOf } from '../error.ts'
 import { type Database, migrate } from '../state/database.ts'
 import type { AddressRange } from './keys.ts'
+import { FIRST_OCTET } from './low-ports.ts'
 
-/** Ranges run from 127.64.0.0/16 to 127.191.0.0/16. Other programs mostly use lower loopback addresses. */
-const FIRST_OCTET = 64
+/** From 127.64.0.0/16 to 127.191.0.0/16. */
 const RANGES = 128
 /** Only bound, never connected to. It is the agent's own DNS port number. */
 const CLAIM_PORT = 7453

@@ -45,7 +45,8 @@ export const NAMES_KEYS = {
     kind: addressRange,
     byDefault: () => 'auto',
     help: 'loopback range that service names resolve to, like 127.77.0.0/16, or auto',
-    details: 'Each agent on a machine needs its own range; `auto` picks a free one.',
+    details:
+      'Each agent on a machine needs its own range; `auto` picks a free one. Names answer on ports below 1024 only at 127.64.0.0 and up.',
   },
 } as const satisfies KeyTable
 

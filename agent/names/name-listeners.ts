@@ -4,18 +4,19 @@
  * Listening starts only when a local program looks the name up, and lasts while it is in use, even across restarts. A listener makes other programs'
  * binds to 0.0.0.0 on its port fail, so members must not be able to occupy local ports merely by offering a service, or many ports by moving one
  * around. If this node offers the service itself on the same port, the name resolves to the application's own address, because a listener would keep
- * the application from starting. A local web app gets a second address for port 80 alone; clients try it when the first refuses them.
+ * the application from starting. A local web app gets a second address for port 80; clients try it when the first refuses them. While
+ * the app listens on 127.0.0.1 alone, the agent holds the app's port at the second address too, since any user could take it there.
  *
  * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed instance gets a separate address,
  * where the agent listens on LISTED_PORT only.
  *
  * Any local program may connect, as with the agent's other entry points: grants apply to nodes, not users.
  */
-import { createSocket } from 'node:dgram'
+import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
-import { isListenedOn } from '../bound-sockets.ts'
+import { type BoundSocket, boundSockets, isListenedOn } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
@@ -26,11 +27,14 @@ import { isInternal, normalName, serviceName } from '../routing/internal-names.t
 import type { Resolved, ServiceNames } from '../routing/services.ts'
 import { splice } from '../routing/splice.ts'
 import { sendTo } from '../udp.ts'
+import type { LowPort } from './low-ports.ts'
 import type { NameAddresses } from './name-addresses.ts'
 
 /** Counted from the last lookup or connection. Programs cache addresses beyond their TTL. */
 const HOLD_MS = 60 * 60_000
 const SWEEP_MS = 60_000
+/** How soon the port of a local web app is held after the app starts, and released after it stops: it may come back on all addresses. */
+const OWN_APPS_MS = 1_000
 /** The time of last use is written to disk at this interval, not for every query. */
 const NOTE_EVERY_MS = 5 * 60_000
 /** Bounds file descriptors. Further names remain reachable through the proxy. */
@@ -43,6 +47,7 @@ const CONNECTIONS_MAX = 2_048
 const DIAL_MS_MAX = 30_000
 /** `http` services also get a listener on the default port, if the agent's user may bind it. */
 const HTTP_PORT = 80
+const HTTP_KEY = `tcp ${HTTP_PORT}`
 /** How long a client has to read an error page. */
 const ERROR_PAGE_MS = 2_000
 /** Fixed, because Prometheus identifies a target by its address and port. */
@@ -63,6 +68,8 @@ type Entry = {
   /** The value of `usedMs` on disk. */
   notedMs: number
   open: number
+  /** The web app on this machine that the name leads to, and whether it was last seen listening on exactly that address. */
+  app?: (Listed & { isListening: boolean }) | undefined
 }
 
 export type Held = { address: string; webAddress?: string } | { fault: string }
@@ -74,6 +81,8 @@ type Init = {
   dialer: TunnelDialer
   /** The application's address, if this node offers the service from this machine on that port. */
   ownHost: (network: string, service: string, port: number) => string | undefined
+  /** Returns the descriptor of a socket that this process may not bind itself, or undefined if nobody can. */
+  bindLowPort: (wanted: LowPort) => Promise<number | undefined>
   now?: () => number
   log: Log
 }
@@ -87,7 +96,7 @@ export class NameListeners implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #unsubscribe: () => void
-  readonly #sweeper: NodeJS.Timeout
+  readonly #timers: NodeJS.Timeout[]
   #isFollowing = false
   /** Serializes changes to the listeners. */
   #work: Promise<unknown> = Promise.resolve()
@@ -96,7 +105,10 @@ export class NameListeners implements AsyncDisposable {
     this.#init = init
     this.#now = init.now ?? Date.now
     this.#unsubscribe = init.services.onChange(() => this.#followSoon())
-    this.#sweeper = setInterval(() => void this.#enqueue(() => this.#sweep()), SWEEP_MS).unref()
+    this.#timers = [
+      setInterval(() => void this.#enqueue(() => this.#sweep()), SWEEP_MS).unref(),
+      setInterval(() => this.#watchOwnApps(), OWN_APPS_MS).unref(),
+    ]
   }
 
   static start(init: Init): NameListeners {
@@ -113,7 +125,7 @@ export class NameListeners implements AsyncDisposable {
     const name = serviceName(resolved)
     if (own === undefined) return await this.#hold(name, resolved)
     const web = this.#needsListeners(name, resolved) ? await this.#hold(name, resolved) : undefined
-    const isListening = web !== undefined && 'address' in web && this.#entries.get(name)?.listeners.size === 1
+    const isListening = web !== undefined && 'address' in web && this.#entries.get(name)?.listeners.has(HTTP_KEY)
     return { address: own.address, ...(isListening && { webAddress: web.address }) }
   }
 
@@ -168,7 +180,7 @@ export class NameListeners implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.#unsubscribe()
-    clearInterval(this.#sweeper)
+    for (const timer of this.#timers) clearInterval(timer)
     this.#stopping.abort()
     for (const socket of this.#connections) socket.resetAndDestroy()
     await this.#work
@@ -230,6 +242,20 @@ export class NameListeners implements AsyncDisposable {
     })
   }
 
+  #watchOwnApps(): void {
+    let sockets: BoundSocket[] | undefined
+    for (const entry of this.#entries.values()) {
+      const { name, app, listeners } = entry
+      if (app === undefined || !listeners.has(HTTP_KEY)) continue
+      sockets ??= boundSockets('tcp')
+      if (isListenedOn({ host: app.address, port: app.port }, sockets) === app.isListening) continue
+      void this.#enqueue(async () => {
+        const resolved = this.#resolve(name)
+        if (resolved !== undefined && this.#entries.get(name) === entry) await this.#listen(entry, resolved)
+      })
+    }
+  }
+
   /** Reconciles the listeners of recently used names with the current offers. */
   async #follow(): Promise<void> {
     for (const { name, usedMs } of this.#init.addresses.usedSince(this.#now() - HOLD_MS)) {
@@ -273,15 +299,19 @@ export class NameListeners implements AsyncDisposable {
     const wanted = new Map<string, { port: number; isUdp: boolean; isExtra: boolean }>()
     if (isListed(entry.name))
       return wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false })
-    const instances = this.#ownPlace(resolved) === undefined ? resolved.instances : []
+    const own = this.#ownPlace(resolved)
+    entry.app = own && { ...own, isListening: isListenedOn({ host: own.address, port: own.port }) }
+    const instances = own === undefined ? resolved.instances : []
     for (const { port, proto, peerId, node } of instances) {
       const isUdp = proto === 'udp'
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`
       if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
       else entry.faults.push(movedFault(entry.name, port, node))
     }
-    if (isWeb(resolved) && !wanted.has(`tcp ${HTTP_PORT}`))
-      wanted.set(`tcp ${HTTP_PORT}`, { port: HTTP_PORT, isUdp: false, isExtra: true })
+    if (isWeb(resolved) && !wanted.has(HTTP_KEY)) wanted.set(HTTP_KEY, { port: HTTP_PORT, isUdp: false, isExtra: true })
+    // An app that listens on all addresses holds its port here itself.
+    if (entry.app?.isListening)
+      wanted.set(`tcp ${entry.app.port}`, { port: entry.app.port, isUdp: false, isExtra: false })
     return wanted
   }
 
@@ -295,6 +325,8 @@ export class NameListeners implements AsyncDisposable {
     }
     for (const [key, { port, isUdp, isExtra }] of wanted) {
       if (entry.listeners.has(key)) continue
+      // Without port 80, nobody is given a local app's second address.
+      if (port === entry.app?.port && key !== HTTP_KEY && !entry.listeners.has(HTTP_KEY)) continue
       try {
         entry.listeners.set(key, isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port))
       } catch (error) {
@@ -314,11 +346,26 @@ export class NameListeners implements AsyncDisposable {
     await Promise.all(all.map((listener) => listener[Symbol.asyncDispose]()))
   }
 
+  /** Calls `bind`, and once more with a descriptor if the port needs a privilege. */
+  async #bind<T>(wanted: LowPort, bind: (fd?: number) => Promise<T>): Promise<T> {
+    try {
+      return await bind()
+    } catch (error) {
+      const isLow = (error as NodeJS.ErrnoException).code === 'EACCES'
+      const fd = isLow ? await this.#init.bindLowPort(wanted) : undefined
+      if (fd === undefined) throw error
+      return await bind(fd)
+    }
+  }
+
   async #listenTcp(entry: Entry, port: number): Promise<Listener> {
     const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, (socket) => {
       void this.#accept(entry, socket)
     })
-    await once(server.listen({ host: entry.address, port, exclusive: true }), 'listening')
+    const { address } = entry
+    await this.#bind({ protocol: 'tcp', address, port }, (fd) =>
+      once(server.listen({ host: address, port, fd, exclusive: true }), 'listening'),
+    )
     // For example, running out of file descriptors. The listener stays open.
     server.on('error', (error) =>
       this.#init.log.warn({ name: entry.name, reason: error.message }, 'names.accept_failed'),
@@ -341,7 +388,11 @@ export class NameListeners implements AsyncDisposable {
       gone.abort()
     })
     try {
-      const tunnel = await dialer.open(entry.target, withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal))
+      const tunnel = await dialer.open(
+        entry.target,
+        withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal),
+        socket,
+      )
       await splice(socket, tunnel, readChecked(socket, entry.target, this.#init.services))
     } catch (error) {
       if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
@@ -353,25 +404,34 @@ export class NameListeners implements AsyncDisposable {
 
   async #listenUdp(entry: Entry, port: number): Promise<Listener> {
     const { log, dialer } = this.#init
-    const socket = createSocket('udp4')
+    const { address } = entry
+    const socket = await this.#bind({ protocol: 'udp', address, port }, (fd) => bindUdp(address, port, fd))
     const flows = new DatagramFlows((error) => log.info({ name: entry.name, reason: error.message }, 'names.refused'))
     socket.on('message', (bytes, from) => {
       this.#use(entry)
       const open = (signal: AbortSignal) => dialer.openDatagrams(entry.target, signal)
       flows.send(`${from.address} ${from.port}`, bytes, open, (reply) => sendTo(socket, reply, from))
     })
-    try {
-      await once(socket.bind({ address: entry.address, port, exclusive: true }), 'listening')
-    } catch (error) {
-      socket.close()
-      throw error
-    }
     socket.on('error', (error) => log.warn({ name: entry.name, reason: error.message }, 'names.accept_failed'))
     const close = async () => {
       flows[Symbol.dispose]()
       socket.close()
     }
     return { port, isUdp: true, [Symbol.asyncDispose]: close }
+  }
+}
+
+async function bindUdp(address: string, port: number, fd: number | undefined): Promise<UdpSocket> {
+  const socket = createSocket('udp4')
+  try {
+    // Subscribe first: with a descriptor, bind() emits the event synchronously.
+    const listening = once(socket, 'listening')
+    socket.bind({ address, port, fd, exclusive: true })
+    await listening
+    return socket
+  } catch (error) {
+    socket.close()
+    throw error
   }
 }
 

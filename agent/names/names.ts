@@ -3,6 +3,7 @@
  * claim a range is a warning, not a fatal error.
  */
 import type { Warning } from '../api/schemas.ts'
+import { LOW_PORTS_SOCKET } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import type { Log } from '../log.ts'
 import type { Router } from '../routing/router.ts'
@@ -10,6 +11,7 @@ import type { Database } from '../state/database.ts'
 import { ClaimedRange, isClaimed, reverseZone, showRange } from './address-range.ts'
 import type { NameList } from './api.ts'
 import type { NamesConfig } from './keys.ts'
+import { bindLowPort, type LowPort } from './low-ports.ts'
 import { NameAddresses } from './name-addresses.ts'
 import { type Held, type Listed, NameListeners } from './name-listeners.ts'
 
@@ -113,14 +115,19 @@ export class LoopbackNames implements AsyncDisposable {
       return OWN_HOSTS.includes(offer.host) ? '127.0.0.1' : undefined
     }
     const { services, dialer } = router
-    return { range, addresses, listeners: NameListeners.start({ addresses, services, dialer, ownHost, log }) }
+    const lowPort = (wanted: LowPort) => bindLowPort(LOW_PORTS_SOCKET, wanted)
+    return {
+      range,
+      addresses,
+      listeners: NameListeners.start({ addresses, services, dialer, ownHost, bindLowPort: lowPort, log }),
+    }
   }
 }
 
 const NEXT = {
   used: 'Bind that program to a single address such as 127.0.0.1, or reach the service through the proxy or `agent forward`.',
   privileged:
-    'Give the service a port above 1023, grant the agent CAP_NET_BIND_SERVICE (`sudo agent install --dns` does), or use the proxy or `agent forward`.',
+    'Give the service a port above 1023, run `sudo agent install --dns`, or use the proxy or `agent forward`.',
   moved: 'Reach the service through the proxy or `agent forward`, and ask its owner to use a fixed port.',
   failed: 'Reach the service through the proxy or `agent forward`.',
 } as const

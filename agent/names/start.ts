@@ -1,5 +1,6 @@
 /** How programs on this machine reach services by name: loopback addresses, a DNS server, and an HTTP and SOCKS proxy. */
 
+import type { HttpAddress } from '../config/values.ts'
 import type { Context } from '../context.ts'
 import { AgentError } from '../error.ts'
 import type { Part } from '../part.ts'
@@ -13,14 +14,25 @@ import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
 import { ServiceProxy } from './proxy.ts'
 
-export function startNames({ config, db, key, log }: Context<NamesConfig>, router: Router) {
+/** `resolver` is a second address for the DNS server. */
+export function startNames(
+  { config, db, key, log }: Context<NamesConfig>,
+  router: Router,
+  resolver: HttpAddress | undefined,
+) {
   const names = new LoopbackNames({ db, router, config, self: key.peerId, log })
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
   const part: Part = {
     routes: nameRoutes({ list: () => names.list(), dnsConf: () => resolverConf(dns, router, names) }),
     warnings: () => names.warnings(),
-    ports: () => [config.proxy?.port, config.dns?.port, Number(proxy?.address.split(':').at(-1)), dns?.address.port],
+    ports: () => [
+      config.proxy?.port,
+      config.dns?.port,
+      Number(proxy?.address.split(':').at(-1)),
+      dns?.address.port,
+      resolver?.port,
+    ],
     async open(stack) {
       stack.use(names)
       const { services, dialer } = router
@@ -38,6 +50,7 @@ export function startNames({ config, db, key, log }: Context<NamesConfig>, route
         },
       }
       dns = config.dns && stack.use(await DnsServer.start(config.dns, zones, log))
+      if (resolver !== undefined) stack.use(await DnsServer.start(resolver, zones, log))
       await names.resume()
     },
   }

@@ -9,6 +9,7 @@
 import { NEW_ZONES_NAME } from '../config/paths.ts'
 import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
 import { RESERVED_NETWORK_NAMES } from '../reserved-names.ts'
+import { RESOLVER_ADDRESS } from './low-ports-unit.ts'
 import { SERVICE_NAME } from './unit.ts'
 
 export const DNS_UNIT = `${SERVICE_NAME}-dns.service`
@@ -32,8 +33,7 @@ export const ZONES_FILTER = [
   `grep -vxE "(${[...RESERVED_NETWORK_NAMES].join('|')})[.]internal"`,
 ].join(' | ')
 
-/** `address` must have been validated: root runs these commands. */
-export function dnsUnit(address: string): string[] {
+export function dnsUnit(): string[] {
   return [
     '[Unit]',
     'Description=undernet agent: service names for systemd-resolved',
@@ -54,7 +54,7 @@ export function dnsUnit(address: string): string[] {
     `ExecStart=resolvectl default-route ${LINK} no`,
     `ExecStart=resolvectl dnssec ${LINK} no`,
     `ExecStart=resolvectl dnsovertls ${LINK} no`,
-    `ExecStart=resolvectl dns ${LINK} ${address}`,
+    `ExecStart=resolvectl dns ${LINK} ${RESOLVER_ADDRESS}`,
     `ExecStopPost=-ip link delete ${LINK}`,
   ]
 }

@@ -11,6 +11,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { type BoundSocket, boundSockets, isBoundTo, type Protocol } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import type { Config } from '../keys.ts'
+import { RESOLVER_PLACE } from '../loopback-names.ts'
 
 /** Passed descriptors are numbered consecutively from here. */
 const FIRST_DESCRIPTOR = 3
@@ -55,6 +56,12 @@ export class HeldSockets {
       proxy: proxy && this.#withDescriptors(proxy, 'tcp'),
       dns: dns && this.#withDescriptors(dns, 'tcp', 'udp'),
     }
+  }
+
+  /** The additional DNS port for the system's resolver, if systemd holds it. */
+  takeResolver(): HttpAddress | undefined {
+    const isFree = this.#held.some((held) => isBoundTo(held, RESOLVER_PLACE) && !this.#taken.has(held))
+    return isFree ? this.#withDescriptors(RESOLVER_PLACE, 'tcp', 'udp') : undefined
   }
 
   /** The service's addresses that systemd does not hold. Another user can take them while the agent is down. */

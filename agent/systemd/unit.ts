@@ -17,6 +17,10 @@ const BACKS_OFF_SINCE = 254
 const SYSTEMD_VERSION = 252
 /** The exit status for a configuration error, which a restart would not fix. */
 const EXIT_USAGE = 2
+const NO_CAPABILITIES = [
+  { key: 'CapabilityBoundingSet', value: '' },
+  { key: 'AmbientCapabilities', value: '' },
+]
 
 export type UnitOptions = {
   /** The command before `start`, with absolute paths: a launcher, or Node with its flags and the bundle. */
@@ -60,7 +64,13 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
     },
     {
       section: 'Service',
-      settings: [...running(program, flags, systemdVersion), ...directories(), ...limits(), ...sandbox()],
+      settings: [
+        ...running(program, flags, systemdVersion),
+        ...directories(),
+        ...limits(),
+        ...NO_CAPABILITIES,
+        ...confinement(),
+      ],
     },
     {
       section: 'Install',
@@ -146,12 +156,10 @@ function limits(): Setting[] {
   ]
 }
 
-/** Every sandboxing option that the agent can run under. */
-function sandbox(): Setting[] {
+/** Every other sandboxing option that the agent can run under. */
+export function confinement(): Setting[] {
   return [
     { key: 'NoNewPrivileges', value: 'yes' },
-    { key: 'CapabilityBoundingSet', value: '' },
-    { key: 'AmbientCapabilities', value: '' },
     { key: 'ProtectSystem', value: 'strict' },
     { key: 'ProtectHome', value: 'yes' },
     {
@@ -191,7 +199,7 @@ function sandbox(): Setting[] {
 }
 
 /** Quotes an argument for systemd, which would otherwise expand $ and %. */
-function quoted(word: string): string {
+export function quoted(word: string): string {
   const plain = word.replaceAll('%', '%%').replaceAll('$', '$$$$')
   return /^[\w@%+=:,./$-]+$/.test(plain) ? plain : `"${plain.replace(/["\\]/g, '\\$&').replaceAll('\n', '\\n')}"`
 }

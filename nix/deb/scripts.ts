@@ -3,6 +3,7 @@
  * The service keeps running while its files are replaced and restarts afterwards. Disabled or masked units stay that way. Removal keeps
  * the state; purge deletes the state and the user.
  */
+import { LOW_PORTS_CONF } from '../../agent/config/paths.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 
 const UNIT = `${SERVICE_NAME}.service`
@@ -74,6 +75,10 @@ case "$1" in
       systemctl --system daemon-reload >/dev/null || true
       if [ -n "$2" ]; then action=restart; else action=start; fi
       deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
+      # Earlier versions gave the agent a capability when they set up names.
+      if grep -qs ^AmbientCapabilities= ${LOW_PORTS_CONF}; then
+        agent install --dns >/dev/null || echo "Warning: to take CAP_NET_BIND_SERVICE from the agent, run: sudo agent install --dns" >&2
+      fi
       if [ "$1" = configure ] && [ -z "$2" ]; then
         if [ "\${SUDO_USER:-root}" != root ] && usermod -aG ${SERVICE_NAME} -- "$SUDO_USER"; then
           echo "Added $SUDO_USER to the group ${SERVICE_NAME}, whose members can use the agent."

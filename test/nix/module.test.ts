@@ -12,6 +12,7 @@ import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Form } from '../../agent/config/values.ts'
 import { KEYS, loadConfig } from '../../agent/keys.ts'
 import { dnsUnit } from '../../agent/systemd/dns-unit.ts'
+import { lowPortsSocketUnit, resolverSocketUnit } from '../../agent/systemd/low-ports-unit.ts'
 import { unitSections } from '../../agent/systemd/unit.ts'
 import { optionsJson } from '../../nix/options.ts'
 import { needs } from '../needs.ts'
@@ -34,7 +35,7 @@ type System = {
   nix: { extraOptions: string }
   systemd: {
     services: { undernet: Service; 'undernet-nix-conf'?: { script: string }; 'undernet-dns'?: { script: string } }
-    sockets?: { undernet?: { socketConfig: object } }
+    sockets?: Record<string, { socketConfig: object }>
   }
   users: { users: Record<string, Record<string, unknown>> }
   options: Record<string, { type: string; description: string }>
@@ -224,9 +225,24 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       'location = "other.example-5000"',
       'location = "127.0.0.1:7578/other.example-5000"',
     ])
-    expect(systemd.services.undernet).toMatchObject({ serviceConfig: { AmbientCapabilities: 'CAP_NET_BIND_SERVICE' } })
+    expect(systemd.services.undernet.serviceConfig).toMatchObject({
+      AmbientCapabilities: '',
+      Sockets: 'undernet.socket undernet-resolver.socket',
+    })
+    for (const [name, lines] of [
+      ['undernet-resolver', resolverSocketUnit()],
+      ['undernet-low-ports', lowPortsSocketUnit()],
+    ] as const) {
+      const settings = Object.entries(systemd.sockets?.[name]?.socketConfig ?? {}).map((pair) => pair.join('='))
+      expect(settings.sort()).toEqual(lines.slice(lines.indexOf('[Socket]') + 1).sort())
+    }
+    expect(systemd.services).toMatchObject({
+      'undernet-low-ports': {
+        serviceConfig: { ExecStart: expect.stringMatching(/^\/nix\/store\/.*\/agent bind-low-ports$/) },
+      },
+    })
     const script = systemd.services['undernet-dns']?.script ?? ''
-    const commands = dnsUnit('127.0.0.1:7453').flatMap((line) => /^ExecStart=(.*)/.exec(line)?.[1] ?? [])
+    const commands = dnsUnit().flatMap((line) => /^ExecStart=(.*)/.exec(line)?.[1] ?? [])
     // On NixOS the domains are declared.
     commands.splice(-1, 0, 'resolvectl domain undernet-dns ~home.internal ~lab.internal')
     // NixOS always has dummy interfaces, so its first command needs no fallback.

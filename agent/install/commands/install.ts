@@ -43,7 +43,7 @@ const QUESTIONS: Record<OtherPart, string> = {
   containers: 'This makes container engines pull images through the agent. Continue?',
   dns: 'This lets programs resolve service names. Continue?',
 }
-const DNS_SUMMARY = 'set up   service names (systemd-resolved asks the agent, which may then use ports below 1024)'
+const DNS_SUMMARY = 'set up   service names (systemd-resolved asks the agent, whose names may use ports below 1024)'
 const MORE: Record<OtherPart, string> = {
   nix: 'sudo agent install --nix',
   containers: 'sudo agent install --containers',

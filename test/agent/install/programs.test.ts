@@ -42,17 +42,23 @@ describe('filesOf', () => {
     expect(wanted).toMatchObject([
       {
         path: '/etc/systemd/system/undernet-dns.service',
-        text: expect.stringMatching(/dns undernet-dns 127\.0\.0\.1:7453\n/),
+        text: expect.stringMatching(/dns undernet-dns 127\.0\.0\.1:453\n/),
       },
       { path: '/etc/systemd/system/undernet-dns-zones.path' },
       { path: '/etc/systemd/system/undernet-dns-zones.service' },
       { kind: 'link', path: '/etc/systemd/system/systemd-resolved.service.wants/undernet-dns.service' },
       {
-        path: '/etc/systemd/system/undernet.service.d/low-ports.conf',
-        text: expect.stringContaining('\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n'),
+        path: '/etc/systemd/system/undernet-resolver.socket',
+        text: expect.stringContaining('\nListenDatagram=127.0.0.1:453\n'),
       },
+      { path: '/etc/systemd/system/undernet-low-ports.socket' },
+      {
+        path: '/etc/systemd/system/undernet-low-ports.service',
+        text: expect.stringContaining('=/usr/local/bin/agent bind-low-ports\n'),
+      },
+      { path: '/etc/systemd/system/undernet.service.d/low-ports.conf', text: expect.not.stringContaining('Capabilit') },
     ])
-    expect(commandsFor(wanted.map(({ path }) => path)).slice(1)).toEqual([
+    expect(commandsFor(wanted.map(({ path }) => path)).slice(2)).toEqual([
       ['systemctl', 'daemon-reload'],
       ['systemctl', 'try-restart', 'systemd-resolved.service'],
       ['systemctl', 'try-restart', 'undernet.service'],

@@ -29,7 +29,9 @@ beforeAll(async () => {
   const echo = stack.use(await TcpServer.echo())
   const dialer = new FakeDialer(services, { web: echo.port })
   const ownHost = (_: string, service: string) => (service === 'own' ? '127.0.0.1' : undefined)
-  const listeners = stack.use(NameListeners.start({ addresses, services, dialer, ownHost, log }))
+  const listeners = stack.use(
+    NameListeners.start({ addresses, services, dialer, ownHost, bindLowPort: async () => undefined, log }),
+  )
   const zones = {
     networks: () => ['home'],
     services,

@@ -10,6 +10,7 @@ import { NameAddresses } from '../../../agent/names/name-addresses.ts'
 import { NameListeners } from '../../../agent/names/name-listeners.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { freePort, until } from '../../agents.ts'
+import { needs } from '../../needs.ts'
 import { FakeDialer, FakeServices, instance, TcpServer } from '../routing/fake-services.ts'
 
 const HOUR_MS = 60 * 60_000
@@ -36,9 +37,17 @@ afterEach(async () => {
   await stack.disposeAsync()
 })
 
-function start(): NameListeners {
+function start(ownHost?: string): NameListeners {
   const log = pino({ level: 'silent' })
-  const init = { addresses, services, dialer, ownHost: () => undefined, now: () => nowMs, log }
+  const init = {
+    addresses,
+    services,
+    dialer,
+    ownHost: () => ownHost,
+    bindLowPort: async () => undefined,
+    now: () => nowMs,
+    log,
+  }
   return stack.use(NameListeners.start(init))
 }
 
@@ -159,6 +168,37 @@ describe('a name', () => {
     const cut = once(socket, 'error') as Promise<[NodeJS.ErrnoException]>
     await listeners[Symbol.asyncDispose]()
     expect((await cut)[0].code).toBe('ECONNRESET')
+  })
+})
+
+describe('the second address of a web app on this machine', needs('root'), () => {
+  const NAME = 'web.home.internal'
+  const application = (host: string) => TcpServer.start((socket) => socket.end('app'), host, port)
+  beforeEach(() => services.set(instance({ port, proto: 'http' })))
+
+  it('cannot be taken on the app’s port, and does not keep the app from moving to all addresses', async () => {
+    const listeners = start('127.0.0.1')
+    const ports = (...all: number[]) =>
+      until(() => String(listeners.list()[0]?.ports) === String(all), { what: `it listens on ${all}` })
+    const first = await application('127.0.0.1')
+    const { webAddress = '' } = (await listeners.hold(NAME)) as { webAddress?: string }
+    await expect(application(webAddress)).rejects.toThrow('EADDRINUSE')
+    expect(await knock(webAddress)).toBe('echo')
+    await first[Symbol.asyncDispose]()
+    await ports(80)
+    const second = await application('0.0.0.0')
+    expect(await listeners.hold(NAME)).toEqual({ address: '127.0.0.1', webAddress })
+    await second[Symbol.asyncDispose]()
+    stack.use(await application('::ffff:127.0.0.1'))
+    await ports(80, port)
+  })
+
+  it('is not given out while another program has that port', async () => {
+    stack.use(await application('127.0.0.1'))
+    stack.use(await application(addresses.use(NAME, 0)))
+    const listeners = start('127.0.0.1')
+    expect(await listeners.hold(NAME)).toEqual({ address: '127.0.0.1' })
+    expect(listeners.faults()).toMatchObject([{ port, code: 'used' }])
   })
 })
 
