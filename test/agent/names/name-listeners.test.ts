@@ -179,7 +179,7 @@ describe('the second address of a web app on this machine', needs('root'), () =>
   it('cannot be taken on the app’s port, and does not keep the app from moving to all addresses', async () => {
     const listeners = start('127.0.0.1')
     const ports = (...all: number[]) =>
-      until(() => String(listeners.list()[0]?.ports) === String(all), { what: `it listens on ${all}` })
+      until(() => String(listeners.list()[0]?.ports) === String(all), { what: `it listens on ${all.join()}` })
     const first = await application('127.0.0.1')
     const { webAddress = '' } = (await listeners.hold(NAME)) as { webAddress?: string }
     await expect(application(webAddress)).rejects.toThrow('EADDRINUSE')
