@@ -24,6 +24,7 @@ import {
   decide,
   decodePolicy,
   isPolicyVoid,
+  narrowestCover,
   type Policy,
   type Subject,
 } from '../../protocols/membership/policy.ts'
@@ -43,6 +44,8 @@ const POLICIES_KEPT_MAX = 16
 export const POLICY_AHEAD_MS_MAX = 24 * 3_600_000
 /** Across all subjects. Delegations are created manually. */
 const DELEGATIONS_KEPT_MAX = 1_024
+/** How long `allows` remembers a decision. Only labels that expire change one without notice. */
+const DECIDED_MS_MAX = 1_000
 
 /** A signing authority: the root key, or this node's key with a delegation. */
 export type Issuing = { readonly signer: StatementSigner; readonly delegation: Delegation | undefined }
@@ -78,6 +81,8 @@ export class Membership {
   readonly #policies = new Map<string, Policy>()
   readonly #delegations = new Map<string, Delegation>()
   readonly #listeners = new Set<(what: MembershipChange) => void>()
+  /** Recent decisions, by member and the policy's verb. */
+  #decided: { atMs: number; of: WeakMap<Judged, Map<string, boolean>> } | undefined
   #chain: Chain
   #policy: Policy | undefined
 
@@ -194,6 +199,20 @@ export class Membership {
     return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
   }
 
+  /** Whether a member may use the verb on this node. Listings ask once per record, so each of the policy's verbs is decided only once per member. */
+  allows(member: Judged, verb: string): boolean {
+    const cover = this.policy && narrowestCover(this.policy.statement.grants, verb)
+    if (cover === undefined) return false
+    const atMs = this.#options.now()
+    if (this.#decided === undefined || Math.abs(atMs - this.#decided.atMs) >= DECIDED_MS_MAX)
+      this.#decided = { atMs, of: new WeakMap() }
+    const decided = this.#decided.of.get(member) ?? new Map<string, boolean>()
+    this.#decided.of.set(member, decided)
+    const isAllowed = decided.get(cover) ?? this.decide(member, this.self, verb).allowed
+    decided.set(cover, isAllowed)
+    return isAllowed
+  }
+
   /** A member as the policy sees it. The peer id is computed on demand, since few rules need it. */
   subjectOf(member: Judged): Subject {
     let peerId: string | undefined
@@ -220,6 +239,7 @@ export class Membership {
     const bytes = Uint8Array.from(received)
     // Enforce it even if storing fails; the sender will then retry.
     this.revocations.add(bytes)
+    this.#decided = undefined
     this.#options.rows.putStatement(this.id, { kind: 'revocation', key, bytes }, isOwn)
     this.#stored.set(key, delegatedAt(revocation))
     this.#notify('revocations')
@@ -353,6 +373,7 @@ export class Membership {
   }
 
   #notify(what: MembershipChange): void {
+    this.#decided = undefined
     for (const listener of this.#listeners) listener(what)
   }
 }

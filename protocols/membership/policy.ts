@@ -193,6 +193,22 @@ export function rulesOf(grants: readonly Grant[]): readonly Rule[] {
   return rules
 }
 
+const patterns = new WeakMap<readonly Grant[], ReadonlySet<string>>()
+
+/** The narrowest of the policy's verbs that covers this one. Verbs for which it is the same are decided alike; those without one are refused. */
+export function narrowestCover(grants: readonly Grant[], verb: string): string | undefined {
+  if (verbFault(verb) !== undefined || verb.endsWith('*')) return undefined
+  const known = patterns.get(grants) ?? new Set(rulesOf(grants).flatMap(({ allow, deny }) => [...allow, ...deny]))
+  patterns.set(grants, known)
+  if (known.has(verb)) return verb
+  for (let at = verb.length - 1; at > 0; at--) {
+    if (verb[at] !== '/' && verb[at] !== ' ') continue
+    const pattern = `${verb.slice(0, at + 1)}*`
+    if (known.has(pattern)) return pattern
+  }
+  return undefined
+}
+
 /** Encodes rules so that a node that does not know denials allows less than they say, never more. */
 export function grantsOf(rules: readonly Rule[]): Grant[] {
   const denied = [...new Set(rules.flatMap(({ deny }) => deny))]
