@@ -18,8 +18,8 @@ process.env.PATH += ':/usr/sbin:/sbin'
 
 const UNIT = ['test/{agent,nix,protocols}/**/*.test.ts', 'test/architecture.test.ts']
 const ALONE = globSync(UNIT).filter((path) => /vi\.mock\(|process\.env\.PATH = /.test(readFileSync(path, 'utf8')))
-/** Thirty agents, twenty that start at once, and a Nix build whose builder was killed when other tests built with Nix, too. */
-const CROWD = ['test/cluster/{thirty,fleet}.test.ts', 'test/lab/nix-package.test.ts']
+/** Thirty agents, twenty that start at once, a comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
+const CROWD = ['test/cluster/{thirty,fleet,heavy-records}.test.ts', 'test/lab/nix-package.test.ts']
 /** Long runs that keep the CPU busy: crowds, floods, dozens of restarts, package builds, every example of every command. */
 const LONG = [
   ...CROWD,
