@@ -92,11 +92,11 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const server = { streams, holdings, lists, mayFetch, arriving, onAsked, uploads, onServed, sign, log }
   const pieces = stack.use(await PieceServer.start(server))
   const hosts = [...new Set(config.listen.flatMap((address) => /^\/ip[46]\/([^/]+)\/tcp\//.exec(address)?.[1] ?? []))]
-  const turn = host.turn.bind(host)
+  const [turn, handshake] = [host.turn.bind(host), host.handshake.bind(host)]
   const bulkServer =
     port === undefined
       ? undefined
-      : stack.use(await BulkServer.start({ streams, pieces, isMember, hostOf, turn, hosts, port, log }))
+      : stack.use(await BulkServer.start({ streams, pieces, isMember, hostOf, turn, handshake, hosts, port, log }))
 
   const passThrough = stack.use(new PassThrough({ streams, log, onFault }))
   const gives = (digest: Digest, network: string) =>

@@ -23,8 +23,8 @@ import { Newcomers } from './admission/newcomers.ts'
 import { Connections, isBusy, isGone, type Link } from './connections.ts'
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
+import { BufferTotals } from './limits/buffer-totals.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
-import { StrangersMemory } from './limits/strangers-memory.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
 import { Lan } from './peering/lan.ts'
@@ -44,6 +44,7 @@ import {
 import type { StreamHandler, Streams } from './streams.ts'
 import { Dialler } from './transports/dialler.ts'
 import { Quic } from './transports/quic.ts'
+import { QuicIntake } from './transports/quic-intake.ts'
 
 /** Default for `max_peers`: enough for gossip and lookups in a network of thousands, at 0.2 MB each. */
 const PEERS_MAX_DEFAULT = 24
@@ -84,6 +85,8 @@ export type Found = { peerId: string; addresses: Multiaddr[]; by: 'lan' | 'dht' 
 
 export class Host implements Streams, AsyncDisposable {
   readonly peerId: string
+  /** Whether a connected peer shares a closed network with this node. */
+  readonly isMember: (peerId: string) => boolean
   readonly #node: Libp2p<Services>
   readonly #log: Log
   readonly #liveness: Liveness
@@ -103,7 +106,7 @@ export class Host implements Streams, AsyncDisposable {
   /** Each peer's latest connection, which the disconnect event does not include. */
   readonly #latest = new Map<string, Connection>()
   readonly #strangersTime: StrangersTime
-  readonly #strangersMemory: StrangersMemory
+  readonly #bufferTotals: BufferTotals
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
 
@@ -112,9 +115,11 @@ export class Host implements Streams, AsyncDisposable {
     relayTransport: RelayTransport,
     quic: Quic | undefined,
     liveness: Liveness,
+    strangersTime: StrangersTime,
     { gate, maxPeers = PEERS_MAX_DEFAULT, log }: HostOptions,
   ) {
     this.peerId = node.peerId.toString()
+    this.isMember = gate.isMember
     this.#node = node
     this.relayTransport = relayTransport
     this.#liveness = liveness
@@ -125,8 +130,8 @@ export class Host implements Streams, AsyncDisposable {
     this.#connections = new Connections({ node, liveness, gate, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, log })
-    this.#strangersTime = new StrangersTime(gate)
-    this.#strangersMemory = new StrangersMemory(gate)
+    this.#strangersTime = strangersTime
+    this.#bufferTotals = new BufferTotals(gate, log)
     this.#log = log
   }
 
@@ -142,7 +147,8 @@ export class Host implements Streams, AsyncDisposable {
     const admission = new Admission(key.peerId, log)
     const liveness = new Liveness(log, isBusy)
     const relays = new RelayTransport()
-    const quic = await Quic.load(gate, log)
+    const strangersTime = new StrangersTime(gate)
+    const quic = await Quic.load(gate, new QuicIntake(() => strangersTime.urgentTurn()), log)
     const node = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,
@@ -158,7 +164,7 @@ export class Host implements Streams, AsyncDisposable {
       connections: (peer) => node.getConnections(peer),
       isAlive: (connection, waitMs) => liveness.isAlive(connection, waitMs),
     })
-    const host = new Host(node, relays, quic, liveness, options)
+    const host = new Host(node, relays, quic, liveness, strangersTime, options)
     host.#listenTo(node)
     try {
       await startStack(node)
@@ -219,6 +225,11 @@ export class Host implements Streams, AsyncDisposable {
   /** Resolves when the peer's input may be processed: strangers take turns within a share of the event loop's time. */
   turn(peerId: string): Promise<void> {
     return this.#strangersTime.turn(this.#open(peerIdFromString(peerId)))
+  }
+
+  /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */
+  handshake(range: string, begin: () => void): () => void {
+    return this.#strangersTime.handshake(range, begin)
   }
 
   /** One for each peer. */
@@ -383,7 +394,7 @@ export class Host implements Streams, AsyncDisposable {
       this.#latest.set(detail.remotePeer.toString(), detail)
       this.#connections.makeRoomFor(detail)
       this.#strangersTime.watch(detail)
-      this.#strangersMemory.watch(detail)
+      this.#bufferTotals.watch(detail)
     })
     node.addEventListener('peer:identify', ({ detail }) => this.#reportPeer(detail))
     node.addEventListener('peer:disconnect', ({ detail }) => {

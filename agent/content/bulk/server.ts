@@ -60,6 +60,8 @@ export type BulkServerInit = {
   hostOf?: (peerId: string) => string | undefined
   /** Resolves when the peer's next request may be processed, so that its cost is charged as it is on streams. */
   turn?: (peerId: string) => Promise<void>
+  /** Calls `begin` on the address range's turn, and charges strangers for a handshake. Returns a function that cancels it. */
+  handshake?: (range: string, begin: () => void) => () => void
   /** Hosts to listen on. */
   hosts: readonly string[]
   port: number
@@ -70,7 +72,13 @@ export type BulkServerInit = {
 
 /** The stream on which a peer's bulk connections were offered. */
 type ControlStream = { peerId: string; deadline: Deadline; sockets: Set<TLSSocket>; isOver: boolean }
-type Offer = { key: Buffer; control: ControlStream; untilMs: number }
+type Offer = {
+  key: Buffer
+  control: ControlStream
+  untilMs: number
+  /** A member's address range, until a connection comes from there. That one does not wait behind strangers. */
+  expected: string | undefined
+}
 
 export class BulkServer implements AsyncDisposable {
   readonly #init: BulkServerInit
@@ -145,7 +153,7 @@ export class BulkServer implements AsyncDisposable {
   /** @returns whether the port is taken, in which case nothing is left listening. */
   async #listenOn(hosts: readonly string[], port: number): Promise<boolean> {
     for (const host of hosts) {
-      const server = createServer((socket) => this.#onConnection(socket))
+      const server = createServer({ pauseOnConnect: true }, (socket) => this.#onConnection(socket))
       server.listen({ host, port: this.#port || port, ipv6Only: host.includes(':'), exclusive: true })
       try {
         await once(server, 'listening')
@@ -201,10 +209,11 @@ export class BulkServer implements AsyncDisposable {
       CONNECTIONS_MAX - ofAlike,
     )
     if (room <= 0) return { error: 'busy' }
+    const expected = isMember(peerId) ? rangeOf(hostOf?.(peerId) ?? '') : undefined
     const lanes = Array.from({ length: Math.min(count, room) }, () => {
       const [id, key] = [randomBytes(16), randomBytes(32)]
       const identity = identityOf(id)
-      this.#offers.set(identity, { key, control, untilMs: performance.now() + offerMs })
+      this.#offers.set(identity, { key, control, untilMs: performance.now() + offerMs, expected })
       setTimeout(() => this.#offers.delete(identity), offerMs).unref()
       return { id, key }
     })
@@ -230,7 +239,8 @@ export class BulkServer implements AsyncDisposable {
   /** Handles a new TCP connection. */
   #onConnection(socket: Socket): void {
     socket.on('error', () => undefined)
-    if (this.#offers.size === 0 || this.#tls === undefined) {
+    const tls = this.#tls
+    if (this.#offers.size === 0 || tls === undefined) {
       socket.destroy()
       return
     }
@@ -238,7 +248,12 @@ export class BulkServer implements AsyncDisposable {
     if (this.#handshakes.size >= HANDSHAKES_MAX) yielding(this.#handshakes.values(), group)?.socket.destroy()
     this.#handshakes.set(socket, { socket, group, activeMs: performance.now() })
     socket.once('close', () => this.#handshakes.delete(socket))
-    this.#tls.emit('connection', socket)
+    const begin = () => void (socket.destroyed || tls.emit('connection', socket))
+    const { handshake } = this.#init
+    const offer = this.#offers.values().find(({ expected }) => expected === group)
+    if (offer !== undefined) offer.expected = undefined
+    if (offer !== undefined || handshake === undefined) begin()
+    else socket.once('close', handshake(group, begin))
   }
 
   /** TLS is loaded on the first offer, since many agents never need it. */

@@ -9,8 +9,8 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { GossipSub } from '@libp2p/gossipsub'
 import type { PeerId, Stream } from '@libp2p/interface'
 import { varint } from 'multiformats'
+import { countBuffer } from './buffer-totals.ts'
 import { checkRpc } from './gossip-fields.ts'
-import { countBuffer } from './strangers-memory.ts'
 import { checkInput } from './stream-input.ts'
 
 /** Processing time before yielding to the event loop. */

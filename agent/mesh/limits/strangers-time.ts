@@ -2,23 +2,24 @@
  * Limits strangers to half of the event loop's time, in short slices, round-robin by address range. Expensive input therefore slows only its sender: the
  * rest stays unread, and flow control stops the peer.
  *
- * This covers every protocol, because it hooks in below them, where inbound streams and muxer frames are read. Streams that this node opened are never
- * delayed, and neither are members.
+ * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members are never delayed.
+ * Data on streams that this node opened is free, and waits only while strangers have used up their time.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import { type Connection, type MultiaddrConnection, type Stream, StreamMessageEvent } from '@libp2p/interface'
+import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
+import { QuicMuxer } from '../transports/quic-muxer.ts'
 import { cpuMs } from './cpu-budget.ts'
+import { type Account, type Framed, holdFrames, holdNewStreams, type Raw, SLICE_MS_MAX } from './held-connection.ts'
 
 /** Handed to a protocol at once: up to eighty requests. */
 const PIECE_BYTES = 4 * 1024
-/** Time spent on muxer frames (new streams, pings) before yielding. 64 KiB of data takes a tenth of this. */
-const FRAMES_MS_MAX = 5
 /** Burst allowance: honest strangers send a lot when a node starts, and little later. With 20 ms, thirty nodes took twice as long to converge. */
 const BURST_MS = 1_000
-const NOTHING = new Uint8Array()
+/** Charged for a TLS handshake, which native code performs later, where it cannot be measured. */
+const HANDSHAKE_MS = 2
 
 type Work = () => void
 
@@ -29,6 +30,11 @@ export class StrangersTime {
   #isRunning = false
   /** When strangers will have rested for as long as they worked. */
   #restedMs = 0
+  /** While queued work runs: what to charge on top of its measured time. */
+  #extraMs: number | undefined
+  /** Charged outside the queue in this turn of the event loop, if anything was. */
+  #unqueuedMs: number | undefined
+  #urgent = Promise.resolve()
 
   constructor(gate: Pick<Gate, 'isMember'>) {
     this.#gate = gate
@@ -40,17 +46,41 @@ export class StrangersTime {
     else await new Promise<void>((resolve) => this.#add(groupOf(connection), resolve))
   }
 
+  /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
+  handshake(range: string, begin: Work): () => void {
+    const work = () => {
+      this.#spend(HANDSHAKE_MS, 0)
+      begin()
+    }
+    this.#add(range, work)
+    return () => this.#cancel(range, work)
+  }
+
+  /** Like `turn`, for work that cannot wait for strangers to rest. Callers go on one per turn of the event loop, and must limit their own rate. */
+  urgentTurn(): Promise<void> {
+    const { promise, resolve } = Promise.withResolvers<void>()
+    this.#urgent = this.#urgent.then(() => new Promise((done) => this.#run(resolve, done)))
+    return promise
+  }
+
   /** Throttles unsolicited input on the connection for as long as the peer is a stranger. */
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
     const range = groupOf(connection)
     const isMember = () => this.#isMember(connection)
     const inTurn = (work: Work) => this.#add(range, work)
-    const cancel = (work: Work) => void this.#waiting.get(range)?.delete(work)
+    const cancel = (work: Work) => this.#cancel(range, work)
     const hold = (stream: Stream) => holdStream(stream as unknown as Held, isMember, inTurn, cancel)
     for (const stream of connection.streams) if (stream.direction === 'inbound') hold(stream)
     muxer?.addEventListener('stream', ({ detail }) => hold(detail))
-    if (muxer?.decoder !== undefined) holdFrames(muxer as Framed, maConn, isMember, inTurn, (ms) => this.#charge(ms))
+    const account: Account = {
+      isMember,
+      inTurn,
+      isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
+      spend: (costMs, workedMs) => this.#spend(costMs, workedMs),
+    }
+    if (muxer instanceof QuicMuxer) holdNewStreams(muxer, account)
+    else if (muxer !== undefined) holdFrames(muxer, maConn, account)
   }
 
   #isMember({ remotePeer }: Connection): boolean {
@@ -66,6 +96,10 @@ export class StrangersTime {
     this.#next()
   }
 
+  #cancel(range: string, work: Work): void {
+    this.#waiting.get(range)?.delete(work)
+  }
+
   #next(): void {
     const [first] = this.#waiting
     if (first === undefined) {
@@ -77,42 +111,53 @@ export class StrangersTime {
     if (work !== undefined) waiting.delete(work)
     this.#waiting.delete(range)
     if (waiting.size > 0) this.#waiting.set(range, waiting)
+    this.#run(work, () => {
+      const restMs = this.#restMs
+      if (restMs > 0) setTimeout(() => this.#next(), restMs)
+      else this.#next()
+    })
+  }
+
+  #run(work: Work | undefined, done: () => void): void {
     let startedMs = 0
     setImmediate(() => {
       startedMs = cpuMs()
+      this.#extraMs = 0
       work?.()
     })
     // Runs after the work and its microtasks, which precede the next immediate.
-    setImmediate(() => this.#rest(cpuMs() - startedMs))
+    setImmediate(() => {
+      this.#charge(Math.max(0, cpuMs() - startedMs + (this.#extraMs ?? 0)))
+      this.#extraMs = undefined
+      done()
+    })
+  }
+
+  #spend(costMs: number, workedMs: number): void {
+    if (this.#extraMs !== undefined) {
+      this.#extraMs += costMs - workedMs
+      return
+    }
+    if (costMs === 0) return
+    this.#charge(costMs)
+    if (this.#unqueuedMs === undefined)
+      setImmediate(() => {
+        this.#unqueuedMs = undefined
+      })
+    this.#unqueuedMs = (this.#unqueuedMs ?? 0) + costMs
   }
 
   #charge(workedMs: number): void {
     this.#restedMs = Math.max(this.#restedMs, performance.now() - workedMs) + 2 * workedMs
   }
 
-  #rest(workedMs: number): void {
-    this.#charge(workedMs)
-    const restMs = this.#restedMs - performance.now() - BURST_MS
-    if (restMs > 0) setTimeout(() => this.#next(), restMs)
-    else this.#next()
+  get #restMs(): number {
+    return this.#restedMs - performance.now() - BURST_MS
   }
 }
 
 /** Private in libp2p's types, but present in 3.x. */
-type Internals = { muxer?: Muxer; maConn: Raw }
-type Raw = MultiaddrConnection & Pick<Stream, 'readStatus'> & { onData(data: Uint8Array): void }
-type Muxer = Partial<Framed> & {
-  addEventListener(type: 'stream', listener: (event: { detail: Stream }) => void): void
-  abort(error: Error): void
-}
-/** Yamux. */
-type Framed = {
-  /** Buffers data that it has not decoded yet. */
-  decoder: { buffer: { append(data: Uint8Array): void }; emitFrames(data: Uint8Array): Iterable<unknown> }
-  onData(data: Uint8Array): void
-  handleFrame(frame: unknown): void
-  abort(error: Error): void
-}
+type Internals = { muxer?: Framed; maConn: Raw }
 type Held = Stream & {
   readBuffer: { byteLength: number; sublist(from: number, to: number): Uint8Array; consume(bytes: number): void }
   /** Delivers buffered data unless the reader has paused. */
@@ -122,62 +167,6 @@ type Held = Stream & {
   onRemoteCloseWrite(): void
   /** Yamux only: lets the peer send more. */
   sendWindowUpdate?(): void
-}
-
-/** Pauses the connection until its next turn once frames have used up their time slice. */
-function holdFrames(
-  muxer: Framed,
-  raw: Raw,
-  isMember: () => boolean,
-  inTurn: (work: Work) => void,
-  charge: (workedMs: number) => void,
-): void {
-  const { decoder } = muxer
-  let isHeld = false
-  const take = (data: Uint8Array) => {
-    const startedMs = cpuMs()
-    for (const frame of decoder.emitFrames(data)) {
-      muxer.handleFrame(frame)
-      if (cpuMs() - startedMs < FRAMES_MS_MAX || isMember()) continue
-      isHeld = true
-      return
-    }
-  }
-  const goOn = () => {
-    isHeld = false
-    if (raw.status !== 'open') return
-    try {
-      take(NOTHING)
-      if (isHeld) inTurn(goOn)
-      else raw.resume()
-    } catch (error) {
-      muxer.abort(error as Error)
-      raw.abort(error as Error)
-    }
-  }
-  muxer.onData = (data) => {
-    if (isHeld) {
-      decoder.buffer.append(data)
-      return
-    }
-    take(data)
-    if (!isHeld) return
-    raw.pause()
-    inTurn(goOn)
-  }
-  // One read may hold thousands of Noise messages, each too small to use up a slice.
-  const read = raw.onData.bind(raw)
-  raw.onData = (data) => {
-    const startedMs = isMember() ? undefined : cpuMs()
-    read(data)
-    const workedMs = startedMs === undefined ? 0 : cpuMs() - startedMs
-    if (workedMs < FRAMES_MS_MAX) return
-    charge(workedMs)
-    if (isHeld || raw.readStatus !== 'readable') return
-    isHeld = true
-    raw.pause()
-    inTurn(goOn)
-  }
 }
 
 /**

@@ -1,6 +1,7 @@
 /** Joins two streams, forwarding data, half-closes and resets with back-pressure. Yamux's window bounds the data in flight after a pause. */
 import type { Stream } from '@libp2p/interface'
 import { onDrained } from '../../../protocols/drained.ts'
+import { countBuffer } from '../limits/buffer-totals.ts'
 import { limitWindow } from '../transports/quick-channel.ts'
 
 /** What yamux may let a peer send after a pause, with its largest window: libp2p resets the stream above this. */
@@ -19,6 +20,7 @@ type Side = Pick<
   | 'readableEnded'
   | 'readStatus'
   | 'maxReadBufferLength'
+  | 'readBufferLength'
   | 'writeBufferLength'
 >
 
@@ -33,6 +35,8 @@ export async function splice(one: Side, other: Side, windowBytes: () => number):
 
 function pour(from: Side, to: Side, counted: { bytes: number }, windowBytes: () => number): void {
   from.maxReadBufferLength = PAUSED_BYTES_MAX
+  // A stream that has closed is no longer counted, but keeps what its receiver has not taken.
+  countBuffer(to, () => (from.status === 'closed' ? from.readBufferLength : 0))
   // Either peer can make a call throw, for example by sending data after its end.
   const guarded = (work: () => void) => {
     try {

@@ -13,16 +13,19 @@ const UNCOLLECTED_MAX = 256
 export type NativeServer = { inboundConnection(): Promise<unknown> }
 
 export class QuicIntake {
+  readonly #turn: () => Promise<void>
   readonly #heap: Pick<Heap, 'collect'>
   #accepted = 0
   /** When the handshakes so far will have been paid for. */
   #paidMs = 0
 
-  constructor(heap: Pick<Heap, 'collect'> = processHeap()) {
+  /** `turn` resolves when the next connection may be set up, and charges for that. */
+  constructor(turn: () => Promise<void>, heap: Pick<Heap, 'collect'> = processHeap()) {
+    this.#turn = turn
     this.#heap = heap
   }
 
-  /** Delays the next accept after each connection. Accepts that are already waiting serve a burst at once. */
+  /** Delays the next accept after each connection. Accepts that are already waiting serve a burst, one connection per turn. */
   limit(server: NativeServer): void {
     const accept = server.inboundConnection.bind(server)
     server.inboundConnection = async () => {
@@ -30,6 +33,7 @@ export class QuicIntake {
       if (waitMs > 0) await delay(waitMs, undefined, { ref: false })
       const connection = await accept()
       this.#paidMs = Math.max(this.#paidMs, performance.now()) + 1_000 / HANDSHAKES_PER_SECOND
+      await this.#turn()
       if (++this.#accepted % UNCOLLECTED_MAX === 0) this.#heap.collect()
       return connection
     }

@@ -15,9 +15,12 @@ import {
   TypedEventEmitter,
 } from '@libp2p/interface'
 import { untilAborted } from '../../abort.ts'
+import { countBuffer } from '../limits/buffer-totals.ts'
 import { isRoom } from '../limits/stream-room.ts'
 import { type NativeStream, QuicStream } from './quic-stream.ts'
 
+/** For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see routing/credit-stream.ts. */
+export const CONNECTION_WINDOW_BYTES = 64 * 1024 * 1024
 /** Input allowed before the hello completes: its messages of up to 35 KB each, plus what an honest peer pipelines. */
 const UNPROVEN_BYTES_MAX = 256 * 1024
 /** How often that limit is checked. */
@@ -48,11 +51,15 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   readonly protocol = '/quic-v1'
   streams: QuicStream[] = []
   status: 'open' | 'closing' | 'closed' = 'open'
+  /** Resolves when the next inbound stream may be taken; undefined if it need not wait. */
+  turn = (): Promise<void> | undefined => undefined
   readonly #native: NativeConnection
   readonly #raw: MultiaddrConnection
   readonly #over = new AbortController()
   /** Until libp2p listens for streams. */
   #watching: NodeJS.Timeout | undefined
+  #isWaiting = false
+  #readBytes = 0
 
   constructor(native: NativeConnection, raw: MultiaddrConnection) {
     super()
@@ -62,6 +69,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
       once: true,
     })
     this.#watching = setInterval(() => this.#boundUnproven(), UNPROVEN_LOOK_MS).unref()
+    countBuffer(raw, () => (this.#isWaiting ? this.#unreadBytesMax : 0))
   }
 
   /** The hello's stream: the first one that the dialler opens. */
@@ -133,6 +141,14 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     try {
       for (;;) {
         const native = await this.#opened(this.#native.inboundStream())
+        const turn = this.turn()
+        if (turn !== undefined) {
+          this.#isWaiting = true
+          this.#heard()
+          await turn
+          this.#isWaiting = false
+          if (this.status === 'closed') return
+        }
         const isTaken = isRoom(this.streams)
         const stream = this.#add(native, 'inbound')
         if (isTaken) this.safeDispatchEvent('stream', { detail: stream })
@@ -144,7 +160,11 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   }
 
   #add(native: NativeStream, direction: 'inbound' | 'outbound'): QuicStream {
-    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard: () => this.#heard() })
+    const heard = (sizeBytes: number) => {
+      this.#readBytes += sizeBytes
+      this.#heard()
+    }
+    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard })
     this.streams.push(stream)
     const forget = () => {
       this.streams = this.streams.filter((one) => one !== stream)
@@ -170,6 +190,11 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   /** Signals activity to the connection's listeners, as incoming bytes do on TCP. */
   #heard(): void {
     this.#raw.dispatchEvent(new StreamMessageEvent(NOTHING))
+  }
+
+  /** The native code does not tell how much it holds for streams that have not been taken, so assume all that arrived and was not read. */
+  get #unreadBytesMax(): number {
+    return Math.min(CONNECTION_WINDOW_BYTES, Number(this.#native.stats().udpRxBytes) - this.#readBytes)
   }
 
   #boundUnproven(): void {

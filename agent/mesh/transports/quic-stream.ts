@@ -4,8 +4,8 @@
  */
 import type { MultiaddrConnection } from '@libp2p/interface'
 import { AbstractStream } from '@libp2p/utils'
+import { countBuffer } from '../limits/buffer-totals.ts'
 import { unpinned } from '../limits/chunks.ts'
-import { countBuffer } from '../limits/strangers-memory.ts'
 
 /** At 50 ms that is 80 MB/s for one stream. */
 export const STREAM_WINDOW_BYTES = 4 * 1024 * 1024
@@ -32,12 +32,12 @@ export type QuicStreamInit = {
   direction: 'inbound' | 'outbound'
   log: MultiaddrConnection['log']
   /** Called when bytes have come. */
-  heard: () => void
+  heard: (sizeBytes: number) => void
 }
 
 export class QuicStream extends AbstractStream {
   readonly #native: NativeStream
-  readonly #heard: () => void
+  readonly #heard: (sizeBytes: number) => void
   #hasRoom: (() => void) | undefined
 
   constructor({ native, direction, log, heard }: QuicStreamInit) {
@@ -97,7 +97,7 @@ export class QuicStream extends AbstractStream {
         const data = unpinned(chunk, wanted)
         if (chunk.byteLength === wanted) wanted = READ_LARGE_BYTES
         else if (chunk.byteLength < READ_SMALL_BYTES) wanted = READ_SMALL_BYTES
-        this.#heard()
+        this.#heard(data.byteLength)
         this.onData(data)
       }
       this.onRemoteCloseWrite()

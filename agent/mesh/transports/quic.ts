@@ -26,8 +26,8 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
-import { type NativeServer, QuicIntake } from './quic-intake.ts'
-import { type NativeConnection, QuicMuxer } from './quic-muxer.ts'
+import type { NativeServer, QuicIntake } from './quic-intake.ts'
+import { CONNECTION_WINDOW_BYTES, type NativeConnection, QuicMuxer } from './quic-muxer.ts'
 import { STREAM_WINDOW_BYTES } from './quic-stream.ts'
 
 /** Multiaddr protocol code: https://github.com/multiformats/multiaddr/blob/master/protocols.csv */
@@ -37,8 +37,6 @@ const CODE_QUIC_V1 = 461
 const IDLE_MS = 5_000
 /** An idle connection costs a datagram in each direction a second; routers forget a UDP mapping after half a minute. */
 const KEEP_ALIVE_MS = 1_000
-/** For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see routing/credit-stream.ts. */
-const CONNECTION_WINDOW_BYTES = 64 * 1024 * 1024
 /** Buffer size of dialling sockets; the system may grant less. */
 const SOCKET_BYTES = 2 * 1024 * 1024
 /**
@@ -78,20 +76,21 @@ export class Quic {
   readonly #punched = new WeakSet<MultiaddrConnection>()
   /** Where peers' QUIC connections came from, whether or not they were let in. */
   readonly #from = new Map<string, { place: Place; ms: number }>()
-  readonly #intake = new QuicIntake()
+  readonly #intake: QuicIntake
   #inner: Transport | undefined
   #upgrader: Upgrader | undefined
 
-  private constructor(loaded: QuicPackage, gate: Pick<Gate, 'streamed'>, log: Log) {
+  private constructor(loaded: QuicPackage, gate: Pick<Gate, 'streamed'>, intake: QuicIntake, log: Log) {
+    this.#intake = intake
     this.#package = loaded
     this.#gate = gate
     this.#log = log
   }
 
   /** Undefined where there is no native code for this platform. */
-  static async load(gate: Pick<Gate, 'streamed'>, log: Log): Promise<Quic | undefined> {
+  static async load(gate: Pick<Gate, 'streamed'>, intake: QuicIntake, log: Log): Promise<Quic | undefined> {
     try {
-      return new Quic(await import('@chainsafe/libp2p-quic'), gate, log)
+      return new Quic(await import('@chainsafe/libp2p-quic'), gate, intake, log)
     } catch (error) {
       log.warn({ reason: reasonOf(error) }, 'quic.load_failed')
       return undefined

@@ -260,6 +260,39 @@ test('strangers share bulk connections by address range, and leave a member its 
   expect(await askAs('member')).toBe(4)
 })
 
+test("handshakes wait for their address range's turn, except one for each offer to a member", async () => {
+  const accepted = Promise.withResolvers<(stream: Stream, peerId: string) => Promise<void> | void>()
+  const waiting = new Set<() => void>()
+  await using _bulk = await BulkServer.start({
+    streams: { handle: async (_protocol, handler) => accepted.resolve(handler), unhandle: async () => undefined },
+    pieces: {
+      mayGive: () => true,
+      serveBulk: async (frames) => void (await frames.read(never).catch(() => undefined)),
+    },
+    isMember: (peerId) => peerId === 'member',
+    hostOf: () => '127.0.0.1',
+    handshake: (_range, begin) => {
+      waiting.add(begin)
+      return () => void waiting.delete(begin)
+    },
+    hosts: ['127.0.0.1'],
+    port: 0,
+    log: recordingLog().log,
+  })
+  const offerTo = async (peerId: string) => {
+    const [ours, theirs] = streamPair()
+    void (await accepted.promise)(theirs, peerId)
+    return await offerOf(new Frames(ours))
+  }
+  const [member, stranger] = [await offerTo('member'), await offerTo('stranger')]
+  await connection(member)
+  const late = connection(stranger)
+  await until(() => waiting.size === 1)
+  for (const begin of waiting) begin()
+  ;(await late).destroy()
+  await until(() => waiting.size === 0)
+})
+
 describe('the port', () => {
   async function started(hosts: string[], port: number) {
     const node = await server()

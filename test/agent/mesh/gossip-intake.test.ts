@@ -84,6 +84,7 @@ test('a sender cannot get far ahead of the RPCs that have been processed', async
   const rpc = Buffer.from(sized(field(15, times(65_536, [0]))))
   stream.dispatchEvent(new StreamMessageEvent(Buffer.alloc(128 * rpc.byteLength, rpc)))
   await until('all are processed', () => handle.mock.calls.length >= 128 && stream.readStatus === 'readable')
+  expect(resume).toHaveBeenCalled()
   expect(resume.mock.calls.length).toBeLessThan(80)
 })
 

@@ -2,7 +2,9 @@
 import { AbstractMultiaddrConnection } from '@libp2p/utils'
 import { multiaddr } from '@multiformats/multiaddr'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
+import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { Newcomers } from '../../../agent/mesh/admission/newcomers.ts'
+import { relayedAddress } from '../../../agent/mesh/relay/relay-transport.ts'
 
 const SOCKETS_MAX = 1_024
 const HANDSHAKES_MAX = 64
@@ -11,7 +13,11 @@ const WORD = new TextEncoder().encode('hello')
 class Socket extends AbstractMultiaddrConnection {
   constructor(host: string) {
     const log = Object.assign(() => undefined, { enabled: false, error() {}, trace() {}, newScope: () => log })
-    super({ remoteAddr: multiaddr(`/ip4/${host}/tcp/1`), direction: 'inbound', log: log as never })
+    super({
+      remoteAddr: multiaddr(host.startsWith('/') ? host : `/ip4/${host}/tcp/1`),
+      direction: 'inbound',
+      log: log as never,
+    })
   }
   say(): this {
     this.onData(WORD)
@@ -82,6 +88,18 @@ describe('newcomers', () => {
     await settled()
     expect(honest.begun).toHaveLength(1)
     expect(more.begun).toEqual(more.sockets.slice(1).reverse())
+  })
+
+  test('relayed handshakes are limited too, and all peers behind one relay count as one range', async () => {
+    const newcomers = new Newcomers({ isMember: () => false })
+    const behind = (relay: string) => relayedAddress(relay, ephemeralNodeKey().peerId).toString()
+    const [relay, other] = [ephemeralNodeKey().peerId, ephemeralNodeKey().peerId]
+    const flood = Array.from({ length: HANDSHAKES_MAX + 1 }, () => arrive(newcomers, behind(relay), 1))
+    const honest = arrive(newcomers, behind(other), 1)
+    for (const { sockets } of flood.toSpliced(HANDSHAKES_MAX, 0, honest)) sockets[0]?.say()
+    newcomers.proven(flood[0]?.sockets[0] as Socket, true)
+    await settled()
+    expect([honest.begun.length, flood.at(-1)?.begun.length]).toEqual([1, 0])
   })
 
   test('of ranges that have as many under way, one where members were before goes first', async () => {

@@ -1,7 +1,9 @@
 /** Relays over real hosts on loopback: who is carried, who is not, and that what goes through is what was sent. */
 import { createHash, randomBytes } from 'node:crypto'
 import type { Stream } from '@libp2p/interface'
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { Newcomers } from '../../../agent/mesh/admission/newcomers.ts'
+import { countBuffer, MEMBERS_BYTES_MAX } from '../../../agent/mesh/limits/buffer-totals.ts'
 import type { NetworkScope } from '../../../agent/mesh/network-streams.ts'
 import { Relays } from '../../../agent/mesh/relay/relays.ts'
 import { Frames } from '../../../protocols/frame.ts'
@@ -89,7 +91,9 @@ describe('a member that cannot be dialled', () => {
     await until('the relay knows both', () => relay.scope.connected().length === 2)
     known.set(b.member.peerId, [relay.member.peerId])
     await swallow(b)
+    using admits = vi.spyOn(Newcomers.prototype, 'admits')
     await a.relays.reach(b.member.peerId, soon())
+    expect(admits.mock.calls.map(([{ remoteAddr }]) => remoteAddr).join()).toContain('p2p-circuit')
     expect(a.member.host.links().find(({ peerId }) => peerId === b.member.peerId)).toMatchObject({
       path: 'relay',
       relay: relay.member.peerId,
@@ -142,6 +146,29 @@ describe('a relay', () => {
     await until('the relay knows both', () => relay.scope.connected().length === 2)
     expect(await asksToBeCarried(a, relay.member.peerId, b.member.key.publicKey)).toBe(answer)
     await expect(a.relays.reach(b.member.peerId, soon())).rejects.toThrow(/no relay can reach/)
+  })
+
+  it("resets the fullest stream when members' buffers reach their total, and goes on carrying for that member", async () => {
+    const { all, known } = await stations(['a', 'b', 'relay'])
+    const [a, b, relay] = all as [Station, Station, Station]
+    for (const { member } of [a, b]) await join(member.host, relay.member.host)
+    await until('the relay knows both', () => relay.scope.connected().length === 2)
+    known.set(b.member.peerId, [relay.member.peerId])
+    await swallow(b)
+    await a.relays.reach(b.member.peerId, soon())
+    await until('both are members to each other', () => a.scope.connected().includes(b.member.peerId))
+    const fill = (stream: Stream) => {
+      stream.pause()
+      countBuffer(stream, () => MEMBERS_BYTES_MAX - 50_000)
+    }
+    await relay.scope.handle('/test/stall/1', fill, { maxInboundStreams: 1 })
+    const stalled = await a.scope.openStream(relay.member.peerId, '/test/stall/1', soon())
+    stalled.send(new Uint8Array(100_000))
+    await until('it is reset', async () => {
+      await feeds(a, b.member.peerId, 1_000_000)
+      return stalled.status === 'reset'
+    })
+    expect(relay.relays.carriedCount).toBe(1)
   })
 
   it('cuts what it carries when the grant is taken back', async () => {

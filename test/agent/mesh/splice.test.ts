@@ -84,3 +84,10 @@ test('data after the end of a stream resets both sides', async () => {
   await spliced
   await until('both are reset', () => client.status === 'reset' && peer.status === 'reset')
 })
+
+test('libp2p reports the use of a closed stream with the error that the daemon survives', async () => {
+  const { client } = await carried()
+  client.abort(new Error('enough'))
+  for (const use of [() => client.send(Uint8Array.of(1)), () => client.pause(), () => client.resume()])
+    expect(use).toThrow(expect.objectContaining({ name: 'StreamStateError' }))
+})

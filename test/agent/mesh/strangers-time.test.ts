@@ -1,12 +1,15 @@
 /** What strangers send costs them time, and nobody else: against libp2p's own streams and muxer. */
 import { randomBytes } from 'node:crypto'
+import type { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
-import type { Connection, Stream } from '@libp2p/interface'
+import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
+import type { Raw } from '../../../agent/mesh/limits/held-connection.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
+import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
 import { join, pubsubOf, startHost, until } from './nodes.ts'
@@ -35,6 +38,27 @@ describe('strangers', () => {
     }
     const restedMs = performance.now() - startedMs - 300 * WORK_MS
     expect(restedMs).toBeGreaterThan(0.9 * (300 * WORK_MS - 1_000))
+  })
+
+  it('pay for handshakes, which wait once their time is used up', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    const startedMs = performance.now()
+    const cancelled = vi.fn()
+    time.handshake('other', cancelled)
+    time.handshake('other', cancelled)()
+    for (let nth = 0; nth < 350; nth++) await new Promise<void>((resolve) => time.handshake('range', resolve))
+    expect(performance.now() - startedMs).toBeGreaterThan(300)
+    expect(cancelled).toHaveBeenCalledOnce()
+  })
+
+  it('have urgent work done one piece per turn of the event loop', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    let done = 0
+    for (let nth = 0; nth < 20; nth++) void time.urgentTurn().then(() => done++)
+    for (let turns = 0; done < 20; turns++) {
+      expect(done).toBeLessThanOrEqual(turns)
+      await nextTurn()
+    }
   })
 
   it('of another address range do not wait behind one that sends much', async () => {
@@ -168,15 +192,77 @@ describe('the event loop goes on turning', () => {
   })
 })
 
-/** Private in libp2p's types. */
-type Muxer = { handleFrame(frame: unknown): void; maConn: { send(data: Uint8Array): boolean } }
-type Components = { connectionManager: { getConnections(): { muxer: Muxer }[] } }
+describe('new streams', () => {
+  /** Counts the streams that a stranger opens from now on. */
+  async function counted(listen: string, isMember = false) {
+    const key = ephemeralNodeKey()
+    const gate = Object.assign(openGate(key), { isMember: () => isMember })
+    const [host, stranger] = await Promise.all([startHost({ key, gate, listen: [listen] }), startHost()])
+    await join(stranger, host)
+    await until('both know of the connection', () => host.isConnected(stranger.peerId))
+    const count = { streams: 0 }
+    muxerOf(host).addEventListener('stream', () => count.streams++)
+    return { count, ours: muxerOf(host), theirs: muxerOf(stranger) }
+  }
 
-function muxerOf(host: Host): Muxer {
+  it('are charged over TCP, however few arrive in one read', async () => {
+    const { count, ours, theirs } = await counted('/ip4/127.0.0.1/tcp/0')
+    await until('it reads', () => hasReadAll(theirs, ours))
+    // Only the fee counts.
+    using _clock = vi.spyOn(process, 'threadCpuUsage').mockReturnValue({ user: 0, system: 0 })
+    const before = count.streams
+    for (let nth = 0; nth < 50; nth++) deliver(theirs, ours, [opened(nth), reset(nth)])
+    expect(count.streams - before).toBeLessThan(15)
+    await until('the rest follow in turns', () => count.streams - before >= 50)
+  })
+
+  it.each([
+    ['wait', 'a stranger', false],
+    ['do not wait', 'a member', true],
+  ])('%s for their turn over QUIC when %s opens them', async (_what, _who, isMember) => {
+    const { count, ours, theirs } = await counted('/ip4/127.0.0.1/udp/0/quic-v1', isMember)
+    const turn = vi.spyOn(ours as unknown as QuicMuxer, 'turn')
+    for (let nth = 0; nth < 20; nth++) (await theirs.createStream()).abort(new Error('enough'))
+    await until('they have arrived', () => count.streams >= 20)
+    expect(turn.mock.results.filter(({ value }) => value !== undefined).length >= 20).toBe(!isMember)
+  })
+})
+
+it("a stranger's read is not even decrypted while another has used up this turn of the event loop", async () => {
+  const [host, first, second] = await Promise.all([startHost(), startHost(), startHost()])
+  for (const stranger of [first, second]) await join(stranger, host)
+  await until('both are connected', () => host.connected().length === 2)
+  const rawOf = (stranger: Host) => muxerOf(host, stranger.peerId).maConn.stream
+  await until('both are read', () =>
+    [first, second].every((one) => hasReadAll(muxerOf(one), muxerOf(host, one.peerId))),
+  )
+  const frames = Array.from({ length: 100 }, (_, nth) => opened(nth))
+  for (const stranger of [first, second]) deliver(muxerOf(stranger), muxerOf(host, stranger.peerId), frames)
+  expect(rawOf(second).readBufferLength).toBeGreaterThan(1_000)
+})
+
+/** Private in libp2p's types. */
+type Muxer = StreamMuxer & { handleFrame(frame: unknown): void; maConn: Stream & { stream: Raw & { socket: Socket } } }
+type Components = { connectionManager: { getConnections(): (Connection & { muxer: Muxer })[] } }
+
+function muxerOf(host: Host, peerId?: string): Muxer {
   const { components } = pubsubOf(host) as unknown as { components: Components }
-  const [connection] = components.connectionManager.getConnections()
+  const connection = components.connectionManager
+    .getConnections()
+    .find(({ remotePeer }) => peerId === undefined || remotePeer.toString() === peerId)
   if (connection === undefined) throw new Error('not connected')
   return connection.muxer
+}
+
+function hasReadAll({ maConn: { stream: from } }: Muxer, { maConn: { stream: to } }: Muxer): boolean {
+  return to.readStatus === 'readable' && to.socket.bytesRead - to.socket.readableLength === from.socket.bytesWritten
+}
+
+/** Bypasses the socket, so that the frames arrive at once and in a read of their own. Nothing else may be on its way. */
+function deliver(from: Muxer, to: Muxer, frames: Uint8Array[]): void {
+  using send = vi.spyOn(from.maConn.stream, 'send').mockReturnValue(true)
+  from.maConn.send(Buffer.concat(frames))
+  for (const [sealed] of send.mock.calls) to.maConn.stream.onData(sealed.subarray())
 }
 
 const [SYN, RST] = [1, 8]

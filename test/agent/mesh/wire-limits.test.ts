@@ -1,22 +1,40 @@
 /** Below the protocols, neither tiny chunks, unread replies nor endless negotiation cost more than their bytes. */
 import { randomBytes } from 'node:crypto'
+import { findPackageJSON } from 'node:module'
 import { connect, type Socket } from 'node:net'
 import { PassThrough } from 'node:stream'
 import { buffer } from 'node:stream/consumers'
-import type { Connection, MessageStream, Stream, StreamMuxer } from '@libp2p/interface'
+import {
+  type Connection,
+  type MessageStream,
+  type Stream,
+  StreamMessageEvent,
+  type StreamMuxer,
+} from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, test, vi } from 'vitest'
+import { Topic } from '../../../agent/mesh/gossip.ts'
 import { Identifying } from '../../../agent/mesh/identifying.ts'
+import {
+  BufferTotals,
+  countBuffer,
+  MEMBERS_BYTES_MAX,
+  STRANGERS_BYTES_MAX,
+} from '../../../agent/mesh/limits/buffer-totals.ts'
 import { type ChunkList, pushMerged } from '../../../agent/mesh/limits/chunks.ts'
-import { countBuffer, STRANGERS_BYTES_MAX, StrangersMemory } from '../../../agent/mesh/limits/strangers-memory.ts'
+import { TUNNEL } from '../../../agent/mesh/limits/stream-room.ts'
 import { UNSENT_HEADERS_MAX } from '../../../agent/mesh/limits/yamux-buffers.ts'
+import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
+import { STREAM_WINDOW_BYTES } from '../../../agent/mesh/transports/quic-stream.ts'
 import { WINDOW_BYTES_MAX } from '../../../agent/mesh/transports/quick-channel.ts'
-import { join, startHost, until } from './nodes.ts'
+import { join, LOOPBACK, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const [DATA, WINDOW_UPDATE, PING] = [0, 1, 2]
 const [SYN, RST] = [1, 8]
 const BYTES = randomBytes(6_000)
 const CHUNKS_MAX = 32
+const MIB = 2 ** 20
+const QUIC = '/ip4/127.0.0.1/udp/0/quic-v1'
 
 type Muxer = StreamMuxer & {
   maConn: MessageStream & { handshake: { encrypt(bytes: Uint8Array): Uint8Array } }
@@ -25,9 +43,9 @@ type Muxer = StreamMuxer & {
 type End = Connection & { muxer: Muxer; maConn: MessageStream }
 
 /** Both ends of a connection, and a stream on it that `feed` can reach as if the peer were sending. */
-async function connected() {
+async function connected(listen = LOOPBACK) {
   using watch = vi.spyOn(Identifying.prototype, 'watch')
-  await join(await startHost(), await startHost())
+  await join(await startHost(), await startHost({ listen: [listen] }))
   await until('both have the connection', () => watch.mock.calls.length === 2)
   const [near, far] = watch.mock.calls.map(([connection]) => connection) as [End, End]
   const stream = (await near.muxer.createStream()) as Stream & { readBuffer: ChunkList }
@@ -140,7 +158,7 @@ describe("the total of strangers' buffers", () => {
   })
 
   test('is restored at the cost of the range that holds the most, and never of a member', () => {
-    const memory = new StrangersMemory({ isMember: (peerId) => peerId === 'member' })
+    const memory = new BufferTotals({ isMember: (peerId) => peerId === 'member' }, quiet)
     const aborted: string[] = []
     const hold = (remotePeer: string, host: string, share: number) => {
       const maConn = Object.assign(new EventTarget(), {
@@ -152,12 +170,123 @@ describe("the total of strangers' buffers", () => {
       memory.watch({ status: 'open', streams: [], remotePeer, remoteAddr, maConn, abort } as unknown as Connection)
       return maConn
     }
-    hold('member', '192.0.2.1', 2)
+    hold('member', '192.0.2.1', 1)
     hold('elsewhere', '198.51.100.1', 0.5)
     hold('larger', '192.0.2.2', 0.4)
     hold('smaller', '192.0.2.3', 0.3).dispatchEvent(new Event('message'))
     expect(aborted).toEqual(['larger'])
   })
+})
+
+describe('the total sees what libp2p holds', () => {
+  /** Whether the connection holds this much, by the measure of a total that is nearly reached. */
+  function holds(connection: End, bytes: number): boolean {
+    const totals = new BufferTotals({ isMember: () => false }, quiet)
+    using abort = vi.spyOn(connection, 'abort').mockReturnValue()
+    const filler = Object.assign(new EventTarget(), {
+      readBufferLength: STRANGERS_BYTES_MAX - bytes + 1,
+      writeBufferLength: 0,
+    })
+    const other = {
+      status: 'open',
+      streams: [],
+      remotePeer: '',
+      remoteAddr: connection.remoteAddr,
+      maConn: filler,
+      abort,
+    }
+    // Only the filler's event starts a measurement.
+    using _deaf = vi.spyOn(connection.maConn, 'addEventListener').mockReturnValue()
+    for (const one of [connection, other as unknown as Connection]) totals.watch(one)
+    filler.dispatchEvent(new Event('message'))
+    return abort.mock.calls.length > 0
+  }
+
+  test.each(['below', 'above'])('unsent %s the encryption', async (where) => {
+    const { near } = await connected()
+    expect(holds(near, MIB)).toBe(false)
+    Object.assign(where === 'below' ? near.maConn : near.muxer.maConn, { writableNeedsDrain: true }).send(
+      new Uint8Array(MIB),
+    )
+    expect(holds(near, MIB)).toBe(true)
+  })
+
+  test('for a QUIC stream that is not read, in chunks that keep no more alive', async () => {
+    const { near, far, stream } = await connected(QUIC)
+    expect(holds(near, STREAM_WINDOW_BYTES)).toBe(false)
+    far.muxer.addEventListener('stream', ({ detail }) => detail.send(new Uint8Array(MIB)))
+    stream.send(Uint8Array.of(1))
+    await until('it is counted', () => holds(near, STREAM_WINDOW_BYTES))
+    for (const chunk of stream.readBuffer.bufs)
+      expect(chunk.buffer.byteLength).toBeLessThanOrEqual(2 * chunk.byteLength)
+  })
+
+  test('for QUIC streams that wait for their turn', async () => {
+    const { near, far } = await connected(QUIC)
+    ;(far.muxer as unknown as QuicMuxer).turn = () => new Promise(() => undefined)
+    ;(await near.muxer.createStream()).send(new Uint8Array(MIB))
+    await until('it is counted', () => holds(far, MIB))
+  })
+
+  test('for gossip that is incomplete', async () => {
+    using watch = vi.spyOn(Identifying.prototype, 'watch')
+    const [a, b] = [await startHost(), await startHost()]
+    const topics = [a, b].map((host) => Topic.join(pubsubOf(host), 't', quiet))
+    await join(a, b)
+    await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
+    const end = watch.mock.calls[0]?.[0] as End
+    const gossip = end.streams.find(
+      ({ direction, protocol }) => direction === 'inbound' && protocol.includes('meshsub'),
+    )
+    // The first half of an RPC of 2 MiB.
+    gossip?.dispatchEvent(new StreamMessageEvent(Buffer.concat([Buffer.of(0x80, 0x80, 0x80, 1), Buffer.alloc(MIB)])))
+    expect(holds(end, MIB)).toBe(true)
+  })
+})
+
+test("the total of members' buffers is restored at the cost of the fullest member's fullest streams, never of a tunnel", () => {
+  const totals = new BufferTotals({ isMember: () => true }, quiet)
+  const aborted: string[] = []
+  const buffer = (name: string, share: number, protocol = '') =>
+    Object.assign(new EventTarget(), {
+      protocol,
+      readBufferLength: share * MEMBERS_BYTES_MAX,
+      writeBufferLength: 0,
+      abort: () => aborted.push(name),
+    })
+  const hold = (remotePeer: string, ...streams: unknown[]) => {
+    const maConn = buffer(remotePeer, 0)
+    const remoteAddr = multiaddr('/ip4/192.0.2.1/tcp/1')
+    totals.watch({
+      status: 'open',
+      streams,
+      remotePeer,
+      remoteAddr,
+      maConn,
+      abort: maConn.abort,
+    } as unknown as Connection)
+    return maConn
+  }
+  hold('honest', buffer('transfer', 0.4), buffer('tunnel', 1, TUNNEL))
+  const streams = [0.1, 0.25, 0.15, 0.3, 0.2].map((share) => buffer(`stalled ${share}`, share))
+  hold('greedy', ...streams).dispatchEvent(new Event('message'))
+  expect(aborted).toEqual(['stalled 0.3', 'stalled 0.25'])
+})
+
+test('the decoders of Noise, gossip, identify and the DHT share the one copy of the list class that is patched', async () => {
+  const { near } = await connected()
+  const { buffer: list } = Reflect.get(near.muxer.maConn, 'decoder') as { buffer: ChunkList }
+  for (const byte of BYTES) list.appendAll([Uint8Array.of(byte)])
+  expect(list.bufs.length).toBeLessThan(CHUNKS_MAX)
+  const find = (name: string, from: string) => findPackageJSON(name, from) ?? ''
+  const listOf = (...names: string[]) =>
+    [...names, 'uint8arraylist'].reduce((from, name) => find(name, from), import.meta.url)
+  const users = [
+    ['@libp2p/gossipsub', 'it-length-prefixed'],
+    ['@libp2p/identify', '@libp2p/utils'],
+    ['@libp2p/kad-dht', '@libp2p/utils'],
+  ]
+  for (const names of users) expect(listOf(...names), names.join()).toBe(listOf('@libp2p/utils'))
 })
 
 describe('negotiation', () => {

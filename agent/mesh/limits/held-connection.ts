@@ -1,0 +1,119 @@
+/** Charges a stranger for what its connection costs below the streams, and makes it wait for its turn (strangers-time.ts). */
+import type { MultiaddrConnection, Stream } from '@libp2p/interface'
+import type { QuicMuxer } from '../transports/quic-muxer.ts'
+import { cpuMs } from './cpu-budget.ts'
+
+/** Time spent on reading before yielding: for one connection in its turn, and for all strangers together outside theirs. */
+export const SLICE_MS_MAX = 5
+/** Charged for each new stream, for what cannot be measured when it opens: its timers, its end and its garbage. */
+const STREAM_MS = 0.5
+/** This much data on streams that this node opened makes a millisecond free. It takes a tenth to half of that. */
+const REQUESTED_BYTES_PER_MS = 64 * 1024
+/** A read this small never waits, since it may be the last before the connection closes. */
+const SMALL_READ_BYTES = 512
+const NOTHING = new Uint8Array()
+
+/** A connection's access to the strangers' time. */
+export type Account = {
+  isMember(): boolean
+  /** Whether strangers have used up their share, or their slice of this turn of the event loop. */
+  isSpent(): boolean
+  /** Charges `costMs` for work that has just taken `workedMs`. */
+  spend(costMs: number, workedMs: number): void
+  inTurn(work: () => void): void
+}
+
+/** Private in libp2p's types, but present in 3.x. */
+export type Raw = MultiaddrConnection &
+  Pick<Stream, 'readStatus'> & { onData(data: Uint8Array): void; sendPause(): void }
+/** Yamux. */
+export type Framed = {
+  readonly client: boolean
+  /** Buffers data that it has not decoded yet. */
+  decoder: { buffer: { append(data: Uint8Array): void }; emitFrames(data: Uint8Array): Iterable<Frame> }
+  readonly streams: readonly { streamId: number }[]
+  addEventListener(type: 'stream', listener: (event: { detail: Stream }) => void): void
+  onData(data: Uint8Array): void
+  handleFrame(frame: Frame): void
+  abort(error: Error): void
+}
+type Frame = { header: { streamID: number }; data?: { byteLength: number } }
+
+/** Yamux: charges for every read, and pauses the connection until its turn once it has used up its slice, or strangers their time. */
+export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
+  let isHeld = false
+  /** The read that is under way. */
+  let slice: { startedMs: number; feesMs: number; freeMs: number } | undefined
+  const metered = (work: () => void) => {
+    if (slice !== undefined || account.isMember()) return work()
+    const own = { startedMs: cpuMs(), feesMs: 0, freeMs: 0 }
+    slice = own
+    try {
+      work()
+    } finally {
+      slice = undefined
+      const workedMs = cpuMs() - own.startedMs
+      account.spend(Math.max(0, workedMs - own.freeMs) + own.feesMs, workedMs)
+    }
+  }
+  const hold = () => {
+    if (isHeld || raw.status !== 'open') return
+    isHeld = true
+    if (raw.readStatus === 'readable') raw.pause()
+    account.inTurn(goOn)
+  }
+  const take = (data: Uint8Array) => {
+    for (const frame of muxer.decoder.emitFrames(data)) {
+      if (slice !== undefined) slice.freeMs += requestedBytes(muxer, frame) / REQUESTED_BYTES_PER_MS
+      muxer.handleFrame(frame)
+      if (slice !== undefined && cpuMs() - slice.startedMs + slice.feesMs >= SLICE_MS_MAX) return hold()
+    }
+  }
+  const goOn = () => {
+    isHeld = false
+    if (raw.status !== 'open') return
+    try {
+      metered(() => {
+        take(NOTHING)
+        if (isHeld || raw.readStatus !== 'paused') return
+        raw.resume()
+        // A pause from inside resume() is undone by its second half.
+        if (isHeld) raw.sendPause()
+      })
+    } catch (error) {
+      muxer.abort(error as Error)
+      raw.abort(error as Error)
+    }
+  }
+  muxer.addEventListener('stream', () => {
+    if (slice !== undefined) slice.feesMs += STREAM_MS
+  })
+  muxer.onData = (data) => (isHeld ? muxer.decoder.buffer.append(data) : metered(() => take(data)))
+  // One read may hold thousands of Noise messages, so it waits before it is decrypted.
+  const read = raw.onData.bind(raw)
+  raw.onData = (data) => {
+    const mustWait = account.isSpent() && !account.isMember()
+    if (mustWait && data.byteLength > SMALL_READ_BYTES) hold()
+    metered(() => read(data))
+    if (mustWait) hold()
+  }
+}
+
+/** QUIC: takes one new stream per turn. The rest wait in the native code, whose stream limit stops the peer. */
+export function holdNewStreams(muxer: QuicMuxer, account: Account): void {
+  muxer.turn = () => {
+    if (account.isMember()) return undefined
+    return new Promise((resolve) =>
+      account.inTurn(() => {
+        account.spend(STREAM_MS, 0)
+        resolve()
+      }),
+    )
+  }
+}
+
+function requestedBytes({ client, streams }: Framed, { header: { streamID }, data }: Frame): number {
+  // The dialler's streams have odd ids.
+  if (data === undefined || client !== (streamID % 2 === 1)) return 0
+  return streams.some(({ streamId }) => streamId === streamID) ? data.byteLength : 0
+}
