@@ -1,6 +1,6 @@
 /**
- * In-memory state per peer: gossip rate, protocol violations, whether it accepts offers, and its clock offset. Bounded:
- * the least recently seen peers are forgotten first.
+ * In-memory state per peer: gossip rate, protocol violations, whether it accepts offers, how its syncs went, and its clock
+ * offset. Bounded: the least recently seen peers are forgotten first.
  */
 
 /** Rate and burst of gossiped records per peer. Any excess has to wait for a sync. */
@@ -21,6 +21,7 @@ type Peer = {
   tokensAt: number
   pausedUntil: number
   deafUntil: number
+  syncs: number
   clock: { offsetMs: number; at: number } | undefined
 }
 
@@ -61,6 +62,16 @@ export class PeerLimits {
     return isWithin(this.#peers.get(peerId)?.deafUntil, this.#now(), DEAF_MS)
   }
 
+  noteSync(peerId: string, isComplete: boolean): void {
+    const peer = this.#peer(peerId)
+    peer.syncs = isComplete ? peer.syncs + 1 : 0
+  }
+
+  /** How many of this node's syncs with the peer have completed in a row. */
+  syncsOf(peerId: string): number {
+    return this.#peers.get(peerId)?.syncs ?? 0
+  }
+
   noteClock(peerId: string, offsetMs: number): void {
     this.#peer(peerId).clock = { offsetMs, at: this.#now() }
   }
@@ -84,12 +95,14 @@ export class PeerLimits {
       tokensAt: this.#now(),
       pausedUntil: 0,
       deafUntil: 0,
+      syncs: 0,
       clock: undefined,
     }
     if (!known && this.#peers.size >= PEERS_MAX) {
       const [oldest] = this.#peers.keys()
       if (oldest !== undefined) this.#peers.delete(oldest)
     }
+    this.#peers.delete(peerId)
     this.#peers.set(peerId, peer)
     return peer
   }

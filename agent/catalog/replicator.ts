@@ -41,6 +41,8 @@ const DRIVEN_MAX = 4
 const ANSWERED_MAX = 32
 /** In the open network, a sync gives way to waiting ones after this long. It keeps what it has received. */
 const TURN_MS = 10_000
+/** The same when the waiting peer ranks higher. */
+const OUTRANKED_TURN_MS = 1_000
 /** Per connection: one active sync and one that is ending. */
 const STREAMS_MAX = 2
 /** Timeout per response. Responses come from memory and an index, within milliseconds. */
@@ -65,6 +67,8 @@ export type Peers = Streams & {
   onPeer(listener: (peerId: string, direction: 'inbound' | 'outbound') => void): () => void
   /** Throttles strangers: resolves when this peer's input may be processed further. */
   turn?(peerId: string): Promise<void>
+  /** Open network only: whether the peer also shares a closed network with this node. */
+  isMember?(peerId: string): boolean
 }
 
 export type ReplicatorOptions = {
@@ -89,7 +93,7 @@ export class Replicator implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #refused = new RefusedIds()
   readonly #limits: PeerLimits
-  /** Peers to compare with next, in order. */
+  /** Peers to compare with next, in order of arrival. */
   readonly #queue = new Set<string>()
   readonly #driving = new Map<string, Promise<void>>()
   readonly #timers = new Set<NodeJS.Timeout>()
@@ -187,9 +191,9 @@ export class Replicator implements AsyncDisposable {
   }
 
   #drive(): void {
-    for (const peerId of this.#queue) {
-      if (this.#driving.size >= DRIVEN_MAX) return
-      if (this.#driving.has(peerId)) continue
+    while (this.#driving.size < DRIVEN_MAX) {
+      const peerId = this.#next()
+      if (peerId === undefined) return
       this.#queue.delete(peerId)
       const driven = this.#compare(peerId).finally(() => {
         this.#driving.delete(peerId)
@@ -199,14 +203,31 @@ export class Replicator implements AsyncDisposable {
     }
   }
 
+  /** The waiting peer of the highest rank; among equals, the one that has waited longest. */
+  #next(): string | undefined {
+    let next: string | undefined
+    for (const peerId of this.#queue)
+      if (!this.#driving.has(peerId) && (next === undefined || this.#rankOf(peerId) > this.#rankOf(next))) next = peerId
+    return next
+  }
+
+  /** Members come first, then the peers that have been reliable for longest. One stalled sync costs a stranger its rank. */
+  #rankOf(peerId: string): number {
+    if (this.#records.isClosed || this.#peers.isMember?.(peerId)) return Number.POSITIVE_INFINITY
+    return this.#limits.syncsOf(peerId)
+  }
+
   /** Runs one sync. Never rejects. */
   async #compare(peerId: string): Promise<void> {
     const displaced = new AbortController()
     const signal = withTimeout(SESSION_MS_MAX, this.#stopping.signal, displaced.signal)
+    let runningMs = 0
     const patience = setInterval(() => {
-      const isInTheWay = this.#driving.size >= DRIVEN_MAX && this.#queue.values().some((id) => !this.#driving.has(id))
-      if (isInTheWay && !this.#records.isClosed) displaced.abort(new WireError('timeout', 'other peers are waiting'))
-    }, TURN_MS)
+      runningMs += OUTRANKED_TURN_MS
+      const next = this.#driving.size >= DRIVEN_MAX && !this.#records.isClosed ? this.#next() : undefined
+      if (next !== undefined && (runningMs >= TURN_MS || this.#rankOf(next) > this.#rankOf(peerId)))
+        displaced.abort(new WireError('timeout', 'other peers are waiting'))
+    }, OUTRANKED_TURN_MS)
     let frames: Frames | undefined
     try {
       frames = new Frames(await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal))
@@ -218,6 +239,7 @@ export class Replicator implements AsyncDisposable {
         signal,
       })
       await frames.close(signal)
+      this.#limits.noteSync(peerId, true)
       const { received, accepted, refused, clockOffsetMs } = result
       if (refused >= DEAF_REFUSED_MIN && accepted === 0) this.#limits.noteDeaf(peerId)
       if (clockOffsetMs !== undefined) this.#limits.noteClock(peerId, clockOffsetMs)
@@ -225,6 +247,7 @@ export class Replicator implements AsyncDisposable {
         this.#log.debug({ peerId, received, accepted, refused }, 'records.compared')
     } catch (error) {
       frames?.abort(error as Error)
+      this.#limits.noteSync(peerId, false)
       if (!displaced.signal.aborted) this.#failed(peerId, error)
     } finally {
       clearInterval(patience)

@@ -84,6 +84,8 @@ export class FakeMesh {
   readonly #listeners = new Map<string, Parameters<Peers['onPeer']>[0]>()
   /** Whether gossip gets through. */
   isGossiping = true
+  /** Peers that every node takes for members of a closed network. */
+  readonly members = new Set<string>()
   /** Bytes sent over streams. */
   streamedBytes = 0
   readonly opened: { from: string; to: string }[] = []
@@ -168,6 +170,7 @@ export class FakeMesh {
         this.#listeners.set(peerId, listener)
         return () => void this.#listeners.delete(peerId)
       },
+      isMember: (other) => this.members.has(other),
       connected: () => [...(this.#links.get(peerId) ?? [])],
       openStream: async (to) => {
         const handler = this.#handlers.get(to)

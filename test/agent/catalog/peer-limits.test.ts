@@ -18,3 +18,14 @@ test.each([
   for (const [nth, offsetMs] of offsets.entries()) limits.noteClock(`peer ${nth}`, offsetMs)
   expect(limits.clockOffsetMs()).toBe(together)
 })
+
+test('a peer keeps its run of syncs while strangers come and go, and loses it when one stalls', () => {
+  const limits = new PeerLimits(() => 1_000_000)
+  for (let nth = 0; nth < 2_000; nth++) {
+    if (nth % 500 === 0) limits.noteSync('reliable', true)
+    limits.takeGossip(`stranger ${nth}`)
+  }
+  expect(limits.syncsOf('reliable')).toBe(4)
+  limits.noteSync('reliable', false)
+  expect(limits.syncsOf('reliable')).toBe(0)
+})

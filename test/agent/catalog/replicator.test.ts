@@ -107,6 +107,34 @@ describe('replication', () => {
     })
   })
 
+  it.each(['has completed syncs before', 'is a member'])(
+    'syncs with a peer that %s ahead of any number of silent strangers',
+    async (why) => {
+      vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+      onTestFinished(() => void vi.useRealTimers())
+      await using mesh = new FakeMesh()
+      mesh.isGossiping = false
+      const [node, honest] = [await mesh.node(), await mesh.node()]
+      if (why === 'is a member') mesh.members.add(honest.peerId)
+      else {
+        mesh.connect(node, honest)
+        await until(() => node.replicator.clockOffsetMs() !== undefined)
+      }
+      const strangers = await Promise.all(Array.from({ length: 12 }, () => mesh.node()))
+      for (const silent of strangers) {
+        mesh.mute(silent)
+        mesh.connect(node, silent)
+      }
+      await until(() => mesh.opened.filter(({ to }) => to !== honest.peerId).length === 4)
+      say(honest, 'x')
+      mesh.connect(node, honest)
+      // Timers fire in order, so the sync is queued by then.
+      await new Promise((resolve) => setTimeout(resolve, 0))
+      vi.advanceTimersByTime(1_000)
+      await until(() => names(node).includes('x'))
+    },
+  )
+
   it('is quiet when all agree', async () => {
     await using mesh = new FakeMesh()
     const [a, b] = [await mesh.node(), await mesh.node()]
