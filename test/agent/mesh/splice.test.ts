@@ -2,12 +2,14 @@
 import { setImmediate as turn } from 'node:timers/promises'
 import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
-import type { Stream } from '@libp2p/interface'
+import type { Connection, Stream } from '@libp2p/interface'
 import { tcp } from '@libp2p/tcp'
+import { multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p } from 'libp2p'
 import { expect, onTestFinished, test } from 'vitest'
+import { BufferTotals, countBuffer, MEMBERS_BYTES_MAX } from '../../../agent/mesh/limits/buffer-totals.ts'
 import { splice } from '../../../agent/mesh/relay/splice.ts'
-import { LOOPBACK, until } from './nodes.ts'
+import { LOOPBACK, quiet, until } from './nodes.ts'
 
 const BYTES = 3 * 1024 * 1024
 
@@ -90,4 +92,21 @@ test('libp2p reports the use of a closed stream with the error that the daemon s
   client.abort(new Error('enough'))
   for (const use of [() => client.send(Uint8Array.of(1)), () => client.pause(), () => client.resume()])
     expect(use).toThrow(expect.objectContaining({ name: 'StreamStateError' }))
+})
+
+test('what a closed stream still holds counts towards its receiver', async () => {
+  const { client, relay, peer } = await carried()
+  const [inbound, outbound] = relay
+  void splice(inbound, outbound, () => BYTES)
+  inbound.pause()
+  client.send(new Uint8Array(1_000))
+  await Promise.all([client.close(), peer.close()])
+  await until('it is closed', () => inbound.status === 'closed')
+  countBuffer(outbound, () => MEMBERS_BYTES_MAX - 999)
+  const maConn = Object.assign(new EventTarget(), { readBufferLength: 0, writeBufferLength: 0 })
+  const remoteAddr = multiaddr(LOOPBACK)
+  const connection = { status: 'open', streams: [outbound], remotePeer: 'member', remoteAddr, maConn }
+  new BufferTotals({ isMember: () => true }, quiet).watch(connection as unknown as Connection)
+  maConn.dispatchEvent(new Event('message'))
+  expect(outbound.status).toBe('aborted')
 })
