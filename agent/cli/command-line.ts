@@ -50,7 +50,7 @@ export type Session = {
   terminal: Terminal
   isJson: boolean
   /** Fires on Ctrl-C. Only commands that need to clean up use it; the others simply exit. */
-  interrupted(): AbortSignal
+  interrupted: () => AbortSignal
 }
 
 export type CommandSpec = {

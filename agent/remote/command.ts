@@ -6,7 +6,7 @@ import { printable } from '../printable.ts'
 import type { NewToken, TokenList, TokenView } from './api.ts'
 
 const ENDPOINT_OFF =
-  'The HTTPS endpoint is off. Set endpoint = "0.0.0.0:7479" in the configuration, and restart the agent.'
+  'The HTTPS endpoint is off. Set endpoint = "0.0.0.0:7443" in the configuration, and restart the agent.'
 
 export function addAccessToken(line: CommandLine): void {
   const parent = line.command({

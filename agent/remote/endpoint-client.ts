@@ -19,7 +19,7 @@ export async function endpointClient(choice: EndpointChoice, terminal: Terminal)
   const { accessToken, secretKeyFile, pin } = choice
   const url = URL.parse(choice.url)
   if (url?.protocol !== 'https:' || url.href !== `${url.origin}/`)
-    throw new AgentError('usage', 'the endpoint’s URL must look like https://nas.example.org:7479')
+    throw new AgentError('usage', 'the endpoint’s URL must look like https://nas.example.org:7443')
   const secretKey =
     secretKeyFile === undefined ? choice.secretKey : (await readText(secretKeyFile, terminal, SECRET_BYTES_MAX)).trim()
   if (!accessToken || !secretKey || !/^\w+$/.test(accessToken))

@@ -4,7 +4,7 @@ import { type KeyTable, type Kind, oneOf, optionalPath, PORT_MAX, quoted, type V
 
 export type Address = { host: string; port: number }
 
-const WHAT = 'an IP address and port like 0.0.0.0:7479, or off'
+const WHAT = 'an IP address and port like 0.0.0.0:7443, or off'
 const ADDRESS_PATTERN = /^(off|(\[[0-9a-fA-F:.]+\]|[0-9.]+):(\d+))$/
 
 const address: Kind<Address | undefined> = {
@@ -32,7 +32,7 @@ export const REMOTE_KEYS = {
     field: 'endpoint',
     kind: address,
     byDefault: () => 'off',
-    help: 'address of the HTTPS endpoint for programs with an access token, such as 0.0.0.0:7479, or off',
+    help: 'address of the HTTPS endpoint for programs with an access token, such as 0.0.0.0:7443, or off',
   },
   endpoint_cert: {
     field: 'endpointCert',

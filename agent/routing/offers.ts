@@ -166,7 +166,14 @@ export class Offers implements Disposable {
       const detected = isSame ? before.detected : undefined
       const isChecked = proto === 'tcp' && ports.length > 0
       const offering: Offering = {
-        ...{ name, host: '127.0.0.1', port, proto, instancePorts: ports, labels: {}, weight: 1, proxyProtocol: false },
+        name,
+        host: '127.0.0.1',
+        port,
+        proto,
+        instancePorts: ports,
+        labels: {},
+        weight: 1,
+        proxyProtocol: false,
         check: { kind: isChecked ? 'tcp' : 'none' },
         detectsHttp: isChecked && detected === undefined,
       }

@@ -25,7 +25,7 @@ const UNDO_MS_MAX = 10 * 60_000
 
 export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts }
 export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'network'> & { name: string; manifest: Uint8Array }
-type Job = { site: Site; wanted: Deployment; emit(event: DeployEvent): void; signal: AbortSignal }
+type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
 /** `before` is what holds the slot now. */
 type Step = PlanStep & { before: Placed | undefined }
 
@@ -162,6 +162,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const { slot, peerId, node, action, before } = step
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
+  const undoneBefore = undo.length
   if (action === 'move' && before !== undefined && hosts.isOnline(before.peerId)) {
     emit({ type: 'step', slot, node: hosts.nameOf(before.peerId), text: 'stopping' })
     await hosts.ask(before.peerId, { op: 'stop', name, slot }, 'instance', job)
@@ -178,8 +179,9 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
     onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
   })
   if (action === 'update') later(peerId, { op: 'rollback', name, slot }, 'instance')
-  if (action === 'create' || action === 'move')
-    later(peerId, { op: 'remove', name, slot, withVolumes: false }, 'removed')
+  if (action === 'create') later(peerId, { op: 'remove', name, slot, withVolumes: false }, 'removed')
+  // The old node has yielded to the higher epoch, so a move that succeeded stays.
+  if (action === 'move') undo.length = undoneBefore
   return { ...instance, name, slot, peerId, key: memberNamed(network, peerId).key }
 }
 

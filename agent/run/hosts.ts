@@ -21,7 +21,7 @@ const OPEN_MS_MAX = 15_000
 export type Asking = {
   signal: AbortSignal
   /** Gets the replies before the last. The next one waits for it. */
-  onReply?(reply: ReplyOf<'step' | 'output'>): Promise<void> | void
+  onReply?: (reply: ReplyOf<'step' | 'output'>) => Promise<void> | void
   input?: AsyncIterable<RunInput>
 }
 

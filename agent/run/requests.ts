@@ -38,7 +38,7 @@ type Filter = { ref?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
 type ExecSocket = {
   messages: AsyncIterable<ExecMessage | Uint8Array>
-  send(message: ExecReply | Uint8Array): Promise<void>
+  send: (message: ExecReply | Uint8Array) => Promise<void>
   signal: AbortSignal
 }
 

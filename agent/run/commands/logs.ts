@@ -8,9 +8,9 @@ import { instancePath } from './ps.ts'
 
 /** A line that never ends is printed in parts of this length. */
 const LINE_LENGTH_MAX = 64 * 1024
+const ESCAPE = '\u001b'
 /** Tabs and colours. Other control characters could take over the terminal. */
-// biome-ignore lint/suspicious/noControlCharactersInRegex: it matches the escape sequence of a colour
-const HARMLESS = /(\t|\u001b\[[\d;]{0,32}m)/
+const HARMLESS = new RegExp(`(\t|${ESCAPE}\\[[\\d;]{0,32}m)`)
 /** For a job whose exit status is unknown, as `podman run` has it. */
 const EXIT_UNKNOWN = 125
 
@@ -47,7 +47,7 @@ export async function showLogs(
   { network, follow, tail, isLabelled }: Reading,
   signal: AbortSignal,
 ): Promise<number> {
-  const unfinished = new Map<string, { decoder: StringDecoder; rest: string; print(line: string): Promise<void> }>()
+  const unfinished = new Map<string, { decoder: StringDecoder; rest: string; print: (line: string) => Promise<void> }>()
   let status = 0
   const query = { network, tail, follow: String(follow) }
   for await (const line of client.lines<LogLine>(instancePath(ref, 'logs'), query, signal)) {
@@ -75,6 +75,6 @@ export async function showLogs(
 
 function harmless(text: string): string {
   const parts = text.split(HARMLESS)
-  const reset = text.includes('\u001b[') ? '\u001b[0m' : ''
+  const reset = text.includes(ESCAPE) ? `${ESCAPE}[0m` : ''
   return parts.map((part, at) => (at % 2 === 1 ? part : printable(part))).join('') + reset
 }

@@ -135,7 +135,13 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
   const { name, node, label, replicas, spread, everywhere, force, dryRun, detach, network, ...flags } = options
   if (everywhere && replicas !== undefined) throw new AgentError('usage', 'give either --everywhere or --replicas')
   const where = {
-    ...{ name, network, nodes: node, spread, everywhere, force, dryRun },
+    name,
+    network,
+    nodes: node,
+    spread,
+    everywhere,
+    force,
+    dryRun,
     labels: label && labelsIn(label),
     replicas: replicas === undefined ? undefined : readCount(replicas, '--replicas', REPLICAS),
   }

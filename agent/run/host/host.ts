@@ -48,7 +48,7 @@ export type HostDeps = {
 }
 
 /** A change that somebody waits for. */
-export type Work = { asker: Asker; step(text: string): void; signal: AbortSignal }
+export type Work = { asker: Asker; step: (text: string) => void; signal: AbortSignal }
 
 export class Host implements AsyncDisposable {
   readonly #deps: HostDeps
@@ -266,7 +266,8 @@ export class Host implements AsyncDisposable {
     } catch (error) {
       // What cannot be undone now, the sweep removes.
       await undo.disposeAsync().catch(() => undefined)
-      if (mustResume) old?.supervise({ mustStart: false })
+      if (old !== undefined) old.isDraining = false
+      if (mustResume) old?.supervise({ mustStart: old.app.restart !== undefined })
       throw error
     } finally {
       this.#coming.delete(next)
@@ -277,11 +278,12 @@ export class Host implements AsyncDisposable {
 
   async #resume(instance: Instance, until: 'started' | 'healthy', { signal }: Work): Promise<InstanceBody> {
     await this.#deps.podman.engine()
-    const wasDown = ['stopped', 'exited', 'failed'].includes(instance.status.state)
+    const wasDown = instance.supervisor === undefined || ['exited', 'failed'].includes(instance.status.state)
     try {
       if (wasDown) {
         await instance[Symbol.asyncDispose]()
         this.#store(instance, { ended: undefined })
+        instance.isDraining = false
         instance.supervise({ mustStart: true })
       }
       await instance.comeUp(until, AbortSignal.any([signal, this.#stopping.signal]))

@@ -22,8 +22,8 @@ export type InstanceDeps = {
   owner: string
   supplies: readonly Supply[]
   /** Stores an assignment that has changed by itself. Never throws. */
-  store(instance: Instance): void
-  onChange(instance: Instance): void
+  store: (instance: Instance) => void
+  onChange: (instance: Instance) => void
 }
 
 export class Instance implements AsyncDisposable {
@@ -88,7 +88,6 @@ export class Instance implements AsyncDisposable {
   /** Begins to supervise the container. With `mustStart`, a job runs again. */
   supervise({ mustStart }: { mustStart: boolean }): void {
     const { container, health } = this.assignment
-    this.isDraining = false
     this.supervisor = new Supervisor({
       podman: this.#deps.podman,
       container,

@@ -47,7 +47,7 @@ const AUDITED = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'stop', '
 export type Exchange = {
   input: AsyncIterable<RunInput>
   /** Resolves when the asker is ready for more. */
-  send(reply: RunReply): Promise<void>
+  send: (reply: RunReply) => Promise<void>
   signal: AbortSignal
 }
 

@@ -43,8 +43,8 @@ export type SupervisorInit = {
   /** Starts the container even if it has ended for good. */
   mustStart: boolean
   /** Starts the container, after creating it again if it has gone. */
-  start(isMissing: boolean, signal: AbortSignal): Promise<void>
-  onChange(status: Status): void
+  start: (isMissing: boolean, signal: AbortSignal) => Promise<void>
+  onChange: (status: Status) => void
 }
 
 export class Supervisor implements AsyncDisposable {

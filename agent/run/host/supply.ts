@@ -9,7 +9,7 @@ export type Supplied = Slot & { app: App; askedBy: string; container: string }
 
 export type Preparation = Supplied & {
   /** Tells the waiting user what is happening. */
-  step(text: string): void
+  step: (text: string) => void
   /** Disposed if the instance does not come up, after its container has been removed. */
   undo: AsyncDisposableStack
 }

@@ -7,9 +7,9 @@ const RECONNECT_MS = 2_000
 const OVERLAP = '3s'
 
 type Listeners = {
-  onEnded(container: string): void
+  onEnded: (container: string) => void
   /** Events may have been missed. */
-  onGap(): void
+  onGap: () => void
 }
 
 /** Watches the containers with a label until the signal fires. The connection keeps Podman's service running. Never rejects. */
