@@ -11,15 +11,34 @@ const FILE_BYTES_MAX = 8 ** 11 - 1
 /** More than any backup or report has; bounds the work on a hostile archive. */
 const ENTRIES_MAX = 10_000
 
-export type TarFile = { name: string; sizeBytes: number; bytes: AsyncIterable<Uint8Array> | Iterable<Uint8Array> }
+export type TarFile = {
+  name: string
+  /** 0o600 by default. */
+  mode?: number
+  sizeBytes: number
+  bytes: AsyncIterable<Uint8Array> | Iterable<Uint8Array>
+}
 
-/** `madeMs` is the Unix time given to all files. @throws {RangeError} for a name or size that tar cannot represent */
+/**
+ * `madeMs` is the Unix time given to all files. `anyName` uses GNU's extension for names, which `readTar` does not accept.
+ *
+ * @throws {RangeError} for a name or size that tar cannot represent
+ */
 export async function* writeTar(
   files: AsyncIterable<TarFile> | Iterable<TarFile>,
   madeMs: number,
+  { anyName = false } = {},
 ): AsyncGenerator<Uint8Array> {
-  for await (const { name, sizeBytes, bytes } of files) {
-    yield header(name, sizeBytes, madeMs)
+  for await (const { name, mode, sizeBytes, bytes } of files) {
+    if (anyName) {
+      const long = Buffer.from(`${name}\0`)
+      yield Buffer.concat([
+        header('././@LongLink', long.byteLength, 0, 0, 'L'),
+        long,
+        new Uint8Array(padding(long.byteLength)),
+      ])
+    }
+    yield header(anyName ? 'file' : name, sizeBytes, madeMs, mode)
     let left = sizeBytes
     for await (const chunk of bytes) {
       left -= chunk.byteLength
@@ -55,7 +74,7 @@ export async function* readTar(archive: AsyncIterable<Uint8Array>): AsyncGenerat
   }
 }
 
-function header(name: string, sizeBytes: number, madeMs: number): Uint8Array {
+function header(name: string, sizeBytes: number, madeMs: number, mode = 0o600, type = '0'): Uint8Array {
   if (!/^[\x21-\x7e]+$/.test(name) || name.length > NAME_LENGTH_MAX)
     throw new RangeError(`invalid name for a tar entry: ${name}`)
   if (sizeBytes > FILE_BYTES_MAX) throw new RangeError(`${name} is too large for tar`)
@@ -63,12 +82,12 @@ function header(name: string, sizeBytes: number, madeMs: number): Uint8Array {
   const octal = (value: number, at: number, length: number) =>
     block.write(`${value.toString(8).padStart(length - 1, '0')}\0`, at, 'latin1')
   block.write(name, 0, 'latin1')
-  octal(0o600, 100, 8)
+  octal(mode, 100, 8)
   octal(0, 108, 8)
   octal(0, 116, 8)
   octal(sizeBytes, 124, 12)
   octal(Math.floor(madeMs / 1_000), 136, 12)
-  block.write('        0', 148, 'latin1')
+  block.write(`        ${type}`, 148, 'latin1')
   block.write('ustar\x0000', 257, 'latin1')
   block.write(`${checksum(block).toString(8).padStart(6, '0')}\0 `, 148, 'latin1')
   return block

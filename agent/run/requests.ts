@@ -6,6 +6,7 @@ import { decodeApp, encodeApp } from '../../protocols/run/app.ts'
 import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
+import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { serviceName } from '../routing/internal-names.ts'
@@ -19,6 +20,7 @@ import type {
   InstanceView,
   LogLine,
   Ref,
+  RemovedVolumes,
   StatsList,
 } from './api.ts'
 import { defaultName, deploy, type Site } from './deploy.ts'
@@ -30,6 +32,8 @@ import type { AppImages } from './images.ts'
 const RECORD_MS_MAX = 3_000
 /** For a request that changes nothing. */
 const READ_MS_MAX = 15_000
+/** Deleting a volume takes as long as deleting its files. */
+const PURGE_MS_MAX = 120_000
 /** Measurements under way at once. */
 const STATS_AT_ONCE = 16
 
@@ -101,6 +105,25 @@ export class RunRequests {
     const away = instances.find((one) => !removed.includes(one))
     if (away !== undefined) throw offline(site, away)
     return { instances: views }
+  }
+
+  /** No record says where an unused volume is, so every member is asked. */
+  async purge(project: string, networkName: string | undefined, signal: AbortSignal): Promise<RemovedVolumes> {
+    const { network, hosts } = this.#onlySite(networkName)
+    const result: RemovedVolumes = { volumes: [], skipped: [] }
+    const ask = async ({ peerId, name: node }: MemberView) => {
+      try {
+        if (!hosts.isOnline(peerId)) throw new AgentError('failed', `${node} is offline`)
+        const asking = { signal: withTimeout(PURGE_MS_MAX, signal) }
+        const { volumes } = await hosts.ask(peerId, { op: 'purge', name: project }, 'purged', asking)
+        result.volumes.push(...volumes.map((name) => ({ name, node })))
+      } catch (error) {
+        signal.throwIfAborted()
+        result.skipped.push(error instanceof AgentError ? error.message : `${node}: ${reasonOf(error)}`)
+      }
+    }
+    await Promise.all(network.members.list().map(ask))
+    return result
   }
 
   async *logs(ref: Ref & { follow: boolean; tail?: number | undefined }, signal: AbortSignal): AsyncGenerator<LogLine> {

@@ -14,6 +14,7 @@ import { runRoutes } from './api.ts'
 import { Directory } from './directory.ts'
 import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
+import { Files } from './host/files.ts'
 import { Host, ownerOf } from './host/host.ts'
 import { InstanceServices } from './host/instance-services.ts'
 import { RunServer } from './host/server.ts'
@@ -54,7 +55,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const owner = ownerOf(key.peerId, network.id)
     const images = new AppImages({ ...deps, network, podman })
     const volumes = new Volumes(podman, owner)
-    const supplies: Supply[] = [images, volumes]
+    const supplies: Supply[] = [images, new Files(podman, volumes), volumes]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))
     const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, supplies }))

@@ -73,6 +73,25 @@ const health = z.strictObject({
   startMs: z.int().min(0).max(DAY_MS),
 })
 
+const capability = z.string().regex(/^[A-Z][A-Z_]{1,31}$/, 'not a capability')
+const address = z.union([z.ipv4(), z.ipv6()], 'not an IP address')
+const hostName = z.string().regex(/^\w[\w.-]{0,252}$/, 'not a host name')
+/** Podman and the node act on labels with these prefixes. */
+const label = word.regex(/^(?!undernet\.|io\.containers\.|io\.podman\.|podman_)/i, 'this label is reserved')
+/** Those that a container has its own copy of. */
+const sysctl = word.regex(
+  /^(?:(?:net|fs\.mqueue)(?:\.[\w-]+)+|kernel\.(?:shm|msg|sem)\w*)$/,
+  'only net.*, fs.mqueue.* and kernel.shm*, msg* and sem* can be set for a container',
+)
+const tmpfsOption = z
+  .string()
+  .regex(
+    /^(?:r[ow]|(?:no)?(?:exec|suid)|nodev|size=\d{1,16}[kmgKMG]?|mode=[0-7]{3,5}|[ug]id=\d{1,10})$/,
+    'must be ro, rw, exec, noexec, suid, nosuid, nodev, size=, mode=, uid= or gid=',
+  )
+/** -1 is unlimited. */
+const ulimit = z.strictObject({ name: z.string().regex(/^[a-z]{2,16}$/), soft: z.int().min(-1), hard: z.int().min(-1) })
+
 /** What people choose. The manifest adds its version and type. */
 export const appFields = z.strictObject({
   image: image.exactOptional(),
@@ -82,36 +101,77 @@ export const appFields = z.strictObject({
   command: list(text, WORDS_MAX),
   variables: z.record(z.string().regex(/^[^=\p{Cc}]{1,255}$/u, 'not the name of a variable'), text).exactOptional(),
   user: word.exactOptional(),
+  /** Further groups of that user. */
+  groups: list(word),
   directory: path.exactOptional(),
+  /** By default the app's name. */
+  hostname: hostName.max(64).exactOptional(),
+  labels: z.record(label, text).exactOptional(),
+  /** Runs the command under a small init, which reaps zombies and forwards signals. */
+  init: flag,
+  terminal: flag,
+  /** Keeps standard input open. */
+  openInput: flag,
   memoryBytes: bytes.min(MEMORY_BYTES_MIN, 'must be at least 6 MiB').exactOptional(),
   /** 1,000 is one core. */
   milliCpus: z.int().min(10).max(1_024_000).exactOptional(),
   /** What the container may write outside its volumes. */
   diskBytes: bytes.exactOptional(),
+  /** The size of /dev/shm. */
+  shmBytes: bytes.exactOptional(),
+  processes: z.int().min(1).exactOptional(),
+  ulimits: list(ulimit),
+  sysctls: z.record(sysctl, z.string().regex(/^[ -~]{1,255}$/, 'not a value for a sysctl')).exactOptional(),
   offers: list(offer),
-  /** Ports opened on all addresses of the machine, for clients outside the network. */
-  publishes: list(z.strictObject({ port: port.min(1_024, 'must be 1024 or above'), target: port, proto })),
+  /** Ports opened on all addresses of the machine, for clients outside the network; or with `loopback`, for the machine alone. */
+  publishes: list(
+    z.strictObject({ port: port.min(1_024, 'must be 1024 or above'), target: port, proto, loopback: flag }),
+  ),
   /** Services of the network that the container reaches by these names. */
   uses: list(name),
   vpcs: list(z.strictObject({ name, aliases: list(word) })),
+  dns: list(address),
+  dnsSearch: list(hostName),
+  /** Lines for /etc/hosts. */
+  hosts: list(z.strictObject({ name: hostName, address })),
   volumes: list(z.strictObject({ name, path, readOnly: flag })),
   /** Paths of the machine. */
   binds: list(z.strictObject({ source: path, path, readOnly: flag })),
-  /** Written into the container before its first start. `content` is base64. */
-  files: list(z.strictObject({ path, mode: z.int().min(0).max(0o777), content: z.base64() }), 256),
+  tmpfs: list(z.strictObject({ path, options: z.array(tmpfsOption).max(8) })),
+  /** Written into the container before its first start; with `seed`, only into a volume that is new. `content` is base64. */
+  files: list(z.strictObject({ path, mode: z.int().min(0).max(0o777), content: z.base64(), seed: flag }), 256),
   health: health.exactOptional(),
   /** Without it, the app is a job: it runs once. */
   restart: z.enum(['always', 'on-failure']).exactOptional(),
   stopSeconds: z.int().min(0).max(STOP_SECONDS_MAX).exactOptional(),
+  stopSignal: z
+    .string()
+    .regex(/^(?:SIG[A-Z\d+-]{2,10}|\d{1,2})$/, 'not a signal')
+    .exactOptional(),
+  /** Of the root file system. */
+  readOnly: flag,
+  noNewPrivileges: flag,
+  /** Without CAP_, or `ALL`. */
+  dropCapabilities: list(capability),
+  addCapabilities: list(capability),
   /** Hands the machine's GPUs to the container, if it has any. */
   gpu: flag,
   devices: list(path.regex(/^\/dev\//, 'must be below /dev')),
+  unconfined: list(z.enum(['seccomp', 'selinux'])),
+  /** Shares the machine's network, with its loopback. */
+  hostNetwork: flag,
+  /** Sees the machine's processes. */
+  hostProcesses: flag,
   privileged: flag,
 })
 
 const app = appFields
   .extend({ v: z.literal(1), type: z.literal('app') })
   .refine((one) => one.image !== undefined || (one.environments?.length ?? 0) > 0, 'needs an image or an environment')
+  .refine(
+    (one) => !one.hostNetwork || [one.offers, one.publishes, one.uses, one.vpcs].every((all) => all === undefined),
+    "an app on the machine's network has no offers, publishes, uses or vpcs",
+  )
 
 export type App = z.infer<typeof app>
 export type AppFields = z.infer<typeof appFields>

@@ -36,6 +36,8 @@ const request = z.discriminatedUnion('op', [
   op('start', { slot }),
   op('stop', { slot }),
   op('remove', { slot, withVolumes: z.boolean() }),
+  /** Deletes the unused volumes of the compose project `name`: those called `NAME--*`. */
+  op('purge', {}),
   /** The manifest of the instance's current or earlier app. */
   op('app', { slot, cid: cidText }),
   /** With `follow`, until the container ends. */
@@ -81,6 +83,7 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('room'), room }),
   z.object({ type: z.literal('instance'), instance: instanceBody }),
   z.object({ type: z.literal('removed') }),
+  z.object({ type: z.literal('purged'), volumes: z.array(name) }),
   z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX) }),
   z.object({ type: z.literal('usage'), usage }),
   z.object({ type: z.literal('ended'), exitCode: z.int().exactOptional() }),

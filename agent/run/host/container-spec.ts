@@ -1,5 +1,6 @@
 /** Translates an app into Podman's description of a container. Supplies add the image, volumes and networks. */
 import { existsSync } from 'node:fs'
+import { constants } from 'node:os'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
@@ -14,6 +15,8 @@ export const STOP_SECONDS = 10
 const LOG_BYTES_MAX = 16 * 1024 * 1024
 /** The kernel's default period for CPU quotas. */
 const CPU_PERIOD_US = 100_000
+/** In glibc. systemd stops on SIGRTMIN+3. */
+const SIGRTMIN = 34
 export const NS_PER_MS = 1_000_000
 /** A file that shows that the machine has a GPU (the agent's sandbox hides /dev), and the devices that Podman hands over for it. */
 const GPUS = [
@@ -24,12 +27,22 @@ const GPUS = [
 ]
 
 export function containerSpec({ name, app, container }: Supplied, owner: string): ContainerSpec {
-  const { offers = [], publishes = [], binds = [], devices = [], memoryBytes, milliCpus, health } = app
+  const {
+    offers = [],
+    publishes = [],
+    binds = [],
+    tmpfs = [],
+    devices = [],
+    memoryBytes,
+    milliCpus,
+    processes,
+    health,
+  } = app
   const offered = new Map(offers.map((one) => [portKey(one), one]))
   return {
     name: container,
-    hostname: name,
-    labels: { [OWNER_LABEL]: owner },
+    hostname: app.hostname ?? (app.hostNetwork ? undefined : name),
+    labels: { ...app.labels, [OWNER_LABEL]: owner },
     entrypoint: app.entrypoint,
     command: app.command,
     env: { ...app.variables },
@@ -38,30 +51,78 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     user: app.user,
     work_dir: app.directory,
     create_working_dir: true,
-    privileged: app.privileged,
+    groups: app.groups,
+    init: app.init,
+    terminal: app.terminal,
+    stdin: app.openInput,
+    ...confinement(app),
+    dns_server: app.dns,
+    dns_search: app.dnsSearch,
+    hostadd: app.hosts?.map((one) => `${one.name}:${one.address}`),
+    shm_size: app.shmBytes,
+    sysctl: app.sysctls,
+    r_limits: app.ulimits?.map(({ name: type, soft, hard }) => ({ type, soft: rlimit(soft), hard: rlimit(hard) })),
+    stop_signal: app.stopSignal && signalNumber(app.stopSignal),
     stop_timeout: app.stopSeconds ?? STOP_SECONDS,
     // With journald, the API returns no logs.
     log_configuration: { driver: 'k8s-file', size: LOG_BYTES_MAX },
-    resource_limits: (memoryBytes ?? milliCpus) && {
+    resource_limits: (memoryBytes ?? milliCpus ?? processes) && {
+      pids: processes && { limit: processes },
       memory: memoryBytes && { limit: memoryBytes, swap: memoryBytes },
       cpu: milliCpus && { period: CPU_PERIOD_US, quota: (milliCpus * CPU_PERIOD_US) / 1_000 },
     },
     ...(health && { healthconfig: healthConfig(health) }),
-    mounts: binds.map(({ source, path, readOnly }) => ({
-      type: 'bind',
-      source,
-      destination: path,
-      options: ['rbind', readOnly || isPublicFile(source) ? 'ro' : 'rw'],
-    })),
+    mounts: [
+      ...binds.map(({ source, path, readOnly }) => ({
+        type: 'bind',
+        source,
+        destination: path,
+        options: ['rbind', readOnly || isPublicFile(source) ? 'ro' : 'rw'],
+      })),
+      ...tmpfs.map(({ path, options }) => ({ type: 'tmpfs', source: 'tmpfs', destination: path, options })),
+    ],
     volumes: [],
     devices: [...devices, ...(app.gpu ? gpuDevices() : [])].map((path) => ({ path })),
     portmappings: [
       ...offered
         .values()
         .map(({ target, proto }) => ({ host_ip: '127.0.0.1', container_port: target, protocol: proto })),
-      ...publishes.map(({ port, target, proto }) => ({ host_port: port, container_port: target, protocol: proto })),
+      ...publishes.map(({ port, target, proto, loopback }) => ({
+        ...(loopback && { host_ip: '127.0.0.1' }),
+        host_port: port,
+        container_port: target,
+        protocol: proto,
+      })),
     ],
   }
+}
+
+/** rights.ts says which of these need `run:privileged`. */
+function confinement(app: App): Partial<ContainerSpec> {
+  return {
+    read_only_filesystem: app.readOnly,
+    no_new_privileges: app.noNewPrivileges,
+    cap_drop: app.dropCapabilities,
+    cap_add: app.addCapabilities,
+    ...(app.unconfined?.includes('seccomp') && { seccomp_profile_path: 'unconfined' }),
+    ...(app.unconfined?.includes('selinux') && { selinux_opts: ['disable'] }),
+    ...(app.hostNetwork && { netns: { nsmode: 'host' } }),
+    ...(app.hostProcesses && { pidns: { nsmode: 'host' } }),
+    privileged: app.privileged,
+  }
+}
+
+/** The kernel's value for unlimited does not fit into a number. */
+function rlimit(value: number): unknown {
+  return value === -1 ? (JSON as JSON & { rawJSON(text: string): unknown }).rawJSON(String(2n ** 64n - 1n)) : value
+}
+
+/** @throws {AgentError} `usage` */
+function signalNumber(name: string): number {
+  const [, realTime] = /^SIGRTMIN\+(\d+)$/.exec(name) ?? []
+  const number = realTime ? SIGRTMIN + Number(realTime) : (constants.signals[name as NodeJS.Signals] ?? Number(name))
+  if (number > 0) return number
+  throw new AgentError('usage', `there is no signal ${name}`)
 }
 
 /** Podman runs the check only when the supervisor asks: without an interval, it starts no systemd timer of its own. */
@@ -81,10 +142,11 @@ export function gpuDevices(): string[] {
 }
 
 /** Podman would ignore a limit that it cannot enforce, or fail with a message about a missing file. @throws {AgentError} `failed` */
-export function expectLimits({ memoryBytes, milliCpus }: App, { controllers }: Engine): void {
+export function expectLimits({ memoryBytes, milliCpus, processes }: App, { controllers }: Engine): void {
   for (const [limit, controller, flag] of [
     [memoryBytes, 'memory', '--memory'],
     [milliCpus, 'cpu', '--cpu'],
+    [processes, 'pids', 'pids_limit'],
   ] as const) {
     if (limit === undefined || controllers.includes(controller)) continue
     throw new AgentError(

@@ -5,6 +5,7 @@
  * before the change comes back.
  */
 import { createHash, randomBytes } from 'node:crypto'
+import { existsSync } from 'node:fs'
 import { freemem, totalmem } from 'node:os'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
@@ -223,6 +224,19 @@ export class Host implements AsyncDisposable {
       if (withVolumes) for (const { name } of instance.app.volumes ?? []) await volumes.remove(name)
       this.#sweep()
     })
+  }
+
+  /** Deletes a compose project's volumes, except those in use. Resolves with their names. */
+  async purge(project: string, asker: Asker): Promise<string[]> {
+    const { podman, volumes } = this.#deps
+    // Every member is asked, and most run no containers.
+    if (podman.socket === undefined || !existsSync(podman.socket)) return []
+    const names = (await volumes.list()).filter((name) => name.startsWith(`${project}--`))
+    for (const name of names) asker.expect(`volume:use ${name}`)
+    const used = [...this.list(), ...this.#coming].flatMap(({ app }) => app.volumes?.map(({ name }) => name) ?? [])
+    for (const name of names) if (!used.includes(name)) await volumes.remove(name)
+    const left = await volumes.list()
+    return names.filter((name) => !left.includes(name))
   }
 
   async #replace(

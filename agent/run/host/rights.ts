@@ -6,6 +6,12 @@ import type { RunRequest } from '../../../protocols/run/exchange.ts'
 /** Files that every container may read. */
 const PUBLIC_FILES = ['/etc/localtime', '/etc/timezone']
 
+/** Podman's defaults, which people add back after dropping all, and some that mean nothing without root. NET_RAW could forge addresses. */
+const PLAIN_CAPABILITIES = [
+  ...'CHOWN DAC_OVERRIDE FOWNER FSETID KILL NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT'.split(' '),
+  ...'AUDIT_WRITE IPC_LOCK SYS_NICE SYS_RESOURCE'.split(' '),
+]
+
 const VERBS: Record<RunRequest['op'], string> = {
   fit: 'run:start',
   run: 'run:start',
@@ -13,6 +19,7 @@ const VERBS: Record<RunRequest['op'], string> = {
   start: 'run:start',
   stop: 'run:stop',
   remove: 'run:stop',
+  purge: 'run:stop',
   logs: 'run:logs',
   stats: 'run:logs',
   exec: 'run:exec',
@@ -43,8 +50,15 @@ export function verbsFor(name: string, app: App): string[] {
 }
 
 /** Whether the app could reach beyond its container, and so control every container of this node, in any network. */
-function isPrivileged({ privileged, devices = [], binds = [] }: App): boolean {
-  return privileged === true || devices.length > 0 || binds.some(({ source }) => !isPublicFile(source))
+function isPrivileged(app: App): boolean {
+  const { devices = [], unconfined = [], binds = [], addCapabilities = [] } = app
+  return (
+    (app.privileged ?? app.hostNetwork ?? app.hostProcesses ?? false) ||
+    devices.length > 0 ||
+    unconfined.length > 0 ||
+    binds.some(({ source }) => !isPublicFile(source)) ||
+    addCapabilities.some((one) => !PLAIN_CAPABILITIES.includes(one))
+  )
 }
 
 /** These are always mounted read-only. */

@@ -41,7 +41,7 @@ const FRAME_MS_MAX = 30_000
 /** For the supervisor to learn that a container whose log has ended has ended too. */
 const ENDED_MS_MAX = 5_000
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
-const AUDITED = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'stop', 'remove', 'exec', 'app'])
+const AUDITED = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'stop', 'remove', 'purge', 'exec', 'app'])
 
 /** The asker's side of a request, apart from its last reply. */
 export type Exchange = {
@@ -137,6 +137,8 @@ export class RunServer implements AsyncDisposable {
           for (const { name } of host.get(request).app.volumes ?? []) asker.expect(`volume:use ${name}`)
         await host.remove(request, request)
         return { type: 'removed' }
+      case 'purge':
+        return { type: 'purged', volumes: await host.purge(request.name, asker) }
       case 'app': {
         const { manifest, earlier } = host.get(request).assignment
         const app = [manifest, earlier].find((one) => one && manifestCid(one).toString() === request.cid)

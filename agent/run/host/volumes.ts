@@ -28,6 +28,12 @@ export class Volumes implements Supply {
     return (await this.#podman.find('GET', `/volumes/${this.#nameOf(name)}/json`)) !== undefined
   }
 
+  async list(): Promise<string[]> {
+    const prefix = this.#nameOf('')
+    const all = await this.#podman.call<{ Name: string }[]>('GET', '/volumes/json')
+    return all.flatMap(({ Name }) => (Name.startsWith(prefix) ? [Name.slice(prefix.length)] : []))
+  }
+
   /** Deletes a volume with its data, unless a container uses it. */
   async remove(name: string): Promise<void> {
     await this.#podman.find('DELETE', `/volumes/${this.#nameOf(name)}`).catch((error: unknown) => {

@@ -1,0 +1,59 @@
+/**
+ * Writes an app's `files` into its container, where they belong to the container's user.
+ *
+ * Podman writes through any mount that the target of a request is in, even a read-only one. So the target is only ever the container's root,
+ * or one of the app's own volumes.
+ */
+import { posix } from 'node:path'
+import type { App } from '../../../protocols/run/app.ts'
+import type { Podman } from '../../podman/podman.ts'
+import { writeTar } from '../../tar.ts'
+import type { Preparation, Supply } from './supply.ts'
+import type { Volumes } from './volumes.ts'
+
+/** Podman's name for a volume that an image declares. */
+const ANONYMOUS = /^[0-9a-f]{64}$/
+
+type Inspected = { Mounts: { Type: string; Name?: string; Destination: string }[] }
+
+export class Files implements Supply {
+  readonly #podman: Podman
+  readonly #volumes: Pick<Volumes, 'has'>
+  /** The paths of the volumes that did not exist before. */
+  readonly #fresh = new WeakMap<Preparation, string[]>()
+
+  /** Must come before `volumes` in the list of supplies. */
+  constructor(podman: Podman, volumes: Pick<Volumes, 'has'>) {
+    this.#podman = podman
+    this.#volumes = volumes
+  }
+
+  async prepare(instance: Preparation): Promise<void> {
+    const { files = [], volumes = [] } = instance.app
+    if (!files.some(({ seed }) => seed)) return
+    const fresh: string[] = []
+    for (const { name, path } of volumes) if (!(await this.#volumes.has(name))) fresh.push(posix.resolve(path))
+    this.#fresh.set(instance, fresh)
+  }
+
+  async fill(instance: Preparation): Promise<void> {
+    const { app, container } = instance
+    if (app.files === undefined) return
+    const { Mounts } = await this.#podman.call<Inspected>('GET', `/containers/${container}/json`)
+    const anonymous = Mounts.filter(({ Type, Name = '' }) => Type === 'volume' && ANONYMOUS.test(Name))
+    const roots = [...anonymous.map(({ Destination }) => Destination), ...(app.volumes ?? []).map(({ path }) => path)]
+    const innermostFirst = roots.map((one) => posix.resolve(one)).sort((a, b) => b.length - a.length)
+    const rootOf = ({ path }: File) => innermostFirst.find((root) => posix.resolve(path).startsWith(`${root}/`)) ?? '/'
+    const wanted = app.files.filter((file) => !file.seed || this.#fresh.get(instance)?.includes(rootOf(file)))
+    for (const [root, files] of Map.groupBy(wanted, rootOf)) {
+      const entries = files.map(({ path, mode, content }) => {
+        const bytes = Buffer.from(content, 'base64')
+        return { name: posix.relative(root, path), mode, sizeBytes: bytes.byteLength, bytes: [bytes] }
+      })
+      const tar = writeTar(entries, Date.now(), { anyName: true })
+      await this.#podman.call('PUT', `/containers/${container}/archive`, { query: { path: root }, tar })
+    }
+  }
+}
+
+type File = NonNullable<App['files']>[number]
