@@ -1,0 +1,81 @@
+/** `agent down`: removes the apps of a compose project, and on request its volumes. */
+import { agreed } from '../../cli/agreement.ts'
+import type { CommandLine } from '../../cli/command-line.ts'
+import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import type { InstanceView, RemovedVolumes } from '../../run/api.ts'
+import { projectName } from '../names.ts'
+import { instancesOf, removeApps } from '../removal.ts'
+import { filesOf, type ProjectFlags, planOf, refusal, withProjectFlags } from './project-flags.ts'
+
+/** For somebody who knows `down` from a VPN. */
+const OTHERWISE =
+  'Name a project, as in `agent down blog`. To stop the agent instead, run `sudo systemctl stop undernet.socket`, or press Ctrl-C where `agent start` is running.'
+/** A project's name has no dot or slash. */
+const PATH = /[./]/
+
+type Options = ProjectFlags & { volumes?: boolean; yes?: boolean }
+
+export function addDown(line: CommandLine): void {
+  const command = withProjectFlags(
+    line.command({
+      usage: 'down [project]',
+      summary: 'remove what `agent up` started',
+      details:
+        'Give the name of a project or its compose file; the default is the file in this directory. Volumes are kept, and the next `agent up` returns to the machine that has them.',
+      examples: [
+        ['down', 'remove the apps of compose.yaml, and keep their data'],
+        ['down blog --volumes --yes', 'remove the project blog with its data'],
+      ],
+    }),
+  )
+    .option('-v, --volumes', 'also delete its volumes, except those with a `name` or `external`')
+    .option('-y, --yes', 'do not ask')
+  line.asks<[string | undefined], Options>(command, async (session, options, given) => {
+    const { client, terminal, isJson } = session
+    const { network, volumes = false, yes = false } = options
+    const { project, order } = await projectOf(given, options)
+    const found = await instancesOf(session, { project, network })
+    await agreed(session, yes || !volumes, `Permanently delete the volumes of ${project}?`)
+    const signal = session.interrupted()
+    // A database outlives its clients. Without the file, the youngest goes first.
+    const rank = ({ name }: InstanceView) => (order.includes(name) ? order.indexOf(name) : order.length)
+    await removeApps(
+      session,
+      found.toSorted((a, b) => rank(b) - rank(a) || b.since.localeCompare(a.since)),
+      signal,
+    )
+    const query = { network: found[0]?.network ?? network }
+    const deleted = volumes
+      ? await client.delete<RemovedVolumes>(`projects/${project}/volumes`, query, signal)
+      : undefined
+    if (isJson) return terminal.json({ project, instances: found, ...deleted })
+
+    const print = (text: string) => terminal.print(printable(text))
+    print(found.length > 0 ? `${project} is down.` : `Nothing of ${project} is running.`)
+    for (const { name, node } of deleted?.volumes ?? []) print(`Deleted the volume ${name} on ${node}.`)
+    for (const why of deleted?.skipped ?? []) terminal.note(printable(`Note: ${why}; any volumes there are kept.`))
+    const isDeleted = (name: string) => deleted?.volumes.some((one) => one.name === name)
+    const kept = found.flatMap((one) =>
+      one.volumes.flatMap((name) => (isDeleted(name) ? [] : `${name} on ${one.node}`)),
+    )
+    if (kept.length > 0) print(`Data is kept in ${[...new Set(kept)].join(', ')}.`)
+  })
+}
+
+/** `order` is the order in which its apps start, if the file says. A file that cannot be run any more still names its project. */
+async function projectOf(
+  given: string | undefined,
+  flags: ProjectFlags,
+): Promise<{ project: string; order: string[] }> {
+  const isPath = given !== undefined && PATH.test(given)
+  const named = (isPath ? undefined : given) ?? flags.projectName
+  if (named !== undefined) return { project: projectName(named), order: [] }
+  const files = filesOf(given, flags)
+  if (files.length === 0)
+    throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: OTHERWISE })
+  const plan = await planOf(files, flags)
+  if (!('refusals' in plan)) return { project: plan.project, order: plan.services.map(({ name }) => name) }
+  if (plan.project !== undefined) return { project: plan.project, order: [] }
+  throw new AgentError('usage', refusal(plan).message, { next: 'Name the project instead, as in `agent down blog`.' })
+}

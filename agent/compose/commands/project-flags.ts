@@ -1,0 +1,50 @@
+/** The flags by which `agent up` and `agent down` find their project. */
+import { existsSync } from 'node:fs'
+import type { Command } from 'commander'
+import { IN_NETWORK } from '../../cli/command-line.ts'
+import { count } from '../../cli/measures.ts'
+import { AgentError } from '../../error.ts'
+import { showFinding } from '../findings.ts'
+import { composeFilesIn } from '../names.ts'
+import type { Plan, Refused } from '../plan.ts'
+
+export type ProjectFlags = {
+  file?: string[]
+  projectName?: string
+  envFile?: string
+  profile?: string[]
+  node?: string
+  network?: string
+}
+
+export const repeated = (one: string, all: string[] = []) => [...all, one]
+
+export function withProjectFlags(command: Command): Command {
+  return command
+    .option('-f, --file <file>', 'a compose file; later ones override earlier ones; repeatable', repeated)
+    .option('-p, --project-name <name>', 'name of the project (default: `name` in the file, or its directory)')
+    .option('--env-file <file>', 'variables for the compose file (default: .env beside it)')
+    .option(...IN_NETWORK)
+}
+
+/** `path` is a file or a directory. Empty if there is no compose file. */
+export function filesOf(path: string | undefined, { file = [] }: ProjectFlags): string[] {
+  if (path === undefined) return file.length > 0 ? file : composeFilesIn('.')
+  const named = existsSync(`${path}/`) ? composeFilesIn(path) : [path]
+  if (named.length === 0) throw new AgentError('not-found', `${path} has no compose.yaml`)
+  return [...named, ...file]
+}
+
+/** The parser and the schemas are loaded only now, so that --help stays fast. */
+export async function planOf(files: readonly string[], flags: ProjectFlags): Promise<Plan | Refused> {
+  const { planProject } = await import('../plan.ts')
+  const { projectName: name, envFile, profile: profiles, node } = flags
+  return planProject({ files, name, envFile, profiles, node, environment: process.env })
+}
+
+export function refusal({ refusals }: Refused): AgentError {
+  const lines = refusals.map((one) => showFinding(one).replaceAll('\n', ' '))
+  return new AgentError('usage', [`the compose file has ${count(lines.length, 'problem')}:`, ...lines].join('\n'), {
+    next: 'Nothing was changed. To leave the file as it is, put your changes into a second one and add it with -f; `KEY: !reset null` removes a key.',
+  })
+}

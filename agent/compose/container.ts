@@ -1,0 +1,272 @@
+/** The keys of a service that describe its process: command, variables, health, limits and rights. Each key has one entry in KEYS. */
+import { resolve } from 'node:path'
+import { STOP_SECONDS_MAX } from '../../protocols/run/app.ts'
+import { FILE_BYTES_MAX } from './document.ts'
+import type { Draft, Fields } from './draft.ts'
+import type { Field } from './field.ts'
+import { readLocalFile } from './local-file.ts'
+import { type Project, shown } from './project.ts'
+import { parseEnvFile } from './variables.ts'
+import { splitWords } from './words.ts'
+
+/** Docker's defaults. */
+const HEALTH = { intervalMs: 30_000, timeoutMs: 30_000, retries: 3, startMs: 0 }
+/** Per service. */
+const ENV_FILES_MAX = 16
+/** What a user manager of systemd gets by default. Podman has no rights, so it cannot raise them. */
+const USUAL_ULIMITS: Readonly<Record<string, number>> = { nofile: 524_288, memlock: 8 * 1024 * 1024 }
+
+type Translate = (field: Field, draft: Draft, project: Project) => void
+type KeyFor<Value> = { [Key in keyof Fields]-?: Value extends Fields[Key] ? Key : never }[keyof Fields]
+
+const text =
+  (key: KeyFor<string>): Translate =>
+  (field, draft) =>
+    draft.set(field, key, field.text || undefined)
+const flag =
+  (key: KeyFor<true>): Translate =>
+  (field, draft) =>
+    draft.set(field, key, field.flag() || undefined)
+const size =
+  (key: KeyFor<number>): Translate =>
+  (field, draft) =>
+    draft.set(field, key, field.bytes() || undefined)
+const each =
+  (
+    key: KeyFor<string[]> & ('groups' | 'dns' | 'dnsSearch' | `${string}Capabilities`),
+    as = (one: string) => one,
+  ): Translate =>
+  (field, draft) => {
+    for (const item of field.items()) draft.add(item, key, as(item.text))
+  }
+const record =
+  (key: 'labels' | 'sysctls'): Translate =>
+  (field, draft) => {
+    for (const [name, value] of field.entries()) draft.put(value, key, name, value.text)
+  }
+const skipped =
+  (why: string): Translate =>
+  (field) =>
+    field.skip(why)
+const capability = (name: string) => name.toUpperCase().replace(/^CAP_/, '')
+
+/** In this order: `environment` overrides `env_file`. */
+const KEYS: Readonly<Record<string, Translate>> = {
+  entrypoint: (field, draft) => draft.set(field, 'entrypoint', wordsOf(field)),
+  command: (field, draft) => draft.set(field, 'command', wordsOf(field)),
+  env_file: envFiles,
+  environment,
+  user: text('user'),
+  group_add: each('groups'),
+  working_dir: text('directory'),
+  hostname: text('hostname'),
+  labels: record('labels'),
+  init: flag('init'),
+  tty: flag('terminal'),
+  stdin_open: flag('openInput'),
+  healthcheck,
+  restart,
+  stop_signal: (field, draft) =>
+    draft.set(field, 'stopSignal', field.text.toUpperCase().replace(/^(?=[A-Z])(SIG)?/, 'SIG')),
+  stop_grace_period: gracePeriod,
+  dns: each('dns'),
+  dns_search: each('dnsSearch'),
+  extra_hosts: extraHosts,
+
+  mem_limit: size('memoryBytes'),
+  shm_size: size('shmBytes'),
+  cpus,
+  pids_limit: processes,
+  ulimits,
+  sysctls: record('sysctls'),
+
+  read_only: flag('readOnly'),
+  cap_add: each('addCapabilities', capability),
+  cap_drop: each('dropCapabilities', capability),
+  security_opt: securityOptions,
+  privileged: flag('privileged'),
+  pid: (field, draft) =>
+    field.text === 'host' ? draft.set(field, 'hostProcesses', true) : field.refuse('only `host` is supported'),
+  devices,
+  gpus,
+  runtime: (field, draft) =>
+    field.text === 'nvidia' ? draft.set(field, 'gpu', true) : field.refuse('the node chooses the runtime'),
+
+  logging,
+  mem_reservation: skipped('a node reserves the memory limit'),
+  memswap_limit: skipped('the node decides about swap'),
+  cpu_shares: skipped('all containers have the same weight; `cpus` sets a limit'),
+  attach: skipped('`agent up` does not follow logs; `agent logs -f` does'),
+  develop: skipped('`agent up` does not watch files'),
+}
+
+export function translateContainer(service: Field, draft: Draft, project: Project): void {
+  for (const [key, translate] of Object.entries(KEYS)) {
+    const field = service.get(key)
+    if (field !== undefined) translate(field, draft, project)
+  }
+  const deploy = service.get('deploy')
+  if (deploy !== undefined) translateDeploy(deploy, draft)
+}
+
+function translateDeploy(deploy: Field, draft: Draft): void {
+  const limits = deploy.get('resources')?.get('limits')
+  const [memory, cores, pids] = ['memory', 'cpus', 'pids'].map((key) => limits?.get(key))
+  if (memory) draft.set(memory, 'memoryBytes', memory.bytes() || undefined)
+  if (cores) cpus(cores, draft)
+  if (pids) processes(pids, draft)
+
+  const reservations = deploy.get('resources')?.get('reservations')
+  reservations?.get('memory')?.skip('a node reserves the memory limit')
+  reservations?.get('cpus')?.skip('a node does not reserve cores')
+  const wanted = reservations?.get('devices')
+  if (wanted) gpus(wanted, draft)
+
+  const policy = deploy.get('restart_policy')
+  if (policy) restart(policy.get('condition') ?? policy, draft)
+  for (const key of ['delay', 'max_attempts', 'window']) policy?.get(key)?.skip('the node decides when to restart')
+  deploy.get('labels')?.skip('only containers have labels')
+}
+
+function wordsOf(field: Field): string[] | undefined {
+  const words = field.isList ? field.items().map(({ text }) => text) : splitWords(field.text)
+  if (words === undefined) field.refuse('has a quote that is not closed')
+  // `entrypoint: [""]` is how people remove the image's.
+  return words?.length === 1 && words[0] === '' ? [] : words
+}
+
+function envFiles(field: Field, draft: Draft, { lookup, findings }: Project): void {
+  if (field.items().length > ENV_FILES_MAX) field.refuse(`names more than ${ENV_FILES_MAX} files`)
+  const earlier = new Map<string, string>()
+  for (const item of field.items().slice(0, ENV_FILES_MAX)) {
+    const named = (item.get('path') ?? item).text
+    const isRequired = item.get('required')?.flag() ?? true
+    const path = resolve(item.tree.directory, named)
+    const file = readLocalFile(path, FILE_BYTES_MAX)
+    if (file.fault !== undefined) {
+      if (isRequired || !file.isMissing) item.refuse(`${named} ${file.fault}`)
+      continue
+    }
+    const known = (name: string) => lookup(name) ?? earlier.get(name)
+    for (const [name, value] of parseEnvFile(shown(path), file.bytes.toString(), known, findings)) {
+      earlier.set(name, value)
+      draft.put(item, 'variables', name, value)
+    }
+  }
+}
+
+function environment(field: Field, draft: Draft, { lookup }: Project): void {
+  for (const [name, value] of field.entries()) {
+    const text = value.isNull ? lookup(name) : value.text
+    if (text !== undefined) draft.put(value, 'variables', name, text)
+  }
+}
+
+function healthcheck(field: Field, draft: Draft): void {
+  const test = field.get('test')
+  const [kind, ...words] = test?.isList ? test.items().map(({ text }) => text) : ['CMD-SHELL', test?.text ?? '']
+  const health = {
+    intervalMs: field.get('interval')?.ms() || HEALTH.intervalMs,
+    timeoutMs: field.get('timeout')?.ms() || HEALTH.timeoutMs,
+    retries: field.get('retries')?.number() || HEALTH.retries,
+    startMs: field.get('start_period')?.ms() || HEALTH.startMs,
+  }
+  field.get('start_interval')?.skip('the node decides how often it checks a starting container')
+  if (field.get('disable')?.flag() || kind === 'NONE') draft.set(field, 'health', { ...health, command: [] })
+  else if (test === undefined) field.skip("without `test`, the image's own check runs with its own timing")
+  else if (kind === 'CMD') draft.set(field, 'health', { ...health, command: words })
+  else if (kind === 'CMD-SHELL') draft.set(field, 'health', { ...health, command: ['/bin/sh', '-c', ...words] })
+  else test.refuse('must start with CMD, CMD-SHELL or NONE')
+}
+
+/** `field` is `restart`, or a restart policy or its condition. */
+function restart(field: Field, draft: Draft): void {
+  const [policy = '', attempts] = field.isMap ? ['any'] : field.text.split(':')
+  if (['always', 'unless-stopped', 'any'].includes(policy)) draft.set(field, 'restart', 'always')
+  else if (policy === 'on-failure') draft.set(field, 'restart', 'on-failure')
+  else if (['no', 'none', ''].includes(policy)) delete draft.fields.restart
+  else field.refuse('must be no, always, unless-stopped or on-failure')
+  if (attempts !== undefined) field.note(`the node keeps restarting it after ${attempts} failures`)
+}
+
+function gracePeriod(field: Field, draft: Draft): void {
+  const seconds = Math.ceil((field.ms() ?? 0) / 1_000)
+  if (seconds > STOP_SECONDS_MAX) field.refuse(`a node waits ${STOP_SECONDS_MAX} s at most`)
+  else draft.set(field, 'stopSeconds', seconds)
+}
+
+function extraHosts(field: Field, draft: Draft): void {
+  const hosts = field.isMap
+    ? field.entries().flatMap(([name, all]) => all.items().map((item) => ({ item, name, address: item.text })))
+    : field.items().map((item) => {
+        const [, name = '', address = ''] = /^([^:=]*)[:=](.*)$/.exec(item.text) ?? []
+        return { item, name, address }
+      })
+  for (const { item, name, address } of hosts) {
+    if (address === 'host-gateway')
+      item.refuse(
+        "a container has no name for its machine. Offer the machine's port with `agent service add`, and list that service under `x-undernet: {use: [...]}`",
+      )
+    else draft.add(item, 'hosts', { name, address: address.replace(/^\[(.*)\]$/, '$1') })
+  }
+}
+
+function cpus(field: Field, draft: Draft): void {
+  draft.set(field, 'milliCpus', Math.round((field.number() ?? 0) * 1_000) || undefined)
+}
+
+function processes(field: Field, draft: Draft): void {
+  const limit = field.number() ?? 0
+  if (limit > 0) draft.set(field, 'processes', limit)
+  else field.skip("the node's own limit applies")
+}
+
+function ulimits(field: Field, draft: Draft): void {
+  for (const [name, value] of field.entries()) {
+    const [soft = 0, hard = 0] = ['soft', 'hard'].map((key) => (value.get(key) ?? value).number())
+    draft.add(value, 'ulimits', { name, soft, hard })
+    if (hard === -1 || hard > (USUAL_ULIMITS[name] ?? Number.POSITIVE_INFINITY))
+      value.note("the service will not start if this is above the limit of the node's user undernet-run")
+  }
+}
+
+function securityOptions(field: Field, draft: Draft): void {
+  for (const item of field.items()) {
+    const option = item.text.replace('=', ':')
+    if (/^no-new-privileges(:true)?$/.test(option)) draft.set(item, 'noNewPrivileges', true)
+    else if (option === 'no-new-privileges:false') delete draft.fields.noNewPrivileges
+    else if (option === 'seccomp:unconfined') draft.add(item, 'unconfined', 'seccomp')
+    else if (option === 'label:disable') draft.add(item, 'unconfined', 'selinux')
+    else if (option === 'apparmor:unconfined') item.skip('rootless containers have no AppArmor profile')
+    else item.refuse('only no-new-privileges, seccomp:unconfined, apparmor:unconfined and label:disable are supported')
+  }
+}
+
+function devices(field: Field, draft: Draft): void {
+  for (const item of field.items()) {
+    const [source = '', target = source, access = 'rwm'] = item.isMap
+      ? ['source', 'target', 'permissions'].map((key) => item.get(key)?.text)
+      : item.text.split(':')
+    if (/^[\w.]+\/gpu=all$/.test(source)) draft.set(item, 'gpu', true)
+    else if (target !== source || !/^rwm?$/.test(access))
+      item.refuse('a device keeps its path and its permissions inside the container')
+    else draft.add(item, 'devices', source)
+  }
+}
+
+function gpus(field: Field, draft: Draft): void {
+  for (const item of field.items()) {
+    const kinds = item.get('capabilities')?.items() ?? []
+    const isGpu =
+      item.get('driver')?.text === 'nvidia' || kinds.length === 0 || kinds.some(({ text }) => text === 'gpu')
+    if (!isGpu) item.refuse('only GPUs can be reserved; list other devices under `devices`')
+    else draft.set(item, 'gpu', true)
+    if (item.get('count')?.text !== 'all') item.get('count')?.skip("the container gets all of the node's GPUs")
+  }
+}
+
+function logging(field: Field): void {
+  if (['json-file', 'local'].includes(field.get('driver')?.text ?? 'local'))
+    field.skip('the node keeps and limits the log itself; `agent logs` shows it')
+  else field.refuse('only the log of the node is supported, which `agent logs` shows')
+}

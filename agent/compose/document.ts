@@ -1,0 +1,151 @@
+/**
+ * Turns one compose file into a tree in which every value knows its line. Aliases, merge keys and variables are resolved here, and the tree
+ * is bounded however the file was written. `merged` follows "Merge and override" of the Compose specification.
+ */
+import { isAlias, isMap, isScalar, isSeq, LineCounter, type ParsedNode, parseDocument } from 'yaml'
+import type { Findings, Place } from './findings.ts'
+import { interpolate, type Lookup } from './variables.ts'
+
+/** The largest of 700 public files has 30 KiB. */
+export const FILE_BYTES_MAX = 512 * 1024
+/** With aliases and variables expanded. A value weighs its text and VALUE_WEIGHT. */
+const WEIGHT_MAX = 4 * 1024 * 1024
+const VALUE_WEIGHT = 64
+const DEPTH_MAX = 32
+/** The schema compares each item of a list with all others. */
+const LIST_LENGTH_MAX = 1_024
+
+/** An override replaces these lists. It appends to all others. */
+const REPLACED = new Set(['command', 'entrypoint', 'test'])
+/** Each is either one text or a list. */
+const ONE_OR_MORE = new Set(['env_file', 'dns', 'dns_search', 'tmpfs'])
+
+/** Relative paths in a file start at `directory`. */
+export type Source = { file: string; directory: string }
+type Shape =
+  | { kind: 'scalar'; value: string | number | boolean | null /** As written: `1.10`, `0440`. */; text: string }
+  | { kind: 'list'; items: Tree[] }
+  | { kind: 'map'; entries: Map<string, Tree> }
+export type Tree = Place & Source & Shape & { tag?: '!reset' | '!override' }
+
+/** Undefined if the file cannot be parsed; `findings` then says why. */
+export function parseTree(source: Source, text: string, lookup: Lookup, findings: Findings): Tree | undefined {
+  const lines = new LineCounter()
+  const placeOf = (offset: number) => ({ ...source, line: Math.max(1, lines.linePos(offset).line) })
+  // The library's own check for duplicate keys takes quadratic time, and so does its search for anchors.
+  const document = parseDocument(text, { lineCounter: lines, prettyErrors: false, uniqueKeys: false, schema: 'core' })
+  const [fault] = document.errors
+  if (fault !== undefined || !isMap(document.contents)) {
+    const message = fault ? `not valid YAML: ${fault.message}` : 'expected a compose file, with a key `services`'
+    findings.refuse(placeOf(fault?.pos[0] ?? 0), '', message)
+    return undefined
+  }
+
+  const anchors = new Map<string, { tree: Tree; weight: number; height: number }>()
+  let weight = 0
+  let deepest = 0
+  let isTooLarge = false
+
+  const convert = (node: ParsedNode | null, place: Place & Source, key: string, depth: number): Tree => {
+    const nothing: Tree = { ...place, kind: 'scalar', value: null, text: '' }
+    const anchored = isAlias(node) ? anchors.get(node.source) : undefined
+    const [weightBefore, deepestBefore] = [weight, deepest]
+    weight += key.length + (anchored?.weight ?? VALUE_WEIGHT)
+    deepest = depth + (anchored?.height ?? 0)
+    if (!isTooLarge && (weight > WEIGHT_MAX || deepest > DEPTH_MAX)) {
+      findings.refuse(place, key, 'the file is too large or too deeply nested once its aliases are expanded')
+      isTooLarge = true
+    }
+    if (isAlias(node) && !anchored && !isTooLarge) findings.refuse(place, key, `*${node.source} is not defined above`)
+    let tree = anchored ? { ...anchored.tree, ...place } : nothing
+    if (node !== null && !isAlias(node) && !isTooLarge) {
+      tree = { ...place, ...shapeOf(node, place, key, depth) }
+      if (node.tag === '!reset' || node.tag === '!override') tree.tag = node.tag
+      else if (node.tag?.startsWith('!')) findings.refuse(place, key, `the tag ${node.tag} is not known`)
+      if (node.anchor) anchors.set(node.anchor, { tree, weight: weight - weightBefore, height: deepest - depth })
+    }
+    deepest = Math.max(deepest, deepestBefore)
+    return tree
+  }
+
+  const shapeOf = (node: ParsedNode, place: Place, key: string, depth: number): Shape => {
+    if (isSeq(node)) {
+      if (node.items.length > LIST_LENGTH_MAX) findings.refuse(place, key, `has more than ${LIST_LENGTH_MAX} items`)
+      const items = (node.items as ParsedNode[]).slice(0, LIST_LENGTH_MAX)
+      return {
+        kind: 'list',
+        items: items.map((item, at) => convert(item, placeOf(item.range?.[0] ?? 0), `${key}[${at}]`, depth + 1)),
+      }
+    }
+    if (isMap(node)) {
+      const own = new Map<string, Tree>()
+      const inherited = new Map<string, Tree>()
+      for (const pair of node.items) {
+        const name = isScalar(pair.key) ? pair.key.source : ''
+        const at = placeOf(pair.key?.range[0] ?? node.range[0])
+        const value = convert(pair.value, at, keyOf(key, name), depth + 1)
+        if (isTooLarge) break
+        if (name === '' || own.has(name))
+          findings.refuse(at, keyOf(key, name), name === '' ? 'a key must be a word' : 'appears twice')
+        else if (name !== '<<') own.set(name, value)
+        else
+          for (const base of value.kind === 'list' ? value.items : [value]) {
+            if (base.kind !== 'map') findings.refuse(at, keyOf(key, name), 'only a mapping can be merged')
+            else for (const [one, tree] of base.entries) if (!inherited.has(one)) inherited.set(one, tree)
+          }
+      }
+      return { kind: 'map', entries: new Map([...inherited, ...own]) }
+    }
+    const { value, source: written } = node as { value: unknown; source: string }
+    if (value === null) return { kind: 'scalar', value, text: '' }
+    if (typeof value === 'boolean') return { kind: 'scalar', value, text: String(value) }
+    if (typeof value === 'number') return { kind: 'scalar', value, text: written }
+    const text = interpolate(written, lookup, {
+      refuse: (message) => findings.refuse(place, key, message),
+      note: (message) => findings.note(place, key, message),
+    })
+    weight += text.length
+    return { kind: 'scalar', value: text, text }
+  }
+
+  const tree = convert(document.contents, placeOf(0), '', 0)
+  return isTooLarge ? undefined : tree
+}
+
+export function keyOf(parent: string, name: string): string {
+  return parent === '' ? name : `${parent}.${name}`
+}
+
+/** Lists are appended to each other. Their readers let a later port or mount replace an earlier one. */
+export function merged(base: Tree | undefined, over: Tree, name = ''): Tree {
+  if (over.kind === 'scalar' && over.value === null && base !== undefined && base.kind !== 'scalar') return base
+  const kept = over.tag === '!override' || (REPLACED.has(name) && over.kind !== 'map') ? undefined : base
+  if (kept !== undefined && over.kind !== 'map' && kept.kind !== 'map') {
+    const isList = ONE_OR_MORE.has(name) || (over.kind === 'list' && kept.kind === 'list')
+    return isList ? { ...over, kind: 'list', items: [...itemsOf(kept), ...itemsOf(over)] } : over
+  }
+  if (over.kind !== 'map' && kept?.kind !== 'map') return over
+  if (over.kind === 'scalar' && name !== 'build') return over
+  const entries = new Map(kept === undefined ? [] : entriesOf(kept, name))
+  for (const [key, value] of entriesOf(over, name)) {
+    if (value.tag === '!reset') entries.delete(key)
+    else entries.set(key, merged(entries.get(key), value, key))
+  }
+  return { ...over, kind: 'map', entries }
+}
+
+function itemsOf(tree: Tree): Tree[] {
+  return tree.kind === 'list' ? tree.items : [tree]
+}
+
+/** Reads a list of `NAME=VALUE` or `NAME` as the mapping that it stands for, and likewise `build: DIRECTORY`. */
+export function entriesOf(tree: Tree, name = ''): [string, Tree][] {
+  if (tree.kind === 'map') return [...tree.entries]
+  if (tree.kind === 'scalar') return name === 'build' ? [['context', tree]] : []
+  return tree.items.map((item) => {
+    const text = item.kind === 'scalar' ? item.text : ''
+    const at = text.search(name === 'extra_hosts' && !text.includes('=') ? /:/ : /=/)
+    const value = at === -1 ? null : text.slice(at + 1)
+    return [at === -1 ? text : text.slice(0, at), { ...item, kind: 'scalar', value, text: value ?? '' }]
+  })
+}

@@ -1,0 +1,24 @@
+/** Reads the files that a compose project names. They may be anything, such as /dev/zero or a pipe. */
+import { closeSync, constants, fstatSync, openSync, readSync } from 'node:fs'
+import { showSize } from '../cli/measures.ts'
+import { reasonOf } from '../error.ts'
+
+/** `fault` continues a sentence that starts with the file's name. */
+export type LocalFile = { bytes: Buffer; mode: number; fault?: never } | { fault: string; isMissing: boolean }
+
+export function readLocalFile(path: string, bytesMax: number): LocalFile {
+  let fd: number | undefined
+  try {
+    fd = openSync(path, constants.O_RDONLY | constants.O_NONBLOCK)
+    const stats = fstatSync(fd)
+    if (!stats.isFile()) return { fault: 'is not a regular file', isMissing: false }
+    if (stats.size > bytesMax) return { fault: `is larger than ${showSize(bytesMax)}`, isMissing: false }
+    const bytes = Buffer.alloc(stats.size)
+    return { bytes: bytes.subarray(0, readSync(fd, bytes)), mode: stats.mode & 0o777 }
+  } catch (error) {
+    const isMissing = (error as NodeJS.ErrnoException).code === 'ENOENT'
+    return { fault: isMissing ? 'does not exist' : `cannot be read (${reasonOf(error)})`, isMissing }
+  } finally {
+    if (fd !== undefined) closeSync(fd)
+  }
+}

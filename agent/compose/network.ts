@@ -1,0 +1,112 @@
+/** `networks` and `ports` of a service. Each network becomes a VPC, and each port a service of the mesh. */
+import { ITEMS_MAX } from '../../protocols/run/app.ts'
+import type { Draft } from './draft.ts'
+import { EXTENSION, type Field } from './field.ts'
+import { externalName } from './mounts.ts'
+import { ownedName } from './names.ts'
+import type { Project } from './project.ts'
+
+const ANY_ADDRESS = ['', '0.0.0.0', '::']
+const LOOPBACK = ['127.0.0.1', '::1']
+
+type Ports = { address: string; published: string; target: string; protocol: string; isPublic: boolean }
+
+export function translateNetwork(name: string, service: Field, draft: Draft, project: Project): void {
+  const mode = service.get('network_mode')
+  if (mode === undefined || mode.text === '') joinNetworks(name, service, draft, project)
+  else if (mode.text === 'host') draft.set(mode, 'hostNetwork', true)
+  else if (mode.text !== 'bridge' && mode.text !== 'default') mode.refuse('only `host` and `bridge` are supported')
+  if (mode?.text) {
+    service.get('networks')?.refuse('cannot be combined with `network_mode`')
+    service.get('container_name')?.skip('the app is named after its project and service')
+  }
+
+  const ports = service.get('ports')
+  const isPublic = service.get(EXTENSION)?.get('publish')?.flag() ?? false
+  if (draft.fields.hostNetwork) ports?.skip("the container listens on the node's own addresses")
+  else for (const item of ports?.items() ?? []) addPorts(item, portsOf(item, isPublic), draft)
+  // As in Docker, it only documents: every port is open within a network.
+  service.get('expose')
+  for (const item of service.get(EXTENSION)?.get('use')?.items() ?? []) draft.add(item, 'uses', item.text)
+}
+
+function joinNetworks(name: string, service: Field, draft: Draft, project: Project): void {
+  const own = [name, service.get('container_name')?.text, service.get('hostname')?.text, ...linksTo(name, project)]
+  const listed = service.get('networks')?.entries() ?? []
+  for (const [key, from] of listed.length > 0 ? listed : [['default', undefined] as const]) {
+    const vpc = vpcName(key, project)
+    const aliases = [...own, ...(from?.get('aliases')?.items() ?? []).map(({ text }) => text)]
+    if (vpc === undefined) from?.refuse(`there is no network ${key} under the top-level \`networks\``)
+    else draft.add(from ?? service, 'vpcs', { name: vpc, aliases: [...new Set(aliases.flatMap((one) => one || []))] })
+    for (const fixed of ['ipv4_address', 'ipv6_address'])
+      from?.get(fixed)?.refuse('the node chooses addresses; reach the service by its name')
+  }
+}
+
+function vpcName(key: string, { root, name }: Project): string | undefined {
+  const network = root.get('networks')?.entry(key)
+  if (network === undefined) return key === 'default' ? name : undefined
+  const driver = network.get('driver')
+  if (driver && !['bridge', 'overlay'].includes(driver.text)) driver.refuse('only `bridge` and `overlay` are supported')
+  network.get('attachable')?.skip('any app may join a VPC by its name')
+  network.get('labels')?.skip('only containers have labels')
+  return externalName(network, key) ?? (key === 'default' ? name : ownedName(name, key))
+}
+
+/** The other names that `links: [db:database]` gives a service. */
+function linksTo(name: string, { services }: Project): string[] {
+  return [...services.values()].flatMap((other) =>
+    (other.get('links')?.items() ?? []).flatMap(({ text }) =>
+      text.startsWith(`${name}:`) ? text.slice(name.length + 1) : [],
+    ),
+  )
+}
+
+function portsOf(item: Field, isPublic: boolean): Ports {
+  if (item.isMap) {
+    const [address = '', published = '', target = '', protocol = 'tcp', mode] = [
+      'host_ip',
+      'published',
+      'target',
+      'protocol',
+      'mode',
+    ].map((key) => item.get(key)?.text)
+    // They only document.
+    for (const key of ['name', 'app_protocol']) item.get(key)
+    return { address, published, target, protocol, isPublic: isPublic || mode === 'host' }
+  }
+  const [ports = '', protocol = 'tcp'] = item.text.split('/')
+  const parts = ports.split(':')
+  const [target = '', published = ''] = [parts.pop(), parts.pop()]
+  return { address: parts.join(':').replace(/^\[(.*)\]$/, '$1'), published, target, protocol, isPublic }
+}
+
+function addPorts(item: Field, { address, published, target, protocol, isPublic }: Ports, draft: Draft): void {
+  const targets = rangeOf(target)
+  // Docker would choose a port, since all containers share the machine's. Here each service has its own.
+  const ports = published === '' || published === '0' ? targets : rangeOf(published)
+  const proto = (['tcp', 'udp'] as const).find((one) => one === protocol.toLowerCase())
+  if (targets.length === 0 || ports.length < targets.length)
+    item.refuse(`must be like 80, 8080:80 or 53:53/udp, or a range of at most ${ITEMS_MAX} ports`)
+  else if (proto === undefined) item.refuse('only TCP and UDP are supported')
+  else if (!ANY_ADDRESS.includes(address) && !LOOPBACK.includes(address))
+    item.refuse(`a port cannot be tied to the address ${address}; leave the address out`)
+  else
+    for (const [at, to] of targets.entries()) {
+      const mapping = { port: ports[at] ?? to, target: to, proto }
+      const idOf = (one: typeof mapping) => `${one.port}/${one.proto}`
+      // The file keeps this port from other machines, so it must not become a service.
+      if (LOOPBACK.includes(address)) draft.add(item, 'publishes', { ...mapping, loopback: true }, idOf)
+      else {
+        draft.add(item, 'offers', mapping, idOf)
+        if (isPublic) draft.add(item, 'publishes', mapping, idOf)
+      }
+    }
+}
+
+/** Empty if it is not a port or a range of them. */
+function rangeOf(text: string): number[] {
+  const [, first, last = first] = /^(\d{1,5})(?:-(\d{1,5}))?$/.exec(text) ?? []
+  const length = Number(last) - Number(first) + 1
+  return length > 0 && length <= ITEMS_MAX ? Array.from({ length }, (_, at) => Number(first) + at) : []
+}

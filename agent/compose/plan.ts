@@ -1,0 +1,178 @@
+/** Translates a compose project into apps, without asking the agent anything. Whatever cannot be translated is refused, all of it at once. */
+import { resolve } from 'node:path'
+import { WireError } from '../../protocols/error.ts'
+import { encodeApp } from '../../protocols/run/app.ts'
+import { AgentError } from '../error.ts'
+import type { AppDraft } from '../run/api.ts'
+import { parseImage } from '../run/images.ts'
+import { translateContainer } from './container.ts'
+import { Draft } from './draft.ts'
+import { EXTENSION, type Field } from './field.ts'
+import { type Finding, Findings } from './findings.ts'
+import { translateMounts } from './mounts.ts'
+import { appName } from './names.ts'
+import { translateNetwork } from './network.ts'
+import { type Group, groupsOf, type Wish, wishOf } from './placement.ts'
+import { loadProject, type Project, type ProjectChoices } from './project.ts'
+
+/** Stands in for the image when a manifest is measured. */
+const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
+
+export type Condition = 'started' | 'healthy' | 'completed'
+export type Build = {
+  context: string
+  file: string | undefined
+  target: string | undefined
+  args: Record<string, string>
+}
+
+export type PlannedService = {
+  /** As the file calls it. */
+  service: string
+  /** As the network calls it. */
+  name: string
+  /** With `build`, the image is added once it is built. */
+  app: AppDraft
+  build: Build | undefined
+  replicas: Wish['replicas']
+  needs: { service: string; condition: Condition }[]
+}
+
+export type Plan = {
+  project: string
+  /** Each comes after those that it needs. */
+  services: PlannedService[]
+  groups: Group[]
+  /** Apps of services that no chosen profile enables. They are left as they are. */
+  disabled: string[]
+  notes: Finding[]
+}
+
+/** The project's name is given if it is certain. */
+export type Refused = { project: string | undefined; refusals: Finding[] }
+
+export function planProject(choices: ProjectChoices & { node?: string | undefined }): Plan | Refused {
+  const findings = new Findings()
+  const project = loadProject(choices, findings)
+  if (project === undefined) return { project: undefined, refusals: findings.refusals }
+  const planned = new Map<string, PlannedService>()
+  const wishes = new Map<string, Wish>()
+  const origins = new Map<string, string>()
+  for (const [service, field] of project.services) {
+    const name = appName(project.name, service)
+    const twin = planned.values().find((one) => one.name === name)
+    if (twin !== undefined) findings.refuse(field.tree, field.key, `${twin.service} is also called ${name}; rename one`)
+    const draft = new Draft()
+    translateContainer(field, draft, project)
+    translateMounts(field, { service, draft, project, origins })
+    translateNetwork(service, field, draft, project)
+    const { image, build } = sourceOf(field, project)
+    const wish = wishOf(field, draft.fields.volumes?.map((one) => one.name) ?? [])
+    const app = { ...draft.fields, ...(image && { image }) }
+    planned.set(service, { service, name, app, build, replicas: wish.replicas, needs: needsOf(field, project) })
+    if (wish.replicas !== 0) wishes.set(service, wish)
+    field.refuseUnread()
+    expectFits(field, draft)
+  }
+  const { root } = project
+  const home = root.get(EXTENSION)?.get('node')?.text
+  const groups = groupsOf(wishes, choices.node ?? home)
+  const services = inOrder(planned, project)
+  for (const key of ['version', 'name']) root.get(key)
+  // As in Docker, what no service uses is not created.
+  for (const key of ['services', 'volumes', 'networks', 'secrets', 'configs']) root.get(key)?.allowUnused()
+  root.refuseUnread()
+  const { refusals } = findings
+  if (refusals.length > 0)
+    return { project: refusals.some(({ key }) => key === 'name') ? undefined : project.name, refusals }
+  const disabled = project.disabled.map((one) => appName(project.name, one))
+  return { project: project.name, services, groups, disabled, notes: findings.notes }
+}
+
+function sourceOf(service: Field, project: Project): { image?: string; build?: Build } {
+  const [image, build, policy, platform] = ['image', 'build', 'pull_policy', 'platform'].map((key) => service.get(key))
+  if (platform && !/^(linux\/|$)/.test(platform.text)) platform.refuse('nodes run Linux containers only')
+  else platform?.skip('the service goes to a node whose architecture the image supports')
+  if (policy && !['missing', 'if_not_present', 'build'].includes(policy.text))
+    policy.skip('each `agent up` looks for a newer image in your network and its `registries`, and nowhere else')
+  if (build !== undefined) {
+    image?.skip('the image is built, and named after the service')
+    return { build: buildOf(build, project) }
+  }
+  if (image === undefined) project.findings.refuse(service.tree, service.key, 'needs `image` or `build`')
+  try {
+    if (image !== undefined) parseImage(image.text, '')
+  } catch (error) {
+    if (!(error instanceof AgentError)) throw error
+    image?.refuse(error.message)
+  }
+  return image ? { image: image.text } : {}
+}
+
+function buildOf(build: Field, { lookup }: Project): Build {
+  const from = build.isMap ? build.get('context') : build
+  if (/^(\w+:\/\/|git@)/.test(from?.text ?? '')) from?.refuse('must be a directory; clone the repository first')
+  const context = resolve((from ?? build).tree.directory, from?.text ?? '.')
+  const args: Record<string, string> = {}
+  for (const [name, value] of build.get('args')?.entries() ?? []) {
+    const text = value.isNull ? lookup(name) : value.text
+    if (text !== undefined) args[name] = text
+  }
+  return { context, file: build.get('dockerfile')?.text, target: build.get('target')?.text, args }
+}
+
+function needsOf(service: Field, { services, disabled }: Project): PlannedService['needs'] {
+  const links = (service.get('links')?.items() ?? []).map((item) => [item.text.replace(/:.*/, ''), item] as const)
+  const named = new Map([...links, ...(service.get('depends_on')?.entries() ?? [])])
+  return [...named].flatMap(([name, from]) => {
+    const said = from.get('condition')?.text
+    const condition = said === 'service_healthy' ? 'healthy' : said?.includes('completed') ? 'completed' : 'started'
+    if (from.get('restart')?.flag()) from.get('restart')?.skip('only services that have changed are replaced')
+    const isRequired = from.get('required')?.flag() ?? true
+    if (services.has(name)) {
+      if (!isRequired) from.get('required')?.skip(`\`agent up\` fails if ${name} does`)
+      return [{ service: name, condition }]
+    }
+    if (!disabled.includes(name)) from.refuse(`there is no service ${name}`)
+    else if (isRequired) from.refuse(`${name} belongs to a profile; enable it with --profile`)
+    return []
+  })
+}
+
+function expectFits(service: Field, { fields }: Draft): void {
+  try {
+    encodeApp({ ...fields, image: LONGEST_IMAGE })
+  } catch (error) {
+    if (!(error instanceof WireError)) throw error
+    service.refuse(`does not fit into one app: ${error.message}`)
+  }
+}
+
+function inOrder(planned: ReadonlyMap<string, PlannedService>, { services }: Project): PlannedService[] {
+  const ordered = new Set<PlannedService>()
+  const visit = (service: string, path: readonly string[]) => {
+    const one = planned.get(service)
+    if (one === undefined || ordered.has(one)) return
+    if (path.includes(service)) {
+      const field = services.get(service)
+      const circle = [...path.slice(path.indexOf(service)), service].join(' -> ')
+      ;(field?.get('depends_on') ?? field)?.refuse(`goes in a circle: ${circle}`)
+      return
+    }
+    for (const need of one.needs) visit(need.service, [...path, service])
+    if (one.app.restart === 'always' && isAwaited(service, planned))
+      services
+        .get(service)
+        ?.get('restart')
+        ?.refuse('another service waits for this one to complete, which it never would')
+    ordered.add(one)
+  }
+  for (const service of planned.keys()) visit(service, [])
+  return [...ordered]
+}
+
+function isAwaited(service: string, planned: ReadonlyMap<string, PlannedService>): boolean {
+  return planned
+    .values()
+    .some(({ needs }) => needs.some((one) => one.service === service && one.condition === 'completed'))
+}

@@ -1,0 +1,41 @@
+/** Finds and removes the apps of a compose project. */
+import type { Session } from '../cli/command-line.ts'
+import { AgentError } from '../error.ts'
+import { printable } from '../printable.ts'
+import type { InstanceList, InstanceView } from '../run/api.ts'
+import { instancePath } from '../run/commands/ps.ts'
+
+export type Scope = { project: string; network: string | undefined }
+
+/** @throws {AgentError} `usage` if several networks have the project */
+export async function instancesOf({ client }: Session, { project, network }: Scope): Promise<InstanceView[]> {
+  const { instances } = await client.get<InstanceList>('instances', { network })
+  const ours = instances.filter((one) => one.project === project)
+  const networks = [...new Set(ours.map((one) => one.network))]
+  if (networks.length <= 1) return ours
+  throw new AgentError('usage', `${networks.length} networks have a project ${project}`, {
+    next: `Choose one with --network: ${networks.join(' or ')}.`,
+  })
+}
+
+/**
+ * Removes apps one after the other, in the order given. Volumes stay.
+ *
+ * @throws {AgentError} the first failure, after trying all
+ */
+export async function removeApps(session: Session, instances: readonly InstanceView[], signal: AbortSignal) {
+  const { client, terminal, isJson } = session
+  const failures: AgentError[] = []
+  for (const [name, replicas] of Map.groupBy(instances, (one) => one.name)) {
+    try {
+      await client.delete<InstanceList>(instancePath(name), { network: replicas[0]?.network }, signal)
+    } catch (error) {
+      if (!(error instanceof AgentError)) throw error
+      if (error.code !== 'not-found') failures.push(error)
+      continue
+    }
+    if (!isJson)
+      terminal.note(printable(`Removed ${name} from ${[...new Set(replicas.map(({ node }) => node))].join(', ')}.`))
+  }
+  if (failures[0] !== undefined) throw failures[0]
+}

@@ -1,0 +1,228 @@
+/**
+ * Carries out a plan through the local API:
+ *
+ * 1. Choose a node for each group, and try every service there as a dry run, so that a missing grant or image stops it before any change.
+ * 2. Start all services at once, each after those that it needs.
+ * 3. Wait until all are healthy.
+ *
+ * If the project is new and any of this fails, its apps are removed again. Otherwise each app is either updated or as it was.
+ */
+import { setTimeout as delay } from 'node:timers/promises'
+import { ITEMS_MAX } from '../../protocols/run/app.ts'
+import type { Session } from '../cli/command-line.ts'
+import { Interrupted } from '../cli/interruption.ts'
+import { count } from '../cli/measures.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import { printable } from '../printable.ts'
+import type { DeployRequest, InstanceView, LogLine, PlanStep } from '../run/api.ts'
+import { instancePath } from '../run/commands/ps.ts'
+import { deploy } from '../run/commands/run.ts'
+import type { Group } from './placement.ts'
+import type { Condition, Plan, PlannedService } from './plan.ts'
+import { instancesOf, removeApps, type Scope } from './removal.ts'
+
+const SERVING = ['running', 'healthy']
+const POLL_MS = 100
+/** A new service may crash until its database is ready. With the node's backoff, this many restarts take a minute. */
+const RESTARTS_MAX = 8
+/** Of a failed service's output. */
+const LINES_SHOWN = 10
+const LOGS_MS_MAX = 10_000
+
+export type RolloutOptions = { network: string | undefined; isDetached: boolean; removesOrphans: boolean }
+
+export class Rollout {
+  readonly #session: Session
+  readonly #plan: Plan
+  readonly #options: RolloutOptions
+  readonly #scope: Scope
+  /** The project's instances before any change. */
+  #before: InstanceView[] = []
+  /** By the service's name in the file. */
+  readonly #requests = new Map<string, DeployRequest>()
+  /** Shared by all who wait. */
+  #polled: Promise<InstanceView[]> | undefined
+
+  constructor(session: Session, plan: Plan, options: RolloutOptions) {
+    this.#session = session
+    this.#plan = plan
+    this.#options = options
+    this.#scope = { project: plan.project, network: options.network }
+  }
+
+  /** Step 1. Services without an image yet are left out. `isShown` prints what would happen. */
+  async place(isShown: boolean, signal: AbortSignal): Promise<void> {
+    this.#before = await instancesOf(this.#session, this.#scope)
+    const session = { ...this.#session, isJson: this.#session.isJson || !isShown }
+    for (const group of this.#plan.groups) {
+      const members = this.#plan.services.filter(({ service, app }) => group.services.includes(service) && app.image)
+      const where = { labels: group.labels, ...(group.node !== undefined && { nodes: [group.node] }) }
+      if (!group.isSpread && group.node === undefined && members.length > 0)
+        where.nodes = [await this.#chooseNode(group, members, signal)]
+      for (const one of members) {
+        const request = { ...this.#requestOf(one), ...where }
+        await deploy(session, { ...request, dryRun: true }, signal).catch(about(one))
+        this.#requests.set(one.service, request)
+      }
+    }
+  }
+
+  /** Apps of the project that the file no longer has. */
+  get orphans(): string[] {
+    const known = [...this.#plan.services.map(({ name }) => name), ...this.#plan.disabled]
+    return [...new Set(this.#before.map(({ name }) => name))].filter((name) => !known.includes(name))
+  }
+
+  /** Steps 2 and 3. Resolves with the project's instances. */
+  async start(signal: AbortSignal): Promise<InstanceView[]> {
+    const scaledDown = this.#plan.services.flatMap(({ name, replicas }) => (replicas === 0 ? [name] : []))
+    // First, since a renamed service needs the ports and the data of its old self.
+    const unwanted = [...scaledDown, ...(this.#options.removesOrphans ? this.orphans : [])]
+    await removeApps(
+      this.#session,
+      this.#before.filter(({ name }) => unwanted.includes(name)),
+      signal,
+    )
+
+    const failed = new AbortController()
+    const running = AbortSignal.any([signal, failed.signal])
+    const started = new Map<string, Promise<void>>()
+    const tasks = this.#plan.services.flatMap((one) => {
+      const starting = this.#startOne(one, started, running)
+      started.set(one.service, starting)
+      return starting.then(() => (this.#options.isDetached ? undefined : this.#reached(one, 'healthy', running)))
+    })
+    await Promise.all(tasks.map((task) => task.catch((error: unknown) => failed.abort(error))))
+    try {
+      running.throwIfAborted()
+      const instances = await instancesOf(this.#session, this.#scope)
+      // One may have failed while another was starting.
+      const ours = instances.filter(({ name }) => this.#plan.services.some((one) => one.name === name))
+      if (!this.#options.isDetached) for (const one of ours) await this.#expectWell(one)
+      return instances
+    } catch (error) {
+      throw await this.#undone(error)
+    }
+  }
+
+  #requestOf({ name, app, replicas }: PlannedService): DeployRequest {
+    return { ...this.#scope, name, app, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
+  }
+
+  /** Asks where an app would go that needs all that the group needs. A group that runs already stays. */
+  async #chooseNode({ labels }: Group, members: readonly PlannedService[], signal: AbortSignal): Promise<string> {
+    const nodeOf = ({ name }: PlannedService) => this.#before.find((one) => one.name === name)?.peerId
+    const weightOf = (one: PlannedService) =>
+      nodeOf(one) === undefined ? 0 : members.filter((other) => nodeOf(other) === nodeOf(one)).length
+    const first = members.reduce((best, one) => (weightOf(one) > weightOf(best) ? one : best))
+    const apps = members.map(({ app }) => app)
+    const volumes = new Map(apps.flatMap((app) => app.volumes ?? []).map((one) => [one.name, one]))
+    const memoryBytes = weightOf(first) > 0 ? 0 : apps.reduce((sum, app) => sum + (app.memoryBytes ?? 0), 0)
+    const app = {
+      ...first.app,
+      volumes: [...volumes.values()].slice(0, ITEMS_MAX),
+      ...(memoryBytes > 0 && { memoryBytes }),
+      ...(apps.some(({ gpu }) => gpu) && { gpu: true as const }),
+    }
+    const request = { ...this.#scope, name: first.name, app, labels, replicas: 1, dryRun: true }
+    const { plan } = await deploy({ ...this.#session, isJson: true }, request, signal).catch(about(first))
+    const [{ node, peerId, why, action }] = plan as [PlanStep]
+    if (action === 'create') this.#say(`Chose ${node} for ${members.map(({ service }) => service).join(', ')}: ${why}.`)
+    return peerId
+  }
+
+  async #startOne(one: PlannedService, started: ReadonlyMap<string, Promise<void>>, signal: AbortSignal) {
+    const request = this.#requests.get(one.service)
+    if (request === undefined) return
+    for (const { service, condition } of one.needs) {
+      await started.get(service)
+      const needed = this.#plan.services.find((other) => other.service === service)
+      if (needed !== undefined && condition !== 'started') await this.#reached(needed, condition, signal)
+    }
+    // A replica must be healthy before the next is stopped. A new service gets more patience than the node has: see RESTARTS_MAX.
+    const isServing = this.#before.some(({ name, state }) => name === one.name && SERVING.includes(state))
+    await deploy(this.#session, { ...request, until: isServing ? 'healthy' : 'started' }, signal).catch(about(one))
+  }
+
+  async #reached({ name, replicas }: PlannedService, condition: Condition, signal: AbortSignal): Promise<void> {
+    while (replicas !== 0) {
+      const instances = (await this.#poll()).filter((one) => one.name === name && !one.replaced)
+      signal.throwIfAborted()
+      if (instances.length === 0) throw new AgentError('failed', `${name} was removed while it was starting`)
+      for (const one of instances) await this.#expectWell(one)
+      if (instances.every(({ state }) => state === 'exited' || (condition === 'healthy' && SERVING.includes(state))))
+        return
+    }
+  }
+
+  #poll(): Promise<InstanceView[]> {
+    this.#polled ??= delay(POLL_MS).then(() => {
+      this.#polled = undefined
+      return instancesOf(this.#session, this.#scope)
+    })
+    return this.#polled
+  }
+
+  /** @throws {AgentError} if waiting for the instance is pointless */
+  async #expectWell(instance: InstanceView): Promise<void> {
+    const { name, slot, node, online, state, exitCode, why } = instance
+    if (!online) throw new AgentError('failed', `${name} is on ${node}, which went offline`)
+    const before = this.#before.find((one) => one.id === instance.id)
+    const restarts = instance.restarts - (before?.restarts ?? 0)
+    let what: string
+    if (state === 'exited' && exitCode !== 0) what = `exited with status ${exitCode}`
+    else if (state === 'restarting' && restarts >= RESTARTS_MAX) what = `crashed ${count(restarts, 'time')}`
+    else if (state === 'unhealthy') what = 'did not become healthy'
+    else if (state === 'failed' || state === 'stopped') what = state === 'failed' ? 'failed' : 'was stopped'
+    else return
+    const output = await this.#lastOutput(`${name}.${slot}`).catch(() => '')
+    const said = output === '' ? '' : `. Its last output:\n${output}`
+    throw new AgentError('failed', `${node}: ${name} ${what}${why ? `: ${why}` : ''}${said}`)
+  }
+
+  async #lastOutput(ref: string): Promise<string> {
+    const query = { network: this.#scope.network, tail: LINES_SHOWN }
+    const lines = this.#session.client.lines<LogLine>(
+      instancePath(ref, 'logs'),
+      query,
+      AbortSignal.timeout(LOGS_MS_MAX),
+    )
+    const parts = (await Array.fromAsync(lines)).map((one) => Buffer.from('data' in one ? one.data : '', 'base64'))
+    return Buffer.concat(parts)
+      .toString()
+      .trimEnd()
+      .replace(/^(?=.)/gm, '  ')
+  }
+
+  /** Removes a new project. Returns the error, with what is left added to it. */
+  async #undone(error: unknown): Promise<unknown> {
+    let left =
+      'Services that were updated stay updated; `agent ps` shows them, and `agent rollback NAME` puts one back.'
+    if (this.#before.length === 0) {
+      try {
+        await removeApps(this.#session, await instancesOf(this.#session, this.#scope), new AbortController().signal)
+        left = `Nothing of ${this.#plan.project} is running. \`agent up -d\` does not wait, and leaves failed services for \`agent logs\`.`
+      } catch (cause) {
+        left = `Its other services could not be removed (${reasonOf(cause)}); try \`agent down\`.`
+      }
+    }
+    if (error instanceof Interrupted) return new Interrupted(left)
+    if (!(error instanceof AgentError)) return error
+    return new AgentError(error.code, error.message, { cause: error, next: `${error.next ?? ''} ${left}`.trim() })
+  }
+
+  #say(text: string): void {
+    if (!this.#session.isJson) this.#session.terminal.note(printable(text))
+  }
+}
+
+/** Makes sure that an error names the service. */
+function about({ name }: PlannedService): (error: unknown) => never {
+  return (error) => {
+    if (!(error instanceof AgentError) || error.message.includes(name) || error.code === 'not-running') throw error
+    throw new AgentError(error.code, `${name}: ${error.message}`, {
+      cause: error,
+      ...(error.next && { next: error.next }),
+    })
+  }
+}

@@ -1,0 +1,193 @@
+/** `agent up` and `agent down` on real agents with real rootless Podmans. */
+import { mkdirSync, readlinkSync, writeFileSync } from 'node:fs'
+import { dirname, join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import type { InstanceList } from '../../agent/run/api.ts'
+import { freePort } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { pushBusybox } from '../podman.ts'
+import { says } from './members.ts'
+import { openRunLab, pageOf, type RunLab } from './run-lab.ts'
+
+const blog = (page: string) => `
+services:
+  web:
+    image: team/app:1
+    restart: always
+    ports: ["80:8080"]
+    deploy: { replicas: 2 }
+    configs: [{ source: page, target: /www/index.html }]
+    depends_on: { db: { condition: service_healthy } }
+  db:
+    image: team/app:1
+    restart: unless-stopped
+    volumes: [data:/data, ./seeded:/seeded, theirs:/theirs]
+    healthcheck: { test: test -e /data/migrated, interval: 1s }
+    depends_on: { migrate: { condition: service_completed_successfully } }
+  migrate:
+    image: team/app:1
+    command: sh -c "echo once >> /data/migrated"
+    volumes: [data:/data]
+volumes: { data: , theirs: { external: true, name: blog-theirs } }
+configs: { page: { content: ${page} } }
+`
+
+describe('compose', needs('rootless podman'), () => {
+  let net: RunLab
+  const over = new AbortController()
+  const write = (project: string, files: Record<string, string>) => {
+    for (const [name, text] of Object.entries(files)) {
+      const path = join(net.lab.path(project), name)
+      mkdirSync(dirname(path), { recursive: true })
+      writeFileSync(path, text)
+    }
+    return net.lab.path(project)
+  }
+  const instances = async (project: string) =>
+    (await net.laptop.client.get<InstanceList>('instances')).instances.filter((one) => one.project === project)
+  const inside = (name: string, script: string) => says(net.laptop, 'exec', name, '--', 'sh', '-c', script)
+
+  beforeAll(async () => {
+    net = await openRunLab()
+  })
+  afterAll(async () => {
+    over.abort()
+    await net?.[Symbol.asyncDispose]()
+  })
+
+  test('starts services in order, keeps those with a volume together, and spreads replicas', async () => {
+    const project = write('blog', { 'compose.yaml': blog('first'), 'seeded/a.txt': 'seed' })
+    expect((await net.laptop.run('up', project, '--dry-run')).stderr).toMatch(/Would create blog-db on (nas|pi)/)
+    expect(await instances('blog')).toEqual([])
+
+    const { code, stdout, stderr } = await net.laptop.run('up', project)
+    expect({ code, stderr }).toMatchObject({
+      code: 0,
+      stderr: expect.stringContaining('`agent forward blog-web 8080`'),
+    })
+    expect(stdout).toContain('web is at blog-web.home.internal:80 on every member.')
+    const [db, migrate, ...web] = await instances('blog')
+    expect([db?.state, migrate?.exitCode, migrate?.node]).toEqual(['healthy', 0, db?.node])
+    expect(web.map(({ node }) => node).sort()).toEqual(['nas', 'pi'])
+    expect(await inside('blog-db', 'cat /seeded/a.txt; echo changed > /seeded/a.txt')).toBe('seed')
+  })
+
+  test('changes only what differs, without a failed request', async () => {
+    const [before] = await instances('blog')
+    const page = await pageOf(net.laptop, 'blog-web', over.signal)
+    const seen = new Set<string>()
+    let isOver = false
+    const asking = (async () => {
+      while (!isOver) seen.add(await page())
+    })()
+    await says(net.laptop, 'up', write('blog', { 'compose.yaml': blog('second') })).finally(() => {
+      isOver = true
+    })
+    await asking
+    expect([...seen]).toEqual(['first', 'second'])
+    expect((await instances('blog'))[0]).toEqual(before)
+  })
+
+  test('reports services that left the file, and removes them on request', async () => {
+    const project = write('blog', { 'less.yaml': 'services: { web: !reset null }' })
+    const up = ['up', project, '-f', join(project, 'less.yaml')]
+    expect((await net.laptop.run(...up, '--dry-run')).stderr).toContain('No longer in the file: blog-web.')
+    await says(net.laptop, ...up, '--remove-orphans')
+    expect((await instances('blog')).map(({ name }) => name)).toEqual(['blog-db', 'blog-migrate'])
+  })
+
+  test('keeps data through down and up, and deletes only its own on request, also once it is down', async () => {
+    const project = net.lab.path('blog')
+    expect(await says(net.laptop, 'down', project)).toContain('Data is kept in blog--data on ')
+    await says(net.laptop, 'up', project, '-f', join(project, 'less.yaml'))
+    expect(await inside('blog-db', 'cat /seeded/a.txt')).toBe('changed')
+    await says(net.pi, 'down', 'blog')
+    const { stdout, stderr } = await net.pi.run('down', 'blog', '-v')
+    expect([stdout.match(/(?<=Deleted the volume )\S+/g)?.sort(), stderr]).toEqual([
+      ['blog--data', 'blog--dir-seeded'],
+      '',
+    ])
+    expect(await says(net.pi, 'down', 'blog', '-v')).toBe('Nothing of blog is running.')
+  })
+
+  test('leaves nothing running after a failed first up, and says why', async () => {
+    const text = `
+services:
+  good: { image: team/app:1 }
+  bad: { image: team/app:1, command: sh -c "echo no database; exit 3", depends_on: [good] }`
+    const { code, stderr } = await net.laptop.run('up', write('broken', { 'compose.yaml': text }))
+    expect(code).toBe(1)
+    expect(stderr).toMatch(
+      /broken-bad exited with status 3. Its last output:\s+no database\s+Nothing of broken is running/,
+    )
+    expect(await instances('broken')).toEqual([])
+  })
+
+  test('gives the container what the file says', async () => {
+    await pushBusybox(net.laptop, 'home/team/stateful:1', { config: { Volumes: { '/state': {} } } })
+    const port = await freePort()
+    const long = `${'ü'.repeat(60)}.conf`
+    const text = `
+x-undernet: { node: nas }
+services:
+  box:
+    image: team/stateful:1
+    command: sh -c 'tty; trap "exit 0" USR1; httpd -f -p 8080 -h /www & wait'
+    hostname: mybox
+    user: "1000"
+    group_add: [44]
+    environment: [GREETING=$WORD]
+    ports: ["127.0.0.1:${port}:8080"]
+    init: true
+    tty: true
+    stdin_open: true
+    read_only: true
+    tmpfs: ["/scratch:size=1m,mode=1777"]
+    shm_size: 8m
+    ulimits: { nofile: { soft: 100, hard: 200 }, cpu: -1 }
+    sysctls: { net.core.somaxconn: 77 }
+    cap_drop: [ALL]
+    cap_add: [CAP_CHOWN]
+    security_opt: ["no-new-privileges:true"]
+    stop_signal: USR1
+    extra_hosts: ["printer:192.0.2.9"]
+    dns_search: example.org
+    labels: { team: a }
+    secrets: [key]
+    volumes: ["./conf:/etc/app:ro", "./key.txt:/state/copy"]
+secrets: { key: { file: key.txt } }`
+    const files = { 'compose.yaml': text, '.env': 'WORD=hello', 'key.txt': 'key\n', [`conf/sub/${long}`]: 'deep\n' }
+    await says(net.laptop, 'up', write('keys', files))
+    const script = `hostname; id -G; echo $GREETING; cat /run/secrets/key /state/copy /etc/app/sub/${long} /proc/sys/net/core/somaxconn
+      stat -c %u:%a /run/secrets/key; touch /scratch/a; df /scratch /dev/shm | awk 'NR > 1 { print $2 }'
+      awk '$2 == "/" { print substr($4, 1, 2) }' /proc/mounts; awk '/CapBnd|NoNewPrivs/ { print $2 }' /proc/1/status
+      awk '/open files/ { print $4, $5 }' /proc/1/limits; grep -c printer /etc/hosts; grep -c example.org /etc/resolv.conf
+      grep -c init /proc/1/comm`
+    expect((await inside('keys-box', script)).split('\n').join(' ')).toBe(
+      'mybox 0 44 hello key key deep 77 1000:444 1024 8192 ro 0000000000000001 1 100 200 1 1 1',
+    )
+    expect(await says(net.laptop, 'logs', 'keys-box')).toContain('/dev/pts/0')
+    expect(await (await fetch(`http://127.0.0.1:${port}`)).text()).toBe('home/team/stateful:1')
+    const [container] = await net.engines.nas.api.call<{ Id: string }[]>('GET', '/containers/json', {
+      query: { filters: { label: ['team=a'] } },
+    })
+    expect(await net.engines.nas.api.call('GET', `/containers/${container?.Id}/json`)).toMatchObject({
+      Config: { StopSignal: expect.toBeOneOf([10, 'SIGUSR1']), OpenStdin: true },
+      HostConfig: { PortBindings: { '8080/tcp': [{ HostIp: '127.0.0.1' }] } },
+    })
+    expect((await instances('keys'))[0]?.services).toEqual([])
+  })
+
+  test('needs run:privileged to leave the container, and starts nothing without it', async () => {
+    const text = `
+services:
+  plain: { image: team/app:1 }
+  host: { image: team/app:1, network_mode: host, command: readlink /proc/self/ns/net, security_opt: [seccomp=unconfined] }`
+    const project = write('wide', { 'compose.yaml': text })
+    const refused = await net.pi.run('up', project, '--node', 'nas')
+    expect(refused).toMatchObject({ code: 4, stderr: expect.stringContaining('run:privileged wide-host') })
+    expect(refused.stderr).not.toContain('Starting')
+    await says(net.nas, 'up', project, '--node', 'nas')
+    expect(await says(net.nas, 'logs', 'wide-host')).toBe(readlinkSync('/proc/self/ns/net'))
+  })
+})
