@@ -1,6 +1,8 @@
 /**
  * A minimal streaming reader and writer for POSIX ustar archives of regular files. Input is untrusted: entries are read one at a time, nothing is
  * written to disk here, and anything but a regular file with a plain name is rejected.
+ *
+ * Archives for Podman also need directories, links and long names. They are put together from `tarHeader`, `tarPadding` and `tarEnd`.
  */
 
 const BLOCK_BYTES = 512
@@ -10,35 +12,27 @@ const NAME_LENGTH_MAX = 100
 const FILE_BYTES_MAX = 8 ** 11 - 1
 /** More than any backup or report has; bounds the work on a hostile archive. */
 const ENTRIES_MAX = 10_000
+const FLAGS = { file: '0', symlink: '2', directory: '5' }
+const LONG_NAME = Buffer.from('././@LongLink')
 
-export type TarFile = {
-  name: string
-  /** 0o600 by default. */
-  mode?: number
-  sizeBytes: number
-  bytes: AsyncIterable<Uint8Array> | Iterable<Uint8Array>
-}
+export type TarFile = { name: string; sizeBytes: number; bytes: AsyncIterable<Uint8Array> | Iterable<Uint8Array> }
 
-/**
- * `madeMs` is the Unix time given to all files. `anyName` uses GNU's extension for names, which `readTar` does not accept.
- *
- * @throws {RangeError} for a name or size that tar cannot represent
- */
+/** Names and targets may be any bytes. */
+export type TarEntry = { name: string | Uint8Array; mode: number } & (
+  | { type: 'file'; sizeBytes: number }
+  | { type: 'directory' }
+  | { type: 'symlink'; target: string | Uint8Array }
+)
+
+/** `madeMs` is the Unix time given to all files. @throws {RangeError} for a name or size that tar cannot represent */
 export async function* writeTar(
   files: AsyncIterable<TarFile> | Iterable<TarFile>,
   madeMs: number,
-  { anyName = false } = {},
 ): AsyncGenerator<Uint8Array> {
-  for await (const { name, mode, sizeBytes, bytes } of files) {
-    if (anyName) {
-      const long = Buffer.from(`${name}\0`)
-      yield Buffer.concat([
-        header('././@LongLink', long.byteLength, 0, 0, 'L'),
-        long,
-        new Uint8Array(padding(long.byteLength)),
-      ])
-    }
-    yield header(anyName ? 'file' : name, sizeBytes, madeMs, mode)
+  for await (const { name, sizeBytes, bytes } of files) {
+    if (!/^[\x21-\x7e]+$/.test(name) || name.length > NAME_LENGTH_MAX)
+      throw new RangeError(`invalid name for a tar entry: ${name}`)
+    yield tarHeader({ type: 'file', name, mode: 0o600, sizeBytes }, madeMs)
     let left = sizeBytes
     for await (const chunk of bytes) {
       left -= chunk.byteLength
@@ -46,9 +40,33 @@ export async function* writeTar(
       yield chunk
     }
     if (left !== 0) throw new RangeError(`${name} is not ${sizeBytes} bytes long`)
-    yield new Uint8Array(padding(sizeBytes))
+    yield tarPadding(sizeBytes)
   }
-  yield new Uint8Array(2 * BLOCK_BYTES)
+  yield tarEnd()
+}
+
+/** A long name or target goes before the header, in GNU tar's way. @throws {RangeError} for a size that tar cannot represent */
+export function tarHeader(entry: TarEntry, madeMs: number): Uint8Array {
+  const name = Buffer.from(entry.name)
+  const target = Buffer.from(entry.type === 'symlink' ? entry.target : '')
+  const sizeBytes = entry.type === 'file' ? entry.sizeBytes : 0
+  if (sizeBytes > FILE_BYTES_MAX) throw new RangeError(`${name.toString()} is too large for tar`)
+  const long = (flag: string, text: Buffer) => {
+    if (text.byteLength <= NAME_LENGTH_MAX) return []
+    const fields = { name: LONG_NAME, target: Buffer.alloc(0), flag, mode: 0, sizeBytes: text.byteLength + 1 }
+    return [header(fields, 0), text, new Uint8Array(1), tarPadding(fields.sizeBytes)]
+  }
+  const own = header({ name, target, flag: FLAGS[entry.type], mode: entry.mode, sizeBytes }, madeMs)
+  return Buffer.concat([...long('K', target), ...long('L', name), own])
+}
+
+/** Follows a file's bytes. */
+export function tarPadding(sizeBytes: number): Uint8Array {
+  return new Uint8Array(padding(sizeBytes))
+}
+
+export function tarEnd(): Uint8Array {
+  return new Uint8Array(2 * BLOCK_BYTES)
 }
 
 /** Each file's bytes have to be read to their end before the next one. @throws {Error} that says what is wrong with the archive */
@@ -74,20 +92,27 @@ export async function* readTar(archive: AsyncIterable<Uint8Array>): AsyncGenerat
   }
 }
 
-function header(name: string, sizeBytes: number, madeMs: number, mode = 0o600, type = '0'): Uint8Array {
-  if (!/^[\x21-\x7e]+$/.test(name) || name.length > NAME_LENGTH_MAX)
-    throw new RangeError(`invalid name for a tar entry: ${name}`)
-  if (sizeBytes > FILE_BYTES_MAX) throw new RangeError(`${name} is too large for tar`)
+function header(
+  {
+    name,
+    target,
+    flag,
+    mode,
+    sizeBytes,
+  }: { name: Buffer; target: Buffer; flag: string; mode: number; sizeBytes: number },
+  madeMs: number,
+): Uint8Array {
   const block = Buffer.alloc(BLOCK_BYTES)
   const octal = (value: number, at: number, length: number) =>
     block.write(`${value.toString(8).padStart(length - 1, '0')}\0`, at, 'latin1')
-  block.write(name, 0, 'latin1')
+  name.copy(block, 0, 0, NAME_LENGTH_MAX)
   octal(mode, 100, 8)
   octal(0, 108, 8)
   octal(0, 116, 8)
   octal(sizeBytes, 124, 12)
   octal(Math.floor(madeMs / 1_000), 136, 12)
-  block.write(`        ${type}`, 148, 'latin1')
+  block.write(flag, 156, 'latin1')
+  target.copy(block, 157, 0, NAME_LENGTH_MAX)
   block.write('ustar\x0000', 257, 'latin1')
   block.write(`${checksum(block).toString(8).padStart(6, '0')}\0 `, 148, 'latin1')
   return block

@@ -6,13 +6,13 @@ import { isAlias, isMap, isScalar, isSeq, LineCounter, type ParsedNode, parseDoc
 import type { Findings, Place } from './findings.ts'
 import { interpolate, type Lookup } from './variables.ts'
 
-/** The largest of 700 public files has 30 KiB. */
+/** Real files are far smaller. */
 export const FILE_BYTES_MAX = 512 * 1024
 /** With aliases and variables expanded. A value weighs its text and VALUE_WEIGHT. */
 const WEIGHT_MAX = 4 * 1024 * 1024
 const VALUE_WEIGHT = 64
 const DEPTH_MAX = 32
-/** The schema compares each item of a list with all others. */
+/** The longest list that an app can have is its command. */
 const LIST_LENGTH_MAX = 1_024
 
 /** An override replaces these lists. It appends to all others. */

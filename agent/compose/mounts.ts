@@ -49,6 +49,10 @@ export function translateMounts(service: Field, mounting: Mounting): void {
   for (const add of byPath.values()) add()
   for (const kind of ['secrets', 'configs'] as const)
     for (const item of service.get(kind)?.items() ?? []) addDeclaredFile(kind, item, mounting)
+  const { files = [], binds = [] } = mounting.draft.fields
+  const hidden = files.find((file) => binds.some(({ path }) => file.path.startsWith(`${path}/`)))
+  if (hidden)
+    service.get('volumes')?.refuse(`${hidden.path} cannot be copied into a path of the node; put it there yourself`)
 }
 
 function shortMount(from: Field): Mount | undefined {
@@ -100,9 +104,9 @@ function volumeName(from: Field, source: string, { root, name }: Project): strin
   }
   const driver = volume.get('driver')
   if (driver && driver.text !== 'local') driver.refuse('only the driver `local` is supported')
-  volume
-    .get('driver_opts')
-    ?.refuse('Podman cannot mount anything without root. Mount it on the node and use its absolute path')
+  const options = volume.get('driver_opts')
+  if (options?.entries().some(([, value]) => value.text !== ''))
+    options.refuse('Podman cannot mount anything without root. Mount it on the node and use its absolute path')
   volume.get('labels')?.skip('only containers have labels')
   return externalName(volume, source) ?? ownedName(name, source)
 }

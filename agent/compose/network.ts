@@ -87,7 +87,8 @@ function addPorts(item: Field, { address, published, target, protocol, isPublic 
   const ports = published === '' || published === '0' ? targets : rangeOf(published)
   const proto = (['tcp', 'udp'] as const).find((one) => one === protocol.toLowerCase())
   if (targets.length === 0 || ports.length < targets.length)
-    item.refuse(`must be like 80, 8080:80 or 53:53/udp, or a range of at most ${ITEMS_MAX} ports`)
+    item.refuse('must be like 80, 8080:80, 53:53/udp or 8000-8009:8000-8009')
+  else if (targets.length > ITEMS_MAX) item.refuse(`a service can have at most ${ITEMS_MAX} ports`)
   else if (proto === undefined) item.refuse('only TCP and UDP are supported')
   else if (!ANY_ADDRESS.includes(address) && !LOOPBACK.includes(address))
     item.refuse(`a port cannot be tied to the address ${address}; leave the address out`)
@@ -104,9 +105,9 @@ function addPorts(item: Field, { address, published, target, protocol, isPublic 
     }
 }
 
-/** Empty if it is not a port or a range of them. */
+/** Empty if it is not a port or a range of them. A long range is cut just above the limit. */
 function rangeOf(text: string): number[] {
   const [, first, last = first] = /^(\d{1,5})(?:-(\d{1,5}))?$/.exec(text) ?? []
-  const length = Number(last) - Number(first) + 1
-  return length > 0 && length <= ITEMS_MAX ? Array.from({ length }, (_, at) => Number(first) + at) : []
+  const length = Math.min(Number(last) - Number(first) + 1, ITEMS_MAX + 1)
+  return length > 0 ? Array.from({ length }, (_, at) => Number(first) + at) : []
 }

@@ -24,7 +24,10 @@ let validate: ValidateFunction | undefined
 export function checkSchema(tree: Tree, findings: Findings): void {
   // Without these options, compiling takes longer than the rest of the command.
   const options = { meta: false, validateSchema: false, inlineRefs: false, code: { optimize: false } }
-  validate ??= new Ajv({ ...options, allErrors: true, strict: false }).compile(specification)
+  // An item that is listed twice does no harm, and looking for one takes quadratic time.
+  validate ??= new Ajv({ ...options, allErrors: true, strict: false })
+    .removeKeyword('uniqueItems')
+    .compile(specification)
   if (validate(plain(tree))) return
 
   // Where the schema offers several forms, each reports an error. The one that got furthest is the form that was meant.
@@ -41,9 +44,7 @@ function plain(tree: Tree): unknown {
   if (tree.kind === 'scalar') return tree.value
   if (tree.kind === 'list') return tree.items.map(plain)
   const entries = [...tree.entries].filter(([, value]) => value.tag !== '!reset')
-  // The schema's comparison of list items calls these two if a mapping has them.
-  const harmless = (key: string) => (key === 'valueOf' || key === 'toString' ? `${key} ` : key)
-  return Object.fromEntries(entries.map(([key, value]) => [harmless(key), plain(value)]))
+  return Object.fromEntries(entries.map(([key, value]) => [key, plain(value)]))
 }
 
 /** A JSON pointer. */
@@ -71,7 +72,6 @@ function messageOf(errors: readonly ErrorObject[]): string {
   const error = errors.find(({ keyword }) => keyword !== 'type' && keyword !== 'oneOf')
   if (error?.keyword === 'additionalProperties') return 'the Compose specification has no such key'
   if (error?.keyword === 'enum') return `must be one of ${(error.params.allowedValues as string[]).join(', ')}`
-  if (error?.keyword === 'uniqueItems') return 'lists the same item twice'
   if (error !== undefined) return error.message ?? 'is not valid'
   const types = errors.flatMap(({ params }) => (params.type as string | string[] | undefined) ?? [])
   return `must be ${[...new Set(types)].map((type) => TYPE_NAMES[type]).join(' or ')}`

@@ -12,7 +12,9 @@ import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
 import { openRunLab, type RunLab } from './run-lab.ts'
 
-const FILES: Readonly<Record<string, string>> = {}
+const FILES: Readonly<Record<string, string>> = {
+  'compose.yaml': 'services: { site: { image: team/app:1, stop_grace_period: 0s } }',
+}
 
 const readme = [...readFileSync('README.md', 'utf8').matchAll(/<!-- run with Podman -->\n```sh\n(.*?)^```$/gms)]
 const typed = readme.flatMap(([, block = '']) => block.replaceAll('\\\n', ' ').trim().split('\n'))

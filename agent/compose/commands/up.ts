@@ -41,6 +41,7 @@ export function addUp(line: CommandLine): void {
       throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: FIRST_STEPS })
     const plan = await planOf(files, options)
     if ('refusals' in plan) throw refusal(plan)
+    if (plan.services.some(({ build }) => build)) throw new AgentError('usage', '`build` is not supported yet')
     await up(session, plan, options)
   })
 }

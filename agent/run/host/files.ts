@@ -7,13 +7,14 @@
 import { posix } from 'node:path'
 import type { App } from '../../../protocols/run/app.ts'
 import type { Podman } from '../../podman/podman.ts'
-import { writeTar } from '../../tar.ts'
+import { tarEnd, tarHeader, tarPadding } from '../../tar.ts'
 import type { Preparation, Supply } from './supply.ts'
 import type { Volumes } from './volumes.ts'
 
 /** Podman's name for a volume that an image declares. */
 const ANONYMOUS = /^[0-9a-f]{64}$/
 
+type File = NonNullable<App['files']>[number]
 type Inspected = { Mounts: { Type: string; Name?: string; Destination: string }[] }
 
 export class Files implements Supply {
@@ -46,14 +47,20 @@ export class Files implements Supply {
     const rootOf = ({ path }: File) => innermostFirst.find((root) => posix.resolve(path).startsWith(`${root}/`)) ?? '/'
     const wanted = app.files.filter((file) => !file.seed || this.#fresh.get(instance)?.includes(rootOf(file)))
     for (const [root, files] of Map.groupBy(wanted, rootOf)) {
-      const entries = files.map(({ path, mode, content }) => {
-        const bytes = Buffer.from(content, 'base64')
-        return { name: posix.relative(root, path), mode, sizeBytes: bytes.byteLength, bytes: [bytes] }
-      })
-      const tar = writeTar(entries, Date.now(), { anyName: true })
+      const tar = tarOf(root, files)
       await this.#podman.call('PUT', `/containers/${container}/archive`, { query: { path: root }, tar })
     }
   }
 }
 
-type File = NonNullable<App['files']>[number]
+async function* tarOf(root: string, files: readonly File[]): AsyncGenerator<Uint8Array> {
+  for (const { path, mode, content } of files) {
+    const bytes = Buffer.from(content, 'base64')
+    const header = tarHeader(
+      { type: 'file', name: posix.relative(root, path), mode, sizeBytes: bytes.length },
+      Date.now(),
+    )
+    yield Buffer.concat([header, bytes, tarPadding(bytes.length)])
+  }
+  yield tarEnd()
+}

@@ -1,0 +1,322 @@
+/** From compose files to apps: what is translated, what is refused, and files that are written to do harm. */
+// biome-ignore-all lint/suspicious/noTemplateCurlyInString: they are compose's variables
+import { execFileSync } from 'node:child_process'
+import { mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { dirname, join } from 'node:path'
+import fc from 'fast-check'
+import { afterAll, describe, expect, it } from 'vitest'
+import specification from '../../../agent/compose/compose-spec.json' with { type: 'json' }
+import { type Finding, showFinding } from '../../../agent/compose/findings.ts'
+import { appName, composeFilesIn, ownedName, projectName } from '../../../agent/compose/names.ts'
+import { type Plan, planProject } from '../../../agent/compose/plan.ts'
+import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
+import { run } from '../cli/capture.ts'
+
+type Files = Record<string, string>
+type Choices = Partial<Parameters<typeof planProject>[0]>
+
+const root = mkdtempSync(join(tmpdir(), 'undernet-compose-'))
+afterAll(() => rmSync(root, { recursive: true }))
+
+/** A project called blog. */
+function write(text: string, files: Files = {}): string {
+  const directory = join(mkdtempSync(join(root, 'p')), 'Blog')
+  for (const [name, content] of Object.entries({ 'compose.yaml': text, ...files })) {
+    mkdirSync(dirname(join(directory, name)), { recursive: true })
+    writeFileSync(join(directory, name), content)
+  }
+  return directory
+}
+
+const attempt = (directory: string, choices: Choices = {}) =>
+  planProject({ files: composeFilesIn(directory), environment: {}, ...choices })
+const shown = (findings: Finding[]) => findings.map((one) => showFinding(one).replace(/^\S*\/Blog\//, ''))
+const web = (keys: string, rest = '') => `services: { web: { image: a, ${keys} } }\n${rest}`
+
+function planOf(text: string, files?: Files, choices?: Choices): Plan {
+  const plan = attempt(write(text, files), choices)
+  if ('refusals' in plan) throw new Error(shown(plan.refusals).join('\n'))
+  return plan
+}
+
+function refusalsIn(directory: string): string[] {
+  const plan = attempt(directory)
+  return 'refusals' in plan ? shown(plan.refusals) : []
+}
+
+const appOf = (...given: Parameters<typeof planOf>) => planOf(...given).services[0]?.app
+const refusalsOf = (text: string, files?: Files) => refusalsIn(write(text, files))
+const contentsOf = (plan: Plan) =>
+  plan.services[0]?.app.files?.map(({ path, content, seed }) => `${path}=${atob(content)}${seed ? ' once' : ''}`)
+
+describe('a service', () => {
+  const tcp = (port: number, target: number) => ({ port, target, proto: 'tcp' })
+
+  it.each<[string, object]>([
+    ['entrypoint: "", command: a "b c"', { entrypoint: [], command: ['a', 'b c'] }],
+    ['environment: { A: 1.10, B: true, C: 007, D: }', { variables: { A: '1.10', B: 'true', C: '007' } }],
+    ['restart: unless-stopped, stop_grace_period: 1m30s', { restart: 'always', stopSeconds: 90 }],
+    ['mem_limit: 1gb, deploy: { resources: { limits: { cpus: "0.5" } } }', { memoryBytes: 2 ** 30, milliCpus: 500 }],
+    ['healthcheck: { disable: true }', { health: { command: [] } }],
+    ['healthcheck: { test: [CMD, a], interval: 1.5s }', { health: { command: ['a'], intervalMs: 1_500, retries: 3 } }],
+    [
+      'ports: [80, "81-82:91-92", "53:5353/udp"]',
+      { offers: [tcp(80, 80), tcp(81, 91), tcp(82, 92), { proto: 'udp' }] },
+    ],
+    ['ports: [{ target: 80, published: 8080, mode: host }]', { offers: [tcp(8080, 80)], publishes: [tcp(8080, 80)] }],
+    ['deploy: { resources: { reservations: { devices: [{ capabilities: [gpu] }] } } }', { gpu: true }],
+    [
+      'volumes: ["/srv/a/:/a:ro", /cache]',
+      { binds: [{ source: '/srv/a', readOnly: true }], volumes: [{ name: 'blog--web-cache' }] },
+    ],
+    ['container_name: site', { vpcs: [{ name: 'blog', aliases: ['web', 'site'] }] }],
+  ])('with %s', (keys, app) => expect(appOf(web(keys))).toMatchObject(app))
+
+  it('keeps a port on localhost out of the network', () => {
+    const app = appOf(web('ports: ["127.0.0.1:8080:80"], x-undernet: { publish: true }'))
+    expect([app?.offers, app?.publishes]).toEqual([undefined, [{ ...tcp(8080, 80), loopback: true }]])
+  })
+
+  it('takes variables from the environment, .env, env_file and its own list, in that order', () => {
+    const files = { '.env': 'A=dot\nB=dot', 'app.env': 'C=file\nD=file' }
+    const text = web('env_file: [app.env, { path: none, required: false }], environment: [A, "B=$B", D=own]')
+    expect(appOf(text, files, { environment: { A: 'shell', E: 'secret' } })?.variables).toEqual({
+      A: 'shell',
+      B: 'dot',
+      C: 'file',
+      D: 'own',
+    })
+  })
+
+  it('copies files and read-only directories, and makes volumes of the others', () => {
+    const volumes = '["./a.conf:/a.conf", "./conf:/conf:ro", "./data:/data", "./new:/new"]'
+    const files = { 'a.conf': 'a', 'conf/b/c': 'c', 'data/d': 'd' }
+    const plan = planOf(web(`volumes: ${volumes}, secrets: [s]`, 'secrets: { s: { environment: S } }'), files, {
+      environment: { S: 's' },
+    })
+    expect(contentsOf(plan)).toEqual(['/a.conf=a', '/conf/b/c=c', '/data/d=d once', '/run/secrets/s=s'])
+    expect(plan.services[0]?.app.volumes?.map(({ name }) => name)).toEqual(['blog--dir-data', 'blog--dir-new'])
+    expect(plan.notes).toHaveLength(4)
+  })
+})
+
+describe('a project', () => {
+  const groupsOf = (text: string, choices?: Choices) =>
+    planOf(text, {}, choices).groups.map(
+      ({ services, node, isSpread }) => `${services.join('+')}@${node ?? (isSpread ? 'spread' : 'any')}`,
+    )
+
+  it('merges anchors, overrides and extended services', () => {
+    const text = `
+x-base: &base { restart: always, user: base }
+services:
+  web: { <<: *base, user: own, extends: { file: lib/base.yaml, service: b }, command: [a], ports: ["80:80"], init: true, environment: [A=1, B=1] }`
+    const plan = planOf(text, {
+      'lib/base.yaml': 'services: { b: { image: a, user: lib, volumes: ["./f.txt:/f"] } }',
+      'lib/f.txt': 'f',
+      'compose.override.yml':
+        'services: { web: { command: [b], ports: ["80:81", 90], init: !reset null, environment: { B: 2 } } }',
+    })
+    const { files, vpcs, offers, ...rest } = plan.services[0]?.app ?? {}
+    expect(rest).toEqual({ image: 'a', restart: 'always', user: 'own', command: ['b'], variables: { A: '1', B: '2' } })
+    expect([offers?.map(({ target }) => target), contentsOf(plan)]).toEqual([[81, 90], ['/f=f']])
+  })
+
+  it('orders services, and leaves out other profiles', () => {
+    const text =
+      'name: My_Shop\nservices: { a: { image: a, links: ["b:db"] }, b: { image: a }, c: { image: a, profiles: [debug] } }'
+    const { services, disabled } = planOf(text)
+    expect([services.map(({ name }) => name), disabled]).toEqual([['my-shop-b', 'my-shop-a'], ['my-shop-c']])
+    expect(services[0]?.app.vpcs).toEqual([{ name: 'my-shop', aliases: ['b', 'db'] }])
+    expect(planOf(text, {}, { profiles: ['debug'] }).services).toHaveLength(3)
+  })
+
+  it('stays on one node unless it says otherwise, and keeps the users of a volume together', () => {
+    const text = `
+services:
+  a: { image: a }
+  b: { image: a, scale: 2 }
+  c: { image: a, scale: 2, volumes: [/own] }
+  d: { image: a, volumes: ["v:/v"] }
+  e: { image: a, volumes: ["v:/v"], x-undernet: { node: nas } }
+volumes: { v: }`
+    expect(groupsOf(text)).toEqual(['a+c@any', 'b@spread', 'd+e@nas'])
+    expect(groupsOf(text, { node: 'pi' })).toEqual(['a+b+c@pi', 'd+e@nas'])
+    expect(refusalsOf(text.replace('["v:/v"] }', '["v:/v"], x-undernet: { node: pi } }'))).toEqual([
+      'compose.yaml:7: services.e: d and e share a volume, so they must be on the same node',
+    ])
+  })
+
+  it('is placed as the README says', () => {
+    const [, text = ''] = /### Compose files.*?```yaml\n(.*?)```/s.exec(readFileSync('README.md', 'utf8')) ?? []
+    expect(planOf(text).groups).toMatchObject([{ node: 'nas' }, { labels: { zone: 'a' }, isSpread: true }])
+  })
+
+  it('has valid names whatever the file calls things, and no volume that looks like another project’s', () => {
+    fc.assert(
+      fc.property(
+        fc.string({ maxLength: 99, size: 'max' }),
+        fc.string({ maxLength: 99, size: 'max' }),
+        (text, part) => {
+          const project = projectName(text)
+          for (const name of [`${appName(project, part)}-65535-udp`, ownedName(project, part)])
+            expect(name).toMatch(NAME_PATTERN)
+          expect(ownedName(project, part).split('--')[0]).toBe(project)
+        },
+      ),
+    )
+  })
+})
+
+describe('refusals', () => {
+  it('come all at once, each with its file, line and key', async () => {
+    const text = `services:
+  web:
+    image: a:\${TAG:?}1
+    imgae: a
+    ipc: host
+    ports:
+      - 80
+      - { target: 80, colour: red }
+    deploy:
+      endpoint_mode: dnsrr
+    volumes: [/var/run/docker.sock:/var/run/docker.sock]
+include: [other.yaml]`
+    const directory = write(text, { 'compose.override.yaml': 'services:\n  web:\n    init: [1]' })
+    expect(refusalsIn(directory)).toEqual([
+      'compose.override.yaml:3: services.web.init: must be true or false or text',
+      'compose.yaml:3: services.web.image: set TAG in .env or in the environment',
+      'compose.yaml:4: services.web.imgae: the Compose specification has no such key',
+      'compose.yaml:5: services.web.ipc: is not supported',
+      'compose.yaml:8: services.web.ports[1].colour: the Compose specification has no such key',
+      'compose.yaml:10: services.web.deploy.endpoint_mode: is not supported',
+      'compose.yaml:11: services.web.volumes[0]: a node has no Docker, and does not let containers control its engine',
+      'compose.yaml:12: include: is not supported',
+    ])
+    expect(await run(['up', directory])).toMatchObject({ status: 2, err: expect.stringContaining('has 8 problems') })
+  })
+
+  it.each([
+    [web('depends_on: [web]'), 'goes in a circle: web -> web'],
+    [web('depends_on: [db]'), 'there is no service db'],
+    [web('extends: web'), 'goes in a circle'],
+    [web('networks: [back]'), 'there is no network back'],
+    [web('volumes: ["data:/data"]'), 'there is no volume data'],
+    [web('volumes: ["a_b:/a", "a.b:/b"]', 'volumes: { a_b: , a.b: }'), 'would be the same volume as a_b'],
+    [web('volumes: ["./app.conf:/app.conf"]'), './app.conf does not exist'],
+    [web('volumes: ["/srv:/srv", "./compose.yaml:/srv/a"]'), 'cannot be copied into a path of the node'],
+    [web('ports: ["1-100:1-100"]'), 'at most 64 ports'],
+    [web('ports: [70000]'), 'port: '],
+    [web('labels: { undernet.owner: x }'), 'this label is reserved'],
+    [web('sysctls: { kernel.core_pattern: x }'), 'can be set for a container'],
+    [web('tmpfs: "/a:bind"'), 'must be ro, rw'],
+    [web('x-undernet: { nod: nas }'), 'x-undernet.nod: is not supported'],
+    ['services: { a_b: { image: a }, a-b: { image: a } }', 'a_b is also called blog-a-b'],
+    ['services: { a: {} }', 'needs `image` or `build`'],
+    ['services:\n  a: [', 'not valid YAML'],
+    ['', 'expected a compose file'],
+  ])('include %s', (text, message) => expect(refusalsOf(text)).toEqual([expect.stringContaining(message)]))
+
+  it('leave no key of the specification without an effect, a note or a refusal', () => {
+    const outcomeOf = (keys: string) => JSON.stringify(attempt(write(web(keys))))
+    const plain = outcomeOf('')
+    const values = ['host', 'true', '9', '[a=b]', '{ a: b }', '{ test: a }', '{ replicas: 2 }']
+    const silent = Object.keys(specification.definitions.service.properties).filter((key) =>
+      values.some((value) => outcomeOf(`${key}: ${value}`) === plain),
+    )
+    // It only documents, in Docker too.
+    expect(silent).toEqual(['expose'])
+  })
+})
+
+describe('hostile files', () => {
+  const bomb = (item: (at: number) => string) =>
+    [
+      'x-0: &a0 { a: b }',
+      ...Array.from({ length: 25 }, (_, at) => `x-${at + 1}: &a${at + 1} ${item(at)}`),
+      web(''),
+    ].join('\n')
+
+  it.each([
+    ['aliases', bomb((at) => `[${`*a${at},`.repeat(9)}]`), /too large/],
+    ['merge keys', bomb((at) => `{ a: { <<: *a${at} }, b: { <<: [*a${at}, *a${at}] } }`), /too large/],
+    ['an alias of itself', 'services: &a { web: *a }', /\*a is not defined/],
+    ['nesting', `services: ${'['.repeat(20_000)}${']'.repeat(20_000)}`, /not valid YAML|too deeply/],
+    ['a long variable, often', web(`command: [${'$A,'.repeat(1_000)}]`), /too large/],
+    ['an endless env file', web('env_file: /dev/zero'), /not a regular file/],
+  ])('cannot exhaust memory with %s', (_, text, message) => {
+    expect(refusalsOf(text, { '.env': `A=${'a'.repeat(100_000)}` }).join('\n')).toMatch(message)
+  })
+
+  it('cannot be huge', async () => {
+    expect((await run(['up', write('#'.repeat(600_000))])).err).toContain('is larger than 512 KiB')
+  })
+
+  it('cannot copy pipes, links or too much', () => {
+    const directory = write(web('volumes: ["./pipe:/a", "./links:/b:ro", "./big:/c"]'), {
+      'links/a': '',
+      'big/a': 'a'.repeat(300_000),
+      'big/b': 'b'.repeat(300_000),
+    })
+    execFileSync('mkfifo', [join(directory, 'pipe')])
+    symlinkSync('/etc', join(directory, 'links/etc'))
+    expect(refusalsIn(directory).join('\n')).toMatch(
+      /pipe is not a regular file\n.*contains etc, which is not a regular file\n.*does not fit/,
+    )
+  })
+
+  it('cannot reach prototypes', () => {
+    expect(appOf(web('environment: [constructor, toString=a], ulimits: { constructor: 1 }'))?.variables).toEqual({
+      toString: 'a',
+    })
+  })
+
+  it('are planned or refused, whatever their keys hold', () => {
+    const keys = fc.constantFrom(
+      ...new Set(JSON.stringify(specification).match(/(?<=")[a-z_]+(?=":\{"(type|\$ref|oneOf))/g)),
+      '__proto__',
+      '<<',
+    )
+    const words = fc.constantFrom(
+      'web',
+      '',
+      '.',
+      '/',
+      './a:/b',
+      'a:b:c',
+      '80',
+      '\0',
+      '${',
+      '1s',
+      'host',
+      '\ud800',
+      -1,
+      1e99,
+      0.5,
+      true,
+      null,
+    )
+    const { value } = fc.letrec((tie) => ({
+      value: fc.oneof(
+        { maxDepth: 3 },
+        words,
+        fc.array(tie('value'), { maxLength: 2 }),
+        fc.dictionary(keys, tie('value'), { maxKeys: 3 }),
+      ),
+    }))
+    const service = fc.dictionary(
+      fc.constantFrom(...Object.keys(specification.definitions.service.properties)),
+      value,
+      { maxKeys: 20, size: 'max' },
+    )
+    const directory = write('')
+    fc.assert(
+      fc.property(service, service, fc.dictionary(keys, value, { maxKeys: 2 }), (web, over, top) => {
+        writeFileSync(join(directory, 'compose.yaml'), JSON.stringify({ services: { web }, ...top }))
+        writeFileSync(join(directory, 'compose.override.yaml'), JSON.stringify({ services: { web: over } }))
+        attempt(directory)
+      }),
+    )
+  })
+})
