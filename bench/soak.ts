@@ -4,6 +4,7 @@
  * agents of two versions live in one network (soak-versions.ts), `-- machines` boots three machines with the package on them
  * (soak-machines.ts), and `-- install` two for `agent install` and its unit (soak-install.ts). `-- upstreams` has an agent mirror a hostile
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
+ * `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts).
  */
 import { styleText } from 'node:util'
@@ -25,6 +26,7 @@ if (process.argv[2] === 'tunnels') {
 if (process.argv[2] === 'machines') await import('./soak-machines.ts')
 if (process.argv[2] === 'upstreams') await import('./soak-upstreams.ts')
 if (process.argv[2] === 'typed') await import('./soak-typed.ts')
+if (process.argv[2] === 'sandboxes') await import('./soak-sandboxes.ts')
 if (process.argv[2] === 'nix') await import('./soak-nix.ts')
 if (process.argv[2] === 'install') await import('./soak-install.ts')
 if (process.argv[2] === 'versions') {
