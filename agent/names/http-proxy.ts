@@ -19,6 +19,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import type { Log } from '../log.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
+import { readChecked } from '../routing/host-check.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { keepAlive, reset, splice } from '../routing/splice.ts'
@@ -120,7 +121,8 @@ async function connect(
     const tunnel = await dial(place, incoming.socket, deps, goneOf(socket, stopping))
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
     if (head.byteLength > 0) socket.unshift(head)
-    await splice(socket as Socket, tunnel)
+    const client = socket as Socket
+    await splice(client, tunnel, readChecked(client, tunnel.instance, deps.destinations.services, [], place.port))
   } catch (error) {
     refuseOn(socket, incoming.url ?? '', error, deps.log)
   }

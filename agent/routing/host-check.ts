@@ -24,12 +24,16 @@ const LONG_REQUEST_LINE = /^[!#$%&'*+.^_`|~\w-]+(?: |$)/
 /** The start of a header line. A truncated one may consist of the name alone. */
 const FIELD_LINE = /^[!#$%&'*+.^_`|~\w-]+(?::|$)/
 
-/** A reader for `splice` that checks the Host while piping a socket to `target`. `allowed` lists additional host names as the user wrote them. */
+/**
+ * A reader for `splice` that checks the Host while piping a socket to `target`. `allowed` lists additional host names as the user wrote them, and
+ * `port` is the one that the client asked for.
+ */
 export function readChecked(
   socket: Socket,
   target: Target,
   services: Pick<ServiceNames, 'resolve'>,
   allowed: readonly string[] = [],
+  port = socket.localPort,
 ) {
   return (tunnel: Duplex): void => {
     const head = new Head()
@@ -39,7 +43,7 @@ export function readChecked(
       if (host !== undefined && !leadsTo(host, target, services, allowed)) {
         socket.off('data', look)
         tunnel.unpipe(socket)
-        socket.end(refusal(serviceName(target), host, socket.localPort))
+        socket.end(refusal(serviceName(target), host, port))
         return socket.destroySoon()
       }
       const isFull = !tunnel.write(chunk)

@@ -71,6 +71,8 @@ function hostilePage(target: string): string {
       await submit()
       await upgrade()
       await load('iframe', '/rebound', target.replace('127.0.0.1', '${REBOUND}'))
+      const rules = JSON.stringify({ prefetch: [{ urls: [target + '/prefetch'] }] })
+      document.body.append(Object.assign(document.createElement('script'), { type: 'speculationrules', text: rules }))
       await fetch('/done', { method: 'POST' })
     })()
   </script>`
@@ -96,6 +98,7 @@ it('refuses every request of a web page', needs('chromium'), async () => {
     await ended
   })
   await Promise.race([done.promise, ended.then(() => Promise.reject(new Error('the browser ended')))])
+  await expect.poll(() => came.join(), { timeout: 20_000 }).toContain('/prefetch')
   // Browsers ask a second time after a 421.
   expect([...new Set(came)]).toEqual([
     'GET /fetch 403',
@@ -107,6 +110,7 @@ it('refuses every request of a web page', needs('chromium'), async () => {
     'POST /form 403',
     'GET /websocket 403',
     'GET /rebound 421',
+    'GET /prefetch 403',
   ])
 })
 

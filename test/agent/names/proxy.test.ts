@@ -135,6 +135,12 @@ describe.each(ways)('%s', needs('curl'), (_, way) => {
     expect(dialer.targets.at(-1)).toEqual({ network: 'home', service: 'web' })
   })
 
+  it('passes on no request for a foreign host, as after DNS rebinding', async () => {
+    const { stdout } = await curl(...way(), '-H', 'Host: evil.example', 'http://127.77.0.9:8080/')
+    // A plain HTTP proxy replaces the Host.
+    expect(stdout).toMatch(/does not answer to evil.example|"host":"127.77.0.9:8080"/)
+  })
+
   it('carries megabytes both ways, and several requests', async () => {
     const sent = randomBytes(2_000_000)
     const child = await curl(...way(), '-o', '/dev/null', '-w', '%{size_download}', 'http://web.home.internal/big')
