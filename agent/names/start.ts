@@ -24,6 +24,7 @@ export function startNames(
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
   const part: Part = {
+    hasAddress: (address) => names.nameAt(address) !== undefined,
     routes: nameRoutes({ list: () => names.list(), dnsConf: () => resolverConf(dns, router, names) }),
     warnings: () => names.warnings(),
     ports: () => [

@@ -31,7 +31,7 @@ import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flows } from './flows.ts'
 import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import type { Offer, Offers } from './offers.ts'
-import { isOwnPort, ownPortReason, type Place } from './own-ports.ts'
+import { ownPortReason, type Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
 import type { Instance } from './services.ts'
 import { splice } from './splice.ts'
@@ -64,8 +64,8 @@ export type AcceptorOptions = {
   /** The source address and path of a peer's connection. */
   linkOf: (peerId: string) => { path: string; address: { host: string; port: number } | undefined }
   offers: Pick<Offers, 'get' | 'suspect' | 'probe' | 'onChange'>
-  /** The ports that the agent currently listens on: see own-ports.ts. */
-  ownPorts: () => readonly (number | undefined)[]
+  /** Whether the agent itself listens there: see own-ports.ts. */
+  isOwnPort: (place: Place) => boolean
   flows: Flows
   audit: { append(fields: AuditFields): void }
   log: Log
@@ -240,7 +240,7 @@ export class Acceptor implements AsyncDisposable {
 
   /** Checked after connecting, because ports can be reconfigured and names can resolve differently. @throws {AgentError} `not-allowed` */
   #expectApplication(place: Place, socket: Socket | DatagramSocket): void {
-    if (!isOwnPort(place, this.#options.ownPorts())) return
+    if (!this.#options.isOwnPort(place)) return
     if ('destroy' in socket) socket.destroy()
     else socket.close()
     throw new AgentError('not-allowed', ownPortReason(place))

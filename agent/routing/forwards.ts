@@ -74,6 +74,10 @@ export class Forward implements AsyncDisposable {
     return { host: address.address, port: address.port, proto: this.#datagrams === undefined ? 'tcp' : 'udp' }
   }
 
+  get closing(): AbortSignal {
+    return this.#stopping.signal
+  }
+
   /** Stops listening and closes all connections. */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new AgentError('cancelled', 'the forward was closed'))

@@ -1,6 +1,6 @@
 /**
- * The agent's own ports must never back a service. Tunnelled connections come from the agent's own user, so a member with a grant for such a service
- * could push images or use other services with this node's identity.
+ * The agent's own ports, including forwards and the addresses of names, must never back a service. Tunnelled connections come from the agent's own
+ * user, so a member with a grant for such a service could push images or use other services with this node's identity.
  */
 import { isIP } from 'node:net'
 import { networkInterfaces } from 'node:os'
@@ -9,7 +9,20 @@ export type Place = { host: string; port: number }
 
 /** `ports` are the agent's listening ports. Host names other than `localhost` must be resolved first. */
 export function isOwnPort({ host, port }: Place, ports: readonly (number | undefined)[]): boolean {
-  return ports.includes(port) && isThisMachine(host.toLowerCase().replace(/^::ffff:/, ''))
+  return ports.includes(port) && isThisMachine(addressOf(host))
+}
+
+/** Whether a connection to `place` reaches a listener that is bound to `bound`. */
+export function reaches(place: Place, bound: Place): boolean {
+  if (bound.host === '0.0.0.0' || bound.host === '::') return isOwnPort(place, [bound.port])
+  return place.port === bound.port && addressOf(place.host) === addressOf(bound.host)
+}
+
+/** The address that a connection to the host arrives at. */
+export function addressOf(host: string): string {
+  const plain = host.toLowerCase().replace(/^::ffff:/, '')
+  if (plain === '::') return '::1'
+  return plain === 'localhost' || plain === '0.0.0.0' ? '127.0.0.1' : plain
 }
 
 export function ownPortReason({ host, port }: Place): string {
@@ -17,7 +30,6 @@ export function ownPortReason({ host, port }: Place): string {
 }
 
 function isThisMachine(host: string): boolean {
-  if (host === 'localhost' || host === '::1' || host === '::' || host === '0.0.0.0' || host.startsWith('127.'))
-    return true
+  if (host === '::1' || host.startsWith('127.')) return true
   return Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === host))
 }

@@ -18,7 +18,7 @@ import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
 import type { RoutingConfig } from './keys.ts'
 import { type Offering, Offers } from './offers.ts'
-import { isOwnPort, ownPortReason, type Place } from './own-ports.ts'
+import { ownPortReason, type Place, reaches } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
 import { Services } from './services.ts'
@@ -32,8 +32,8 @@ export type RoutingDeps = {
   gate: Pick<Gate, 'memberOf' | 'onProven'>
   audit: Pick<Audit, 'append'>
   networks: Pick<RunningNetworks, 'onlyClosed'>
-  /** The ports that the agent currently listens on. */
-  ownPorts: () => readonly (number | undefined)[]
+  /** Whether another feature of the agent listens there. */
+  isOwnPort: (place: Place) => boolean
   log: Log
 }
 
@@ -53,6 +53,8 @@ export class Router implements AsyncDisposable {
   readonly #networks = new Map<string, Routed>()
   /** Configured forwards by their text; a string is the reason why one failed to start. */
   readonly #forwards = new Map<string, Forward | string>()
+  /** Where forwards listen, configured or not. */
+  readonly #forwarded = new Set<Place>()
   #declared: readonly string[] = []
   #work: Promise<void> = Promise.resolve()
   #links = new Map<string, Link>()
@@ -72,7 +74,7 @@ export class Router implements AsyncDisposable {
   /** Serves a network until disposed. */
   async route({ membership, scope, db, records, members, log }: ClosedNetwork): Promise<AsyncDisposable> {
     await using stack = new AsyncDisposableStack()
-    const { host, gate, audit, ownPorts } = this.#deps
+    const { host, gate, audit } = this.#deps
     const { name, network } = membership
     const rttMs = (peerId: string) => this.#knownLinks().get(peerId)?.rttMs
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
@@ -88,7 +90,7 @@ export class Router implements AsyncDisposable {
         onProven: (listener) => gate.onProven(listener),
         linkOf: (peerId) => this.linkOf(peerId),
         offers,
-        ownPorts,
+        isOwnPort: (place) => this.isOwnPort(place),
         flows: this.flows,
         audit,
         log,
@@ -149,11 +151,16 @@ export class Router implements AsyncDisposable {
   }
 
   /** Forwards a local port to a service until disposed. */
-  forward(
+  async forward(
     options: Omit<Parameters<typeof Forward.start>[0], 'self' | 'services' | 'dialer' | 'log'>,
   ): Promise<Forward> {
     const { host, log } = this.#deps
-    return Forward.start({ ...options, self: host.peerId, services: this.services, dialer: this.dialer, log })
+    const { services, dialer } = this
+    const forward = await Forward.start({ ...options, self: host.peerId, services, dialer, log })
+    const { address } = forward
+    this.#forwarded.add(address)
+    forward.closing.addEventListener('abort', () => this.#forwarded.delete(address))
+    return forward
   }
 
   /** The path to a connected peer, and its address if the connection is direct. */
@@ -167,7 +174,7 @@ export class Router implements AsyncDisposable {
 
   /** Whether the agent itself listens there, in which case no tunnel may lead to it. */
   isOwnPort(place: Place): boolean {
-    return isOwnPort(place, this.#deps.ownPorts())
+    return this.#deps.isOwnPort(place) || this.#forwarded.values().some((bound) => reaches(place, bound))
   }
 
   warnings(): Warning[] {

@@ -11,6 +11,7 @@ import type { Part } from '../part.ts'
 import { serviceRoutes } from './api.ts'
 import type { Flows } from './flows.ts'
 import type { RoutingConfig } from './keys.ts'
+import { addressOf, isOwnPort, type Place } from './own-ports.ts'
 import { ServiceRequests } from './requests.ts'
 import { Router } from './router.ts'
 
@@ -35,8 +36,9 @@ export const METRICS: MetricTable<Metered> = {
 export function startRouting({ config, log, stack }: Context<RoutingConfig>, deps: Deps) {
   const { host, admission, networks, parts } = deps
   const { gate, audit } = admission
-  const ownPorts = () => parts.flatMap((one) => one.ports?.() ?? [])
-  const router = stack.use(new Router({ host, gate, audit, networks, ownPorts, log }))
+  const isOwn = (place: Place) =>
+    parts.some((one) => isOwnPort(place, one.ports?.() ?? []) || one.hasAddress?.(addressOf(place.host)))
+  const router = stack.use(new Router({ host, gate, audit, networks, isOwnPort: isOwn, log }))
   const api = new ServiceRequests({
     router,
     self: host.peerId,

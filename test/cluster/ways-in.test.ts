@@ -10,7 +10,7 @@ import { connect as connectHttp2, createServer as createHttp2Server } from 'node
 import type { AddressInfo } from 'node:net'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { DnsConfView, NameList } from '../../agent/names/api.ts'
-import type { ServiceDetail } from '../../agent/routing/api.ts'
+import type { ForwardEvent, ServiceDetail } from '../../agent/routing/api.ts'
 import { TUNNELS_PER_PEER_MAX } from '../../protocols/tunnel/tunnel.ts'
 import { freePort, type RealAgent, run, until } from '../agents.ts'
 import { nodeClient, pythonClient, useXds, whoServer } from '../grpc-clients.ts'
@@ -18,7 +18,7 @@ import { ENVOY, has, needs } from '../needs.ts'
 import { startDnsmasq, startEnvoy, startHaproxy } from '../other-programs.ts'
 import { connectAs, NOBODY } from '../users.ts'
 import { webServer } from '../web-server.ts'
-import { allSee, invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
+import { allSee, invite, joinWith, Lab, refuses, SOON_MS_MAX, says } from './members.ts'
 
 const POLICY = `
 [[grants]]
@@ -111,6 +111,18 @@ describe('services by their names', () => {
     expect(names).toMatchObject([{ name: 'web.home.internal', address }])
     expect(await says(client, 'names')).toContain(address)
     expect(await lookup('SRV', '_web._tcp.home.internal')).toBe(`0 1 ${ports.web} web.server.home.internal.`)
+  })
+
+  test('neither the address of a name nor a forward can be offered as a service', needs('dig'), async () => {
+    const forward = client.client.events<ForwardEvent>(
+      'forward',
+      { name: 'web', port: 0 },
+      new AbortController().signal,
+    )
+    const { port } = (await forward.next()).value as { port: number }
+    for (const place of [`${await lookup('web.home.internal')}:${ports.web}`, `${port}`])
+      expect(await refuses(client, 'service', 'add', 'relayed', place)).toContain('a port of the agent itself')
+    await forward.return()
   })
 
   test('curl goes through the proxy, which names the grant that a member lacks', needs('curl'), async () => {

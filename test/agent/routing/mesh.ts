@@ -64,7 +64,7 @@ export class FakeMesh {
         suspect: (service) => void suspected.push(service),
         onChange: (listener) => listening(changed, listener),
       },
-      ownPorts: () => this.ownPorts,
+      isOwnPort: ({ port }) => this.ownPorts.includes(port),
       flows,
       audit: { append: (fields) => void audit.push(fields) },
       log,
