@@ -154,7 +154,7 @@ export class Client {
 /** Resolves to undefined if nothing listens on the path. */
 async function connectTo(path: string): Promise<Socket | undefined> {
   const { connect } = process.getBuiltinModule('node:net')
-  const isGuarded = path === SERVICE_SOCKET && process.getuid?.() === 0
+  const isGuarded = process.platform === 'linux' && process.getuid?.() === 0
   using entry = isGuarded ? openEntry(path) : undefined
   if (isGuarded && entry === undefined) return undefined
   return await new Promise((resolve, reject) => {

@@ -197,9 +197,11 @@ async function placeParts(
 
 /** The caller may be root, so the agent does not get to choose what is created: either store paths, or one entry with the requested name. */
 function checkResult(ref: string, { artifact, parts }: FetchResult): void {
-  if (parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)) return
+  const areStorePaths = parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
   const isNamed = CID_PATTERN.test(ref) || artifact.name === nameIn(ref)
-  if (isNamed && parts.length === 1 && parts[0]?.path === undefined) return
+  const isEntry = isNamed && parts.length === 1 && parts[0]?.path === undefined
+  // Digests become part of a request's path.
+  if ((areStorePaths || isEntry) && parts.every(({ digest }) => /^[0-9a-f]{64}$/.test(digest))) return
   throw new AgentError('corrupt', `the agent answered with something other than ${ref}`, {
     next: 'Nothing was written. Check the agent with `agent doctor`.',
   })

@@ -50,6 +50,9 @@ describe('lines for other programs', needs('root'), () => {
     const link = join(agent.directory, 'link.sock')
     symlinkSync(agent.socket, link)
     const isOwn = async (path: string) => await new Client(async () => [path]).isOwn()
-    expect([await isOwn(agent.socket), await isOwn(link)]).toEqual([true, false])
+    expect(await isOwn(agent.socket)).toBe(true)
+    // Root does not even follow the link, which could lead to a socket that only root may use.
+    if (process.getuid?.() === 0) await expect(isOwn(link)).rejects.toThrow('no agent is running')
+    else expect(await isOwn(link)).toBe(false)
   })
 })
