@@ -31,6 +31,7 @@ export type InstancesOptions = {
     readonly name: string
     readonly self: Subject
     decide(from: Subject, to: Subject, verb: string): Decision
+    labelsOf(member: Member): Member['labels']
     onChange(listener: () => void): () => void
   }
   /** Undefined while the peer is not connected, or not measured. */
@@ -180,7 +181,8 @@ export class Instances implements Disposable {
     return isAllowed ? member : undefined
   }
 
-  #view({ peerId, body, id }: Known, { labels: { zone } }: Member): Instance {
+  #view({ peerId, body, id }: Known, member: Member): Instance {
+    const { zone } = this.#options.membership.labelsOf(member)
     const { service, proto, port, labels, weight } = body.offer
     const rttMs = this.#options.rttMs(peerId)
     return {

@@ -22,7 +22,14 @@ function offering(more: Partial<Offering> = {}): Offering {
 /** A node's store with the view of it, in a network whose members and policy are what they are said to be. */
 function makeNode() {
   const store = makeStore()
-  const state = { grants: ALL, gone: new Set<string>(), steadyMs: 0, told: 0, isConnected: false }
+  const state = {
+    grants: ALL,
+    gone: new Set<string>(),
+    steadyMs: 0,
+    told: 0,
+    isConnected: false,
+    stated: undefined as Record<string, string> | undefined,
+  }
   const listeners = { members: new Set<() => void>(), policy: new Set<() => void>() }
   const nameOf = (publisher: Uint8Array) => (Buffer.compare(publisher, alice.publicKey) === 0 ? 'alice' : 'me')
   const on = (all: Set<() => void>) => (listener: () => void) => {
@@ -41,6 +48,7 @@ function makeNode() {
       name: 'home',
       self: { name: 'me', labels: {} },
       decide: (...asked) => decide({ grants: state.grants }, ...asked),
+      labelsOf: ({ labels }) => state.stated ?? labels,
       onChange: on(listeners.policy),
     },
     rttMs: () => undefined,
@@ -134,6 +142,13 @@ describe('an offer', () => {
 })
 
 describe('an instance', () => {
+  it('has no zone once that label is removed, whatever the certificate says', () => {
+    const node = makeNode()
+    node.hear()
+    node.state.stated = {}
+    expect(node.instances.of('web').map(({ zone }) => zone)).toEqual([undefined])
+  })
+
   it('of another member is there until its lease ends, by its clock or by ours', () => {
     const node = makeNode()
     expect(node.hear()).toBe('new')
