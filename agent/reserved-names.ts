@@ -4,4 +4,6 @@
 const CLOUDS = 'google ec2 compute aws azure metadata railway'
 /** Container engines use it for the host: host.docker.internal. */
 const ENGINES = 'docker containers kubernetes minikube k3d lima orb rancher-desktop'
-export const RESERVED_NETWORK_NAMES: ReadonlySet<string> = new Set(`open ${CLOUDS} ${ENGINES}`.split(' '))
+/** Docker asks its mirror for `library/nginx`, which would be an image of a network called that. */
+const IMAGES = 'library'
+export const RESERVED_NETWORK_NAMES: ReadonlySet<string> = new Set(`open ${CLOUDS} ${ENGINES} ${IMAGES}`.split(' '))

@@ -41,14 +41,25 @@ describe('a new network', () => {
     expect(again.fault()).toBeUndefined()
   })
 
-  it.each(['', 'Lab', 'a.b', '-lab', 'lab-', 'x'.repeat(64), 'open', 'google', 'ec2', 'a b', '*', 'cdcdcdcdcdcd'])(
-    'cannot be called "%s"',
-    (name) => {
-      expect(() => makeHome().networks.create(name, { memberName: 'a' })).toThrow(
-        expect.objectContaining({ code: 'usage' }),
-      )
-    },
-  )
+  it.each([
+    '',
+    'Lab',
+    'a.b',
+    '-lab',
+    'lab-',
+    'x'.repeat(64),
+    'open',
+    'google',
+    'ec2',
+    'library',
+    'a b',
+    '*',
+    'cdcdcdcdcdcd',
+  ])('cannot be called "%s"', (name) => {
+    expect(() => makeHome().networks.create(name, { memberName: 'a' })).toThrow(
+      expect.objectContaining({ code: 'usage' }),
+    )
+  })
 
   it('has a name of its own here, a member name made of any text, and labels that labels can be', () => {
     const { networks } = makeFounder()
