@@ -17,7 +17,6 @@ import {
   type Refusal,
   type Renewed,
   type Right,
-  type Signed,
 } from '../../protocols/membership/certificate.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
@@ -25,7 +24,7 @@ import { issueRevocation, type Revocation, type RevocationFields } from '../../p
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
-import { exemptionsFor, heldBy, sameAgain } from './exemptions.ts'
+import { type Ended, exemptionsFor } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame, isSameLabels } from './issued-certificates.ts'
@@ -64,7 +63,7 @@ export type DelegationWish = {
   readonly lifetimeMsMax?: number
   readonly notAfter: number
   /** Certificates signed under broader delegations that should remain valid. */
-  readonly keeps?: readonly Signed[]
+  readonly keeps?: readonly Chain[]
 }
 
 export type RevocationWish = {
@@ -75,7 +74,7 @@ export type RevocationWish = {
   readonly issuedAfter?: number | undefined
   readonly reason?: string | undefined
   /** Certificates signed by the key that should remain valid. */
-  readonly keeps?: readonly Signed[]
+  readonly keeps?: readonly Chain[]
 }
 
 /** A revocation without its issuer and time. */
@@ -243,14 +242,16 @@ export class Issuer {
   }
 
   /**
-   * Picks a name that no other known member has. A member may keep its name, but cannot request a reserved one.
+   * Picks a name that no other known member has. A key with a valid certificate keeps its name: that certificate would go on proving the old
+   * one, so only `rename` may change it.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
   nameFor(membership: Membership, key: Uint8Array, wished?: string, pattern?: string): string {
-    const present = this.#roll(membership.id)?.memberOf(key)?.name
+    const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
+    if (present !== undefined) return present.name
     const isTaken = (name: string) => this.#isTaken(membership, key, name)
-    const isKept = (name: string) => name !== present && this.names.isKept(membership, key, name, pattern)
+    const isKept = (name: string) => this.names.isKept(membership, key, name, pattern)
     return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
   }
 
@@ -309,13 +310,14 @@ export class Issuer {
     )
     if (revocations.isRevoked(subject) || revocations.endsDelegation(delegation, now))
       throw new AgentError('not-allowed', 'the key was revoked permanently')
-    if (!others.every((one) => isWithin(one, delegation)))
+    if (!others.every((one) => isWithin(one, delegation))) {
+      checkPolicySigner(membership, subject)
       this.#end(
         membership,
         { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },
-        keeps,
-        heldBy(this, membership, subject, delegation),
+        { certificates: keeps, limits: delegation },
       )
+    }
     membership.takeDelegation(delegation.bytes)
     return delegation
   }
@@ -337,12 +339,7 @@ export class Issuer {
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
     const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
     if (by.delegation !== undefined) return this.#revoke(membership, { key, scope, reason }, by)
-    return this.#end(
-      membership,
-      { key, scope, issuedAfter, reason },
-      keeps,
-      isRoots ? [] : heldBy(this, membership, key),
-    )
+    return this.#end(membership, { key, scope, issuedAfter, reason }, { certificates: keeps, isUndone: isRoots })
   }
 
   /**
@@ -366,18 +363,15 @@ export class Issuer {
   }
 
   /** Uses the root key to void everything a key signed, except for exempted statements. */
-  #end(membership: Membership, ending: Revoked, certificates: readonly Signed[], held: Revocation[]): Revocation {
+  #end(membership: Membership, ending: Revoked, ended: Omit<Ended, 'key'>): Revocation {
     const by = this.#root(membership, 'can void what a member signed')
-    const { key, issuedAfter = -1, delegatedBefore } = ending
-    const { policy } = membership
-    const isPolicyKept = delegatedBefore !== undefined || (policy?.statement.issued ?? 0) <= issuedAfter
-    // A delegate's policies are voided with it, so the root re-signs the one that should remain.
-    if (policy && isPolicyKept && sameBytes(policy.statement.issuer, key))
-      this.setPolicy(membership, policy.statement.grants)
-    const { keeps, rest } = exemptionsFor(this, membership, { key, certificates, held })
-    const revocation = this.#revoke(membership, { ...ending, keeps }, by)
-    for (const { statement } of rest) this.#revoke(membership, sameAgain(statement), by)
-    return revocation
+    const named = this.names.byKey(membership.id)
+    const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
+    const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
+    const { keeps, replacements } = exemptionsFor(membership, { ...ended, key: ending.key }, { isMember, chainsOf })
+    // These go first, so that nothing returns in between.
+    for (const one of replacements) this.#revoke(membership, one, by)
+    return this.#revoke(membership, { ...ending, keeps }, by)
   }
 
   #revoke(
@@ -548,6 +542,14 @@ function vouchersFor({ revocations }: Membership, { name, labels }: Wanted, held
   ]
   const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))
   return [...new Map(all.map((one) => [`${hexOf(one.issuer)} ${one.issued} ${one.delegated}`, one])).values()]
+}
+
+/** Voiding a policy would end its denials, and signing it again would adopt its grants, so the user must decide. */
+function checkPolicySigner({ name, policy }: Membership, delegate: Uint8Array): void {
+  if (policy === undefined || !sameBytes(policy.statement.issuer, delegate)) return
+  throw new AgentError('usage', 'this member set the current policy, which a narrower delegation would end', {
+    next: `Adopt or replace it first: run \`agent policy show --network ${name} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${name}\`.`,
+  })
 }
 
 function way(membership: Membership, right: Right): Issuing {

@@ -42,7 +42,7 @@ export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept }
     isGoodName(name) &&
     (allowed?.some((one) => fitsName(one, name)) ?? true) &&
     !isTaken(name) &&
-    (pattern !== undefined || isKept?.(name) !== true)
+    (name === pattern || isKept?.(name) !== true)
   const asked = wished && toMemberName(wished)
   if (asked && fitsName(pattern ?? '*', asked) && isGivable(asked) && !isKept?.(asked)) return asked
   const own = [asked, ...(allowed ?? []), DEFAULT_PATTERN, LAST_PATTERN]
@@ -89,12 +89,15 @@ export function checkLabels(labels: Readonly<Record<string, string>>): void {
   }
 }
 
-/** Yields a pattern filled with the hash, or a name first as is and then with the hash appended, at growing lengths. */
+/**
+ * Yields a pattern filled with part of the hash, or a name first as is and then with that appended: its start at growing lengths, then later
+ * parts, in case the start spells a reserved name.
+ */
 function* candidates(wish: string, hash: string): Generator<string> {
   const [before = '', after] = wish.split('*')
   if (after === undefined) yield before
-  for (const length of HASH_LENGTHS) {
-    const part = hash.slice(0, length)
+  const later = hash.match(/.{5}/g)?.slice(1) ?? []
+  for (const part of [...HASH_LENGTHS.map((length) => hash.slice(0, length)), ...later]) {
     const room = NAME_LENGTH_MAX - part.length
     if (after !== undefined) yield `${before.slice(0, Math.max(0, room - after.length))}${part}${after.slice(0, room)}`
     else yield `${before.slice(0, room - 1)}-${part}`

@@ -28,7 +28,7 @@ import {
   type Policy,
   type Subject,
 } from '../../protocols/membership/policy.ts'
-import { decodeRevocation, delegatedAt, Revocations } from '../../protocols/membership/revocation.ts'
+import { decodeRevocation, delegatedAt, type Revocation, Revocations } from '../../protocols/membership/revocation.ts'
 import { type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
@@ -83,6 +83,8 @@ export class Membership {
   readonly #listeners = new Set<(what: MembershipChange) => void>()
   /** Recent decisions, by member and the policy's verb. */
   #decided: { atMs: number; of: WeakMap<Judged, Map<string, boolean>> } | undefined
+  /** When delegations end under which labels were stated. */
+  readonly #labelEndsMs = new Set<number>()
   #chain: Chain
   #policy: Policy | undefined
 
@@ -98,6 +100,7 @@ export class Membership {
       this.revocations.add(bytes)
       const revocation = decodeRevocation(bytes, this.network)
       this.#stored.set(hexOf(revocation.statement.id), delegatedAt(revocation))
+      this.#noteEnd(revocation)
     })
     this.#load('delegation', (bytes) => {
       const delegation = verifyDelegation(bytes, this.network)
@@ -240,6 +243,7 @@ export class Membership {
     // Enforce it even if storing fails; the sender will then retry.
     this.revocations.add(bytes)
     this.#decided = undefined
+    this.#noteEnd(revocation)
     this.#options.rows.putStatement(this.id, { kind: 'revocation', key, bytes }, isOwn)
     this.#stored.set(key, delegatedAt(revocation))
     this.#notify('revocations')
@@ -312,6 +316,14 @@ export class Membership {
     return () => void this.#listeners.delete(own)
   }
 
+  /** Call regularly: tells the listeners when a policy or labels have expired with their delegation. */
+  checkExpiry(): void {
+    if (this.#policy !== undefined && !this.#isInTime(this.#policy)) this.#settlePolicy()
+    const ended = [...this.#labelEndsMs].filter((endMs) => endMs <= this.#options.now())
+    for (const endMs of ended) this.#labelEndsMs.delete(endMs)
+    if (ended.length > 0) this.#notify('revocations')
+  }
+
   /** Call after importing, exporting or removing the root key. */
   rootChanged(): void {
     this.#notify('rights')
@@ -323,6 +335,10 @@ export class Membership {
 
   [inspect.custom](): string {
     return `Membership(${this.name} ${this.id.slice(0, 8)})`
+  }
+
+  #noteEnd({ statement, delegation }: Revocation): void {
+    if (statement.scope === 'labels' && delegation !== undefined) this.#labelEndsMs.add(delegation.notAfter)
   }
 
   /** Re-evaluates which policy is in force. */

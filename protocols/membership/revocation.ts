@@ -226,13 +226,18 @@ export class Revocations {
   }
 
   /**
-   * The delegates that a valid chain depends on, for recording in its renewal. Omits those revoked by the root, which vouches for the chain
-   * by exempting it.
+   * The delegates that a valid chain depends on, for recording in its renewal. A dependency on a superseded delegation moves to the one that
+   * replaced it. Only a delegate that the root revoked outright is omitted: the root vouches for the chain by exempting it.
    */
   renewedBy({ statement, delegation }: Chain): Renewed[] {
     const { issuer, issued, renews = [] } = statement
     const all = delegation === undefined ? renews : [...renews, { issuer, issued, delegated: delegation.issued }]
-    return all.filter((one) => !this.isVoid(signedOf(one, NO_ID)))
+    return all
+      .map((one) => {
+        const narrowed = (this.#ofSigned.get(hexOf(one.issuer)) ?? []).map(({ delegatedBefore = 0 }) => delegatedBefore)
+        return { ...one, delegated: Math.max(one.delegated, ...narrowed) }
+      })
+      .filter((one) => !this.isVoid(signedOf(one, NO_ID)))
   }
 
   /** Whether the root voided this delegate's statement. The root's own statements are never void. */
@@ -251,14 +256,15 @@ export class Revocations {
   }
 
   /**
-   * A key's effective labels. A delegate's statement removes labels permanently, but grants them only while its delegation lasts, because
-   * backdating cannot be detected.
+   * A key's effective labels. A delegate's statement removes labels until the root voids it. It grants them only while its delegation lasts,
+   * and not if another delegate had revoked its issuer. Backdating cannot be detected, so neither date may bring a label back.
    */
   labelsNow(key: Uint8Array, certified: Labels, now: number): Labels {
     const limits: Labels[] = []
-    for (const { statement, delegation } of this.#statedFor(key)) {
-      const { labels = {} } = statement
-      if (delegation === undefined || now < delegation.notAfter) return intersect(labels, limits)
+    for (const one of this.#statedFor(key)) {
+      const { labels = {} } = one.statement
+      const isGranting = one.delegation === undefined || (now < one.delegation.notAfter && !this.#endOf(one))
+      if (isGranting) return intersect(labels, limits)
       limits.push(labels)
     }
     return intersect(certified, limits)
@@ -270,7 +276,7 @@ export class Revocations {
     if (stated === undefined) return []
     const known = this.#labels.get(name)
     if (known !== undefined) return known
-    const holding = stated.filter((one) => this.#endOf(one) === undefined)
+    const holding = stated.filter((one) => !this.isVoid(one))
     this.#labels.set(name, holding)
     return holding
   }

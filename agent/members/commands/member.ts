@@ -135,13 +135,16 @@ function addRevoke(line: CommandLine, parent: Command): void {
       examples: [
         ['member revoke web1 --reason "stolen"', 'asks for confirmation on a terminal'],
         ["member revoke gate --keep '*'", 'keep the members that gate invited'],
-        ['member revoke gate --issuer --issued-after 2026-11-01', 'what gate signed before that date stays valid'],
+        [
+          'member revoke gate --issuer --issued-after 2026-11-01',
+          'what gate signed before that date stays valid, except a policy',
+        ],
       ],
     })
     .option(...IN_NETWORK)
     .option('--reason <text>', 'reason to record, at most 200 bytes')
     .option('--keep <members>', 'comma-separated members it invited that should stay, or * for all')
-    .option('--issuer', 'also undo the revocations it made; needs the root key')
+    .option('--issuer', 'also undo its revocations and label removals; needs the root key')
     .option('--issued-after <time>', 'with --issuer: only what it signed after this (2026-11-01, or with a time)')
     .option('-y, --yes', 'do not ask for confirmation')
   line.asks<[string], RevokeOptions>(command, async (session, options, ref) => {

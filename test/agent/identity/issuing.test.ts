@@ -151,6 +151,16 @@ describe('names', () => {
     expect(issuer.nameFor(net, key)).toMatch(/^[a-z2-7]{5}$/)
   })
 
+  it('that the policy selects cannot be had by trying keys until the hash spells one', () => {
+    const { net, issuer } = makeFounder()
+    const key = makeKey().publicKey
+    for (const invited of ['ci-*', 'founder']) {
+      const spelt = issuer.nameFor(net, key, undefined, invited)
+      issuer.setPolicy(net, [{ from: `name:${spelt}*`, to: '*', allow: ['service:connect payroll'] }])
+      expect(issuer.nameFor(net, key, undefined, invited)).not.toContain(spelt)
+    }
+  })
+
   it('that fit the pattern of an invitation are kept, unless they would gain more than the pattern does', () => {
     const { net, issuer } = makeFounder()
     issuer.setPolicy(
@@ -350,10 +360,11 @@ describe('a delegate', () => {
     net.takePolicy(home.policy?.bytes ?? new Uint8Array())
     home.takePolicy(issuer.setPolicy(net, []).bytes)
     const wish = { may: ['issue'] as const, names: ['ci-*'], notAfter: NOW + 30 * DAY, keeps: [kept] }
+    expect(() => founder.issuer.delegate(home, key.publicKey, wish)).toThrow(/set the current policy/)
+    founder.issuer.setPolicy(home, [])
     const narrow = founder.issuer.delegate(home, key.publicKey, wish)
     const faults = [kept, unknown].map((chain) => home.revocations.faultOf({ key: chain.statement.subject, chain }))
     expect(faults).toEqual([undefined, 'issuer-revoked'])
-    expect(home.policy?.statement).toMatchObject({ grants: [], issuer: home.self.issuer })
     for (const { bytes } of home.revocations.list()) net.takeRevocation(bytes)
     expect(() => give('boss')).toThrow(notAllowed)
     net.takeDelegation(narrow.bytes)
@@ -431,7 +442,7 @@ describe('a delegate', () => {
     expect(stated()).toEqual([{ role: 'admin' }, { role: 'ci' }])
     const wish = { may: ['issue'] as const, labels: { role: ['ci'] }, notAfter: NOW + 30 * DAY }
     founder.issuer.delegate(home, key.publicKey, wish)
-    expect(stated()).toEqual([undefined, { role: 'ci' }])
+    expect(stated()).toEqual([{}, { role: 'ci' }])
   })
 
   it('that only renews a certificate takes nobody with it whom the founder had let in', () => {

@@ -119,3 +119,38 @@ describe('a label in an older certificate', () => {
     expect(isAdmin(first)).toBe(true)
   })
 })
+
+describe("a delegate's label change", () => {
+  it.each([
+    ['stands when the delegate is revoked, as far as it removed labels', false, { zone: 'a' }],
+    ['is undone on request', true, { ...ADMIN, zone: 'a' }],
+  ])('%s', (_, endsSigned, left) => {
+    const { root, gate, key, member, first, sync } = makeNetwork(['issue', 'revoke'], { ...ADMIN, zone: 'a' })
+    gate.issuer.relabel(gate.net, { ...member, chain: first }, { role: 'guest', zone: 'a' })
+    sync()
+    root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', endsSigned })
+    expect(root.net.labelsOf({ key, labels: first.statement.labels })).toEqual(left)
+  })
+
+  it('stands for a member that is kept when the delegate is revoked', () => {
+    const { root, gate, key, member, first, sync } = makeNetwork(['issue', 'revoke'], ADMIN)
+    const kept = gate.issuer.relabel(gate.net, { ...member, chain: first }, { role: 'guest' })
+    sync()
+    root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', keeps: [kept] })
+    expect(root.net.labelsOf({ key, labels: ADMIN })).toEqual({ role: 'guest' })
+  })
+
+  it('is reported once when it expires, like its policy, so that open tunnels are checked again', () => {
+    const { root, gate, member, sync } = makeNetwork(['issue', 'revoke', 'policy'])
+    gate.issuer.relabel(gate.net, member, ADMIN, { isRemoval: true })
+    sync()
+    root.net.takePolicy(gate.issuer.setPolicy(gate.net, []).bytes)
+    const heard: string[] = []
+    root.net.onChange((what) => void heard.push(`${what} on day ${(root.clock.at - NOW) / DAY}`))
+    for (const day of [29, 30, 31]) {
+      root.clock.at = NOW + day * DAY
+      root.net.checkExpiry()
+    }
+    expect(heard).toEqual(['policy on day 30', 'revocations on day 30'])
+  })
+})
