@@ -3,7 +3,7 @@
  * What an agent logs is kept, and shown when something about it fails.
  */
 import { type ChildProcess, execFile, spawn } from 'node:child_process'
-import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync } from 'node:fs'
+import { chmodSync, existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { availableParallelism, tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -347,6 +347,8 @@ export class Bundle implements Disposable {
     const script = fileURLToPath(new URL('../nix/build.ts', import.meta.url))
     const { code, stderr } = await run(process.execPath, [script, join(bundle.directory, 'dist')])
     if (code !== 0) throw new Error(`the bundle cannot be built: ${stderr}`)
+    // Podman's user mounts it into gateways.
+    chmodSync(bundle.directory, 0o755)
     // Native code that cannot be bundled is installed beside it.
     mkdirSync(join(bundle.directory, 'node_modules'))
     const koffi = fileURLToPath(new URL('../node_modules/koffi', import.meta.url))

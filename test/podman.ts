@@ -48,7 +48,7 @@ export class TestPodman implements AsyncDisposable {
     const { directory } = podman
     const write = (name: string, text: string) => writeFileSync(join(directory, name), text, { mode: 0o644 })
     chmodSync(directory, 0o755)
-    for (const name of ['home', 'run']) mkdirSync(join(directory, name))
+    for (const name of ['home', 'run', 'gateways']) mkdirSync(join(directory, name))
     for (const name of ['.', 'home']) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
     write(
       'passwd',
@@ -67,7 +67,7 @@ export class TestPodman implements AsyncDisposable {
 
   /** For an agent that runs its containers here. */
   get flags(): string[] {
-    return ['--podman', this.socket]
+    return ['--podman', this.socket, '--run-sockets', join(this.directory, 'gateways')]
   }
 
   /** With an empty runtime directory, as after a reboot. */

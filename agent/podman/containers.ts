@@ -30,8 +30,13 @@ export type HealthConfig = {
 
 export type Container = {
   State: { Running: boolean; OOMKilled: boolean; ExitCode: number; StartedAt: string; FinishedAt: string }
-  /** By `8080/tcp`. */
-  NetworkSettings: { Ports: Record<string, { HostIp: string; HostPort: string }[] | null> | null }
+  NetworkSettings: {
+    /** By `8080/tcp`. */
+    Ports: Record<string, { HostIp: string; HostPort: string }[] | null> | null
+    Networks?: Record<string, { IPAddress: string }>
+    /** The path of its network namespace. */
+    SandboxKey: string
+  }
   /** What it has written outside its volumes. Only if asked for. */
   SizeRw?: number
 }

@@ -28,7 +28,7 @@ import type { Log } from '../log.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
-import type { Flows } from './flows.ts'
+import type { Flow, Flows } from './flows.ts'
 import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import { type Offer, type Offers, placeOf } from './offers.ts'
 import { isOwnPort, ownPortReason, type Place } from './own-ports.ts'
@@ -267,7 +267,9 @@ export class Acceptor implements AsyncDisposable {
 
   #cut(matches: (flow: { peerId: string; service: string }) => boolean, why: string): void {
     const { flows, membership, log } = this.#options
-    const count = flows.cut((flow) => flow.direction === 'in' && flow.network === membership.name && matches(flow), why)
+    const isOwn = ({ direction, network, port }: Flow) =>
+      direction === 'in' && network === membership.name && port === undefined
+    const count = flows.cut((flow) => isOwn(flow) && matches(flow), why)
     if (count > 0) log.info({ count, why }, 'tunnels.reset')
   }
 }
@@ -287,7 +289,7 @@ const NO_INSTANCE: Instance = {
 }
 
 /** Sends the refusal and gives the caller time to read it. */
-function refuse(tunnel: TunnelStream, refusal: Refusal): void {
+export function refuse(tunnel: TunnelStream, refusal: Refusal): void {
   tunnel.writeFrame(encodeTunnelAnswer(refusal))
   tunnel.begin()
   tunnel.resume()

@@ -55,7 +55,7 @@ const drainRequest = z.strictObject({
 })
 export type DrainRequest = z.infer<typeof drainRequest>
 
-const forwardRequest = z.strictObject({
+export const forwardRequest = z.strictObject({
   name,
   /** Defaults to loopback. */
   host,
@@ -151,6 +151,8 @@ const connections = z.object({
       carrier: z.enum(['tcp', 'udp']),
       /** `direct`, `relay`, `hops` or `local`. */
       path: z.string(),
+      /** Set for a port of an app that is not offered as a service. */
+      port: count.optional(),
       /** The grant that allowed it; null if the remote node decided. */
       rule: z.string().nullable(),
       seconds: count,
@@ -179,7 +181,7 @@ export type TraceResult = z.infer<typeof trace>
 export type TraceStep = TraceResult['steps'][number]
 
 /** The forward and its reply last until the client disconnects or an `error` line is sent. */
-const forwardEvent = z.union([
+export const forwardEvent = z.union([
   z.object({
     type: z.literal('listening'),
     name: z.string(),

@@ -10,6 +10,8 @@ export type Target = {
   readonly node?: string
   /** Streams with the same key go to the same instance for as long as it is available. */
   readonly sticky?: string
+  /** Only the instances that pass. */
+  readonly admits?: (instance: Instance) => boolean
 }
 
 /**

@@ -26,6 +26,8 @@ export type Flow = {
   readonly direction: 'in' | 'out'
   readonly network: string
   readonly service: string
+  /** Set if the flow leads to a port of the app called `service`, and not to an offer. */
+  readonly port?: number
   /** The remote member's id and name. */
   readonly peerId: string
   readonly node: string

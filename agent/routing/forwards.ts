@@ -5,11 +5,13 @@
 import { createSocket, type Socket as DatagramSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, isIPv6, type Server, type Socket } from 'node:net'
+import type { Duplex } from 'node:stream'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
+import type { ForwardEvent } from './api.ts'
 import { DatagramFlows } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
 import { readChecked } from './host-check.ts'
@@ -20,6 +22,8 @@ import { splice } from './splice.ts'
 const OPEN_MS_MAX = 20_000
 /** Per forward. Each connection costs two file descriptors, one at each end. */
 const CONNECTIONS_MAX = 4_096
+/** Reports of a forward's refused connections are throttled to a readable rate. */
+const REPORT_MS_MIN = 1_000
 
 export type ForwardOptions = {
   /** `web`, `web.home`, `web.nas.home.internal`. */
@@ -36,7 +40,7 @@ export type ForwardOptions = {
   /** This node's peer id. */
   self: string
   services: Pick<ServiceNames, 'resolve'>
-  dialer: TunnelDialer
+  dialer: Pick<TunnelDialer, 'openDatagrams'> & { open(...args: Parameters<TunnelDialer['open']>): Promise<Duplex> }
   /** Receives the error when a connection cannot be forwarded. */
   onRefused: (error: Error) => void
   log: Log
@@ -145,6 +149,28 @@ export class Forward implements AsyncDisposable {
     this.#options.log.debug({ name: this.#options.name, reason: reasonOf(error) }, 'forward.refused')
     this.#options.onRefused(failure)
   }
+}
+
+/** Runs a forward for a client of the API until the signal fires. If it asked for no port and the preferred one is taken, any free one will do. */
+export async function forwardUntil(
+  start: (options: Pick<ForwardOptions, 'port' | 'onRefused'>) => Promise<Forward>,
+  name: string,
+  { asked, preferred }: { asked: number | undefined; preferred: number },
+  emit: (event: ForwardEvent) => void,
+  signal: AbortSignal,
+): Promise<void> {
+  let reportedMs = Number.NEGATIVE_INFINITY
+  const onRefused = (error: Error) => {
+    if (performance.now() - reportedMs < REPORT_MS_MIN) return
+    reportedMs = performance.now()
+    emit({ type: 'refused', message: error.message })
+  }
+  await using forward = await start({ port: asked ?? preferred, onRefused }).catch((error: unknown) => {
+    if (asked !== undefined || !(error instanceof AgentError)) throw error
+    return start({ port: 0, onRefused })
+  })
+  emit({ type: 'listening', name, ...forward.address })
+  if (!signal.aborted) await once(signal, 'abort')
 }
 
 function listenError(error: unknown, { host, port }: ForwardOptions): unknown {

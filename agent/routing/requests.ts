@@ -1,6 +1,5 @@
 /** Handles the local API's requests about services: offers, forwards, traces and open tunnels. */
 import { lookup } from 'node:dns/promises'
-import { once } from 'node:events'
 import { isGoodName } from '../../protocols/membership/words.ts'
 import { withTimeout } from '../abort.ts'
 import { intended } from '../config/nearest.ts'
@@ -20,6 +19,7 @@ import type {
   TraceResult,
   TraceStep,
 } from './api.ts'
+import { forwardUntil } from './forwards.ts'
 import { checkText } from './health.ts'
 import { parseServiceName, serviceName } from './internal-names.ts'
 import type { Offer } from './offers.ts'
@@ -30,8 +30,6 @@ import { allowHint, type Instance, type Resolved, showState } from './services.t
 
 /** For all steps together. */
 const TRACE_MS_MAX = 20_000
-/** Reports of a forward's refused connections are throttled to a readable rate. */
-const REPORT_MS_MIN = 1_000
 
 export type RoutingApiDeps = {
   router: Router
@@ -131,6 +129,7 @@ export class ServiceRequests {
       direction: flow.direction,
       network: flow.network,
       service: flow.service,
+      ...(flow.port !== undefined && { port: flow.port }),
       peerId: flow.peerId,
       node: flow.node,
       carrier: flow.carrier,
@@ -226,20 +225,9 @@ export class ServiceRequests {
     const { router } = this.#deps
     const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
     if (wanted === undefined) throw this.#missing(name)
-    let reportedMs = Number.NEGATIVE_INFINITY
-    const onRefused = (error: Error) => {
-      if (performance.now() - reportedMs < REPORT_MS_MIN) return
-      reportedMs = performance.now()
-      emit({ type: 'refused', message: error.message })
-    }
-    const options = { name, host, isSticky: sticky, webHosts, onRefused }
-    await using forward = await router.forward({ ...options, port: wanted }).catch((error: unknown) => {
-      // The user did not request this particular port, so any free one will do.
-      if (port !== undefined || !(error instanceof AgentError)) throw error
-      return router.forward({ ...options, port: 0 })
-    })
-    emit({ type: 'listening', name, ...forward.address })
-    if (!signal.aborted) await once(signal, 'abort')
+    const options = { name, host, isSticky: sticky, webHosts }
+    const ports = { asked: port, preferred: wanted }
+    await forwardUntil((rest) => router.forward({ ...options, ...rest }), name, ports, emit, signal)
   }
 
   #detail(routed: Routed, name: string, found?: Resolved): ServiceDetail {

@@ -66,11 +66,12 @@ type Accepted = { stream: TunnelStream; hasCredit: boolean }
 type Failure = { instance: Instance; reason: string; isRefused: boolean }
 
 export class ServiceDialer implements TunnelDialer, Disposable {
+  /** Also counts the tunnels to ports of containers. */
+  readonly shares = new TunnelShares()
   readonly #options: DialerOptions
   /** Instances to avoid, with the performance.now() time at which that ends. */
   readonly #failed = new Map<string, number>()
   readonly #pool = new StreamPool()
-  readonly #shares = new TunnelShares()
 
   constructor(options: DialerOptions) {
     this.#options = options
@@ -94,9 +95,9 @@ export class ServiceDialer implements TunnelDialer, Disposable {
 
   /** The instances to try, in order. @throws {AgentError} `not-found`, `failed` */
   candidates(target: Target): Instance[] {
-    const { network: name, service, node, sticky } = target
+    const { network: name, service, node, sticky, admits = () => true } = target
     const network = this.#network(name)
-    const all = network.instances.of(service).filter((one) => node === undefined || one.node === node)
+    const all = network.instances.of(service).filter((one) => (node === undefined || one.node === node) && admits(one))
     const shown = serviceName(target)
     if (all.length === 0) {
       throw new AgentError('not-found', `no member offers ${shown}`, {
@@ -199,14 +200,14 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     signal: AbortSignal,
   ): Promise<Tunnel> {
     if (instance.peerId === this.#options.self) {
-      const { socket, stream } = await this.#shares.open({ peerId: undefined, client }, signal, async (limited) => {
+      const { socket, stream } = await this.shares.open({ peerId: undefined, client }, signal, async (limited) => {
         const connected = await network.acceptor.connectLocal(instance.service, limited)
         return { socket: connected, stream: localStream(connected) }
       })
       this.#count(instance, 'local', stream)
       return Object.assign(socket, { instance, path: 'local' })
     }
-    const { stream, path } = await this.#shares.open({ peerId: instance.peerId, client }, signal, async (limited) => {
+    const { stream, path } = await this.shares.open({ peerId: instance.peerId, client }, signal, async (limited) => {
       const opened = await this.#openRemote(network, instance, 'tcp', limited)
       return { path: opened.path, stream: opened.hasCredit ? new CreditStream(opened.stream) : opened.stream }
     })
@@ -225,7 +226,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
       joinDatagrams(await network.acceptor.connectLocalDatagrams(instance.service), local.far)
       return local.near
     }
-    const { stream, path } = await this.#shares.open({ peerId: instance.peerId, client }, signal, (limited) =>
+    const { stream, path } = await this.shares.open({ peerId: instance.peerId, client }, signal, (limited) =>
       this.#openRemote(network, instance, 'udp', limited),
     )
     this.#count(instance, path, stream)

@@ -1,5 +1,5 @@
 /** Configuration keys for running containers. */
-import { type KeyTable, optionalPath, type ValuesOf } from '../config/values.ts'
+import { type KeyTable, optionalPath, path, type ValuesOf } from '../config/values.ts'
 
 export const RUN_KEYS = {
   podman: {
@@ -8,6 +8,14 @@ export const RUN_KEYS = {
     byDefault: () => '/run/undernet-containers/podman.sock',
     help: 'socket of the rootless Podman that runs containers, or off',
     details: '`sudo agent install --run` creates the default one. Until then, this machine runs nothing.',
+  },
+  run_sockets: {
+    field: 'runSockets',
+    kind: path,
+    byDefault: () => '/run/undernet-gateways',
+    help: 'directory for the sockets and hosts files that the agent shares with containers',
+    details:
+      'Only the agent and Podman’s user may be able to enter it. `sudo agent install --run` creates the default one.',
   },
 } as const satisfies KeyTable
 

@@ -27,6 +27,7 @@ import { defaultName, deploy, type Site } from './deploy.ts'
 import { idOf, type Placed } from './directory.ts'
 import { isServing } from './host/supervisor.ts'
 import type { AppImages } from './images.ts'
+import type { Vpcs } from './vpc/start.ts'
 
 /** For a node's record to arrive after its reply, so that the next command sees the change. */
 const RECORD_MS_MAX = 3_000
@@ -37,7 +38,7 @@ const PURGE_MS_MAX = 120_000
 /** Measurements under way at once. */
 const STATS_AT_ONCE = 16
 
-export type RunSite = Site & { images: Pick<AppImages, 'pin'> }
+export type RunSite = Site & { images: Pick<AppImages, 'pin'>; vpcs: Vpcs }
 type Filter = { ref?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
 type ExecSocket = {
@@ -58,7 +59,7 @@ export class RunRequests {
 
   async deploy(request: DeployRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
     const { app, cid, network, ...rest } = request
-    const site = this.#onlySite(network)
+    const site = this.onlySite(network)
     const { directory } = site
     const note = (text: string) => emit({ type: 'note', text })
     const manifest = app ? await bake(site, app, note, signal) : await manifestOf(site, cid ?? '', signal)
@@ -80,7 +81,7 @@ export class RunRequests {
 
   /** One replica after the other, so that the others go on serving. */
   async change(op: 'start' | 'stop' | 'rollback', ref: Ref, signal: AbortSignal): Promise<InstanceList> {
-    const { site, instances } = this.#reachable(ref)
+    const { site, instances } = this.reachable(ref)
     const first = instances.find(({ earlier }) => earlier === undefined)
     if (op === 'rollback' && first !== undefined)
       throw new AgentError('not-found', `${first.name} has no earlier version on ${site.hosts.nameOf(first.peerId)}`, {
@@ -109,7 +110,7 @@ export class RunRequests {
 
   /** No record says where an unused volume is, so every member is asked. */
   async purge(project: string, networkName: string | undefined, signal: AbortSignal): Promise<RemovedVolumes> {
-    const { network, hosts } = this.#onlySite(networkName)
+    const { network, hosts } = this.onlySite(networkName)
     const result: RemovedVolumes = { volumes: [], skipped: [] }
     const ask = async ({ peerId, name: node }: MemberView) => {
       try {
@@ -127,7 +128,7 @@ export class RunRequests {
   }
 
   async *logs(ref: Ref & { follow: boolean; tail?: number | undefined }, signal: AbortSignal): AsyncGenerator<LogLine> {
-    const { site, instances } = this.#reachable(ref, { isPartial: true })
+    const { site, instances } = this.reachable(ref, { isPartial: true })
     const { follow, tail } = ref
     const lines = new PassThrough({ objectMode: true }).setMaxListeners(0)
     const write = (line: LogLine) =>
@@ -186,7 +187,7 @@ export class RunRequests {
 
   /** In the first replica that serves, unless the reference names one. */
   async exec(ref: Ref, { messages, send, signal }: ExecSocket): Promise<void> {
-    const { site, instances } = this.#reachable(ref, { isPartial: true })
+    const { site, instances } = this.reachable(ref, { isPartial: true })
     const { name, slot, peerId } = instances.find(isServing) ?? (instances[0] as Placed)
     const rest = messages[Symbol.asyncIterator]()
     const { value: first } = (await rest.next()) as IteratorResult<ExecMessage | Uint8Array, undefined>
@@ -206,7 +207,7 @@ export class RunRequests {
 
   #all({ ref, network }: Filter): Found[] {
     if (ref !== undefined) return [this.#find({ ref, network })]
-    return this.#sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
+    return this.sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
   }
 
   /** @throws {AgentError} `not-found`; `usage` if several networks have it */
@@ -216,7 +217,7 @@ export class RunRequests {
       ref.startsWith('bafyrei') && ref.length === 59
         ? directory.list().filter((one) => idOf(one) === ref)
         : directory.of(ref.split('.')[0] ?? '').filter(matches)
-    const [found, ...others] = this.#sitesOf(network)
+    const [found, ...others] = this.sitesOf(network)
       .map((site) => ({ site, instances: inSite(site) }))
       .filter(({ instances }) => instances.length > 0)
     if (found === undefined)
@@ -230,7 +231,7 @@ export class RunRequests {
   }
 
   /** The current instances. Their nodes must all be online, or with `isPartial` at least one. */
-  #reachable(ref: Ref, { isPartial = false } = {}): Found {
+  reachable(ref: Ref, { isPartial = false } = {}): Found {
     const { site, instances: all } = this.#find(ref)
     const current = all.filter(({ slot }, at) => all[at - 1]?.slot !== slot)
     const instances = online(site, current)
@@ -239,15 +240,15 @@ export class RunRequests {
     return { site, instances }
   }
 
-  #sitesOf(network: string | undefined): RunSite[] {
+  sitesOf(network: string | undefined): RunSite[] {
     if (network === undefined) return [...this.#sites.values()]
     const site = this.#sites.get(this.#networks.find(network).id)
     if (site === undefined) throw new AgentError('usage', 'apps run in private networks only, not in the open one')
     return [site]
   }
 
-  #onlySite(network: string | undefined): RunSite {
-    const [site, ...others] = this.#sitesOf(network)
+  onlySite(network: string | undefined): RunSite {
+    const [site, ...others] = this.sitesOf(network)
     if (site === undefined)
       throw new AgentError('usage', 'apps run in a network, and this machine is not in one yet', {
         next: 'Run `agent network create home`, or `agent join`.',

@@ -25,6 +25,10 @@ import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
 import { yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
+import { vpcRoutes } from './vpc/api.ts'
+import { VpcRequests } from './vpc/requests.ts'
+import { SharedFiles } from './vpc/shared-files.ts'
+import { forgetVpcs, startVpcs } from './vpc/start.ts'
 
 type Deps = Pick<AppImagesDeps, 'registry' | 'repositories'> & {
   admission: AdmissionControl
@@ -47,6 +51,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const podman = new Podman(config.podman)
   const assignments = new Assignments(db)
   const sites = new Map<string, Running>()
+  const requests = new RunRequests(networks, sites)
+  const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
@@ -58,10 +64,15 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const supplies: Supply[] = [images, new Files(podman, volumes), volumes]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))
+    // The host needs these supplies until it has stopped.
+    const networking = stack.use(new AsyncDisposableStack())
     const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, supplies }))
+    const instances = () => host.listWithComing()
+    const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances }, networking)
+    supplies.push(...vpcs.supplies)
     const { gate, audit } = admission
     const server = stack.use(await RunServer.start({ network, host, podman, gate, audit }))
-    const site = { network, directory, hosts: new Hosts(network, server), images }
+    const site = { network, directory, hosts: new Hosts(network, server), images, vpcs }
     const opened = stack.use(new DisposableStack())
     const open = () => {
       host.open()
@@ -73,9 +84,9 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   }
 
   return {
-    routes: runRoutes(new RunRequests(networks, sites)),
+    routes: [...runRoutes(requests), ...vpcRoutes(new VpcRequests(requests))],
     metrics: meter(METRICS, sites),
-    warnings: () => [...sites.values()].flatMap(({ host }) => host.warnings()),
+    warnings: () => [...sites.values()].flatMap(({ host, vpcs }) => [...host.warnings(), ...vpcs.warnings()]),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {
       isOpen = true
@@ -89,6 +100,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       try {
         for (const { name } of await listContainers(podman, `${OWNER_LABEL}=${ownerOf(key.peerId, id)}`))
           await removeContainer(podman, name)
+        await forgetVpcs(gatewaysOf(ownerOf(key.peerId, id)))
         for (const one of left) assignments.delete(id, one)
       } catch (error) {
         log.warn({ reason: reasonOf(error) }, 'instances.remove_failed')

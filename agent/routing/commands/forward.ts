@@ -2,11 +2,12 @@
 
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
-import { showMs, showShortDuration, showSize } from '../../cli/measures.ts'
+import { readCount, showMs, showShortDuration, showSize } from '../../cli/measures.ts'
 import { table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
+import type { PortForward } from '../../run/vpc/api.ts'
 import type {
   ConnectionList,
   ConnectionView,
@@ -26,9 +27,9 @@ export function addForward(line: CommandLine): void {
   const command = line
     .command({
       usage: 'forward <name> [local]',
-      summary: 'forward a local port to a service until Ctrl-C',
+      summary: 'forward a local port to a service or an app until Ctrl-C',
       details:
-        'The name is web, web.NETWORK or web.NODE.NETWORK, with or without .internal. Local is [HOST:]PORT and defaults to the service’s port on 127.0.0.1, or a free port if that one is in use. Anyone who can connect to it uses the service as this node. For a permanent forward, see `forwards` in the configuration.',
+        'The name is web, web.NETWORK or web.NODE.NETWORK, with or without .internal. APP:PORT or APP.NETWORK:PORT is any TCP port of an app, offered or not, and needs the grant `run:exec APP`. Local is [HOST:]PORT and defaults to the service’s port on 127.0.0.1, or a free port if that one is in use. Anyone who can connect to it uses the service as this node. For a permanent forward, see `forwards` in the configuration.',
       examples: [
         ['forward web 8000', 'then: curl http://127.0.0.1:8000'],
         [
@@ -48,17 +49,17 @@ export function addForward(line: CommandLine): void {
   type Options = { sticky?: boolean; host: string[] }
   line.asks<[string, string | undefined], Options>(command, async (session, { sticky, host }, name, local) => {
     const { terminal, isJson } = session
-    const request = {
-      name,
-      ...(local !== undefined && localIn(local)),
-      ...(sticky === true && { sticky }),
-      ...(host.length > 0 && { webHosts: host }),
+    const listen = { ...(local !== undefined && localIn(local)), ...(host.length > 0 && { webHosts: host }) }
+    const onListening = (event: Listening) => (isJson ? terminal.json(event) : tell(event, terminal))
+    if (name.includes(':')) {
+      const { ref, ...port } = appPortIn(name)
+      return await runForward(session, { ...port, ...listen }, onListening, `instances/${ref}/forward`)
     }
     await usableService(session, name).catch((error: unknown) => {
       if (local === undefined || !(error instanceof AgentError) || error.code !== 'not-found') throw error
       if (!isJson) warn(`${error.message}; the forward will work once it is available`, terminal)
     })
-    await runForward(session, request, (event) => (isJson ? terminal.json(event) : tell(event, terminal)))
+    await runForward(session, { name, ...listen, ...(sticky === true && { sticky }) }, onListening)
   })
 }
 
@@ -72,13 +73,14 @@ export async function usableService({ client }: Session, name: string): Promise<
 /** Runs until Ctrl-C, and reports the connections that fail. */
 export async function runForward(
   session: Session,
-  request: ForwardRequest,
+  request: ForwardRequest | Omit<PortForward, 'ref'>,
   onListening: (event: Listening) => void,
+  path = 'forward',
 ): Promise<void> {
   const { client, terminal, isJson } = session
   const signal = session.interrupted()
   try {
-    for await (const event of client.events<ForwardEvent>('forward', request, signal)) {
+    for await (const event of client.events<ForwardEvent>(path, request, signal)) {
       if (event.type === 'listening') onListening(event)
       else if (isJson) terminal.json(event)
       else warn(event.message, terminal)
@@ -135,6 +137,20 @@ function tell({ host, port, name, proto }: Listening, terminal: Terminal): void 
   if (!LOOPBACK.test(host)) terminal.note('Anyone who can reach that address uses the service as this node.')
 }
 
+/** `web:80`, `web.1:80` for one replica, `web.home:80`. @throws {AgentError} `usage` */
+function appPortIn(text: string): Pick<PortForward, 'ref' | 'network' | 'target'> {
+  const [, ref, network, port = ''] = /^([a-z\d-]+(?:\.\d+)?)(?:\.([a-z\d-]+))?:(\d+)$/.exec(text) ?? []
+  if (ref === undefined)
+    throw new AgentError('usage', `${JSON.stringify(text)} is not an app and a port`, {
+      next: 'Write it like web:8080.',
+    })
+  return {
+    ref,
+    target: readCount(port, 'the port', { min: 1, max: 65_535 }),
+    ...(network !== undefined && { network }),
+  }
+}
+
 /** @throws {AgentError} `usage` */
 function localIn(local: string): { host: string; port: number } {
   try {
@@ -160,7 +176,7 @@ export function connectionTable(
   ]
   const rows = connections.map((one) => [
     one.direction === 'in' ? 'from' : 'to',
-    `${one.service}.${one.network}${one.carrier === 'udp' ? ' (udp)' : ''}`,
+    `${one.service}.${one.network}${one.port === undefined ? '' : `:${one.port}`}${one.carrier === 'udp' ? ' (udp)' : ''}`,
     one.node,
     one.path,
     showShortDuration(one.seconds),

@@ -128,6 +128,11 @@ export class Host implements AsyncDisposable {
     return [...this.#instances.values()]
   }
 
+  /** Includes the instances that are being deployed. */
+  listWithComing(): Instance[] {
+    return [...this.list(), ...this.#coming]
+  }
+
   /** @throws {AgentError} `not-found` */
   get(slot: Slot): Instance {
     const instance = this.#instances.get(slotName(slot))

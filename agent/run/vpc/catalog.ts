@@ -1,0 +1,131 @@
+/**
+ * The VPCs of one network: a view of the `vpc` records, and this node's own. A record counts only if its publisher has `vpc:use` on this node.
+ * Rules: protocols/vpc/spec.md.
+ */
+import { isDeepStrictEqual } from 'node:util'
+import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
+import { type Definition, VPC_KIND, type VpcBody, vpcIn } from '../../../protocols/vpc/vpc.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+
+type Entry = VpcBody & { peerId: string; key: Uint8Array }
+/** An app in a VPC, on some member. */
+export type Resident = VpcBody['apps'][number] & { peerId: string }
+
+export class VpcCatalog implements Disposable {
+  readonly #network: ClosedNetwork
+  readonly #stack = new DisposableStack()
+  /** By the VPC's name, then by peer id. */
+  readonly #vpcs = new Map<string, Map<string, Entry>>()
+  /** Every connection needs them. Cleared at each change. */
+  readonly #residents = new Map<string, readonly Resident[]>()
+  readonly #listeners = new Set<() => void>()
+
+  constructor(network: ClosedNetwork) {
+    const { records, membership, members } = network
+    this.#network = network
+    for (const record of records.list(VPC_KIND)) this.#apply(record.publisher, record.name, record)
+    const notify = () => {
+      this.#residents.clear()
+      for (const listener of this.#listeners) listener()
+    }
+    this.#stack.defer(
+      records.onChange((all) => {
+        const changes = all.filter(({ kind }) => kind === VPC_KIND)
+        for (const { publisher, name, record } of changes) this.#apply(publisher, name, record)
+        if (changes.length > 0) notify()
+      }),
+    )
+    this.#stack.defer(membership.onChange(notify))
+    this.#stack.defer(members.onChange(notify))
+    this.#stack.use(network.renew(VPC_KIND, LEASE_MS_MAX))
+  }
+
+  [Symbol.dispose](): void {
+    this.#stack.dispose()
+  }
+
+  /** Calls the listener when the records, the policy or the members change. Returns a function that unsubscribes. */
+  onChange(listener: () => void): () => void {
+    this.#listeners.add(listener)
+    return () => void this.#listeners.delete(listener)
+  }
+
+  /** Those that were created or are in use, sorted. */
+  names(): string[] {
+    return [...this.#vpcs.keys()].filter((vpc) => this.definitionOf(vpc) ?? this.residentsOf(vpc).length > 0).sort()
+  }
+
+  /** Undefined for a VPC that nobody has created. */
+  definitionOf(vpc: string): Definition | undefined {
+    const [latest] = this.#definitionsOf(vpc)
+    return latest?.removed ? undefined : latest
+  }
+
+  residentsOf(vpc: string): readonly Resident[] {
+    const known = this.#residents.get(vpc)
+    if (known !== undefined) return known
+    const residents = this.#entriesOf(vpc).flatMap(({ peerId, key, apps }) =>
+      apps.filter(({ name }) => this.#allows(peerId, key, `run:host ${name}`)).map((app) => ({ ...app, peerId })),
+    )
+    if (residents.length > 0) this.#residents.set(vpc, residents)
+    return residents
+  }
+
+  /** Creates or removes a VPC. */
+  define(vpc: string, fields: Omit<Definition, 'at'>): void {
+    const at = Math.max(Date.now(), (this.#definitionsOf(vpc)[0]?.at ?? 0) + 1)
+    this.#put(vpc, { definition: { ...fields, at }, apps: this.#ownOf(vpc)?.apps ?? [] })
+  }
+
+  /** Publishes which apps this node hosts, by VPC, and drops the definitions that it need not keep. */
+  announce(hosted: ReadonlyMap<string, VpcBody['apps']>): void {
+    for (const vpc of new Set([...hosted.keys(), ...this.#network.records.ownNames(VPC_KIND)])) {
+      const apps = hosted.get(vpc) ?? []
+      const all = this.#definitionsOf(vpc)
+      const [latest] = all
+      const isOwn = isDeepStrictEqual(latest, this.#ownOf(vpc)?.definition)
+      // Hosts repeat the definition, so that it outlives its creator's membership.
+      const isKept = latest?.removed ? isOwn && all.some(({ removed }) => !removed) : isOwn || apps.length > 0
+      this.#put(vpc, { ...(latest && isKept && { definition: latest }), apps })
+    }
+  }
+
+  #put(name: string, body: VpcBody): void {
+    const { records } = this.#network
+    if (body.definition === undefined && body.apps.length === 0) records.remove(VPC_KIND, name)
+    else if (!isDeepStrictEqual(this.#ownOf(name), body))
+      records.put({ kind: VPC_KIND, name, body, leaseMs: LEASE_MS_MAX })
+  }
+
+  #ownOf(vpc: string): VpcBody | undefined {
+    const record = this.#network.records.ownAt(VPC_KIND, vpc)
+    return record && vpcIn(record)
+  }
+
+  /** The latest first. */
+  #definitionsOf(vpc: string): Definition[] {
+    return this.#entriesOf(vpc)
+      .toSorted((a, b) => (b.definition?.at ?? 0) - (a.definition?.at ?? 0) || (a.peerId < b.peerId ? -1 : 1))
+      .flatMap(({ definition }) => definition ?? [])
+  }
+
+  #entriesOf(vpc: string): Entry[] {
+    const all = [...(this.#vpcs.get(vpc)?.values() ?? [])]
+    return all.filter(({ peerId, key }) => this.#allows(peerId, key, `vpc:use ${vpc}`))
+  }
+
+  #allows(peerId: string, key: Uint8Array, verb: string): boolean {
+    return peerId === this.#network.self || this.#network.allows(key, verb)
+  }
+
+  #apply(key: Uint8Array, vpc: string, record: SignedRecord | undefined): void {
+    const peerId = peerIdOf(key)
+    const body = record && vpcIn(record)
+    const entries = this.#vpcs.get(vpc) ?? new Map<string, Entry>()
+    if (body === undefined) entries.delete(peerId)
+    else entries.set(peerId, { ...body, peerId, key })
+    if (entries.size === 0) this.#vpcs.delete(vpc)
+    else this.#vpcs.set(vpc, entries)
+  }
+}

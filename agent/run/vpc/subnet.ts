@@ -1,0 +1,193 @@
+/**
+ * One Podman network on this node: a bridge that is isolated from all others.
+ *
+ * Containers get addresses from the lower half of its range. The upper half belongs to the gateway, with one address for each name that leads
+ * elsewhere, so two such names can use the same port. A name keeps its address, since programs remember what they have looked up.
+ */
+import { readFileSync } from 'node:fs'
+import type { Socket } from 'node:net'
+import { networkInterfaces } from 'node:os'
+import { addressText, overlaps, type Range, rangeIn, rangeText, sizeOf } from '../../../protocols/vpc/range.ts'
+import { AgentError } from '../../error.ts'
+import type { Podman } from '../../podman/podman.ts'
+import { OWNER_LABEL } from '../host/container-spec.ts'
+import { Gateway, type GatewayDeps } from './gateway.ts'
+
+/** Automatic ranges are 10.212.0.0/23 and the 511 after it. Each has room for about 250 containers and as many names. */
+const AUTOMATIC = { first: 0x0ad4_0000, prefix: 23, count: 512 }
+/** Another network of this node may take a free range first. */
+const CREATE_TRIES_MAX = 4
+/** Fixed, so that containers reach a new gateway without waiting for their ARP entries to expire. */
+const GATEWAY_MAC = '02:75:6e:64:00:01'
+
+export type PodmanNetwork = {
+  name: string
+  internal: boolean
+  labels?: Record<string, string>
+  subnets?: { subnet: string }[]
+}
+export type SubnetShape = { cidr?: string | undefined; internal: boolean }
+/** Takes a container's connection to a port of a name. */
+export type OnConnection = (socket: Socket, name: string, port: number) => void
+
+export class Subnet {
+  readonly name: string
+  readonly #deps: GatewayDeps
+  readonly #shape: Required<SubnetShape>
+  readonly #far: Range
+  readonly #onConnection: OnConnection
+  readonly #addresses: Map<string, string>
+  #gateway: Promise<Gateway> | undefined
+
+  constructor(deps: GatewayDeps, { name, internal, subnets }: PodmanNetwork, onConnection: OnConnection) {
+    const cidr = subnets?.[0]?.subnet ?? ''
+    const range = rangeIn(cidr)
+    if (range === undefined) throw new AgentError('failed', `Podman’s network ${name} has no IPv4 range`)
+    this.name = name
+    this.#deps = deps
+    this.#shape = { cidr, internal }
+    this.#far = upperHalf(range)
+    this.#onConnection = onConnection
+    this.#addresses = storedAddresses(deps.files.pathOf(name, 'json'))
+  }
+
+  /** Whether any name has led to the gateway. */
+  get hasAddresses(): boolean {
+    return this.#addresses.size > 0
+  }
+
+  fits({ cidr = this.#shape.cidr, internal }: SubnetShape): boolean {
+    return cidr === this.#shape.cidr && internal === this.#shape.internal
+  }
+
+  /** The address of each name, as far as there are enough. Other names lose theirs only when addresses run out. */
+  assign(names: ReadonlySet<string>): ReadonlyMap<string, string> {
+    const addresses = this.#addresses
+    const missing = [...names].filter((name) => !addresses.has(name))
+    if (missing.length === 0) return addresses
+    // The first address is the gateway's own, and the last is for broadcasts.
+    const count = sizeOf(this.#far) - 2
+    if (addresses.size + missing.length > count)
+      for (const name of addresses.keys()) if (!names.has(name)) addresses.delete(name)
+    const taken = new Set(addresses.values())
+    for (let at = 1; at <= count && missing.length > 0; at++) {
+      const address = addressText(this.#far.first + at)
+      if (!taken.has(address)) addresses.set(missing.pop() ?? '', address)
+    }
+    this.#deps.files.write(this.name, 'json', JSON.stringify([...addresses]))
+    return addresses
+  }
+
+  /** Starts the gateway unless it runs. `onEnded` is called when this one stops working, but not if it never started. */
+  gateway(signal: AbortSignal, onEnded: () => void): Promise<Gateway> {
+    if (this.#gateway !== undefined) return this.#gateway
+    const attachment = { static_ips: [addressText(this.#far.first)], static_mac: GATEWAY_MAC }
+    const place = { netns: { nsmode: 'bridge' }, networks: { [this.name]: attachment } }
+    const onConnection = (socket: Socket, address: string, port: number) => {
+      const [name] = this.#addresses.entries().find(([, one]) => one === address) ?? []
+      if (name === undefined) socket.destroy()
+      else this.#onConnection(socket, name, port)
+    }
+    const init = { container: gatewayOf(this.name), place, captures: { range: rangeText(this.#far), onConnection } }
+    const forget = () => {
+      this.#gateway = undefined
+    }
+    const ended = () => {
+      forget()
+      onEnded()
+    }
+    this.#gateway = Gateway.start(this.#deps, init, signal)
+    this.#gateway.then(({ ended: end }) => (end.aborted ? ended() : end.addEventListener('abort', ended)), forget)
+    return this.#gateway
+  }
+
+  /** Stops the gateway, and leaves the network as it is. */
+  async close(): Promise<void> {
+    ;(await this.#gateway?.catch(() => undefined))?.close()
+  }
+}
+
+/** The name of the gateway container for a network or another container. */
+export function gatewayOf(subject: string): string {
+  return `${subject}_gateway`
+}
+
+export function listNetworks(podman: Podman): Promise<PodmanNetwork[]> {
+  return podman.call<PodmanNetwork[]>('GET', '/networks/json')
+}
+
+/** Also removes the containers in it. */
+export async function removeNetwork(podman: Podman, name: string): Promise<void> {
+  await podman.find('DELETE', `/networks/${name}`, { query: { force: true } })
+}
+
+/** An automatic range avoids the `reserved` ones. @throws {AgentError} `taken` if the machine uses the range, `limit` */
+export async function createNetwork(
+  { podman, owner }: GatewayDeps,
+  name: string,
+  { cidr, internal }: SubnetShape,
+  reserved: readonly string[],
+): Promise<PodmanNetwork> {
+  for (let tries = 1; ; tries++) {
+    const used = [
+      ...(await listNetworks(podman)).flatMap(({ subnets = [] }) => subnets.map(({ subnet }) => subnet)),
+      ...Object.values(networkInterfaces()).flatMap((all = []) => all.map((one) => one.cidr ?? '')),
+    ]
+    const range = cidr === undefined ? automaticRange([...used, ...reserved]) : freeRange(cidr, used)
+    const lease = { start_ip: addressText(range.first + 2), end_ip: addressText(upperHalf(range).first - 1) }
+    const json = {
+      name,
+      internal,
+      driver: 'bridge',
+      dns_enabled: true,
+      options: { isolate: 'true' },
+      labels: { [OWNER_LABEL]: owner },
+      subnets: [{ subnet: rangeText(range), lease_range: lease }],
+    }
+    try {
+      return await podman.call<PodmanNetwork>('POST', '/networks/create', { json })
+    } catch (error) {
+      if (tries >= CREATE_TRIES_MAX || !String(error).includes('already used')) throw error
+    }
+  }
+}
+
+/** The first of the texts whose range overlaps. */
+export function overlapping(range: Range, texts: readonly string[]): string | undefined {
+  return texts.find((text) => {
+    const other = rangeIn(text)
+    return other !== undefined && overlaps(range, other)
+  })
+}
+
+function freeRange(cidr: string, used: readonly string[]): Range {
+  const range = rangeIn(cidr) as Range
+  const other = overlapping(range, used)
+  if (other === undefined) return range
+  throw new AgentError('taken', `the VPC’s range ${cidr} overlaps ${other}, which the machine already uses`, {
+    next: 'Create the VPC with another --cidr, or choose another machine with --node.',
+  })
+}
+
+function automaticRange(used: readonly string[]): Range {
+  for (let at = 0; at < AUTOMATIC.count; at++) {
+    const range = { first: AUTOMATIC.first + at * sizeOf(AUTOMATIC), prefix: AUTOMATIC.prefix }
+    if (overlapping(range, used) === undefined) return range
+  }
+  throw new AgentError('limit', 'the machine has no free range for another VPC', {
+    next: 'Choose one with `agent vpc create NAME --cidr RANGE`.',
+  })
+}
+
+function upperHalf(range: Range): Range {
+  return { first: range.first + sizeOf(range) / 2, prefix: range.prefix + 1 }
+}
+
+/** Empty after a reboot, which no program's memory survives either. */
+function storedAddresses(path: string): Map<string, string> {
+  try {
+    return new Map(JSON.parse(readFileSync(path, 'utf8')) as [string, string][])
+  } catch {
+    return new Map()
+  }
+}

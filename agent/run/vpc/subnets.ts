@@ -1,0 +1,330 @@
+/**
+ * Supplies containers with their networks: a subnet for each VPC, and a private one for the services that an app uses. That one has its own
+ * gateway, so no other container can borrow the app's rights.
+ *
+ * Podman's DNS answers for the containers of this node. Names that lead elsewhere are in each container's /etc/hosts, which is kept up to date here.
+ * A VPC whose apps are all on this node has no gateway, and works while the agent is down.
+ */
+import type { Socket } from 'node:net'
+import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
+import type { Warning } from '../../api/schemas.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
+import { serviceName } from '../../routing/internal-names.ts'
+import type { Directory } from '../directory.ts'
+import { OWNER_LABEL } from '../host/container-spec.ts'
+import type { Supplied, Supply } from '../host/supply.ts'
+import type { VpcCatalog } from './catalog.ts'
+import { GATEWAY_LABEL, Gateway, type GatewayDeps } from './gateway.ts'
+import {
+  createNetwork,
+  gatewayOf,
+  listNetworks,
+  type OnConnection,
+  type PodmanNetwork,
+  removeNetwork,
+  Subnet,
+  type SubnetShape,
+} from './subnet.ts'
+
+/** Collects a burst of changes. */
+const REFRESH_MS = 20
+/** Before a gateway that has ended is started again. */
+const RETRY_MS = 2_000
+const HOSTS_HEAD = '127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n'
+const DOWN = ['stopped', 'exited', 'failed']
+
+export type SubnetsDeps = GatewayDeps & {
+  network: Pick<ClosedNetwork, 'name' | 'self' | 'log'>
+  catalog: VpcCatalog
+  directory: Directory
+  /** This node's, including those that are being deployed. */
+  instances(): (Supplied & { hasEnded: boolean })[]
+  toVpc(vpc: string): OnConnection
+  toServices(instance: Supplied): OnConnection
+}
+
+/** An instance's place in a subnet. `vpc` is undefined for its private one. */
+type Seat = { subnet: string; vpc: string | undefined; aliases: string[] }
+
+export class Subnets implements Supply, AsyncDisposable {
+  readonly #deps: SubnetsDeps
+  readonly #stack = new DisposableStack()
+  readonly #stopping = new AbortController()
+  /** By Podman's name. */
+  readonly #subnets = new Map<string, Subnet>()
+  /** By container: its address in each subnet, the gateway in its own namespace, and the text of its hosts file. */
+  readonly #addresses = new Map<string, Record<string, { IPAddress: string }>>()
+  readonly #inside = new Map<string, Promise<Gateway>>()
+  readonly #hosts = new Map<string, string>()
+  /** Networks are created and removed one at a time. */
+  #turn: Promise<unknown> = Promise.resolve()
+  /** Pending refreshes, by their delay. */
+  readonly #timers = new Map<number, NodeJS.Timeout>()
+  /** Whether Podman is known to hold no networks or gateways of this owner. */
+  #isEmpty = false
+  /** Why the last refresh failed. */
+  #fault: string | undefined
+
+  constructor(deps: SubnetsDeps) {
+    this.#deps = deps
+    const refresh = () => this.#refreshIn(REFRESH_MS)
+    this.#stack.defer(deps.catalog.onChange(refresh))
+    this.#stack.defer(deps.directory.onChange(() => this.#subnets.size > 0 && refresh()))
+  }
+
+  /** Leaves the networks as they are. */
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
+    this.#stack.dispose()
+    for (const timer of this.#timers.values()) clearTimeout(timer)
+    await this.#turn
+    await Promise.all(this.#subnets.values().map((one) => one.close()))
+    await Promise.allSettled(this.#inside.values().map(async (one) => (await one).close()))
+  }
+
+  check: NonNullable<Supply['check']> = ({ app: { vpcs = [] } }) => {
+    const invalid = vpcs.flatMap(({ aliases = [] }) => aliases).find((one) => !ALIAS_PATTERN.test(one.toLowerCase()))
+    if (invalid !== undefined)
+      throw new AgentError('usage', `${JSON.stringify(invalid)} cannot be the host name of a container`, {
+        next: 'Use letters, digits, dashes, underscores and dots.',
+      })
+  }
+
+  prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
+    const seats = this.#seatsOf(instance)
+    if (seats.length === 0) return
+    for (const seat of seats) await this.#subnetOf(instance, seat, { mustFit: true })
+    this.#announce()
+    this.#writeHosts(instance)
+    spec.netns = { nsmode: 'bridge' }
+    spec.networks = Object.fromEntries(seats.map(({ subnet, aliases }) => [subnet, { aliases }]))
+    spec.use_image_hosts = true
+    const source = this.#deps.files.pathOf(instance.container, 'hosts')
+    spec.mounts.push({ type: 'bind', source, destination: '/etc/hosts', options: ['bind', 'ro'] })
+  }
+
+  async beforeStart(instance: Supplied): Promise<void> {
+    this.#addresses.delete(instance.container)
+    this.#hosts.delete(instance.container)
+    await this.#leave(instance.container)
+    await this.#connect(instance)
+  }
+
+  async sweep(): Promise<void> {
+    const { podman, owner, files, instances } = this.#deps
+    this.#announce()
+    const containers = new Set(instances().map(({ container }) => container))
+    for (const known of [this.#addresses, this.#hosts])
+      for (const container of known.keys()) if (!containers.has(container)) known.delete(container)
+    for (const [container, gateway] of this.#inside)
+      if (!containers.has(container) || (await gateway.catch(() => undefined))?.isIdle) await this.#leave(container)
+    if (this.#isEmpty) return
+    await this.#inTurn(async () => {
+      const wanted = () => instances().flatMap((one) => this.#seatsOf(one).map(({ subnet }) => subnet))
+      for (const { name, labels } of await listNetworks(podman))
+        if (labels?.[OWNER_LABEL] === owner && !wanted().includes(name)) await this.#remove(name)
+      const gateways = () => [...wanted(), ...this.#inside.keys()].map(gatewayOf)
+      for (const { name } of await listContainers(podman, `${GATEWAY_LABEL}=${owner}`))
+        if (!gateways().includes(name)) await removeContainer(podman, name)
+      files.keep([...wanted(), ...gateways(), ...instances().map(({ container }) => container)])
+      this.#isEmpty = gateways().length === 0
+    })
+    this.#refreshIn(REFRESH_MS)
+  }
+
+  warnings(): Warning[] {
+    if (this.#fault === undefined) return []
+    const message = `containers of ${this.#deps.network.name} may not reach other machines: ${this.#fault}`
+    return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }]
+  }
+
+  /** Connects to a port of a container: at its address in a VPC, or else on its own loopback. @throws {AgentError} */
+  async dial(instance: Supplied, vpc: string | undefined, port: number, signal: AbortSignal): Promise<Socket> {
+    const { container } = instance
+    if (vpc === undefined) return await (await this.#enter(instance)).dial('127.0.0.1', port, signal)
+    const subnet = await this.#subnetOf(instance, { subnet: this.#nameOf(vpc), vpc })
+    const addresses = this.#addresses.get(container) ?? (await this.#running(container)).Networks ?? {}
+    const address = addresses[subnet.name]?.IPAddress
+    if (!address) throw new AgentError('failed', 'its container has no address in the VPC')
+    this.#addresses.set(container, addresses)
+    return await (await this.#gatewayOf(subnet)).dial(address, port, signal)
+  }
+
+  #seatsOf({ name, container, app: { vpcs = [], uses = [] } }: Supplied): Seat[] {
+    const seats = [...Map.groupBy(vpcs, (one) => one.name)].map(([vpc, all]) => {
+      const aliases = all.flatMap((one) => one.aliases ?? []).map((one) => one.toLowerCase())
+      return { subnet: this.#nameOf(vpc), vpc, aliases: [...new Set([name, ...aliases])] }
+    })
+    return uses.length === 0 ? seats : [...seats, { subnet: `${container}_uses`, vpc: undefined, aliases: [name] }]
+  }
+
+  #nameOf(vpc: string): string {
+    return `${this.#deps.owner}_vpc_${vpc}`
+  }
+
+  /** Finds or creates it. With `mustFit`, one that is left from an earlier definition is replaced. */
+  async #subnetOf(instance: Supplied, { subnet: name, vpc }: Omit<Seat, 'aliases'>, { mustFit = false } = {}) {
+    const { podman, catalog, instances, toVpc, toServices } = this.#deps
+    const known = this.#subnets.get(name)
+    if (known !== undefined && !mustFit) return known
+    return await this.#inTurn(async () => {
+      const definition = vpc === undefined ? undefined : catalog.definitionOf(vpc)
+      // The private subnet must not be a way out of an internal VPC.
+      const internal = vpc === undefined ? (instance.app.vpcs?.length ?? 0) > 0 : definition?.internal === true
+      const shape: SubnetShape = { cidr: definition?.cidr, internal }
+      const adopt = (network: PodmanNetwork) => {
+        const subnet = new Subnet(this.#deps, network, vpc === undefined ? toServices(instance) : toVpc(vpc))
+        this.#subnets.set(name, subnet)
+        return subnet
+      }
+      this.#isEmpty = false
+      const found = await podman.find<PodmanNetwork>('GET', `/networks/${name}/json`)
+      const subnet = found && (this.#subnets.get(name) ?? adopt(found))
+      if (subnet !== undefined && (!mustFit || subnet.fits(shape))) return subnet
+      const other = instances().find(
+        (one) => one.container !== instance.container && this.#seatsOf(one).some((seat) => seat.subnet === name),
+      )
+      if (subnet !== undefined && other !== undefined)
+        throw new AgentError('taken', `${other.name} still uses the VPC ${vpc} with its earlier settings`, {
+          next: `Remove it with \`agent rm ${other.name}\`, and run it again.`,
+        })
+      if (!instances().some(({ container }) => container === instance.container))
+        throw new AgentError('not-found', `${instance.name} was removed`)
+      if (this.#subnets.has(name)) await this.#remove(name)
+      const reserved = catalog.names().flatMap((one) => catalog.definitionOf(one)?.cidr ?? [])
+      return adopt(await createNetwork(this.#deps, name, shape, reserved))
+    })
+  }
+
+  async #remove(name: string): Promise<void> {
+    const { podman, files } = this.#deps
+    const subnet = this.#subnets.get(name)
+    this.#subnets.delete(name)
+    await subnet?.close()
+    await removeContainer(podman, gatewayOf(name))
+    await removeNetwork(podman, name)
+    if (subnet?.hasAddresses) files.write(name, 'json', '[]')
+  }
+
+  /** Starts the gateways that an instance needs, and then tells it their names. */
+  async #connect(instance: Supplied): Promise<void> {
+    const seats = this.#seatsOf(instance)
+    for (const seat of seats) {
+      const subnet = await this.#subnetOf(instance, seat)
+      if (subnet.hasAddresses || this.#farNames(instance, seat).size > 0) await this.#gatewayOf(subnet)
+    }
+    if (seats.length > 0) this.#writeHosts(instance)
+  }
+
+  #gatewayOf(subnet: Subnet): Promise<Gateway> {
+    return subnet.gateway(this.#stopping.signal, () => this.#refreshIn(RETRY_MS))
+  }
+
+  /** The names in a subnet that its gateway answers for. A VPC's name is left to Podman while a container here has it. */
+  #farNames({ app }: Supplied, { vpc }: Seat): Set<string> {
+    if (vpc === undefined) return new Set(app.uses)
+    const { catalog, directory, network } = this.#deps
+    const residents = catalog.residentsOf(vpc)
+    const isUpHere = (name: string) => {
+      const own = directory.of(name).filter(({ peerId }) => peerId === network.self)
+      return own.length === 0 || own.some(({ state }) => !DOWN.includes(state))
+    }
+    const namesOf = (all: typeof residents) => new Set(all.flatMap(({ name, aliases }) => [name, ...aliases]))
+    const near = residents.filter(({ peerId, name }) => peerId === network.self && isUpHere(name))
+    return namesOf(residents.filter(({ peerId }) => peerId !== network.self)).difference(namesOf(near))
+  }
+
+  #writeHosts(instance: Supplied): void {
+    const { files, network } = this.#deps
+    const seats = this.#seatsOf(instance)
+    const own = new Set(seats.flatMap(({ aliases }) => aliases))
+    const lines = new Map<string, string>()
+    // The private subnet comes last, so the name of a service that the app uses wins.
+    for (const seat of seats) {
+      const names = this.#farNames(instance, seat)
+      for (const [name, address] of this.#subnets.get(seat.subnet)?.assign(names) ?? []) {
+        if (seat.vpc === undefined)
+          lines.set(name, `${address} ${name} ${serviceName({ service: name, network: network.name })}\n`)
+        else if (names.has(name) && !own.has(name) && !name.endsWith('.internal'))
+          lines.set(name, `${address} ${name}\n`)
+      }
+    }
+    const text = HOSTS_HEAD + [...lines.values()].join('')
+    if (this.#hosts.get(instance.container) !== text) files.write(instance.container, 'hosts', text)
+    this.#hosts.set(instance.container, text)
+  }
+
+  #announce(): void {
+    const hosted = new Map<string, VpcBody['apps']>()
+    for (const instance of this.#deps.instances()) {
+      for (const { vpc, aliases } of this.#seatsOf(instance)) {
+        if (vpc === undefined) continue
+        const others = hosted.get(vpc)?.filter(({ name }) => name !== instance.name) ?? []
+        hosted.set(vpc, [...others, { name: instance.name, aliases: aliases.slice(1) }])
+      }
+    }
+    this.#deps.catalog.announce(hosted)
+  }
+
+  #refreshIn(ms: number): void {
+    if (this.#stopping.signal.aborted || this.#timers.has(ms)) return
+    const refresh = () => {
+      this.#timers.delete(ms)
+      void this.#refresh()
+    }
+    this.#timers.set(ms, setTimeout(refresh, ms).unref())
+  }
+
+  /** Never rejects. The next sweep repeats what has failed. */
+  async #refresh(): Promise<void> {
+    const { instances, network } = this.#deps
+    const running = instances().filter(({ hasEnded }) => !hasEnded)
+    const used = new Set(running.flatMap((one) => this.#seatsOf(one).map(({ subnet }) => subnet)))
+    for (const [name, subnet] of this.#subnets) if (!used.has(name)) void subnet.close()
+    try {
+      this.#announce()
+      await Promise.all(running.map((one) => this.#connect(one)))
+      this.#fault = undefined
+    } catch (error) {
+      if (this.#stopping.signal.aborted || this.#fault === reasonOf(error)) return
+      this.#fault = reasonOf(error)
+      network.log.warn({ reason: this.#fault }, 'vpc.refresh_failed')
+    }
+  }
+
+  /** The gateway in a container's own network namespace, which lasts until it is idle at a sweep. */
+  #enter({ container, app }: Supplied): Promise<Gateway> {
+    const known = this.#inside.get(container)
+    if (known !== undefined) return known
+    const gateway = this.#running(container).then(({ SandboxKey }) => {
+      const place = { netns: app.hostNetwork ? { nsmode: 'host' } : { nsmode: 'path', value: SandboxKey } }
+      return Gateway.start(this.#deps, { container: gatewayOf(container), place }, this.#stopping.signal)
+    })
+    const forget = () => this.#inside.get(container) === gateway && this.#inside.delete(container)
+    gateway.then(({ ended }) => ended.addEventListener('abort', forget), forget)
+    this.#inside.set(container, gateway)
+    this.#isEmpty = false
+    return gateway
+  }
+
+  async #leave(container: string): Promise<void> {
+    await (await this.#inside.get(container)?.catch(() => undefined))?.[Symbol.asyncDispose]()
+  }
+
+  async #running(container: string) {
+    const seen = await inspect(this.#deps.podman, container)
+    if (!seen?.State.Running) throw new AgentError('failed', 'its container is not running')
+    return seen.NetworkSettings
+  }
+
+  #inTurn<T>(work: () => Promise<T>): Promise<T> {
+    const result = this.#turn.then(() => {
+      this.#stopping.signal.throwIfAborted()
+      return work()
+    })
+    this.#turn = result.catch(() => undefined)
+    return result
+  }
+}

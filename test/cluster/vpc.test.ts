@@ -1,0 +1,195 @@
+/** VPCs, `--use` and `agent forward APP:PORT`, on real agents with real rootless Podmans. */
+import { createHash } from 'node:crypto'
+import { once } from 'node:events'
+import { connect, createServer } from 'node:net'
+import { networkInterfaces } from 'node:os'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import type { ConnectionList, ForwardEvent } from '../../agent/routing/api.ts'
+import type { VpcList } from '../../agent/run/vpc/api.ts'
+import { until } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { refuses, SOON_MS_MAX, says } from './members.ts'
+import { openRunLab, type RunLab } from './run-lab.ts'
+
+type Node = 'nas' | 'pi'
+
+const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
+/** Says its name on port 5432, and echoes on port 7. Neither port is declared anywhere. */
+const serverCalled = (name: string) => [
+  'sh',
+  '-c',
+  `trap exit TERM; nc -ll -p 5432 -e echo ${name} & nc -ll -p 7 -e cat & wait`,
+]
+/** A shell command that prints what a server says. */
+const ask = (host: string, port = 5432) => `nc -w 1 ${host} ${port} </dev/null`
+
+describe('VPCs', needs('rootless podman'), () => {
+  let net: RunLab
+  const start = async (name: string, node: Node, fields: object, as = net.laptop) => {
+    const app = { image: 'team/app:1', command: serverCalled(`${name}@${node}`), restart: 'always', ...fields }
+    await Array.fromAsync(as.client.events('apps', { name, nodes: [node], app }, AbortSignal.timeout(120_000)))
+  }
+  const inside = async (app: string, script: string) =>
+    (await net.laptop.run('exec', app, '--', 'sh', '-c', script)).stdout.trim()
+  const hears = async (app: string, script: string, expected: string) => {
+    let heard = ''
+    const isHeard = async () => {
+      heard = await inside(app, script)
+      return heard === expected
+    }
+    await until(isHeard, { ...soon(''), what: () => `${app} hears ${expected}, not ${heard}` })
+  }
+  const gatewaysOn = async (node: Node) =>
+    (await net.engines[node].containers()).filter(({ Names }) => Names[0]?.endsWith('_gateway'))
+  const connections = async (node: Node) => (await net[node].client.get<ConnectionList>('connections')).connections
+  /** Opens a connection to an echo server, and returns what its client prints once it is cut. */
+  const hold = async (app: string, host: string, port: number) => {
+    const ended = inside(app, `nc ${host} ${port} -e sh -c 'echo hello; cat'; echo cut`)
+    const isOpen = async () => (await connections('nas')).some((one) => one.service === host && one.receivedBytes > 0)
+    await until(isOpen, soon(`${app} is connected to ${host}`))
+    return { ended }
+  }
+
+  beforeAll(async () => {
+    net = await openRunLab()
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('creates a VPC once, and refuses ranges that cannot work', async () => {
+    await says(net.laptop, 'vpc', 'create', '--name', 'lab', '--cidr', '10.7.0.0/24')
+    await says(net.laptop, 'vpc', 'create', 'vault', '--internal')
+    const create = (name: string, cidr: string) => net.laptop.client.post('vpcs', { name, cidr })
+    await create('lab', '10.7.0.0/24')
+    await expect(create('lab', '10.8.0.0/24')).rejects.toThrow('already exists with other settings')
+    await expect(create('other', '10.7.0.128/25')).rejects.toThrow('the range of the VPC lab')
+    await expect(create('other', '8.8.8.0/24')).rejects.toThrow('must lie in 10.0.0.0/8')
+    await until(async () => (await net.nas.client.get<VpcList>('vpcs')).vpcs.length === 2, soon('nas knows them'))
+  })
+
+  test('connects the apps of a VPC on one machine by name and alias, without a gateway', async () => {
+    await start('web', 'nas', { vpcs: [{ name: 'lab' }] })
+    await start('cache', 'nas', { vpcs: [{ name: 'lab', aliases: ['Shop_Cache'] }] })
+    expect(await inside('web', `${ask('cache')}; ${ask('shop_cache')}; hostname -i`)).toMatch(
+      /^cache@nas\ncache@nas\n10\.7\.0\.\d+$/,
+    )
+    expect(await gatewaysOn('nas')).toEqual([])
+    const bad = start('bad', 'nas', { vpcs: [{ name: 'lab', aliases: ['a,b'] }] })
+    await expect(bad).rejects.toThrow('cannot be the host name')
+  })
+
+  test('keeps out other VPCs, and gives an internal one no way to the machine', async () => {
+    await start('secret', 'nas', { vpcs: [{ name: 'vault' }] })
+    await start('other', 'nas', { vpcs: [{ name: 'on-demand' }] })
+    const [open, loopback] = ['0.0.0.0', '127.0.0.1'].map((host) => {
+      const server = createServer((socket) => socket.on('error', () => undefined).end('machine\n')).listen(0, host)
+      onTestFinished(() => void server.close())
+      return once(server, 'listening').then(() => (server.address() as { port: number }).port)
+    })
+    const [web = '', secret = ''] = await Promise.all(['web', 'secret'].map((app) => inside(app, 'hostname -i')))
+    const machine = [
+      ...['host.containers.internal', '169.254.1.2', '10.0.2.2', '10.7.0.1', secret.replace(/\d+$/, '1')],
+      ...Object.values(networkInterfaces()).flatMap((all = []) => all.map(({ address }) => address)),
+    ]
+    const tries = (own: string, apps: string[], port: number | undefined) =>
+      [...[own, ...apps].map((host) => ask(host)), ...machine.map((host) => ask(host, port))]
+        .map((one) => `timeout 2 ${one} &`)
+        .join(' ')
+    const heard = await Promise.all([
+      inside('secret', `${tries(secret, [web, 'web'], await open)} wait`),
+      inside('other', `${tries('localhost', [web, 'web', secret], await loopback)} wait`),
+    ])
+    expect(heard).toEqual(['secret@nas', 'other@nas'])
+  })
+
+  test('reaches undeclared ports of apps that start later on another machine, even the same port', async () => {
+    await Promise.all([
+      start('db', 'pi', { vpcs: [{ name: 'lab' }] }),
+      start('queue', 'pi', {
+        vpcs: [{ name: 'lab', aliases: ['mq'] }],
+        offers: [{ port: 7, target: 7, proto: 'tcp' }],
+      }),
+    ])
+    await hears('web', `${ask('db')}; ${ask('mq')}`, 'db@pi\nqueue@pi')
+    expect(await inside('db', ask('web'))).toBe('web@nas')
+    const sum = createHash('md5').update(Buffer.alloc(5_000_000)).digest('hex')
+    expect(await inside('web', 'head -c 5000000 /dev/zero | nc db 7 | md5sum')).toContain(sum)
+    const [db] = (await inside('web', 'grep db /etc/hosts')).split(' ')
+    expect(await inside('other', `timeout 2 ${ask('db')} & timeout 2 ${ask(db ?? '')}; wait`)).toBe('')
+  })
+
+  test('shows such a connection, and cuts it when the machine loses its grant', async () => {
+    const { ended } = await hold('web', 'db', 7)
+    expect(await says(net.pi, 'connections')).toMatch(/from +db\.home:7 +nas/)
+    await says(net.laptop, 'deny', 'nas', 'vpc:use lab', '--yes')
+    expect(await ended).toBe('cut')
+    expect(await inside('web', ask('db'))).toBe('')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+    await hears('web', ask('db'), 'db@pi')
+  })
+
+  test('leads a container to the services that it names, while its asker may use them', async () => {
+    await start('user', 'nas', { uses: ['queue'] })
+    const script = `echo a | nc queue 7; echo b | nc queue.home.internal 7; ${ask('queue')}; timeout 2 ${ask('db')}`
+    expect(await inside('user', script)).toBe('a\nb')
+    const { ended } = await hold('user', 'queue', 7)
+    await says(net.laptop, 'deny', 'laptop', 'service:connect queue', '--yes')
+    expect(await ended).toBe('cut')
+    expect(await inside('user', 'echo a | nc queue 7')).toBe('')
+    await expect(start('deputy', 'nas', { uses: ['queue'] })).rejects.toThrow('service:connect queue')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+  })
+
+  test('forwards to a port that is not offered, for members with run:exec', async () => {
+    await start('lone', 'pi', { command: ['sh', '-c', 'trap exit TERM; httpd -f -p 127.0.0.1:9000 -h /www & wait'] })
+    const over = new AbortController()
+    onTestFinished(() => over.abort())
+    const forward = async (app: string, target: number) => {
+      const events = net.nas.client.events<ForwardEvent>(`instances/${app}/forward`, { target, port: 0 }, over.signal)
+      const { port } = (await events.next()).value as { port: number }
+      Array.fromAsync(events).catch(() => undefined)
+      return port
+    }
+    expect(await (await fetch(`http://127.0.0.1:${await forward('lone', 9000)}`)).text()).toBe('home/team/app:1')
+    const socket = connect(await forward('db', 7), '127.0.0.1')
+    socket.write('hello')
+    await once(socket, 'data')
+    const cut = once(socket, 'error')
+    await says(net.laptop, 'deny', 'nas', 'run:exec db', '--yes')
+    await cut
+    expect(await refuses(net.nas, 'forward', 'db.home:7')).toContain('run:exec db')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+  })
+
+  test('keeps names and addresses when an agent restarts, and comes back after a power cut', async () => {
+    const [db = ''] = (await inside('web', 'grep db /etc/hosts')).split(' ')
+    await says(net.laptop, 'rm', 'queue', 'lone', 'secret', 'other')
+    await Promise.all([net.nas.end('SIGKILL'), net.pi.end('SIGKILL')])
+    await net.engines.pi.powerOff()
+    await net.engines.pi.powerOn()
+    ;[net.nas, net.pi] = await Promise.all([net.lab.restart(net.nas), net.lab.restart(net.pi)])
+    await hears('web', `${ask(db)}; ${ask('db')}`, 'db@pi\ndb@pi')
+    await hears('db', ask('cache'), 'cache@nas')
+  })
+
+  test('follows an app that moves, also for a client that remembers its address', async () => {
+    const [db = ''] = (await inside('web', 'grep db /etc/hosts')).split(' ')
+    await start('db', 'nas', { vpcs: [{ name: 'lab' }] })
+    await hears('web', `${ask(db)}; ${ask('db')}`, 'db@nas\ndb@nas')
+  })
+
+  test('names who uses a VPC, and leaves nothing behind once nobody does', async () => {
+    expect(await refuses(net.pi, 'vpc', 'rm', 'lab')).toContain('used by cache on nas, db on nas, web on nas')
+    await says(net.laptop, 'rm', 'cache', 'db', 'web', 'user')
+    await until(async () => (await net.pi.run('vpc', 'rm', 'lab')).code === 0, soon('lab is unused'))
+    expect(await says(net.pi, 'vpc', 'rm', 'lab')).toBe('There is no VPC lab.')
+    await until(async () => !(await says(net.laptop, 'vpc', 'ls')).includes('lab'), soon('its creator forgets it'))
+    expect(await says(net.laptop, 'vpc', 'ls')).toMatch(/^NAME.*\nvault +automatic +no +-$/)
+    for (const engine of Object.values(net.engines)) {
+      const left = async () => [
+        ...(await engine.containers()),
+        ...(await engine.api.call<{ name: string }[]>('GET', '/networks/json')).filter(({ name }) => name !== 'podman'),
+      ]
+      await until(async () => (await left()).length === 0, soon('Podman is empty'))
+    }
+  })
+})
