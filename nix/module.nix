@@ -94,6 +94,7 @@ let
     "proxy"
     "dns"
   ];
+  inSystem = command: "/run/current-system/sw/bin/${command}";
   agent = "${cfg.package}/bin/agent";
   resolverAddress = "127.0.0.1:453";
 
@@ -283,11 +284,14 @@ in
         wantedBy = [ "sockets.target" ];
       };
       services.undernet-podman = run.service // {
-        # For newuidmap.
-        path = [ "/run/wrappers" ];
+        # For newuidmap, and systemd-run.
+        path = [
+          "/run/wrappers"
+          "/run/current-system/sw"
+        ];
         serviceConfig = run.service.serviceConfig // {
-          ExecStartPre = "${pkgs.coreutils}/bin/${run.service.serviceConfig.ExecStartPre}";
-          ExecStart = "/run/current-system/sw/bin/${run.service.serviceConfig.ExecStart}";
+          ExecStartPre = map inSystem run.service.serviceConfig.ExecStartPre;
+          ExecStart = map inSystem run.service.serviceConfig.ExecStart;
         };
       };
     };

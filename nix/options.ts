@@ -128,10 +128,14 @@ export function runJson(): string {
   })
 }
 
-/** `[Unit]` becomes `unitConfig`, and so on. No key may be repeated. */
+/** `[Unit]` becomes `unitConfig`, and so on. Commands become lists. */
 function unitOptions(lines: readonly string[]): object {
   const sections = lines.join('\n').matchAll(/^\[(\w+)\]$([^[]*)/gm)
-  const settings = (text: string) => [...text.matchAll(/^(\w+)=(.*)$/gm)].map(([, key, value]) => [key, value])
+  const settings = (text: string) =>
+    [...Map.groupBy(text.matchAll(/^(\w+)=(.*)$/gm), ([, key = '']) => key)].map(([key, found]) => {
+      const values = found.map(([, , value]) => value)
+      return [key, key.startsWith('Exec') ? values : values[0]]
+    })
   return Object.fromEntries(
     [...sections].map(([, name = '', text = '']) => [
       `${name.toLowerCase()}Config`,

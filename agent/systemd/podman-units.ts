@@ -54,6 +54,8 @@ export const PODMAN_SERVICE_UNIT = [
   '# Links, not a variable: health checks run Podman outside this unit.',
   'ConfigurationDirectory=containers',
   `ExecStartPre=ln -sf ${PODMAN_CONFIG}/containers.conf ${PODMAN_CONFIG}/storage.conf %E/containers/`,
+  '# Creates the user namespace. Otherwise the service forks to do that, and systemd loses track of it.',
+  'ExecStartPre=podman unshare true',
   'ExecStart=podman system service',
   'Restart=on-failure',
   'RestartSec=2s',

@@ -167,7 +167,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     const { users, systemd, environment } = await systemWith(lib, { run: { enable: true } })
     expect(users.users['undernet-run']).toMatchObject({ home: RUN_HOME, linger: true, autoSubUidGidRange: true })
     const unitConfig = { ConditionUser: 'undernet-run' }
-    const serviceConfig = { KillMode: 'process', ExecStart: expect.stringMatching(/^\/\S+\/podman system service$/) }
+    const serviceConfig = { KillMode: 'process', ExecStart: ['/run/current-system/sw/bin/podman system service'] }
     expect(systemd).toMatchObject({
       tmpfiles: { rules: RUN_TMPFILES },
       user: {
