@@ -134,10 +134,14 @@ export class Instance implements AsyncDisposable {
   async #start(isMissing: boolean, signal: AbortSignal): Promise<void> {
     const { podman, supplies, store } = this.#deps
     if (isMissing) {
-      await using undo = new AsyncDisposableStack()
-      await this.create({ step: () => undefined, undo }, signal)
-      store(this)
-      undo.move()
+      try {
+        // Supplies must not undo their work: a volume that Podman has forgotten looks new, but still holds the data.
+        await this.create({ step: () => undefined, undo: new AsyncDisposableStack() }, signal)
+        store(this)
+      } catch (error) {
+        await removeContainer(podman, this.assignment.container).catch(() => undefined)
+        throw error
+      }
     }
     for (const supply of supplies) await supply.beforeStart?.(this.supplied, signal)
     signal.throwIfAborted()
