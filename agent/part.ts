@@ -16,6 +16,8 @@ export type Part = NetworkHooks &
     warnings?(): Warning[]
     /** Shown by `agent doctor` only. */
     checks?(): Check[]
+    /** Checks that have to ask another program. */
+    probes?(signal: AbortSignal): Promise<Check[]>
     metrics?: Meter
     /** Ports that the feature listens on, or is about to. They cannot be offered as services. */
     ports?(): (number | undefined)[]

@@ -16,7 +16,11 @@ const ERRORS = new Set([
 ])
 
 export function startDoctor(parts: readonly Part[]): Part {
-  return { routes: doctorRoutes(async () => ({ checks: findingsOf(parts) })) }
+  const runChecks = async (signal: AbortSignal) => {
+    const probed = await Promise.all(parts.map(async (part) => (await part.probes?.(signal)) ?? []))
+    return { checks: [...findingsOf(parts), ...probed.flat()] }
+  }
+  return { routes: doctorRoutes(runChecks) }
 }
 
 export function findingsOf(parts: readonly Part[]): Check[] {

@@ -25,10 +25,12 @@ const PACKAGES: readonly { name: string; files: string[]; isForOld?: boolean }[]
   { name: 'passt', files: inBin('pasta'), isForOld: false },
 ]
 
-/** `version` is the output of `podman --version`. Before Podman is installed, the result suits every version. */
+/** `version` is a text that contains Podman's version, if that is known. Before Podman is installed, the result suits every version. */
 export function missingPackages(exists: (path: string) => boolean, version = ''): string[] {
-  const [, major] = /version (\d+)\./.exec(version) ?? []
-  return PACKAGES.filter(({ isForOld }) => major === undefined || isForOld !== Number(major) >= 5)
+  const [, major] = /(\d+)\.\d/.exec(version) ?? []
+  const hasPodman = inBin('podman').some((file) => exists(file))
+  const isNeeded = (isForOld: boolean) => (major === undefined ? !hasPodman : isForOld === Number(major) < 5)
+  return PACKAGES.filter(({ isForOld }) => isForOld === undefined || isNeeded(isForOld))
     .filter(({ files }) => !files.some((file) => exists(file)))
     .map(({ name }) => name)
 }

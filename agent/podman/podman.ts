@@ -43,9 +43,18 @@ export type Engine = {
   freeDiskBytes: number
 }
 
-type Info = {
-  host: { arch: string; cgroupVersion: string; cgroupControllers: string[] | null; security: { rootless: boolean } }
-  store: { graphRootAllocated: number; graphRootUsed: number }
+export type Info = {
+  host: {
+    arch: string
+    cgroupVersion: string
+    cgroupControllers: string[] | null
+    security: { rootless: boolean }
+    idMappings: { uidmap: unknown[] | null }
+    logDriver: string
+    eventLogger: string
+    networkBackend: string
+  }
+  store: { graphRootAllocated: number; graphRootUsed: number; runRoot: string }
   version: { Version: string }
 }
 
@@ -179,9 +188,13 @@ async function jsonOf(response: IncomingMessage): Promise<unknown> {
   }
 }
 
-function engineOf({ host, store, version: { Version: version } }: Info): Engine {
+export function isSupported(version: string): boolean {
   const [major = 0, minor = 0] = version.split('.').map(Number)
-  if (major < VERSION_MIN[0] || (major === VERSION_MIN[0] && minor < VERSION_MIN[1]))
+  return major > VERSION_MIN[0] || (major === VERSION_MIN[0] && minor >= VERSION_MIN[1])
+}
+
+function engineOf({ host, store, version: { Version: version } }: Info): Engine {
+  if (!isSupported(version))
     throw new AgentError('failed', `Podman ${version} is too old`, {
       next: `Install Podman ${VERSION_MIN.join('.')} or later on that machine.`,
     })

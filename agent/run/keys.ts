@@ -1,18 +1,19 @@
 /** Configuration keys for running containers. */
 import { type KeyTable, optionalPath, path, type ValuesOf } from '../config/values.ts'
+import { GATEWAY_SOCKETS, PODMAN_SOCKET } from '../systemd/podman-units.ts'
 
 export const RUN_KEYS = {
   podman: {
     field: 'podman',
     kind: optionalPath,
-    byDefault: () => '/run/undernet-containers/podman.sock',
+    byDefault: () => PODMAN_SOCKET,
     help: 'socket of the rootless Podman that runs containers, or off',
     details: '`sudo agent install --run` creates the default one. Until then, this machine runs nothing.',
   },
   run_sockets: {
     field: 'runSockets',
     kind: path,
-    byDefault: () => '/run/undernet-gateways',
+    byDefault: () => GATEWAY_SOCKETS,
     help: 'directory for the sockets and hosts files that the agent shares with containers',
     details:
       'Only the agent and Podman’s user may be able to enter it. `sudo agent install --run` creates the default one.',

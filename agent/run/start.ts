@@ -11,6 +11,7 @@ import { listContainers, removeContainer } from '../podman/containers.ts'
 import { Podman } from '../podman/podman.ts'
 import type { Router } from '../routing/router.ts'
 import { runRoutes } from './api.ts'
+import { checkRunning } from './checks.ts'
 import { Directory } from './directory.ts'
 import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
@@ -87,6 +88,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     routes: [...runRoutes(requests), ...vpcRoutes(new VpcRequests(requests))],
     metrics: meter(METRICS, sites),
     warnings: () => [...sites.values()].flatMap(({ host, vpcs }) => [...host.warnings(), ...vpcs.warnings()]),
+    probes: (signal) => checkRunning(podman, signal),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {
       isOpen = true

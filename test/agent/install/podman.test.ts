@@ -15,6 +15,7 @@ it('names the missing packages that this version of Podman needs', () => {
   const exists = (path: string) => !/iptables|nft|slirp|pasta|uidmap/.test(path)
   expect(missingPackages(exists, 'podman version 4.3.1')).toEqual(['uidmap', 'iptables', 'slirp4netns'])
   expect(missingPackages(exists, 'podman version 5.4.2')).toEqual(['uidmap', 'nftables', 'passt'])
+  expect(missingPackages(exists)).toEqual(['uidmap'])
   expect(missingPackages(() => false, 'podman: command not found')).toHaveLength(10)
 })
 
