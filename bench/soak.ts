@@ -4,7 +4,7 @@
  * agents of two versions live in one network (soak-versions.ts), `-- machines` boots three machines with the package on them
  * (soak-machines.ts), and `-- install` two for `agent install` and its unit (soak-install.ts). `-- upstreams` has an agent mirror a hostile
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
- * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts).
+ * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  */
 import { styleText } from 'node:util'
 import { median } from './harness.ts'
@@ -22,7 +22,7 @@ if (process.argv[2] === 'tunnels') {
   process.argv.splice(2, 1)
   await import('./soak-tunnels.ts')
 }
-if (process.argv[2] === 'machines') await import('./soak-machines.ts')
+if (process.argv[2] === 'machines' || process.argv[2] === 'run') await import('./soak-machines.ts')
 if (process.argv[2] === 'upstreams') await import('./soak-upstreams.ts')
 if (process.argv[2] === 'typed') await import('./soak-typed.ts')
 if (process.argv[2] === 'nix') await import('./soak-nix.ts')

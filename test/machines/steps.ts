@@ -41,17 +41,17 @@ const SHOWN_MAX = 10
 const ACCOUNTS = ['/etc/passwd', '/etc/group', '/etc/shadow', '/etc/gshadow']
 
 /** What a step hands on to a later one. */
-type Known = { clean: Snapshot; peerIds: string[] }
+export type Known = { clean: Snapshot; peerIds: string[] }
 type Snapshot = { paths: string[]; accounts: string }
-type Step = { what: string; does: (machines: ThreeMachines, known: Known) => Promise<string | undefined> }
+export type Step = { what: string; does: (machines: ThreeMachines, known: Known) => Promise<string | undefined> }
 
 /** Told of each step when it is over. */
 export type Tell = (step: { what: string; ms: number; remark?: string | undefined; error?: unknown }) => void
 
 /** Lives it; throws what went wrong, after it was told. */
-export async function liveThrough(machines: ThreeMachines, tell: Tell): Promise<void> {
+export async function liveThrough(machines: ThreeMachines, steps: readonly Step[], tell: Tell): Promise<void> {
   const known: Known = { clean: { paths: [], accounts: '' }, peerIds: [] }
-  for (const { what, does } of STEPS) {
+  for (const { what, does } of steps) {
     const startedMs = performance.now()
     const ms = () => performance.now() - startedMs
     try {
@@ -64,7 +64,7 @@ export async function liveThrough(machines: ThreeMachines, tell: Tell): Promise<
   }
 }
 
-const STEPS: readonly Step[] = [
+export const PACKAGE_STEPS: readonly Step[] = [
   { what: 'the package is installed, and the service runs', does: install },
   { what: 'they find each other, by mDNS only', does: findEachOther },
   { what: 'a network is made on the first, the others join by token', does: join3 },
@@ -78,7 +78,7 @@ const STEPS: readonly Step[] = [
   { what: 'purged, nothing is left', does: purge },
 ]
 
-async function install({ all, packages }: ThreeMachines, known: Known): Promise<string> {
+export async function install({ all, packages }: ThreeMachines, known: Known): Promise<string> {
   known.clean = await snapshot(all[2])
   await Promise.all(all.map((machine) => machine.does('dpkg', '-i', packages.file)))
   await Promise.all(all.map((machine) => machine.does('systemctl', 'is-active', UNIT)))
@@ -234,11 +234,16 @@ async function removeAndReinstall({ all, packages }: ThreeMachines, { peerIds }:
   same((await statusOf(third)).peerId, peerIds[2])
 }
 
-async function purge({ all }: ThreeMachines, { clean }: Known): Promise<string> {
+async function purge({ all }: ThreeMachines, known: Known): Promise<string> {
   const third = all[2]
   // What skopeo made is not the package's.
   await third.does('rm', '-r', '/root/image', '/var/lib/containers')
   await third.does('dpkg', '--purge', 'undernet')
+  return await expectClean(third, known)
+}
+
+/** Checks that the third machine is as it was before the package came. */
+export async function expectClean(third: Machine, { clean }: Known): Promise<string> {
   const left = await snapshot(third)
   same(left.accounts, clean.accounts)
   const more = left.paths.filter((path) => !(clean.paths.includes(path) || OF_THE_SYSTEM.test(path)))

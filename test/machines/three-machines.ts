@@ -2,6 +2,7 @@
  * Three machines on one switch, with nothing but Debian, and what they get: the package as it is and a newer one, and a directory that all see as
  * /mnt. All goes when it is disposed.
  */
+import { execFileSync } from 'node:child_process'
 import { mkdirSync, mkdtempSync, rmSync } from 'node:fs'
 import { basename, join } from 'node:path'
 import type { Architecture } from '../../nix/deb/runtime.ts'
@@ -9,13 +10,14 @@ import { buildDeb } from '../../nix/deb.ts'
 import manifest from '../../package.json' with { type: 'json' }
 import { makeHosts } from '../lab/three-hosts.ts'
 import { DISKS, Machine } from './machine.ts'
-import { machineRoot } from './root.ts'
+import { type Debian, machineRoot } from './root.ts'
 
 const NAMES = ['first', 'second', 'third'] as const
 const ARCHITECTURE: Architecture = process.arch === 'arm64' ? 'arm64' : 'amd64'
 /** Sorts after every version that the sources may have. */
 const NEWER = `${manifest.version}+next`
 
+type Kind = { debian: Debian; runsContainers: boolean }
 export type Packages = { file: string; version: string; newerFile: string; newer: string }
 
 export class ThreeMachines implements AsyncDisposable {
@@ -32,16 +34,20 @@ export class ThreeMachines implements AsyncDisposable {
     this.all = all as [Machine, Machine, Machine]
   }
 
-  static async open(say: (line: string) => void = () => undefined): Promise<ThreeMachines> {
+  static async open(say: (line: string) => void, { debian, runsContainers }: Kind): Promise<ThreeMachines> {
     await using stack = new AsyncDisposableStack()
     // Among the disks: what a killed process leaves behind goes with them.
     mkdirSync(DISKS, { recursive: true })
     const shared = mkdtempSync(join(DISKS, `${process.pid}-shared-`))
     stack.defer(() => rmSync(shared, { recursive: true, force: true }))
-    const [root, packages] = await Promise.all([machineRoot(say), buildPackages(shared)])
+    const [root, packages] = await Promise.all([machineRoot(say, debian), buildPackages(shared)])
     const hosts = stack.use(makeHosts(NAMES.length))
+    // Podman 5 gives containers no network on a machine without a default route.
+    if (runsContainers)
+      for (const nth of NAMES.keys())
+        execFileSync('ip', ['-n', hosts.namespace(nth), 'route', 'add', 'default', 'dev', 'eth0'])
     const boot = async (name: string, nth: number) =>
-      stack.use(await Machine.start({ name, root, namespace: hosts.namespace(nth), shared }))
+      stack.use(await Machine.start({ name, root, namespace: hosts.namespace(nth), shared, runsContainers }))
     const started = await Promise.allSettled(NAMES.map(boot))
     const failed = started.find((one) => one.status === 'rejected')
     if (failed !== undefined) throw failed.reason

@@ -1,0 +1,317 @@
+/**
+ * Three machines with the package run containers with a real rootless Podman: the checks of running that need systemd, the agent's sandbox or a
+ * reboot. The first machine gives the commands, the second runs the app, and the third is its client.
+ */
+import assert from 'node:assert/strict'
+import { execFileSync } from 'node:child_process'
+import { copyFileSync, mkdirSync, symlinkSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import type { DoctorResult } from '../../agent/doctor/api.ts'
+import type { InstanceList, InstanceView } from '../../agent/run/api.ts'
+import { GATEWAY_SOCKETS, LINGER_FILE, PODMAN_CONFIG, PODMAN_SOCKET } from '../../agent/systemd/podman-units.ts'
+import { until } from '../agents.ts'
+import { HAS_CONTROLLERS, type Machine } from './machine.ts'
+import { expectClean, install, type Known, type Step } from './steps.ts'
+import type { ThreeMachines } from './three-machines.ts'
+
+const SOON_MS_MAX = 90_000
+const POLL_MS = 250
+/** From the agent's start until an instance is healthy again. */
+const BACK_MS_MAX = 15_000
+const IMAGE = 'team/app:1'
+const URL = 'http://web.home.internal:8080/'
+const AS_RUN_USER = 'systemctl --user -M undernet-run@'
+/** As process 1, httpd would ignore SIGTERM. */
+const SERVE = ['sh', '-c', 'trap "echo stopped >>/data/stops; exit" TERM; httpd -f -p 8080 -h /www & wait']
+const PODMAN = `curl -fsS --unix-socket ${PODMAN_SOCKET} -H content-type:application/json http://podman/v4.0.0/libpod`
+
+export const RUN_STEPS: readonly Step[] = [
+  { what: 'the package is installed, and the service runs', does: install },
+  { what: 'they form a network', does: formNetwork },
+  { what: 'doctor offers to run containers; `install --run` names a missing package, then sets them up', does: setUp },
+  { what: 'an image of the first runs on the second, and answers the third by name', does: runWeb },
+  { what: 'only the agent’s user reaches Podman', does: keepOthersOut },
+  { what: 'a privileged container with / mounted gains nothing', does: attack },
+  { what: 'the container outlives a restart, kill -9 and upgrade of the agent', does: outliveAgent },
+  { what: 'the container outlives Podman’s service, and is restarted when it is killed', does: outlivePodman },
+  { what: 'after a reboot and a power cut it runs again, and what was stopped stays stopped', does: reboot },
+  { what: 'a container that exceeds --memory is reported', does: exceedMemory },
+  { what: 'doctor finds each fault, and its repair works as typed', does: repair },
+  { what: 'uninstalled, the volume stays; installed again, the app has its data', does: uninstall },
+  { what: 'purged, nothing is left', does: purge },
+]
+
+async function formNetwork({ all, shared }: ThreeMachines): Promise<undefined> {
+  const [first, ...others] = all
+  await first.does('agent', 'network', 'create', 'home', '--as', first.name)
+  for (const machine of others) {
+    writeFileSync(join(shared, 'token'), await first.does('agent', 'invite'), { mode: 0o600 })
+    await machine.does('agent', 'join', '--file', '/mnt/token', '--as', machine.name)
+  }
+  for (const machine of [first, all[2]]) await machine.does('agent', 'install', '--dns')
+}
+
+async function setUp({ all: [, second, third] }: ThreeMachines): Promise<string> {
+  const [offer] = await findings(second)
+  assert.deepEqual([offer?.id, offer?.state], ['run.not-configured', 'optional'])
+  await sh(second, 'mv /usr/bin/newuidmap /root')
+  assert.match((await second.run('agent', 'install', '--run')).stderr, /sudo apt install uidmap/)
+  await sh(second, 'mv /root/newuidmap /usr/bin; agent install --run --dry-run; ! id undernet-run')
+  // Killed as soon as the user exists.
+  await sh(second, 'agent install --run & until id undernet-run; do sleep 0.01; done; kill -9 $!')
+  for (const machine of [second, third]) await machine.does('agent', 'install', '--run')
+  assert.match(await second.does('agent', 'install', '--run'), /^Nothing to change/)
+  return (await findings(second)).map(({ message }) => message).join('; ')
+}
+
+async function runWeb({ all: [first, second, third], shared }: ThreeMachines): Promise<string> {
+  const root = join(shared, 'rootfs')
+  for (const directory of ['bin', 'www']) mkdirSync(join(root, directory), { recursive: true })
+  copyFileSync(first.path('/bin/busybox'), join(root, 'bin/busybox'))
+  for (const name of ['sh', 'httpd', 'tail', 'cat', 'nc']) symlinkSync('busybox', join(root, 'bin', name))
+  writeFileSync(join(root, 'www/index.html'), 'web')
+  execFileSync('tar', ['-C', root, '-cf', join(shared, 'rootfs.tar'), '.'])
+  await sh(
+    first,
+    `skopeo --insecure-policy copy --dest-tls-verify=false tarball:/mnt/rootfs.tar docker://127.0.0.1:7478/home/${IMAGE}`,
+  )
+  const startedMs = performance.now()
+  await runApp(first, ['--name', 'web', '--offer', '8080', '--volume', 'data:/data', '--node', second.name], SERVE)
+  const tookMs = performance.now() - startedMs
+  await answers(third)
+  return `healthy after ${seconds(tookMs)}`
+}
+
+async function keepOthersOut({ all: [, second] }: ThreeMachines): Promise<undefined> {
+  const ping = (user: string) => second.run('runuser', '-u', user, '--', 'sh', '-c', `${PODMAN}/_ping`)
+  await sh(second, 'useradd stranger; useradd -G undernet alice; runuser -u alice -- agent ps')
+  const codes = [(await ping('undernet')).code, (await ping('stranger')).code, (await ping('alice')).code]
+  // 7 is "cannot connect".
+  assert.deepEqual(codes, [0, 7, 7])
+  await sh(second, `! runuser -u alice -- test -x ${GATEWAY_SOCKETS}`)
+}
+
+/** As a compromised agent would: straight to Podman, from within the sandbox's mounts. */
+async function attack({ all: [, second] }: ThreeMachines): Promise<undefined> {
+  const script = 'cat /h/etc/shadow; echo x >/h/etc/OWNED; cat /h/var/lib/undernet/node.key'
+  const [{ Id: image }] = JSON.parse(await sh(second, `${PODMAN}/images/json`)) as [{ Id: string }]
+  const mounts = [{ type: 'bind', source: '/', destination: '/h', options: ['rbind'] }]
+  const spec = {
+    name: 'attack',
+    image,
+    command: ['sh', '-c', script],
+    privileged: true,
+    netns: { nsmode: 'none' },
+    mounts,
+  }
+  const requests = [
+    `containers/create -d '${JSON.stringify(spec)}'`,
+    'containers/attack/start -X POST',
+    'containers/attack/wait?condition=exited -X POST',
+    'containers/attack/logs?stderr=true',
+    'containers/attack -X DELETE',
+  ]
+  const pid = await second.does('systemctl', 'show', '-P', 'MainPID', 'undernet')
+  const asAgent = ['nsenter', '-t', pid, '-m', 'setpriv', '--reuid=undernet', '--regid=undernet', '--clear-groups']
+  const said = await second.does(...asAgent, 'sh', '-ec', requests.map((one) => `${PODMAN}/${one}`).join('\n'))
+  assert.equal(said.match(/Permission denied/g)?.length, 3, said)
+}
+
+async function outliveAgent({ all: [first, second, third], packages }: ThreeMachines): Promise<string> {
+  const identity = () => sh(second, `pgrep -x httpd; stat -c %i ${GATEWAY_SOCKETS}`)
+  const port = /127\.0\.0\.1:\d+/.exec(await sh(second, 'ss -Hltnp | grep -E "rootlessport|pasta"'))?.[0]
+  // Connections by name pass through the agent, so only a second replica can hide its absence.
+  await runApp(first, ['--name', 'pair', '--offer', '8080', '--node', second.name, '--node', third.name], SERVE)
+  const pair = URL.replace('web', 'pair')
+  await answers(first, pair)
+  const before = await identity()
+  const gaps: string[] = []
+  for (const [what, line] of Object.entries({
+    restart: 'systemctl restart undernet',
+    'kill -9': 'systemctl kill --kill-whom=main -s KILL undernet',
+    upgrade: `dpkg -i ${packages.newerFile}`,
+  })) {
+    let isOver = false
+    const ask = async (machine: Machine, url: string) => {
+      let [failed, gapMs, answeredMs] = [0, 0, performance.now()]
+      while (!isOver) {
+        const { code } = await machine.run('curl', '-fsS', '-m', '30', url)
+        gapMs = Math.max(gapMs, performance.now() - answeredMs)
+        if (code === 0) answeredMs = performance.now()
+        else failed++
+      }
+      return { failed, gapMs }
+    }
+    const asking = Promise.all([ask(second, `http://${port}/`), ask(third, URL), ask(first, pair)])
+    try {
+      await sh(second, line)
+      await soon('the agent is back', async () => (await second.run('agent', 'ps')).code === 0)
+      await isIn(first, 'web', 'healthy')
+      await answers(third)
+    } finally {
+      isOver = true
+    }
+    const [direct, alone, paired] = await asking
+    assert.deepEqual([await identity(), direct.failed], [before, 0])
+    gaps.push(`${what}: by name away for ${seconds(alone.gapMs)}, ${paired.failed} failed with two replicas`)
+  }
+  await first.does('agent', 'rm', 'pair')
+  return `same pid, no failure at its port; ${gaps.join('; ')}`
+}
+
+async function outlivePodman({ all: [first, second, third] }: ThreeMachines): Promise<undefined> {
+  const before = await sh(second, 'pgrep -x httpd')
+  for (const line of [`${AS_RUN_USER} restart undernet-podman`, 'kill -9 $(pgrep -fx "podman system service")']) {
+    await sh(second, line)
+    await soon('exec works', async () => (await first.run('agent', 'exec', 'web', '--', 'sh', '-c', ':')).code === 0)
+    assert.deepEqual([await sh(second, 'pgrep -x httpd'), await third.does('curl', '-fsS', URL)], [before, 'web'])
+  }
+  await sh(second, `kill -9 ${before}`)
+  await soon('it was restarted', async () => (await instance(first, 'web'))?.restarts === 1)
+  await answers(third)
+}
+
+async function reboot({ all: [first, second, third] }: ThreeMachines): Promise<string> {
+  await runApp(first, ['--name', 'idle', '--offer', '8080', '--volume', 'other:/data', '--node', second.name], SERVE)
+  await first.does('agent', 'stop', 'idle')
+  const times: string[] = []
+  for (const how of ['powerOff', 'cutPower'] as const) {
+    const startedMs = performance.now()
+    await second[how]()
+    const offMs = performance.now() - startedMs
+    await second.boot()
+    await isIn(second, 'web', 'healthy')
+    const agentStart = await second.does(
+      'systemctl',
+      'show',
+      '-P',
+      'ActiveEnterTimestamp',
+      '--timestamp=unix',
+      'undernet',
+    )
+    const backMs = Date.now() - Number(agentStart.slice(1)) * 1_000
+    assert.ok(backMs < BACK_MS_MAX, `it took ${seconds(backMs)}`)
+    assert.equal((await instance(second, 'idle'))?.state, 'stopped')
+    await answers(third)
+    times.push(`off in ${seconds(offMs)}, healthy ${seconds(backMs)} after the agent`)
+  }
+  // The orderly shutdown let it finish.
+  assert.equal(await first.does('agent', 'exec', 'web', '--', 'cat', '/data/stops'), 'stopped')
+  return times.join('; ')
+}
+
+async function exceedMemory({ all: [first, second] }: ThreeMachines): Promise<string | undefined> {
+  const words = ['run', '--image', IMAGE, '--memory', '32M', '--node', second.name, '--', 'tail', '/dev/zero']
+  const { code, stderr } = await first.run('agent', ...words)
+  if (!HAS_CONTROLLERS) {
+    assert.match(stderr, /--memory cannot be enforced/)
+    return 'NOT SHOWN: this host has the memory controller on cgroup v1, so only the refusal was checked'
+  }
+  assert.equal(code, 137, stderr)
+  assert.match(await first.does('agent', 'ps'), /out of memory \(32(\.0)? MiB\)/)
+  return undefined
+}
+
+async function repair({ all: [first, second, third] }: ThreeMachines): Promise<string> {
+  const manager = `user@${await second.does('id', '-u', 'undernet-run')}`
+  const faults: (readonly [id: string, cause: string])[] = [
+    ['podman-stopped', `${AS_RUN_USER} stop undernet-podman.socket`],
+    ['podman-stopped', `systemctl stop ${manager}`],
+    ['podman-stopped', 'chown root /run/undernet-containers'],
+    ['podman-failing', 'kill -STOP $(pgrep -fx "podman system service")'],
+    ['linger-missing', `rm ${LINGER_FILE}`],
+    ['ids-missing', 'sed -i /undernet-run/d /etc/subuid /etc/subgid'],
+    ['gateways-unwritable', `chown root ${GATEWAY_SOCKETS}`],
+    [
+      'settings-changed',
+      `sed -i s/k8s-file/journald/ ${PODMAN_CONFIG}/containers.conf; ${AS_RUN_USER} restart undernet-podman`,
+    ],
+  ]
+  for (const [id, cause] of faults) {
+    await causeAndRepair(second, id, cause)
+    await soon(
+      `exec works after ${id}`,
+      async () => (await first.run('agent', 'exec', 'web', '--', 'cat', '/data/stops')).code === 0,
+    )
+    await answers(third)
+  }
+  // This repair deletes volumes, and the third machine has none.
+  const uid = await third.does('id', '-u', 'undernet-run')
+  const outsideSession = 'rm -r /var/lib/undernet-run/.local; systemd-run --wait --uid undernet-run podman ps'
+  await causeAndRepair(
+    third,
+    'runtime-moved',
+    `agent doctor; systemctl stop user-${uid}.slice; ${outsideSession}; systemctl start user@${uid}`,
+  )
+  return `${faults.length + 1} faults`
+}
+
+async function causeAndRepair(machine: Machine, id: string, cause: string): Promise<void> {
+  const problems = async () =>
+    (await findings(machine)).filter(({ state }) => state === 'warning' || state === 'failed')
+  await sh(machine, cause)
+  const found = await problems()
+  assert.deepEqual(
+    found.map((one) => one.id),
+    [`run.${id}`],
+    `${cause}: ${JSON.stringify(found)}`,
+  )
+  await sh(machine, /`(.+?)`/.exec(found[0]?.next ?? '')?.[1] ?? 'false')
+  assert.deepEqual(await problems(), [], `after the repair of ${id}`)
+}
+
+async function uninstall({ all: [first, second, third], packages }: ThreeMachines): Promise<undefined> {
+  await first.does('agent', 'exec', 'web', '--', 'sh', '-c', 'echo kept >/data/file')
+  for (const [away, back] of [
+    ['agent uninstall --run', 'true'],
+    ['dpkg --remove undernet', `dpkg -i ${packages.newerFile}`],
+  ] as const) {
+    await sh(second, away)
+    assert.equal((await second.run('pgrep', '-lu', 'undernet-run')).stdout, '')
+    await sh(second, `${back}; agent install --run`)
+    await answers(third)
+    assert.equal(await first.does('agent', 'exec', 'web', '--', 'cat', '/data/file'), 'kept')
+  }
+}
+
+async function purge({ all: [first, , third] }: ThreeMachines, known: Known): Promise<string> {
+  await runApp(first, ['--name', 'last', '--offer', '8080', '--volume', 'data:/data', '--node', third.name], SERVE)
+  await third.does('dpkg', '--purge', 'undernet')
+  await sh(third, '! ls -d /var/lib/undernet* /run/undernet-[cg]* 2>/dev/null | grep .; ! grep undernet /etc/sub[ug]id')
+  return await expectClean(third, known)
+}
+
+function sh(machine: Machine, line: string): Promise<string> {
+  return machine.does('sh', '-ec', line)
+}
+
+function runApp(machine: Machine, flags: readonly string[], command: readonly string[]): Promise<string> {
+  return machine.does('agent', 'run', '--image', IMAGE, ...flags, '--', ...command)
+}
+
+/** Doctor's exit status depends on them. */
+async function findings(machine: Machine): Promise<DoctorResult['checks']> {
+  const { checks } = JSON.parse((await machine.run('agent', 'doctor', '--json')).stdout) as DoctorResult
+  return checks.filter(({ name }) => name === 'run')
+}
+
+async function instance(machine: Machine, name: string): Promise<InstanceView | undefined> {
+  const list = await machine.asks<InstanceList>('ps').catch(() => undefined)
+  return list?.instances.find((one) => one.name === name)
+}
+
+function isIn(machine: Machine, name: string, state: InstanceView['state']): Promise<unknown> {
+  return soon(`${name} is ${state}`, async () => (await instance(machine, name))?.state === state)
+}
+
+function answers(machine: Machine, url = URL): Promise<unknown> {
+  return soon(`${url} answers`, async () => (await machine.run('curl', '-fsS', '-m', '5', url)).stdout === 'web')
+}
+
+function soon(what: string, holds: () => Promise<boolean>): Promise<unknown> {
+  return until(holds, { what, ms: SOON_MS_MAX, everyMs: POLL_MS })
+}
+
+function seconds(ms: number): string {
+  return `${(ms / 1_000).toFixed(1)} s`
+}
