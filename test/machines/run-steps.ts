@@ -21,8 +21,13 @@ const BACK_MS_MAX = 15_000
 const IMAGE = 'team/app:1'
 const URL = 'http://web.home.internal:8080/'
 const AS_RUN_USER = 'systemctl --user -M undernet-run@'
-/** As process 1, httpd would ignore SIGTERM. */
-const SERVE = ['sh', '-c', 'trap "echo stopped >>/data/stops; exit" TERM; httpd -f -p 8080 -h /www & wait']
+const SERVE = serve(8080)
+const COMPOSE = `
+name: shop
+services:
+  db: { image: "${IMAGE}", command: ${JSON.stringify(serve(5432))}, restart: always, x-undernet: { node: third } }
+  client: { image: "${IMAGE}", command: [tail, -f, /dev/null], init: true, restart: always, x-undernet: { node: second } }
+`
 const PODMAN = `curl -fsS --unix-socket ${PODMAN_SOCKET} -H content-type:application/json http://podman/v4.0.0/libpod`
 
 export const RUN_STEPS: readonly Step[] = [
@@ -30,6 +35,7 @@ export const RUN_STEPS: readonly Step[] = [
   { what: 'they form a network', does: formNetwork },
   { what: 'doctor offers to run containers; `install --run` names a missing package, then sets them up', does: setUp },
   { what: 'an image of the first runs on the second, and answers the third by name', does: runWeb },
+  { what: 'a compose file has its client on the second and its database on the third', does: compose },
   { what: 'only the agent’s user reaches Podman', does: keepOthersOut },
   { what: 'a privileged container with / mounted gains nothing', does: attack },
   { what: 'the container outlives a restart, kill -9 and upgrade of the agent', does: outliveAgent },
@@ -80,6 +86,12 @@ async function runWeb({ all: [first, second, third], shared }: ThreeMachines): P
   const tookMs = performance.now() - startedMs
   await answers(third)
   return `healthy after ${seconds(tookMs)}`
+}
+
+async function compose({ all: [first], shared }: ThreeMachines): Promise<undefined> {
+  writeFileSync(join(shared, 'compose.yaml'), COMPOSE)
+  await sh(first, 'cd /mnt; agent up')
+  await reachesDatabase(first)
 }
 
 async function keepOthersOut({ all: [, second] }: ThreeMachines): Promise<undefined> {
@@ -148,6 +160,7 @@ async function outliveAgent({ all: [first, second, third], packages }: ThreeMach
       await soon('the agent is back', async () => (await second.run('agent', 'ps')).code === 0)
       await isIn(first, 'web', 'healthy')
       await answers(third)
+      await reachesDatabase(first)
     } finally {
       isOver = true
     }
@@ -193,8 +206,10 @@ async function reboot({ all: [first, second, third] }: ThreeMachines): Promise<s
     assert.ok(backMs < BACK_MS_MAX, `it took ${seconds(backMs)}`)
     assert.equal((await instance(second, 'idle'))?.state, 'stopped')
     await answers(third)
+    await reachesDatabase(first)
     times.push(`off in ${seconds(offMs)}, healthy ${seconds(backMs)} after the agent`)
   }
+  await sh(first, 'cd /mnt; agent down')
   // The orderly shutdown let it finish.
   assert.equal(await first.does('agent', 'exec', 'web', '--', 'cat', '/data/stops'), 'stopped')
   return times.join('; ')
@@ -283,6 +298,19 @@ async function purge({ all: [first, , third] }: ThreeMachines, known: Known): Pr
 
 function sh(machine: Machine, line: string): Promise<string> {
   return machine.does('sh', '-ec', line)
+}
+
+/** As process 1, httpd would ignore SIGTERM. */
+function serve(port: number): string[] {
+  return ['sh', '-c', `trap "echo stopped >>/data/stops; exit" TERM; httpd -f -p ${port} -h /www & wait`]
+}
+
+/** Through the gateway container, whose socket is in the agent's sandbox. */
+function reachesDatabase(machine: Machine): Promise<unknown> {
+  const get = `printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 5 db 5432`
+  return soon('the client reaches db:5432', async () =>
+    (await machine.run('agent', 'exec', 'shop-client', '--', 'sh', '-c', get)).stdout.endsWith('web'),
+  )
 }
 
 function runApp(machine: Machine, flags: readonly string[], command: readonly string[]): Promise<string> {
