@@ -118,7 +118,8 @@ export function keyOf(parent: string, name: string): string {
 
 /** Lists are appended to each other. Their readers let a later port or mount replace an earlier one. */
 export function merged(base: Tree | undefined, over: Tree, name = ''): Tree {
-  if (over.kind === 'scalar' && over.value === null && base !== undefined && base.kind !== 'scalar') return base
+  const isEmpty = over.kind === 'scalar' && over.value === null && !REPLACED.has(name)
+  if (isEmpty && base !== undefined && base.kind !== 'scalar') return base
   const kept = over.tag === '!override' || (REPLACED.has(name) && over.kind !== 'map') ? undefined : base
   if (kept !== undefined && over.kind !== 'map' && kept.kind !== 'map') {
     const isList = ONE_OR_MORE.has(name) || (over.kind === 'list' && kept.kind === 'list')

@@ -198,6 +198,7 @@ export function runRoutes(api: RunRequests): Route[] {
     route({
       method: 'DELETE',
       path: 'projects/:project/volumes',
+      remote: 'admin',
       summary: 'Delete the unused volumes of a compose project on all members',
       input: z.strictObject({ project: name, network }),
       reply: removedVolumes,
