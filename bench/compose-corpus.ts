@@ -31,7 +31,9 @@ for (const project of projects) {
   ])
   if (status === 0) planned++
   else
-    for (const text of (JSON.parse(err) as { error: { message: string } }).error.message.replace(/.*\n/, '').split('\n'))
+    for (const text of (JSON.parse(err) as { error: { message: string } }).error.message
+      .replace(/.*\n/, '')
+      .split('\n'))
       tally(project, text)
 }
 for (const [reason, where] of [...reasons].sort(([, a], [, b]) => b.size - a.size))

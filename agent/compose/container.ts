@@ -69,7 +69,10 @@ const KEYS: Readonly<Record<string, Translate>> = {
   stop_signal: (field, draft) =>
     draft.set(field, 'stopSignal', field.text.toUpperCase().replace(/^(?=[A-Z])(SIG)?/, 'SIG')),
   stop_grace_period: gracePeriod,
-  dns: each('dns'),
+  dns(field, draft, project) {
+    each('dns')(field, draft, project)
+    if (project.services.size > 1) field.note('with Podman 4.3, the service can then no longer find the others by name')
+  },
   dns_search: each('dnsSearch'),
   extra_hosts: extraHosts,
 

@@ -34,23 +34,27 @@ function joinNetworks(name: string, service: Field, draft: Draft, project: Proje
   const own = [name, service.get('container_name')?.text, service.get('hostname')?.text, ...linksTo(name, project)]
   const listed = service.get('networks')?.entries() ?? []
   for (const [key, from] of listed.length > 0 ? listed : [['default', undefined] as const]) {
-    const vpc = vpcName(key, project)
+    const vpc = vpcOf(key, project)
     const aliases = [...own, ...(from?.get('aliases')?.items() ?? []).map(({ text }) => text)]
     if (vpc === undefined) from?.refuse(`there is no network ${key} under the top-level \`networks\``)
-    else draft.add(from ?? service, 'vpcs', { name: vpc, aliases: [...new Set(aliases.flatMap((one) => one || []))] })
+    else draft.add(from ?? service, 'vpcs', { ...vpc, aliases: [...new Set(aliases.flatMap((one) => one || []))] })
     for (const fixed of ['ipv4_address', 'ipv6_address'])
       from?.get(fixed)?.refuse('the node chooses addresses; reach the service by its name')
   }
 }
 
-function vpcName(key: string, { root, name }: Project): string | undefined {
+function vpcOf(key: string, { root, name }: Project): { name: string; internal?: true } | undefined {
   const network = root.get('networks')?.entry(key)
-  if (network === undefined) return key === 'default' ? name : undefined
+  if (network === undefined) return key === 'default' ? { name } : undefined
   const driver = network.get('driver')
   if (driver && !['bridge', 'overlay'].includes(driver.text)) driver.refuse('only `bridge` and `overlay` are supported')
   network.get('attachable')?.skip('any app may join a VPC by its name')
   network.get('labels')?.skip('only containers have labels')
-  return externalName(network, key) ?? (key === 'default' ? name : ownedName(name, key))
+  network.get('ipam')?.refuse('the node chooses addresses; reach services by their names')
+  return {
+    name: externalName(network, key) ?? (key === 'default' ? name : ownedName(name, key)),
+    ...(network.get('internal')?.flag() && { internal: true }),
+  }
 }
 
 /** The other names that `links: [db:database]` gives a service. */

@@ -129,7 +129,8 @@ export const appFields = z.strictObject({
   ),
   /** Services of the network that the container reaches by these names. */
   uses: list(name),
-  vpcs: list(z.strictObject({ name, aliases: list(word) })),
+  /** With `internal`, the VPC has no route out on this app's node, whatever its definition says. */
+  vpcs: list(z.strictObject({ name, aliases: list(word), internal: flag })),
   dns: list(address),
   dnsSearch: list(hostName),
   /** Lines for /etc/hosts. */

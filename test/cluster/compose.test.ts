@@ -3,10 +3,10 @@ import { mkdirSync, readlinkSync, writeFileSync } from 'node:fs'
 import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { InstanceList } from '../../agent/run/api.ts'
-import { freePort } from '../agents.ts'
+import { freePort, until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
-import { says } from './members.ts'
+import { SOON_MS_MAX, says } from './members.ts'
 import { openRunLab, pageOf, type RunLab } from './run-lab.ts'
 
 const blog = (page: string) => `
@@ -176,6 +176,20 @@ secrets: { key: { file: key.txt } }`
       HostConfig: { PortBindings: { '8080/tcp': [{ HostIp: '127.0.0.1' }] } },
     })
     expect((await instances('keys'))[0]?.services).toEqual([])
+  })
+
+  test('lets services on two machines find each other by name, in a network without a route out', async () => {
+    const text = `
+x-common: &common { image: team/app:1, networks: [back], restart: always }
+services:
+  the_db: { <<: *common, x-undernet: { node: pi } }
+  web: { <<: *common, x-undernet: { node: nas }, depends_on: [the_db] }
+networks: { back: { internal: true } }`
+    await says(net.laptop, 'up', write('far', { 'compose.yaml': text }))
+    const asks = async () =>
+      (await net.laptop.run('exec', 'far-web', '--', 'sh', '-c', 'echo GET / HTTP/1.0 | sed G | nc the_db 8080')).stdout
+    await until(async () => (await asks()).includes('home/team/app:1'), { what: 'web reaches the_db', ms: SOON_MS_MAX })
+    expect(await inside('far-web', 'ip route')).not.toContain('default')
   })
 
   test('needs run:privileged to leave the container, and starts nothing without it', async () => {

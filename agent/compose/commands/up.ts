@@ -92,7 +92,7 @@ function describe({ name, app, build, replicas, needs }: PlannedService, termina
       'Opens',
       publishes?.map((one) => `${port(one)} on ${one.loopback ? 'localhost' : 'all addresses'} of its machine`),
     ],
-    ['VPCs', vpcs?.map((one) => `${one.name}, as ${one.aliases?.join(', ')}`)],
+    ['VPCs', vpcs?.map((one) => `${one.name}${one.internal ? ' (no route out)' : ''}, as ${one.aliases?.join(', ')}`)],
     ['Volumes', volumes?.map((one) => `${one.name} at ${one.path}${mode(one)}`)],
     ['Binds', binds?.map((one) => `${one.source} of its machine at ${one.path}${mode(one)}`)],
     [

@@ -101,6 +101,7 @@ export class Subnets implements Supply, AsyncDisposable {
     spec.netns = { nsmode: 'bridge' }
     spec.networks = Object.fromEntries(seats.map(({ subnet, aliases }) => [subnet, { aliases }]))
     spec.use_image_hosts = true
+    spec.hostadd = undefined
     const source = this.#deps.files.pathOf(instance.container, 'hosts')
     spec.mounts.push({ type: 'bind', source, destination: '/etc/hosts', options: ['bind', 'ro'] })
   }
@@ -172,7 +173,9 @@ export class Subnets implements Supply, AsyncDisposable {
     return await this.#inTurn(async () => {
       const definition = vpc === undefined ? undefined : catalog.definitionOf(vpc)
       // The private subnet must not be a way out of an internal VPC.
-      const internal = vpc === undefined ? (instance.app.vpcs?.length ?? 0) > 0 : definition?.internal === true
+      const { vpcs = [] } = instance.app
+      const isAsked = vpcs.some((one) => one.name === vpc && one.internal)
+      const internal = vpc === undefined ? vpcs.length > 0 : isAsked || definition?.internal === true
       const shape: SubnetShape = { cidr: definition?.cidr, internal }
       const adopt = (network: PodmanNetwork) => {
         const subnet = new Subnet(this.#deps, network, vpc === undefined ? toServices(instance) : toVpc(vpc))
@@ -251,7 +254,8 @@ export class Subnets implements Supply, AsyncDisposable {
           lines.set(name, `${address} ${name}\n`)
       }
     }
-    const text = HOSTS_HEAD + [...lines.values()].join('')
+    const fixed = (instance.app.hosts ?? []).map(({ name, address }) => `${address} ${name}\n`)
+    const text = HOSTS_HEAD + [...fixed, ...lines.values()].join('')
     if (this.#hosts.get(instance.container) !== text) files.write(instance.container, 'hosts', text)
     this.#hosts.set(instance.container, text)
   }
