@@ -5,7 +5,6 @@
  * (soak-machines.ts), and `-- install` two for `agent install` and its unit (soak-install.ts). `-- upstreams` has an agent mirror a hostile
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
  * `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
- * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts).
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  */
 import { styleText } from 'node:util'
