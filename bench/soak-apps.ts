@@ -5,6 +5,8 @@ import { decodeApp } from '../protocols/run/app.ts'
 import { decodeRunReply, decodeRunRequest } from '../protocols/run/exchange.ts'
 import { instanceIn } from '../protocols/run/instance.ts'
 import vectors from '../protocols/run/vectors.json' with { type: 'json' }
+import vpcVectors from '../protocols/vpc/vectors.json' with { type: 'json' }
+import { decodePortRequest, vpcIn } from '../protocols/vpc/vpc.ts'
 import type { Parser } from './soak-run.ts'
 
 export function appParsers(): Parser[] {
@@ -36,6 +38,12 @@ export function appParsers(): Parser[] {
       name: 'apps: instances',
       seeds: encoded(instance),
       parse: (input) => instanceIn({ name: `${name}.${slot}`, body: decodeCbor(input, z.unknown()) }),
+    },
+    { name: 'VPCs: requests', seeds: seedsOf(vpcVectors.requests), parse: (input) => decodePortRequest(input) },
+    {
+      name: 'VPCs: records',
+      seeds: seedsOf(vpcVectors.bodies),
+      parse: (input) => vpcIn({ name: 'lab', body: decodeCbor(input, z.unknown()) }),
     },
   ]
 }

@@ -1,7 +1,7 @@
-/** The IPv4 range of a VPC, written as in `10.7.0.0/24`. This file has no imports, so that the command line can load it. */
+/** The IPv4 range of a VPC, written as in `10.7.0.0/24`. */
 
 /** A longer prefix leaves room for fewer than a dozen containers. */
-export const PREFIX = { min: 16, max: 27 }
+const PREFIX = { min: 16, max: 27 }
 /** RFC 1918. Any other range would hide a part of the internet from the containers. */
 const PRIVATE: readonly Range[] = [
   { first: 0x0a00_0000, prefix: 8 },

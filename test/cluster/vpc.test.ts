@@ -25,12 +25,12 @@ const ask = (host: string, port = 5432) => `nc -w 1 ${host} ${port} </dev/null`
 
 describe('VPCs', needs('rootless podman'), () => {
   let net: RunLab
-  const start = async (name: string, node: Node, fields: object, as = net.laptop) => {
+  const start = async (name: string, node: Node, fields: object) => {
     const app = { image: 'team/app:1', command: serverCalled(`${name}@${node}`), restart: 'always', ...fields }
-    await Array.fromAsync(as.client.events('apps', { name, nodes: [node], app }, AbortSignal.timeout(120_000)))
+    await Array.fromAsync(net.laptop.client.events('apps', { name, nodes: [node], app }, AbortSignal.timeout(120_000)))
   }
   const inside = async (app: string, script: string) =>
-    (await net.laptop.run('exec', app, '--', 'sh', '-c', script)).stdout.trim()
+    (await net[app === 'db' ? 'pi' : 'nas'].run('exec', app, '--', 'sh', '-c', script)).stdout.trim()
   const hears = async (app: string, script: string, expected: string) => {
     let heard = ''
     const isHeard = async () => {
@@ -67,8 +67,10 @@ describe('VPCs', needs('rootless podman'), () => {
   })
 
   test('connects the apps of a VPC on one machine by name and alias, without a gateway', async () => {
-    await start('web', 'nas', { vpcs: [{ name: 'lab' }] })
-    await start('cache', 'nas', { vpcs: [{ name: 'lab', aliases: ['Shop_Cache'] }] })
+    await Promise.all([
+      start('web', 'nas', { vpcs: [{ name: 'lab' }] }),
+      start('cache', 'nas', { vpcs: [{ name: 'lab', aliases: ['Shop_Cache'] }] }),
+    ])
     expect(await inside('web', `${ask('cache')}; ${ask('shop_cache')}; hostname -i`)).toMatch(
       /^cache@nas\ncache@nas\n10\.7\.0\.\d+$/,
     )
@@ -78,8 +80,10 @@ describe('VPCs', needs('rootless podman'), () => {
   })
 
   test('keeps out other VPCs, and gives an internal one no way to the machine', async () => {
-    await start('secret', 'nas', { vpcs: [{ name: 'vault' }] })
-    await start('other', 'nas', { vpcs: [{ name: 'on-demand' }] })
+    await Promise.all([
+      start('secret', 'nas', { vpcs: [{ name: 'vault' }] }),
+      start('other', 'nas', { vpcs: [{ name: 'on-demand' }] }),
+    ])
     const [open, loopback] = ['0.0.0.0', '127.0.0.1'].map((host) => {
       const server = createServer((socket) => socket.on('error', () => undefined).end('machine\n')).listen(0, host)
       onTestFinished(() => void server.close())
@@ -87,7 +91,11 @@ describe('VPCs', needs('rootless podman'), () => {
     })
     const [web = '', secret = ''] = await Promise.all(['web', 'secret'].map((app) => inside(app, 'hostname -i')))
     const machine = [
-      ...['host.containers.internal', '169.254.1.2', '10.0.2.2', '10.7.0.1', secret.replace(/\d+$/, '1')],
+      'host.containers.internal',
+      '169.254.1.2',
+      '10.0.2.2',
+      '10.7.0.1',
+      secret.replace(/\d+$/, '1'),
       ...Object.values(networkInterfaces()).flatMap((all = []) => all.map(({ address }) => address)),
     ]
     const tries = (own: string, apps: string[], port: number | undefined) =>
@@ -103,29 +111,33 @@ describe('VPCs', needs('rootless podman'), () => {
 
   test('reaches undeclared ports of apps that start later on another machine, even the same port', async () => {
     await Promise.all([
-      start('db', 'pi', { vpcs: [{ name: 'lab' }] }),
+      start('db', 'pi', { vpcs: [{ name: 'lab', aliases: ['either'] }] }),
       start('queue', 'pi', {
-        vpcs: [{ name: 'lab', aliases: ['mq'] }],
+        vpcs: [{ name: 'lab', aliases: ['mq', 'either'] }],
         offers: [{ port: 7, target: 7, proto: 'tcp' }],
       }),
     ])
     await hears('web', `${ask('db')}; ${ask('mq')}`, 'db@pi\nqueue@pi')
     expect(await inside('db', ask('web'))).toBe('web@nas')
+    expect(await inside('web', `for i in $(seq 30); do ${ask('either')}; done | sort -u`)).toBe('db@pi\nqueue@pi')
     const sum = createHash('md5').update(Buffer.alloc(5_000_000)).digest('hex')
     expect(await inside('web', 'head -c 5000000 /dev/zero | nc db 7 | md5sum')).toContain(sum)
     const [db] = (await inside('web', 'grep db /etc/hosts')).split(' ')
     expect(await inside('other', `timeout 2 ${ask('db')} & timeout 2 ${ask(db ?? '')}; wait`)).toBe('')
   })
 
-  test('shows such a connection, and cuts it when the machine loses its grant', async () => {
-    const { ended } = await hold('web', 'db', 7)
-    expect(await says(net.pi, 'connections')).toMatch(/from +db\.home:7 +nas/)
-    await says(net.laptop, 'deny', 'nas', 'vpc:use lab', '--yes')
-    expect(await ended).toBe('cut')
-    expect(await inside('web', ask('db'))).toBe('')
-    await says(net.laptop, 'policy', 'undo', '--yes')
-    await hears('web', ask('db'), 'db@pi')
-  })
+  test.each(['vpc:use lab', 'run:host *'])(
+    'shows such a connection, and cuts it when its machine loses %s',
+    async (verb) => {
+      const { ended } = await hold('web', 'db', 7)
+      expect(await says(net.pi, 'connections')).toMatch(/from +db\.home:7 +nas/)
+      await says(net.laptop, 'deny', 'nas', verb, '--yes')
+      expect(await ended).toBe('cut')
+      expect(await inside('web', ask('db'))).toBe('')
+      await says(net.laptop, 'policy', 'undo', '--yes')
+      await hears('web', ask('db'), 'db@pi')
+    },
+  )
 
   test('leads a container to the services that it names, while its asker may use them', async () => {
     await start('user', 'nas', { uses: ['queue'] })

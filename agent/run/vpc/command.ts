@@ -28,7 +28,7 @@ function addCreate(line: CommandLine, parent: Command): void {
       usage: 'create [name]',
       summary: 'create a VPC with a fixed range, or one without a way out',
       examples: [
-        ['vpc create lab --cidr 10.7.0.0/24', 'then: agent run --vpc lab ...'],
+        ['vpc create lab --cidr 10.7.0.0/24', 'for apps that you run with --vpc lab'],
         ['vpc create --name vault --internal', 'its containers cannot reach the internet, the LAN or their machine'],
       ],
     })

@@ -44,7 +44,7 @@ export type PortsDeps = {
   audit: Pick<Audit, 'append'>
   subnets: Pick<Subnets, 'dial'>
   /** This node's, including those that are being deployed. */
-  instances(): Instance[]
+  instances: () => Instance[]
 }
 
 export class Ports implements AsyncDisposable {

@@ -22,7 +22,7 @@ type Deps = GatewayDeps & {
   router: Router
   admission: Pick<AdmissionControl, 'gate' | 'audit'>
   /** This node's, including those that are being deployed. */
-  instances(): Instance[]
+  instances: () => Instance[]
 }
 
 export type Vpcs = { catalog: VpcCatalog; ports: Pick<Ports, 'open'>; supplies: Supply[]; warnings(): Warning[] }

@@ -40,9 +40,9 @@ export type SubnetsDeps = GatewayDeps & {
   catalog: VpcCatalog
   directory: Directory
   /** This node's, including those that are being deployed. */
-  instances(): (Supplied & { hasEnded: boolean })[]
-  toVpc(vpc: string): OnConnection
-  toServices(instance: Supplied): OnConnection
+  instances: () => (Supplied & { hasEnded: boolean })[]
+  toVpc: (vpc: string) => OnConnection
+  toServices: (instance: Supplied) => OnConnection
 }
 
 /** An instance's place in a subnet. `vpc` is undefined for its private one. */

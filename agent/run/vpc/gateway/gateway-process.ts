@@ -1,6 +1,8 @@
 /**
  * The program in a gateway container: `gateway-process SOCKET [RANGE]`. It carries TCP connections between containers and the agent's socket, and
  * leaves all decisions to the agent. It exits when the agent does. Only this folder and koffi are mounted, so it imports nothing else.
+ *
+ * A reset by the agent reaches the container as a reset, but a container's reset reaches the other side as a close.
  */
 import { once } from 'node:events'
 import { connect, createServer, type Socket } from 'node:net'
