@@ -6,7 +6,6 @@
  */
 import { once } from 'node:events'
 import { chmodSync, existsSync, mkdirSync, realpathSync, rmSync } from 'node:fs'
-import { createRequire } from 'node:module'
 import { createServer, type Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
@@ -169,7 +168,7 @@ function gatewaySpec({ owner, files }: GatewayDeps, { container, place, captures
   const rootfs = join(files.directory, 'empty')
   mkdirSync(rootfs, { recursive: true })
   chmodSync(rootfs, 0o755)
-  const koffi = realpathSync(createRequire(import.meta.url).resolve('koffi')).replace(/(.*\/koffi)\/.*/, '$1')
+  const koffi = realpathSync(fileURLToPath(import.meta.resolve('koffi'))).replace(/(.*\/koffi)\/.*/, '$1')
   const mounts = [
     ...LIBRARIES.map((path) => [path, path]),
     [process.execPath, '/gateway/node'],
