@@ -126,7 +126,7 @@ export async function pushBusybox(
     const layer = (await run('sha256sum', [join(directory, 'layer.tar')])).stdout.slice(0, 64)
     const Cmd = ['sh', '-c', 'trap exit TERM; httpd -f -v -p 8080 -h /www & wait']
     const rootfs = { type: 'layers', diff_ids: [`sha256:${layer}`] }
-    const image = { architecture, os: 'linux', rootfs, config: { Cmd, Env: ['PATH=/bin'], ...config } }
+    const image = { architecture, os: 'linux', rootfs, history: [{}], config: { Cmd, Env: ['PATH=/bin'], ...config } }
     writeFileSync(join(directory, 'config.json'), JSON.stringify(image))
     writeFileSync(join(directory, 'manifest.json'), JSON.stringify([{ Config: 'config.json', Layers: ['layer.tar'] }]))
     await run('tar', [

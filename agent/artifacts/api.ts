@@ -24,7 +24,7 @@ const network = networkRef.exactOptional()
 const description = z.string().max(DESCRIPTION_LENGTH_MAX)
 /** SHA-256. */
 export const digest = z.string().regex(/^[0-9a-f]{64}$/, 'must be 64 hexadecimal digits')
-const artifactType = z.enum(['file', 'folder', 'nix'])
+const artifactType = z.enum(['file', 'folder', 'nix', 'app'])
 
 const publishRequest = z.strictObject({
   storePath: z.string().startsWith('/').max(REF_LENGTH_MAX),

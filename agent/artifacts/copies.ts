@@ -53,12 +53,12 @@ export async function copiesOf(
 
 /** Blocks of a tree, or else the largest blobs, which arrive last; none without the manifest. Merely looking at a stranger's artifact fetches nothing. */
 async function sampleOf(
-  { body: { cid }, name, network }: Artifact,
+  { body: { cid, type }, name, network }: Artifact,
   { catalog, content }: CopiesDeps,
   signal: AbortSignal,
 ): Promise<Digest[]> {
   const { digest, isManifest } = blobOf(cid)
-  if (!isManifest) return [digest]
+  if (!isManifest || type === 'app') return [digest]
   const limited = withTimeout(MANIFEST_MS_MAX, signal)
   const obtain = async ({ digest: wanted, ...size }: { digest: Digest; sizeBytes?: number }) => {
     if (network === OPEN_NETWORK_ID || (await isHere(content.holdings, wanted))) return

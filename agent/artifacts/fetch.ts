@@ -47,7 +47,7 @@ type ArtifactPart = Listed & { kind: 'file' | 'nar' | 'tree' }
 
 /** A fetched artifact. `root` is the root store path of a closure. A tree's only part is its manifest, and `tree` has the rest. */
 export type Fetched = {
-  type: 'file' | 'folder' | 'nix'
+  type: 'file' | 'folder' | 'nix' | 'app'
   root?: string
   parts: ArtifactPart[]
   tree?: { sizeBytes: number; digests: Digest[] }
@@ -195,11 +195,14 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     })
   }
   try {
-    if (!isManifest) {
+    if (!isManifest || deps.type === 'app') {
       // Named first, so that an unfinished download is listed by name too.
       note(digest, name)
       await fetch({ digest }, deps.onProgress)
-      return { type: 'file', parts: [{ digest, sizeBytes: deps.blobs.sizeOf(digest) ?? 0, kind: 'file' }] }
+      return {
+        type: isManifest ? 'app' : 'file',
+        parts: [{ digest, sizeBytes: deps.blobs.sizeOf(digest) ?? 0, kind: 'file' }],
+      }
     }
     for (const small of [digest, ...(deps.also ?? [])]) {
       await fetch({ digest: small, sizeBytesMax: MANIFEST_BYTES_MAX }, () => undefined)
@@ -293,7 +296,11 @@ export async function listedBy(
   return [...pages, ...distinctBlocksOf(await readEntries(holder, manifest, signal))]
 }
 
-async function readWhole(holder: Pick<BlobHolder, 'open'>, digest: Digest, signal: AbortSignal): Promise<Uint8Array> {
+export async function readWhole(
+  holder: Pick<BlobHolder, 'open'>,
+  digest: Digest,
+  signal: AbortSignal,
+): Promise<Uint8Array> {
   const source = await holder.open(digest)
   if (source === undefined) throw new AgentError('not-found', `the manifest ${digest} is not on this node`)
   try {
@@ -352,7 +359,10 @@ export async function isHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): 
   return source !== undefined
 }
 
-export async function eachBySize(parts: readonly Listed[], work: (part: Listed) => Promise<void>): Promise<void> {
+export async function eachBySize<Part extends Listed>(
+  parts: readonly Part[],
+  work: (part: Part) => Promise<void>,
+): Promise<void> {
   const { small = [], large = [] } = Object.groupBy(parts, ({ sizeBytes }) =>
     sizeBytes < PIECE_BYTES ? 'small' : 'large',
   )

@@ -4,7 +4,7 @@ import { type AppFields, appFields } from '../../protocols/run/app.ts'
 import type { Field } from './field.ts'
 
 /** The node resolves the image, so it travels as text. */
-export type Fields = Omit<AppFields, 'image'>
+export type Fields = Omit<AppFields, 'image' | 'environments'>
 type ListKey = { [Key in keyof Fields]-?: NonNullable<Fields[Key]> extends unknown[] ? Key : never }[keyof Fields]
 type ItemOf<Key extends ListKey> = NonNullable<Fields[Key]>[number]
 type RecordKey = 'variables' | 'labels' | 'sysctls'

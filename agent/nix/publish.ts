@@ -22,6 +22,7 @@ import {
 import { fromHex } from '../../protocols/hex.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
+import { architectureOf } from './architecture.ts'
 import { type CacheKey, signerOf } from './signing.ts'
 import type { NixStore, PathInfo } from './store/nix-store.ts'
 
@@ -58,7 +59,10 @@ type Options = {
  * closure is too large.
  */
 export async function publishStorePath(storePath: string, options: Options, deps: Deps): Promise<StorePathArtifact> {
-  return await publishPaths(storePath, closureOf(storePath, deps.store), options, deps)
+  const infos = closureOf(storePath, deps.store)
+  const made = await publishPaths(storePath, infos, options, deps)
+  const architecture = await architectureOf([storePath, ...infos.map(({ path }) => path)])
+  return architecture === undefined ? made : { ...made, body: { ...made.body, architecture } }
 }
 
 /**

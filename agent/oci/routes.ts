@@ -2,7 +2,8 @@
  * The OCI registry on loopback HTTP, under `/v2/`. Implements all four categories of the distribution specification 1.1: pull,
  * push, content discovery and content management. request.ts parses requests; pull.ts and push.ts handle them.
  *
- * Any local user may read public content. Writes, and content fetched with credentials, require access to the agent's socket.
+ * Any local user may read public content. Writes, and content fetched with credentials, require access to the agent's socket, or a
+ * pass (passes.ts).
  */
 import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
@@ -11,6 +12,7 @@ import { refuseNavigation } from '../http/server.ts'
 import type { Log } from '../log.ts'
 import { answerOf, OciError } from './errors.ts'
 import type { RepositoryPath } from './names.ts'
+import type { Passes } from './passes.ts'
 import { answerBlob, answerCatalog, answerManifest, answerReferrers, answerTags, warn } from './pull.ts'
 import {
   answerUpload,
@@ -37,6 +39,7 @@ export type OciDeps = PushDeps & {
   catalog: (last: string) => IteratorObject<RepositoryName>
   /** Why the client's user has no rights on this agent. */
   refusal: (socket: Socket) => Promise<string | undefined>
+  passes?: Pick<Passes, 'redeem'>
   log: Log
 }
 
@@ -69,9 +72,10 @@ async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDep
     const act = 'path' in endpoint ? handlersOf(endpoint, deps)[isRead ? 'GET' : request.method] : undefined
     if (!('path' in endpoint) || act === undefined)
       throw new OciError('UNSUPPORTED', `${request.method} is not supported on this endpoint`)
-    if (!isRead) await requireRights(request, deps)
-    const located = locate(endpoint.path, query, reply, deps)
-    const name = isRead ? await readable(located, request, deps) : located
+    const passed = deps.passes?.redeem(endpoint.path, request.raw.socket, isRead)
+    if (!isRead && passed === undefined) await requireRights(request, deps)
+    const located = passed ?? locate(endpoint.path, query, reply, deps)
+    const name = isRead && passed === undefined ? await readable(located, request, deps) : located
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)
     return await act({ request, reply, name, query, hangUp: hangUp.signal })

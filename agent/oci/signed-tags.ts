@@ -1,11 +1,11 @@
 /**
  * Enforces `image_keys`: in the repositories of `signed_images`, a tag resolves only to a manifest that one of the keys
  * has signed. Requests by digest are not checked. The client has then chosen the content itself, and that is how it
- * reads the platforms of a signed index, and how cosign reads an image in order to sign it.
+ * reads the platforms of a signed index, and how cosign reads an image in order to sign it. A node that runs an app checks its digest too.
  */
 import { withTimeout } from '../abort.ts'
 import { OciError } from './errors.ts'
-import { parsePath } from './names.ts'
+import { type OciDigest, parsePath } from './names.ts'
 import type { Places, Repositories, RepositoryName } from './repositories.ts'
 import type { Signatures } from './signatures.ts'
 import { prefixOf } from './upstream/repositories.ts'
@@ -19,37 +19,64 @@ const SAMPLE_PATH = 'a/a'
 
 type Naming = { places: Pick<Places, 'locate'>; canonicalNames(name: RepositoryName): string[] }
 
-/** @param patterns repository names, or prefixes that end in `*` */
-export function requireSignedTags(
-  repositories: Repositories,
-  signatures: Pick<Signatures, 'of'>,
-  patterns: readonly string[],
-  naming: Naming,
-): Repositories {
+export class SignedImages {
+  readonly #repositories: Pick<Repositories, 'referrers'>
+  readonly #signatures: Pick<Signatures, 'of'>
+  readonly #patterns: readonly string[]
+  readonly #naming: Naming
+
+  /** @param patterns repository names, or prefixes that end in `*` */
+  constructor(
+    repositories: Pick<Repositories, 'referrers'>,
+    signatures: Pick<Signatures, 'of'>,
+    patterns: readonly string[],
+    naming: Naming,
+  ) {
+    this.#repositories = repositories
+    this.#signatures = signatures
+    this.#patterns = patterns
+    this.#naming = naming
+  }
+
+  /** Whether a pattern covers a repository that this registry does not serve, such as `ghcr.io/team/app`. */
+  covers(repository: string): boolean {
+    return this.#patterns.some((one) =>
+      one.endsWith('*') ? repository.startsWith(one.slice(0, -1)) : one === repository,
+    )
+  }
+
+  /** `what` names the image in errors. @throws {OciError} DENIED; UNAVAILABLE if its signatures cannot be listed */
+  async expect(name: RepositoryName, digest: OciDigest, what: string, signal: AbortSignal): Promise<void> {
+    const rule = this.#patterns.find((pattern) => matches(pattern, name, this.#naming))
+    if (rule === undefined) return
+    const limited = withTimeout(SIGNATURES_MS_MAX, signal)
+    const found = await this.#signatures.of(name, digest, limited)
+    if (found.some(({ verified }) => verified === true)) return
+    const query = { artifactType: undefined, last: undefined }
+    const listed = limited.aborted ? undefined : await this.#repositories.referrers(name, digest, query, limited)
+    if (listed?.warning !== undefined)
+      throw new OciError('UNAVAILABLE', `cannot check the signatures of ${what}: ${listed.warning}`)
+    const fault = found.some(({ verified }) => verified === undefined)
+      ? 'has a signature that could not be read, and no other by'
+      : 'is not signed by'
+    throw new OciError(
+      'DENIED',
+      `${what} (${digest}) ${fault} a key in image_keys, which signed_images requires for "${rule}". To sign it, name it by its digest.`,
+      // Clients send HEAD before they push a tag, and give up on 403. With 200, containerd would pull by the digest.
+      { headStatus: 404 },
+    )
+  }
+}
+
+export function requireSignedTags(repositories: Repositories, signed: SignedImages): Repositories {
   return {
     ...repositories,
     async resolve(name, reference, signal) {
       const held = await repositories.resolve(name, reference, signal)
       const { tag } = reference
-      if (held === undefined || tag === undefined || ATTACHMENT_PATTERN.test(tag)) return held
-      const rule = patterns.find((pattern) => matches(pattern, name, naming))
-      if (rule === undefined) return held
-      const limited = withTimeout(SIGNATURES_MS_MAX, signal)
-      const found = await signatures.of(name, held.digest, limited)
-      if (found.some(({ verified }) => verified === true)) return held
-      const query = { artifactType: undefined, last: undefined }
-      const listed = limited.aborted ? undefined : await repositories.referrers(name, held.digest, query, limited)
-      if (listed?.warning !== undefined)
-        throw new OciError('UNAVAILABLE', `cannot check the signatures of ${name.text}:${tag}: ${listed.warning}`)
-      const fault = found.some(({ verified }) => verified === undefined)
-        ? 'has a signature that could not be read, and no other by'
-        : 'is not signed by'
-      throw new OciError(
-        'DENIED',
-        `${name.text}:${tag} (${held.digest}) ${fault} a key in image_keys, which signed_images requires for "${rule}". To sign it, name it by its digest.`,
-        // Clients send HEAD before they push a tag, and give up on 403. With 200, containerd would pull by the digest.
-        { headStatus: 404 },
-      )
+      if (held !== undefined && tag !== undefined && !ATTACHMENT_PATTERN.test(tag))
+        await signed.expect(name, held.digest, `${name.text}:${tag}`, signal)
+      return held
     },
   }
 }

@@ -13,11 +13,12 @@ import { imageRoutes } from './api.ts'
 import { ImageTags } from './image-tags.ts'
 import { Images } from './images.ts'
 import type { OciConfig } from './keys.ts'
+import { Passes } from './passes.ts'
 import type { RegistryDeps } from './registry.ts'
 import { Registry } from './registry.ts'
 import { registerOciRoutes } from './routes.ts'
 import { readKeys, Signatures } from './signatures.ts'
-import { requireSignedTags } from './signed-tags.ts'
+import { requireSignedTags, SignedImages } from './signed-tags.ts'
 import { registryWarnings } from './warnings.ts'
 
 export const METRICS: MetricTable<Registry> = {
@@ -36,7 +37,9 @@ export function startOci(
   const { uploads, places, tags } = registry
   const signatures = new Signatures(readKeys(config.imageKeys), registry.repositories, log)
   const enforced = config.imageKeys.length > 0 ? config.signedImages : []
-  const repositories = requireSignedTags(registry.repositories, signatures, enforced, registry)
+  const signed = new SignedImages(registry.repositories, signatures, enforced, registry)
+  const repositories = requireSignedTags(registry.repositories, signed)
+  const passes = new Passes()
   content.register({ verbs: (...asked) => registry.grants.verbsFor(...asked) })
   const images = new Images({
     registry,
@@ -50,7 +53,8 @@ export function startOci(
   const catalog = (last: string) => registry.catalog(last)
   const part: Part = {
     routes: imageRoutes(images),
-    http: (app) => registerOciRoutes(app, { repositories, uploads, places, catalog, refusal: loopback.refusal, log }),
+    http: (app) =>
+      registerOciRoutes(app, { repositories, uploads, places, catalog, passes, refusal: loopback.refusal, log }),
     metrics: meter(METRICS, registry),
     warnings: () => registryWarnings(registry.registries()),
     index(network, stack) {
@@ -68,5 +72,5 @@ export function startOci(
     open: () => registry.resume(),
     configure: (next) => registry.configure(next),
   }
-  return { registry, repositories, images, part }
+  return { registry, repositories, passes, signed, images, part }
 }

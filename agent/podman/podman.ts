@@ -27,7 +27,7 @@ export type Call = {
   /** Objects are sent as JSON, as Podman wants its filters. */
   query?: Readonly<Record<string, string | number | boolean | object | undefined>>
   json?: unknown
-  tar?: AsyncIterable<Uint8Array>
+  tar?: AsyncIterable<Uint8Array> | Iterable<Uint8Array>
   headers?: Readonly<Record<string, string>>
   /** Without one, the call has ANSWER_MS_MAX. Podman finishes most changes even if the call is aborted. */
   signal?: AbortSignal

@@ -1,10 +1,11 @@
 /** The local API for apps and their instances, on any member. */
 import { z } from 'zod'
-import { appFields, name } from '../../protocols/run/app.ts'
+import { appFields, ENVIRONMENTS_MAX, name } from '../../protocols/run/app.ts'
 import { terminalSize, usage } from '../../protocols/run/exchange.ts'
 import { cidText, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
 import { networkFor } from '../api/caller.ts'
 import { type Call, type Route, route } from '../api/route.ts'
+import { naming, publishResult } from '../artifacts/api.ts'
 import type { RunRequests } from './requests.ts'
 
 /** Room for an app's files in base64. */
@@ -15,8 +16,14 @@ const yes = z.stringbool().default(false)
 /** An app's name, `web.1` for one replica, or an instance's id. */
 const ref = z.strictObject({ ref: z.string().max(128), network })
 
-/** The image is named as people write it. */
-const draft = appFields.extend({ image: z.string().max(1_024).exactOptional() })
+/** The image is named as people write it, and each environment by a store path, or by the name or CID of a published build. */
+const draft = appFields.extend({
+  image: z.string().max(1_024).exactOptional(),
+  environments: z
+    .array(z.string().max(1_024))
+    .max(ENVIRONMENTS_MAX, `an app can have at most ${ENVIRONMENTS_MAX}; join them with Nix’s buildEnv`)
+    .exactOptional(),
+})
 
 const deployRequest = z
   .strictObject({
@@ -26,6 +33,10 @@ const deployRequest = z
     app: draft.optional(),
     /** Instead of `app`: one that runs somewhere or was published. */
     cid: cidText.optional(),
+    /** Instead of `app`: a published one, as `name`, `publisher/name` or `name@version`. */
+    published: z.string().max(1_024).optional(),
+    /** The network in which it is published, if that is not where it runs. */
+    from: network,
     /** Names or peer ids. Several get one replica each, unless `replicas` is given. */
     nodes: z.array(z.string().max(128)).max(REPLICAS_MAX).optional(),
     /** Only members with all of these labels. */
@@ -42,7 +53,19 @@ const deployRequest = z
     force: z.boolean().optional(),
     dryRun: z.boolean().optional(),
   })
-  .refine(({ app, cid }) => (app === undefined) !== (cid === undefined), 'give either app or cid')
+  .refine(
+    ({ app, cid, published }) => [app, cid, published].filter(Boolean).length === 1,
+    'give one of app, cid and published',
+  )
+
+/** `ref` is an app's name or CID. By default it is published under its own name, in its own network. */
+const appPublication = z.strictObject({
+  ...ref.shape,
+  ...naming,
+  name: naming.name.optional(),
+  /** Confirms that the network may read its variables and files. */
+  withSecrets: z.boolean().optional(),
+})
 
 const instanceView = z.object({
   /** The instance's own content address. */
@@ -82,7 +105,7 @@ const deployEvent = z.discriminatedUnion('type', [
   z.object({ type: z.literal('note'), text: z.string() }),
   z.object({ type: z.literal('plan'), name: z.string(), steps: z.array(planStep) }),
   z.object({ type: z.literal('step'), slot: z.int(), node: z.string(), text: z.string() }),
-  z.object({ type: z.literal('done'), name: z.string(), cid: z.string(), ...instanceList.shape }),
+  z.object({ type: z.literal('done'), name: z.string(), cid: z.string(), isJob: z.boolean(), ...instanceList.shape }),
 ])
 
 const removedVolumes = z.object({
@@ -127,6 +150,7 @@ const execReply = z.discriminatedUnion('type', [
 export type Ref = z.infer<typeof ref>
 export type AppDraft = z.infer<typeof draft>
 export type DeployRequest = z.infer<typeof deployRequest>
+export type AppPublication = z.infer<typeof appPublication>
 export type DeployEvent = z.infer<typeof deployEvent>
 export type PlanStep = z.infer<typeof planStep>
 export type InstanceView = z.infer<typeof instanceView>
@@ -161,6 +185,14 @@ export function runRoutes(api: RunRequests): Route[] {
       answers: 'events',
       reply: deployEvent,
       handle: ({ input, emit, signal }) => api.deploy(input, emit, signal),
+    }),
+    route({
+      method: 'POST',
+      path: 'apps/publish',
+      summary: 'Publish the manifest of an app',
+      input: appPublication,
+      reply: publishResult,
+      handle: ({ input, signal }) => api.publish(input, signal),
     }),
     route({
       method: 'GET',

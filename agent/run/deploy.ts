@@ -24,8 +24,11 @@ const ASKED_MAX = 32
 const UNDO_MS_MAX = 10 * 60_000
 
 export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts }
-export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'network'> & { name: string; manifest: Uint8Array }
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
+export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
+  name: string
+  manifest: Uint8Array
+}
 /** `before` is what holds the slot now. */
 type Step = PlanStep & { before: Placed | undefined }
 
@@ -199,9 +202,13 @@ function memberNamed(network: ClosedNetwork, reference: string): MemberView {
   })
 }
 
-/** For an app that was given no name: its image or environment, and for a job a number. */
-export function defaultName({ image, environments = [], restart }: App): string {
-  const source = image?.repository.split('/').at(-1) ?? environments[0]?.replace(/^.*\/\w{32}-|-\d.*$/g, '') ?? ''
+/** For an app that was given no name: the name that it is published under, its image or environment, and for a job a number. */
+export function defaultName({ image, environments = [], restart }: App, published?: string): string {
+  const source =
+    published?.replace(/^.*\/|@.*$/g, '') ??
+    image?.repository.split('/').at(-1) ??
+    environments[0]?.path.replace(/^.*\/\w{32}-|-\d.*$/g, '') ??
+    ''
   const base =
     source
       .toLowerCase()

@@ -2,18 +2,24 @@
  * The image of an app. The asking node pins a tag to a digest, and the running node has Podman pull that from the agent's own registry, which gets
  * the layers from peers. An image of a registry that the network does not mirror keeps its tag, and Podman pulls it from there.
  */
+import { hash } from 'node:crypto'
 import { type Image, imageText } from '../../protocols/run/app.ts'
+import { showSize } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { factsOf } from '../oci/image-facts.ts'
 import { parsePath, parseReference } from '../oci/names.ts'
+import type { Passes } from '../oci/passes.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { Held, Repositories, RepositoryName } from '../oci/repositories.ts'
+import type { SignedImages } from '../oci/signed-tags.ts'
 import { prefixOf } from '../oci/upstream/repositories.ts'
 import type { HealthConfig } from '../podman/containers.ts'
 import { type Podman, podmanError } from '../podman/podman.ts'
+import { PROGRESS_MS } from './host/progress.ts'
 import type { Supply } from './host/supply.ts'
+import type { Unused } from './host/unused.ts'
 
 const DOCKER_HUB = 'docker.io'
 /** Through these, an asker could read the images of this node's other networks. */
@@ -27,8 +33,13 @@ export type AppImagesDeps = {
   registry: Pick<Registry, 'places' | 'networkOfUpstream'>
   repositories: Pick<Repositories, 'exists' | 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
+  passes: Pick<Passes, 'issue'>
+  signed: Pick<SignedImages, 'expect' | 'covers'>
   podman: Podman
+  owner: string
+  unused: Unused
 }
+type Inspected = { Id: string; RepoTags: string[] | null; Healthcheck?: HealthConfig }
 
 export class AppImages implements Supply {
   readonly #deps: AppImagesDeps
@@ -58,13 +69,20 @@ export class AppImages implements Supply {
   }
 
   check: NonNullable<Supply['check']> = async ({ app: { image }, asker }, signal) => {
-    const name = image && this.#nameOf(image)
-    if (image === undefined || name === undefined) return
-    const { registry, repositories, podman } = this.#deps
+    if (image === undefined) return
+    const { registry, repositories, podman, signed } = this.#deps
+    const name = this.#nameOf(image)
+    if (name === undefined) {
+      if (!signed.covers(`${image.registry}/${image.repository}`)) return
+      throw new AgentError('not-allowed', `signed_images requires a signature for ${imageText(image)}`, {
+        next: `Add ${image.registry} to \`registries\` on that machine, so that its agent can check the signature.`,
+      })
+    }
     const repository = image.registry === undefined ? name.path : `${prefixOf(name.space)}/${name.path}`
     asker.expect(`image:pull ${repository}`)
     const held = await this.#manifestOf(name, image, signal)
     if (registry.places.isPrivate(name)) asker.expect(`image:private ${repository}`)
+    await signed.expect(name, held.digest, imageText(image), signal)
     const { platforms } = await factsOf(await bytesOf(held, signal), held.mediaType, async (digest, bytesMax) => {
       // An index names the platforms of its manifests, so only a config is ever needed.
       const config = held.mediaType.includes('manifest.v') ? await repositories.blob(name, digest, signal) : undefined
@@ -79,23 +97,66 @@ export class AppImages implements Supply {
 
   prepare: NonNullable<Supply['prepare']> = async ({ app: { image }, step }, spec, signal) => {
     if (image === undefined) return
-    const { podman } = this.#deps
-    const name = this.#nameOf(image)
-    const version = image.digest === undefined ? `:${image.tag ?? 'latest'}` : `@${image.digest}`
-    const reference = `${name ? `${this.#address()}/${name.text}` : `${image.registry}/${image.repository}`}${version}`
-    type Inspected = { Id: string; Healthcheck?: HealthConfig }
-    const find = () => podman.find<Inspected>('GET', `/images/${encodeURIComponent(reference)}/json`)
-    let found = await find()
-    if (found === undefined) {
-      step(`pulling ${imageText(image)}`)
-      const query = { reference, quiet: true, ...(name && { tlsVerify: false }) }
-      for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', { query, signal }))
-        if (error) throw pullError(image, error)
-      found = await find()
-    }
-    if (found === undefined) throw pullError(image, 'Podman does not have it after pulling it')
+    const found = await this.pull(image, step, signal)
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
+  }
+
+  sweep: NonNullable<Supply['sweep']> = async (instances) => {
+    const { podman, owner, unused } = this.#deps
+    const all = await podman.call<{ Id: string; RepoTags: string[] | null }[]>('GET', '/images/json')
+    const ours = all.flatMap(({ RepoTags }) => RepoTags ?? []).filter((tag) => tag.startsWith(`localhost/${owner}:`))
+    const apps = () => instances().flatMap(({ app, earlier }) => [app, earlier])
+    const needed = () => apps().flatMap((app) => (app?.image ? [this.#tagOf(app.image)] : []))
+    return await unused.sweep(ours, needed, (tag) => this.#remove(tag))
+  }
+
+  /** Brings an image into Podman, unless it is there. It stays for as long as an instance needs it, and for a while longer. */
+  async pull(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
+    const { podman, passes, registry, unused } = this.#deps
+    const own = this.#tagOf(image)
+    unused.used(own)
+    const here = await this.#inspect(own)
+    if (here !== undefined) return here
+    step(`pulling ${imageText(image)}`)
+    const name = this.#nameOf(image)
+    // A public manifest must not lead to the layers of a private image.
+    using pass = name && passes.issue(registry.places.isPrivate(name) ? name : { ...name, isForAnyone: true })
+    const version = image.digest === undefined ? `:${image.tag ?? 'latest'}` : `@${image.digest}`
+    const reference = `${pass ? `${this.address()}/${pass.path}` : `${image.registry}/${image.repository}`}${version}`
+    using reporting = new DisposableStack()
+    const report = () => step(pass ? `pulled ${showSize(pass.sentBytes())}` : 'still pulling')
+    reporting.adopt(setInterval(report, PROGRESS_MS), clearInterval)
+    const query = { reference, quiet: true, ...(pass && { tlsVerify: false }) }
+    for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', { query, signal }))
+      if (error) throw pullError(image, pass ? error.replaceAll(pass.path, image.repository) : error)
+    const found = await this.#inspect(reference)
+    if (found === undefined) throw pullError(image, 'Podman does not have it after pulling it')
+    const [repo, tag] = own.split(':')
+    await podman.call('POST', `/images/${found.Id}/tag`, { query: { repo, tag } })
+    return found
+  }
+
+  #inspect(reference: string): Promise<Inspected | undefined> {
+    return this.#deps.podman.find<Inspected>('GET', `/images/${encodeURIComponent(reference)}/json`)
+  }
+
+  /** Marks the images that this node has pulled for this network. */
+  #tagOf({ registry = '', repository, tag, digest }: Image): string {
+    return `localhost/${this.#deps.owner}:${hash('sha256', `${registry}/${repository} ${digest ?? tag}`)}`
+  }
+
+  /** Only takes the tag away if the image has another, for another network perhaps. */
+  async #remove(tag: string): Promise<void> {
+    const { podman } = this.#deps
+    const image = await this.#inspect(tag)
+    if (image === undefined) return
+    const isShared = image.RepoTags?.some((one) => one !== tag && one.startsWith('localhost/'))
+    // Podman refuses to remove an image with several names.
+    if (!isShared) await podman.find('POST', `/images/${image.Id}/untag`)
+    await podman.find('DELETE', `/images/${encodeURIComponent(isShared ? tag : image.Id)}`).catch((error: unknown) => {
+      if (!(error instanceof AgentError && error.code === 'taken')) throw error
+    })
   }
 
   /** Where this node's registry has the image; undefined if Podman must fetch it itself. @throws {AgentError} `usage` */
@@ -104,7 +165,7 @@ export class AppImages implements Supply {
     if (image.registry === undefined) return this.#inNetwork(image)
     if (LOOPBACK.test(image.registry))
       throw new AgentError('usage', `${imageText(image)} exists on one machine only`, {
-        next: `Push it to the network: \`podman push ${imageText(image)} ${this.#address()}/${network.name}/${image.repository}\`.`,
+        next: `Push it to the network: \`podman push ${imageText(image)} ${this.address()}/${network.name}/${image.repository}\`.`,
       })
     const path = parsePath(image.repository)
     const name = path && registry.places.locate(path, image.registry)
@@ -130,7 +191,8 @@ export class AppImages implements Supply {
     })
   }
 
-  #address(): string {
+  /** Of the agent's registry. @throws {AgentError} `failed` if it is off */
+  address(): string {
     const { url } = this.#deps.loopback
     if (url !== undefined) return new URL(url).host
     throw new AgentError('failed', 'the registry is off (http = "off"), so Podman cannot pull the image', {
@@ -158,7 +220,7 @@ function onRegistry({ registry = DOCKER_HUB, repository, ...version }: Image): I
   return { registry, repository: isOfficial ? `library/${repository}` : repository, ...version }
 }
 
-async function bytesOf(held: Held, signal: AbortSignal): Promise<Uint8Array> {
+export async function bytesOf(held: Held, signal: AbortSignal): Promise<Uint8Array> {
   const source = await held.open(signal)
   try {
     return Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))

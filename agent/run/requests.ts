@@ -2,16 +2,18 @@
 import { PassThrough } from 'node:stream'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
-import { decodeApp, encodeApp } from '../../protocols/run/app.ts'
+import { decodeApp, type Environment, encodeApp } from '../../protocols/run/app.ts'
 import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
+import type { PublishResult } from '../artifacts/api.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import type {
   AppDraft,
+  AppPublication,
   DeployEvent,
   DeployRequest,
   ExecMessage,
@@ -23,10 +25,12 @@ import type {
   RemovedVolumes,
   StatsList,
 } from './api.ts'
+import type { AppClosures } from './closures.ts'
 import { defaultName, deploy, type Site } from './deploy.ts'
 import { idOf, type Placed } from './directory.ts'
 import { isServing } from './host/supervisor.ts'
 import type { AppImages } from './images.ts'
+import type { PublishedApps } from './published.ts'
 import type { Vpcs } from './vpc/start.ts'
 
 /** For a node's record to arrive after its reply, so that the next command sees the change. */
@@ -38,7 +42,7 @@ const PURGE_MS_MAX = 120_000
 /** Measurements under way at once. */
 const STATS_AT_ONCE = 16
 
-export type RunSite = Site & { images: Pick<AppImages, 'pin'>; vpcs: Vpcs }
+export type RunSite = Site & { images: AppImages; closures: Pick<AppClosures, 'pin'>; vpcs: Vpcs }
 type Filter = { ref?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
 type ExecSocket = {
@@ -50,20 +54,22 @@ type ExecSocket = {
 export class RunRequests {
   readonly #networks: Pick<RunningNetworks, 'find'>
   readonly #sites: ReadonlyMap<string, RunSite>
+  readonly #published: PublishedApps
 
   /** `sites` has the running closed networks, by id. */
-  constructor(networks: Pick<RunningNetworks, 'find'>, sites: ReadonlyMap<string, RunSite>) {
+  constructor(networks: Pick<RunningNetworks, 'find'>, sites: ReadonlyMap<string, RunSite>, published: PublishedApps) {
+    this.#published = published
     this.#networks = networks
     this.#sites = sites
   }
 
   async deploy(request: DeployRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
-    const { app, cid, network, ...rest } = request
+    const { app, cid, published, from, network, ...rest } = request
     const site = this.onlySite(network)
     const { directory } = site
     const note = (text: string) => emit({ type: 'note', text })
-    const manifest = app ? await bake(site, app, note, signal) : await manifestOf(site, cid ?? '', signal)
-    const name = request.name ?? defaultName(decodeApp(manifest))
+    const manifest = app ? await bake(site, app, note, signal) : await this.#manifestOf(site, request, note, signal)
+    const name = request.name ?? defaultName(decodeApp(manifest), published)
     if (request.name === undefined && directory.of(name).length > 0)
       throw new AgentError('taken', `an app called ${name} exists already`, {
         next: `Add \`--name ${name}\` to update it, or give this one another name.`,
@@ -72,7 +78,29 @@ export class RunRequests {
     const { instances } = await settled(site, placed)
     if (placed.length > 0)
       await directory.settled(() => online(site, directory.of(name)).length <= placed.length, RECORD_MS_MAX)
-    emit({ type: 'done', name, cid: manifestCid(manifest).toString(), instances })
+    const isJob = decodeApp(manifest).restart === undefined
+    emit({ type: 'done', name, cid: manifestCid(manifest).toString(), isJob, instances })
+  }
+
+  async publish(asked: AppPublication, signal: AbortSignal): Promise<PublishResult> {
+    const { ref } = asked
+    // `network` says where to publish, and may also tell two apps of one name apart.
+    const holding = [...this.#sites.values()].flatMap((site) => {
+      const one = site.directory.current(ref)[0] ?? site.directory.list().find(({ app }) => app === ref)
+      return one === undefined ? [] : [{ site, one }]
+    })
+    const found = holding.length > 1 ? holding.find(({ site }) => site.network.name === asked.network) : holding[0]
+    if (found === undefined)
+      throw new AgentError(
+        'not-found',
+        `${holding.length > 1 ? 'several networks have an' : 'there is no'} app ${ref}`,
+        {
+          next: '`agent ps` lists the apps, and --network chooses among them.',
+        },
+      )
+    const { site, one } = found
+    const manifest = await manifestOf(site, one.app, signal)
+    return await this.#published.publish(manifest, site.network, { ...asked, name: asked.name ?? one.name }, signal)
   }
 
   list(asked: Filter): InstanceList {
@@ -205,6 +233,17 @@ export class RunRequests {
     await send({ type: 'ended', exitCode })
   }
 
+  /** An app that runs in the network needs no publisher. */
+  async #manifestOf(site: Site, request: DeployRequest, note: (text: string) => void, signal: AbortSignal) {
+    const { cid, published, from } = request
+    const { network, directory } = site
+    const ref = cid ?? published ?? ''
+    const isPublished = from !== undefined || this.#published.has(ref, network)
+    if (!isPublished && directory.list().some(({ app, earlier }) => app === ref || earlier === ref))
+      return await manifestOf(site, ref, signal)
+    return await this.#published.get({ ref, network, from }, note, signal)
+  }
+
   #all({ ref, network }: Filter): Found[] {
     if (ref !== undefined) return [this.#find({ ref, network })]
     return this.sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
@@ -261,10 +300,16 @@ export class RunRequests {
 }
 
 async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void, signal: AbortSignal) {
-  const { image, ...fields } = draft
+  const { image, environments: named = [], ...fields } = draft
+  if (image === undefined && named.length > 0 && !fields.command?.length && !fields.entrypoint?.length)
+    throw new AgentError('usage', 'an app without an image needs a command', {
+      next: 'Put it after --, as in `agent run --env-path hello -- hello`.',
+    })
+  const environments: Environment[] = []
+  for (const text of named) environments.push(await site.closures.pin(text, signal))
   const pinned = image === undefined ? {} : { image: await site.images.pin(image, note, signal) }
   try {
-    return encodeApp({ ...fields, ...pinned })
+    return encodeApp({ ...fields, ...pinned, environments })
   } catch (cause) {
     throw cause instanceof WireError ? new AgentError('usage', `invalid app: ${cause.message}`, { cause }) : cause
   }

@@ -6,24 +6,30 @@ import { gauge, type MetricTable, meter } from '../metric.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import type { Nix } from '../nix/start.ts'
 import type { Part } from '../part.ts'
 import { listContainers, removeContainer } from '../podman/containers.ts'
 import { Podman } from '../podman/podman.ts'
 import type { Router } from '../routing/router.ts'
 import { runRoutes } from './api.ts'
 import { checkRunning } from './checks.ts'
+import { AppClosures } from './closures.ts'
 import { Directory } from './directory.ts'
 import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
+import { Environments } from './host/environments.ts'
 import { Files } from './host/files.ts'
 import { Host, ownerOf } from './host/host.ts'
 import { InstanceServices } from './host/instance-services.ts'
 import { RunServer } from './host/server.ts'
 import type { Supply } from './host/supply.ts'
+import { Unused } from './host/unused.ts'
 import { Volumes } from './host/volumes.ts'
 import { Hosts } from './hosts.ts'
 import { AppImages, type AppImagesDeps } from './images.ts'
 import type { RunConfig } from './keys.ts'
+import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
+import { PublishedApps } from './published.ts'
 import { yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
 import { vpcRoutes } from './vpc/api.ts'
@@ -31,12 +37,16 @@ import { VpcRequests } from './vpc/requests.ts'
 import { SharedFiles } from './vpc/shared-files.ts'
 import { forgetVpcs, startVpcs } from './vpc/start.ts'
 
-type Deps = Pick<AppImagesDeps, 'registry' | 'repositories'> & {
-  admission: AdmissionControl
-  networks: RunningNetworks
-  loopback: Loopback
-  router: Router
-}
+type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed'> &
+  NetworkContentDeps & {
+    nix: Pick<Nix, 'vouch'>
+    admission: AdmissionControl
+    networks: RunningNetworks
+    loopback: Loopback
+    router: Router
+  }
+/** What building images needs. */
+type Builds = { podman: Podman; siteOf: RunRequests['onlySite'] }
 type Running = RunSite & { host: Host; open(): void }
 
 export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
@@ -47,12 +57,12 @@ export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
   ),
 }
 
-export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Deps): Part {
+export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Deps): Part & Builds {
   const { admission, networks, router } = deps
   const podman = new Podman(config.podman)
   const assignments = new Assignments(db)
   const sites = new Map<string, Running>()
-  const requests = new RunRequests(networks, sites)
+  const requests = new RunRequests(networks, sites, new PublishedApps(deps))
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
   let isOpen = false
 
@@ -60,9 +70,12 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const routed = router.get(network.name)
     if (routed === undefined) throw new Error('routing must join a network before running does')
     const owner = ownerOf(key.peerId, network.id)
-    const images = new AppImages({ ...deps, network, podman })
+    const images = new AppImages({ ...deps, network, podman, owner, unused: new Unused() })
+    const content = new NetworkContent(network, deps)
+    const closures = new AppClosures(content, deps.nix)
+    const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const volumes = new Volumes(podman, owner)
-    const supplies: Supply[] = [images, new Files(podman, volumes), volumes]
+    const supplies: Supply[] = [images, environments, new Files(podman, volumes), volumes]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))
     // The host needs these supplies until it has stopped.
@@ -73,7 +86,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     supplies.push(...vpcs.supplies)
     const { gate, audit } = admission
     const server = stack.use(await RunServer.start({ network, host, podman, gate, audit }))
-    const site = { network, directory, hosts: new Hosts(network, server), images, vpcs }
+    const site = { network, directory, hosts: new Hosts(network, server), images, closures, vpcs }
     const opened = stack.use(new DisposableStack())
     const open = () => {
       host.open()
@@ -85,6 +98,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   }
 
   return {
+    podman,
+    siteOf: (network) => requests.onlySite(network),
     routes: [...runRoutes(requests), ...vpcRoutes(new VpcRequests(requests))],
     metrics: meter(METRICS, sites),
     warnings: () => [...sites.values()].flatMap(({ host, vpcs }) => [...host.warnings(), ...vpcs.warnings()]),

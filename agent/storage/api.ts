@@ -32,7 +32,7 @@ const pin = z.object({
   network: z.string(),
   /** The name it was pinned by. */
   name: z.string(),
-  type: z.enum(['file', 'folder', 'nix']),
+  type: z.enum(['file', 'folder', 'nix', 'app']),
   sizeBytes: count,
   pinned: time,
   /** Its blobs, including manifests. `inStore` of them are in the Nix store under GC roots; `missing` are lost. */

@@ -270,6 +270,7 @@ export class Storage {
     if (cid !== undefined) return await this.#partsOf(cid, [], signal)
     try {
       const { body } = catalog.catalogs.resolve(ref, network)
+      if (body.type === 'app') return [blobOf(body.cid).digest]
       return await this.#partsOf(body.cid, body.type === 'nix' ? [blobOf(body.signatures).digest] : [], signal)
     } catch (error) {
       if (!(error instanceof AgentError) || error.code !== 'not-found') throw error

@@ -80,6 +80,8 @@ const history = (codec: number) => ({
 /** Body of a record of kind `artifact`. The record's name is the artifact's. Unknown fields are ignored: later versions add some. */
 export const artifactBody = z.discriminatedUnion('type', [
   z.object({ type: z.literal('file'), cid: cidOf(RAW), ...common, ...history(RAW) }),
+  // The manifest is that of ../run/app.ts.
+  z.object({ type: z.literal('app'), cid: cidOf(DAG_CBOR), ...common, ...history(DAG_CBOR) }),
   z.object({
     type: z.literal('folder'),
     cid: cidOf(DAG_CBOR),
@@ -97,6 +99,11 @@ export const artifactBody = z.discriminatedUnion('type', [
     signatures: cidOf(DAG_CBOR),
     /** The publisher's cache key, `name:base64`. */
     signer: text(SIGNATURE_LENGTH_MAX),
+    /** Of its programs, as images name it. A hint for placing apps. */
+    architecture: z
+      .string()
+      .regex(/^[a-z0-9]{1,16}$/)
+      .exactOptional(),
     /** PATH_PREFIX_BYTES of the hash part of each path, sorted, concatenated: which narinfos this artifact can answer. */
     paths: z
       .instanceof(Uint8Array)

@@ -59,6 +59,12 @@ const image = z.strictObject({
     .exactOptional(),
 })
 
+/** A Nix store path, and a published closure that contains it. */
+const environment = z.strictObject({
+  path: storePath,
+  closure: z.string().regex(/^bafyrei[a-h][a-z2-7]{50}[aeimquy4]$/, 'not the CID of a closure'),
+})
+
 /** Members reach `target` in the container as `port` of the service. See `servicesOf` for the default name. */
 const offer = z.strictObject({ service: name.exactOptional(), port, target: port, proto })
 
@@ -95,8 +101,8 @@ const ulimit = z.strictObject({ name: z.string().regex(/^[a-z]{2,16}$/), soft: z
 /** What people choose. The manifest adds its version and type. */
 export const appFields = z.strictObject({
   image: image.exactOptional(),
-  /** Nix store paths. Their closures appear under /nix/store, and their bin directories on the PATH. */
-  environments: z.array(storePath).max(ENVIRONMENTS_MAX).exactOptional(),
+  /** What they need appears under /nix/store, and their bin directories on the PATH. */
+  environments: list(environment, ENVIRONMENTS_MAX),
   entrypoint: list(text, WORDS_MAX),
   command: list(text, WORDS_MAX),
   variables: z.record(z.string().regex(/^[^=\p{Cc}]{1,255}$/u, 'not the name of a variable'), text).exactOptional(),
@@ -177,6 +183,7 @@ const app = appFields
 export type App = z.infer<typeof app>
 export type AppFields = z.infer<typeof appFields>
 export type Image = z.infer<typeof image>
+export type Environment = z.infer<typeof environment>
 export type AppHealth = z.infer<typeof health>
 export type AppOffer = z.infer<typeof offer>
 
@@ -205,6 +212,11 @@ export function servicesOf(appName: string, { offers = [] }: Pick<App, 'offers'>
     const suffix = one === first ? '' : `-${one.port}${one.proto === 'udp' ? '-udp' : ''}`
     return { ...one, service: one.service ?? `${appName}${suffix}` }
   })
+}
+
+/** Its image, or else its first environment without the hash. */
+export function sourceText({ image, environments }: App): string {
+  return image ? imageText(image) : (environments?.[0]?.path ?? '').replace(/^.*\/\w{32}-/, '')
 }
 
 /** `docker.io/library/nginx:1`, with the digest only if there is no tag. */

@@ -1,6 +1,6 @@
 /**
  * The README's blocks marked `<!-- run with Podman -->`, and the examples in --help of the commands for apps, typed word for word on a member
- * without Podman, in a directory with the files that they expect.
+ * without Podman (except to build an image), in a directory with the files that they expect.
  */
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -14,6 +14,11 @@ import { openRunLab, type RunLab } from './run-lab.ts'
 
 const FILES: Readonly<Record<string, string>> = {
   'compose.yaml': 'services: { site: { image: team/app:1, stop_grace_period: 0s } }',
+  Containerfile: 'FROM team/app:1\nENV SITE=1\n',
+  'hello.nix': `derivation {
+    name = "hello"; system = builtins.currentSystem; builder = "/bin/busybox";
+    args = [ "sh" "-c" "/bin/busybox install -D /bin/busybox $out/bin/busybox; echo \\"#!$out/bin/busybox true\\" > $out/bin/hello; /bin/busybox chmod +x $out/bin/hello" ];
+  }`,
 }
 
 const readme = [...readFileSync('README.md', 'utf8').matchAll(/<!-- run with Podman -->\n```sh\n(.*?)^```$/gms)]
@@ -25,7 +30,7 @@ const examples = (commands.groups.Apps ?? []).flatMap((word) =>
     .flatMap(([, all]) => all.map(([line]) => `agent ${line}`)),
 )
 
-describe('typed as it stands', needs('rootless podman'), () => {
+describe('typed as it stands', needs('rootless podman', 'nix'), () => {
   let net: RunLab
   let home: string
 
@@ -40,7 +45,8 @@ describe('typed as it stands', needs('rootless podman'), () => {
 
   it.each([...typed, ...examples])('%s', async (line) => {
     const script = `agent() { ${net.lab.command.join(' ')} "$@"; }; cd ${home}; ${line}`
-    const env = { ...net.lab.env, UNDERNET_SOCKET: net.laptop.socket }
+    const { socket } = line.startsWith('agent build . ') ? net.nas : net.laptop
+    const env = { ...net.lab.env, UNDERNET_SOCKET: socket, NIX_CONFIG: 'sandbox = false\nsubstituters =' }
     const { code, stdout, stderr } = await run('bash', ['-eo', 'pipefail', '-c', script], env)
     expect(code, stderr + stdout).toBe(0)
   })

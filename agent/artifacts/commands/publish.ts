@@ -15,7 +15,7 @@ export function addPublish(line: CommandLine): void {
   const command = line
     .command({
       usage: 'publish <path>',
-      summary: 'share a file, a folder, or a Nix store path and its closure',
+      summary: 'share a file, a folder, a Nix store path and its closure, or an app',
       details:
         'A store path (or a link to one, such as ./result) is served from the Nix store; files and folders are copied to the agent, unless you use --follow. A folder keeps its permissions, modification times and links; a single file keeps only its content. Publishing a name again adds a version, and earlier ones stay available until you unpublish it. `-` is standard input.',
       examples: [
@@ -27,10 +27,18 @@ export function addPublish(line: CommandLine): void {
     })
     .option('--name <name>', 'name to publish it under (default: taken from the path)')
     .option('-f, --follow', 'keep running: serve a folder in place, without a copy, and publish every change')
+    .option('--app', 'publish the app with this name or CID, instead of a path')
+    .option('--with-secrets', 'with --app: let the network read its variables and files')
     .option('-d, --description <text>', 'description shown in search results')
     .option(IN_NETWORK[0], 'where to publish (default: your only network); "open" is public')
-  line.asks<[string], Naming & { follow?: boolean }>(command, async (session, { follow = false, ...naming }, path) => {
+  line.asks<[string], Options>(command, async (session, { follow = false, app, withSecrets, ...naming }, path) => {
     const signal = session.interrupted()
+    if (app ? follow : withSecrets)
+      throw new AgentError('usage', app ? '--follow works only with folders' : '--with-secrets goes with --app')
+    if (app) {
+      const request = { ref: path, withSecrets, ...naming }
+      return report(session, await session.client.post<PublishResult>('apps/publish', request, signal))
+    }
     const { sourceOf } = await import('./source.ts')
     const source = await sourceOf(path, naming.name, signal)
     if (source.kind !== 'folder') {
@@ -73,19 +81,22 @@ export function addUnpublish(line: CommandLine): void {
 }
 
 type Naming = { name?: string; description?: string; network?: string }
+type Options = Naming & { follow?: boolean; app?: boolean; withSecrets?: boolean }
 
-function report({ terminal, isJson }: Session, result: PublishResult, getFlags = ''): void {
+export function report({ terminal, isJson }: Session, result: PublishResult, getFlags = ''): void {
   if (isJson) {
     terminal.json(result)
     return
   }
   const { artifact, announcedTo } = result
+  const [how, where] =
+    artifact.type === 'app' ? ['run it with: agent run', '--from'] : ['fetch it with: agent get', '--network']
   terminal.print(
     `Published ${artifactText(artifact)}`,
     `  ${audienceText(artifact.network, terminal)}`,
     `  ${artifact.cid}`,
     announcedTo > 0
-      ? `  ${count(announcedTo, 'peer')} notified; fetch it with: agent get ${artifact.name}${artifact.network === 'open' ? ' --network open' : ''}${getFlags}`
+      ? `  ${count(announcedTo, 'peer')} notified; ${how} ${artifact.name}${artifact.network === 'open' ? ` ${where} open` : ''}${getFlags}`
       : '  No peer is connected: peers will learn of it when they connect.',
   )
   if (artifact.root !== undefined && terminal.isInteractive)

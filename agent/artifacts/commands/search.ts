@@ -123,6 +123,12 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     terminal.style('bold', printable(artifact.name)),
     '',
     ...fields(entries.filter(([, value]) => value.length > 0)),
+    ...(artifact.type === 'app'
+      ? [
+          '',
+          `To see what it would get: agent run ${printable(artifact.cid)}${network === OPEN ? ' --from open' : ''} --dry-run`,
+        ]
+      : []),
     ...(signer !== undefined && !signerTrusted && !own
       ? [
           '',

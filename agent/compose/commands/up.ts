@@ -1,4 +1,5 @@
 /** `agent up`: runs a compose file, or updates what it runs already. */
+import { buildImage } from '../../build/commands/image.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
 import { fields } from '../../cli/table.ts'
@@ -41,7 +42,6 @@ export function addUp(line: CommandLine): void {
       throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: FIRST_STEPS })
     const plan = await planOf(files, options)
     if ('refusals' in plan) throw refusal(plan)
-    if (plan.services.some(({ build }) => build)) throw new AgentError('usage', '`build` is not supported yet')
     await up(session, plan, options)
   })
 }
@@ -56,6 +56,12 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   const { Rollout } = await import('../rollout.ts')
   const rollout = new Rollout(session, plan, { network, isDetached: detach, removesOrphans: removeOrphans })
   const signal = session.interrupted()
+  for (const { service, name, app, build } of dryRun ? [] : plan.services) {
+    if (build === undefined) continue
+    const { image, foundOn } = await buildImage(session, { ...build, name, network }, signal)
+    say(foundOn === null ? `Built ${service}.` : `Using the image of ${service} that ${foundOn} has built.`)
+    app.image = image
+  }
   try {
     await rollout.place(dryRun, signal)
   } catch (error) {

@@ -26,7 +26,7 @@ export type PinnedArtifact = {
   network: string
   cid: string
   name: string
-  type: 'file' | 'folder' | 'nix'
+  type: 'file' | 'folder' | 'nix' | 'app'
   sizeBytes: number
   /** For a closure: its root store path and number of paths. */
   root?: string

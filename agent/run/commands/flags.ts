@@ -1,10 +1,11 @@
 /** Turns the flags of `agent run` into an app. */
-import { readFileSync } from 'node:fs'
+import { readFileSync, realpathSync } from 'node:fs'
 import { readCount } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { AppDraft } from '../api.ts'
 
 const PORT = { min: 1, max: 65_535 }
+const STORE_PATH = /^\/nix\/store\/[^/]+$/
 const SIZE_UNITS = 'bkmgt'
 /** Sooner than Docker's 30 s, since traffic follows the result. */
 const HEALTH = { intervalMs: 10_000, timeoutMs: 10_000, retries: 3, startMs: 60_000 }
@@ -52,7 +53,7 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
   const mounts = (flags.volume ?? []).map(mountIn)
   return {
     ...(image !== undefined && { image }),
-    environments: flags.envPath ?? [],
+    environments: (flags.envPath ?? []).map(environmentIn),
     ...(entrypoint !== undefined && { entrypoint: entrypoint === '' ? [] : [entrypoint] }),
     command: [...command],
     variables: Object.fromEntries([...linesOf(flags.envFile), ...(flags.env ?? [])].map(variableIn)),
@@ -84,6 +85,21 @@ export function sizeIn(text: string, what: string): number {
   const bytes = Math.floor(Number(digits) * 1_024 ** SIZE_UNITS.indexOf(unit.toLowerCase()))
   if (bytes > 0 && Number.isSafeInteger(bytes)) return bytes
   throw new AgentError('usage', `${what} must be a size like 512M or 2G, not ${JSON.stringify(text)}`)
+}
+
+/** The agent may be unable to follow the user's links. A store path need not exist here. */
+function environmentIn(text: string): string {
+  if (!/^[./]/.test(text) || STORE_PATH.test(text)) return text
+  let real: string
+  try {
+    real = realpathSync(text)
+  } catch (cause) {
+    throw new AgentError('usage', `cannot read --env-path: ${reasonOf(cause)}`, { cause })
+  }
+  if (STORE_PATH.test(real)) return real
+  throw new AgentError('usage', `${text} is not a Nix store path, or a link to one`, {
+    next: `If it is a Nix file or a flake, run \`agent build ${text}\` first.`,
+  })
 }
 
 function milliCpusIn(text: string): number {
@@ -125,7 +141,7 @@ function mountIn(text: string): { source: string; path: string; readOnly?: true 
 }
 
 /** A name alone takes its value from this shell, which keeps a secret out of the process list. */
-function variableIn(text: string): [string, string] {
+export function variableIn(text: string): [string, string] {
   const at = text.indexOf('=')
   if (at >= 0) return [text.slice(0, at), text.slice(at + 1)]
   const value = process.env[text]

@@ -33,6 +33,7 @@ type Options = AppFlags & {
   dryRun?: boolean
   detach?: boolean
   network?: string
+  from?: string
 }
 
 export function addRun(line: CommandLine): void {
@@ -42,7 +43,7 @@ export function addRun(line: CommandLine): void {
       usage: 'run [command...]',
       summary: 'run a container on one of your machines',
       details:
-        'The agent picks a machine where `sudo agent install --run` has been run, and waits until the app is healthy. An app with a name or a port is a server: it restarts after a crash or a reboot, and running the same name again updates it. Any other is a job: you get its output and exit status. Put -- before the command. Instead of flags and a command, you can give the CID of an app.',
+        'The agent picks a machine where `sudo agent install --run` has been run, and waits until the app is healthy. An app with a name or a port is a server: it restarts after a crash or a reboot, and running the same name again updates it. Any other is a job: you get its output and exit status. Put -- before the command. Instead of flags and a command, you can give the name of a published app, or the CID of any.',
       examples: [
         ['run --image team/app:1 --name web --offer 8080', 'a web app, at web.NETWORK.internal on every member'],
         ['run --image team/app:1 -- echo hello', 'run one command, and show its output'],
@@ -51,7 +52,12 @@ export function addRun(line: CommandLine): void {
     })
     .optionsGroup('What to run:')
     .option('--image <name>', 'an image of your network or of a registry')
-    .option('--env-path <name>', 'a Nix environment: a published build or a store path; repeatable', repeated)
+    .option(
+      '--env-path <name>',
+      'a Nix environment: a published build, its store path, or a link to that; repeatable',
+      repeated,
+    )
+    .option('--from <network>', 'where the app is published, if not in your network; "open" runs a stranger’s')
     .option('--name <name>', 'name of the app (default: that of its image)')
     .option('--entrypoint <program>', 'replace the image’s entrypoint')
     .option('-e, --env <name=value>', 'a variable; a name alone takes the value from your shell; repeatable', repeated)
@@ -100,9 +106,8 @@ export function addRun(line: CommandLine): void {
     const request = requestOf(options, words)
     const signal = session.interrupted()
     const done = await deploy(session, request, signal)
-    const isJob = request.app !== undefined && request.app.restart === undefined
     if (session.isJson || options.dryRun) return session.isJson ? session.terminal.json(done) : undefined
-    if (isJob && !options.detach) return line.endWith(await followJob(session, done, options, signal))
+    if (done.isJob && !options.detach) return line.endWith(await followJob(session, done, options, signal))
     reportInstances(session.terminal, done.instances)
     session.terminal.note(session.terminal.styleNote('dim', `App ${printable(done.cid)}`))
   })
@@ -132,7 +137,7 @@ export async function deploy({ client, terminal, isJson }: Session, request: Dep
 }
 
 function requestOf(options: Options, words: readonly string[]): DeployRequest {
-  const { name, node, label, replicas, spread, everywhere, force, dryRun, detach, network, ...flags } = options
+  const { name, node, label, replicas, spread, everywhere, force, dryRun, detach, network, from, ...flags } = options
   if (everywhere && replicas !== undefined) throw new AgentError('usage', 'give either --everywhere or --replicas')
   const where = {
     name,
@@ -147,11 +152,13 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
   }
   const [first] = words
   if (flags.image !== undefined || flags.envPath !== undefined) {
+    if (from !== undefined)
+      throw new AgentError('usage', '--from goes with a published app, not with --image or --env-path')
     const isServer = [name, flags.offer, flags.publish, replicas].some((one) => one !== undefined)
     return { ...where, app: draftOf(flags, words, isServer) }
   }
-  if (first === undefined || !CID.test(first))
-    throw new AgentError('usage', 'nothing to run: give --image, --env-path or the CID of an app', {
+  if (first === undefined || (!CID.test(first) && (words.length > 1 || Object.keys(flags).length > 0)))
+    throw new AgentError('usage', 'nothing to run: give --image, --env-path, or only the name or CID of an app', {
       next: `For example: agent run --image ${first ?? 'team/app:1'}`,
     })
   if (words.length > 1 || Object.keys(flags).length > 0)
@@ -159,7 +166,7 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
       'usage',
       'an app’s CID fixes its command and settings, so you can only choose its name and machine',
     )
-  return { ...where, cid: first }
+  return { ...where, from, ...(CID.test(first) ? { cid: first } : { published: first }) }
 }
 
 /** Resolves with the job's exit status. A job that succeeded and was given no name is removed; so is one that is interrupted. */

@@ -391,8 +391,7 @@ export class Host implements AsyncDisposable {
       this.#isSweepQueued = false
       if (this.#stopping.signal.aborted) return
       try {
-        await this.#tidy()
-        this.#isUntidy = this.#isSweepQueued
+        this.#isUntidy = (await this.#tidy()) || this.#isSweepQueued
         this.#engineFault = undefined
       } catch (error) {
         if (this.#engineFault === undefined && this.#instances.size > 0)
@@ -402,7 +401,8 @@ export class Host implements AsyncDisposable {
     })
   }
 
-  async #tidy(): Promise<void> {
+  /** Resolves with whether something is left for later. */
+  async #tidy(): Promise<boolean> {
     const { podman, owner, supplies } = this.#deps
     const containers = await listContainers(podman, `${OWNER_LABEL}=${owner}`)
     const running = new Set(containers.flatMap(({ name, isRunning }) => (isRunning ? [name] : [])))
@@ -417,7 +417,9 @@ export class Host implements AsyncDisposable {
         )
     }
     const instances = () => [...this.list(), ...this.#coming].map(({ supplied }) => supplied)
-    for (const supply of supplies) await supply.sweep?.(instances, this.#stopping.signal)
+    const left: unknown[] = []
+    for (const supply of supplies) left.push(await supply.sweep?.(instances, this.#stopping.signal))
+    return left.includes(true)
   }
 }
 

@@ -1,6 +1,6 @@
 /** One instance on this node: an assignment, its container, and the supervisor while it is meant to run. */
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
-import { type App, decodeApp, imageText, servicesOf } from '../../../protocols/run/app.ts'
+import { type App, decodeApp, servicesOf, sourceText } from '../../../protocols/run/app.ts'
 import type { InstanceBody } from '../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -33,12 +33,14 @@ export class Instance implements AsyncDisposable {
   /** It gets no new connections, because it is about to stop. */
   isDraining = false
   supervisor: Supervisor | undefined
+  readonly #earlier: App | undefined
   readonly #deps: InstanceDeps
 
   constructor(assignment: Assignment, deps: InstanceDeps) {
     this.assignment = assignment
     this.app = decodeApp(assignment.manifest)
     this.cid = manifestCid(assignment.manifest).toString()
+    this.#earlier = assignment.earlier && decodeApp(assignment.earlier)
     this.#deps = deps
   }
 
@@ -48,20 +50,20 @@ export class Instance implements AsyncDisposable {
 
   get supplied(): Supplied {
     const { name, slot, askedBy, container } = this.assignment
-    return { name, slot, askedBy, container, app: this.app }
+    return { name, slot, askedBy, container, app: this.app, earlier: this.#earlier }
   }
 
   /** Its record. */
   get body(): InstanceBody {
     const { name, slot, epoch, earlier, project } = this.assignment
-    const { image, environments = [], volumes = [], vpcs = [] } = this.app
+    const { volumes = [], vpcs = [] } = this.app
     return {
       name,
       slot,
       epoch,
       app: this.cid,
       ...(earlier && { earlier: manifestCid(earlier).toString() }),
-      source: image ? imageText(image) : (environments[0] ?? '').replace(/^.*\/\w{32}-/, ''),
+      source: sourceText(this.app),
       ...(project && { project }),
       services: servicesOf(name, this.app).map(({ service, port }) => ({ name: service, port })),
       volumes: volumes.map((one) => one.name),

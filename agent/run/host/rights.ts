@@ -50,7 +50,7 @@ export function verbsFor(name: string, app: App): string[] {
 }
 
 /** Whether the app could reach beyond its container, and so control every container of this node, in any network. */
-function isPrivileged(app: App): boolean {
+export function isPrivileged(app: App): boolean {
   const { devices = [], unconfined = [], binds = [], addCapabilities = [] } = app
   return (
     (app.privileged ?? app.hostNetwork ?? app.hostProcesses ?? false) ||

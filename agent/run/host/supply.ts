@@ -4,8 +4,8 @@ import type { Slot } from '../../../protocols/run/instance.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Asker } from './rights.ts'
 
-/** An instance as supplies see it. `askedBy` is the peer id of the member that last deployed it. */
-export type Supplied = Slot & { app: App; askedBy: string; container: string }
+/** An instance as supplies see it. `askedBy` is the peer id of the member that last deployed it; `earlier` is what a rollback would run. */
+export type Supplied = Slot & { app: App; earlier: App | undefined; askedBy: string; container: string }
 
 export type Preparation = Supplied & {
   /** Tells the waiting user what is happening. */
@@ -23,6 +23,9 @@ export type Supply = {
   fill?(instance: Preparation, signal: AbortSignal): Promise<void>
   /** Runs before every start, also after a crash or a reboot. */
   beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
-  /** Releases what no instance needs. Runs after changes and now and then. `instances` includes those that are being deployed. */
-  sweep?(instances: () => Supplied[], signal: AbortSignal): Promise<void>
+  /**
+   * Releases what no instance needs. Runs after changes and now and then. `instances` includes those that are being deployed. Resolves with true
+   * if it has left something for later.
+   */
+  sweep?(instances: () => Supplied[], signal: AbortSignal): Promise<unknown>
 }

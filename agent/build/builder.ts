@@ -1,0 +1,178 @@
+/**
+ * Builds an image with Podman, and pushes it to the network under the tag `build-HASH`, where the hash covers all that went in: the context, the
+ * arguments, the digests of the base images and the architecture.
+ *
+ * Nothing proves that such a tag came from those inputs. So a node uses another member's only if the policy gives that member `content:sign`, as
+ * for Nix builds.
+ */
+import { hash, randomUUID } from 'node:crypto'
+import { type Image, imageText } from '../../protocols/run/app.ts'
+import { TEMPORARY_PIN } from '../content/content.ts'
+import type { Content } from '../content/start.ts'
+import { AgentError } from '../error.ts'
+import { type OciDigest, parsePath, parseTag, type Tag } from '../oci/names.ts'
+import type { Passes } from '../oci/passes.ts'
+import type { Registry } from '../oci/registry.ts'
+import type { RepositoryName } from '../oci/repositories.ts'
+import { type Podman, podmanError } from '../podman/podman.ts'
+import { bytesOf, parseImage } from '../run/images.ts'
+import type { RunSite } from '../run/requests.ts'
+import type { BuildRequest, Built, ContextReply } from './api.ts'
+
+/** Podman's layer cache is pruned of what is older. */
+const CACHE_AGE_MAX = '168h'
+const ARCHITECTURE = process.arch === 'x64' ? 'amd64' : process.arch
+
+export type BuilderDeps = {
+  podman: Podman
+  siteOf(network: string | undefined): RunSite
+  content: Pick<Content, 'blobs'>
+  registry: Pick<Registry, 'places' | 'repositories' | 'tags'>
+  passes: Pick<Passes, 'issue'>
+}
+type Job = { request: BuildRequest; site: RunSite; say: (text: string) => void; signal: AbortSignal }
+
+export class Builder {
+  readonly #deps: BuilderDeps
+
+  constructor(deps: BuilderDeps) {
+    this.#deps = deps
+  }
+
+  /** The blob is in no network, so no peer gets it. The build removes it; otherwise it is evicted like any other. */
+  async store(tar: AsyncIterable<Uint8Array>, signal: AbortSignal): Promise<ContextReply> {
+    return { context: (await this.#deps.content.blobs.write(undefined, tar, signal, { isLate: true })).digest }
+  }
+
+  async build(request: BuildRequest, say: (text: string) => void, signal: AbortSignal): Promise<Built> {
+    const { blobs } = this.#deps.content
+    const pin = `${TEMPORARY_PIN}${randomUUID()}`
+    blobs.pin(request.context, pin)
+    try {
+      return await this.#build({ request, site: this.#deps.siteOf(request.network), say, signal })
+    } finally {
+      blobs.setPins(pin, [])
+    }
+  }
+
+  async #build(job: Job): Promise<Built> {
+    const { request, site, say, signal } = job
+    const { repositories } = this.#deps.registry
+    const { name, tag } = destinationOf(request.name, site)
+    const bases = new Map<string, Image>()
+    for (const [written, text] of Object.entries(request.bases)) {
+      const image = bases.get(text) ?? (await site.images.pin(text, (note) => say(`Note: ${note}.`), signal))
+      // Podman looks up FROM as it is written, and COPY --from as it is meant.
+      bases.set(written, image).set(text, image)
+    }
+    const filed = parseTag(`build-${hashOf(request, bases)}`) as Tag
+    const found = request.rebuild ? undefined : this.#find(name, filed, job)
+    if (found === undefined) await this.#push(await this.#make(bases, name, job), name, filed, job)
+    // By digest, since another member may have moved the tag meanwhile.
+    const held = await repositories.resolve(name, found ? { digest: found.digest } : { tag: filed }, signal)
+    if (held === undefined)
+      throw new AgentError('not-found', `no member that is online has ${name.text}:${filed}`, {
+        next: 'Add --rebuild to build it here.',
+      })
+    if (tag !== undefined && (await repositories.resolve(name, { tag }, signal))?.digest !== held.digest) {
+      this.#expectWritable(name)
+      const push = { tags: [tag], bytes: await bytesOf(held, signal), mediaType: held.mediaType }
+      await repositories.putManifest(name, push, signal)
+    }
+    return { image: `${name.text}${tag ? `:${tag}` : ''}@${held.digest}`, foundOn: found?.node ?? null }
+  }
+
+  #find({ path }: RepositoryName, filed: Tag, { site: { network }, say }: Job) {
+    const known = this.#deps.registry.tags.of(network).get(path, filed)
+    if (known === undefined) return undefined
+    const node = known.nodeName ?? known.peerId
+    if (known.isOwn || network.allows(known.publisher, 'content:sign'))
+      return { node, digest: known.body.digest as OciDigest }
+    say(`Note: ${node} has built this, but the policy does not trust its builds (content:sign).`)
+    return undefined
+  }
+
+  /** Resolves with the image's id. */
+  async #make(bases: ReadonlyMap<string, Image>, name: RepositoryName, job: Job): Promise<string> {
+    const { podman, content } = this.#deps
+    const { request, site, say, signal } = job
+    this.#expectWritable(name)
+    await podman.engine().catch((cause: unknown) => {
+      if (!(cause instanceof AgentError)) throw cause
+      const next = `${cause.next ?? ''} Or build on another member: \`agent --on NAME build\`.`.trim()
+      throw new AgentError(cause.code, `cannot build ${name.path} here: ${cause.message}`, { cause, next })
+    })
+    await podman
+      .call('POST', '/images/prune', { query: { filters: { until: [CACHE_AGE_MAX] } } })
+      .catch(() => undefined)
+    const contexts: [string, object][] = []
+    for (const [text, image] of bases)
+      contexts.push([text, { IsImage: true, Value: (await site.images.pull(image, say, signal)).Id }])
+    const source = await content.blobs.open(request.context)
+    if (source === undefined)
+      throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
+    const query = {
+      dockerfile: [request.file],
+      target: request.target,
+      buildargs: request.args,
+      additionalbuildcontexts: Object.fromEntries(contexts),
+      pullpolicy: 'never',
+      layers: true,
+      nocache: request.rebuild,
+      forcerm: true,
+      httpproxy: false,
+      // The OCI format has no HEALTHCHECK.
+      outputformat: 'application/vnd.docker.distribution.manifest.v2+json',
+    }
+    let id: string | undefined
+    try {
+      const call = { query, tar: source.read(0, source.sizeBytes, signal), signal }
+      for await (const { stream = '', error } of podman.lines<{ stream?: string; error?: string }>(
+        'POST',
+        '/build',
+        call,
+      )) {
+        if (error) throw podmanError(error)
+        if (/^[0-9a-f]{64}\n$/.test(stream)) id = stream.trim()
+        else if (stream.trim() !== '') say(stream.trimEnd())
+      }
+    } finally {
+      await source.close?.()
+    }
+    if (id === undefined) throw new AgentError('failed', 'Podman ended the build without an image')
+    return id
+  }
+
+  async #push(id: string, name: RepositoryName, tag: Tag, { site, say, signal }: Job): Promise<void> {
+    const { podman, passes } = this.#deps
+    say(`pushing to ${name.text}`)
+    using pass = passes.issue(name, { mayWrite: true })
+    const query = { destination: `${site.images.address()}/${pass.path}:${tag}`, tlsVerify: false, quiet: false }
+    for await (const { error } of podman.lines<{ error?: string }>('POST', `/images/${id}/push`, { query, signal }))
+      if (error) throw podmanError(error.replaceAll(pass.path, name.text))
+  }
+
+  #expectWritable(name: RepositoryName): void {
+    const fault = this.#deps.registry.places.writeFault(name)
+    if (fault !== undefined) throw new AgentError('not-allowed', fault)
+  }
+}
+
+/** @throws {AgentError} `usage` */
+function destinationOf(text: string, { network }: RunSite): { name: RepositoryName; tag: Tag | undefined } {
+  const { image } = parseImage(text, network.name)
+  const path = parsePath(image.repository)
+  if (path === undefined || image.registry !== undefined || image.digest !== undefined)
+    throw new AgentError('usage', `${text} is not a name in ${network.name}`, { next: 'Write it like team/app:1.' })
+  const tag = text.endsWith(`:${image.tag}`) ? parseTag(image.tag ?? '') : undefined
+  return { name: { space: network.id, path, text: `${network.name}/${path}` }, tag }
+}
+
+function hashOf({ context, file, target = '', args = {} }: BuildRequest, bases: ReadonlyMap<string, Image>): string {
+  const sorted = (entries: [string, string][]) => entries.sort(([a], [b]) => (a < b ? -1 : 1))
+  const pinned = [...bases].map(([text, image]): [string, string] => [text, image.digest ?? imageText(image)])
+  return hash(
+    'sha256',
+    JSON.stringify([ARCHITECTURE, context, file, target, sorted(Object.entries(args)), sorted(pinned)]),
+  )
+}

@@ -1,0 +1,82 @@
+/** `agent build`: builds an image or a Nix derivation, and publishes it. */
+import { existsSync } from 'node:fs'
+import { basename, join, resolve } from 'node:path'
+import type { PublishResult } from '../../artifacts/api.ts'
+import { report } from '../../artifacts/commands/publish.ts'
+import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
+import { AgentError } from '../../error.ts'
+import type { NixConfView } from '../../nix/api.ts'
+import { nixConf } from '../../nix/client-conf.ts'
+import { printable } from '../../printable.ts'
+import { variableIn } from '../../run/commands/flags.ts'
+import { buildWithNix } from '../nix.ts'
+import { buildImage, containerfileIn } from './image.ts'
+
+type Naming = { name?: string; network?: string }
+type Options = Naming & { file?: string; target?: string; buildArg?: string[]; rebuild?: boolean }
+
+export function addBuild(line: CommandLine): void {
+  const command = line
+    .command({
+      usage: 'build [source]',
+      summary: 'build an image or a Nix derivation, unless a member has, and publish it',
+      details:
+        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake or a derivation. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built.',
+      examples: [
+        ['build . --name team/site:1', 'an image, for `agent run --image team/site:1`'],
+        ['build ./hello.nix --name hello', 'an environment, for `agent run --env-path hello`'],
+      ],
+    })
+    .option('--name <name>', 'name to publish it under (default: that of the directory or derivation)')
+    .option(...IN_NETWORK)
+    .optionsGroup('For images:')
+    .option('-f, --file <path>', 'the Containerfile')
+    .option('--target <stage>', 'build up to this stage')
+    .option('--build-arg <name=value>', 'a value for ARG; repeatable', (one: string, all: string[] = []) => [
+      ...all,
+      one,
+    ])
+    .option('--rebuild', 'build every step again, even if nothing has changed')
+  line.asks<[string | undefined], Options>(command, async (session, options, source = '.') => {
+    const { name, network, ...forImages } = options
+    if (options.file !== undefined || containerfileIn(source) !== undefined)
+      return await image(session, source, options)
+    const [place = ''] = source.split('#')
+    const isNix = ['flake.nix', 'default.nix'].some((one) => existsSync(join(place, one)))
+    if (!isNix && !(existsSync(place) ? /\.(?:nix|drv)$/.test(place) : /^[\w+-]+[:#]/.test(source)))
+      throw new AgentError('usage', `there is nothing to build in ${source}`, {
+        next: 'Give a directory with a Containerfile, flake.nix or default.nix, a Nix file, or a flake such as nixpkgs#hello.',
+      })
+    if (Object.keys(forImages).length > 0)
+      throw new AgentError('usage', '--target, --build-arg and --rebuild are for images, and this is a Nix build')
+    const signal = session.interrupted()
+    const { url, publicKey } = await session.client.get<NixConfView>('nix-conf')
+    const storePath = await buildWithNix(source, nixConf(url, publicKey).lines, signal)
+    report(session, await session.client.post<PublishResult>('publish', { storePath, name, network }, signal))
+  })
+}
+
+async function image(session: Session, context: string, options: Options): Promise<void> {
+  const { name = nameOf(context), file, buildArg = [], ...rest } = options
+  const tagged = /:[^/]+$/.test(name) ? name : `${name}:latest`
+  const args = Object.fromEntries(buildArg.map(variableIn))
+  const wanted = { ...rest, name: tagged, context, file: file && resolve(file), args }
+  const built = await buildImage(session, wanted, session.interrupted())
+  const { terminal, isJson } = session
+  if (isJson) return terminal.json(built)
+  terminal.print(
+    printable(
+      built.foundOn === null ? `Built ${built.image}` : `Found ${built.image}, which ${built.foundOn} has built.`,
+    ),
+    `  Run it with: agent run --image ${printable(tagged)}`,
+  )
+}
+
+function nameOf(directory: string): string {
+  return (
+    basename(resolve(directory))
+      .toLowerCase()
+      .match(/[a-z0-9]+/g)
+      ?.join('-') ?? 'app'
+  )
+}

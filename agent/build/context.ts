@@ -1,0 +1,72 @@
+/**
+ * Packs a directory as the context of a build. The command does this, because the agent may be unable to read the user's files.
+ *
+ * The same files give the same archive on every machine: times, owners and the umask are left out, and names are sorted.
+ */
+import { createReadStream, existsSync, lstatSync, readdirSync, readFileSync, readlinkSync } from 'node:fs'
+import { join } from 'node:path'
+import { AgentError } from '../error.ts'
+import { tarEnd, tarHeader, tarPadding } from '../tar.ts'
+
+/** The Containerfile may be ignored, or lie outside the directory, so the archive has its own copy. */
+export const PACKED_CONTAINERFILE = '.undernet.Containerfile'
+/** The first that exists applies. */
+const IGNORE_FILES = ['.containerignore', '.dockerignore'] as const
+/** 1980, since ZIP tools in a build reject anything earlier. */
+const TIME_MS = 315_619_200_000
+
+export async function* packContext(directory: string, containerfile: string): AsyncGenerator<Uint8Array> {
+  const own = new Map([
+    [PACKED_CONTAINERFILE, containerfile],
+    [IGNORE_FILES[0], `${PACKED_CONTAINERFILE}\n${IGNORE_FILES[0]}\n`],
+  ])
+  for (const [name, text] of own) {
+    const sizeBytes = Buffer.byteLength(text)
+    const header = tarHeader({ type: 'file', name, mode: 0o644, sizeBytes }, TIME_MS)
+    yield Buffer.concat([header, Buffer.from(text), tarPadding(sizeBytes)])
+  }
+  for (const name of namesIn(directory, '', await rulesOf(directory))) {
+    if (own.has(name)) continue
+    const path = join(directory, name)
+    const stats = lstatSync(path)
+    if (stats.isDirectory()) yield tarHeader({ type: 'directory', name, mode: 0o755 }, TIME_MS)
+    else if (stats.isSymbolicLink())
+      yield tarHeader({ type: 'symlink', name, mode: 0o777, target: readlinkSync(path, 'buffer') }, TIME_MS)
+    else if (stats.isFile()) {
+      yield tarHeader({ type: 'file', name, mode: stats.mode & 0o100 ? 0o755 : 0o644, sizeBytes: stats.size }, TIME_MS)
+      const stream = createReadStream(path)
+      yield* stream
+      if (stream.bytesRead !== stats.size)
+        throw new AgentError('failed', `${path} changed while it was being read`, {
+          next: 'Try again, or list it in .containerignore.',
+        })
+      yield tarPadding(stats.size)
+    }
+  }
+  yield tarEnd()
+}
+
+type Rules = { ignores(name: string): boolean; mayKeepBelow(name: string): boolean }
+
+async function rulesOf(directory: string): Promise<Rules> {
+  const file = IGNORE_FILES.map((name) => join(directory, name)).find((path) => existsSync(path))
+  const lines = file === undefined ? [] : readFileSync(file, 'utf8').split(/\r?\n/)
+  const { default: module } = await import('@balena/dockerignore')
+  const matcher = module.default({ ignorecase: false }).add(lines)
+  // What each exception starts with, up to its first wildcard.
+  const starts = lines.flatMap((line) => /^\s*!\s*(?:\.?\/)*([^*?[\\]*)/.exec(line)?.[1]?.trim() ?? [])
+  return {
+    ignores: (name) => matcher.ignores(name),
+    mayKeepBelow: (name) => starts.some((start) => start.startsWith(`${name}/`) || `${name}/`.startsWith(start)),
+  }
+}
+
+function* namesIn(root: string, below: string, rules: Rules): Generator<string> {
+  const entries = readdirSync(join(root, below), { withFileTypes: true }).sort((a, b) => (a.name < b.name ? -1 : 1))
+  for (const entry of entries) {
+    const name = join(below, entry.name)
+    const isIgnored = rules.ignores(name)
+    if (!isIgnored) yield name
+    if (entry.isDirectory() && (!isIgnored || rules.mayKeepBelow(name))) yield* namesIn(root, name, rules)
+  }
+}

@@ -1,0 +1,41 @@
+/**
+ * Runs Nix as the user. Nix names a result after what went in, and asks the agent's cache before it builds, which offers only what a trusted key
+ * has signed. The link `result` keeps Nix's garbage collector from deleting what is published.
+ */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { existsSync } from 'node:fs'
+import { join, resolve } from 'node:path'
+import { text } from 'node:stream/consumers'
+import { AgentError } from '../error.ts'
+
+/** `source` is a Nix file or a flake, with `#attribute` if needed, or a derivation. Resolves with the store path of the first output. */
+export async function buildWithNix(source: string, settings: readonly string[], signal: AbortSignal): Promise<string> {
+  const [place = '', attribute] = source.split(/#(.*)/s)
+  const options = settings.flatMap((line) => ['--option', ...line.split(' = ')])
+  const isFlake = !existsSync(place) || existsSync(join(place, 'flake.nix'))
+  if (!isFlake) {
+    const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]
+    return (await outputOf('nix-build', words, signal)).split('\n')[0] ?? ''
+  }
+  const flake = existsSync(place) ? resolve(place) + source.slice(place.length) : source
+  const words = ['--extra-experimental-features', 'nix-command flakes', 'build', '--json', ...options, '--', flake]
+  const [built] = JSON.parse(await outputOf('nix', words, signal)) as {
+    outputs?: Record<string, string>
+    path?: string
+  }[]
+  return built?.outputs?.bin ?? built?.outputs?.out ?? Object.values(built?.outputs ?? {})[0] ?? built?.path ?? ''
+}
+
+async function outputOf(program: string, words: string[], signal: AbortSignal): Promise<string> {
+  const child = spawn(program, words, { stdio: ['ignore', 'pipe', 'inherit'], signal })
+  const [output, [status]] = await Promise.all([text(child.stdout), once(child, 'close')]).catch((cause: unknown) => {
+    signal.throwIfAborted()
+    throw new AgentError('failed', `cannot run ${program}`, {
+      cause,
+      next: 'Install Nix, or build on a machine that has it.',
+    })
+  })
+  if (status !== 0) throw new AgentError('failed', `${program} failed; its output above says why`)
+  return output
+}

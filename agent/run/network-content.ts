@@ -1,0 +1,69 @@
+/**
+ * What one network publishes, for apps. A blob that this node has only from elsewhere counts as missing: otherwise a member could read the
+ * content of the node's other networks by naming its hash in an app.
+ */
+import { randomUUID } from 'node:crypto'
+import type { CID } from 'multiformats/cid'
+import type { Digest } from '../../protocols/artifact/artifact.ts'
+import type { Artifacts } from '../artifacts/artifacts.ts'
+import type { Catalog } from '../artifacts/catalog.ts'
+import { isHere } from '../artifacts/fetch.ts'
+import { type FetchOptions, TEMPORARY_PIN } from '../content/content.ts'
+import type { Content } from '../content/start.ts'
+import { AgentError } from '../error.ts'
+import type { Network } from '../networks/network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+
+export type NetworkContentDeps = {
+  content: Pick<Content, 'blobs' | 'holdings' | 'fetcher'>
+  catalog: Pick<Catalog, 'artifacts' | 'sources' | 'publications'>
+  networks: RunningNetworks
+}
+type Wanted = { digest: Digest } & Pick<FetchOptions, 'sizeBytes' | 'sizeBytesMax' | 'onProgress'>
+/** The artifact that a blob belongs to, and what to call the blob. */
+type Origin = { cid: CID; what: string; publisher?: string }
+
+export class NetworkContent {
+  readonly network: Network
+  readonly artifacts: Artifacts
+  readonly #deps: NetworkContentDeps
+
+  constructor(network: Network, deps: NetworkContentDeps) {
+    this.network = network
+    this.artifacts = deps.catalog.artifacts.of(network)
+    this.#deps = deps
+  }
+
+  /** Fetches blobs, and keeps them until it is disposed. */
+  hold() {
+    const { blobs, holdings } = this.#deps.content
+    const pin = `${TEMPORARY_PIN}${randomUUID()}`
+    const pinned = new Set<Digest>()
+    return {
+      fetch: async (wanted: Wanted, origin: Origin, signal: AbortSignal) => {
+        pinned.add(wanted.digest)
+        blobs.pin(wanted.digest, pin)
+        await this.#fetch(wanted, origin, signal)
+      },
+      open: async (digest: Digest) => (pinned.has(digest) ? await holdings.open(digest) : undefined),
+      [Symbol.dispose]() {
+        for (const digest of pinned) blobs.unpin(digest, pin)
+      },
+    }
+  }
+
+  async #fetch({ digest, ...terms }: Wanted, { cid, what, publisher }: Origin, signal: AbortSignal): Promise<void> {
+    const { content, catalog, networks } = this.#deps
+    const { id: network } = this.network
+    if (new Set(content.holdings.networksOf(digest)).has(network) && (await isHere(content.holdings, digest))) return
+    try {
+      const sources = catalog.sources(cid, network, signal, ...(publisher ? [publisher] : []))
+      await content.fetcher.fetch(digest, { ...terms, network, sources, signal, evenIfHere: true })
+      content.blobs.index.notes.name(digest, what)
+    } catch (cause) {
+      if (!(cause instanceof AgentError) || cause.code === 'cancelled') throw cause
+      const { code, message, next = `\`agent show ${cid.toString()}\` shows who has it.` } = cause
+      throw new AgentError(code, `cannot fetch ${what}: ${networks.withNames(message)}`, { cause, next })
+    }
+  }
+}

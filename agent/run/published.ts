@@ -1,0 +1,149 @@
+/**
+ * Apps as artifacts. An app runs with the rights of whoever starts it, not of its publisher. So the user is told whose it is and what it gets,
+ * a name is not enough for one that is dangerous, and a stranger's is found only when the open network is asked for.
+ */
+import { randomUUID } from 'node:crypto'
+import { blobOf, manifestCid } from '../../protocols/artifact/artifact.ts'
+import { WireError } from '../../protocols/error.ts'
+import { APP_BYTES_MAX, type App, decodeApp, sourceText } from '../../protocols/run/app.ts'
+import type { PublishResult } from '../artifacts/api.ts'
+import { type Artifact, cidOf } from '../artifacts/artifacts.ts'
+import { networkToPublish } from '../artifacts/destination.ts'
+import { readWhole } from '../artifacts/fetch.ts'
+import { viewOf } from '../artifacts/start.ts'
+import { resolveVersion } from '../artifacts/versions.ts'
+import { TEMPORARY_PIN } from '../content/content.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { AgentError } from '../error.ts'
+import type { Network } from '../networks/network.ts'
+import type { AppPublication } from './api.ts'
+import { isPrivileged } from './host/rights.ts'
+import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
+
+/** Variables and files that a refusal names. */
+const NAMED_MAX = 8
+
+type Wanted = { ref: string; network: Network; from: string | undefined }
+
+export class PublishedApps {
+  readonly #deps: NetworkContentDeps
+
+  constructor(deps: NetworkContentDeps) {
+    this.#deps = deps
+  }
+
+  /** `home` is the network in which the app runs. @throws {AgentError} `usage` */
+  async publish(manifest: Uint8Array, home: Network, asked: AppPublication & { name: string }, signal: AbortSignal) {
+    const { networks, content, catalog } = this.#deps
+    const network = networkToPublish(networks, asked.network ?? home.name)
+    const app = decodeApp(manifest)
+    if (network !== home && isBound(app))
+      throw new AgentError('usage', `${asked.ref} needs ${sourceText(app)}, which only ${home.name} has`, {
+        next: `Publish it with --network ${home.name}, or run it from the image of a public registry.`,
+      })
+    const secrets = [...Object.keys(app.variables ?? {}), ...(app.files ?? []).map(({ path }) => path)]
+    if (secrets.length > 0 && !asked.withSecrets) {
+      const readers = network.id === OPEN_NETWORK_ID ? 'everybody' : `the members of ${network.name}`
+      const named = `${secrets.slice(0, NAMED_MAX).join(', ')}${secrets.length > NAMED_MAX ? ' and more' : ''}`
+      throw new AgentError(
+        'usage',
+        `publishing ${asked.ref} would show its variables and files to ${readers}: ${named}`,
+        {
+          next: 'If they may read all of that, add --with-secrets.',
+        },
+      )
+    }
+    const pin = `${TEMPORARY_PIN}${randomUUID()}`
+    try {
+      const { digest, sizeBytes } = await content.blobs.write(undefined, [manifest], signal, { pin })
+      const description = asked.description ?? `runs ${sourceText(app)}`
+      const body = { type: 'app', cid: manifestCid(manifest), sizeBytes, description } as const
+      const entry = catalog.publications.of(network).publish({ name: asked.name, body, blobs: [digest] })
+      return { artifact: viewOf(entry, networks), announcedTo: network.connected().length } satisfies PublishResult
+    } finally {
+      content.blobs.setPins(pin, [])
+    }
+  }
+
+  has(ref: string, network: Network): boolean {
+    return this.#deps.catalog.artifacts.of(network).meanings(ref.replace(/@\d+$/, '')).length > 0
+  }
+
+  /** For a reference that the network does not have. */
+  #missing(ref: string, network: Network): AgentError {
+    const other = this.#deps.networks.list().find((one) => one !== network && this.has(ref, one))
+    if (other === undefined)
+      return new AgentError('not-found', `${network.name} has no app ${ref}`, {
+        next: `\`agent search app\` lists the published apps. For an image, write \`agent run --image ${ref}\`.`,
+      })
+    const who = other.id === OPEN_NETWORK_ID ? 'strangers do, in the open network' : `${other.name} does`
+    return new AgentError('not-found', `nobody in ${network.name} publishes ${ref}; ${who}`, {
+      next: `\`agent show ${ref} --network ${other.name}\` shows who. If you trust them, add \`--from ${other.name}\`.`,
+    })
+  }
+
+  /** The manifest of an app that is to run in `network`. @throws {AgentError} */
+  async get({ ref, network, from }: Wanted, note: (text: string) => void, signal: AbortSignal) {
+    const { networks } = this.#deps
+    const source = from === undefined ? network : networks.find(from)
+    if (!this.has(ref, source)) throw this.#missing(ref, source)
+    const content = new NetworkContent(source, this.#deps)
+    const entry = resolveVersion(ref, (named) => content.artifacts.resolve(named))
+    if (entry.body.type !== 'app')
+      throw new AgentError('usage', `${ref} is published as "${entry.body.type}", not as an app`, {
+        next:
+          entry.body.type === 'nix'
+            ? `Run \`agent run --env-path ${ref} -- COMMAND\`.`
+            : `\`agent get ${ref}\` fetches it.`,
+      })
+    const { manifest, app } = await fetchApp(content, entry, signal)
+    if (source !== network && isBound(app))
+      throw new AgentError(
+        'not-allowed',
+        `${ref} comes from ${source.name}, so it cannot use ${sourceText(app)} of ${network.name}`,
+      )
+    if (entry.isOwn) return manifest
+    const isStranger = source.id === OPEN_NETWORK_ID
+    const who = isStranger ? `a stranger (${entry.peerId})` : (entry.nodeName ?? entry.peerId)
+    const wants = wantsOf(app)
+    const text = `${entry.name} was published by ${who}; it runs ${sourceText(app)}${wants.length > 0 ? `, and gets ${wants.join(', ')}` : ''}`
+    if (cidOf(ref) === undefined && (isStranger ? wants.length > 0 : isPrivileged(app)))
+      throw new AgentError('not-allowed', text, { next: `To allow that, run it by its CID: ${entry.cid}` })
+    note(text)
+    return manifest
+  }
+}
+
+async function fetchApp(content: NetworkContent, { body: { cid }, name, peerId }: Artifact, signal: AbortSignal) {
+  const { digest } = blobOf(cid)
+  using held = content.hold()
+  await held.fetch({ digest, sizeBytesMax: APP_BYTES_MAX }, { cid, what: name, publisher: peerId }, signal)
+  const manifest = await readWhole(held, digest, signal)
+  try {
+    return { manifest, app: decodeApp(manifest) }
+  } catch (cause) {
+    if (!(cause instanceof WireError)) throw cause
+    throw new AgentError('corrupt', `${name} is not a valid app: ${cause.message}`, {
+      cause,
+      next: 'If its publisher has a newer agent, upgrade this one.',
+    })
+  }
+}
+
+/** Whether it names content of the network in which it runs. */
+function isBound({ image, environments }: App): boolean {
+  return environments !== undefined || image?.registry === undefined
+}
+
+/** What an app gets besides a container of its own. */
+function wantsOf(app: App): string[] {
+  const { volumes = [], vpcs = [], uses = [], publishes = [], offers = [] } = app
+  return [
+    ...(isPrivileged(app) ? ['control of all containers on its machine'] : []),
+    ...volumes.map(({ name }) => `the volume ${name}`),
+    ...vpcs.map(({ name }) => `the VPC ${name}`),
+    ...uses.map((name) => `access to ${name}`),
+    ...offers.flatMap(({ service }) => (service === undefined ? [] : [`the service name ${service}`])),
+    ...publishes.map(({ port }) => `port ${port} of its machine`),
+  ]
+}

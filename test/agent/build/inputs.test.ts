@@ -1,0 +1,78 @@
+/** What goes into a build: the images that a Containerfile names, and the archive of its context. */
+import { execFileSync } from 'node:child_process'
+import { chmodSync, mkdirSync, mkdtempSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { dirname, join } from 'node:path'
+import fc from 'fast-check'
+import { expect, it, onTestFinished } from 'vitest'
+import { basesOf } from '../../../agent/build/containerfile.ts'
+import { packContext } from '../../../agent/build/context.ts'
+
+it('finds base images, but not stages or what only looks like an instruction', () => {
+  const file = `# FROM comment
+ARG V=1 REGISTRY="ghcr.io"
+ARG UNSET
+from --platform=linux/amd64 \\
+  # between the lines
+  $REGISTRY/a:$V as Build
+RUN <<EOF python3
+from os import path
+EOF
+COPY --from=tools:2 /a /b
+COPY --from=0 /a /b
+RUN --mount=type=bind,from=data:3,target=/d echo --from=no
+FROM build
+FROM scratch
+FROM b:\${UNSET:-4}`
+  expect(Object.values(basesOf(file, { V: '9' }))).toEqual(['ghcr.io/a:9', 'tools:2', 'data:3', 'b:4'])
+})
+
+it('reads any text as a Containerfile', () => {
+  const word = fc.constantFrom(
+    'FROM ',
+    'ARG ',
+    'RUN ',
+    '<<a',
+    '\n',
+    '\\',
+    '${',
+    '}',
+    ':-',
+    '--from=',
+    '__proto__',
+    '"',
+    'a',
+  )
+  fc.assert(
+    fc.property(fc.array(word), (words) => Object.values(basesOf(words.join(''), {})).every((one) => one !== '')),
+  )
+})
+
+it('packs the same files into the same archive, which tar can read', async () => {
+  const directory = mkdtempSync(join(tmpdir(), 'undernet-context-'))
+  onTestFinished(() => rmSync(directory, { recursive: true }))
+  const long = `src/${'ü'.repeat(90)}`
+  const files = {
+    '.dockerignore': '**/*.env\ncache\n!cache/a/kept',
+    'src/.x.env': '',
+    'cache/a/kept': '',
+    'cache/b': '',
+    [long]: 'x',
+  }
+  for (const [name, text] of Object.entries(files)) {
+    mkdirSync(dirname(join(directory, name)), { recursive: true })
+    writeFileSync(join(directory, name), text)
+  }
+  symlinkSync(long, join(directory, 'link'))
+  const pack = async () => Buffer.concat(await Array.fromAsync(packContext(directory, 'FROM scratch')))
+  const input = await pack()
+  const listed = execFileSync('tar', ['--quoting-style=literal', '-tvf', '-'], { input }).toString().trim().split('\n')
+  const names = listed.map((line) => line.replace(/^.*\d\d:\d\d /, '')).slice(2)
+  expect(names).toEqual(['.dockerignore', 'cache/a/kept', `link -> ${long}`, 'src', long])
+  utimesSync(join(directory, long), 1, 1)
+  chmodSync(join(directory, long), 0o664)
+  writeFileSync(join(directory, 'cache/b'), 'changed')
+  expect((await pack()).equals(input)).toBe(true)
+  chmodSync(join(directory, long), 0o755)
+  expect((await pack()).equals(input)).toBe(false)
+})

@@ -1,0 +1,201 @@
+/** What apps are made of, on real agents with real rootless Podmans: Nix environments, builds, published apps, and images that need rights. */
+import { randomBytes } from 'node:crypto'
+import { copyFileSync, mkdirSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import type { PublishResult } from '../../agent/artifacts/api.ts'
+import type { Built } from '../../agent/build/api.ts'
+import { removeContainer } from '../../agent/podman/containers.ts'
+import { Environments } from '../../agent/run/host/environments.ts'
+import type { Supplied } from '../../agent/run/host/supply.ts'
+import { Unused } from '../../agent/run/host/unused.ts'
+import { AppImages } from '../../agent/run/images.ts'
+import { run, until } from '../agents.ts'
+import { signer, WayToRegistry } from '../images.ts'
+import { needs } from '../needs.ts'
+import { PODMAN_UID } from '../podman.ts'
+import { allSee, findsNamed, refuses, SOON_MS_MAX, says } from './members.ts'
+import { instancesOf, openRunLab, type RunLab } from './run-lab.ts'
+
+const LONG = 'n'.repeat(150)
+/** `hello` is a script that needs a second store path, with busybox and a link whose name and target are too long for plain tar. */
+const expression = (salt: string) => `let
+  make = name: script: derivation { inherit name; system = builtins.currentSystem; builder = "\${./tools}/busybox"; args = [ "sh" "-ec" script ]; PATH = ./tools; };
+  shell = make "shell" "busybox mkdir -p $out/bin; cd $out/bin; busybox cp \${./tools}/busybox .; for a in sh ls touch cat; do busybox ln -s busybox $a; done; echo ${salt} > ../${LONG}; busybox ln -s ${LONG} ../l${LONG}";
+in make "hello" ''
+  busybox mkdir -p $out/bin
+  printf '#!\${shell}/bin/sh\\nPATH=\${shell}/bin\\ncat \${shell}/l${LONG}; ls /nix/store; touch /tmp/a /nix/store/a; exit 3' > $out/bin/hello
+  busybox chmod +x $out/bin/hello
+''`
+
+describe('the content of apps', needs('rootless podman', 'nix'), () => {
+  let net: RunLab
+  const salt = randomBytes(8).toString('hex')
+  let root = ''
+  let siteDigest = ''
+
+  beforeAll(async () => {
+    net = await openRunLab()
+  })
+  afterAll(async () => {
+    await net?.[Symbol.asyncDispose]()
+    if (root !== '')
+      await run('sh', ['-c', `nix-store --delete $(nix-store --query --requisites ${root} | grep -v tools)`])
+  })
+
+  test('builds with Nix, and runs the closure alone on a machine that does not have it', async () => {
+    const directory = net.lab.path('hello')
+    mkdirSync(`${directory}/tools`, { recursive: true })
+    copyFileSync('/bin/busybox', `${directory}/tools/busybox`)
+    writeFileSync(`${directory}/default.nix`, expression(salt))
+    const command = [...net.lab.command, 'build', '--json', '--socket', net.laptop.socket]
+    const env = { NIX_CONFIG: 'sandbox = false\nsubstituters =' }
+    const built = await run('env', ['-C', directory, ...command], env)
+    expect(built).toMatchObject({ code: 0 })
+    root = (JSON.parse(built.stdout) as PublishResult).artifact.root ?? ''
+    await findsNamed(net.pi, 'hello')
+    const result = await net.laptop.run('run', '--env-path', 'hello', '--node', 'pi', '--', 'hello')
+    expect(result).toMatchObject({ code: 3, stderr: expect.stringContaining('fetching 2 store paths') })
+    expect(result.stderr.match(/^touch.*/gm)).toEqual(['touch: /nix/store/a: Read-only file system'])
+    const [first, ...paths] = result.stdout.trim().split('\n')
+    expect([first, paths.map((one) => one.slice(33)).sort()]).toEqual([salt, ['hello', 'shell']])
+  })
+
+  test('adds an environment to an image, by a link, from the volume that is there', async () => {
+    const flags = [
+      '--image',
+      'team/app:1',
+      '--env-path',
+      net.lab.path('hello/result'),
+      '--user',
+      '1234',
+      '--node',
+      'pi',
+    ]
+    const result = await net.laptop.run('run', ...flags, '--', 'sh', '-c', 'echo $PATH; hello | head -1')
+    expect(result).toMatchObject({ code: 0, stdout: `${root}/bin:/bin\n${salt}\n` })
+    expect(result.stderr).not.toContain('fetching')
+  })
+
+  test('says what to do about an environment that nobody publishes', async () => {
+    const path = `/nix/store/${'0'.repeat(32)}-absent`
+    expect(await refuses(net.laptop, 'run', '--env-path', path, '--', 'x')).toContain(`agent publish ${path}`)
+    expect(await refuses(net.laptop, 'run', '--env-path', 'hello')).toContain('needs a command')
+  })
+
+  test('builds an image once for all members, whatever is ignored', async () => {
+    const directory = net.lab.path('site')
+    mkdirSync(`${directory}/logs`, { recursive: true })
+    const files = {
+      Containerfile:
+        'ARG V=1\nFROM team/app:$V\nCOPY . /site\nRUN cd /site && find . | sort | xargs > /found\nCMD cat /found /site/link',
+      '.containerignore': 'logs\n!logs/kept\nContainerfile',
+      'logs/kept': salt,
+      'logs/other': '1',
+    }
+    for (const [name, text] of Object.entries(files)) writeFileSync(`${directory}/${name}`, text)
+    symlinkSync('logs/kept', `${directory}/link`)
+    expect(await refuses(net.laptop, 'build', directory)).toContain('agent --on NAME build')
+    const built = await net.nas.json<Built>('build', directory)
+    expect(built).toEqual({ image: expect.stringMatching(/^home\/site:latest@sha256:/), foundOn: null })
+    siteDigest = built.image.split('@')[1] ?? ''
+    rmSync(`${directory}/logs/other`)
+    utimesSync(`${directory}/logs/kept`, 1, 1)
+    const isKnown = async () => (await says(net.laptop, 'image', 'ls')).includes('latest')
+    await until(isKnown, { what: 'the tag arrives', ms: SOON_MS_MAX, everyMs: 100 })
+    const found = await net.laptop.json<Built>('build', directory, '--name', 'site:2')
+    expect(found).toEqual({ image: built.image.replace('latest', '2'), foundOn: 'nas' })
+    const job = ['run', '--image', 'site:2', '--name', 'site', '--restart', 'no', '--node', 'pi', '-e', 'TOKEN=1']
+    expect(await says(net.laptop, ...job)).toBe(`. ./link ./logs ./logs/kept\n${salt}`)
+  })
+
+  test('builds the services of a compose file', async () => {
+    const file = net.lab.file('compose.yaml', '')
+    mkdirSync(net.lab.path('project'))
+    writeFileSync(net.lab.path('project/Other'), 'FROM team/app:1 AS a\nARG WORD\nRUN echo $WORD > /word\nFROM a\nRUN false')
+    const build = '{ context: project, dockerfile: Other, target: a, args: { WORD: hi } }'
+    writeFileSync(file, `name: site\nservices: { job: { build: ${build}, command: cat /word } }`)
+    await says(net.nas, 'up', file, '--node', 'nas')
+    expect(await says(net.nas, 'logs', '-f', 'site-job')).toBe('hi')
+  })
+
+  test('publishes an app only after a warning about its variables, and runs it by name when it runs nowhere', async () => {
+    expect(await refuses(net.laptop, 'publish', '--app', 'site')).toMatch(/members of home: TOKEN.*--with-secrets/s)
+    const { artifact } = await net.laptop.json<PublishResult>('publish', '--app', 'site', '--with-secrets')
+    expect(artifact).toMatchObject({ type: 'app', cid: (await instancesOf(net.laptop, 'site'))[0]?.app })
+    await says(net.laptop, 'rm', 'site')
+    await findsNamed(net.nas, 'site')
+    expect(await says(net.nas, 'search', 'app')).toMatch(/^site +home +app .* runs site:2$/m)
+    expect(await says(net.nas, 'show', 'site')).toMatch(/Held by +laptop/)
+    const result = await net.nas.run('run', 'site', '--node', 'pi')
+    expect(result).toMatchObject({ code: 0, stdout: expect.stringContaining(salt) })
+    expect(result.stderr).toContain('site was published by laptop')
+    expect(await refuses(net.nas, 'run', 'hello')).toContain('agent run --env-path hello')
+  })
+
+  test('pulls an image that needs a login, enforces its own signed_images, and runs a stranger’s app only on request', async () => {
+    const { lab, engines } = net
+    const laptop = await lab.restart(net.laptop, { flags: [] })
+    const way = await WayToRegistry.open((await laptop.status()).http ?? '', { login: 'me:secret' })
+    onTestFinished(() => way[Symbol.asyncDispose]())
+    const auths = { [new URL(way.url).host]: { auth: btoa('me:secret') } }
+    const flags = [
+      ...engines.nas.flags,
+      ...[
+        '--registries',
+        `${way.url}?prefix=closed.example`,
+        '--registry-auth',
+        lab.file('auth.json', JSON.stringify({ auths })),
+      ],
+      ...['--image-keys', lab.file('ci.pub', signer().publicPem), '--signed-images', 'home/site'],
+    ]
+    const nas = await lab.restart(net.nas, { flags })
+    const job = ['--name', 'private', '--restart', 'no', '--node', 'nas', '-v', 'data', '--', 'echo', 'hi']
+    expect(await says(nas, 'run', '--image', 'closed.example/home/team/app:1', ...job)).toBe('hi')
+    const anonymous = `busybox wget -qO- ${(await nas.status()).http}/v2/closed.example/home/team/app/manifests/1`
+    expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
+    await allSee([laptop, nas], ['laptop', 'nas', 'pi'])
+    expect(await refuses(laptop, 'run', '--image', 'site:2', '--node', 'nas')).toContain(
+      'not signed by a key in image_keys',
+    )
+
+    const { artifact } = await nas.json<PublishResult>(
+      'publish',
+      '--app',
+      'private',
+      '--name',
+      'gift',
+      '--network',
+      'open',
+    )
+    await findsNamed(laptop, 'gift', 'open')
+    expect(await refuses(laptop, 'run', 'gift')).toMatch(/strangers do.*--from open/s)
+    expect(await refuses(laptop, 'run', 'gift', '--from', 'open')).toMatch(
+      new RegExp(`gets the volume data.*${artifact.cid}`, 's'),
+    )
+    const { stderr } = await laptop.run('run', artifact.cid, '--from', 'open', '--dry-run')
+    expect(stderr).toContain('gift was published by a stranger')
+  })
+
+  test('removes images and environments an hour after their last use, but not those of a rollback', async () => {
+    const { api: podman } = net.engines.pi
+    const names = async () => {
+      const volumes = await podman.call<{ Name: string }[]>('GET', '/volumes/json')
+      const images = await podman.call<{ Id: string; RepoTags: string[] | null }[]>('GET', '/images/json')
+      return [...volumes.map(({ Name }) => Name), ...images.map(({ Id, RepoTags }) => RepoTags?.join() || Id)].sort()
+    }
+    for (const { Names } of await net.engines.pi.containers()) await removeContainer(podman, Names[0] ?? '')
+    const before = await names()
+    const [, owner = ''] = /(un\w{20})-nix-/.exec(before.join()) ?? []
+    let nowMs = 0
+    const deps = () => ({ podman, owner, unused: new Unused(() => nowMs) }) as never
+    const supplies = [new AppImages(deps()), new Environments(deps())]
+    const sweep = (...apps: object[]) =>
+      Promise.all(supplies.map((one) => one.sweep(() => apps as Supplied[], AbortSignal.timeout(SOON_MS_MAX))))
+    const needed = { app: {}, earlier: { image: { repository: 'site', digest: siteDigest } } }
+    expect(await sweep(needed)).toEqual([true, true])
+    expect(await names()).toEqual(before)
+    nowMs += 3_600_000
+    expect(await sweep(needed)).toEqual([false, false])
+    expect(await names()).toEqual([expect.stringContaining(siteDigest), expect.stringContaining('-empty')])
+  })
+})
