@@ -124,13 +124,15 @@ export class Subnets implements Supply, AsyncDisposable {
     if (this.#isEmpty) return
     await this.#inTurn(async () => {
       const wanted = () => instances().flatMap((one) => this.#seatsOf(one).map(({ subnet }) => subnet))
+      const gateways = () => [...wanted(), ...this.#inside.keys()].map(gatewayOf)
+      // An instance that goes during this sweep may leave its network to the next.
+      const wasUnused = gateways().length === 0
       for (const { name, labels } of await listNetworks(podman))
         if (labels?.[OWNER_LABEL] === owner && !wanted().includes(name)) await this.#remove(name)
-      const gateways = () => [...wanted(), ...this.#inside.keys()].map(gatewayOf)
       for (const { name } of await listContainers(podman, `${GATEWAY_LABEL}=${owner}`))
         if (!gateways().includes(name)) await removeContainer(podman, name)
       files.keep([...wanted(), ...gateways(), ...instances().map(({ container }) => container)])
-      this.#isEmpty = gateways().length === 0
+      this.#isEmpty = wasUnused && gateways().length === 0
     })
     this.#refreshIn(REFRESH_MS)
   }
