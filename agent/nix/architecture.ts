@@ -17,7 +17,7 @@ const PROGRAMS_PER_PATH_MAX = 8
 /** Undefined if there are only scripts and data. Give the root first. */
 export async function architectureOf(paths: readonly string[]): Promise<string | undefined> {
   for (const path of paths.slice(0, PATHS_MAX)) {
-    const names = await readdir(join(path, 'bin')).catch(() => [])
+    const names = await readdir(join(path, 'bin')).catch((): string[] => [])
     for (const name of names.sort().slice(0, PROGRAMS_PER_PATH_MAX)) {
       const start = await startOf(join(path, 'bin', name)).catch(() => undefined)
       if (start?.subarray(0, ELF_START.byteLength).equals(ELF_START))

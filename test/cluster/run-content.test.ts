@@ -111,7 +111,10 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
   test('builds the services of a compose file', async () => {
     const file = net.lab.file('compose.yaml', '')
     mkdirSync(net.lab.path('project'))
-    writeFileSync(net.lab.path('project/Other'), 'FROM team/app:1 AS a\nARG WORD\nRUN echo $WORD > /word\nFROM a\nRUN false')
+    writeFileSync(
+      net.lab.path('project/Other'),
+      'FROM team/app:1 AS a\nARG WORD\nRUN echo $WORD > /word\nFROM a\nRUN false',
+    )
     const build = '{ context: project, dockerfile: Other, target: a, args: { WORD: hi } }'
     writeFileSync(file, `name: site\nservices: { job: { build: ${build}, command: cat /word } }`)
     await says(net.nas, 'up', file, '--node', 'nas')
@@ -138,16 +141,10 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     const way = await WayToRegistry.open((await laptop.status()).http ?? '', { login: 'me:secret' })
     onTestFinished(() => way[Symbol.asyncDispose]())
     const auths = { [new URL(way.url).host]: { auth: btoa('me:secret') } }
-    const flags = [
-      ...engines.nas.flags,
-      ...[
-        '--registries',
-        `${way.url}?prefix=closed.example`,
-        '--registry-auth',
-        lab.file('auth.json', JSON.stringify({ auths })),
-      ],
-      ...['--image-keys', lab.file('ci.pub', signer().publicPem), '--signed-images', 'home/site'],
-    ]
+    const auth = lab.file('auth.json', JSON.stringify({ auths }))
+    const mirror = ['--registries', `${way.url}?prefix=closed.example`, '--registry-auth', auth]
+    const keys = ['--image-keys', lab.file('ci.pub', signer().publicPem), '--signed-images', 'home/site']
+    const flags = [...engines.nas.flags, ...mirror, ...keys]
     const nas = await lab.restart(net.nas, { flags })
     const job = ['--name', 'private', '--restart', 'no', '--node', 'nas', '-v', 'data', '--', 'echo', 'hi']
     expect(await says(nas, 'run', '--image', 'closed.example/home/team/app:1', ...job)).toBe('hi')

@@ -16,6 +16,7 @@ type Naming = { name?: string; network?: string }
 type Options = Naming & { file?: string; target?: string; buildArg?: string[]; rebuild?: boolean }
 
 export function addBuild(line: CommandLine): void {
+  const repeated = (one: string, all: string[] = []) => [...all, one]
   const command = line
     .command({
       usage: 'build [source]',
@@ -32,10 +33,7 @@ export function addBuild(line: CommandLine): void {
     .optionsGroup('For images:')
     .option('-f, --file <path>', 'the Containerfile')
     .option('--target <stage>', 'build up to this stage')
-    .option('--build-arg <name=value>', 'a value for ARG; repeatable', (one: string, all: string[] = []) => [
-      ...all,
-      one,
-    ])
+    .option('--build-arg <name=value>', 'a value for ARG; repeatable', repeated)
     .option('--rebuild', 'build every step again, even if nothing has changed')
   line.asks<[string | undefined], Options>(command, async (session, options, source = '.') => {
     const { name, network, ...forImages } = options
