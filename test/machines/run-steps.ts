@@ -35,6 +35,7 @@ export const RUN_STEPS: readonly Step[] = [
   { what: 'they form a network', does: formNetwork },
   { what: 'doctor offers to run containers; `install --run` names a missing package, then sets them up', does: setUp },
   { what: 'an image of the first runs on the second, and answers the third by name', does: runWeb },
+  { what: 'a Nix closure of the first runs on the third, which has no Nix store', does: runClosure },
   { what: 'a compose file has its client on the second and its database on the third', does: compose },
   { what: 'only the agent’s user reaches Podman', does: keepOthersOut },
   { what: 'a privileged container with / mounted gains nothing', does: attack },
@@ -86,6 +87,24 @@ async function runWeb({ all: [first, second, third], shared }: ThreeMachines): P
   const tookMs = performance.now() - startedMs
   await answers(third)
   return `healthy after ${seconds(tookMs)}`
+}
+
+async function runClosure({ all: [first, , third] }: ThreeMachines): Promise<undefined> {
+  await sh(first, 'install -D /bin/busybox /root/hello/bin/busybox')
+  await sh(first, 'agent publish "$(nix-store --add /root/hello)" --name hello --network home')
+  const flags = ['--env-path', 'hello', '--name', 'job', '--restart', 'no', '--node', third.name]
+  const { code, stdout, stderr } = await first.run(
+    'agent',
+    'run',
+    ...flags,
+    '--',
+    'busybox',
+    'sh',
+    '-c',
+    'echo hello; exit 3',
+  )
+  assert.deepEqual([code, stdout], [3, 'hello\n'], stderr)
+  await sh(third, 'agent rm job; ! ls /nix/store/*')
 }
 
 async function compose({ all: [first], shared }: ThreeMachines): Promise<undefined> {
