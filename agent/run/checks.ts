@@ -24,10 +24,10 @@ const CONTROLLERS = ['cpu', 'memory', 'pids']
 const OWN_PODMAN =
   'To let it use your own Podman, run `systemctl --user enable --now podman.socket`, set `podman` in the configuration to the path that `systemctl --user status podman.socket` shows, and restart the agent.'
 
-export type RunMachine = {
+type RunMachine = {
   /** Whether the agent is the system service. */
   isService: boolean
-  exists(path: string): boolean
+  exists: (path: string) => boolean
   isWritable(path: string): boolean
   /** Empty if the file is missing. */
   read(path: string): string
