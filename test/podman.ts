@@ -41,10 +41,13 @@ export class TestPodman implements AsyncDisposable {
   readonly socket = join(this.directory, 'podman.sock')
   readonly api = new Podman(this.socket)
   #process: ChildProcess | undefined
+  #namespace: string | undefined
   #log = ''
 
-  static async start(): Promise<TestPodman> {
+  /** `namespace` is the network namespace of its agent, if that has one. */
+  static async start(namespace?: string): Promise<TestPodman> {
     const podman = new TestPodman()
+    podman.#namespace = namespace
     const { directory } = podman
     const write = (name: string, text: string) => writeFileSync(join(directory, name), text, { mode: 0o644 })
     chmodSync(directory, 0o755)
@@ -73,7 +76,17 @@ export class TestPodman implements AsyncDisposable {
   /** With an empty runtime directory, as after a reboot. */
   async powerOn(): Promise<void> {
     const namespaces = ['unshare', '--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
-    const args = ['--pdeathsig', 'KILL', ...namespaces, 'bash', '-c', ENTER, 'bash', this.directory]
+    const args = [
+      '--pdeathsig',
+      'KILL',
+      ...within(this.#namespace),
+      ...namespaces,
+      'bash',
+      '-c',
+      ENTER,
+      'bash',
+      this.directory,
+    ]
     this.#process = spawn('setpriv', args, { stdio: ['ignore', 'ignore', 'pipe'] })
     this.#process.stderr?.on('data', (chunk: Buffer) => {
       this.#log = (this.#log + chunk.toString()).slice(-4_000)
@@ -143,6 +156,11 @@ export async function pushBusybox(
   } finally {
     rmSync(directory, { recursive: true, force: true })
   }
+}
+
+/** Unlike `ip netns exec`, this leaves /sys and its cgroups as they are. */
+function within(namespace: string | undefined): string[] {
+  return namespace === undefined ? [] : ['nsenter', `--net=/run/netns/${namespace}`]
 }
 
 type ImageContents = { files?: Record<string, string>; config?: object; architecture?: string }

@@ -47,6 +47,8 @@ const deployRequest = z
     spread: z.string().max(64).optional(),
     everywhere: z.boolean().optional(),
     project: name.optional(),
+    /** Lets a standby take over when a replica's machine falls silent. An update without it turns failover off. */
+    failover: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */
     until: z.enum(['started', 'healthy']).optional(),
     /** Moves an instance away from an offline node, or from its volumes. */
@@ -91,6 +93,8 @@ const instanceView = z.object({
   restarts: z.int(),
   exitCode: z.int().nullable(),
   why: z.string().nullable(),
+  /** `standbys` are the machines that could take over now, and `from` is the one that this machine took over from. */
+  failover: z.object({ standbys: z.array(z.string()), from: z.string().nullable() }).nullable(),
 })
 const instanceList = z.object({ instances: z.array(instanceView) })
 

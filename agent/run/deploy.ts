@@ -13,6 +13,7 @@ import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { allowHint } from '../routing/services.ts'
 import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
+import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import type { Hosts } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
 
@@ -29,14 +30,16 @@ export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from
   name: string
   manifest: Uint8Array
 }
-/** `before` is what holds the slot now. */
-type Step = PlanStep & { before: Placed | undefined }
+/** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
+type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
 
 /** Resolves with the replicas as they are afterwards; none for a dry run. @throws {AgentError} */
 export async function deploy(job: Job): Promise<Placed[]> {
   const { site, wanted, emit } = job
-  const steps = await plan(job)
-  emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, ...step }) => step) })
+  const steps = await (wanted.failover ? planFailover(job) : plan(job))
+  emit({ type: 'plan', name: wanted.name, steps: steps.map(({ before, standbys, ...step }) => step) })
+  if (!wanted.failover && steps.some(({ before }) => before?.failover))
+    emit({ type: 'note', text: `this turns off the failover of ${wanted.name}; add --failover to keep it` })
   if (wanted.dryRun) return []
   const undo: (() => Promise<unknown>)[] = []
   const placed: Placed[] = []
@@ -108,6 +111,22 @@ async function plan(job: Job): Promise<Step[]> {
   return steps
 }
 
+/** --node says only where the app starts, so any member with the labels may stand by. */
+async function planFailover(job: Job): Promise<Step[]> {
+  const { name, manifest } = job.wanted
+  const app = decodeApp(manifest)
+  expectMovable(name, app)
+  const voters = votersOf(job)
+  const steps = await plan(job)
+  const anywhere = { ...job, wanted: { ...job.wanted, nodes: [], everywhere: false } }
+  const load = ({ peerId }: Candidate) => steps.filter((one) => one.peerId === peerId).length
+  const standbys = (await candidatesOf(anywhere, app, new Set())).sort(
+    (a, b) => load(a) - load(b) || (b.room?.freeBytes ?? 0) - (a.room?.freeBytes ?? 0),
+  )
+  for (const { action, peerId } of steps) if (action !== 'remove') chooseGroup(name, peerId, standbys, voters)
+  return steps.map((step) => ({ ...step, standbys }))
+}
+
 function actionOf(before: Placed | undefined, peerId: string, cid: string): PlanStep['action'] {
   if (before === undefined) return 'create'
   if (before.peerId !== peerId) return 'move'
@@ -162,7 +181,8 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const { site, wanted, emit, signal } = job
   const { hosts, network } = site
   const { name, manifest, project, until = 'healthy' } = wanted
-  const { slot, peerId, node, action, before } = step
+  const { slot, peerId, node, action, before, standbys } = step
+  const failover = standbys && { failover: await formGroup(job, slot, peerId, standbys) }
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
   const undoneBefore = undo.length
@@ -177,7 +197,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   // The clock orders two deployments that did not know of each other.
   const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
   const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...(project && { project }) }
-  const { instance } = await hosts.ask(peerId, request, 'instance', {
+  const { instance } = await hosts.ask(peerId, { ...request, ...failover }, 'instance', {
     signal,
     onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
   })

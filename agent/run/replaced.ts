@@ -13,6 +13,8 @@ export function yieldWhenReplaced({ network, directory }: Site, host: Pick<Host,
       if (own.peerId !== network.self || leaving.has(slotName(own))) continue
       const newer = all
         .slice(0, at)
+        // Within a failover group, the election decides.
+        .filter(({ failover }) => failover === undefined || failover.group !== own.failover?.group)
         .find(({ slot, key }) => slot === own.slot && network.allows(key, `run:stop ${name}`))
       if (newer === undefined) continue
       const instance = slotName(own)

@@ -131,7 +131,10 @@ export class RunRequests {
     for (const { name, slot, peerId } of removed)
       await site.hosts.ask(peerId, { op: 'remove', name, slot, withVolumes: ref.volumes }, 'removed', { signal })
     await site.directory.settled(() => removed.every((one) => recordOf(site, one) === undefined), RECORD_MS_MAX)
-    const away = instances.find((one) => !removed.includes(one))
+    // A former holder cannot start again once its group has ended, and removes its copy when it is back.
+    const isEnded = ({ slot, epoch, failover }: Placed) =>
+      failover !== undefined && removed.some((one) => one.slot === slot && one.epoch > epoch)
+    const away = instances.find((one) => !removed.includes(one) && !isEnded(one))
     if (away !== undefined) throw offline(site, away)
     return { instances: views }
   }
@@ -338,6 +341,7 @@ async function manifestOf(site: Site, cid: string, signal: AbortSignal): Promise
 async function settled(site: Site, placed: readonly Placed[]): Promise<InstanceList> {
   const hasArrived = (one: Placed) => {
     const known = recordOf(site, one)
+    if (known?.failover?.group !== one.failover?.group) return false
     return known?.app === one.app && (known.state === one.state || known.since > one.since)
   }
   await site.directory.settled(() => placed.every(hasArrived), RECORD_MS_MAX)
@@ -353,7 +357,7 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
 }
 
 function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceView {
-  const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts } = placed
+  const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
   return {
     id: idOf(placed),
     network: network.name,
@@ -379,6 +383,12 @@ function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceVi
     restarts,
     exitCode: placed.exitCode ?? null,
     why: placed.why ?? null,
+    failover: failover
+      ? {
+          standbys: failover.standbys.map((one) => hosts.nameOf(one)),
+          from: failover.from ? hosts.nameOf(failover.from) : null,
+        }
+      : null,
   }
 }
 

@@ -15,6 +15,9 @@ import { runRoutes } from './api.ts'
 import { checkRunning } from './checks.ts'
 import { AppClosures } from './closures.ts'
 import { Directory } from './directory.ts'
+import { Guard } from './failover/guard.ts'
+import { Keeper } from './failover/keeper.ts'
+import { Seats } from './failover/seats.ts'
 import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
 import { Environments } from './host/environments.ts'
@@ -61,6 +64,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const { admission, networks, router } = deps
   const podman = new Podman(config.podman)
   const assignments = new Assignments(db)
+  const seated = Seats.open(db)
   const sites = new Map<string, Running>()
   const requests = new RunRequests(networks, sites, new PublishedApps(deps))
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
@@ -75,7 +79,9 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const closures = new AppClosures(content, deps.nix)
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const volumes = new Volumes(podman, owner)
-    const supplies: Supply[] = [images, environments, new Files(podman, volumes), volumes]
+    const seats = new Seats(db, network)
+    const fetchers = [images, environments].map((one) => seats.keeping(one))
+    const supplies: Supply[] = [...fetchers, new Files(podman, volumes), volumes]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))
     // The host needs these supplies until it has stopped.
@@ -83,13 +89,17 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, supplies }))
     const instances = () => host.listWithComing()
     const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances }, networking)
-    supplies.push(...vpcs.supplies)
+    // Seats come last, so that nothing slow happens between the check of the lease and the start.
+    supplies.push(...vpcs.supplies, seats)
     const { gate, audit } = admission
-    const server = stack.use(await RunServer.start({ network, host, podman, gate, audit }))
+    const keeper = stack.use(new Keeper({ network, directory, podman, host, seats }))
+    const guard = new Guard({ network, host, seats, keeper, fetchers })
+    const server = stack.use(await RunServer.start({ network, host, guard, podman, gate, audit }))
     const site = { network, directory, hosts: new Hosts(network, server), images, closures, vpcs }
     const opened = stack.use(new DisposableStack())
     const open = () => {
       host.open()
+      keeper.open(site.hosts)
       opened.use(yieldWhenReplaced(site, host))
     }
     sites.set(network.id, { ...site, host, open })
@@ -109,9 +119,10 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       isOpen = true
       for (const site of sites.values()) site.open()
     },
-    storedFor: () => assignments.networks(),
+    storedFor: () => [...new Set([...assignments.networks(), ...seated.networks()])],
     // Volumes are kept, and found again if the node rejoins.
     async forget(id) {
+      seated.forget(id)
       const left = assignments.list(id)
       if (left.length === 0) return
       try {

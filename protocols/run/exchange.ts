@@ -2,7 +2,8 @@
 import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { APP_BYTES_MAX, ITEMS_MAX, name } from './app.ts'
-import { cidText, epoch, instanceBody, slot } from './instance.ts'
+import { call, group, vote } from './failover.ts'
+import { cidText, epoch, groupId, instanceBody, slot } from './instance.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -31,7 +32,12 @@ const request = z.discriminatedUnion('op', [
     app: bytes(APP_BYTES_MAX),
     project: name.exactOptional(),
     until: z.enum(['started', 'healthy']),
+    /** Its other voters have taken their seats. */
+    failover: group.exactOptional(),
   }),
+  /** Takes a seat in a failover group. Only its hosts get the app. */
+  op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: name.exactOptional() }),
+  op('vote', { slot, group: groupId, call }),
   op('rollback', { slot }),
   op('start', { slot }),
   op('stop', { slot }),
@@ -84,6 +90,9 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('instance'), instance: instanceBody }),
   z.object({ type: z.literal('removed') }),
   z.object({ type: z.literal('purged'), volumes: z.array(name) }),
+  z.object({ type: z.literal('seated') }),
+  /** Without `vote`, the node has no seat in the group. */
+  z.object({ type: z.literal('vote'), vote: vote.exactOptional() }),
   z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX) }),
   z.object({ type: z.literal('usage'), usage }),
   z.object({ type: z.literal('ended'), exitCode: z.int().exactOptional() }),

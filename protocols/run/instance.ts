@@ -10,14 +10,20 @@ export const INSTANCES_PER_NODE_MAX = 256
 /** Of one app. */
 export const REPLICAS_MAX = 256
 export const WHY_LENGTH_MAX = 500
+/** Of an instance with failover. Each stores its image and its secrets. */
+export const STANDBYS_MAX = 2
 
-/** `running` has no check to pass; `failed` means that the node cannot start it; `exited` that it ended and stays so. */
+/**
+ * `running` has no check to pass; `failed` means that the node cannot start it; `exited` that it ended and stays so; `waiting` that it has
+ * failover, and its node has no lease.
+ */
 export const STATES = [
   'starting',
   'running',
   'healthy',
   'unhealthy',
   'restarting',
+  'waiting',
   'stopped',
   'exited',
   'failed',
@@ -30,6 +36,8 @@ export const slot = z
   .min(0)
   .max(REPLICAS_MAX - 1)
 export const epoch = z.int().min(0).max(TIME_MS_MAX)
+export const groupId = z.string().regex(/^[0-9a-f]{32}$/)
+export const peerId = z.string().regex(/^[1-9A-HJ-NP-Za-km-z]{32,64}$/)
 
 /** Unknown fields are ignored, and an unknown state is `unknown`: later versions add some. */
 export const instanceBody = z.object({
@@ -55,6 +63,10 @@ export const instanceBody = z.object({
   restarts: z.int().min(0),
   exitCode: z.int().exactOptional(),
   why: z.string().max(WHY_LENGTH_MAX).exactOptional(),
+  /** `standbys` are those that could take over now, and `from` is the node that this one took over from. */
+  failover: z
+    .object({ group: groupId, standbys: z.array(peerId).max(STANDBYS_MAX), from: peerId.exactOptional() })
+    .exactOptional(),
 })
 
 export type InstanceBody = z.infer<typeof instanceBody>

@@ -8,13 +8,15 @@ import { allSee, invite, joinWith, Lab, SOON_MS_MAX } from './members.ts'
 
 export type RunLab = Awaited<ReturnType<typeof openRunLab>>
 
-export async function openRunLab() {
+/** `env` is for all three agents. */
+export async function openRunLab(env: Record<string, string> = {}) {
   await using stack = new AsyncDisposableStack()
   const engines = { nas: stack.use(await TestPodman.start()), pi: stack.use(await TestPodman.start()) }
   const lab = stack.use(await Lab.open())
-  const laptop = await lab.start({ name: 'laptop', flags: ['--no-open', '--podman', lab.path('absent.sock')] })
+  const laptop = await lab.start({ name: 'laptop', env, flags: ['--no-open', '--podman', lab.path('absent.sock')] })
   const bootstrap = [await laptop.address()]
-  const start = (name: 'nas' | 'pi') => lab.start({ name, bootstrap, flags: ['--no-open', ...engines[name].flags] })
+  const start = (name: 'nas' | 'pi') =>
+    lab.start({ name, bootstrap, env, flags: ['--no-open', ...engines[name].flags] })
   const [nas, pi] = await Promise.all([start('nas'), start('pi')])
   await laptop.json('network', 'create', 'home', '--as', 'laptop')
   const token = await invite(laptop, '--uses', '2')

@@ -13,6 +13,7 @@ const STYLES: Partial<Record<InstanceView['state'], Style>> = {
   restarting: 'red',
   failed: 'red',
   starting: 'yellow',
+  waiting: 'yellow',
 }
 
 type InNetwork = { network?: string }
@@ -50,7 +51,7 @@ export function addPs(line: CommandLine): void {
     ])
     terminal.print(...table(columns, rows, terminal.columns))
     for (const one of instances)
-      if (one.why !== null) terminal.print(printable(`${labelOf(one, instances)}: ${one.why}`))
+      for (const remark of remarksOn(one)) terminal.print(printable(`${labelOf(one, instances)}: ${remark}`))
   })
 }
 
@@ -99,6 +100,16 @@ export function instancePath(ref: string, action?: string): string {
 export function labelOf({ name, slot, network }: InstanceView, all: readonly InstanceView[]): string {
   const hasReplicas = all.some((one) => one.name === name && one.slot > 0)
   return `${name}${hasReplicas ? `.${slot}` : ''}${all.some((one) => one.network !== network) ? ` (${network})` : ''}`
+}
+
+function remarksOn({ why, failover, replaced, online, state, node }: InstanceView): string[] {
+  const remarks = why === null ? [] : [why]
+  if (failover === null || replaced) return remarks
+  const { from, standbys } = failover
+  if (from !== null) remarks.push(`${node} took over because ${from} fell silent; it started afresh from its image`)
+  if (!online || ['waiting', 'stopped', 'exited'].includes(state)) return remarks
+  if (standbys.length === 0) return [...remarks, 'failover is on, but no standby is ready']
+  return [...remarks, `fails over to ${standbys.join(' or ')}`]
 }
 
 function stateOf({ state, online, replaced, since, exitCode, restarts }: InstanceView): string {

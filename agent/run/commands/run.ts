@@ -29,6 +29,7 @@ type Options = AppFlags & {
   replicas?: string
   spread?: string
   everywhere?: boolean
+  failover?: boolean
   force?: boolean
   dryRun?: boolean
   detach?: boolean
@@ -97,6 +98,7 @@ export function addRun(line: CommandLine): void {
     .option('--replicas <count>', 'number of copies (default: as many as now, or 1)')
     .option('--spread <label>', 'spread the replicas over the values of a label, such as zone')
     .option('--everywhere', 'one replica on each machine that can run it now')
+    .option('--failover', 'start it on another machine if its own is silent for 35 seconds; needs three members')
     .option('--force', 'move it even if its machine is offline or has its data')
     .option(...IN_NETWORK)
     .optionsGroup('Options:')
@@ -137,7 +139,8 @@ export async function deploy({ client, terminal, isJson }: Session, request: Dep
 }
 
 function requestOf(options: Options, words: readonly string[]): DeployRequest {
-  const { name, node, label, replicas, spread, everywhere, force, dryRun, detach, network, from, ...flags } = options
+  const { name, node, label, replicas, spread, everywhere, failover, force, dryRun, detach, network, from, ...flags } =
+    options
   if (everywhere && replicas !== undefined) throw new AgentError('usage', 'give either --everywhere or --replicas')
   const where = {
     name,
@@ -145,6 +148,7 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
     nodes: node,
     spread,
     everywhere,
+    failover,
     force,
     dryRun,
     labels: label && labelsIn(label),
@@ -154,7 +158,7 @@ function requestOf(options: Options, words: readonly string[]): DeployRequest {
   if (flags.image !== undefined || flags.envPath !== undefined) {
     if (from !== undefined)
       throw new AgentError('usage', '--from goes with a published app, not with --image or --env-path')
-    const isServer = [name, flags.offer, flags.publish, replicas].some((one) => one !== undefined)
+    const isServer = [name, flags.offer, flags.publish, replicas, failover].some((one) => one !== undefined)
     return { ...where, app: draftOf(flags, words, isServer) }
   }
   if (first === undefined || (!CID.test(first) && (words.length > 1 || Object.keys(flags).length > 0)))

@@ -133,9 +133,13 @@ export class Host implements AsyncDisposable {
     return [...this.list(), ...this.#coming]
   }
 
+  find(slot: Slot): Instance | undefined {
+    return this.#instances.get(slotName(slot))
+  }
+
   /** @throws {AgentError} `not-found` */
   get(slot: Slot): Instance {
-    const instance = this.#instances.get(slotName(slot))
+    const instance = this.find(slot)
     if (instance !== undefined) return instance
     throw new AgentError('not-found', `${slot.name} is no longer there`, { next: '`agent ps` lists what runs.' })
   }
@@ -144,7 +148,7 @@ export class Host implements AsyncDisposable {
     const { name: network } = this.#deps.network
     const ailing = this.list()
       .map(({ body }) => body)
-      .filter(({ state }) => ['failed', 'unhealthy', 'restarting'].includes(state))
+      .filter(({ state }) => ['failed', 'unhealthy', 'restarting', 'waiting'].includes(state))
       .map(({ name, state, why }) => ({
         code: `instance.${state}`,
         message: `${name} in ${network} ${state === 'failed' ? 'has' : 'is'} ${state}${why ? `: ${why}` : ''}`,
@@ -187,6 +191,25 @@ export class Host implements AsyncDisposable {
       const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
       return await this.#replace(old, { name, slot, epoch, manifest, earlier, project }, until, work)
     })
+  }
+
+  /** Takes over an instance that `fit` accepted earlier, and keeps trying to start it. `onFree` runs just before the slot is filled. */
+  adopt(wanted: Omit<Assignment, 'container' | 'health' | 'ended'>, onFree: () => void): Promise<void> {
+    return this.#inTurn(wanted, async () => {
+      const { assignments, network } = this.#deps
+      if (this.find(wanted) !== undefined) throw new AgentError('taken', `${wanted.name} is there already`)
+      const instance = new Instance({ ...wanted, ...this.#fresh(wanted) }, this.#instanceDeps)
+      onFree()
+      assignments.put(network.id, instance.assignment)
+      this.#instances.set(slotName(wanted), instance)
+      instance.supervise({ mustStart: true })
+      this.#changed(wanted)
+    })
+  }
+
+  /** Call when a supply describes an instance differently. */
+  announce(slot: Slot): void {
+    this.#announcer.changed(slotName(slot))
   }
 
   /** Swaps the app with the one before it. */
@@ -250,7 +273,7 @@ export class Host implements AsyncDisposable {
     until: 'started' | 'healthy',
     work: Work,
   ): Promise<InstanceBody> {
-    const { owner, assignments, network, services } = this.#deps
+    const { assignments, network, services } = this.#deps
     const signal = AbortSignal.any([work.signal, this.#stopping.signal])
     const app = decodeApp(wanted.manifest)
     await this.fit(wanted.name, app, work)
@@ -260,8 +283,7 @@ export class Host implements AsyncDisposable {
       throw new AgentError('limit', `a machine runs at most ${INSTANCES_PER_NODE_MAX} instances in a network`, {
         next: 'Remove some with `agent rm`, or choose another machine with --node.',
       })
-    const container = `${owner}-${slotName(wanted)}-${randomBytes(3).toString('hex')}`
-    const fresh = { container, askedBy: peerIdOf(work.asker.member.key), health: undefined, ended: undefined }
+    const fresh = { ...this.#fresh(wanted), askedBy: peerIdOf(work.asker.member.key) }
     const next = new Instance({ ...wanted, ...fresh }, this.#instanceDeps)
     const undo = new AsyncDisposableStack()
     let mustResume = false
@@ -293,6 +315,11 @@ export class Host implements AsyncDisposable {
       this.#changed(wanted)
       if (old !== undefined || !this.#isCurrent(next)) this.#sweep()
     }
+  }
+
+  #fresh(slot: Slot): Pick<Assignment, 'container' | 'health' | 'ended'> {
+    const container = `${this.#deps.owner}-${slotName(slot)}-${randomBytes(3).toString('hex')}`
+    return { container, health: undefined, ended: undefined }
   }
 
   async #resume(instance: Instance, until: 'started' | 'healthy', { signal }: Work): Promise<InstanceBody> {

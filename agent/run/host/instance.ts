@@ -57,7 +57,7 @@ export class Instance implements AsyncDisposable {
   get body(): InstanceBody {
     const { name, slot, epoch, earlier, project } = this.assignment
     const { volumes = [], vpcs = [] } = this.app
-    return {
+    const body: InstanceBody = {
       name,
       slot,
       epoch,
@@ -70,6 +70,7 @@ export class Instance implements AsyncDisposable {
       vpcs: vpcs.map((one) => one.name),
       ...this.status,
     }
+    return this.#deps.supplies.reduce((told, supply) => supply.describe?.(told) ?? told, body)
   }
 
   /** Fetches what the container needs, and creates it. */

@@ -15,6 +15,8 @@ const PLAIN_CAPABILITIES = [
 const VERBS: Record<RunRequest['op'], string> = {
   fit: 'run:start',
   run: 'run:start',
+  standby: 'run:start',
+  vote: 'run:host',
   rollback: 'run:start',
   start: 'run:start',
   stop: 'run:stop',

@@ -23,6 +23,8 @@ import {
   type RunReply,
   type RunRequest,
 } from '../../../protocols/run/exchange.ts'
+import type { Vote } from '../../../protocols/run/failover.ts'
+import type { InstanceBody } from '../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Audit } from '../../identity/audit.ts'
@@ -31,7 +33,7 @@ import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { allowHint } from '../../routing/services.ts'
-import type { Host } from './host.ts'
+import type { Host, Work } from './host.ts'
 import type { Instance } from './instance.ts'
 import { execIn, logOf, usageOf } from './output.ts'
 import { type Asker, verbOf } from './rights.ts'
@@ -41,7 +43,17 @@ const FRAME_MS_MAX = 30_000
 /** For the supervisor to learn that a container whose log has ended has ended too. */
 const ENDED_MS_MAX = 5_000
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
-const AUDITED = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'stop', 'remove', 'purge', 'exec', 'app'])
+const AUDITED = new Set<RunRequest['op']>([
+  'run',
+  'standby',
+  'rollback',
+  'start',
+  'stop',
+  'remove',
+  'purge',
+  'exec',
+  'app',
+])
 
 /** The asker's side of a request, apart from its last reply. */
 export type Exchange = {
@@ -51,9 +63,19 @@ export type Exchange = {
   signal: AbortSignal
 }
 
+/** Changes go through ../failover/guard.ts, since the instance may have failover. */
+type Guard = {
+  run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody>
+  change(request: RequestOf<'start' | 'stop' | 'rollback'>, work: Work): Promise<InstanceBody>
+  remove(request: RequestOf<'remove'>, work: Work): Promise<void>
+  standBy(request: RequestOf<'standby'>, work: Work): Promise<void>
+  vote(request: RequestOf<'vote'>, asker: Asker): Vote | undefined
+}
+
 export type RunServerDeps = {
   network: ClosedNetwork
   host: Host
+  guard: Guard
   podman: Podman
   gate: Pick<Gate, 'onProven'>
   audit: Pick<Audit, 'append'>
@@ -117,7 +139,7 @@ export class RunServer implements AsyncDisposable {
   }
 
   async #perform(request: RunRequest, asker: Asker, exchange: Exchange): Promise<RunReply> {
-    const { host, podman } = this.#deps
+    const { host, guard, podman } = this.#deps
     const { send, signal } = exchange
     // Progress is not worth waiting for, and an asker that has gone aborts the signal.
     const step = (text: string) =>
@@ -127,15 +149,22 @@ export class RunServer implements AsyncDisposable {
       case 'fit':
         return { type: 'room', room: await host.fit(request.name, decodeApp(request.app), work) }
       case 'run':
-        return { type: 'instance', instance: await host.run(request, work) }
+        return { type: 'instance', instance: await guard.run(request, work) }
+      case 'standby':
+        await guard.standBy(request, work)
+        return { type: 'seated' }
+      case 'vote': {
+        const vote = guard.vote(request, asker)
+        return { type: 'vote', ...(vote && { vote }) }
+      }
       case 'rollback':
       case 'start':
       case 'stop':
-        return { type: 'instance', instance: await host[request.op](request, work) }
+        return { type: 'instance', instance: await guard.change(request, work) }
       case 'remove':
         if (request.withVolumes)
           for (const { name } of host.get(request).app.volumes ?? []) asker.expect(`volume:use ${name}`)
-        await host.remove(request, request)
+        await guard.remove(request, work)
         return { type: 'removed' }
       case 'purge':
         return { type: 'purged', volumes: await host.purge(request.name, asker) }

@@ -1,6 +1,6 @@
 /** What a container needs before it can run (an image, volumes, a network) comes from a list of supplies, in ../start.ts. */
 import type { App } from '../../../protocols/run/app.ts'
-import type { Slot } from '../../../protocols/run/instance.ts'
+import type { InstanceBody, Slot } from '../../../protocols/run/instance.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Asker } from './rights.ts'
 
@@ -23,6 +23,8 @@ export type Supply = {
   fill?(instance: Preparation, signal: AbortSignal): Promise<void>
   /** Runs before every start, also after a crash or a reboot. */
   beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
+  /** Adds to the instance's record. */
+  describe?(body: InstanceBody): InstanceBody
   /**
    * Releases what no instance needs. Runs after changes and now and then. `instances` includes those that are being deployed. Resolves with true
    * if it has left something for later.

@@ -1,0 +1,104 @@
+/** The asking node's part in failover: it refuses what cannot work, chooses the standbys and voters of each replica, and gives them their seats. */
+import { randomBytes } from 'node:crypto'
+import type { App } from '../../../protocols/run/app.ts'
+import { type Group, VOTERS_MAX, VOTERS_MIN } from '../../../protocols/run/failover.ts'
+import { STANDBYS_MAX } from '../../../protocols/run/instance.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import type { DeployEvent } from '../api.ts'
+import type { Hosts } from '../hosts.ts'
+import type { Candidate } from '../placement.ts'
+
+/** Listed in an error. */
+const REFUSALS_MAX = 4
+
+type Job = {
+  site: { network: ClosedNetwork; hosts: Hosts }
+  wanted: { name: string; manifest: Uint8Array; project?: string | undefined }
+  emit: (event: DeployEvent) => void
+  signal: AbortSignal
+}
+
+/** @throws {AgentError} `usage` unless another machine could take the app over without losing anything */
+export function expectMovable(name: string, { volumes = [], binds = [], restart }: App): void {
+  const [data] = [...volumes.map((one) => one.name), ...binds.flatMap((one) => (one.readOnly ? [] : one.source))]
+  if (data !== undefined)
+    throw new AgentError('usage', `${name} cannot fail over: its data in ${data} would stay behind`, {
+      next: 'Leave out --failover, or keep the data in another app and reach that with --use.',
+    })
+  if (restart !== 'always')
+    throw new AgentError('usage', `${name} cannot fail over: only an app that always restarts can`, {
+      next: 'Add `--restart always`, or leave out --failover.',
+    })
+}
+
+/** The members that could vote, this node last: it is often a laptop. @throws {AgentError} `usage`, `failed` if there are too few */
+export function votersOf({ site: { network, hosts }, wanted: { name } }: Job): string[] {
+  const members = network.members.list().filter(({ hasLeft }) => !hasLeft)
+  if (members.length < VOTERS_MIN)
+    throw new AgentError(
+      'usage',
+      `failover needs a third member, and ${network.name} has ${members.length}: two machines cannot tell a crash from a broken link`,
+      { next: 'Add any machine with `agent invite`; it need not run containers. Or leave out --failover.' },
+    )
+  const able = members.filter(({ peerId, key }) => hosts.isOnline(peerId) && network.allows(key, `run:host ${name}`))
+  if (able.length < VOTERS_MIN) throw tooFew(name, able.length)
+  return able.map(({ peerId }) => peerId).sort((a, b) => Number(a === network.self) - Number(b === network.self))
+}
+
+/**
+ * The group of a replica on `holder`. `candidates` are the members that may stand by, best first.
+ *
+ * @throws {AgentError} `failed`
+ */
+export function chooseGroup(name: string, holder: string, candidates: readonly Candidate[], voters: string[]): Group {
+  const others = candidates.filter(({ peerId }) => peerId !== holder)
+  const standbys = others.filter(({ peerId, room }) => room !== undefined && voters.includes(peerId))
+  if (standbys.length === 0) {
+    const lines = others.flatMap(({ refusal }) => (refusal ? [`\n  ${refusal.message}`] : [])).slice(0, REFUSALS_MAX)
+    throw new AgentError('failed', `${name} cannot fail over: no other machine could run it${lines.join('')}`, {
+      next: 'Run `sudo agent install --run` on a second machine, or leave out --failover.',
+    })
+  }
+  const hosts = [holder, ...standbys.slice(0, STANDBYS_MAX).map(({ peerId }) => peerId)]
+  const all = [...new Set([...hosts, ...voters])]
+  if (all.length < VOTERS_MIN) throw tooFew(name, all.length)
+  return { id: randomBytes(16).toString('hex'), voters: all.slice(0, VOTERS_MAX), hosts }
+}
+
+/** Seats everybody but the holder. A member that refuses is left out, if the rest suffice. @throws {AgentError} */
+export async function formGroup(job: Job, slot: number, holder: string, all: readonly Candidate[]): Promise<Group> {
+  const { site, wanted, emit, signal } = job
+  const { name, manifest, project } = wanted
+  for (let voters = votersOf(job); ; ) {
+    const group = chooseGroup(name, holder, all, voters)
+    const seat = async (peerId: string) => {
+      const node = site.hosts.nameOf(peerId)
+      const step = (text: string) => emit({ type: 'step', slot, node, text })
+      const app = group.hosts.includes(peerId) && { app: manifest, ...(project && { project }) }
+      try {
+        await site.hosts.ask(peerId, { op: 'standby', name, slot, group, ...app }, 'seated', {
+          signal,
+          onReply: (reply) => (reply.type === 'step' ? step(reply.text) : undefined),
+        })
+        step(app ? 'standing by' : 'voting on failover')
+        return []
+      } catch (error) {
+        signal.throwIfAborted()
+        emit({ type: 'note', text: `${node} takes no part in failover (${reasonOf(error)})` })
+        return [peerId]
+      }
+    }
+    const refused = (await Promise.all(group.voters.filter((one) => one !== holder).map(seat))).flat()
+    if (refused.length === 0) return group
+    voters = voters.filter((one) => !refused.includes(one))
+  }
+}
+
+function tooFew(name: string, count: number): AgentError {
+  return new AgentError(
+    'failed',
+    `failover needs ${VOTERS_MIN} members that are online and have run:host for ${name}, and only ${count} can take part`,
+    { next: '`agent member ls` shows who is online, and `agent policy show` what they may do.' },
+  )
+}

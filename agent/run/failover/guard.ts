@@ -1,0 +1,203 @@
+/**
+ * Answers requests about failover, and stands between other requests and an instance that has it: a change is reported as done only once a
+ * majority of the group has stored it, so no standby can bring back what was stopped, replaced or removed.
+ */
+import { decodeApp } from '../../../protocols/run/app.ts'
+import type { RequestOf } from '../../../protocols/run/exchange.ts'
+import type { Group, Term, Vote } from '../../../protocols/run/failover.ts'
+import { type InstanceBody, type Slot, slotName } from '../../../protocols/run/instance.ts'
+import { withTimeout } from '../../abort.ts'
+import { AgentError } from '../../error.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
+import { containerSpec } from '../host/container-spec.ts'
+import type { Work } from '../host/host.ts'
+import type { Asker } from '../host/rights.ts'
+import type { Supply } from '../host/supply.ts'
+import { expectMovable } from './groups.ts'
+import { type Keeper, type KeeperDeps, wishOf } from './keeper.ts'
+import { nowMs, type Seat } from './seats.ts'
+
+/** For a majority to answer. It allows for one lost round. */
+const CONFIRM_MS_MAX = 12_000
+/** Seats of one slot whose holder has not called yet: two askers may race, and failed deployments must not pile up. */
+const UNUSED_MAX = 2
+
+export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
+  keeper: Keeper
+  /** Those that download what a container needs. */
+  fetchers: readonly Supply[]
+}
+
+export class Guard {
+  readonly #deps: GuardDeps
+  /** The last request in line for each slot. */
+  readonly #turns = new Map<string, Promise<unknown>>()
+
+  constructor(deps: GuardDeps) {
+    this.#deps = deps
+  }
+
+  /** Takes a seat in a new group. A standby fetches now what it would need later, when the holder may be gone. */
+  async standBy({ name, slot, group, app: manifest, project }: RequestOf<'standby'>, work: Work): Promise<void> {
+    const { network, host, seats, keeper, fetchers } = this.#deps
+    const askedBy = peerIdOf(work.asker.member.key)
+    const [first = ''] = group.hosts
+    const isStandby = group.hosts.indexOf(network.self) > 0
+    if (first === network.self || !group.voters.includes(network.self) || isStandby !== (manifest !== undefined))
+      throw misplaced()
+    work.asker.expect(`run:stop ${name}`)
+    const manifests: Uint8Array[] = []
+    if (manifest !== undefined) {
+      const app = decodeApp(manifest)
+      expectMovable(name, app)
+      await host.fit(name, app, work)
+      await using undo = new AsyncDisposableStack()
+      const preparation = { name, slot, app, askedBy, container: group.id, step: work.step, undo }
+      for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
+      undo.move()
+      // A rollback returns to the app that runs now.
+      const earlier = seats.at({ name, slot }).flatMap(inUse)
+      manifests.push(manifest, ...earlier.filter((one) => Buffer.compare(one, manifest) !== 0).slice(0, 1))
+    }
+    const unused = seats.at({ name, slot }).filter(({ election }) => election.term === undefined)
+    for (const seat of unused.toReversed().slice(UNUSED_MAX - 1)) seats.delete(seat)
+    const ballot = { term: undefined, backs: first }
+    seats.add({ name, slot, group, ballot, askedBy, project, hasInstance: false }, manifests)
+    keeper.tick()
+  }
+
+  /** Undefined if this node has no seat in the group. */
+  vote(request: RequestOf<'vote'>, { member }: Asker): Vote | undefined {
+    const seat = this.#deps.seats.get(request.group)
+    if (seat === undefined) return undefined
+    const from = peerIdOf(member.key)
+    if (slotName(seat.fields) !== slotName(request) || !seat.fields.group.voters.includes(from))
+      throw new AgentError('not-allowed', 'only its voters may call a failover group')
+    if (!seat.hasEngine) this.#deps.keeper.checkEngine(seat)
+    return seat.election.answer(from, request.call, nowMs())
+  }
+
+  /** Deploys, ends the group of the previous deployment, and opens the new one if the request has one. */
+  run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
+    const { network, host } = this.#deps
+    const { name, failover: group } = request
+    return this.#inTurn(request, async (old) => {
+      if (group !== undefined) {
+        if (group.hosts[0] !== network.self) throw misplaced()
+        work.asker.expect(`run:stop ${name}`)
+        expectMovable(name, decodeApp(request.app))
+      }
+      if (old !== undefined) await this.#expectLease(old, work.signal)
+      await host.run(request, work)
+      if (old !== undefined) await this.#end(old, work.signal)
+      if (group !== undefined) await this.#open(request, group, work)
+      return host.get(request).body
+    })
+  }
+
+  change(request: RequestOf<'start' | 'stop' | 'rollback'>, work: Work): Promise<InstanceBody> {
+    const { host } = this.#deps
+    return this.#inTurn(request, async (seat) => {
+      if (seat !== undefined && request.op !== 'stop') await this.#expectLease(seat, work.signal)
+      const body = await host[request.op](request, work)
+      if (seat !== undefined) await this.#confirm(seat, wishOf(host.get(request)), work.signal)
+      return body
+    })
+  }
+
+  remove(request: RequestOf<'remove'>, { signal }: Work): Promise<void> {
+    return this.#inTurn(request, async (seat) => {
+      if (seat?.election.isHolder) {
+        await this.#expectLease(seat, signal)
+        await this.#confirm(seat, { ...wishOf(this.#deps.host.get(request)), wanted: 'ended' }, signal)
+      }
+      // While the seat exists, the container cannot start without a lease.
+      await this.#deps.host.remove(request, request)
+      if (seat?.election.isHolder) this.#deps.seats.delete(seat)
+    })
+  }
+
+  async #open({ name, slot }: Slot, group: Group, { asker, signal }: Work): Promise<void> {
+    const { network, host, seats } = this.#deps
+    const instance = host.get({ name, slot })
+    const { epoch, manifest, earlier, project } = instance.assignment
+    const ballot = { term: { revision: 0, epoch, holder: network.self, ...wishOf(instance) }, backs: network.self }
+    const fields = { name, slot, group, ballot, askedBy: peerIdOf(asker.member.key), project, hasInstance: true }
+    await this.#confirm(seats.add(fields, earlier ? [manifest, earlier] : [manifest]), wishOf(instance), signal)
+  }
+
+  async #end(seat: Seat, signal: AbortSignal): Promise<void> {
+    const { host, seats } = this.#deps
+    await this.#confirm(seat, { ...wishOf(host.get(seat.fields)), wanted: 'ended' }, signal)
+    seats.delete(seat)
+    host.announce(seat.fields)
+  }
+
+  /** A group that can never have a majority again is given up here, at a person's request, and the instance becomes an ordinary one. */
+  #seatOf(slot: Slot): Seat | undefined {
+    const { seats, keeper, host } = this.#deps
+    const seat = seats.guarding(slot)
+    if (!seat?.election.isHolder || !keeper.isDeserted(seat)) return seat
+    seats.delete(seat)
+    host.announce(slot)
+    return undefined
+  }
+
+  #expectLease(seat: Seat, signal: AbortSignal): Promise<void> {
+    return this.#wait(seat, () => seat.election.hasLease(nowMs()), 'nothing was changed', signal)
+  }
+
+  async #confirm(seat: Seat, wish: Pick<Term, 'app' | 'wanted'>, signal: AbortSignal): Promise<void> {
+    const { election } = seat
+    const isStored = () => {
+      election.want(wish, nowMs())
+      if (wish.wanted === 'ended' && election.isOver(nowMs())) return true
+      return election.isConfirmed && election.term?.app === wish.app && election.term.wanted === wish.wanted
+    }
+    await this.#wait(seat, isStored, 'a standby may not know of this change', signal)
+  }
+
+  async #wait(seat: Seat, condition: () => boolean, outcome: string, signal: AbortSignal): Promise<void> {
+    const { name, group } = seat.fields
+    const { election } = seat
+    const limited = withTimeout(CONFIRM_MS_MAX, signal)
+    const waiting = seat.until(() => !election.isHolder || condition(), limited)
+    this.#deps.keeper.tick()
+    try {
+      await waiting
+    } catch (cause) {
+      signal.throwIfAborted()
+      if (!limited.aborted) throw cause
+      const voters = group.voters.map((one) => this.#deps.network.members.nameOf(one) ?? 'a former member')
+      throw new AgentError('failed', `the failover of ${name} needs most of ${voters.join(', ')}, so ${outcome}`, {
+        next: 'Try again when they are online. If some are gone for good, `agent member revoke NAME` forgets them.',
+      })
+    }
+    if (!election.isHolder)
+      throw new AgentError('failed', `${name} has just moved to another machine`, { next: 'Try again.' })
+  }
+
+  #inTurn<T>(slot: Slot, change: (seat: Seat | undefined) => Promise<T>): Promise<T> {
+    const { keeper } = this.#deps
+    const key = slotName(slot)
+    const result = (this.#turns.get(key) ?? Promise.resolve()).then(() => {
+      const seat = this.#seatOf(slot)
+      keeper.busy.add(key)
+      return change(seat).finally(() => keeper.busy.delete(key))
+    })
+    const over: Promise<unknown> = result
+      .catch(() => undefined)
+      .then(() => this.#turns.get(key) === over && this.#turns.delete(key))
+    this.#turns.set(key, over)
+    return result
+  }
+}
+
+/** The seat's manifests, the current one first. */
+function inUse({ election: { term }, manifests }: Seat): Uint8Array[] {
+  return term === undefined ? [] : [manifests.get(term.app), ...manifests.values()].filter((one) => one !== undefined)
+}
+
+function misplaced(): AgentError {
+  return new AgentError('usage', 'the request does not match this machine’s place in the failover group')
+}

@@ -1,0 +1,213 @@
+/**
+ * Drives this node's elections, and makes its instances follow them: it takes over, stops a container whose lease has run out, and removes
+ * one that has moved. Without seats it has no timer and sends nothing.
+ */
+import { setTimeout as delay } from 'node:timers/promises'
+import type { Term } from '../../../protocols/run/failover.ts'
+import { slotName } from '../../../protocols/run/instance.ts'
+import { withTimeout } from '../../abort.ts'
+import { reasonOf } from '../../error.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import type { Podman } from '../../podman/podman.ts'
+import type { Directory } from '../directory.ts'
+import type { Host } from '../host/host.ts'
+import type { Instance } from '../host/instance.ts'
+import type { Hosts } from '../hosts.ts'
+import type { Round } from './election.ts'
+import { nowMs, type Seat, type Seats } from './seats.ts'
+
+const TICK_MS = 250
+/** Includes dialling. It also bounds the calls in flight, since rounds are seconds apart. */
+const VOTE_MS_MAX = 10_000
+/** A container without a lease has this long before it is killed, which is well before a standby may start. */
+const FENCE_SECONDS = 3
+/** Before a chore is done again. */
+const AGAIN_MS = 1_000
+/** Before a seat logs the same event again. */
+const LOG_AGAIN_MS = 60_000
+/** A seat whose holder has never called is left from a deployment that failed. */
+const UNUSED_MS_MAX = 60 * 60_000
+
+export type KeeperDeps = { network: ClosedNetwork; directory: Directory; podman: Podman; host: Host; seats: Seats }
+
+export class Keeper implements Disposable {
+  /** Slots that a request is changing. Their instances are left to it. */
+  readonly busy = new Set<string>()
+  readonly #deps: KeeperDeps
+  readonly #stopping = new AbortController()
+  readonly #chores = new Set<string>()
+  /** What the record of each seat's instance was last told. */
+  readonly #shown = new WeakMap<Seat, string>()
+  readonly #logged = new WeakMap<Seat, { event: string; atMs: number }>()
+  #hosts: Pick<Hosts, 'ask'> | undefined
+  #timer: NodeJS.Timeout | undefined
+
+  constructor(deps: KeeperDeps) {
+    this.#deps = deps
+  }
+
+  open(hosts: Pick<Hosts, 'ask'>): void {
+    this.#hosts = hosts
+    this.tick()
+  }
+
+  [Symbol.dispose](): void {
+    this.#stopping.abort()
+    clearTimeout(this.#timer)
+  }
+
+  /** Call after a seat has been added. */
+  tick(): void {
+    clearTimeout(this.#timer)
+    const seats = this.#deps.seats.list()
+    if (seats.length === 0 || this.#hosts === undefined || this.#stopping.signal.aborted) return
+    this.#timer = setTimeout(() => this.tick(), TICK_MS).unref()
+    for (const seat of seats) this.#step(seat)
+  }
+
+  /** Whether so many voters have been revoked or have left that no majority can form again. */
+  isDeserted({ fields: { group } }: Seat): boolean {
+    const staying = group.voters.filter((one) => this.#deps.network.members.get(one)?.hasLeft === false)
+    return 2 * staying.length <= group.voters.length
+  }
+
+  #step(seat: Seat, first?: () => void): void {
+    if (seat.isForgotten || this.#stopping.signal.aborted) return
+    try {
+      // Before anything that needs the disk, which may be full.
+      this.#fence(seat)
+      first?.()
+      this.#follow(seat)
+      const round = seat.isForgotten ? undefined : seat.election.tick(nowMs())
+      if (round !== undefined) this.#send(seat, round)
+      this.#show(seat)
+    } catch (error) {
+      this.#log(seat, 'failover.failed', { reason: reasonOf(error) })
+    }
+    seat.wake()
+  }
+
+  #send(seat: Seat, round: Round): void {
+    const { network } = this.#deps
+    const { name, slot, group } = seat.fields
+    const request = { op: 'vote', name, slot, group: group.id, call: { kind: round.kind, term: round.term } } as const
+    const signal = withTimeout(VOTE_MS_MAX, this.#stopping.signal)
+    for (const voter of group.voters) {
+      const member = network.members.get(voter)
+      if (voter === network.self || member === undefined || !network.allows(member.key, `run:host ${name}`)) continue
+      this.#hosts?.ask(voter, request, 'vote', { signal }).then(
+        ({ vote }) => this.#step(seat, () => seat.election.count(voter, round, vote, nowMs())),
+        // Silence is an answer too.
+        () => undefined,
+      )
+    }
+    // A standby without Podman must leave the takeover to another.
+    if (seat.manifests.size > 0 && !seat.election.isHolder) this.checkEngine(seat)
+  }
+
+  /** Finds out whether this node could take over. */
+  checkEngine(seat: Seat): void {
+    this.#chore(seat, 'check', async () => {
+      seat.hasEngine = await this.#deps.podman.engine().then(Boolean, () => false)
+    })
+  }
+
+  /** The supervisor then tries to start the container again, and waits in `Seats.beforeStart`. */
+  #fence(seat: Seat): void {
+    const instance = this.#instanceOf(seat)
+    if (instance === undefined || !seat.election.mustStop(nowMs())) return
+    const { container: own, ended } = instance.assignment
+    for (const container of new Set([own, seat.started ?? own])) {
+      if (container === seat.waiting || (ended !== undefined && !this.busy.has(slotName(seat.fields)))) continue
+      this.#chore(seat, `stop ${container}`, async () => {
+        const { podman } = this.#deps
+        await podman.find('POST', `/containers/${container}/stop`, { query: { timeout: FENCE_SECONDS } })
+        // Podman returns at once if a slower stop is under way. The kill fails if the container has ended.
+        if (seat.election.mustStop(nowMs()))
+          await podman.call('POST', `/containers/${container}/kill`).catch(() => undefined)
+        this.#log(seat, 'failover.lease_lost')
+        instance.supervisor?.ended()
+      })
+    }
+  }
+
+  #follow(seat: Seat): void {
+    const { host, seats } = this.#deps
+    const { election, fields } = seat
+    const { term, isHolder } = election
+    if (this.busy.has(slotName(fields))) return
+    const isOver = election.isOver(nowMs()) || this.#isObsolete(seat)
+    const instance = this.#instanceOf(seat)
+    const isOutdated = instance !== undefined && instance.assignment.epoch !== term?.epoch
+    if (isOver && (!fields.hasInstance || (isHolder && term?.wanted === 'ended'))) {
+      seats.delete(seat)
+      if (fields.hasInstance) host.announce(fields)
+    } else if (fields.hasInstance && (isOver || !isHolder || isOutdated)) {
+      this.#chore(seat, 'change', async () => {
+        await host.remove(fields, { withVolumes: false })
+        seat.store({ hasInstance: false })
+        this.#log(seat, 'failover.yielded', { peerId: term?.holder })
+      })
+    } else if (instance !== undefined) election.want(wishOf(instance), nowMs())
+    else if (term?.wanted === 'running' && election.hasLease(nowMs()))
+      this.#chore(seat, 'change', () => this.#takeOver(seat, term))
+  }
+
+  async #takeOver(seat: Seat, { app, epoch, from }: Term): Promise<void> {
+    const { name, slot, askedBy, project } = seat.fields
+    const manifest = seat.manifests.get(app)
+    if (manifest === undefined) return
+    const [, earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
+    const wanted = { name, slot, epoch, manifest, earlier, project, askedBy }
+    await this.#deps.host.adopt(wanted, () => seat.store({ hasInstance: true }))
+    this.#log(seat, 'failover.took_over', { peerId: from })
+  }
+
+  /** Whether the seat was never used, can never win, or belongs to a deployment that a later one has replaced. */
+  #isObsolete(seat: Seat): boolean {
+    const { network, directory } = this.#deps
+    const { name, slot, group, hasInstance } = seat.fields
+    const { term } = seat.election
+    if (term === undefined) return nowMs() - seat.sinceMs > UNUSED_MS_MAX
+    if (!hasInstance && this.isDeserted(seat)) return true
+    return directory
+      .of(name)
+      .filter((one) => one.slot === slot && one.epoch > term.epoch && one.failover?.group !== group.id)
+      .some(({ peerId, key }) => peerId === network.self || network.allows(key, `run:stop ${name}`))
+  }
+
+  #show(seat: Seat): void {
+    const body = this.#instanceOf(seat)?.body
+    const shown = JSON.stringify([body?.failover, body?.state === 'waiting'])
+    if (body === undefined || shown === this.#shown.get(seat)) return
+    this.#shown.set(seat, shown)
+    this.#deps.host.announce(body)
+  }
+
+  #instanceOf({ fields }: Seat): Instance | undefined {
+    return fields.hasInstance ? this.#deps.host.find(fields) : undefined
+  }
+
+  /** Starts work unless the seat's work of that name is under way or has just ended. */
+  #chore(seat: Seat, name: string, work: () => Promise<void>): void {
+    const key = `${seat.fields.group.id} ${name}`
+    if (this.#chores.has(key)) return
+    this.#chores.add(key)
+    void work()
+      .catch((error: unknown) => this.#log(seat, 'failover.failed', { reason: reasonOf(error) }))
+      .then(() => delay(AGAIN_MS, undefined, { ref: false }))
+      .then(() => this.#chores.delete(key))
+  }
+
+  #log(seat: Seat, event: string, fields: object = {}): void {
+    const last = this.#logged.get(seat)
+    if (this.#stopping.signal.aborted || (last?.event === event && nowMs() - last.atMs < LOG_AGAIN_MS)) return
+    this.#logged.set(seat, { event, atMs: nowMs() })
+    this.#deps.network.log.warn({ instance: slotName(seat.fields), ...fields }, event)
+  }
+}
+
+/** What the group should know about the holder's instance. */
+export function wishOf({ cid, assignment }: Instance): Pick<Term, 'app' | 'wanted'> {
+  return { app: cid, wanted: assignment.ended === undefined ? 'running' : 'stopped' }
+}

@@ -1,0 +1,200 @@
+/**
+ * This node's seats in failover groups, kept in the state database. As a supply, it holds back the start of a container until the node has
+ * the lease, and adds the group to the instance's record.
+ */
+import { uptime } from 'node:os'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { decodeApp } from '../../../protocols/run/app.ts'
+import type { Group } from '../../../protocols/run/failover.ts'
+import { type InstanceBody, type Slot, slotName } from '../../../protocols/run/instance.ts'
+import { untilAborted } from '../../abort.ts'
+import { AgentError } from '../../error.ts'
+import { type Database, durably, migrate } from '../../state/database.ts'
+import type { Supplied, Supply } from '../host/supply.ts'
+import { type Ballot, Election } from './election.ts'
+
+/** In one network. Each costs a request every five seconds, and up to two manifests. */
+const SEATS_MAX = 128
+
+const STEPS = [
+  `CREATE TABLE failover_seats (
+    network TEXT NOT NULL, id TEXT NOT NULL, fields TEXT NOT NULL, manifest BLOB, earlier BLOB, PRIMARY KEY (network, id)
+  ) STRICT;`,
+]
+
+type Fields = Slot & {
+  group: Group
+  ballot: Ballot
+  askedBy: string
+  project: string | undefined
+  /** Whether this node's instance in the slot belongs to the group. */
+  hasInstance: boolean
+}
+type Row = { fields: string; manifest: Uint8Array | null; earlier: Uint8Array | null }
+
+/** Monotonic. Unlike `performance.now()`, it goes on while the machine sleeps, as the other voters' clocks do. */
+export function nowMs(): number {
+  return uptime() * 1_000
+}
+
+export class Seat {
+  fields: Fields
+  readonly election: Election
+  /** By CID: the app that was deployed, then the one that a rollback returns to. None if this node only votes. */
+  readonly manifests: ReadonlyMap<string, Uint8Array>
+  /** The apps of the manifests, as supplies see them. */
+  readonly standing: readonly Supplied[]
+  readonly sinceMs = nowMs()
+  /** Whether Podman answered when this node last wanted to take over. */
+  hasEngine = true
+  /** The container that was last allowed to start. During an update, it is not the instance's yet. */
+  started: string | undefined
+  /** The container that waits for the lease, and so is not running. */
+  waiting: string | undefined
+  isForgotten = false
+  readonly #save: (fields: Fields) => void
+  #stepped = Promise.withResolvers<void>()
+
+  constructor(self: string, fields: Fields, manifests: readonly Uint8Array[], save: (fields: Fields) => void) {
+    this.fields = fields
+    this.manifests = new Map(manifests.map((one) => [manifestCid(one).toString(), one]))
+    const { name, slot, askedBy, group } = fields
+    this.standing = manifests.map((one) => ({ name, slot, askedBy, container: group.id, app: decodeApp(one) }))
+    this.#save = save
+    this.election = new Election({
+      self,
+      group: fields.group,
+      ballot: fields.ballot,
+      nowMs: this.sinceMs,
+      canRun: (app) => this.hasEngine && this.manifests.has(app),
+      save: (ballot) => this.store({ ballot }),
+    })
+  }
+
+  store(change: Partial<Fields>): void {
+    this.#save({ ...this.fields, ...change })
+    this.fields = { ...this.fields, ...change }
+  }
+
+  /** Resolves once the condition holds or the seat is forgotten. */
+  async until(condition: () => boolean, signal: AbortSignal): Promise<void> {
+    while (!this.isForgotten && !condition()) await untilAborted(this.#stepped.promise, signal)
+  }
+
+  /** Has `until` look again. */
+  wake(): void {
+    this.#stepped.resolve()
+    this.#stepped = Promise.withResolvers()
+  }
+}
+
+export class Seats implements Supply {
+  readonly #db: Database
+  readonly #network: { id: string; self: string }
+  /** By the group's id, oldest first. */
+  readonly #seats = new Map<string, Seat>()
+
+  constructor(db: Database, network: { id: string; self: string }) {
+    this.#db = db
+    this.#network = network
+    const rows = db.prepare('SELECT * FROM failover_seats WHERE network = ? ORDER BY rowid').all(network.id) as Row[]
+    for (const { fields, manifest, earlier } of rows)
+      this.#seat(
+        JSON.parse(fields) as Fields,
+        [manifest, earlier].filter((one) => one !== null),
+      )
+  }
+
+  /** Creates the table, and returns what `Part` needs in order to forget a network. */
+  static open(db: Database): { networks(): string[]; forget(network: string): void } {
+    migrate(db, 'failover', STEPS)
+    const networks = db.prepare('SELECT DISTINCT network FROM failover_seats')
+    return {
+      networks: () => networks.all().map(({ network }) => String(network)),
+      forget: (network) => void db.prepare('DELETE FROM failover_seats WHERE network = ?').run(network),
+    }
+  }
+
+  list(): Seat[] {
+    return [...this.#seats.values()]
+  }
+
+  get(id: string): Seat | undefined {
+    return this.#seats.get(id)
+  }
+
+  at(slot: Slot): Seat[] {
+    return this.list().filter(({ fields }) => slotName(fields) === slotName(slot))
+  }
+
+  /** The seat that this node's instance belongs to. */
+  guarding(slot: Slot): Seat | undefined {
+    return this.at(slot).find(({ fields }) => fields.hasInstance)
+  }
+
+  /** @throws {AgentError} `limit`, `taken` */
+  add(fields: Fields, manifests: readonly Uint8Array[]): Seat {
+    if (this.#seats.has(fields.group.id)) throw new AgentError('taken', 'that failover group exists already')
+    if (this.#seats.size >= SEATS_MAX)
+      throw new AgentError('limit', `a machine takes part in the failover of at most ${SEATS_MAX} instances`, {
+        next: 'Run some apps without --failover.',
+      })
+    const [manifest = null, earlier = null] = manifests
+    const insert = this.#db.prepare('INSERT INTO failover_seats VALUES (?, ?, ?, ?, ?)')
+    durably(this.#db, () => insert.run(this.#network.id, fields.group.id, JSON.stringify(fields), manifest, earlier))
+    return this.#seat(fields, manifests)
+  }
+
+  delete(seat: Seat): void {
+    const remove = this.#db.prepare('DELETE FROM failover_seats WHERE network = ? AND id = ?')
+    durably(this.#db, () => remove.run(this.#network.id, seat.fields.group.id))
+    this.#seats.delete(seat.fields.group.id)
+    seat.isForgotten = true
+    seat.wake()
+  }
+
+  /** The same supply, except that its sweep keeps what this node would need for a takeover. */
+  keeping(supply: Supply): Supply {
+    const standing = () => this.list().flatMap((seat) => seat.standing)
+    return {
+      check: (...args) => supply.check?.(...args),
+      prepare: (...args) => supply.prepare?.(...args),
+      fill: async (...args) => await supply.fill?.(...args),
+      beforeStart: async (...args) => await supply.beforeStart?.(...args),
+      sweep: async (instances, signal) => await supply.sweep?.(() => [...instances(), ...standing()], signal),
+    }
+  }
+
+  async beforeStart(instance: Supplied, signal: AbortSignal): Promise<void> {
+    const seat = this.guarding(instance)
+    if (seat === undefined) return
+    seat.waiting = instance.container
+    try {
+      await seat.until(() => seat.election.hasLease(nowMs()), signal)
+      seat.started = instance.container
+    } finally {
+      seat.waiting = undefined
+    }
+  }
+
+  describe(body: InstanceBody): InstanceBody {
+    const seat = this.guarding(body)
+    if (seat === undefined) return body
+    const { election, fields, waiting } = seat
+    const from = election.isHolder ? election.term?.from : undefined
+    const failover = { group: fields.group.id, standbys: election.standbys(nowMs()), ...(from && { from }) }
+    if (waiting === undefined || election.hasLease(nowMs())) return { ...body, failover }
+    const { exitCode, ...rest } = body
+    const why = `its machine keeps it stopped until it reaches most of the ${fields.group.voters.length} members that vote on its failover`
+    return { ...rest, failover, state: 'waiting', why }
+  }
+
+  #seat(fields: Fields, manifests: readonly Uint8Array[]): Seat {
+    const { id, self } = this.#network
+    const update = this.#db.prepare('UPDATE failover_seats SET fields = ? WHERE network = ? AND id = ?')
+    const save = (next: Fields) => void durably(this.#db, () => update.run(JSON.stringify(next), id, next.group.id))
+    const seat = new Seat(self, fields, manifests, save)
+    this.#seats.set(fields.group.id, seat)
+    return seat
+  }
+}

@@ -1,0 +1,69 @@
+/** What the members that watch over an instance with failover say to each other, and the times that they must agree on. See spec.md. */
+import { z } from 'zod'
+import { cidText, epoch, groupId, peerId, STANDBYS_MAX } from './instance.ts'
+
+/** With two, neither could tell a dead partner from a broken link. */
+export const VOTERS_MIN = 3
+/** Five survive the loss of two. Each further one costs a request every RENEW_MS. */
+export const VOTERS_MAX = 5
+/** How often the holder renews its lease. */
+export const RENEW_MS = 5_000
+/** A vote lets the holder run this long, counted from when the holder asked for it. */
+export const LEASE_MS = 20_000
+/** A voter backs nobody else for this long after a vote. The difference to LEASE_MS is the old holder's time to stop. */
+export const SILENCE_MS = 35_000
+/** Between a claim and the takeover, so that a holder or a better claim can be heard. */
+export const CLAIM_MS = 2_000
+
+const distinct = (all: string[]) => new Set(all).size === all.length
+
+/** The members that decide where one instance runs. It never changes: each deployment forms a new group. */
+export const group = z
+  .strictObject({
+    id: groupId,
+    voters: z.array(peerId).min(VOTERS_MIN).max(VOTERS_MAX).refine(distinct),
+    /** The first holder, then the standbys. Of two claims, the earlier in this list wins. */
+    hosts: z
+      .array(peerId)
+      .min(2)
+      .max(1 + STANDBYS_MAX)
+      .refine(distinct),
+  })
+  .refine(({ voters, hosts }) => hosts.every((one) => voters.includes(one)), 'every host must be a voter')
+
+/** What should run, and where. */
+const term = z.object({
+  /** The holder raises it when `app` or `wanted` changes. */
+  revision: z.int().min(0),
+  /** A takeover raises it. The instance's record has the same. */
+  epoch,
+  holder: peerId,
+  /** The holder before the last takeover. */
+  from: peerId.exactOptional(),
+  app: cidText,
+  /** `ended` dissolves the group. */
+  wanted: z.enum(['running', 'stopped', 'ended']),
+})
+
+/** `ask` binds nobody, `claim` announces a takeover, and `hold` asks for a lease. */
+export const call = z.object({ kind: z.enum(['ask', 'claim', 'hold']), term })
+
+export const vote = z.object({
+  isFor: z.boolean(),
+  /** The latest that the voter knows. */
+  term,
+  /** Whether the voter could run the term's app. */
+  isReady: z.boolean(),
+})
+
+export type Group = z.infer<typeof group>
+export type Term = z.infer<typeof term>
+export type Call = z.infer<typeof call>
+export type Vote = z.infer<typeof vote>
+
+/** Positive if `a` is the later term. The revision comes first, so that no takeover can undo a change that a majority has stored. */
+export function compareTerms(a: Term, b: Term): number {
+  const rank = ({ wanted }: Term) => ['running', 'stopped', 'ended'].indexOf(wanted)
+  const byHolder = Number(a.holder > b.holder) - Number(a.holder < b.holder)
+  return a.revision - b.revision || rank(a) - rank(b) || a.epoch - b.epoch || byHolder
+}

@@ -1,0 +1,55 @@
+/** Failover on real agents with real Podmans, three times as fast as in life. bench/soak-failover.ts cuts real links, in real time. */
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { type RealAgent, until } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { refuses, SOON_MS_MAX, says } from './members.ts'
+import { openRunLab, type RunLab, whenInstances } from './run-lab.ts'
+
+const WEB = ['run', '--image', 'team/app:1', '--name', 'web', '--offer', '80:8080', '--failover']
+const FAST = { NODE_OPTIONS: `--import=${new URL('../fast-uptime.ts', import.meta.url).href}` }
+const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 200 })
+
+describe('failover', needs('rootless podman'), () => {
+  let net: RunLab
+  const copiesOn = async (node: 'nas' | 'pi') =>
+    (await net.engines[node].containers()).filter(({ State }) => State === 'running').length
+  const shows = (agent: RealAgent, node: string, state: string) =>
+    whenInstances(agent, 'web', ([one]) => one?.node === node && one.state === state)
+
+  beforeAll(async () => {
+    net = await openRunLab(FAST)
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('seats a standby, which follows an update and its rollback', async () => {
+    await says(net.laptop, ...WEB, '--node', 'nas', '-e', 'VERSION=1')
+    await says(net.laptop, ...WEB, '-e', 'VERSION=2')
+    await says(net.laptop, 'rollback', 'web')
+    await whenInstances(net.laptop, 'web', ([one]) => one?.failover?.standbys.includes('pi'))
+    expect(await says(net.laptop, 'ps')).toContain('web: fails over to pi')
+    expect(await net.engines.pi.containers()).toEqual([])
+  })
+
+  test('stops a holder that is cut off before the standby starts, and removes its copy when it is back', async () => {
+    // Until the others wake, nas is alone. Then nas sleeps, so they stay without it.
+    for (const one of [net.laptop, net.pi]) one.signal('SIGSTOP')
+    await shows(net.nas, 'nas', 'waiting')
+    net.nas.signal('SIGSTOP')
+    for (const one of [net.laptop, net.pi]) one.signal('SIGCONT')
+    expect(await copiesOn('nas')).toBe(0)
+    await shows(net.laptop, 'pi', 'healthy')
+    net.nas.signal('SIGCONT')
+    await until(async () => (await net.engines.nas.containers()).length === 0, soon('nas removes its copy'))
+    expect(await says(net.laptop, 'exec', 'web', '--', 'sh', '-c', 'echo $VERSION')).toBe('1')
+    expect(await says(net.laptop, 'ps')).toContain('web: pi took over because nas fell silent')
+  })
+
+  test('stops and removes the app while a standby is off, and refuses failover with two members', async () => {
+    await net.nas.end('SIGKILL')
+    expect(await says(net.laptop, 'stop', 'web')).toBe('web is stopped on pi.')
+    await says(net.laptop, 'rm', 'web')
+    expect(await copiesOn('pi')).toBe(0)
+    await says(net.laptop, 'member', 'revoke', 'nas', '--yes')
+    expect(await refuses(net.laptop, ...WEB)).toMatch(/needs a third member.*agent invite.*need not run containers/s)
+  })
+})
