@@ -80,8 +80,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const volumes = new Volumes(podman, owner)
     const seats = new Seats(db, network)
-    const fetchers = [images, environments].map((one) => seats.keeping(one))
-    const supplies: Supply[] = [...fetchers, new Files(podman, volumes), volumes]
+    const fetchers = [seats.keeping(images)]
+    const supplies: Supply[] = [...fetchers, environments, new Files(podman, volumes), volumes]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))
     // The host needs these supplies until it has stopped.
