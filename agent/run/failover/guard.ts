@@ -52,7 +52,8 @@ export class Guard {
       expectMovable(name, app)
       await host.fit(name, app, work)
       await using undo = new AsyncDisposableStack()
-      const preparation = { name, slot, app, askedBy, container: group.id, step: work.step, undo }
+      const supplied = { name, slot, app, earlier: undefined, askedBy, container: group.id }
+      const preparation = { ...supplied, step: work.step, undo }
       for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
       undo.move()
       // A rollback returns to the app that runs now.

@@ -59,7 +59,8 @@ export class Seat {
     this.fields = fields
     this.manifests = new Map(manifests.map((one) => [manifestCid(one).toString(), one]))
     const { name, slot, askedBy, group } = fields
-    this.standing = manifests.map((one) => ({ name, slot, askedBy, container: group.id, app: decodeApp(one) }))
+    const common = { name, slot, askedBy, container: group.id, earlier: undefined }
+    this.standing = manifests.map((one) => ({ ...common, app: decodeApp(one) }))
     this.#save = save
     this.election = new Election({
       self,
