@@ -17,7 +17,7 @@ const FILES: Readonly<Record<string, string>> = {
   Containerfile: 'FROM team/app:1\nENV SITE=1\n',
   'hello.nix': `derivation {
     name = "hello"; system = builtins.currentSystem; builder = "/bin/busybox";
-    args = [ "sh" "-c" "/bin/busybox install -D /bin/busybox $out/bin/busybox; echo \\"#!$out/bin/busybox true\\" > $out/bin/hello; /bin/busybox chmod +x $out/bin/hello" ];
+    args = [ "sh" "-c" "/bin/busybox mkdir -p $out/bin; /bin/busybox cp /bin/busybox $out/bin; echo \\"#!$out/bin/busybox true\\" > $out/bin/hello; /bin/busybox chmod +x $out/bin/hello" ];
   }`,
 }
 
