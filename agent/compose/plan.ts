@@ -1,4 +1,5 @@
 /** Translates a compose project into apps, without asking the agent anything. Whatever cannot be translated is refused, all of it at once. */
+import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import { WireError } from '../../protocols/error.ts'
 import { encodeApp } from '../../protocols/run/app.ts'
@@ -19,7 +20,7 @@ import { loadProject, type Project, type ProjectChoices } from './project.ts'
 const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
 
 export type Condition = 'started' | 'healthy' | 'completed'
-export type Build = {
+type Build = {
   context: string
   file: string | undefined
   target: string | undefined
@@ -99,6 +100,12 @@ function sourceOf(service: Field, project: Project): { image?: string; build?: B
     image?.skip('the image is built, and named after the service')
     return { build: buildOf(build, project) }
   }
+  // Docker gives a built image this name, and other services of the file may use it.
+  const builder = project.services
+    .values()
+    .find((one) => one.get('build') && image && one.get('image')?.text === image.text)
+  const shared = builder?.get('build')
+  if (shared !== undefined) return { build: buildOf(shared, project) }
   if (image === undefined) project.findings.refuse(service.tree, service.key, 'needs `image` or `build`')
   try {
     if (image !== undefined) parseImage(image.text, '')
@@ -113,6 +120,7 @@ function buildOf(build: Field, { lookup }: Project): Build {
   const from = build.isMap ? build.get('context') : build
   if (/^(\w+:\/\/|git@)/.test(from?.text ?? '')) from?.refuse('must be a directory; clone the repository first')
   const context = resolve((from ?? build).tree.directory, from?.text ?? '.')
+  if (!existsSync(`${context}/`)) (from ?? build).refuse(`${from?.text} is not a directory`)
   const args: Record<string, string> = {}
   for (const [name, value] of build.get('args')?.entries() ?? []) {
     const text = value.isNull ? lookup(name) : value.text

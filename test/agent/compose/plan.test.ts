@@ -132,6 +132,16 @@ services:
     expect(planOf(text, {}, { profiles: ['debug'] }).services).toHaveLength(3)
   })
 
+  it('builds an image for each service that uses it', () => {
+    const text = 'services: { a: { image: mine, build: { context: app, args: [V=1] } }, b: { image: mine } }'
+    const built = {
+      app: expect.not.objectContaining({ image: 'mine' }),
+      build: { context: expect.stringMatching(/Blog\/app$/), args: { V: '1' } },
+    }
+    expect(planOf(text, { 'app/Dockerfile': '' }).services).toMatchObject([built, built])
+    expect(refusalsOf(text)).toEqual(['compose.yaml:1: services.a.build.context: app is not a directory'])
+  })
+
   it('stays on one node unless it says otherwise, and keeps the users of a volume together', () => {
     const text = `
 services:

@@ -12,7 +12,7 @@ const SET = new Map([
   ['DOLLAR', '$A'],
 ])
 const lookup = (name: string) => SET.get(name)
-const soup = fc.string({ unit: fc.constantFrom(...'$${}:-+?A=\'"\\# \n'), maxLength: 40 })
+const soup = fc.string({ unit: fc.constantFrom(...'$${}:-+?A=\'"\\# \n'.split('')), maxLength: 40 })
 
 function expand(text: string) {
   const said: string[] = []
@@ -82,7 +82,9 @@ describe('commands', () => {
   it('come back as they were quoted', () => {
     const quoted = (word: string) => `'${word.replaceAll("'", `'\\''`)}'`
     fc.assert(
-      fc.property(fc.array(soup), (words) => void expect(splitWords(words.map(quoted).join(' '))).toEqual(words)),
+      fc.property(fc.array(soup), (words) => {
+        expect(splitWords(words.map(quoted).join(' '))).toEqual(words)
+      }),
     )
   })
 })
