@@ -192,6 +192,16 @@ networks: { back: { internal: true } }`
     expect(await inside('far-web', 'ip route')).not.toContain('default')
   })
 
+  test('builds an image, and keeps the service while its sources stay the same', async () => {
+    const project = write('built', {
+      'compose.yaml': 'services: { site: { build: { context: site, args: { WORD: made } } } }',
+      'site/Dockerfile': 'FROM team/app:1\nARG WORD\nENV WORD=$WORD',
+    })
+    await says(net.nas, 'up', project)
+    expect(await inside('built-site', 'echo $WORD')).toBe('made')
+    expect((await net.nas.run('up', project)).stderr).toContain('Keeping built-site')
+  })
+
   test('needs run:privileged to leave the container, and starts nothing without it', async () => {
     const text = `
 services:
