@@ -18,6 +18,7 @@ const SOON_MS_MAX = 90_000
 const POLL_MS = 250
 /** From the agent's start until an instance is healthy again. */
 const BACK_MS_MAX = 15_000
+const FAILOVER_MS_MAX = 45_000
 const IMAGE = 'team/app:1'
 const URL = 'http://web.home.internal:8080/'
 const AS_RUN_USER = 'systemctl --user -M undernet-run@'
@@ -42,6 +43,7 @@ export const RUN_STEPS: readonly Step[] = [
   { what: 'the container outlives a restart, kill -9 and upgrade of the agent', does: outliveAgent },
   { what: 'the container outlives Podman’s service, and is restarted when it is killed', does: outlivePodman },
   { what: 'after a reboot and a power cut it runs again, and what was stopped stays stopped', does: reboot },
+  { what: 'with --failover, it moves when the plug is pulled, and only one copy runs afterwards', does: failOver },
   { what: 'a container that exceeds --memory is reported', does: exceedMemory },
   { what: 'doctor finds each fault, and its repair works as typed', does: repair },
   { what: 'uninstalled, the volume stays; installed again, the app has its data', does: uninstall },
@@ -232,6 +234,22 @@ async function reboot({ all: [first, second, third] }: ThreeMachines): Promise<s
   // The orderly shutdown let it finish.
   assert.equal(await first.does('agent', 'exec', 'web', '--', 'cat', '/data/stops'), 'stopped')
   return times.join('; ')
+}
+
+async function failOver({ all: [first, second, third] }: ThreeMachines): Promise<string> {
+  await runApp(first, ['--name', 'moving', '--offer', '8081', '--failover', '--node', second.name], serve(8081))
+  const runs = async (machine: Machine) => (await machine.run('pgrep', '-f', '^httpd -f -p 8081')).code === 0
+  const startedMs = performance.now()
+  await second.cutPower()
+  await soon('the third takes over', () => runs(third))
+  const tookMs = performance.now() - startedMs
+  await answers(first, 'http://moving.home.internal:8081/')
+  await second.boot()
+  await isIn(second, 'web', 'healthy')
+  assert.deepEqual([await runs(second), await runs(third)], [false, true])
+  assert.ok(tookMs < FAILOVER_MS_MAX, `it took ${seconds(tookMs)}`)
+  await soon('it is removed', async () => (await first.run('agent', 'rm', 'moving')).code === 0)
+  return `it ran on the third after ${seconds(tookMs)}`
 }
 
 async function exceedMemory({ all: [first, second] }: ThreeMachines): Promise<string | undefined> {
