@@ -26,7 +26,7 @@ const UNDO_MS_MAX = 10 * 60_000
 
 export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts }
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
-export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
+type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
   name: string
   manifest: Uint8Array
 }

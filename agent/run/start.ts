@@ -78,7 +78,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const content = new NetworkContent(network, deps)
     const closures = new AppClosures(content, deps.nix)
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
-    const volumes = new Volumes(podman, owner)
+    const volumes = new Volumes(podman, owner, db)
     const seats = new Seats(db, network)
     const fetchers = [seats.keeping(images)]
     const supplies: Supply[] = [...fetchers, environments, new Files(podman, volumes), volumes]

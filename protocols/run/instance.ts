@@ -70,7 +70,6 @@ export const instanceBody = z.object({
 })
 
 export type InstanceBody = z.infer<typeof instanceBody>
-export type InstanceState = InstanceBody['state']
 export type Slot = Pick<InstanceBody, 'name' | 'slot'>
 
 /** The name of an instance's record: `web.0`. */

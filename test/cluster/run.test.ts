@@ -1,7 +1,9 @@
 /** Apps on real agents with real rootless Podmans: started from another machine, updated, inspected, and back after crashes. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
+import { rmSync } from 'node:fs'
 import { createServer } from 'node:net'
+import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { InstanceList, StatsList } from '../../agent/run/api.ts'
 import { freePort, until } from '../agents.ts'
@@ -146,6 +148,17 @@ describe('apps', needs('rootless podman'), () => {
     expect([stdout, stderr]).toEqual(['kept\n', expect.stringContaining('on pi: it has the volume data')])
     await says(net.laptop, 'rm', 'job', '--volumes')
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+  })
+
+  test('keeps a volume’s data when a start fails after Podman has lost its database', async () => {
+    const { pi } = net.engines
+    const withData = [...APP, '--volume', 'precious', '--node', 'pi', '--']
+    await says(net.laptop, ...withData, 'sh', '-c', 'echo kept > /precious/note')
+    await pi.powerOff()
+    rmSync(join(pi.directory, 'home/storage/libpod'), { recursive: true })
+    await pi.powerOn()
+    expect(await refuses(net.laptop, ...withData, 'nonsense')).toContain('no program')
+    expect(await says(net.laptop, ...withData, 'cat', '/precious/note')).toBe('kept')
   })
 
   test('ends an open command when its grant is withdrawn', async () => {

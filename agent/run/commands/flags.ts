@@ -80,7 +80,7 @@ export function draftOf(flags: AppFlags, command: readonly string[], isServer: b
 }
 
 /** `512M`, `1.5g`, `2GiB`. As in Docker, all units are powers of 1,024. @throws {AgentError} `usage` */
-export function sizeIn(text: string, what: string): number {
+function sizeIn(text: string, what: string): number {
   const [, digits, unit = 'b'] = /^(\d{1,15}(?:\.\d{1,9})?) ?(?:([kmgt])i?)?b?$/i.exec(text) ?? []
   const bytes = Math.floor(Number(digits) * 1_024 ** SIZE_UNITS.indexOf(unit.toLowerCase()))
   if (bytes > 0 && Number.isSafeInteger(bytes)) return bytes

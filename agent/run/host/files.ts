@@ -19,12 +19,12 @@ type Inspected = { Mounts: { Type: string; Name?: string; Destination: string }[
 
 export class Files implements Supply {
   readonly #podman: Podman
-  readonly #volumes: Pick<Volumes, 'has'>
+  readonly #volumes: Pick<Volumes, 'isNew'>
   /** The paths of the volumes that did not exist before. */
   readonly #fresh = new WeakMap<Preparation, string[]>()
 
   /** Must come before `volumes` in the list of supplies. */
-  constructor(podman: Podman, volumes: Pick<Volumes, 'has'>) {
+  constructor(podman: Podman, volumes: Pick<Volumes, 'isNew'>) {
     this.#podman = podman
     this.#volumes = volumes
   }
@@ -33,7 +33,7 @@ export class Files implements Supply {
     const { files = [], volumes = [] } = instance.app
     if (!files.some(({ seed }) => seed)) return
     const fresh: string[] = []
-    for (const { name, path } of volumes) if (!(await this.#volumes.has(name))) fresh.push(posix.resolve(path))
+    for (const { name, path } of volumes) if (await this.#volumes.isNew(name)) fresh.push(posix.resolve(path))
     this.#fresh.set(instance, fresh)
   }
 

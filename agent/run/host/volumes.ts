@@ -1,14 +1,25 @@
-/** Named volumes: directories that Podman keeps on this node, per network. They outlive the instances that use them. */
+/**
+ * Named volumes: directories that Podman keeps on this node, per network. They outlive the instances that use them.
+ *
+ * The agent keeps its own list of them. After Podman has lost its database, a volume looks new although its directory still holds the data, and
+ * a failed start must not delete that.
+ */
 import { AgentError } from '../../error.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { type Database, durably, migrate } from '../../state/database.ts'
 import { OWNER_LABEL } from './container-spec.ts'
 import type { Supply } from './supply.ts'
+
+const STEPS = ['CREATE TABLE run_volumes (name TEXT PRIMARY KEY) STRICT;']
 
 export class Volumes implements Supply {
   readonly #podman: Podman
   readonly #owner: string
+  readonly #db: Database
 
-  constructor(podman: Podman, owner: string) {
+  constructor(podman: Podman, owner: string, db: Database) {
+    this.#db = db
+    migrate(db, 'run-volumes', STEPS)
     this.#podman = podman
     this.#owner = owner
   }
@@ -18,10 +29,20 @@ export class Volumes implements Supply {
       const Name = this.#nameOf(name)
       spec.volumes.push({ Name, Dest: path, Options: [readOnly ? 'ro' : 'rw'] })
       if (await this.has(name)) continue
-      step(`creating the empty volume ${name}`)
+      const insert = this.#db.prepare('INSERT OR IGNORE INTO run_volumes VALUES (?)')
+      const isNew = durably(this.#db, () => insert.run(Name)).changes > 0
+      if (isNew) {
+        step(`creating the empty volume ${name}`)
+        undo.defer(() => this.remove(name))
+      }
       await this.#podman.call('POST', '/volumes/create', { json: { Name, Label: { [OWNER_LABEL]: this.#owner } } })
-      undo.defer(() => this.remove(name))
     }
+  }
+
+  /** Whether the volume would start empty. */
+  async isNew(name: string): Promise<boolean> {
+    const isListed = this.#db.prepare('SELECT 1 FROM run_volumes WHERE name = ?').get(this.#nameOf(name))
+    return isListed === undefined && !(await this.has(name))
   }
 
   async has(name: string): Promise<boolean> {
@@ -36,9 +57,12 @@ export class Volumes implements Supply {
 
   /** Deletes a volume with its data, unless a container uses it. */
   async remove(name: string): Promise<void> {
-    await this.#podman.find('DELETE', `/volumes/${this.#nameOf(name)}`).catch((error: unknown) => {
+    try {
+      await this.#podman.find('DELETE', `/volumes/${this.#nameOf(name)}`)
+      this.#db.prepare('DELETE FROM run_volumes WHERE name = ?').run(this.#nameOf(name))
+    } catch (error) {
       if (!(error instanceof AgentError && error.code === 'taken')) throw error
-    })
+    }
   }
 
   #nameOf(name: string): string {
