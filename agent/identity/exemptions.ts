@@ -1,14 +1,15 @@
 /**
- * Decides what remains of a delegate's statements when the root key voids them. Two rules hold: whatever the delegate took away stays away, and
- * the root signs nothing that the delegate gave, since that would outlive the delegate.
+ * Decides what remains of a delegate's statements when the root key voids them. What the delegate took away should stay away, but whatever the
+ * root signs is permanent. So the root signs only one thing in its place: a statement of labels that leaves a member no more than it has
+ * without any delegate. It never signs a revocation of a member, which would also void what that member signed.
  *
- * A revocation can exempt only a limited number of statements, while a delegate can revoke any number of invented keys. Real members therefore
- * come first, and the root signs replacements for those that do not fit.
+ * A revocation can exempt only a limited number of statements, while a delegate can revoke any number of invented keys. Known members therefore
+ * come first, in order of arrival: a thief cannot crowd out what the delegate did before the theft.
  */
 
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
-import { KEPT_MAX, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
+import { KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { hasLabels } from './issued-certificates.ts'
 import type { Membership } from './membership.ts'
@@ -30,14 +31,19 @@ export type Ended = {
 type Known = {
   isMember(key: Uint8Array): boolean
   chainsOf(key: Uint8Array): Chain[]
+  readonly now: number
 }
 
 type Exemptions = {
   /** The revocation's `keeps` field. Omitted when empty, because early versions do not support it. */
   readonly keeps: Uint8Array | undefined
-  /** For the root to sign, in place of statements that are not exempted. */
-  readonly replacements: readonly Omit<RevocationFields, 'v' | 'network' | 'issuer'>[]
+  /** For the root to sign, in place of statements of labels that are not exempted. */
+  readonly removals: readonly Removal[]
 }
+
+type Removal = { readonly key: Uint8Array; readonly labels: Labels; readonly issued: number }
+/** A delegate's statements of one scope about one key. */
+type Group = [Revocation, ...Revocation[]]
 
 export function exemptionsFor(membership: Membership, ended: Ended, known: Known): Exemptions {
   const { chain, revocations } = membership
@@ -45,30 +51,54 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const isLetIn = [chain.statement, ...(chain.statement.renews ?? [])].some(({ issuer }) =>
     sameBytes(issuer, ended.key),
   )
-  const certificates = isLetIn ? [chain, ...ended.certificates] : ended.certificates
-  const signed = ended.isUndone ? [] : revocations.by(ended.key).sort((a, b) => b.statement.issued - a.statement.issued)
-  const subjects = Map.groupBy(signed, ({ statement }) => `${statement.scope} ${hexOf(statement.key)}`)
-  const groups = [...subjects.values()].map((all) => {
-    const [{ statement: newest }] = all as [Revocation]
-    return { all, newest, isMember: known.isMember(newest.key) }
-  })
-  const kept: (Chain | Revocation)[] = certificates.slice(0, KEPT_MAX)
-  const replacements: Exemptions['replacements'][number][] = []
-  for (const { all, newest, isMember } of groups.sort((a, b) => Number(b.isMember) - Number(a.isMember))) {
-    const { key, scope, labels, reason, issued } = newest
+  const own = isLetIn ? [chain] : []
+  const certificates = [...own, ...ended.certificates]
+  const signed = ended.isUndone ? [] : revocations.by(ended.key)
+  const groupsOf = (scope: 'member' | 'labels') => {
+    const inScope = signed.filter(({ statement }) => statement.scope === scope)
+    const groups = [...Map.groupBy(inScope, ({ statement }) => hexOf(statement.key)).values()] as Group[]
+    const { members = [], unknown = [] } = Object.groupBy(groups, ([{ statement }]) =>
+      known.isMember(statement.key) ? 'members' : 'unknown',
+    )
+    return { members, unknown }
+  }
+  const [out, labelled] = [groupsOf('member'), groupsOf('labels')]
+  const wanted = [...own, ...out.members.map(earliest), ...ended.certificates, ...out.unknown.map(earliest)]
+  const kept = wanted.slice(0, KEPT_MAX)
+  const removals: Removal[] = []
+  // A member can hide from this node, so unknown keys get their share.
+  for (const all of [...labelled.members, ...labelled.unknown.slice(0, KEPT_MAX)]) {
+    const { key, labels = {} } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
-    const lasting = labels && lastingLabels(membership, { ...ended, certificates }, { key, labels }, chains)
-    const isAllowed =
-      labels === undefined || hasLabels(lasting ?? {}, labels) || (ended.limits && !excessIn({ labels }, ended.limits))
-    if (isAllowed && kept.length + all.length <= KEPT_MAX) kept.push(...all)
-    // A member can hide from this node, so unknown keys get their share. The same date keeps later changes in force.
-    else if (isMember || kept.length + replacements.length < KEPT_MAX)
-      replacements.push({ key, scope, reason, issued, ...(lasting ? { labels: lasting } : { issuedAfter: issued }) })
+    const lasting = lastingLabels(membership, { ...ended, certificates }, { key, labels }, chains)
+    // Each statement must be harmless by itself, so it does not matter which of them a reader applies.
+    const isHarmless = all.every(
+      ({ statement: { labels = {} } }) =>
+        hasLabels(lasting, labels) || (ended.limits && !excessIn({ labels }, ended.limits)),
+    )
+    if (isHarmless && kept.length + all.length <= KEPT_MAX) kept.push(...all)
+    else removals.push({ key, labels: lasting, issued: removalDate(membership, all, known.now) })
   }
   return {
     keeps: kept.length === 0 ? undefined : Buffer.concat(kept.map(({ statement }) => statement.id)),
-    replacements,
+    removals,
   }
+}
+
+/** Of several revocations of one member, the earliest has the effect of them all. */
+function earliest(all: Group): Revocation {
+  return all.reduce((first, one) => (one.statement.issued < first.statement.issued ? one : first))
+}
+
+/**
+ * No later than the delegate's last statement, so that later changes stay in force. No further ahead than it takes to override the other issuers,
+ * or the delegate could have the root lock them out.
+ */
+function removalDate({ revocations }: Membership, all: Group, now: number): number {
+  const { key, issuer } = all[0].statement
+  const latest = (some: readonly Revocation[]) => some.reduce((at, { statement }) => Math.max(at, statement.issued), 0)
+  const others = revocations.statedFor(key).filter(({ statement }) => !sameBytes(statement.issuer, issuer))
+  return Math.min(latest(all), Math.max(now, latest(others) + 1))
 }
 
 /** Those of a statement's labels that depend on no delegate, and that no delegate has removed. */

@@ -368,9 +368,10 @@ export class Issuer {
     const named = this.names.byKey(membership.id)
     const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
     const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
-    const { keeps, replacements } = exemptionsFor(membership, { ...ended, key: ending.key }, { isMember, chainsOf })
+    const known = { isMember, chainsOf, now: this.#now() }
+    const { keeps, removals } = exemptionsFor(membership, { ...ended, key: ending.key }, known)
     // These go first, so that nothing returns in between.
-    for (const one of replacements) this.#revoke(membership, one, by)
+    for (const one of removals) this.#revoke(membership, { ...one, scope: 'labels' }, by)
     return this.#revoke(membership, { ...ending, keeps }, by)
   }
 

@@ -96,9 +96,10 @@ export class NetworkRows {
     )
   }
 
+  /** In order of arrival. */
   statements(id: string, kind: StatementKind): Uint8Array[] {
     const rows = this.#db
-      .prepare('SELECT bytes FROM network_statements WHERE network = ? AND kind = ? ORDER BY key')
+      .prepare('SELECT bytes FROM network_statements WHERE network = ? AND kind = ? ORDER BY rowid')
       .all(id, kind) as { bytes: Uint8Array }[]
     return rows.map(({ bytes }) => bytes)
   }

@@ -287,7 +287,6 @@ export class MemberRequests {
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
     const kept =
       request.keep === undefined ? keptBefore(membership, key, letIn) : this.#kept(letIn, request.keep, name ?? peerId)
-    const revoked = request.issuer ? [] : revocations.by(key).filter(({ statement }) => statement.scope === 'member')
     const out = new Set(letIn.filter((member) => !kept.includes(member)).map((member) => hexOf(member.key)))
     const stay = certified.filter((member) => !out.has(hexOf(member.key)))
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
@@ -304,7 +303,9 @@ export class MemberRequests {
       ({ member }) => revocations.faultOf(member) !== undefined && !sameBytes(member.key, key),
     )
     const named = issuer.names.byKey(membership.id)
-    const stillOut = revoked.flatMap(({ statement }) => {
+    const revoked = request.issuer ? [] : revocations.by(key).filter(({ statement }) => statement.scope === 'member')
+    const onePerKey = new Map(revoked.map(({ statement }) => [hexOf(statement.key), statement]))
+    const stillOut = [...onePerKey.values()].flatMap((statement) => {
       const called = issuer.known(membership, statement.key)?.name ?? named.get(hexOf(statement.key))
       return called === undefined ? [] : [{ peerId: peerIdOf(statement.key), name: called }]
     })

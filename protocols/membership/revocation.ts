@@ -252,7 +252,7 @@ export class Revocations {
 
   /** The newest statement of labels for the key. */
   labelsOf(key: Uint8Array): RevocationFields | undefined {
-    return this.#statedFor(key)[0]?.statement
+    return this.statedFor(key)[0]?.statement
   }
 
   /**
@@ -261,7 +261,7 @@ export class Revocations {
    */
   labelsNow(key: Uint8Array, certified: Labels, now: number): Labels {
     const limits: Labels[] = []
-    for (const one of this.#statedFor(key)) {
+    for (const one of this.statedFor(key)) {
       const { labels = {} } = one.statement
       const isGranting = one.delegation === undefined || (now < one.delegation.notAfter && !this.#endOf(one))
       if (isGranting) return intersect(labels, limits)
@@ -270,7 +270,8 @@ export class Revocations {
     return intersect(certified, limits)
   }
 
-  #statedFor(key: Uint8Array): Revocation[] {
+  /** The statements of labels for the key that are not void, newest first. */
+  statedFor(key: Uint8Array): readonly Revocation[] {
     const name = hexOf(key)
     const stated = this.#ofLabels.get(name)
     if (stated === undefined) return []

@@ -1,0 +1,65 @@
+/** What the root keeps, and what it signs, when it ends a delegate that has prepared for that. */
+import { describe, expect, it } from 'vitest'
+import { issueRevocation, KEPT_MAX, type RevocationFields } from '../../../protocols/membership/revocation.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { DAY, makeFounder, NOW } from './homes.ts'
+
+const ADMIN = { role: 'admin' }
+
+function makeNetwork() {
+  const { issuer, net } = makeFounder()
+  const join = (name: string, labels = {}) => {
+    const subject = makeKey().publicKey
+    issuer.issue(net, { subject, name, labels })
+    return subject
+  }
+  const wish = { may: ['issue', 'revoke'] as const, notAfter: NOW + 30 * DAY }
+  const delegate = (name: string) => {
+    const signer = makeKey()
+    const key = signer.publicKey
+    issuer.issue(net, { subject: key, name, labels: {} })
+    const delegation = issuer.delegate(net, key, wish)
+    const sign = (fields: Omit<RevocationFields, 'v' | 'issuer' | 'network'>) =>
+      issueRevocation({ network: net.network, ...fields }, signer, delegation)
+    return { key, sign, say: (fields: Parameters<typeof sign>[0]) => net.takeRevocation(sign(fields).bytes) }
+  }
+  const gate = delegate('gate')
+  const ends = {
+    revoked: (keeps = [net.chain]) => issuer.revoke(net, { key: gate.key, scope: 'member', keeps }),
+    narrowed: (keeps = [net.chain]) => issuer.delegate(net, gate.key, { ...wish, labels: { role: ['ci'] }, keeps }),
+  }
+  return { issuer, net, join, delegate, gate, ends }
+}
+
+describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) => {
+  it('leaves no label behind by signing two statements with one date', () => {
+    const { net, join, gate, ends } = makeNetwork()
+    const key = join('mallory')
+    for (let nth = 0; net.revocations.labelsOf(key)?.labels?.role === undefined; nth++)
+      gate.say({ key, scope: 'labels', labels: nth === 0 ? {} : ADMIN, reason: `r${nth}`, issued: NOW })
+    ends[how]()
+    expect(net.labelsOf({ key, labels: {} })).toEqual({})
+  })
+
+  it('does not choose the date or the words of what the root signs', () => {
+    const { net, join, gate, ends } = makeNetwork()
+    const key = join('web', { zone: 'a' })
+    gate.say({ key, scope: 'labels', labels: ADMIN, reason: 'mine', issued: NOW + 29 * DAY })
+    ends[how]()
+    const { labels, issued, reason } = net.revocations.labelsOf(key) ?? {}
+    expect([labels, issued, reason]).toEqual([{}, NOW, undefined])
+  })
+
+  it('never has the root revoke a member, so its revocations can be undone', () => {
+    const { issuer, net, join, delegate, gate, ends } = makeNetwork()
+    const [honest, thief] = [delegate('honest'), join('thief')]
+    honest.say({ key: thief, scope: 'member', issued: NOW + 10 })
+    const victims = [honest.key, net.self.key]
+    for (const key of victims) for (const issued of [NOW, NOW + 1]) gate.say({ key, scope: 'member', issued })
+    ends[how](Array.from({ length: KEPT_MAX }, () => net.chain))
+    const areOut = () => [thief, ...victims].map((key) => net.revocations.isRevoked(key))
+    expect(areOut().slice(0, 2)).toEqual([true, true])
+    issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })
+    expect(areOut()).toEqual([true, false, false])
+  })
+})
