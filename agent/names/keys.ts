@@ -46,7 +46,7 @@ export const NAMES_KEYS = {
     byDefault: () => 'auto',
     help: 'loopback range that service names resolve to, like 127.77.0.0/16, or auto',
     details:
-      'Each agent on a machine needs its own range; `auto` picks a free one. Names answer on ports below 1024 only at 127.64.0.0 and up.',
+      'Each agent on a machine needs its own range; `auto` picks a free one. Names answer on TCP ports below 1024 only at 127.64.0.0 and up.',
   },
 } as const satisfies KeyTable
 

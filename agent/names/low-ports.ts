@@ -1,6 +1,7 @@
 /**
  * Ports below 1024 on the addresses of names. With CAP_NET_BIND_SERVICE, a compromised agent could bind them on any address and replace the system's
  * resolver. So a helper has that capability instead (systemd/low-ports-unit.ts): it binds only 127.64.0.0 and up, and passes the socket on.
+ * It binds only TCP: the holder of a UDP socket can choose any source address (IP_PKTINFO), and so forge the resolver's answers.
  *
  * They exchange Unix datagrams. A request is the socket type, port and IPv4 address, in 7 bytes. The reply is one byte: an errno, or 0 with a
  * descriptor. Node cannot pass descriptors to an unrelated process, so both sides call libc through koffi. The structures are those of 64-bit Linux.
@@ -9,7 +10,6 @@ import { closeSync } from 'node:fs'
 import { constants } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { getSystemErrorName } from 'node:util'
-import type { Protocol } from '../bound-sockets.ts'
 
 /** Other programs, such as resolvers, use lower loopback addresses. */
 export const FIRST_OCTET = 64
@@ -22,7 +22,7 @@ const POLL_MS = 2
 const REQUEST_BYTES = 7
 
 const [AF_UNIX, AF_INET] = [1, 2]
-const TYPES = { tcp: 1, udp: 2 }
+const [SOCK_STREAM, SOCK_DGRAM] = [1, 2]
 const SOCK_CLOEXEC = 0o2000000
 const [SOL_SOCKET, SCM_RIGHTS, SO_REUSEADDR, SO_RCVTIMEO] = [1, 1, 2, 20]
 const [MSG_TRUNC, MSG_DONTWAIT, MSG_CMSG_CLOEXEC] = [0x20, 0x40, 0x40000000]
@@ -32,23 +32,23 @@ const [HEADER_BYTES, RIGHTS_BYTES, CONTROL_BYTES] = [16, 20, 24]
 const { EACCES, EAGAIN, EINTR } = constants.errno
 
 type Libc = Awaited<ReturnType<typeof loadLibc>>
-export type LowPort = { protocol: Protocol; address: string; port: number }
+export type LowPort = { address: string; port: number }
 
 let loading: Promise<Libc> | undefined
 
 /**
- * Returns the descriptor of a bound socket from the helper that listens at `path`. Undefined if this user cannot reach one.
+ * Returns the descriptor of a bound TCP socket from the helper that listens at `path`. Undefined if this user cannot reach one.
  *
  * @throws an error with the `code` of the failed bind, or ETIMEDOUT
  */
-export async function bindLowPort(path: string, { protocol, address, port }: LowPort): Promise<number | undefined> {
+export async function bindLowPort(path: string, { address, port }: LowPort): Promise<number | undefined> {
   loading ??= loadLibc()
   const libc = await loading
-  const channel: number = libc.socket(AF_UNIX, TYPES.udp | SOCK_CLOEXEC, 0)
+  const channel: number = libc.socket(AF_UNIX, SOCK_DGRAM | SOCK_CLOEXEC, 0)
   if (channel < 0) throw systemError(libc.errno())
   try {
     const helper = Buffer.concat([family(AF_UNIX), Buffer.from(`${path}\0`)])
-    const request = Buffer.from([TYPES[protocol], port >> 8, port & 0xff, ...address.split('.').map(Number)])
+    const request = Buffer.from([SOCK_STREAM, port >> 8, port & 0xff, ...address.split('.').map(Number)])
     // Connect before taking an address for the reply, so that nobody else can send one.
     if (libc.connect(channel, helper, helper.byteLength) < 0) return undefined
     if (libc.bind(channel, family(AF_UNIX), 2) < 0 || libc.send(channel, request, REQUEST_BYTES, MSG_DONTWAIT) < 0)
@@ -93,15 +93,14 @@ function isAllowed(request: Buffer): boolean {
   const port = request.readUInt16BE(1)
   const isName = request.readUInt8(3) === 127 && request.readUInt8(4) >= FIRST_OCTET
   // A socket with port 0 could be disconnected and bound again.
-  return Object.values(TYPES).includes(request.readUInt8(0)) && isName && port > 0 && port < FIRST_UNPRIVILEGED_PORT
+  return request.readUInt8(0) === SOCK_STREAM && isName && port > 0 && port < FIRST_UNPRIVILEGED_PORT
 }
 
 function bound(libc: Libc, request: Buffer): { fd?: number; errno: number } {
-  const type = request.readUInt8(0)
-  const fd: number = libc.socket(AF_INET, type, 0)
+  const fd: number = libc.socket(AF_INET, SOCK_STREAM, 0)
   if (fd < 0) return { errno: libc.errno() }
-  // For TCP, this only ignores closed connections. For UDP, it would share the port with a local server.
-  if (type === TYPES.tcp) libc.setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, Int32Array.of(1), 4)
+  // This only ignores closed connections.
+  libc.setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, Int32Array.of(1), 4)
   const address = Buffer.concat([family(AF_INET), request.subarray(1), Buffer.alloc(8)])
   if (libc.bind(fd, address, address.byteLength) === 0) return { fd, errno: 0 }
   const errno = libc.errno()

@@ -81,7 +81,7 @@ type Init = {
   dialer: TunnelDialer
   /** The application's address, if this node offers the service from this machine on that port. */
   ownHost: (network: string, service: string, port: number) => string | undefined
-  /** Returns the descriptor of a socket that this process may not bind itself, or undefined if nobody can. */
+  /** Returns the descriptor of a TCP socket that this process may not bind itself, or undefined if nobody can. */
   bindLowPort: (wanted: LowPort) => Promise<number | undefined>
   now?: () => number
   log: Log
@@ -330,7 +330,7 @@ export class NameListeners implements AsyncDisposable {
       try {
         entry.listeners.set(key, isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port))
       } catch (error) {
-        if (!isExtra) entry.faults.push(faultOf(entry.name, port, error))
+        if (!isExtra) entry.faults.push(faultOf(entry.name, port, isUdp, error))
         // Many machines run a web server, so the name keeps its address; but port 80 leads to that server, and the owner should know.
         else if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') {
           const reason = `http://${entry.name}/ leads to another program, which listens on port ${port} of all addresses`
@@ -363,7 +363,7 @@ export class NameListeners implements AsyncDisposable {
       void this.#accept(entry, socket)
     })
     const { address } = entry
-    await this.#bind({ protocol: 'tcp', address, port }, (fd) =>
+    await this.#bind({ address, port }, (fd) =>
       once(server.listen({ host: address, port, fd, exclusive: true }), 'listening'),
     )
     // For example, running out of file descriptors. The listener stays open.
@@ -405,7 +405,7 @@ export class NameListeners implements AsyncDisposable {
   async #listenUdp(entry: Entry, port: number): Promise<Listener> {
     const { log, dialer } = this.#init
     const { address } = entry
-    const socket = await this.#bind({ protocol: 'udp', address, port }, (fd) => bindUdp(address, port, fd))
+    const socket = await bindUdp(address, port)
     const flows = new DatagramFlows((error) => log.info({ name: entry.name, reason: error.message }, 'names.refused'))
     socket.on('message', (bytes, from) => {
       this.#use(entry)
@@ -421,13 +421,10 @@ export class NameListeners implements AsyncDisposable {
   }
 }
 
-async function bindUdp(address: string, port: number, fd: number | undefined): Promise<UdpSocket> {
+async function bindUdp(address: string, port: number): Promise<UdpSocket> {
   const socket = createSocket('udp4')
   try {
-    // Subscribe first: with a descriptor, bind() emits the event synchronously.
-    const listening = once(socket, 'listening')
-    socket.bind({ address, port, fd, exclusive: true })
-    await listening
+    await once(socket.bind({ address, port, exclusive: true }), 'listening')
     return socket
   } catch (error) {
     socket.close()
@@ -461,12 +458,14 @@ function movedFault(name: string, port: number, node: string): Fault {
   return { port, code: 'moved', reason }
 }
 
-function faultOf(name: string, port: number, error: unknown): Fault {
+function faultOf(name: string, port: number, isUdp: boolean, error: unknown): Fault {
   const { code } = error as NodeJS.ErrnoException
   if (code === 'EADDRINUSE') {
     const reason = `port ${port} of ${name} is used by another program on this machine, probably on all addresses`
     return { port, code: 'used', reason }
   }
+  if (code === 'EACCES' && isUdp)
+    return { port, code: 'failed', reason: `port ${port} of ${name} is below 1024, where names answer only over TCP` }
   if (code === 'EACCES') {
     const reason = `port ${port} of ${name} is below 1024, and this user is not allowed to bind it`
     return { port, code: 'privileged', reason }

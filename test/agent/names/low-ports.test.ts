@@ -1,10 +1,9 @@
 /** The helper that binds ports below 1024, asked by a process without privileges. */
-import { spawn } from 'node:child_process'
-import { createSocket } from 'node:dgram'
+import { spawn, spawnSync } from 'node:child_process'
 import { once } from 'node:events'
 import { chmodSync, closeSync, mkdtempSync, rmSync } from 'node:fs'
 import { connect } from 'node:net'
-import { tmpdir } from 'node:os'
+import { constants, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { pino } from 'pino'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -29,6 +28,16 @@ os.dup2(channel.fileno(), 0)
 print(flush=True)
 os.execv(sys.argv[2], sys.argv[2:])
 `
+/** Asks for a UDP socket on 127.250.0.9:53, and prints the errno and the descriptors. */
+const ASKS_FOR_UDP = `
+import socket, sys
+channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+channel.connect(sys.argv[1])
+channel.bind('')
+channel.send(bytes([socket.SOCK_DGRAM, 0, 53, 127, 250, 0, 9]))
+status, fds, *_ = socket.recv_fds(channel, 1, 1)
+print(status[0], fds)
+`
 const PORT = 631
 
 describe('the helper for low ports', needs('root', 'python3'), () => {
@@ -46,37 +55,32 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
   afterAll(() => stack.disposeAsync())
 
   it('binds only low ports on the addresses of names', async () => {
-    const good: LowPort = { protocol: 'udp', address: '127.250.0.9', port: PORT }
+    const good: LowPort = { address: '127.250.0.9', port: PORT }
     const addresses = ['0.0.0.0', '127.0.0.1', '127.0.0.53', '127.63.255.255', '128.64.0.1', '192.168.1.1']
-    const bad = [...addresses.map((address) => ({ address })), { port: 0 }, { port: 1_024 }, { protocol: 'raw' }]
+    const bad = [...addresses.map((address) => ({ address })), { port: 0 }, { port: 1_024 }]
     for (const change of bad)
-      await expect(bindLowPort(path, { ...good, ...change } as LowPort)).rejects.toMatchObject({ code: 'EACCES' })
+      await expect(bindLowPort(path, { ...good, ...change })).rejects.toMatchObject({ code: 'EACCES' })
     closeSync((await bindLowPort(path, good)) ?? -1)
     expect(await bindLowPort(`${path}.missing`, good)).toBeUndefined()
   })
 
-  it('does not share a port with a local UDP server', async () => {
-    const place = { address: '127.250.0.10', port: PORT }
-    await using server = createSocket({ type: 'udp4', reuseAddr: true })
-    await once(server.bind(place), 'listening')
-    await expect(bindLowPort(path, { protocol: 'udp', ...place })).rejects.toMatchObject({ code: 'EADDRINUSE' })
+  it('hands out no UDP socket, which could send as the resolver', () => {
+    const { stdout } = spawnSync('python3', ['-c', ASKS_FOR_UDP, path], { encoding: 'utf8', timeout: 30_000 })
+    expect(stdout).toBe(`${constants.errno.EACCES} []\n`)
   })
 
-  it('lets names answer there, over TCP and UDP', async () => {
+  it('lets names answer there, over TCP only', async () => {
     const echo = stack.use(await TcpServer.echo())
-    const udpEcho = stack.use(createSocket('udp4'))
-    udpEcho.on('message', (bytes, from) => udpEcho.send(bytes, from.port, from.address))
-    await once(udpEcho.bind(0, '127.0.0.1'), 'listening')
     const services = new FakeServices()
     services.set(instance({ port: PORT }), instance({ service: 'time', proto: 'udp', port: PORT }))
     const db = openDatabase(':memory:')
     const { range } = stack.use(await ClaimedRange.claim(db, `low ports ${process.pid}`, undefined))
     let helper = `${path}.missing`
-    await bindLowPort(helper, { protocol: 'tcp', address: '127.250.0.9', port: PORT })
+    await bindLowPort(helper, { address: '127.250.0.9', port: PORT })
     await using listeners = NameListeners.start({
       addresses: new NameAddresses(db, range),
       services,
-      dialer: new FakeDialer(services, { web: echo.port, time: udpEcho.address().port }),
+      dialer: new FakeDialer(services, { web: echo.port, time: echo.port }),
       ownHost: () => undefined,
       bindLowPort: (wanted) => bindLowPort(helper, wanted),
       log: pino({ level: 'silent' }),
@@ -89,8 +93,6 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
     helper = path
     const client = connect(PORT, (await hold('web.home.internal')).address).end('stream')
     expect(String(await once(client, 'data'))).toBe('stream')
-    await using sender = createSocket('udp4')
-    sender.send('datagram', PORT, (await hold('time.home.internal')).address)
-    expect(String((await once(sender, 'message'))[0])).toBe('datagram')
+    expect(await hold('time.home.internal')).toEqual({ fault: expect.stringContaining('only over TCP') })
   })
 })
