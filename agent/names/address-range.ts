@@ -3,10 +3,14 @@
  *
  * Agents on one machine must not share a range, so each claims its own by listening on the first address while it runs. Unless configured, the range
  * is derived from the peer id. If that one is taken, the agent picks the next free one and remembers it.
+ *
+ * Any user can listen there, so another user's claim is only a hint: with no range free, the agent uses such a range unclaimed. Its listeners are
+ * exclusive, and a name whose port is taken gets no address.
  */
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
 import { createServer, type Server } from 'node:net'
+import { boundSockets, isBoundTo } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { type Database, migrate } from '../state/database.ts'
 import type { AddressRange } from './keys.ts'
@@ -21,9 +25,9 @@ const STEPS = ['CREATE TABLE address_range (id INTEGER PRIMARY KEY CHECK (id = 1
 
 export class ClaimedRange implements AsyncDisposable {
   readonly range: AddressRange
-  readonly #claim: Server
+  readonly #claim: Server | undefined
 
-  private constructor(range: AddressRange, claim: Server) {
+  private constructor(range: AddressRange, claim: Server | undefined) {
     this.range = range
     this.#claim = claim
   }
@@ -31,22 +35,31 @@ export class ClaimedRange implements AsyncDisposable {
   /**
    * Claims the given range, or picks one.
    *
-   * @throws {AgentError} `taken` if another agent holds it.
+   * @throws {AgentError} `taken` if another agent of this user holds it.
    */
   static async claim(db: Database, peerId: string, given: AddressRange | undefined): Promise<ClaimedRange> {
     migrate(db, 'address-range', STEPS)
     const ranges = given === undefined ? candidates(db, peerId) : [given]
+    const use = (range: AddressRange, claim?: Server) => {
+      if (given === undefined)
+        db.prepare('INSERT OR REPLACE INTO address_range (id, base) VALUES (1, ?)').run(range.base)
+      return new ClaimedRange(range, claim)
+    }
+    const taken: AddressRange[] = []
     let reason = ''
     for (const range of ranges) {
       try {
-        const claim = await listen(textOf(range.base + 1))
-        if (given === undefined)
-          db.prepare('INSERT OR REPLACE INTO address_range (id, base) VALUES (1, ?)').run(range.base)
-        return new ClaimedRange(range, claim)
+        return use(range, await listen(textOf(range.base + 1)))
       } catch (error) {
+        if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') taken.push(range)
         reason = reasonOf(error)
       }
     }
+    const own = boundSockets('tcp').filter(({ uid }) => uid === process.geteuid?.())
+    const shared = taken.find(
+      ({ base }) => !own.some((socket) => isBoundTo(socket, { host: textOf(base + 1), port: CLAIM_PORT })),
+    )
+    if (shared !== undefined) return use(shared)
     const what = given === undefined ? 'no range of loopback addresses is free' : `${showRange(given)} is not free`
     throw new AgentError('taken', `${what} for service names: ${reason}`, {
       next: 'Is another agent using it? Choose one with --addresses 127.X.0.0/16, or turn names off with --dns off.',
@@ -54,7 +67,7 @@ export class ClaimedRange implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await new Promise((resolve) => this.#claim.close(resolve))
+    await this.#claim?.[Symbol.asyncDispose]()
   }
 }
 

@@ -16,6 +16,8 @@ import {
 import { addressRange } from '../../../agent/names/keys.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { needs } from '../../needs.ts'
+import { NOBODY } from '../../users.ts'
 
 const directory = mkdtempSync(join(tmpdir(), 'undernet-names-'))
 afterAll(() => rmSync(directory, { recursive: true }))
@@ -107,5 +109,16 @@ describe('a range', () => {
     expect(isClaimed(second)).toBe(true)
     await using again = await ClaimedRange.claim(second, peerId, undefined)
     expect(again.range).toEqual(other.range)
+  })
+
+  it('is used even if another user has claimed it', needs('root'), async () => {
+    process.seteuid?.(NOBODY)
+    await using squatter = await ClaimedRange.claim(
+      openDatabase(':memory:'),
+      `squatter ${process.pid}`,
+      undefined,
+    ).finally(() => process.seteuid?.(0))
+    await using own = await ClaimedRange.claim(openDatabase(':memory:'), 'service', squatter.range)
+    expect(own.range).toEqual(squatter.range)
   })
 })
