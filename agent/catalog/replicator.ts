@@ -98,6 +98,8 @@ export class Replicator implements AsyncDisposable {
   readonly #driving = new Map<string, Promise<void>>()
   readonly #timers = new Set<NodeJS.Timeout>()
   readonly #publishing = new Set<Promise<unknown>>()
+  /** One slot goes by waiting time alone, since strangers can earn any rank. This peer has it. */
+  #unranked: string | undefined
   #isRoundDue = false
 
   private constructor({ records, gossip, peers, log, random, intervalMs }: ReplicatorOptions) {
@@ -195,19 +197,24 @@ export class Replicator implements AsyncDisposable {
       const peerId = this.#next()
       if (peerId === undefined) return
       this.#queue.delete(peerId)
+      this.#unranked ??= peerId
       const driven = this.#compare(peerId).finally(() => {
         this.#driving.delete(peerId)
+        if (this.#unranked === peerId) this.#unranked = undefined
         this.#drive()
       })
       this.#driving.set(peerId, driven)
     }
   }
 
-  /** The waiting peer of the highest rank; among equals, the one that has waited longest. */
+  /** The waiting peer of the highest rank; among equals, or for the unranked slot, the one that has waited longest. */
   #next(): string | undefined {
     let next: string | undefined
-    for (const peerId of this.#queue)
-      if (!this.#driving.has(peerId) && (next === undefined || this.#rankOf(peerId) > this.#rankOf(next))) next = peerId
+    for (const peerId of this.#queue) {
+      if (this.#driving.has(peerId)) continue
+      if (this.#unranked === undefined) return peerId
+      if (next === undefined || this.#rankOf(peerId) > this.#rankOf(next)) next = peerId
+    }
     return next
   }
 
@@ -225,7 +232,8 @@ export class Replicator implements AsyncDisposable {
     const patience = setInterval(() => {
       runningMs += OUTRANKED_TURN_MS
       const next = this.#driving.size >= DRIVEN_MAX && !this.#records.isClosed ? this.#next() : undefined
-      if (next !== undefined && (runningMs >= TURN_MS || this.#rankOf(next) > this.#rankOf(peerId)))
+      if (next === undefined) return
+      if (runningMs >= TURN_MS || (peerId !== this.#unranked && this.#rankOf(next) > this.#rankOf(peerId)))
         displaced.abort(new WireError('timeout', 'other peers are waiting'))
     }, OUTRANKED_TURN_MS)
     let frames: Frames | undefined

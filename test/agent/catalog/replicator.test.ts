@@ -135,6 +135,25 @@ describe('replication', () => {
     },
   )
 
+  it('gives a slot to the longest waiter, however many peers outrank it', async () => {
+    vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+    onTestFinished(() => void vi.useRealTimers())
+    await using mesh = new FakeMesh()
+    mesh.isGossiping = false
+    const [node, newcomer] = [await mesh.node(), await mesh.node()]
+    say(newcomer, 'x')
+    const ranked = await Promise.all(Array.from({ length: 12 }, () => mesh.node()))
+    for (const [nth, one] of ranked.entries()) {
+      if (nth === 4) mesh.connect(node, newcomer)
+      mesh.members.add(one.peerId)
+      mesh.mute(one)
+      mesh.connect(node, one)
+    }
+    await until(() => mesh.opened.length === 4)
+    vi.advanceTimersByTime(10_000)
+    await until(() => names(node).includes('x'))
+  })
+
   it('is quiet when all agree', async () => {
     await using mesh = new FakeMesh()
     const [a, b] = [await mesh.node(), await mesh.node()]
