@@ -131,7 +131,9 @@ function registerNetworkReads(scope: FastifyInstance, deps: PushDeps): void {
     ...asking(async (place, file, reply) => {
       // Only a HEAD for a name that the client chose asks whether to upload. The agent's own URLs have a query.
       if (reply.request.method === 'GET' || reply.request.url.includes('?')) return toSubstituter(reply)
-      const sizeBytes = pushes.sizeOfUpload(place, file) ?? (await sizeHere(file))
+      // Others must not learn which NARs are here: a private folder is one too.
+      const mayPush = (await deps.refusal(reply.request.raw.socket)) === undefined
+      const sizeBytes = mayPush ? (pushes.sizeOfUpload(place, file) ?? (await sizeHere(file))) : undefined
       if (sizeBytes === undefined) return reply.code(404).type(TEXT).send('not found\n')
       return reply.send()
     }),

@@ -254,6 +254,16 @@ describe('a push', () => {
     expect([refused.statusCode, refused.body]).toEqual([403, 'not you\n'])
   })
 
+  it('does not tell those who may not push which NARs are here', async () => {
+    const { nar } = await elsewhere('x', 'x')
+    const url = '/nix/in/home/nar/x.nar'
+    await here.put(url, nar)
+    const ask = async () => (await here.server.inject({ method: 'HEAD', url })).statusCode
+    expect(await ask()).toBe(200)
+    here.refusal = 'not you'
+    expect(await ask()).toBe(404)
+  })
+
   it('is refused at the URL that Nix fetches from, and told where to go', async () => {
     const { info, nar } = await elsewhere('x', 'x')
     const { statusCode, body } = await here.push(info, nar, { base: '/nix' })
