@@ -2,6 +2,7 @@
  * The loopback proxy: SOCKS 5 and HTTP on one port, distinguished by the first byte. It only reaches services in this node's networks: see
  * destination.ts.
  */
+import type { Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import type { Server } from 'node:http'
 import type { Socket } from 'node:net'
@@ -31,12 +32,20 @@ export class ServiceProxy implements AsyncDisposable {
   readonly #server: Server
   readonly #stop: AbortController
   readonly #connections: ConnectionLimit
+  readonly #associations: ReadonlySet<UdpSocket>
 
-  private constructor(address: string, server: Server, stop: AbortController, connections: ConnectionLimit) {
+  private constructor(
+    address: string,
+    server: Server,
+    stop: AbortController,
+    connections: ConnectionLimit,
+    associations: ReadonlySet<UdpSocket>,
+  ) {
     this.address = address
     this.#server = server
     this.#stop = stop
     this.#connections = connections
+    this.#associations = associations
   }
 
   /**
@@ -47,6 +56,7 @@ export class ServiceProxy implements AsyncDisposable {
   static async start({ host, port, fds }: HttpAddress, init: Init): Promise<ServiceProxy> {
     const stop = new AbortController()
     const connections = new ConnectionLimit(CONNECTIONS_MAX)
+    const associations = new Set<UdpSocket>()
     const { handshakeMs = HANDSHAKE_MS_MAX } = init
     const server = httpProxy({ ...init, handshakeMs }, stop.signal)
     const listeners = server.listeners('connection') as ((socket: Socket) => void)[]
@@ -60,7 +70,7 @@ export class ServiceProxy implements AsyncDisposable {
         connections.use(socket, socket)
         const gone = new AbortController()
         socket.once('close', () => gone.abort())
-        void serveSocks(socket, { ...init, handshakeMs }, AbortSignal.any([gone.signal, stop.signal]))
+        void serveSocks(socket, { ...init, handshakeMs, associations }, AbortSignal.any([gone.signal, stop.signal]))
       },
     }
     server.on('connection', (socket: Socket) => {
@@ -75,7 +85,12 @@ export class ServiceProxy implements AsyncDisposable {
     server.on('error', (error) => init.log.warn({ reason: error.message }, 'proxy.accept_failed'))
     const bound = server.address() as { address: string; port: number }
     const shown = bound.address.includes(':') ? `[${bound.address}]` : bound.address
-    return new ServiceProxy(`${shown}:${bound.port}`, server, stop, connections)
+    return new ServiceProxy(`${shown}:${bound.port}`, server, stop, connections, associations)
+  }
+
+  /** The ports that SOCKS clients send their datagrams to. */
+  get udpPorts(): number[] {
+    return [...this.#associations].map((udp) => udp.address().port)
   }
 
   /** Stops listening and resets all connections. */

@@ -4,7 +4,7 @@
  *
  * SOCKS refusals carry only a code, so the reason goes to the log.
  */
-import { createSocket } from 'node:dgram'
+import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import type { Socket } from 'node:net'
 import { onAbort, withTimeout } from '../abort.ts'
@@ -42,6 +42,8 @@ export type SocksDeps = {
   dialer: TunnelDialer
   /** Deadline for the greeting and the request together. */
   handshakeMs: number
+  /** Holds the socket of each UDP association while it is bound. */
+  associations: Set<UdpSocket>
   log: Log
 }
 
@@ -123,6 +125,7 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
   using flows = new DatagramFlows(refused, DESTINATIONS_MAX)
   try {
     await once(udp.bind({ address: local, port: 0, exclusive: true }), 'listening')
+    deps.associations.add(udp)
     udp.on('error', (error) => deps.log.debug({ reason: error.message }, 'proxy.udp_failed'))
     let sender = requested.port === 0 ? undefined : requested.port
     udp.on('message', (bytes, from) => {
@@ -146,6 +149,7 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
     })
     socket.end()
   } finally {
+    deps.associations.delete(udp)
     udp.close()
   }
 }

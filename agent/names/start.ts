@@ -34,6 +34,7 @@ export function startNames(
       dns?.address.port,
       resolver?.port,
     ],
+    udpPorts: () => proxy?.udpPorts ?? [],
     async open(stack) {
       stack.use(names)
       const { services, dialer } = router

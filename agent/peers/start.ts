@@ -69,6 +69,7 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
     routes: peerRoutes({ peers: list, ping: (peer, signal) => ping(peer, deps, signal) }),
     metrics: meter(METRICS, { ...deps, bootstraps }),
     ports: () => host.addresses().map((address) => Number(/\/(?:tcp|udp)\/(\d+)/.exec(address)?.[1])),
+    udpPorts: () => deps.traversal.stunPorts,
     warnings: () =>
       peerWarnings({
         uptimeSeconds: process.uptime(),

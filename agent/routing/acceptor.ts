@@ -234,7 +234,7 @@ export class Acceptor implements AsyncDisposable {
 
   async #connectDatagrams(offer: Offer): Promise<DatagramSocket> {
     const socket = await connectDatagrams(offer)
-    this.#expectApplication({ host: socket.remoteAddress().address, port: offer.port }, socket)
+    this.#expectApplication({ host: socket.remoteAddress().address, port: offer.port, proto: 'udp' }, socket)
     return socket
   }
 

@@ -5,7 +5,7 @@
 import { isIP } from 'node:net'
 import { networkInterfaces } from 'node:os'
 
-export type Place = { host: string; port: number }
+export type Place = { host: string; port: number; proto?: string | undefined }
 
 /** `ports` are the agent's listening ports. Host names other than `localhost` must be resolved first. */
 export function isOwnPort({ host, port }: Place, ports: readonly (number | undefined)[]): boolean {

@@ -91,7 +91,7 @@ export class ServiceRequests {
     if (proto === 'udp' && (check !== 'none' || proxyProtocol))
       throw new AgentError('usage', 'UDP services support neither health checks nor the PROXY protocol')
     const found = await lookup(host).catch(() => undefined)
-    const place = { host: found?.address ?? host, port }
+    const place = { host: found?.address ?? host, port, proto }
     if (this.#deps.router.isOwnPort(place)) {
       throw new AgentError('usage', ownPortReason(place), { next: 'Specify the port of the application.' })
     }

@@ -37,7 +37,12 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
   const { host, admission, networks, parts } = deps
   const { gate, audit } = admission
   const isOwn = (place: Place) =>
-    parts.some((one) => isOwnPort(place, one.ports?.() ?? []) || one.hasAddress?.(addressOf(place.host)))
+    parts.some(
+      (one) =>
+        isOwnPort(place, one.ports?.() ?? []) ||
+        (place.proto === 'udp' && isOwnPort(place, one.udpPorts?.() ?? [])) ||
+        one.hasAddress?.(addressOf(place.host)),
+    )
   const router = stack.use(new Router({ host, gate, audit, networks, isOwnPort: isOwn, log }))
   const api = new ServiceRequests({
     router,

@@ -71,6 +71,10 @@ export class Traversal implements AsyncDisposable {
     return stack.move()
   }
 
+  get stunPorts(): readonly number[] {
+    return this.#stunServer.ports
+  }
+
   /** Streams currently relayed for others. */
   get carriedCount(): number {
     return this.#relays.carriedCount
