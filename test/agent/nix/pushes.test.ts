@@ -256,8 +256,8 @@ describe('a push', () => {
 
   it('does not tell those who may not push which NARs are here', async () => {
     const { nar } = await elsewhere('x', 'x')
-    const url = '/nix/in/home/nar/x.nar'
-    await here.put(url, nar)
+    const url = `/nix/in/home/nar/${nix32Of(nar)}.nar`
+    expect((await here.put(url, nar)).body).toBe('')
     const ask = async () => (await here.server.inject({ method: 'HEAD', url })).statusCode
     expect(await ask()).toBe(200)
     here.refusal = 'not you'
