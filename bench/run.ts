@@ -45,10 +45,16 @@ export const bench: Bench = {
     )
     await compare(
       'a container, until it has started',
-      () =>
-        timed(() => agent('--detach', '--restart', 'no', '--name', 'one')).finally(() => does(nas.run('rm', 'one'))),
-      () =>
-        timed(() => podman('run', '--detach', '--name', 'one', image)).finally(() => podman('rm', '--force', 'one')),
+      async () => {
+        const ms = await timed(() => agent('--detach', '--restart', 'no', '--name', 'one'))
+        await does(nas.run('rm', 'one'))
+        return ms
+      },
+      async () => {
+        const ms = await timed(() => podman('run', '--detach', '--name', 'one', image))
+        await podman('rm', '--force', 'one')
+        return ms
+      },
     )
 
     const idle = async () => {

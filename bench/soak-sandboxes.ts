@@ -29,7 +29,7 @@ const MAKE = `set -eu
 const SOON = { ms: 120_000, everyMs: 200 }
 
 /** Each starts the stand-in as the real image starts, and then uses it through a forwarded port. */
-const SANDBOXES: Record<string, { command: string; use(port: number): Promise<string> }> = {
+const SANDBOXES: Record<string, { command: string; use: (port: number) => Promise<string> }> = {
   torrents: { command: 'transmission-daemon -f -g /config -w /downloads -P 51413 -a "*.*.*.*"', use: askTransmission },
   chat: { command: 'ngircd -n', use: chat },
   notebook: { command: 'jupyter-notebook --ip 0.0.0.0 --allow-root --notebook-dir /home/jovyan/work', use: compute },

@@ -234,7 +234,7 @@ export class Acceptor implements AsyncDisposable {
   async #connectDatagrams(offer: Offer): Promise<DatagramSocket> {
     const socket = await connectDatagrams(placeOf(offer))
     const { address: host, port } = socket.remoteAddress()
-    this.#expectApplication({ host, port }, socket)
+    this.#expectApplication({ host, port, proto: 'udp' }, socket)
     return socket
   }
 
