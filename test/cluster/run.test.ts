@@ -117,6 +117,17 @@ describe('apps', needs('rootless podman'), () => {
     await says(net.laptop, 'rm', 'web.1')
   })
 
+  test('does not call an app healthy while nothing listens on its port', async () => {
+    const app = { image: 'team/app:1', offers: [{ port: 80, target: 99, proto: 'tcp' }], restart: 'always' }
+    const request = { name: 'deaf', nodes: ['pi'], app, until: 'started' }
+    await Array.fromAsync(net.laptop.client.events('apps', request, over.signal))
+    await says(net.laptop, 'exec', 'deaf', 'true')
+    expect(await instancesOf(net.pi, 'deaf')).toMatchObject([{ state: 'starting' }])
+    await says(net.laptop, 'exec', 'deaf', '--', 'sh', '-c', 'httpd -p 99 >/dev/null 2>&1')
+    await whenInstances(net.laptop, 'deaf', ([one]) => one?.state === 'healthy')
+    await says(net.laptop, 'rm', 'deaf')
+  })
+
   test('says what is wrong with a request, and leaves nothing behind', async () => {
     const taken = createServer().listen(await freePort())
     onTestFinished(() => void taken.close())

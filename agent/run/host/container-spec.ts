@@ -5,6 +5,7 @@ import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Engine } from '../../podman/podman.ts'
+import { closedPortOf } from './port-check.ts'
 import { isPublicFile } from './rights.ts'
 import type { Supplied } from './supply.ts'
 
@@ -38,7 +39,9 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     processes,
     health,
   } = app
-  const offered = new Map(offers.map((one) => [portKey(one), one]))
+  const closed = closedPortOf(app)
+  const ports = closed === undefined ? offers : [...offers, { target: closed, proto: 'tcp' }]
+  const offered = new Map(ports.map((one) => [portKey(one), one]))
   return {
     name: container,
     hostname: app.hostname ?? (app.hostNetwork ? undefined : name),

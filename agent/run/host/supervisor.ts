@@ -4,7 +4,6 @@
  *
  * Restarts and health checks are timed here rather than by Podman, which restarts without backoff and forgets its containers at a reboot.
  */
-import { connect } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { type InstanceBody, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
@@ -14,6 +13,7 @@ import { reasonOf } from '../../error.ts'
 import { type Container, inspect } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { portKey } from './container-spec.ts'
+import { closedPortOf, listens } from './port-check.ts'
 
 /** The wait before a restart doubles from the first to the second, and is reset by a run that lasts STABLE_MS. */
 const BACKOFF_MS = { first: 250, max: 60_000 }
@@ -26,8 +26,6 @@ const STARTING_CHECK_MS = { first: 50, max: 2_000 }
 const SETTLE_MS = 300
 /** For an app that offers a TCP port and has no check of its own. */
 const PORT_CHECK = { intervalMs: 10_000, retries: 3, startMs: 90_000 }
-/** Podman's proxy accepts every connection, and closes it at once if the container refuses. */
-const REFUSED_WITHIN_MS = 200
 /** Podman can enforce a size only on XFS, so the agent measures it. */
 const DISK_CHECK_MS = 60_000
 /** 128 + SIGKILL. */
@@ -193,8 +191,13 @@ export class Supervisor implements AsyncDisposable {
     }
     const offers = app.offers?.filter(({ proto }) => proto === 'tcp') ?? []
     if (offers.length === 0) return undefined
-    const probe = async () =>
-      (await Promise.all(offers.map((one) => listens(this.ports.get(portKey(one)))))).includes(true)
+    const local = (target: number | undefined) => this.ports.get(portKey({ target: target ?? 0, proto: 'tcp' })) ?? 0
+    const probe = (signal: AbortSignal) =>
+      listens(
+        offers.map(({ target }) => local(target)),
+        local(closedPortOf(app)),
+        signal,
+      )
     const why = `nothing in the container listens on port ${offers[0]?.target} (it must listen on 0.0.0.0, not 127.0.0.1)`
     return { ...PORT_CHECK, probe, why }
   }
@@ -246,19 +249,4 @@ function portsOf({ NetworkSettings: { Ports } }: Container): Map<string, number>
       return local === undefined ? [] : [[key, Number(local.HostPort)]]
     }),
   )
-}
-
-/** Never rejects. */
-function listens(port: number | undefined): Promise<boolean> {
-  return new Promise((resolve) => {
-    if (port === undefined) return resolve(false)
-    const socket = connect({ host: '127.0.0.1', port })
-    const settle = (isOpen: boolean) => () => {
-      resolve(isOpen)
-      socket.destroy()
-    }
-    // After a stall, timers run before the close that was already waiting.
-    socket.setTimeout(REFUSED_WITHIN_MS, () => setImmediate(settle(!socket.connecting)))
-    socket.on('data', settle(true)).on('error', settle(false)).on('end', settle(false))
-  })
 }
