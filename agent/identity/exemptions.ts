@@ -70,11 +70,10 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   for (const all of [...labelled.members, ...labelled.unknown.slice(0, KEPT_MAX)]) {
     const { key, labels = {} } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
-    const lasting = lastingLabels(membership, { ...ended, certificates }, { key, labels }, chains)
+    const lasting = lastingLabels(membership, { ...ended, certificates }, { key, labels }, chains, known.now)
     // Each statement must be harmless by itself, so it does not matter which of them a reader applies.
     const isHarmless = all.every(
-      ({ statement: { labels = {} } }) =>
-        hasLabels(lasting, labels) || (ended.limits && !excessIn({ labels }, ended.limits)),
+      (one) => hasLabels(lasting, one.statement.labels ?? {}) || isStillAllowed(membership, one, ended.limits),
     )
     if (isHarmless && kept.length + all.length <= KEPT_MAX) kept.push(...all)
     else removals.push({ key, labels: lasting, issued: removalDate(membership, all, known.now) })
@@ -83,6 +82,17 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     keeps: kept.length === 0 ? undefined : Buffer.concat(kept.map(({ statement }) => statement.id)),
     removals,
   }
+}
+
+/**
+ * Whether the narrower delegation could grant the same labels for as long. A statement grants them until its attached delegation ends, and an
+ * exempted one is valid with any delegation of its issuer attached, even a superseded one.
+ */
+function isStillAllowed(membership: Membership, { statement, delegation }: Revocation, limits?: Delegation): boolean {
+  if (limits === undefined || !limits.may.includes('issue') || !limits.may.includes('revoke')) return false
+  const attachable = membership.delegations().filter(({ subject }) => sameBytes(subject, statement.issuer))
+  if (attachable.concat(delegation ?? []).some(({ notAfter }) => notAfter > limits.notAfter)) return false
+  return excessIn({ labels: statement.labels ?? {} }, limits) === undefined
 }
 
 /** Of several revocations of one member, the earliest has the effect of them all. */
@@ -101,17 +111,18 @@ function removalDate({ revocations }: Membership, all: Group, now: number): numb
   return Math.min(latest(all), Math.max(now, latest(others) + 1))
 }
 
-/** Those of a statement's labels that depend on no delegate, and that no delegate has removed. */
+/** Those of a statement's labels that depend on no delegate, that have not expired, and that no delegate has removed. */
 function lastingLabels(
   { revocations }: Membership,
   { key: delegate, limits, certificates }: Ended,
   { key, labels }: { key: Uint8Array; labels: Labels },
   chains: readonly Chain[],
+  now: number,
 ): Labels {
   // Keeping a certificate of a revoked delegate adopts it. Narrowing adopts nothing.
   const isAdopted = (one: Chain) => limits === undefined && certificates.includes(one)
   const vouched = [...chains, ...certificates]
-    .filter((one) => sameBytes(one.statement.subject, key))
+    .filter((one) => sameBytes(one.statement.subject, key) && one.statement.notAfter > now)
     .filter((one) => revocations.renewedBy(one).every(({ issuer }) => isAdopted(one) && sameBytes(issuer, delegate)))
   const certified = Object.entries(labels).filter(([label, value]) =>
     vouched.some(({ statement }) => statement.labels[label] === value),

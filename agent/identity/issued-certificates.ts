@@ -57,11 +57,11 @@ export class IssuedCertificates {
     return { chain, name: row.name, isOwed: row.is_owed === 1, lifetimeMs: row.lifetime_ms ?? undefined }
   }
 
-  /** Whether this node assigned the name and labels itself, without relying on another issuer. */
+  /** Whether this node assigned the name and labels itself, without relying on another issuer, in a certificate that has not expired. */
   gave(id: string, key: Uint8Array, { name, labels }: { name?: string; labels: Dated['labels'] }): boolean {
     const given = this.get(id, key)?.chain.statement
-    if (given === undefined || given.renews !== undefined || (name ?? given.name) !== given.name) return false
-    return hasLabels(given.labels, labels)
+    if (given === undefined || given.notAfter <= this.#now() || given.renews !== undefined) return false
+    return (name ?? given.name) === given.name && hasLabels(given.labels, labels)
   }
 
   /** Unless `isNewName`, the key stays on record under its earlier name, so that a rename by another issuer does not erase it. */

@@ -123,12 +123,12 @@ export class Issuer {
 
   /**
    * Issues a certificate to a key that reuses its token. Like a renewal, this changes nothing: `first` supplies the claims only if no
-   * certificate is known.
+   * valid certificate is known.
    *
    * @throws {AgentError} as `issue` does
    */
   reissue(membership: Membership, subject: Uint8Array, first: () => Pick<Wanted, 'name' | 'labels'>): Chain {
-    const held = this.#held(membership, subject)
+    const held = this.#sources(membership, subject)
     const { name, labels } = held[0] ?? first()
     return this.#issue(membership, { subject, name, labels: remaining(membership, subject, labels) }, held)
   }
@@ -152,7 +152,7 @@ export class Issuer {
     if (fault !== undefined && !(isOwn && fault.fault === 'expired')) return fault
     const present = chain.statement
     const issued = this.#certificates.seen(membership.id, chain)
-    const held = this.#held(membership, subject, chain)
+    const held = this.#sources(membership, subject, chain)
     const { name, labels: certified } = held[0] ?? present
     const labels = remaining(membership, subject, certified)
     if (
@@ -164,7 +164,7 @@ export class Issuer {
     const lifetimeMs = issued?.lifetimeMs
     let later = this.#certify(membership, { subject, name, labels, lifetimeMs }, held)
     // A delegate can list more issuers in `renews` than a renewal has room for. The root then falls back on what it assigned itself.
-    const given = issued?.chain.statement
+    const given = this.certified(membership, subject)
     if ('fault' in later && membership.rootKey !== 'absent' && given?.name === name)
       later = this.#certify(
         membership,
@@ -229,7 +229,7 @@ export class Issuer {
       throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
         next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
       })
-    const held = this.#held(membership, key, shown)
+    const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
     const labels = remaining(membership, key, held[0]?.labels ?? {})
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs }, held)
@@ -506,6 +506,15 @@ export class Issuer {
       .filter((one) => one !== undefined)
       .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
       .sort((a, b) => Number(b === owed) - Number(a === owed) || b.issued - a.issued)
+  }
+
+  /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */
+  #sources(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
+    const issued = this.#certificates.get(membership.id, key)
+    const isOwed = (chain: Chain) => issued?.isOwed === true && sameBytes(issued.chain.statement.id, chain.statement.id)
+    return this.#held(membership, key, shown).filter(
+      ({ chain }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed(chain),
+    )
   }
 
   #isTaken({ id, self, revocations }: Membership, key: Uint8Array, name: string): boolean {

@@ -7,7 +7,7 @@ import { DAY, makeFounder, NOW } from './homes.ts'
 const ADMIN = { role: 'admin' }
 
 function makeNetwork() {
-  const { issuer, net } = makeFounder()
+  const { issuer, net, clock } = makeFounder()
   const join = (name: string, labels = {}) => {
     const subject = makeKey().publicKey
     issuer.issue(net, { subject, name, labels })
@@ -28,7 +28,7 @@ function makeNetwork() {
     revoked: (keeps = [net.chain]) => issuer.revoke(net, { key: gate.key, scope: 'member', keeps }),
     narrowed: (keeps = [net.chain]) => issuer.delegate(net, gate.key, { ...wish, labels: { role: ['ci'] }, keeps }),
   }
-  return { issuer, net, join, delegate, gate, ends }
+  return { issuer, net, clock, wish, join, delegate, gate, ends }
 }
 
 describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) => {
@@ -38,6 +38,16 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     for (let nth = 0; net.revocations.labelsOf(key)?.labels?.role === undefined; nth++)
       gate.say({ key, scope: 'labels', labels: nth === 0 ? {} : ADMIN, reason: `r${nth}`, issued: NOW })
     ends[how]()
+    expect(net.labelsOf({ key, labels: {} })).toEqual({})
+  })
+
+  it('does not have the root sign a label whose certificate has expired', () => {
+    const { issuer, net, clock, gate, ends } = makeNetwork()
+    const key = makeKey().publicKey
+    const expired = issuer.issue(net, { subject: key, name: 'web', labels: ADMIN, lifetimeMs: DAY })
+    clock.at += 2 * DAY
+    gate.say({ key, scope: 'labels', labels: { ...ADMIN, x: 'y' }, issued: clock.at })
+    ends[how]([expired])
     expect(net.labelsOf({ key, labels: {} })).toEqual({})
   })
 
@@ -61,5 +71,29 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     expect(areOut().slice(0, 2)).toEqual([true, true])
     issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })
     expect(areOut()).toEqual([true, false, false])
+  })
+})
+
+describe('a label that a delegate stated', () => {
+  it.each([
+    ['stays if a narrower delegation could state it for as long', { names: ['web'] }, ADMIN],
+    ['ends with the right to issue', { may: ['revoke'] }, {}],
+    ['ends with the right to revoke', { may: ['issue'] }, {}],
+    ['ends when the delegation is shortened', { notAfter: NOW + DAY }, {}],
+  ] as const)('%s', (_, narrower, left) => {
+    const { issuer, net, wish, join, gate } = makeNetwork()
+    const key = join('friend', { zone: 'a' })
+    gate.say({ key, scope: 'labels', labels: ADMIN, issued: NOW })
+    issuer.delegate(net, gate.key, { ...wish, ...narrower })
+    expect(net.labelsOf({ key, labels: { zone: 'a' } })).toEqual(left)
+  })
+
+  it('ends if a longer delegation could be attached to the statement', () => {
+    const { issuer, net, wish, join, gate } = makeNetwork()
+    const key = join('friend')
+    issuer.delegate(net, gate.key, { ...wish, notAfter: NOW + 365 * DAY })
+    gate.say({ key, scope: 'labels', labels: ADMIN, issued: NOW })
+    issuer.delegate(net, gate.key, wish)
+    expect(net.labelsOf({ key, labels: {} })).toEqual({})
   })
 })

@@ -440,7 +440,7 @@ describe('a delegate', () => {
     for (const { bytes } of net.revocations.list()) home.takeRevocation(bytes)
     const stated = () => subjects.map((one) => home.revocations.labelsOf(one)?.labels)
     expect(stated()).toEqual([{ role: 'admin' }, { role: 'ci' }])
-    const wish = { may: ['issue'] as const, labels: { role: ['ci'] }, notAfter: NOW + 30 * DAY }
+    const wish = { may: ['issue', 'revoke'] as const, labels: { role: ['ci'] }, notAfter: NOW + 30 * DAY }
     founder.issuer.delegate(home, key.publicKey, wish)
     expect(stated()).toEqual([{}, { role: 'ci' }])
   })

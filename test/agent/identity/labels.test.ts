@@ -120,6 +120,26 @@ describe('a label in an older certificate', () => {
   })
 })
 
+describe('a label in an expired certificate', () => {
+  it.each(['renew', 'redeem'] as const)('is not copied by a call to %s', (way) => {
+    const { root, key, isAdmin, [way]: again } = makeNetwork(['issue'])
+    root.issuer.issue(root.net, { subject: key, name: 'web', labels: ADMIN, lifetimeMs: DAY })
+    root.clock.at += 2 * DAY
+    expect(isAdmin(again())).toBe(false)
+  })
+
+  it('depends on the delegate that assigns it again', () => {
+    const { root, gate, key, revokeGate, isAdmin } = makeNetwork(['issue'])
+    const wanted = { subject: key, name: 'web', labels: ADMIN }
+    root.issuer.issue(root.net, { ...wanted, lifetimeMs: DAY })
+    root.clock.at += 2 * DAY
+    const renewed = root.issuer.renew(root.net, key, gate.issuer.issue(gate.net, wanted)) as Chain
+    expect(isAdmin(renewed)).toBe(true)
+    revokeGate()
+    expect(isAdmin(renewed)).toBe(false)
+  })
+})
+
 describe("a delegate's label change", () => {
   it.each([
     ['stands when the delegate is revoked, as far as it removed labels', false, { zone: 'a' }],
