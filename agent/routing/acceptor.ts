@@ -144,6 +144,7 @@ export class Acceptor implements AsyncDisposable {
     if ('error' in decided) return refuse(tunnel, decided)
     const { offer, member, rule } = decided
     const { membership, flows, linkOf } = this.#options
+    using _room = flows.reserve()
     const link = linkOf(peerId)
     const flow = {
       direction: 'in' as const,

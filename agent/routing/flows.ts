@@ -80,6 +80,12 @@ export class Flows implements Disposable {
     return this.#counts[direction] >= FLOWS_MAX
   }
 
+  /** Counts an incoming tunnel towards the limit while it connects to its application. */
+  reserve(): Disposable {
+    this.#counts.in++
+    return { [Symbol.dispose]: () => void this.#counts.in-- }
+  }
+
   /** Oldest first. */
   list(): OpenFlow[] {
     return [...this.#flows]

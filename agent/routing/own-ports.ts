@@ -2,7 +2,7 @@
  * The agent's own ports, including forwards and the addresses of names, must never back a service. Tunnelled connections come from the agent's own
  * user, so a member with a grant for such a service could push images or use other services with this node's identity.
  */
-import { isIP } from 'node:net'
+import { isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
 
 export type Place = { host: string; port: number; proto?: string | undefined }
@@ -18,9 +18,11 @@ export function reaches(place: Place, bound: Place): boolean {
   return place.port === bound.port && addressOf(place.host) === addressOf(bound.host)
 }
 
-/** The address that a connection to the host arrives at. */
+/** The address that a connection to the host arrives at, in its shortest form and without a zone (`%eth0`). */
 export function addressOf(host: string): string {
-  const plain = host.toLowerCase().replace(/^::ffff:/, '')
+  const bare = host.toLowerCase().replace(/%.*/, '')
+  const shortest = isIP(bare) === 6 ? new SocketAddress({ address: bare, family: 'ipv6' }).address : bare
+  const plain = shortest.replace(/^::ffff:/, '')
   if (plain === '::') return '::1'
   return plain === 'localhost' || plain === '0.0.0.0' ? '127.0.0.1' : plain
 }

@@ -20,7 +20,7 @@ import { order } from './balance.ts'
 import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { DatagramTunnel, Target, Tunnel, TunnelDialer } from './dialer.ts'
-import type { Flows } from './flows.ts'
+import type { Flow, Flows } from './flows.ts'
 import { serviceName } from './internal-names.ts'
 import { localDatagrams, localStream } from './local.ts'
 import { allowHint, type Instance, type ServiceSource } from './services.ts'
@@ -61,6 +61,7 @@ export type DialerOptions = {
 
 /** Opens a tunnel to one instance. */
 type Open<T> = (network: RoutedNetwork, instance: Instance, signal: AbortSignal) => Promise<T>
+type Opened<T> = { tunnel: T; stream: Flow['stream'] }
 type Accepted = { stream: TunnelStream; hasCredit: boolean }
 /** A failed attempt. `isRefused` means that a grant is missing. */
 type Failure = { instance: Instance; reason: string; isRefused: boolean }
@@ -77,15 +78,11 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   }
 
   open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel> {
-    return this.#first(target, signal, (network, instance, limited) =>
-      this.#openStream(network, instance, client, limited),
-    )
+    return this.#first(target, signal, this.#counted('tcp', client, this.#openStream.bind(this)))
   }
 
   openDatagrams(target: Target, signal: AbortSignal, client?: Socket): Promise<DatagramTunnel> {
-    return this.#first(target, signal, (network, instance, limited) =>
-      this.#openDatagrams(network, instance, client, limited),
-    )
+    return this.#first(target, signal, this.#counted('udp', client, this.#openDatagrams.bind(this)))
   }
 
   [Symbol.dispose](): void {
@@ -192,44 +189,28 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     this.#failed.set(keyOf(instance), performance.now() + FAILED_MS)
   }
 
-  async #openStream(
-    network: RoutedNetwork,
-    instance: Instance,
-    client: Socket | undefined,
-    signal: AbortSignal,
-  ): Promise<Tunnel> {
+  async #openStream(network: RoutedNetwork, instance: Instance, signal: AbortSignal): Promise<Opened<Tunnel>> {
     if (instance.peerId === this.#options.self) {
-      const { socket, stream } = await this.#shares.open({ peerId: undefined, client }, signal, async (limited) => {
-        const connected = await network.acceptor.connectLocal(instance.service, limited)
-        return { socket: connected, stream: localStream(connected) }
-      })
-      this.#count(instance, 'local', stream)
-      return Object.assign(socket, { instance, path: 'local' })
+      const socket = await network.acceptor.connectLocal(instance.service, signal)
+      return { tunnel: Object.assign(socket, { instance, path: 'local' }), stream: localStream(socket) }
     }
-    const { stream, path } = await this.#shares.open({ peerId: instance.peerId, client }, signal, async (limited) => {
-      const opened = await this.#openRemote(network, instance, 'tcp', limited)
-      return { path: opened.path, stream: opened.hasCredit ? new CreditStream(opened.stream) : opened.stream }
-    })
-    this.#count(instance, path, stream)
-    return Object.assign(stream, { instance, path })
+    const opened = await this.#openRemote(network, instance, 'tcp', signal)
+    const stream = opened.hasCredit ? new CreditStream(opened.stream) : opened.stream
+    return { tunnel: Object.assign(stream, { instance, path: opened.path }), stream }
   }
 
   async #openDatagrams(
     network: RoutedNetwork,
     instance: Instance,
-    client: Socket | undefined,
     signal: AbortSignal,
-  ): Promise<DatagramTunnel> {
+  ): Promise<Opened<DatagramTunnel>> {
     if (instance.peerId === this.#options.self) {
-      const local = localDatagrams(instance)
-      joinDatagrams(await network.acceptor.connectLocalDatagrams(instance.service), local.far)
-      return local.near
+      const { near, far, stream } = localDatagrams(instance)
+      joinDatagrams(await network.acceptor.connectLocalDatagrams(instance.service), far)
+      return { tunnel: near, stream }
     }
-    const { stream, path } = await this.#shares.open({ peerId: instance.peerId, client }, signal, (limited) =>
-      this.#openRemote(network, instance, 'udp', limited),
-    )
-    this.#count(instance, path, stream)
-    return new Datagrams(stream, { instance, path })
+    const { stream, path } = await this.#openRemote(network, instance, 'udp', signal)
+    return { tunnel: new Datagrams(stream, { instance, path }), stream }
   }
 
   /** Opens a stream to a remote application. @throws {AgentError} `not-allowed` with the missing grant; other errors pass through */
@@ -250,13 +231,15 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     return { ...accepted, path: this.#options.pathOf(peerId) }
   }
 
-  #count(
-    { network, service, peerId, node, proto }: Instance,
-    path: string,
-    stream: Parameters<Flows['add']>[0]['stream'],
-  ): void {
-    const carrier = proto === 'udp' ? 'udp' : 'tcp'
-    this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path, stream })
+  /** Every tunnel opens through this: it takes one of the client's shares, and is tracked as a flow. */
+  #counted<T extends { path: string }>(carrier: Carrier, client: Socket | undefined, open: Open<Opened<T>>): Open<T> {
+    return async (routed, instance, signal) => {
+      const { network, service, peerId, node } = instance
+      const share = { peerId: peerId === this.#options.self ? undefined : peerId, client }
+      const { tunnel, stream } = await this.#shares.open(share, signal, (limited) => open(routed, instance, limited))
+      this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path: tunnel.path, stream })
+      return tunnel
+    }
   }
 
   #network(name: string): RoutedNetwork {

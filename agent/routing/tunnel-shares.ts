@@ -58,6 +58,9 @@ export class TunnelShares {
     this.#counts.set(peerId, this.#countOf(peerId) + 1)
     try {
       const opened = await open(AbortSignal.any([signal, slot.evicted.signal]))
+      // Not every step of opening heeds the signal.
+      if (slot.evicted.signal.aborted) opened.stream.destroy(slot.evicted.signal.reason as Error)
+      slot.evicted.signal.throwIfAborted()
       slot.stream = opened.stream
       opened.stream.once('close', () => this.#release(slot))
       if (opened.stream.destroyed) this.#release(slot)

@@ -12,6 +12,7 @@ import { onDrained } from '../../protocols/drained.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame } from '../../protocols/frame.ts'
 import { untilAborted } from '../abort.ts'
+import { countBuffer, leaveToFlows } from '../mesh/limits/buffer-totals.ts'
 import { pushMerged } from '../mesh/limits/chunks.ts'
 import { QuicStream } from '../mesh/transports/quic-stream.ts'
 import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/transports/quick-channel.ts'
@@ -65,6 +66,7 @@ export class TunnelStream extends Duplex {
     super({ readableHighWaterMark: READ_AHEAD_BYTES, writableHighWaterMark: WRITE_AHEAD_BYTES })
     this.#stream = stream
     stream.maxReadBufferLength = PAUSED_BYTES_MAX
+    countBuffer(stream, () => this.#head?.bytes.byteLength ?? 0)
     // Without a listener an error of a stream that nobody uses yet would end the process.
     this.on('error', () => undefined)
     this.#isPeerDone = stream.status === 'open' && stream.remoteWriteStatus === 'closed'
@@ -125,6 +127,7 @@ export class TunnelStream extends Duplex {
   begin(): void {
     const rest = this.#head?.bytes ?? new Uint8Array(0)
     this.#head = undefined
+    leaveToFlows(this.#stream)
     if (rest.byteLength > 0) this.#take(rest)
     if (this.#failure !== undefined) this.destroy(this.#failure)
     else if (this.#stream.readableEnded) this.#ended()

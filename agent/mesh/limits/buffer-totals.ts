@@ -3,14 +3,13 @@
  * gigabytes.
  *
  * - Strangers: the address range that holds the most loses its fullest connection.
- * - Members: the one that holds the most loses its fullest stream, so its other transfers and its gossip go on. Tunnels have a total of their own
- *   (routing/flows.ts).
+ * - Members: the one that holds the most loses its fullest stream, so its other transfers and its gossip go on. Open tunnels have a total of
+ *   their own (routing/flows.ts).
  */
 import type { Connection, MessageStream, Stream } from '@libp2p/interface'
 import type { Log } from '../../log.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
-import { TUNNEL } from './stream-room.ts'
 
 /** Twenty-four of the largest yamux windows. Garbage can triple this, and systemd throttles the agent at 1 GB. */
 export const STRANGERS_BYTES_MAX = 192 * 1024 * 1024
@@ -28,6 +27,7 @@ type Internals = {
 type Usage = { holder: Connection | Stream; group: string; bytes: number }
 
 const otherBuffers = new WeakMap<object, (() => number)[]>()
+const openTunnels = new WeakSet<object>()
 
 export class BufferTotals {
   readonly #gate: Pick<Gate, 'isMember'>
@@ -77,6 +77,11 @@ export function countBuffer(stream: Pick<MessageStream, 'readBufferLength'>, siz
   otherBuffers.set(stream, [...(otherBuffers.get(stream) ?? []), sizeBytes])
 }
 
+/** Stops counting a tunnel's stream when its handshake ends. */
+export function leaveToFlows(stream: Stream): void {
+  openTunnels.add(stream)
+}
+
 /** What must go to keep within `bytesMax`: each time, the fullest holder of the group that holds the most. */
 function* surplusOf(usages: readonly Usage[], bytesMax: number): Generator<Usage> {
   let excessBytes = totalOf(usages) - bytesMax
@@ -99,7 +104,7 @@ function* surplusOf(usages: readonly Usage[], bytesMax: number): Generator<Usage
 function usagesOf(connection: Connection, group: string): Usage[] {
   const { maConn, muxer } = connection as unknown as Internals
   const ownBytes = bytesOf(maConn) + bytesOf(muxer?.maConn) + (muxer?.decoder?.buffer.byteLength ?? 0)
-  const streams = connection.streams.filter(({ protocol }) => protocol !== TUNNEL)
+  const streams = connection.streams.filter((stream) => !openTunnels.has(stream))
   return [
     { holder: connection, group, bytes: ownBytes },
     ...streams.map((holder) => ({ holder, group, bytes: bytesOf(holder) })),

@@ -13,7 +13,7 @@ const OTHER_STREAMS_MAX = 256
 /** For yamux, in each direction. */
 export const STREAMS_MAX = OTHER_STREAMS_MAX + TUNNELS_PER_PEER_MAX
 /** The protocol name of a tunnel after a network's scope has accepted it. */
-export const TUNNEL = NETWORK_PROTOCOL + TUNNEL_PROTOCOL
+const TUNNEL = NETWORK_PROTOCOL + TUNNEL_PROTOCOL
 
 type Factory = ReturnType<ReturnType<typeof yamux>>
 /** Yamux's private handling of inbound streams. */

@@ -22,11 +22,11 @@ import {
   STRANGERS_BYTES_MAX,
 } from '../../../agent/mesh/limits/buffer-totals.ts'
 import { type ChunkList, pushMerged } from '../../../agent/mesh/limits/chunks.ts'
-import { TUNNEL } from '../../../agent/mesh/limits/stream-room.ts'
 import { UNSENT_HEADERS_MAX } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
 import { STREAM_WINDOW_BYTES } from '../../../agent/mesh/transports/quic-stream.ts'
 import { WINDOW_BYTES_MAX } from '../../../agent/mesh/transports/quick-channel.ts'
+import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { join, LOOPBACK, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const [DATA, WINDOW_UPDATE, PING] = [0, 1, 2]
@@ -244,12 +244,12 @@ describe('the total sees what libp2p holds', () => {
   })
 })
 
-test("the total of members' buffers is restored at the cost of the fullest member's fullest streams, never of a tunnel", () => {
+test("the total of members' buffers is restored at the cost of the fullest member's fullest streams, never of an open tunnel", () => {
   const totals = new BufferTotals({ isMember: () => true }, quiet)
   const aborted: string[] = []
-  const buffer = (name: string, share: number, protocol = '') =>
+  const buffer = (name: string, share: number) =>
     Object.assign(new EventTarget(), {
-      protocol,
+      status: 'open',
       readBufferLength: share * MEMBERS_BYTES_MAX,
       writeBufferLength: 0,
       abort: () => aborted.push(name),
@@ -267,10 +267,15 @@ test("the total of members' buffers is restored at the cost of the fullest membe
     } as unknown as Connection)
     return maConn
   }
-  hold('honest', buffer('transfer', 0.4), buffer('tunnel', 1, TUNNEL))
+  const [open, opening] = [buffer('tunnel', 1), buffer('opening tunnel', 0.19)]
+  new TunnelStream(open as unknown as Stream).begin()
+  new TunnelStream(opening as unknown as Stream)
+  const early = new StreamMessageEvent(Buffer.alloc(0.02 * MEMBERS_BYTES_MAX))
+  opening.dispatchEvent(early)
+  hold('honest', buffer('transfer', 0.4), open)
   const streams = [0.1, 0.25, 0.15, 0.3, 0.2].map((share) => buffer(`stalled ${share}`, share))
-  hold('greedy', ...streams).dispatchEvent(new Event('message'))
-  expect(aborted).toEqual(['stalled 0.3', 'stalled 0.25'])
+  hold('greedy', opening, ...streams).dispatchEvent(new Event('message'))
+  expect(aborted).toEqual(['stalled 0.3', 'stalled 0.25', 'opening tunnel'])
 })
 
 test('the decoders of Noise, gossip, identify and the DHT share the one copy of the list class that is patched', async () => {

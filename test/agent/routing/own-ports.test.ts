@@ -16,7 +16,11 @@ it('are own at every address of this machine, and nowhere else', () => {
     '0.0.0.0',
     '::',
     '::ffff:127.0.0.1',
+    '::ffff:7f00:1',
+    '0:0:0:0:0:0:0:1',
+    '::1%lo',
     ...ours,
+    ...ours.filter((address) => address.includes(':')).map((address) => `${address}%eth0`),
   ]) {
     expect([host, isOwnPort({ host, port: 7478 }, OWN)]).toEqual([host, true])
     expect([host, isOwnPort({ host, port: 8080 }, OWN)]).toEqual([host, false])

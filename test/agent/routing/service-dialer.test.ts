@@ -5,7 +5,9 @@ import { type AddressInfo, createServer, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { CreditStream } from '../../../agent/routing/credit-stream.ts'
+import { FLOWS_MAX } from '../../../agent/routing/flows.ts'
 import type { Offer } from '../../../agent/routing/offers.ts'
+import { TunnelShares } from '../../../agent/routing/tunnel-shares.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { until } from '../../agents.ts'
 import { instanceOf } from './instance.ts'
@@ -208,6 +210,47 @@ describe('a tunnel', () => {
   })
 })
 
+describe('the limits on tunnels', () => {
+  it('cover datagrams to a service of this node', async () => {
+    using shared = vi.spyOn(TunnelShares.prototype, 'open')
+    const pear = await new FakeMesh().member('pear', { web: { proto: 'udp' } })
+    pear.instances.push(instanceOf({ peerId: 'pear', proto: 'udp' }))
+    const tunnel = await pear.dialer.openDatagrams(WEB, signal)
+    expect(shared).toHaveBeenCalledOnce()
+    const closed = new Promise<void>((resolve) => tunnel.onClose(resolve))
+    expect(pear.flows.cut(() => true, 'evicted')).toBe(1)
+    await closed
+    tunnel.send(Uint8Array.of(1))
+    expect(pear.flows.list()).toEqual([])
+  })
+
+  it('cover tunnels that are still connecting to the application', async () => {
+    const mesh = new FakeMesh()
+    const pear = await mesh.member('pear', { web: { port: (await application()).port } })
+    const apple = await mesh.member('apple')
+    apple.instances.push(instanceOf({ peerId: 'pear' }))
+    for (let nth = 1; nth < FLOWS_MAX; nth++) pear.flows.reserve()
+    const tries = await Promise.allSettled([1, 2, 3].map(() => apple.dialer.open(WEB, signal)))
+    expect(tries.filter(({ status }) => status === 'fulfilled')).toHaveLength(1)
+    pear.flows.cut(() => true, 'enough')
+    await wait('there is room again', () => !pear.flows.isFull('in'))
+  })
+
+  it('tell an idle local tunnel from an older one that is in use', async () => {
+    const { port, sockets } = await application()
+    const pear = await new FakeMesh().member('pear', { web: { port } })
+    pear.instances.push(instanceOf({ peerId: 'pear' }))
+    const open = () => pear.dialer.open(WEB, signal)
+    const [reading, writing] = [await open(), await open(), await open()]
+    await wait('all are connected', () => sockets.length === 3)
+    const sinceMs = performance.now()
+    writing.write('up')
+    sockets[0]?.write('down')
+    await once(reading, 'data')
+    expect(pear.flows.list().map(({ stream }) => stream.activeMs >= sinceMs)).toEqual([true, true, false])
+  })
+})
+
 describe('an open tunnel', () => {
   it('is reset when its grant goes, not by draining, and when the service goes', async () => {
     const mesh = new FakeMesh()
@@ -271,6 +314,7 @@ describe('datagrams', () => {
       tunnel.send(new Uint8Array(70_000))
       await wait('all came back', () => sizes.length === 4)
       expect(sizes.toSorted((a, b) => a - b)).toEqual([0, 1, 1_400, 60_000])
+      expect(member.flows.list().filter(({ direction }) => direction === 'out')).toMatchObject([{ carrier: 'udp' }])
       const closed = new Promise<void>((resolve) => tunnel.onClose(resolve))
       tunnel.close()
       await closed

@@ -49,6 +49,18 @@ describe('tunnels', needs('root'), () => {
     expect(held.map(({ destroyed }) => destroyed)).toEqual([true, false, false])
   })
 
+  it('are closed if they open after they were cancelled', async () => {
+    const shares = new TunnelShares({ perMember: 2, total: 2 })
+    const { promise, resolve } = Promise.withResolvers<void>()
+    const streams = [1, 2].map(() => Object.assign(new PassThrough(), { activeMs: 0 }).on('error', () => undefined))
+    const local = { peerId: undefined, client: undefined }
+    const late = streams.map((stream) => shares.open(local, never, () => promise.then(() => ({ stream }))))
+    await open(shares, ROOT, 'nas')
+    resolve()
+    expect((await Promise.allSettled(late)).map(({ status }) => status)).toEqual(['rejected', 'fulfilled'])
+    expect(streams.map(({ destroyed }) => destroyed)).toEqual([true, false])
+  })
+
   it('count while they open, and are cancelled for another user', async () => {
     const shares = new TunnelShares({ perMember: 2, total: 100 })
     const client = await clientOf(NOBODY)
