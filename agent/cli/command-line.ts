@@ -16,6 +16,7 @@ import {
   destinationOf,
   leadingFlags,
   localOnly,
+  withoutDestination,
 } from './destination.ts'
 import { explained } from './explained.ts'
 import { socketCandidates } from './find-socket.ts'
@@ -61,6 +62,8 @@ export type CommandSpec = {
   details?: string
   /** Without the leading `agent`, each with what it does. */
   examples: readonly (readonly [string, string])[]
+  /** What to suggest for an unknown flag, such as one of Docker's. The first pattern that matches counts. */
+  flagHints?: readonly (readonly [RegExp, string])[]
   /** Set for a subcommand, such as `trust add`. */
   parent?: Command
 }
@@ -142,7 +145,7 @@ export class CommandLine {
 
   /** Declares a command; `asks` attaches its action. */
   command(spec: CommandSpec): Command {
-    const { usage, summary, details, examples, parent = this.program } = spec
+    const { usage, summary, details, examples, flagHints = [], parent = this.program } = spec
     const command = parent
       .command(usage)
       .summary(summary)
@@ -151,6 +154,13 @@ export class CommandLine {
       .helpCommand(false)
       .addHelpText('after', exampleText(examples))
       .showHelpAfterError(`Run \`${wordsOf(parent)} ${usage.split(' ')[0]} --help\` for usage.`)
+      .configureOutput({
+        outputError(text, write) {
+          const [, flag] = /^error: unknown option '(.*)'/.exec(text) ?? []
+          const [, hint = ''] = flagHints.find(([pattern]) => flag !== undefined && pattern.test(flag)) ?? []
+          write(text + hint)
+        },
+      })
     if (parent === this.program) {
       const group = Object.entries(this.#commands.groups).find(([, words]) => words.includes(command.name()))
       if (group) command.helpGroup(`${group[0]}:`)
@@ -188,7 +198,7 @@ export class CommandLine {
           interrupted: () => interruption.begin(),
         }
         // Commander adds its options and itself to the arguments.
-        await work(session, options as Options, ...(given.slice(0, -2) as Arguments))
+        await work(session, withoutDestination(options) as Options, ...(given.slice(0, -2) as Arguments))
       })
   }
 

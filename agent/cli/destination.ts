@@ -42,6 +42,11 @@ export function leadingFlags(typed: readonly string[]): { flags: DestinationFlag
   }
 }
 
+/** A command's own options, which it may pass on in a request. */
+export function withoutDestination(options: object): object {
+  return Object.fromEntries(Object.entries(options).filter(([name]) => !Object.hasOwn(FLAGS, name)))
+}
+
 /** Undefined for the local agent. --on and --socket override the variables. @throws {AgentError} `usage` */
 export function destinationOf(
   flags: DestinationFlags,
