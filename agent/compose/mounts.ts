@@ -155,7 +155,8 @@ function addLocal(mount: Mount, mounting: Mounting): void {
     return
   }
   const name = directoryVolume(source, local, project)
-  const seeded = ', which starts with a copy of it. To copy it at every `agent up` instead, add :ro'
+  const seeded =
+    ', which gets a copy of it only once: later edits restart the service, but the volume keeps the old files. To copy it at every `agent up`, add :ro'
   from.note(`${source} becomes the volume ${name}${copies.length > 0 ? seeded : ''}`)
   mountVolume(mount, name, `${local}/`, mounting)
   addCopies(

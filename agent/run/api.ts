@@ -51,7 +51,7 @@ const deployRequest = z
     failover: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */
     until: z.enum(['started', 'healthy']).optional(),
-    /** Moves an instance away from an offline node, or from its volumes. */
+    /** Moves an instance away from an offline node, or from its volumes, and lets an update leave out a volume. */
     force: z.boolean().optional(),
     dryRun: z.boolean().optional(),
   })

@@ -66,10 +66,11 @@ async function plan(job: Job): Promise<Step[]> {
   const current = directory.current(name)
   const foreign = current.find(({ project }) => project !== wanted.project)
   if (foreign !== undefined) throw takenBy(foreign)
-  const away = current.find(({ peerId }) => !hosts.isOnline(peerId))
-  if (away !== undefined && !force) throw unreachable(away, hosts)
-  const reachable = current.filter(({ peerId }) => hosts.isOnline(peerId))
   const volumes = new Set(app.volumes?.map((one) => one.name))
+  checkDropped(job, current, volumes)
+  const away = current.find(({ peerId }) => !hosts.isOnline(peerId))
+  if (away !== undefined && !force) throw unreachable(job, away, volumes)
+  const reachable = current.filter(({ peerId }) => hosts.isOnline(peerId))
   const holders = directory.list().filter((one) => one.volumes.some((volume) => volumes.has(volume)))
   const candidates = await candidatesOf(job, app, new Set([...reachable, ...holders].map(({ peerId }) => peerId)))
   const isOnEach = wanted.everywhere === true || (nodes.length > 1 && wanted.replicas === undefined)
@@ -109,6 +110,18 @@ async function plan(job: Job): Promise<Step[]> {
     steps.push({ slot, peerId, node: hosts.nameOf(peerId), why: 'it is not needed any more', before, action: 'remove' })
   }
   return steps
+}
+
+/** A flag is easily forgotten, whereas a compose file says all there is. @throws {AgentError} `usage` */
+function checkDropped({ wanted, emit }: Job, current: readonly Placed[], kept: ReadonlySet<string>): void {
+  const dropped = [...new Set(current.flatMap(({ volumes }) => volumes))].filter((one) => !kept.has(one))
+  if (dropped.length === 0) return
+  const what = `the volume${dropped.length > 1 ? 's' : ''} ${dropped.map((one) => `"${one}"`).join(', ')}`
+  if (!wanted.force && wanted.project === undefined)
+    throw new AgentError('usage', `${wanted.name} uses ${what}, which this update leaves out`, {
+      next: `Repeat ${dropped.map((one) => `\`-v ${one}:PATH\``).join(' and ')}, or add --force to run it without that data, which is kept.`,
+    })
+  emit({ type: 'note', text: `${wanted.name} will no longer use ${what}; the data is kept` })
 }
 
 /** --node says only where the app starts, so any member with the labels may stand by. */
@@ -245,9 +258,17 @@ function takenBy({ name, project }: Placed): AgentError {
   })
 }
 
-function unreachable({ name, peerId }: Placed, hosts: Hosts): AgentError {
-  const node = hosts.nameOf(peerId)
+function unreachable({ site, wanted }: Job, { name, peerId, volumes }: Placed, used: ReadonlySet<string>): AgentError {
+  const node = site.hosts.nameOf(peerId)
+  const flags = wanted.nodes?.length ? '--force' : '`--force --node MACHINE`'
+  const how = volumes.some((one) => used.has(one))
+    ? `${flags} to start another copy without the data that is on ${node}`
+    : '--force to start another copy elsewhere'
   return new AgentError('failed', `${name} is on ${node}, which is offline and may still be running it`, {
-    next: `Wait for ${node}, or add --force to start another copy elsewhere. The old one stops when ${node} is back.`,
+    // `agent up` has no --force.
+    next:
+      wanted.project === undefined
+        ? `Wait for ${node}, or add ${how}. The old one stops when ${node} is back.`
+        : `Wait for ${node}. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
   })
 }

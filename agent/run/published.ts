@@ -102,12 +102,12 @@ export class PublishedApps {
         'not-allowed',
         `${ref} comes from ${source.name}, so it cannot use ${sourceText(app)} of ${network.name}`,
       )
-    if (entry.isOwn) return manifest
     const isStranger = source.id === OPEN_NETWORK_ID
-    const who = isStranger ? `a stranger (${entry.peerId})` : (entry.nodeName ?? entry.peerId)
+    const other = isStranger ? `a stranger (${entry.peerId})` : (entry.nodeName ?? entry.peerId)
+    const who = entry.isOwn ? 'this machine' : other
     const wants = wantsOf(app)
     const text = `${entry.name} was published by ${who}; it runs ${sourceText(app)}${wants.length > 0 ? `, and gets ${wants.join(', ')}` : ''}`
-    if (cidOf(ref) === undefined && (isStranger ? wants.length > 0 : isPrivileged(app)))
+    if (!entry.isOwn && cidOf(ref) === undefined && (isStranger ? wants.length > 0 : isPrivileged(app)))
       throw new AgentError('not-allowed', text, { next: `To allow that, run it by its CID: ${entry.cid}` })
     note(text)
     return manifest

@@ -8,6 +8,7 @@ import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import type { PublishResult } from '../artifacts/api.ts'
 import type { MemberView } from '../catalog/members.ts'
+import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { serviceName } from '../routing/internal-names.ts'
@@ -28,6 +29,7 @@ import type {
 import type { AppClosures } from './closures.ts'
 import { defaultName, deploy, type Site } from './deploy.ts'
 import { idOf, type Placed } from './directory.ts'
+import { missingProgramIn } from './host/instance.ts'
 import { isServing } from './host/supervisor.ts'
 import type { AppImages } from './images.ts'
 import type { PublishedApps } from './published.ts'
@@ -74,11 +76,13 @@ export class RunRequests {
       throw new AgentError('taken', `an app called ${name} exists already`, {
         next: `Add \`--name ${name}\` to update it, or give this one another name.`,
       })
-    const placed = await deploy({ site, wanted: { ...rest, name, manifest }, emit, signal })
+    const isJob = decodeApp(manifest).restart === undefined
+    const placed = await deploy({ site, wanted: { ...rest, name, manifest }, emit, signal }).catch((error: unknown) => {
+      throw isJob && request.name === undefined ? withLastingName(error, name, request) : error
+    })
     const { instances } = await settled(site, placed)
     if (placed.length > 0)
       await directory.settled(() => online(site, directory.of(name)).length <= placed.length, RECORD_MS_MAX)
-    const isJob = decodeApp(manifest).restart === undefined
     emit({ type: 'done', name, cid: manifestCid(manifest).toString(), isJob, instances })
   }
 
@@ -225,14 +229,29 @@ export class RunRequests {
     if (first === undefined || first instanceof Uint8Array || first.type !== 'command')
       throw new AgentError('usage', 'the first message must be { "type": "command", "command": [...] }')
     const { type, ...command } = first
+    const [program] = command.command
+    let hasOutput = false
+    let isMissing = false
     const { exitCode = -1 } = await site.hosts.ask(peerId, { op: 'exec', name, slot, ...command }, 'ended', {
       signal,
       input: inputOf({ [Symbol.asyncIterator]: () => rest }),
       async onReply(reply) {
         if (reply.type !== 'output') return
+        // Podman reports a missing program as if that were the program's output.
+        const text = hasOutput ? '' : Buffer.from(reply.bytes).toString()
+        if (/^Error: read unixpacket \S+\/attach: read: connection reset by peer\s*$/.test(text)) return
+        if (/\b(runc|crun|OCI runtime|exec failed)\b/.test(text) && missingProgramIn(text) === program) {
+          isMissing = true
+          return
+        }
+        hasOutput = true
         await send(reply.stream === 'stdout' ? reply.bytes : { type: 'stderr', data: base64Of(reply.bytes) })
       },
     })
+    if (isMissing) {
+      const text = `agent: ${name} has no program "${program}".${program === 'bash' ? ' Try sh.' : ''}${command.terminal ? '\r' : ''}\n`
+      await send({ type: 'stderr', data: base64Of(Buffer.from(text)) })
+    }
     await send({ type: 'ended', exitCode })
   }
 
@@ -262,10 +281,14 @@ export class RunRequests {
     const [found, ...others] = this.sitesOf(network)
       .map((site) => ({ site, instances: inSite(site) }))
       .filter(({ instances }) => instances.length > 0)
-    if (found === undefined)
+    if (found === undefined) {
+      const names = this.sitesOf(network).flatMap(({ directory }) => directory.list().map(({ name }) => name))
+      // A compose service is called PROJECT-SERVICE.
+      const near = names.find((name) => name.endsWith(`-${ref}`)) ?? intended(ref, names)
       throw new AgentError('not-found', `no app ${JSON.stringify(ref)} is known`, {
-        next: '`agent ps` lists the apps.',
+        next: near === undefined ? '`agent ps` lists the apps.' : `Did you mean ${near}?`,
       })
+    }
     if (others.length === 0) return found
     throw new AgentError('usage', `${others.length + 1} networks have an app ${ref}`, {
       next: `Choose one with --network: ${[found, ...others].map(({ site }) => site.network.name).join(' or ')}.`,
@@ -316,6 +339,15 @@ async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void
   } catch (cause) {
     throw cause instanceof WireError ? new AgentError('usage', `invalid app: ${cause.message}`, { cause }) : cause
   }
+}
+
+/** A grant for a job's random name would be of no use to the next run. */
+function withLastingName(error: unknown, name: string, { app }: DeployRequest): unknown {
+  if (!(error instanceof AgentError && error.next?.includes('agent allow') && error.next.includes(name))) return error
+  const lasting = name.replace(/\d+$/, 'job')
+  const flags = `--name ${lasting}${app === undefined ? '' : ' --restart no'}`
+  const next = `This job gets a new name each time, so add \`${flags}\`. ${error.next.replaceAll(name, lasting)}`
+  return new AgentError(error.code, error.message, { cause: error, next })
 }
 
 /** Gets an app's manifest from a member that runs it. @throws {AgentError} `not-found`, or that member's refusal */

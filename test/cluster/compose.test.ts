@@ -57,7 +57,7 @@ describe('compose', needs('rootless podman'), () => {
 
   test('starts services in order, keeps those with a volume together, and spreads replicas', async () => {
     const project = write('blog', { 'compose.yaml': blog('first'), 'seeded/a.txt': 'seed' })
-    expect((await net.laptop.run('up', project, '--dry-run')).stderr).toMatch(/Would create blog-db on (nas|pi)/)
+    expect((await net.laptop.run('up', project, '--dry-run')).stderr).toMatch(/Would create blog-db on (nas|pi)\./)
     expect(await instances('blog')).toEqual([])
 
     const { code, stdout, stderr } = await net.laptop.run('up', project)

@@ -48,6 +48,10 @@ describe('apps', needs('rootless podman'), () => {
     expect(instances[0]?.usage?.memoryBytes).toBeGreaterThan(100_000)
     const result = await net.pi.run('exec', 'web', '--', 'sh', '-c', 'echo $SECRET; echo oh >&2; exit 7')
     expect(result).toEqual({ code: 7, stdout: 'hunter2\n', stderr: 'oh\n' })
+    const missing = { code: 127, stdout: '', stderr: 'agent: web has no program "bash". Try sh.\n' }
+    expect(await net.pi.run('exec', 'web', 'bash')).toEqual(missing)
+    expect(await net.pi.run('exec', '-t', 'web', 'bash')).toMatchObject({ code: 127, stdout: '' })
+    expect(await refuses(net.pi, 'logs', 'wbe')).toContain('Did you mean web?')
     expect(await says(net.nas, 'exec', '-t', 'web', 'tty')).toMatch(/^\/dev\/pts\/\d$/)
     const [node = '', ...entry] = net.lab.command
     const child = spawn(node, [...entry, 'exec', '-i', 'web', '--socket', net.pi.socket, '--', 'wc', '-c'])
@@ -66,6 +70,7 @@ describe('apps', needs('rootless podman'), () => {
     expect((await onNas('logs', 'web')).stderr).toContain('does not have api:admin on nas')
     const result = await granted('api:admin', 'exec', 'web', '--', 'sh', '-c', 'echo $SECRET; exit 7')
     expect(result).toEqual({ code: 7, stdout: 'hunter2\n', stderr: '' })
+    expect((await onNas('run', 'unpublished')).stderr).toContain('home has no app unpublished')
   })
 
   test('gives a job’s output and exit status, and keeps only one that failed', async () => {
@@ -77,6 +82,7 @@ describe('apps', needs('rootless podman'), () => {
       ['exited', 3],
       ['healthy', null],
     ])
+    expect(await says(net.laptop, 'ps', '-a')).toMatch(/exited with status 3, .* ago/)
     await says(net.laptop, 'rm', instances[0]?.name ?? '')
   })
 
@@ -111,7 +117,9 @@ describe('apps', needs('rootless podman'), () => {
 
   test('keeps the old version when the new one does not start, and shows its last words', async () => {
     const said = await refuses(net.laptop, ...APP, ...WEB, '--', 'sh', '-c', 'echo no database; exit 4')
-    expect(said).toMatch(/nas: web exited with status 4\. Its last output:\s+no database/)
+    expect(said).toMatch(
+      /nas: web exited with status 4\. Its last output:\s+no database\s+The previous version was put back/,
+    )
     await whenInstances(net.laptop, 'web', (all) => all.every(({ state }) => state === 'healthy'))
     expect(await net.engines.nas.containers()).toHaveLength(1)
     await says(net.laptop, 'rm', 'web.1')
@@ -128,6 +136,7 @@ describe('apps', needs('rootless podman'), () => {
       [[...onPi, '--publish', `${port}:8080`], /pi: port \d+ is in use/],
       [[...onPi, '--', 'nonsense'], /no program "nonsense"/],
       [[...onPi, '--volume', '/etc:/host'], /run:privileged bad/],
+      [[...APP, '--volume', '/etc:/host'], /--name app-job --restart no.*run:privileged app-job/s],
       [['run', '--image', 'team/app:9'], /nobody has the image team\/app:9/],
       [['run', '--image', 'team/odd:1'], /no machine can run.*nas: team\/odd:1 is for linux\/s390x/s],
       [['run', '--image', '127.0.0.1:7478/work/app'], /exists on one machine only/],
@@ -143,7 +152,9 @@ describe('apps', needs('rootless podman'), () => {
     const withData = [...APP, '--volume', 'data', '--name', 'job', '--restart', 'no']
     await says(net.laptop, ...withData, '--node', 'pi', '--', 'sh', '-c', 'echo kept > /data/note')
     expect(await refuses(net.laptop, ...withData, '--node', 'nas')).toContain('has its data on pi')
-    await says(net.laptop, 'rm', 'job')
+    expect(await refuses(net.laptop, ...APP, '--name', 'job')).toContain('"data", which this update leaves out')
+    expect((await net.laptop.run(...APP, '--name', 'job', '--force', '--dry-run')).stderr).toContain('no longer use')
+    expect(await says(net.laptop, 'rm', 'job')).toContain('Its volume "data" stays on pi.')
     const { stdout, stderr } = await net.laptop.run(...withData, '--', 'cat', '/data/note')
     expect([stdout, stderr]).toEqual(['kept\n', expect.stringContaining('on pi: it has the volume data')])
     await says(net.laptop, 'rm', 'job', '--volumes')

@@ -27,8 +27,12 @@ export function addBuild(line: CommandLine): void {
         ['build . --name team/site:1', 'an image, for `agent run --image team/site:1`'],
         ['build ./hello.nix --name hello', 'an environment, for `agent run --env-path hello`'],
       ],
+      flagHints: [
+        [/^--tag/, 'Use --name or -t.'],
+        [/^--no-cache$/, 'Use --rebuild.'],
+      ],
     })
-    .option('--name <name>', 'name to publish it under (default: that of the directory or derivation)')
+    .option('-t, --name <name>', 'name to publish it under (default: that of the directory or derivation)')
     .option(...IN_NETWORK)
     .optionsGroup('For images:')
     .option('-f, --file <path>', 'the Containerfile')

@@ -1,4 +1,5 @@
 /** `agent up`: runs a compose file, or updates what it runs already. */
+import { Option } from 'commander'
 import { buildImage } from '../../build/commands/image.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
@@ -36,6 +37,7 @@ export function addUp(line: CommandLine): void {
     .option('--remove-orphans', 'remove apps of services that are no longer in the file')
     .option('-d, --detach', 'do not wait until new services are healthy')
     .option('--dry-run', 'show the plan and change nothing')
+    .addOption(new Option('--build', 'as in Docker; what has changed is always built').hideHelp())
   line.asks<[string | undefined], Options>(command, async (session, options, path) => {
     const files = filesOf(path, options)
     if (files.length === 0)

@@ -3,7 +3,7 @@ import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { InstanceList } from '../api.ts'
+import type { InstanceList, InstanceView } from '../api.ts'
 import { instancePath, labelOf, reportInstances } from './ps.ts'
 
 const REPLICA = 'NAME.1 means one replica.'
@@ -57,6 +57,7 @@ export function addRm(line: CommandLine): void {
       refs.map((ref) =>
         client.get<InstanceList>('instances', { ref, network }).catch((error: unknown) => {
           if (!(error instanceof AgentError && error.message.startsWith('no app'))) throw error
+          if (error.next?.startsWith('Did you mean')) throw error
           throw new AgentError(error.code, error.message, { next: OTHER_THINGS })
         }),
       ),
@@ -75,12 +76,26 @@ export function addRm(line: CommandLine): void {
       )
       instances.push(...removed.instances)
       for (const one of isJson ? [] : removed.instances) {
-        const kept = volumes || one.volumes.length === 0 ? '' : ` Its data is kept there: ${one.volumes.join(', ')}.`
+        const kept = volumes ? '' : keptBy(one)
         terminal.print(printable(`Removed ${labelOf(one, removed.instances)} from ${one.node}.${kept}`))
       }
     }
-    if (isJson) terminal.json({ instances })
+    if (isJson) return terminal.json({ instances })
+    const holder = volumes ? undefined : instances.find((one) => one.volumes.length > 0)
+    if (holder !== undefined) terminal.note(printable(howToDelete(holder)))
   })
+}
+
+function keptBy({ volumes, node }: InstanceView): string {
+  if (volumes.length === 0) return ''
+  const names = volumes.map((name) => `"${name}"`).join(', ')
+  return volumes.length === 1 ? ` Its volume ${names} stays on ${node}.` : ` Its volumes ${names} stay on ${node}.`
+}
+
+/** Volumes are deleted only with an app, so this starts one that does nothing. */
+function howToDelete({ volumes, node, network }: InstanceView): string {
+  const flags = `--network ${network} --node ${node} ${volumes.map((name) => `-v ${name}`).join(' ')}`
+  return `To delete that data, run \`agent run --image busybox --name scrap --restart no ${flags} -- true\`, then \`agent rm scrap --volumes\`.`
 }
 
 function addChange(line: CommandLine, action: string, spec: CommandSpec): void {

@@ -15,6 +15,7 @@ export function addExec(line: CommandLine): void {
       details:
         'Put -- before a command that has flags. `agent exec -it web sh` opens a shell. NAME.1 means one replica.',
       examples: [['exec web -- ls -l /', 'exits with the command’s status']],
+      flagHints: [[/^-/, 'If it belongs to the command, put -- before that, as in `agent exec web -- ls -l`.']],
     })
     .option('-i, --interactive', 'pass on standard input')
     .option('-t, --tty', 'give the command a terminal')

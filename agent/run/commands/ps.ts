@@ -1,4 +1,5 @@
 /** `agent ps` and `agent stats`: the instances of all members. */
+import { Option } from 'commander'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
 import { type Column, table } from '../../cli/table.ts'
@@ -28,6 +29,7 @@ export function addPs(line: CommandLine): void {
         ['ps --json', 'with the CID of each app, for scripts'],
       ],
     })
+    .addOption(new Option('-a, --all', 'as in Docker; stopped apps are always listed').hideHelp())
     .option(...IN_NETWORK)
   line.asks<[string | undefined], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
     const list = await client.get<InstanceList>('instances', { network, ref })
@@ -116,7 +118,8 @@ function stateOf({ state, online, replaced, since, exitCode, restarts }: Instanc
   if (replaced) return 'replaced'
   if (!online) return `node offline (was ${state})`
   const age = showShortDuration(Math.max(0, Date.now() - Date.parse(since)) / 1_000)
-  const code = exitCode === null ? '' : ` (exit ${exitCode})`
+  const code =
+    exitCode === null ? '' : state === 'restarting' ? ` after exit status ${exitCode}` : ` with status ${exitCode},`
   const time = state === 'exited' || state === 'stopped' ? `${age} ago` : `for ${age}`
   return `${state}${code}${state === 'restarting' ? '' : ` ${time}`}${restarts > 0 ? `, ${count(restarts, 'restart')}` : ''}`
 }

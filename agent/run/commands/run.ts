@@ -50,6 +50,18 @@ export function addRun(line: CommandLine): void {
         ['run --image team/app:1 -- echo hello', 'run one command, and show its output'],
         ['run --image team/app:1 --name web --offer 8080 --replicas 2 --dry-run', 'show where two replicas would go'],
       ],
+      flagHints: [
+        [
+          /^-p/,
+          'Use --offer 8080:80 to reach it from your members, or --publish 8080:80 to open a port of its machine.',
+        ],
+        [
+          /^(-[it]+|--interactive|--tty)$/,
+          'For a shell, start the app with --name NAME, then run `agent exec -it NAME sh`.',
+        ],
+        [/^--rm$/, 'Leave it out: a job without a name is removed when it succeeds.'],
+        [/^-\w/, 'If it belongs to the command, put -- before that, as in `agent run --image team/app:1 -- ls -l`.'],
+      ],
     })
     .optionsGroup('What to run:')
     .option('--image <name>', 'an image of your network or of a registry')
@@ -99,7 +111,7 @@ export function addRun(line: CommandLine): void {
     .option('--spread <label>', 'spread the replicas over the values of a label, such as zone')
     .option('--everywhere', 'one replica on each machine that can run it now')
     .option('--failover', 'start it on another machine if its own is silent for 35 seconds; needs three members')
-    .option('--force', 'move it even if its machine is offline or has its data')
+    .option('--force', 'move it even if its machine is offline or has its data; let an update drop a volume')
     .option(...IN_NETWORK)
     .optionsGroup('Options:')
     .option('-d, --detach', 'do not wait for a job to end')
@@ -129,8 +141,10 @@ export async function deploy({ client, terminal, isJson }: Session, request: Dep
       for (const { action, slot, node, why } of plan) {
         const name = plan.length > 1 ? `${event.name}.${slot}` : event.name
         const verb = request.dryRun ? `Would ${action}` : ACTIONS[action]
-        const reason = action === 'keep' ? 'nothing has changed' : why
-        say(`${verb} ${name} ${action === 'move' ? 'to' : 'on'} ${node}${action === 'update' ? '' : `: ${reason}`}.`)
+        // `agent up` names the machine even if it chose that itself.
+        const chosen = request.project === undefined ? why : why.replace(/^as requested(; )?/, '')
+        const reason = action === 'keep' ? 'nothing has changed' : action === 'update' ? '' : chosen
+        say(`${verb} ${name} ${action === 'move' ? 'to' : 'on'} ${node}${reason && `: ${reason}`}.`)
       }
     }
   }

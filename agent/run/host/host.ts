@@ -309,7 +309,9 @@ export class Host implements AsyncDisposable {
       await undo.disposeAsync().catch(() => undefined)
       if (old !== undefined) old.isDraining = false
       if (mustResume) old?.supervise({ mustStart: old.app.restart !== undefined })
-      throw error
+      if (!(mustResume && error instanceof AgentError)) throw error
+      const advice = `The previous version was put back. ${error.next ?? ''}`.trim()
+      throw new AgentError(error.code, error.message, { cause: error, next: advice })
     } finally {
       this.#coming.delete(next)
       this.#changed(wanted)

@@ -177,6 +177,12 @@ function imageHealth(config: HealthConfig | undefined): Assignment['health'] {
   }
 }
 
+/** The program that runc or crun says it did not find. */
+export function missingProgramIn(reason: string): string | undefined {
+  const [, program] = /(?:exec: \\?"|executable file `)([^"`\\]+)\\?["`]/.exec(reason) ?? []
+  return /not found|no such file/i.test(reason) ? program : undefined
+}
+
 function startError(cause: unknown): unknown {
   const reason = reasonOf(cause)
   const [, port] = /(\d+):? (?:bind: )?address already in use/i.exec(reason) ?? []
@@ -185,7 +191,7 @@ function startError(cause: unknown): unknown {
       cause,
       next: 'Publish another port, or choose another machine with --node.',
     })
-  const [, program] = /(?:exec: "|executable file `)([^"`]+)["`]/.exec(reason) ?? []
-  if (program === undefined || !/not found|no such file/i.test(reason)) return cause
+  const program = missingProgramIn(reason)
+  if (program === undefined) return cause
   return new AgentError('failed', `the container has no program "${program}"`, { cause, next: 'Check the command.' })
 }
