@@ -10,6 +10,7 @@ import {
   copyFileSync,
   mkdirSync,
   mkdtempSync,
+  readdirSync,
   readFileSync,
   rmSync,
   symlinkSync,
@@ -103,6 +104,18 @@ export class TestPodman implements AsyncDisposable {
     // Its output closes when the last process of the namespace has gone.
     child.kill('SIGKILL')
     await once(child, 'close')
+  }
+
+  /** Signals the processes of this engine's service, but not its containers. */
+  signalService(signal: NodeJS.Signals): void {
+    for (const pid of readdirSync('/proc').map(Number).filter(Boolean)) {
+      try {
+        if (readFileSync(`/proc/${pid}/cmdline`, 'utf8').endsWith(`\0unix://${this.socket}\0`))
+          process.kill(pid, signal)
+      } catch {
+        // It has ended.
+      }
+    }
   }
 
   /** All containers. `Pid` counts within the engine's PID namespace. */

@@ -55,9 +55,11 @@ export async function listContainers(podman: Podman, label: string): Promise<{ n
   return all.map(({ Names: [name = ''], State }) => ({ name, isRunning: State === 'running' }))
 }
 
-/** Kills it if necessary. Anonymous volumes go with it; named ones stay. */
+/** Kills it if necessary. Anonymous volumes go with it; named ones stay. Podman documents `v`, but 4.3 reads only `volumes`. */
 export async function removeContainer(podman: Podman, container: string): Promise<void> {
-  await podman.find('DELETE', `/containers/${container}`, { query: { force: true, timeout: 0, v: true } })
+  await podman.find('DELETE', `/containers/${container}`, {
+    query: { force: true, timeout: 0, v: true, volumes: true },
+  })
 }
 
 /** Splits what Podman sends of logs, and of commands without a terminal, into the two streams. Buffers nothing but a header. */

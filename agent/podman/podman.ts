@@ -15,6 +15,8 @@ const PREFIX = '/v4.0.0/libpod'
 const VERSION_MIN = [4, 3] as const
 /** Creating a container can copy an image's files into a new volume, on a slow disk. */
 const ANSWER_MS_MAX = 120_000
+/** systemd may have to start Podman's service first. */
+const PING_MS_MAX = 10_000
 /** The list of a few hundred containers is far smaller. */
 const REPLY_BYTES_MAX = 32 * 1024 * 1024
 const LINE_LENGTH_MAX = 1024 * 1024
@@ -67,13 +69,24 @@ export class Podman {
     this.socket = socket
   }
 
-  /** @throws {AgentError} `failed` if Podman is absent, too old or rootful */
+  /** Call before work that somebody waits for, since other calls wait much longer. @throws {AgentError} `failed` */
+  async ping(): Promise<void> {
+    const signal = withTimeout(PING_MS_MAX)
+    try {
+      ;(await this.stream('GET', '/_ping', { signal })).resume()
+    } catch (error) {
+      throw signal.aborted ? unreachable(this.socket ?? '', signal.reason as Error) : error
+    }
+  }
+
+  /** @throws {AgentError} `failed` if Podman is absent, silent, too old or rootful */
   async engine(): Promise<Engine> {
+    await this.ping()
     if (this.#engine === undefined || performance.now() - this.#engine.atMs > ENGINE_KEPT_MS) {
       this.#engine = { known: this.call<Info>('GET', '/info').then(engineOf), atMs: performance.now() }
       this.#engine.known.catch(() => this.#forgetEngine())
-    } else (await this.stream('GET', '/_ping')).resume()
-    return await (this.#engine?.known ?? this.engine())
+    }
+    return await this.#engine.known
   }
 
   /** The JSON reply; undefined if there is none. @throws {AgentError} `not-found`, `taken` (a conflict), `limit` (a full disk), `failed` */
@@ -214,7 +227,7 @@ function engineOf({ host, store, version: { Version: version } }: Info): Engine 
 function unreachable(socket: string, cause: NodeJS.ErrnoException): AgentError {
   if (cause.code === 'ENOENT')
     return new AgentError('failed', 'the machine is not set up to run containers', { cause, next: SET_UP })
-  const why = cause.name === 'AbortError' ? 'timed out' : (cause.code ?? cause.message)
+  const why = ['AbortError', 'TimeoutError'].includes(cause.name) ? 'timed out' : (cause.code ?? cause.message)
   return new AgentError('failed', `Podman does not answer on ${socket} (${why})`, {
     cause,
     next: 'Run `agent doctor` on that machine.',

@@ -14,6 +14,7 @@ import { allowHint } from '../routing/services.ts'
 import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
+import { isImageVolume } from './host/image-volumes.ts'
 import type { Hosts } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
 
@@ -93,7 +94,7 @@ async function plan(job: Job): Promise<Step[]> {
     return { slot, peerId, node: hosts.nameOf(peerId), why, before, action: actionOf(before, peerId, cid) }
   })
   const leaving = steps.find(
-    ({ action, before }) => action === 'move' && before?.volumes.some((one) => volumes.has(one)),
+    ({ action, before }) => action === 'move' && before?.volumes.some((one) => volumes.has(one) || isImageVolume(one)),
   )
   if (leaving?.before !== undefined && !force)
     throw new AgentError(

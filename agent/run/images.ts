@@ -17,6 +17,7 @@ import type { SignedImages } from '../oci/signed-tags.ts'
 import { prefixOf } from '../oci/upstream/repositories.ts'
 import type { HealthConfig } from '../podman/containers.ts'
 import { type Podman, podmanError } from '../podman/podman.ts'
+import { imageVolumesOf, keepsImageVolumes } from './host/image-volumes.ts'
 import { PROGRESS_MS } from './host/progress.ts'
 import type { Supply } from './host/supply.ts'
 import type { Unused } from './host/unused.ts'
@@ -39,7 +40,12 @@ export type AppImagesDeps = {
   owner: string
   unused: Unused
 }
-type Inspected = { Id: string; RepoTags: string[] | null; Healthcheck?: HealthConfig }
+type Inspected = {
+  Id: string
+  RepoTags: string[] | null
+  Healthcheck?: HealthConfig
+  Config?: { Volumes?: Record<string, unknown> | null }
+}
 
 export class AppImages implements Supply {
   readonly #deps: AppImagesDeps
@@ -95,11 +101,15 @@ export class AppImages implements Supply {
       })
   }
 
-  prepare: NonNullable<Supply['prepare']> = async ({ app: { image }, step }, spec, signal) => {
+  prepare: NonNullable<Supply['prepare']> = async (instance, spec, signal) => {
+    const { image } = instance.app
     if (image === undefined) return
-    const found = await this.pull(image, step, signal)
+    const found = await this.pull(image, instance.step, signal)
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
+    if (!keepsImageVolumes(instance)) return
+    Object.assign(spec, { image_volume_mode: 'ignore' })
+    instance.imageVolumes.push(...imageVolumesOf(instance, Object.keys(found.Config?.Volumes ?? {})))
   }
 
   sweep: NonNullable<Supply['sweep']> = async (instances) => {

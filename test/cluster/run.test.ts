@@ -1,7 +1,7 @@
 /** Apps on real agents with real rootless Podmans: started from another machine, updated, inspected, and back after crashes. */
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { rmSync } from 'node:fs'
+import { readFileSync, rmSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
@@ -80,6 +80,27 @@ describe('apps', needs('rootless podman'), () => {
     await says(net.laptop, 'rm', instances[0]?.name ?? '')
   })
 
+  test('gives all of a job’s output byte for byte, also when it ends with a burst or has ended', async () => {
+    const [node = '', ...entry] = net.lab.command
+    const script = 'until [ -e /tmp/go ]; do sleep 0.1; done; cat /bin/busybox; seq 3000'
+    const job = ['--name', 'burst', '--restart', 'no', '-d', '--', 'sh', '-c', `seq 3; ${script}`]
+    await says(net.laptop, ...APP, ...job)
+    const follow = (...flags: string[]) =>
+      spawn(node, [...entry, 'logs', '-f', 'burst', ...flags, '--socket', net.laptop.socket]).stdout
+    const [whole, tail] = [follow(), follow('--tail', '1')]
+    await Promise.all([once(whole, 'readable'), once(tail, 'readable')])
+    const all = async (output: AsyncIterable<Buffer>) => Buffer.concat(await Array.fromAsync(output))
+    const reading = Promise.all([all(whole), all(tail)])
+    await net.laptop.run('exec', 'burst', 'touch', '/tmp/go')
+    const numbers = Array.from({ length: 3_000 }, (_, at) => `${at + 1}\n`).join('')
+    const expected = Buffer.concat([Buffer.from('1\n2\n3\n'), readFileSync('/bin/busybox'), Buffer.from(numbers)])
+    const [live, last] = await reading
+    const later = await all(follow())
+    expect([live.length, last.length + 4, later.length]).toEqual(Array(3).fill(expected.length))
+    expect([live.compare(expected), last.compare(expected.subarray(4)), later.compare(expected)]).toEqual([0, 0, 0])
+    await says(net.laptop, 'rm', 'burst')
+  })
+
   test('starts the same app elsewhere by its CID, and changes nothing when asked again', async () => {
     const [first] = await instancesOf(net.pi, 'web')
     const [before] = await running('nas', 'web')
@@ -148,6 +169,46 @@ describe('apps', needs('rootless podman'), () => {
     expect([stdout, stderr]).toEqual(['kept\n', expect.stringContaining('on pi: it has the volume data')])
     await says(net.laptop, 'rm', 'job', '--volumes')
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+  })
+
+  test('keeps the data in an image’s VOLUME until asked to delete it, except an unnamed job’s', async () => {
+    await pushBusybox(net.laptop, 'home/team/db:1', { config: { Volumes: { '/www/': {} } } })
+    const onPi = ['run', '--image', 'team/db:1', '--node', 'pi']
+    const db = [...onPi, '--name', 'db']
+    await says(net.laptop, ...db)
+    await says(net.laptop, 'exec', 'db', '--', 'sh', '-c', 'echo +kept >> /www/index.html')
+    await says(net.laptop, ...db, '-e', 'VERSION=2')
+    await refuses(net.laptop, ...db, '--', 'nonsense')
+    await says(net.laptop, 'rollback', 'db')
+    expect(await refuses(net.laptop, ...APP, '--name', 'db', '--node', 'nas')).toContain('has its data on pi')
+    expect(await says(net.laptop, 'rm', 'db')).toContain('Its data is kept there: db-www-')
+    await says(net.laptop, ...db)
+    expect(await says(net.laptop, 'exec', 'db', 'cat', '/www/index.html')).toBe('home/team/db:1+kept')
+    await says(net.laptop, 'rm', 'db', '--volumes', '--yes')
+    await says(net.laptop, ...onPi, '--', 'true')
+    expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+  })
+
+  test('says that a job still runs when Podman dies, and that a frozen Podman does not answer', async () => {
+    const { pi } = net.engines
+    const [node = '', ...entry] = net.lab.command
+    const words = ['--name', 'long', '--restart', 'no', '--node', 'pi', '--socket', net.laptop.socket]
+    const job = spawn(node, [...entry, ...APP, ...words, '--', 'sh', '-c', 'trap exit TERM; echo up; sleep 100 & wait'])
+    await once(job.stdout, 'data')
+    pi.signalService('SIGKILL')
+    expect((await Array.fromAsync(job.stderr)).join('')).toMatch(/long still runs.*`agent logs -f long`/)
+    await until(() => pi.api.call('GET', '/version').catch(() => undefined), soon('Podman is back'))
+    pi.signalService('SIGSTOP')
+    const commands = [
+      ['logs', 'long'],
+      ['stop', 'long'],
+      [...APP, '--node', 'pi'],
+    ]
+    const said = await Promise.all(commands.map((one) => refuses(net.laptop, ...one))).finally(() =>
+      pi.signalService('SIGCONT'),
+    )
+    for (const one of said) expect(one).toContain('pi: Podman does not answer')
+    await says(net.laptop, 'rm', 'long')
   })
 
   test('keeps a volume’s data when a start fails after Podman has lost its database', async () => {

@@ -187,7 +187,7 @@ async function followJob(
   try {
     status = await showLogs(session, name, { ...query, follow: true, isLabelled: instances.length > 1 }, signal)
   } catch (error) {
-    if (!(error instanceof Interrupted)) throw error
+    if (!(error instanceof Interrupted)) throw leftRunning(name, error)
     terminal.note(`Stopping ${name}. Press Ctrl-C again to leave.`)
     await remove()
     throw error
@@ -200,4 +200,13 @@ async function followJob(
     `${name} exited with status ${status}${why}. It stays in \`agent ps\` until you run \`agent rm ${name}\`.`,
   )
   return status
+}
+
+/** For a failure to read a job's output, which does not end the job. */
+function leftRunning(name: string, cause: unknown): unknown {
+  if (!(cause instanceof AgentError && cause.code === 'failed')) return cause
+  return new AgentError('failed', cause.message, {
+    cause,
+    next: `${name} still runs, unless it has ended by itself. \`agent logs -f ${name}\` shows all its output, and \`agent rm ${name}\` removes it.`,
+  })
 }

@@ -53,7 +53,7 @@ export class Guard {
       await host.fit(name, app, work)
       await using undo = new AsyncDisposableStack()
       const supplied = { name, slot, app, earlier: undefined, askedBy, container: group.id }
-      const preparation = { ...supplied, step: work.step, undo }
+      const preparation = { ...supplied, step: work.step, undo, imageVolumes: [] }
       for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
       undo.move()
       // A rollback returns to the app that runs now.

@@ -20,6 +20,8 @@ export type Assignment = Slot & {
   container: string
   /** The check of the app, or else of its image. */
   health: AppHealth | undefined
+  /** The names of the volumes that its image declares, or that of an earlier version did. */
+  imageVolumes?: string[]
   project: string | undefined
   askedBy: string
   /** Set once it was stopped by hand or has exited for good. It is then not supervised. */

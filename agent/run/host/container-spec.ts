@@ -13,6 +13,8 @@ export const OWNER_LABEL = 'undernet.owner'
 export const STOP_SECONDS = 10
 /** Podman empties a log that grows beyond this. */
 const LOG_BYTES_MAX = 16 * 1024 * 1024
+/** A job's output is its result. Podman adds about 45 bytes to each line. */
+export const JOB_LOG_BYTES_MAX = 1024 * 1024 * 1024
 /** The kernel's default period for CPU quotas. */
 const CPU_PERIOD_US = 100_000
 /** In glibc. systemd stops on SIGRTMIN+3. */
@@ -65,7 +67,7 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     stop_signal: app.stopSignal && signalNumber(app.stopSignal),
     stop_timeout: app.stopSeconds ?? STOP_SECONDS,
     // With journald, the API returns no logs.
-    log_configuration: { driver: 'k8s-file', size: LOG_BYTES_MAX },
+    log_configuration: { driver: 'k8s-file', size: app.restart === undefined ? JOB_LOG_BYTES_MAX : LOG_BYTES_MAX },
     resource_limits: (memoryBytes ?? milliCpus ?? processes) && {
       pids: processes && { limit: processes },
       memory: memoryBytes && { limit: memoryBytes, swap: memoryBytes },

@@ -11,7 +11,7 @@ import { tarEnd, tarHeader, tarPadding } from '../../tar.ts'
 import type { Preparation, Supply } from './supply.ts'
 import type { Volumes } from './volumes.ts'
 
-/** Podman's name for a volume that an image declares. */
+/** Podman's name for a volume that the image of an unnamed job declares. */
 const ANONYMOUS = /^[0-9a-f]{64}$/
 
 type File = NonNullable<App['files']>[number]
@@ -38,11 +38,12 @@ export class Files implements Supply {
   }
 
   async fill(instance: Preparation): Promise<void> {
-    const { app, container } = instance
+    const { app, container, imageVolumes } = instance
     if (app.files === undefined) return
     const { Mounts } = await this.#podman.call<Inspected>('GET', `/containers/${container}/json`)
     const anonymous = Mounts.filter(({ Type, Name = '' }) => Type === 'volume' && ANONYMOUS.test(Name))
-    const roots = [...anonymous.map(({ Destination }) => Destination), ...(app.volumes ?? []).map(({ path }) => path)]
+    const named = [...(app.volumes ?? []), ...imageVolumes]
+    const roots = [...anonymous.map(({ Destination }) => Destination), ...named.map(({ path }) => path)]
     const innermostFirst = roots.map((one) => posix.resolve(one)).sort((a, b) => b.length - a.length)
     const rootOf = ({ path }: File) => innermostFirst.find((root) => posix.resolve(path).startsWith(`${root}/`)) ?? '/'
     const wanted = app.files.filter((file) => !file.seed || this.#fresh.get(instance)?.includes(rootOf(file)))

@@ -249,7 +249,7 @@ export class Host implements AsyncDisposable {
       assignments.delete(network.id, slot)
       this.#instances.delete(slotName(slot))
       this.#changed(slot)
-      if (withVolumes) for (const { name } of instance.app.volumes ?? []) await volumes.remove(name)
+      if (withVolumes) for (const name of instance.volumes) await volumes.remove(name)
       this.#sweep()
     })
   }
@@ -261,7 +261,7 @@ export class Host implements AsyncDisposable {
     if (podman.socket === undefined || !existsSync(podman.socket)) return []
     const names = (await volumes.list()).filter((name) => name.startsWith(`${project}--`))
     for (const name of names) asker.expect(`volume:use ${name}`)
-    const used = [...this.list(), ...this.#coming].flatMap(({ app }) => app.volumes?.map(({ name }) => name) ?? [])
+    const used = [...this.list(), ...this.#coming].flatMap((one) => one.volumes)
     for (const name of names) if (!used.includes(name)) await volumes.remove(name)
     const left = await volumes.list()
     return names.filter((name) => !left.includes(name))
@@ -284,7 +284,8 @@ export class Host implements AsyncDisposable {
         next: 'Remove some with `agent rm`, or choose another machine with --node.',
       })
     const fresh = { ...this.#fresh(wanted), askedBy: peerIdOf(work.asker.member.key) }
-    const next = new Instance({ ...wanted, ...fresh }, this.#instanceDeps)
+    const imageVolumes = old?.assignment.imageVolumes ?? []
+    const next = new Instance({ ...wanted, ...fresh, imageVolumes }, this.#instanceDeps)
     const undo = new AsyncDisposableStack()
     let mustResume = false
     this.#coming.add(next)

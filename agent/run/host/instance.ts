@@ -1,6 +1,6 @@
 /** One instance on this node: an assignment, its container, and the supervisor while it is meant to run. */
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
-import { type App, decodeApp, servicesOf, sourceText } from '../../../protocols/run/app.ts'
+import { type App, decodeApp, ITEMS_MAX, servicesOf, sourceText } from '../../../protocols/run/app.ts'
 import type { InstanceBody } from '../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -49,14 +49,20 @@ export class Instance implements AsyncDisposable {
   }
 
   get supplied(): Supplied {
-    const { name, slot, askedBy, container } = this.assignment
-    return { name, slot, askedBy, container, app: this.app, earlier: this.#earlier }
+    const { name, slot, askedBy, container, project } = this.assignment
+    return { name, slot, askedBy, container, project, app: this.app, earlier: this.#earlier }
+  }
+
+  /** The names of its volumes, with those of its image. */
+  get volumes(): string[] {
+    const own = this.app.volumes?.map(({ name }) => name) ?? []
+    return [...new Set([...own, ...(this.assignment.imageVolumes ?? [])])].slice(0, ITEMS_MAX)
   }
 
   /** Its record. */
   get body(): InstanceBody {
     const { name, slot, epoch, earlier, project } = this.assignment
-    const { volumes = [], vpcs = [] } = this.app
+    const { vpcs = [] } = this.app
     const body: InstanceBody = {
       name,
       slot,
@@ -66,7 +72,7 @@ export class Instance implements AsyncDisposable {
       source: sourceText(this.app),
       ...(project && { project }),
       services: servicesOf(name, this.app).map(({ service, port }) => ({ name: service, port })),
-      volumes: volumes.map((one) => one.name),
+      volumes: this.volumes,
       vpcs: vpcs.map((one) => one.name),
       ...this.status,
     }
@@ -76,11 +82,13 @@ export class Instance implements AsyncDisposable {
   /** Fetches what the container needs, and creates it. */
   async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
     const { podman, owner, supplies } = this.#deps
-    const preparation = { ...this.supplied, ...progress }
+    const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [] }
     const spec = containerSpec(preparation, owner)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
+    const names = [...preparation.imageVolumes.map(({ name }) => name), ...(this.assignment.imageVolumes ?? [])]
+    this.assignment.imageVolumes = [...new Set(names)].slice(0, ITEMS_MAX)
     signal.throwIfAborted()
     progress.undo.defer(() => removeContainer(podman, spec.name))
     const json = { ...spec, healthconfig: health && healthConfig(health) }

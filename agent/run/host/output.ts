@@ -4,9 +4,11 @@ import type { Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { RequestOf, RunInput, Usage } from '../../../protocols/run/exchange.ts'
 import { onAbort, withTimeout } from '../../abort.ts'
+import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { type Output, outputOf } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { JOB_LOG_BYTES_MAX } from './container-spec.ts'
 
 /** Shown when a start fails. */
 const LAST = { lines: 10, lengthMax: 2_000, msMax: 5_000 }
@@ -14,17 +16,86 @@ const LAST = { lines: 10, lengthMax: 2_000, msMax: 5_000 }
 const SAMPLE_MS = 500
 /** Podman notes a command's exit code shortly after its output has ended. */
 const EXIT_CODE = { everyMs: 20, triesMax: 250 }
+/** Of the time that Podman puts before a line, down to nanoseconds. */
+const TIMESTAMP_LENGTH = 30
+const NEWLINE = 0x0a
 
+type Reading = { follow: boolean; tail?: number; timestamps?: boolean }
 type Emit = (output: Output) => Promise<void>
 
 export async function* logOf(
   podman: Podman,
   container: string,
-  { follow, tail }: { follow: boolean; tail?: number },
+  { follow, tail, timestamps }: Reading,
   signal: AbortSignal,
 ): AsyncGenerator<Output> {
-  const query = { stdout: true, stderr: true, follow, tail }
-  yield* outputOf(await podman.stream('GET', `/containers/${container}/logs`, { query, signal }))
+  const query = { stdout: true, stderr: true, follow, tail, timestamps }
+  const response = await podman.stream('GET', `/containers/${container}/logs`, { query, signal })
+  try {
+    yield* outputOf(response)
+  } catch (cause) {
+    signal.throwIfAborted()
+    throw new AgentError('failed', 'the connection to Podman was lost, so the output is incomplete', { cause })
+  }
+}
+
+/**
+ * Follows a job's log to its last byte. Podman 4.3 drops what it has not sent when the container ends, so the log is then read again, and what was
+ * seen is skipped. Both readings must begin at the same byte, so `tail` is applied here.
+ *
+ * @throws {AgentError} `limit` if Podman has emptied the log meanwhile
+ */
+export async function* jobLogOf(
+  podman: Podman,
+  container: string,
+  { tail }: Reading,
+  signal: AbortSignal,
+): AsyncGenerator<Output> {
+  const read = (follow: boolean) => logOf(podman, container, { follow }, signal)
+  let began = await beginningOf(podman, container, signal)
+  let seenBytes = tail === undefined ? 0 : await tailOffset(() => read(false), tail)
+  for (const follow of [true, false]) {
+    let atBytes = 0
+    for await (const { stream, bytes } of read(follow)) {
+      began ||= await beginningOf(podman, container, signal)
+      const unseen = bytes.subarray(Math.max(0, seenBytes - atBytes))
+      atBytes += bytes.byteLength
+      seenBytes += unseen.byteLength
+      if (unseen.byteLength > 0) yield { stream, bytes: unseen }
+    }
+    if (began !== '' && began !== (await beginningOf(podman, container, signal)))
+      throw new AgentError(
+        'limit',
+        `the job’s log reached ${showSize(JOB_LOG_BYTES_MAX)} and Podman emptied it, so the output may be incomplete`,
+        { next: 'Have the job write its result to a volume.' },
+      )
+  }
+}
+
+/** The time of a log's first line, which changes if Podman empties the log. Empty if there is no line. */
+async function beginningOf(podman: Podman, container: string, signal: AbortSignal): Promise<string> {
+  let text = ''
+  for await (const { bytes } of logOf(podman, container, { follow: false, timestamps: true }, signal)) {
+    text += Buffer.from(bytes.subarray(0, TIMESTAMP_LENGTH)).toString()
+    if (text.length >= TIMESTAMP_LENGTH) break
+  }
+  return text.slice(0, TIMESTAMP_LENGTH)
+}
+
+/** How many bytes come before the last lines of a log. Reads it twice rather than remember every line. */
+async function tailOffset(read: () => AsyncIterable<Output>, lines: number): Promise<number> {
+  let before = -lines
+  for await (const _ of lineEnds(read())) before++
+  if (before > 0) for await (const end of lineEnds(read())) if (--before === 0) return end
+  return 0
+}
+
+async function* lineEnds(log: AsyncIterable<Output>): AsyncGenerator<number> {
+  let atBytes = 0
+  for await (const { bytes } of log) {
+    for (let at = bytes.indexOf(NEWLINE); at >= 0; at = bytes.indexOf(NEWLINE, at + 1)) yield atBytes + at + 1
+    atBytes += bytes.byteLength
+  }
 }
 
 /** The end of the log, indented for an error message. Never rejects. */

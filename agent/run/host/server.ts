@@ -35,7 +35,7 @@ import type { Podman } from '../../podman/podman.ts'
 import { allowHint } from '../../routing/services.ts'
 import type { Host, Work } from './host.ts'
 import type { Instance } from './instance.ts'
-import { execIn, logOf, usageOf } from './output.ts'
+import { execIn, jobLogOf, logOf, usageOf } from './output.ts'
 import { type Asker, verbOf } from './rights.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
@@ -162,8 +162,7 @@ export class RunServer implements AsyncDisposable {
       case 'stop':
         return { type: 'instance', instance: await guard.change(request, work) }
       case 'remove':
-        if (request.withVolumes)
-          for (const { name } of host.get(request).app.volumes ?? []) asker.expect(`volume:use ${name}`)
+        if (request.withVolumes) for (const name of host.get(request).volumes) asker.expect(`volume:use ${name}`)
         await guard.remove(request, work)
         return { type: 'removed' }
       case 'purge':
@@ -186,10 +185,17 @@ export class RunServer implements AsyncDisposable {
   }
 
   async #logs(request: RequestOf<'logs'>, exchange: Exchange): Promise<RunReply> {
-    const instance = this.#deps.host.get(request)
-    for await (const output of logOf(this.#deps.podman, instance.assignment.container, request, exchange.signal))
+    const { host, podman } = this.#deps
+    const instance = host.get(request)
+    const { container } = instance.assignment
+    const isJob = instance.app.restart === undefined
+    await podman.ping()
+    // Podman 4.3 gives only the beginning of a log if it is asked to follow a container that has ended.
+    const follow = request.follow && (await inspect(podman, container))?.State.Running === true
+    const read = follow && isJob ? jobLogOf : logOf
+    for await (const output of read(podman, container, { ...request, follow }, exchange.signal))
       await sendOutput(output, exchange)
-    if (request.follow && instance.app.restart === undefined) await jobEnded(instance, exchange.signal)
+    if (request.follow && isJob) await jobEnded(instance, exchange.signal)
     const { state, exitCode } = instance.status
     return { type: 'ended', ...(state === 'exited' && exitCode !== undefined && { exitCode }) }
   }
@@ -197,6 +203,7 @@ export class RunServer implements AsyncDisposable {
   /** The name of the instance's container. @throws {AgentError} `failed` unless it runs */
   async #running(request: RequestOf<'stats' | 'exec'>): Promise<string> {
     const { container } = this.#deps.host.get(request).assignment
+    await this.#deps.podman.ping()
     if ((await inspect(this.#deps.podman, container))?.State.Running) return container
     throw new AgentError('failed', `${request.name} is not running`, {
       next: `Start it with \`agent start ${request.name}\`.`,

@@ -2,16 +2,25 @@
 import type { App } from '../../../protocols/run/app.ts'
 import type { InstanceBody, Slot } from '../../../protocols/run/instance.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
+import type { ImageVolume } from './image-volumes.ts'
 import type { Asker } from './rights.ts'
 
 /** An instance as supplies see it. `askedBy` is the peer id of the member that last deployed it; `earlier` is what a rollback would run. */
-export type Supplied = Slot & { app: App; earlier: App | undefined; askedBy: string; container: string }
+export type Supplied = Slot & {
+  app: App
+  earlier: App | undefined
+  askedBy: string
+  container: string
+  project?: string | undefined
+}
 
 export type Preparation = Supplied & {
   /** Tells the waiting user what is happening. */
   step: (text: string) => void
   /** Disposed if the instance does not come up, after its container has been removed. */
   undo: AsyncDisposableStack
+  /** The supply of images adds these, for the supplies after it. */
+  imageVolumes: ImageVolume[]
 }
 
 export type Supply = {

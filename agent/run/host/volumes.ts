@@ -4,6 +4,7 @@
  * The agent keeps its own list of them. After Podman has lost its database, a volume looks new although its directory still holds the data, and
  * a failed start must not delete that.
  */
+import type { App } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
@@ -24,7 +25,8 @@ export class Volumes implements Supply {
     this.#owner = owner
   }
 
-  prepare: NonNullable<Supply['prepare']> = async ({ app: { volumes = [] }, step, undo }, spec) => {
+  prepare: NonNullable<Supply['prepare']> = async ({ app, imageVolumes, step, undo }, spec) => {
+    const volumes: App['volumes'] = [...(app.volumes ?? []), ...imageVolumes]
     for (const { name, path, readOnly } of volumes) {
       const Name = this.#nameOf(name)
       spec.volumes.push({ Name, Dest: path, Options: [readOnly ? 'ro' : 'rw'] })

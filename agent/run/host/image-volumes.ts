@@ -1,0 +1,42 @@
+/**
+ * Names the volumes that an image declares with VOLUME. Podman would give each container new ones, so a database would lose its data at every
+ * update. With a name made from the app, the slot and the path, they are volumes like any other.
+ */
+import { hash } from 'node:crypto'
+import { posix } from 'node:path'
+import { ITEMS_MAX } from '../../../protocols/run/app.ts'
+import { AgentError } from '../../error.ts'
+import type { Supplied } from './supply.ts'
+
+/** A name has at most 63 characters. The hash is long enough that no app can choose a path that leads to another's volume. */
+const LENGTH = { words: 46, hash: 16 }
+const HASHED = new RegExp(`-[0-9a-f]{${LENGTH.hash}}$`)
+/** As `defaultName` in ../deploy.ts ends the name of a job. */
+const NUMBERED = /-\d{5}$/
+
+export type ImageVolume = { name: string; path: string }
+
+/** A job that was given no name is never updated, so its image's volumes stay anonymous and go with its container. */
+export function keepsImageVolumes({ name, project, app }: Supplied): boolean {
+  return app.restart !== undefined || project !== undefined || !NUMBERED.test(name)
+}
+
+/** Leaves out the paths where the app mounts something else. @throws {AgentError} `limit` */
+export function imageVolumesOf({ name, slot, project, app }: Supplied, declared: readonly string[]): ImageVolume[] {
+  const { volumes = [], binds = [], tmpfs = [] } = app
+  const taken = new Set([...volumes, ...binds, ...tmpfs].map(({ path }) => posix.resolve('/', path)))
+  const paths = [...new Set(declared.map((path) => posix.resolve('/', path))).difference(taken)]
+  if (volumes.length + paths.length > ITEMS_MAX)
+    throw new AgentError('limit', `with those of its image, ${name} has more than ${ITEMS_MAX} volumes`)
+  // `agent down -v` finds a project's volumes by this prefix.
+  const prefix = project === undefined ? '' : `${project}--`
+  return paths.map((path) => {
+    const words = `${prefix}${name}${path.toLowerCase().replace(/[^a-z0-9]+/g, '-')}`
+    const unique = hash('sha256', `${name} ${slot} ${path}`).slice(0, LENGTH.hash)
+    return { name: `${words.slice(0, LENGTH.words)}-${unique}`, path }
+  })
+}
+
+export function isImageVolume(name: string): boolean {
+  return HASHED.test(name)
+}
