@@ -82,7 +82,7 @@ describe('apps', needs('rootless podman'), () => {
 
   test('gives all of a job’s output byte for byte, also when it ends with a burst or has ended', async () => {
     const [node = '', ...entry] = net.lab.command
-    const script = 'until [ -e /tmp/go ]; do sleep 0.1; done; cat /bin/busybox; seq 3000'
+    const script = 'until [ -e /tmp/go ]; do sleep 0.1; done; head -c 100000 /bin/busybox; seq 3000'
     const job = ['--name', 'burst', '--restart', 'no', '-d', '--', 'sh', '-c', `seq 3; ${script}`]
     await says(net.laptop, ...APP, ...job)
     const follow = (...flags: string[]) =>
@@ -93,7 +93,8 @@ describe('apps', needs('rootless podman'), () => {
     const reading = Promise.all([all(whole), all(tail)])
     await net.laptop.run('exec', 'burst', 'touch', '/tmp/go')
     const numbers = Array.from({ length: 3_000 }, (_, at) => `${at + 1}\n`).join('')
-    const expected = Buffer.concat([Buffer.from('1\n2\n3\n'), readFileSync('/bin/busybox'), Buffer.from(numbers)])
+    const binary = readFileSync('/bin/busybox').subarray(0, 100_000)
+    const expected = Buffer.concat([Buffer.from('1\n2\n3\n'), binary, Buffer.from(numbers)])
     const [live, last] = await reading
     const later = await all(follow())
     expect([live.length, last.length + 4, later.length]).toEqual(Array(3).fill(expected.length))

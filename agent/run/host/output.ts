@@ -6,7 +6,7 @@ import type { RequestOf, RunInput, Usage } from '../../../protocols/run/exchange
 import { onAbort, withTimeout } from '../../abort.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
-import { type Output, outputOf } from '../../podman/containers.ts'
+import { inspect, type Output, outputOf } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { JOB_LOG_BYTES_MAX } from './container-spec.ts'
 
@@ -20,28 +20,38 @@ const EXIT_CODE = { everyMs: 20, triesMax: 250 }
 const TIMESTAMP_LENGTH = 30
 const NEWLINE = 0x0a
 
-type Reading = { follow: boolean; tail?: number; timestamps?: boolean }
+/** With `isGapless`, what arrives after the container has ended is left out. */
+type Reading = { follow: boolean; tail?: number; timestamps?: boolean; isGapless?: boolean }
 type Emit = (output: Output) => Promise<void>
 
 export async function* logOf(
   podman: Podman,
   container: string,
-  { follow, tail, timestamps }: Reading,
+  { follow, tail, timestamps, isGapless }: Reading,
   signal: AbortSignal,
 ): AsyncGenerator<Output> {
   const query = { stdout: true, stderr: true, follow, tail, timestamps }
   const response = await podman.stream('GET', `/containers/${container}/logs`, { query, signal })
+  let hasEnded = false
+  async function* whileRunning(): AsyncGenerator<Uint8Array> {
+    for await (const chunk of response as AsyncIterable<Buffer>) {
+      hasEnded ||= !(await inspect(podman, container))?.State.Running
+      if (!hasEnded) yield chunk
+    }
+  }
   try {
-    yield* outputOf(response)
+    yield* outputOf(isGapless ? whileRunning() : response)
   } catch (cause) {
     signal.throwIfAborted()
+    // The cut may be in the middle of a line.
+    if (hasEnded && response.complete) return
     throw new AgentError('failed', 'the connection to Podman was lost, so the output is incomplete', { cause })
   }
 }
 
 /**
- * Follows a job's log to its last byte. Podman 4.3 drops what it has not sent when the container ends, so the log is then read again, and what was
- * seen is skipped. Both readings must begin at the same byte, so `tail` is applied here.
+ * Follows a job's log to its last byte. Once the container has ended, Podman 4.3 drops lines at random from a log that is being followed. So the log
+ * is then read again, and what was seen is skipped. Both readings must begin at the same byte, so `tail` is applied here.
  *
  * @throws {AgentError} `limit` if Podman has emptied the log meanwhile
  */
@@ -51,7 +61,7 @@ export async function* jobLogOf(
   { tail }: Reading,
   signal: AbortSignal,
 ): AsyncGenerator<Output> {
-  const read = (follow: boolean) => logOf(podman, container, { follow }, signal)
+  const read = (follow: boolean) => logOf(podman, container, { follow, isGapless: follow }, signal)
   let began = await beginningOf(podman, container, signal)
   let seenBytes = tail === undefined ? 0 : await tailOffset(() => read(false), tail)
   for (const follow of [true, false]) {

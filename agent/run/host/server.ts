@@ -190,7 +190,7 @@ export class RunServer implements AsyncDisposable {
     const { container } = instance.assignment
     const isJob = instance.app.restart === undefined
     await podman.ping()
-    // Podman 4.3 gives only the beginning of a log if it is asked to follow a container that has ended.
+    // Podman 4.3 drops lines if it is asked to follow a container that has ended.
     const follow = request.follow && (await inspect(podman, container))?.State.Running === true
     const read = follow && isJob ? jobLogOf : logOf
     for await (const output of read(podman, container, { ...request, follow }, exchange.signal))
