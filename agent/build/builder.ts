@@ -107,7 +107,7 @@ export class Builder {
       .catch(() => undefined)
     const contexts: [string, object][] = []
     for (const [text, image] of bases)
-      contexts.push([text, { IsImage: true, Value: (await site.images.pull(image, say, signal)).Id }])
+      contexts.push([text, { IsImage: true, Value: await site.images.pullBase(image, say, signal) }])
     const source = await content.blobs.open(request.context)
     if (source === undefined)
       throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })

@@ -169,7 +169,8 @@ export class NetworkRepositories implements Repositories {
       await this.#fetchBlob(name, digest, { isPushed: false }, signal).catch(ignoreNotFound)
       return await local.blob(name, digest)
     }
-    return { digest, sizeBytes, isAvailable, open: (until) => this.#open(name, { ...part, blob }, until) }
+    const open = (until: AbortSignal) => this.#open(name, { ...part, blob }, until)
+    return { digest, sizeBytes, isAvailable, isClaimed: true, open }
   }
 
   async tags(name: RepositoryName, { n, last }: { n: number; last: string | undefined }): Promise<TagPage | undefined> {

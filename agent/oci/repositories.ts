@@ -27,6 +27,8 @@ export type Held = {
   readonly open: (signal: AbortSignal) => Promise<BlobSource>
   /** Present if the content would have to come from a peer: asks whether any has it. */
   readonly isAvailable?: (signal: AbortSignal) => Promise<boolean>
+  /** Only a member's manifest says that the repository has it. */
+  readonly isClaimed?: true
 }
 
 export type HeldManifest = Held & {

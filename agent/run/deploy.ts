@@ -4,7 +4,7 @@
  */
 import { randomInt } from 'node:crypto'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
-import { type App, decodeApp, encodeApp } from '../../protocols/run/app.ts'
+import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
 import type { RunRequest } from '../../protocols/run/exchange.ts'
 import { withTimeout } from '../abort.ts'
 import type { MemberView } from '../catalog/members.ts'
@@ -151,9 +151,7 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
   const rank = ({ peerId }: MemberView) => (involved.has(peerId) ? 0 : hosts.isOnline(peerId) ? 1 + Math.random() : 2)
   const drawn = matching.map((member) => ({ member, rank: rank(member) })).sort((a, b) => a.rank - b.rank)
   const count = everywhere || nodes.length > 0 ? drawn.length : ASKED_MAX + involved.size
-  // Only the chosen node learns the secrets.
-  const { variables, command, entrypoint, files, health, ...outline } = app
-  const request: RunRequest = { op: 'fit', name, app: encodeApp(outline) }
+  const request: RunRequest = { op: 'fit', name, app: encodeApp(outlineOf(app)) }
   const roomOf = async ({ peerId, key, name: node }: MemberView) => {
     if (peerId !== network.self && !network.allows(key, `run:host ${name}`))
       throw new AgentError('not-allowed', `${node}: the policy does not let it run ${name} (run:host)`, {

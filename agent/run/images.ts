@@ -2,24 +2,26 @@
  * The image of an app. The asking node pins a tag to a digest, and the running node has Podman pull that from the agent's own registry, which gets
  * the layers from peers. An image of a registry that the network does not mirror keeps its tag, and Podman pulls it from there.
  */
-import { hash } from 'node:crypto'
+import { createHash, hash } from 'node:crypto'
 import { type Image, imageText } from '../../protocols/run/app.ts'
 import { showSize } from '../cli/measures.ts'
-import { AgentError } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { factsOf } from '../oci/image-facts.ts'
-import { parsePath, parseReference } from '../oci/names.ts'
+import { algorithmOf, digestHex, type OciDigest, parsePath, parseReference } from '../oci/names.ts'
 import type { Passes } from '../oci/passes.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { Held, Repositories, RepositoryName } from '../oci/repositories.ts'
 import type { SignedImages } from '../oci/signed-tags.ts'
 import { prefixOf } from '../oci/upstream/repositories.ts'
 import type { HealthConfig } from '../podman/containers.ts'
+import { CONFIG_BYTES_MAX, exportedConfig } from '../podman/image-config.ts'
 import { type Podman, podmanError } from '../podman/podman.ts'
 import { PROGRESS_MS } from './host/progress.ts'
 import type { Supply } from './host/supply.ts'
 import type { Unused } from './host/unused.ts'
+import { expectNoTriggers, expectPlain, type Metadata, partsOf, refusal } from './image-checks.ts'
 
 const DOCKER_HUB = 'docker.io'
 /** Through these, an asker could read the images of this node's other networks. */
@@ -39,7 +41,7 @@ export type AppImagesDeps = {
   owner: string
   unused: Unused
 }
-type Inspected = { Id: string; RepoTags: string[] | null; Healthcheck?: HealthConfig }
+type Inspected = Metadata & { Id: string; ManifestType: string; RepoTags: string[] | null; Healthcheck?: HealthConfig }
 
 export class AppImages implements Supply {
   readonly #deps: AppImagesDeps
@@ -102,6 +104,17 @@ export class AppImages implements Supply {
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
   }
 
+  /** Another pull of the same config can replace the image's manifest between the check and the container's creation. */
+  fill: NonNullable<Supply['fill']> = async ({ app: { image }, container }) => {
+    if (image === undefined) return
+    const { Config } = await this.#deps.podman.call<{ Config: Metadata }>('GET', `/containers/${container}/json`)
+    // Podman adds annotations of the other kinds itself, and containers.conf may add this one.
+    const forRuntime = Object.entries(Config.Annotations ?? {}).filter(
+      ([key]) => /^(?:run\.oci|module\.wasm)\./.test(key) && key !== 'run.oci.keep_original_groups',
+    )
+    expectPlain(imageText(image), { Annotations: Object.fromEntries(forRuntime) })
+  }
+
   sweep: NonNullable<Supply['sweep']> = async (instances) => {
     const { podman, owner, unused } = this.#deps
     const all = await podman.call<{ Id: string; RepoTags: string[] | null }[]>('GET', '/images/json')
@@ -113,6 +126,28 @@ export class AppImages implements Supply {
 
   /** Brings an image into Podman, unless it is there. It stays for as long as an instance needs it, and for a while longer. */
   async pull(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
+    const found = await this.#pull(image, step, signal)
+    // Containers are created by id, which may lead to another manifest than the name does.
+    expectPlain(imageText(image), (await this.#inspect(found.Id)) ?? found)
+    return found
+  }
+
+  /** Like `pull`, for a build. Resolves with the image's id. */
+  async pullBase(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<string> {
+    const { repositories, podman } = this.#deps
+    const found = await this.pull(image, step, signal)
+    const name = this.#nameOf(image)
+    const held = name && (await repositories.blob(name, `sha256:${found.Id}` as OciDigest, signal))
+    const config =
+      held && held.sizeBytes <= CONFIG_BYTES_MAX
+        ? await bytesOf(held, signal)
+        : await exportedConfig(podman, found, signal)
+    if (config === undefined) throw refusal(imageText(image), 'its config cannot be read')
+    expectNoTriggers(imageText(image), config)
+    return found.Id
+  }
+
+  async #pull(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
     const { podman, passes, registry, unused } = this.#deps
     const own = this.#tagOf(image)
     unused.used(own)
@@ -121,12 +156,18 @@ export class AppImages implements Supply {
     step(`pulling ${imageText(image)}`)
     const name = this.#nameOf(image)
     // A public manifest must not lead to the layers of a private image.
-    using pass = name && passes.issue(registry.places.isPrivate(name) ? name : { ...name, isForAnyone: true })
-    const version = image.digest === undefined ? `:${image.tag ?? 'latest'}` : `@${image.digest}`
-    const reference = `${pass ? `${this.address()}/${pass.path}` : `${image.registry}/${image.repository}`}${version}`
+    const source = name && (registry.places.isPrivate(name) ? name : { ...name, isForAnyone: true as const })
+    using pass = source && passes.issue(source)
+    let fetchedBytes = 0
     using reporting = new DisposableStack()
-    const report = () => step(pass ? `pulled ${showSize(pass.sentBytes())}` : 'still pulling')
+    const report = () => step(pass ? `pulled ${showSize(Math.max(fetchedBytes, pass.sentBytes()))}` : 'still pulling')
     reporting.adopt(setInterval(report, PROGRESS_MS), clearInterval)
+    const onBytes = (count: number) => {
+      fetchedBytes += count
+    }
+    const digest = source ? await this.#expectWhole(source, image, onBytes, signal) : image.digest
+    const version = digest === undefined ? `:${image.tag ?? 'latest'}` : `@${digest}`
+    const reference = `${pass ? `${this.address()}/${pass.path}` : `${image.registry}/${image.repository}`}${version}`
     const query = { reference, quiet: true, ...(pass && { tlsVerify: false }) }
     for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', { query, signal }))
       if (error) throw pullError(image, pass ? error.replaceAll(pass.path, image.repository) : error)
@@ -135,6 +176,48 @@ export class AppImages implements Supply {
     const [repo, tag] = own.split(':')
     await podman.call('POST', `/images/${found.Id}/tag`, { query: { repo, tag } })
     return found
+  }
+
+  /**
+   * Podman does not ask for a layer that it has, from whatever network. So the repository must prove that it has each one. Resolves with the digest
+   * of what was checked.
+   */
+  async #expectWhole(name: RepositoryName, image: Image, onBytes: (count: number) => void, signal: AbortSignal) {
+    const { repositories, podman } = this.#deps
+    const text = imageText(image)
+    const { architecture } = await podman.engine()
+    const read = async (one: Image) => {
+      const held = await this.#manifestOf(name, one, signal)
+      return { ...held, ...partsOf(text, { ...held, bytes: await bytesOf(held, signal) }, architecture) }
+    }
+    const top = await read(image)
+    const blobs = new Set(top.blobs)
+    for (const digest of top.manifests) {
+      const child = await read({ ...image, digest })
+      if (child.manifests.length > 0) throw refusal(text, 'its index lists another index')
+      for (const blob of child.blobs) blobs.add(blob)
+    }
+    for (const digest of blobs) {
+      const held = await repositories.blob(name, digest, signal)
+      if (held === undefined) throw pullError(image, `its repository does not have ${digest}`)
+      if (!held.isClaimed) continue
+      // Only the bytes prove a member's claim.
+      try {
+        const source = await held.open(signal)
+        await using reading = new AsyncDisposableStack()
+        reading.defer(async () => await source.close?.())
+        const sum = createHash(algorithmOf(digest))
+        for await (const chunk of source.read(0, source.sizeBytes, signal)) {
+          sum.update(chunk)
+          onBytes(chunk.byteLength)
+        }
+        if (sum.digest('hex') !== digestHex(digest)) throw new Error(`what members sent is not ${digest}`)
+      } catch (error) {
+        signal.throwIfAborted()
+        throw pullError(image, reasonOf(error))
+      }
+    }
+    return top.digest
   }
 
   #inspect(reference: string): Promise<Inspected | undefined> {

@@ -180,6 +180,12 @@ const app = appFields
     "an app on the machine's network has no offers, publishes, uses or vpcs",
   )
 
+const OUTLINE = new Set<keyof App>([
+  ...(['image', 'environments', 'memoryBytes', 'milliCpus', 'diskBytes', 'processes', 'gpu'] as const),
+  ...(['offers', 'publishes', 'uses', 'vpcs', 'volumes', 'binds', 'devices'] as const),
+  ...(['addCapabilities', 'unconfined', 'hostNetwork', 'hostProcesses', 'privileged'] as const),
+])
+
 export type App = z.infer<typeof app>
 export type AppFields = z.infer<typeof appFields>
 export type Image = z.infer<typeof image>
@@ -203,6 +209,11 @@ export function decodeApp(encoded: Uint8Array): App {
   if (encoded.byteLength > APP_BYTES_MAX)
     throw new WireError('too-large', `an app of ${encoded.byteLength} bytes; the limit is ${APP_BYTES_MAX}`)
   return decodeCbor(encoded, app, APP_VALUES_MAX)
+}
+
+/** What a node needs to say whether it would run the app. The other fields may hold secrets, which only the chosen node learns. */
+export function outlineOf(whole: App): AppFields {
+  return Object.fromEntries(Object.entries(whole).filter(([key]) => OUTLINE.has(key as keyof App)))
 }
 
 /** The app's offers when it runs under a name: the first unnamed one is called `web`, later ones `web-9090` or `web-53-udp`. */

@@ -5,6 +5,7 @@ import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vit
 import type { PublishResult } from '../../agent/artifacts/api.ts'
 import type { Built } from '../../agent/build/api.ts'
 import { removeContainer } from '../../agent/podman/containers.ts'
+import { exportedConfig } from '../../agent/podman/image-config.ts'
 import { Environments } from '../../agent/run/host/environments.ts'
 import type { Supplied } from '../../agent/run/host/supply.ts'
 import { Unused } from '../../agent/run/host/unused.ts'
@@ -12,9 +13,9 @@ import { AppImages } from '../../agent/run/images.ts'
 import { run, until } from '../agents.ts'
 import { signer, WayToRegistry } from '../images.ts'
 import { needs } from '../needs.ts'
-import { PODMAN_UID } from '../podman.ts'
+import { PODMAN_UID, pushBusybox } from '../podman.ts'
 import { allSee, findsNamed, refuses, SOON_MS_MAX, says } from './members.ts'
-import { instancesOf, openRunLab, type RunLab } from './run-lab.ts'
+import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
 const LONG = 'n'.repeat(150)
 /** `hello` is a script that needs a second store path, with busybox and a link whose name and target are too long for plain tar. */
@@ -119,6 +120,29 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     writeFileSync(file, `name: site\nservices: { job: { build: ${build}, command: cat /word } }`)
     await says(net.nas, 'up', file, '--node', 'nas')
     expect(await says(net.nas, 'logs', '-f', 'site-job')).toBe('hi')
+  })
+
+  test('refuses a base image with ONBUILD, and an image that asks for Podman’s environment', async () => {
+    const { nas, engines, lab } = net
+    await pushBusybox(nas, 'home/trigger:1', { config: { OnBuild: ['RUN true'] } })
+    await pushBusybox(nas, 'home/curious:1', { config: { Env: ['*'] } })
+    mkdirSync(lab.path('child'))
+    writeFileSync(lab.path('child/Containerfile'), 'FROM trigger:1')
+    expect(await refuses(nas, 'build', lab.path('child'))).toContain('it has ONBUILD steps')
+    expect(await refuses(nas, 'run', '--image', 'curious:1', '--node', 'nas')).toContain('"*" has no value')
+    // For a registry that is not mirrored, the config comes from Podman.
+    const { api } = engines.nas
+    const [{ Id = '' } = {}] = await api.call<{ Id: string }[]>('GET', '/images/json')
+    const image = await api.call<{ Id: string; ManifestType: string }>('GET', `/images/${Id}/json`)
+    expect(await exportedConfig(api, image, AbortSignal.timeout(SOON_MS_MAX))).toBeDefined()
+  })
+
+  test('lets no member enter a privileged app without run:privileged', async () => {
+    const { nas, pi } = net
+    await says(nas, 'run', '--image', 'team/app:1', '--name', 'wide', '--node', 'nas', '-d', '-v', '/etc:/host')
+    await whenInstances(pi, 'wide', (all) => all.length > 0)
+    expect(await refuses(pi, 'exec', 'wide', '--', 'true')).toContain('run:privileged wide')
+    await says(pi, 'rm', 'wide')
   })
 
   test('publishes an app only after a warning about its variables, and runs it by name when it runs nowhere', async () => {

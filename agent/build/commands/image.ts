@@ -5,7 +5,7 @@ import type { Session } from '../../cli/command-line.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { BuildEvent, BuildRequest, Built, ContextReply } from '../api.ts'
-import { basesOf } from '../containerfile.ts'
+import { basesOf, expectConfined } from '../containerfile.ts'
 import { PACKED_CONTAINERFILE, packContext } from '../context.ts'
 
 /** `context` is a directory, and `file` is relative to it. */
@@ -24,6 +24,7 @@ export async function buildImage(session: Session, wanted: ImageBuild, signal: A
   } catch (cause) {
     throw new AgentError('usage', `cannot read the Containerfile: ${reasonOf(cause)}`, { cause })
   }
+  expectConfined(containerfile)
   const bases = basesOf(containerfile, rest.args ?? {})
   const tar = packContext(directory, containerfile)
   const { context } = await client.upload<ContextReply>('builds/context', {}, tar, signal)

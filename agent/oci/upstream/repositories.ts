@@ -336,8 +336,8 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       return { network: network?.id ?? '', repository, sources, signal: until, evenIfHere: true }
     }
     local.expectBlob(name, blob)
-    if (!isDisputed)
-      return { digest, sizeBytes, open: (until) => this.#fromHolder(blob, () => ({ ...options(until), sizeBytes })) }
+    const open = (until: AbortSignal) => this.#fromHolder(blob, () => ({ ...options(until), sizeBytes }))
+    if (!isDisputed) return { digest, sizeBytes, isClaimed: true, open }
     // Only the blob itself shows which manifest is right about its size.
     await fetcher.fetch(blob, { ...options(signal), sizeBytesMax: sizeBytes })
     return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, open: () => opened(blobs, blob) }

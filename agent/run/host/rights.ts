@@ -29,14 +29,19 @@ const VERBS: Record<RunRequest['op'], string> = {
   app: 'run:exec',
 }
 
+/** These give control of an instance that exists, or its secrets. */
+const ENTERING = new Set<RunRequest['op']>(['run', 'rollback', 'start', 'exec', 'app'])
+
 export type Asker = {
   member: Member
   /** @throws {AgentError} `not-allowed` unless the member has this verb on this node */
   expect(verb: string): void
 }
 
-export function verbOf({ op, name }: RunRequest): string {
-  return `${VERBS[op]} ${name}`
+/** `current` is the app that the request's slot holds now. */
+export function verbsOf({ op, name }: RunRequest, current: App | undefined): string[] {
+  const entersPrivileged = current !== undefined && ENTERING.has(op) && isPrivileged(current)
+  return [`${VERBS[op]} ${name}`, ...(entersPrivileged ? [`run:privileged ${name}`] : [])]
 }
 
 /** Besides `run:start`. Supplies check the verbs for what they fetch. */

@@ -36,7 +36,7 @@ import { allowHint } from '../../routing/services.ts'
 import type { Host, Work } from './host.ts'
 import type { Instance } from './instance.ts'
 import { execIn, logOf, usageOf } from './output.ts'
-import { type Asker, verbOf } from './rights.ts'
+import { type Asker, verbsOf } from './rights.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
 const FRAME_MS_MAX = 30_000
@@ -103,13 +103,14 @@ export class RunServer implements AsyncDisposable {
 
   /** Resolves with the last reply. @throws {AgentError} */
   async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
-    const { network, gate, audit } = this.#deps
+    const { network, host, gate, audit } = this.#deps
     const asker = this.#askerOf(peerId)
-    asker.expect(verbOf(request))
+    const verbs = verbsOf(request, 'slot' in request ? host.find(request)?.app : undefined)
+    for (const verb of verbs) asker.expect(verb)
     const lost = new AbortController()
     const recheck = () => {
       try {
-        this.#askerOf(peerId).expect(verbOf(request))
+        for (const verb of verbs) this.#askerOf(peerId).expect(verb)
       } catch (error) {
         lost.abort(error)
       }

@@ -25,6 +25,7 @@ import type { Router } from '../../routing/router.ts'
 import { splice } from '../../routing/splice.ts'
 import { TunnelStream } from '../../routing/tunnel-stream.ts'
 import type { Instance } from '../host/instance.ts'
+import { isPrivileged } from '../host/rights.ts'
 import { isServing } from '../host/supervisor.ts'
 import type { VpcCatalog } from './catalog.ts'
 import type { Permits } from './permits.ts'
@@ -119,11 +120,15 @@ export class Ports implements AsyncDisposable {
   }
 
   #grantOf(peerId: string, request: PortRequest) {
-    const { network } = this.#deps
+    const { network, instances } = this.#deps
     const member = network.memberOf(peerId)
     if (member === undefined) return { allowed: false, missing: 'not a member' } as const
-    const verb = 'vpc' in request ? `vpc:use ${request.vpc}` : `run:exec ${request.app}`
-    return network.membership.decide(member, network.membership.self, verb)
+    const decide = (verb: string) => network.membership.decide(member, network.membership.self, verb)
+    if ('vpc' in request) return decide(`vpc:use ${request.vpc}`)
+    const grant = decide(`run:exec ${request.app}`)
+    // With the machine's network, its 127.0.0.1 is the machine's.
+    const needsMore = instances().some(({ assignment, app }) => assignment.name === request.app && isPrivileged(app))
+    return grant.allowed && needsMore ? decide(`run:privileged ${request.app}`) : grant
   }
 
   #decide(peerId: string, request: PortRequest) {

@@ -5,7 +5,7 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import fc from 'fast-check'
 import { expect, it, onTestFinished } from 'vitest'
-import { basesOf } from '../../../agent/build/containerfile.ts'
+import { basesOf, expectConfined } from '../../../agent/build/containerfile.ts'
 import { packContext } from '../../../agent/build/context.ts'
 
 it('finds base images, but not stages or what only looks like an instruction', () => {
@@ -25,6 +25,41 @@ FROM build
 FROM scratch
 FROM b:\${UNSET:-4}`
   expect(Object.values(basesOf(file, { V: '9' }))).toEqual(['ghcr.io/a:9', 'tools:2', 'data:3', 'b:4'])
+})
+
+it('accepts plain mounts, stages and here-documents', () => {
+  const file = `ARG V=1\r
+FROM --platform=$BUILDPLATFORM a:$V AS Build\r
+RUN --mount=type=cache,id=npm,target=/root/.npm,sharing=locked \\\r
+  --mount=target=/src docker run --mount=source=$X
+RUN <<EOF python3
+from os import path
+EOF
+FROM Build
+COPY --from=0 --chown="$U:$G" /a /b
+COPY --from=team/tools:2 /a /b`
+  expect(() => expectConfined(file)).not.toThrow()
+})
+
+it.each([
+  'RUN --mount=type=cache,id=../../home,target=/x true',
+  'RUN --mount=type=cache,target=/cache/link true',
+  'RUN --mount=type=cache,id=a,target=/$MORE true',
+  'RUN --mount=type=bind,source=link,target=/x true',
+  'RUN --mo"unt"=type=cache,id=../a,target=/x true',
+  'RUN --mou\\\n# comment\nnt=type=cache,id=../a,target=/x true',
+  'COPY --chown="a b" --from=other /a /b',
+  'COPY --from=$OTHER /a /b',
+  'COPY --from=123 /a /b',
+  'FROM a AS ABC123\nFROM abc123',
+  'ONBUILD COPY --from=other /a /b',
+  'RUN <<EOF\nCOPY --from=other /a /b',
+  'RUN <<EOF\nFROM other',
+  'COPY --from=other /a /b \\',
+  '\u0085COPY --from=other /a /b',
+  '# escape=`',
+])('refuses the step %j', (step) => {
+  expect(() => expectConfined(`FROM a\n${step}`)).toThrow('could reach outside the build')
 })
 
 it('reads any text as a Containerfile', () => {

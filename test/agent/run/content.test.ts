@@ -6,10 +6,14 @@ import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { architectureOf } from '../../../agent/nix/architecture.ts'
+import { OCI_INDEX, OCI_MANIFEST } from '../../../agent/oci/manifests.ts'
 import { Passes } from '../../../agent/oci/passes.ts'
 import type { RepositoryName } from '../../../agent/oci/repositories.ts'
+import { verbsOf } from '../../../agent/run/host/rights.ts'
+import { expectNoTriggers, expectPlain, partsOf } from '../../../agent/run/image-checks.ts'
 import { NetworkContent } from '../../../agent/run/network-content.ts'
 import { fileCid } from '../../../protocols/artifact/artifact.ts'
+import { type App, outlineOf } from '../../../protocols/run/app.ts'
 
 it('uses a local blob only in a network that has it', async () => {
   const digest = 'a'.repeat(64)
@@ -32,6 +36,53 @@ it('uses a local blob only in a network that has it', async () => {
       .fetch({ digest }, { cid: fileCid(digest), what: 'hello' }, new AbortController().signal)
   await fetchIn('work')
   await expect(fetchIn('home')).rejects.toThrow('cannot fetch hello: no peer has it')
+})
+
+it('refuses metadata that Podman acts on, and accepts that of real images', () => {
+  const Annotations = { 'org.opencontainers.image.url': '', 'com.docker.official-images.bashbrew.arch': '' }
+  expectPlain('a', {
+    Annotations,
+    Config: { Env: ['A='], Labels: { 'io.containers.capabilities': '', 'io.k8s.a': '' } },
+  })
+  for (const key of ['run.oci.seccomp_bpf_data', 'org.systemd.property.A', 'io.podman.a', 'module.wasm.image/variant'])
+    expect(() => expectPlain('a', { Annotations: { [key]: '' } })).toThrow(key)
+  for (const key of ['undernet.gateway', 'PODMAN_SYSTEMD_UNIT', 'io.containers.seccomp.profile'])
+    expect(() => expectPlain('a', { Config: { Labels: { [key]: '' } } })).toThrow(key)
+  for (const entry of ['*', 'HOME']) expect(() => expectPlain('a', { Config: { Env: [entry] } })).toThrow('no value')
+})
+
+it('finds ONBUILD wherever Go would', () => {
+  const check = (text: string) => () => expectNoTriggers('a', Buffer.from(text))
+  expect(check('{"config":{"OnBuild":null,"Cmd":["\\"OnBuild\\":[1]"]},"a":{"OnBuild":[ ]}}')).not.toThrow()
+  expect(check('{"config":{"onbuil\\u0064" : ["RUN a"]},"config":{}}')).toThrow('ONBUILD')
+})
+
+it('finds every layer that Podman could use, or refuses the manifest', () => {
+  const part = (digit: string, more = {}) => ({ digest: `sha256:${digit.repeat(64)}`, size: 1, ...more })
+  const read = (mediaType: string, fields: object) =>
+    partsOf('a', { bytes: Buffer.from(JSON.stringify({ schemaVersion: 2, ...fields })), mediaType }, 'amd64')
+  const image = { config: part('0'), layers: [part('1')] }
+  expect(read(OCI_MANIFEST, image).blobs).toEqual([part('0').digest, part('1').digest])
+  expect(() => read(OCI_MANIFEST, { ...image, layers: [part('1', { urls: ['http://a'] })] })).toThrow('foreign')
+  expect(() => read(OCI_MANIFEST, { ...image, Layerſ: [part('2')] })).toThrow('ambiguous')
+  const on = (os: string, architecture: string) => ({ platform: { os, architecture } })
+  const others = [part('3', on('windows', 'amd64')), part('4', on('linux', 'arm64'))]
+  const manifests = [part('1', on('linux', 'amd64')), part('2', { mediaType: 'a/b' }), ...others]
+  expect(read(OCI_INDEX, { manifests }).manifests).toEqual([part('1').digest, part('2').digest])
+})
+
+it('needs run:privileged to enter a privileged app, but not to stop it', () => {
+  const needs = (op: string, app: object) =>
+    verbsOf({ op, name: 'a' } as never, app as App).includes('run:privileged a')
+  for (const op of ['run', 'rollback', 'start', 'exec', 'app'])
+    expect([needs(op, { hostNetwork: true }), needs(op, {})]).toEqual([true, false])
+  expect(needs('stop', { hostNetwork: true })).toBe(false)
+})
+
+it('tells candidates nothing that may be secret', () => {
+  const open = { image: { repository: 'a' }, privileged: true } as const
+  const app: App = { v: 1, type: 'app', ...open, labels: { auth: 'hash' }, variables: { A: 'b' }, user: 'me' }
+  expect(outlineOf(app)).toEqual(open)
 })
 
 it('lets a pass write only if it was issued for that, and nothing once it is disposed', () => {
