@@ -115,7 +115,9 @@ async function plan(job: Job): Promise<Step[]> {
 
 /** A flag is easily forgotten, whereas a compose file says all there is. @throws {AgentError} `usage` */
 function checkDropped({ wanted, emit }: Job, current: readonly Placed[], kept: ReadonlySet<string>): void {
-  const dropped = [...new Set(current.flatMap(({ volumes }) => volumes))].filter((one) => !kept.has(one))
+  const dropped = [...new Set(current.flatMap(({ volumes }) => volumes))].filter(
+    (one) => !kept.has(one) && !isImageVolume(one),
+  )
   if (dropped.length === 0) return
   const what = `the volume${dropped.length > 1 ? 's' : ''} ${dropped.map((one) => `"${one}"`).join(', ')}`
   if (!wanted.force && wanted.project === undefined)

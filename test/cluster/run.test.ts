@@ -204,7 +204,7 @@ describe('apps', needs('rootless podman'), () => {
     await refuses(net.laptop, ...db, '--', 'nonsense')
     await says(net.laptop, 'rollback', 'db')
     expect(await refuses(net.laptop, ...APP, '--name', 'db', '--node', 'nas')).toContain('has its data on pi')
-    expect(await says(net.laptop, 'rm', 'db')).toContain('Its data is kept there: db-www-')
+    expect(await says(net.laptop, 'rm', 'db')).toContain('Its volume "db-www-')
     await says(net.laptop, ...db)
     expect(await says(net.laptop, 'exec', 'db', 'cat', '/www/index.html')).toBe('home/team/db:1+kept')
     await says(net.laptop, 'rm', 'db', '--volumes', '--yes')
@@ -239,7 +239,7 @@ describe('apps', needs('rootless podman'), () => {
     const withData = [...APP, '--volume', 'precious', '--node', 'pi', '--']
     await says(net.laptop, ...withData, 'sh', '-c', 'echo kept > /precious/note')
     await pi.powerOff()
-    rmSync(join(pi.directory, 'home/storage/libpod'), { recursive: true })
+    rmSync(join(pi.directory, 'home/.local/share/containers/storage/libpod'), { recursive: true })
     await pi.powerOn()
     expect(await refuses(net.laptop, ...withData, 'nonsense')).toContain('no program')
     expect(await says(net.laptop, ...withData, 'cat', '/precious/note')).toBe('kept')
