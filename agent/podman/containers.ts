@@ -62,24 +62,29 @@ export async function removeContainer(podman: Podman, container: string): Promis
   })
 }
 
-/** Splits what Podman sends of logs, and of commands without a terminal, into the two streams. Buffers nothing but a header. */
+/** Splits what Podman sends of logs, and of commands without a terminal, into the two streams. Lines that arrive together stay together, since each piece costs a frame. */
 export async function* outputOf(multiplexed: AsyncIterable<Uint8Array>): AsyncGenerator<Output> {
   const header = Buffer.alloc(HEADER_BYTES)
   let headerBytes = 0
   let leftBytes = 0
   for await (const chunk of multiplexed) {
+    const runs: { stream: Output['stream']; parts: Uint8Array[] }[] = []
     for (let at = 0; at < chunk.byteLength; ) {
       const part = chunk.subarray(at, at + (leftBytes || HEADER_BYTES - headerBytes))
       at += part.byteLength
       if (leftBytes > 0) {
         leftBytes -= part.byteLength
-        yield { stream: header[0] === 1 ? 'stdout' : 'stderr', bytes: part }
+        const stream = header[0] === 1 ? 'stdout' : 'stderr'
+        const last = runs.at(-1)
+        if (last?.stream === stream) last.parts.push(part)
+        else runs.push({ stream, parts: [part] })
         continue
       }
       header.set(part, headerBytes)
       headerBytes = (headerBytes + part.byteLength) % HEADER_BYTES
       if (headerBytes === 0) leftBytes = header.readUInt32BE(4)
     }
+    for (const { stream, parts } of runs) yield { stream, bytes: Buffer.concat(parts) }
   }
   if (headerBytes > 0 || leftBytes > 0) throw new AgentError('failed', 'Podman’s output ended in the middle of a line')
 }

@@ -217,7 +217,7 @@ describe('apps', needs('rootless podman'), () => {
     const withData = [...APP, '--volume', 'precious', '--node', 'pi', '--']
     await says(net.laptop, ...withData, 'sh', '-c', 'echo kept > /precious/note')
     await pi.powerOff()
-    rmSync(join(pi.directory, 'home/storage/libpod'), { recursive: true })
+    rmSync(join(pi.directory, 'home/.local/share/containers/storage/libpod'), { recursive: true })
     await pi.powerOn()
     expect(await refuses(net.laptop, ...withData, 'nonsense')).toContain('no program')
     expect(await says(net.laptop, ...withData, 'cat', '/precious/note')).toBe('kept')
