@@ -236,7 +236,7 @@ type Waiting = {
 /** Polls until `condition` gives something other than undefined, false or null, and returns it; throws what it waited for otherwise. */
 export async function until<T>(
   condition: () => T | Promise<T>,
-  { ms = 10_000, everyMs = POLL_MS, clock = () => performance.now(), what, unless }: Waiting,
+  { ms = 30_000, everyMs = POLL_MS, clock = () => performance.now(), what, unless }: Waiting,
 ): Promise<NonNullable<Exclude<T, false>>> {
   const deadline = clock() + ms
   for (;;) {

@@ -4,11 +4,12 @@
  * 1. `unit`: the files of a worker share modules, since loading them took longer than most tests. `alone` runs beside it, isolated, because
  *    its files mock modules or change the process.
  * 2. `crowd`: one file at a time, since each needs the whole machine.
- * 3. `cluster` (several real agents) and `lab` (network namespaces, real Nix): several files at a time, since they mostly wait.
+ * 3. `cluster` (several real agents) and `lab` (network namespaces, real Nix): several files at a time.
  *
  * Everything runs unless `--mode` selects less: `standard` for `npm test`, `quick` for `npm run test:quick`.
  */
 import { globSync, readFileSync } from 'node:fs'
+import { availableParallelism } from 'node:os'
 import { resolve } from 'node:path'
 import { defineConfig } from 'vitest/config'
 import { needsReporter } from './needs-reporter.ts'
@@ -37,6 +38,10 @@ const HEAVY = [
   'test/nix/module.test.ts',
   'test/protocols/soak.test.ts',
 ]
+/** A test that takes longer hangs. The longest need two minutes on a 2 GHz core. */
+const HANGS_MS = 300_000
+/** One file per core. With more, a slow machine starves the tests that measure time. */
+const maxWorkers = availableParallelism()
 const LEFT_OUT: Record<string, string[]> = { standard: LONG, quick: [...HEAVY, 'test/{cluster,lab}/**'] }
 
 export default defineConfig(({ mode }) => {
@@ -47,15 +52,14 @@ export default defineConfig(({ mode }) => {
     exclude: [...exclude, ...(LEFT_OUT[mode] ?? [])],
   })
   const unit = {
-    testTimeout: 60_000,
-    maxWorkers: 5,
+    testTimeout: HANGS_MS,
+    maxWorkers,
     sequence: { groupOrder: 0 },
     // Otherwise every process that a test starts strips types and compiles the same modules again.
     env: { NODE_COMPILE_CACHE: resolve('node_modules/.cache/compiled') },
   }
-  const agents = { testTimeout: 120_000, hookTimeout: 120_000, globalSetup: 'test/shared-bundle.ts' }
-  // Without the long runs there is CPU for one more file.
-  const parallel = { ...agents, maxWorkers: mode === 'standard' ? 4 : 3, sequence: { groupOrder: 2 } }
+  const agents = { testTimeout: HANGS_MS, hookTimeout: HANGS_MS, globalSetup: 'test/shared-bundle.ts' }
+  const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 2 } }
   return {
     test: {
       reporters: ['default', needsReporter],

@@ -79,7 +79,7 @@ export async function join(from: Host, to: Host): Promise<void> {
 }
 
 /** Waits until the condition holds; fails with what was seen last. */
-export async function until(what: string, condition: () => boolean | Promise<boolean>, ms = 10_000): Promise<void> {
+export async function until(what: string, condition: () => boolean | Promise<boolean>, ms = 30_000): Promise<void> {
   const endMs = performance.now() + ms
   while (!(await condition())) {
     if (performance.now() > endMs) throw new Error(`not within ${ms} ms: ${what}`)
