@@ -22,7 +22,7 @@ beforeAll(async () => {
   writeFileSync(file, pattern(BYTES))
   const query = { type: 'file', name: 'file', network: 'open' }
   await source.client.upload<PublishResult>('upload', query, createReadStream(file), never)
-}, 60_000)
+})
 
 afterAll(() => stack.disposeAsync())
 
@@ -58,18 +58,18 @@ describe('bulk lanes', () => {
     expect((await source.status()).content.lanes.servedBytes).toBeGreaterThan(BYTES / 8)
     expect((await agent.run('status')).stdout).toContain('over bulk connections')
     expect(threadsOf(agent)).toBeGreaterThan(0)
-  }, 60_000)
+  })
 
   test('are not needed: a node that has them off gets the same over a stream', async () => {
     const agent = await getter('stream', ['--lanes', 'off'])
     expect((await fetched(agent)).lanes).toEqual({ port: null, fetchedBytes: 0, servedBytes: 0 })
-  }, 60_000)
+  })
 
   test('cost nothing when they are idle: their threads end', async () => {
     const [agent] = users
     if (!agent) throw new Error('no agent used lanes')
     await until(() => threadsOf(agent) === 0, { what: 'the threads of lanes end', ms: 40_000 })
-  }, 60_000)
+  })
 })
 
 /** By the name that they are given. */

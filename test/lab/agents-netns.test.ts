@@ -49,7 +49,7 @@ describe('agents on two hosts of a LAN', needs('namespaces'), () => {
     })
   })
 
-  test('tell of a dead link within 15 s, and meet again when it is back', { timeout: 120_000 }, async () => {
+  test('tell of a dead link within 15 s, and meet again when it is back', async () => {
     const lan = makeLan()
     const [a, b] = await Promise.all([
       start({ name: 'a', namespace: lan.hosts[0] }),

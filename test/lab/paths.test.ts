@@ -59,7 +59,7 @@ describe('members behind two NAT routers, and one in public', needs('namespaces'
     await mayInvite(a)
     // By a token of somebody whom nobody can dial.
     b = await behind('b', 2, a)
-  }, 120_000)
+  })
   afterAll(async () => {
     await lab?.[Symbol.asyncDispose]()
     nat?.[Symbol.dispose]()
@@ -153,7 +153,7 @@ describe('members behind two NAT routers, and one in public', needs('namespaces'
     await onPath('relay')
     const again = await publish(b, 'encore', MIB)
     expect(await gets(a, again.cid)).toBe(again.sha256)
-  }, 180_000)
+  })
 
   it('are dialled where a router lets them in, which it is told to take back at a stop', async () => {
     await nat.letPortsIn(2, 'upnp')
@@ -164,7 +164,7 @@ describe('members behind two NAT routers, and one in public', needs('namespaces'
     b = await lab.restart(b, { flags: FLAGS })
     expect(nat.portsIn(2)).toEqual([])
     await onPath('relay')
-  }, 120_000)
+  })
 
   it('are not carried without the grant', async () => {
     const policy = lab.file(
@@ -179,7 +179,7 @@ describe('members behind two NAT routers, and one in public', needs('namespaces'
     const { code, stderr } = await a.run('ping', 'b', '--count', '1')
     expect([code, stderr]).toEqual([1, expect.stringMatching(/cannot be reached/)])
     expect(await peerOf(a, 'b')).toBeUndefined()
-  }, 120_000)
+  })
 })
 
 /** On the loopback of the host in the second LAN, each a program that people run. */

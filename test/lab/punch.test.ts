@@ -45,7 +45,7 @@ describe('two members behind routers, and one in public', needs('namespaces'), (
     }
     a = await behind('a', 1)
     b = await behind('b', 2)
-  }, 120_000)
+  })
   afterAll(async () => {
     await lab?.[Symbol.asyncDispose]()
     nat?.[Symbol.dispose]()

@@ -48,7 +48,7 @@ describe('LANs without the Internet', needs('namespaces'), () => {
     await says(desk, 'network', 'create', 'home', '--as', 'desk')
     await says(desk, 'policy', 'set', lab.file('policy.toml', POLICY), '--yes')
     await joinWith(laptop, await invite(desk), '--as', 'laptop')
-  }, 120_000)
+  })
   afterAll(() => stack.disposeAsync())
 
   const start = (name: string) =>

@@ -104,7 +104,7 @@ describe('kill -9', () => {
     expect(found.map(({ name }) => name).sort()).toEqual([...own.keys()].sort())
     for (const { name } of found.slice(0, 20))
       expect(artifacts.search(name, 5).artifacts.map((one) => one.name)).toContain(name)
-  }, 60_000)
+  })
 })
 
 /** Runs the writer, kills it after its first word and that many milliseconds, and gives back the whole lines that it had printed. */

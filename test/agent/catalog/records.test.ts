@@ -269,7 +269,7 @@ describe('bounds of one publisher', () => {
       return stateOf(store)
     })
     expect(new Set(states).size).toBe(1)
-  }, 60_000)
+  })
 
   it('keeps the newest 4 MiB of large records, in any order', () => {
     const body = new Uint8Array(60_000)
@@ -320,7 +320,7 @@ describe('bounds of the whole store', () => {
     store.clock.at += MINUTE_MS
     records.sweep()
     expect(records.takes(gone[0]?.publisher ?? new Uint8Array())).toBe(true)
-  }, 60_000)
+  })
 
   it('give each publisher a smaller share of the bytes when few say too much', () => {
     using store = makeStore()
@@ -334,7 +334,7 @@ describe('bounds of the whole store', () => {
     expect(records.counts().bytes).toBeLessThanOrEqual(256 * 2 ** 20)
     expect(records.get(alice.publicKey, 'note', 'a')).toBeDefined()
     expect(records.accept(recordBy(bob, { body }).bytes)).toBe('new')
-  }, 60_000)
+  })
 })
 
 describe('the state of a store', () => {

@@ -28,7 +28,7 @@ async function network(bytes: Uint8Array, times: number, comebackMs: number) {
   return { node, digest, fetch: () => node.fetcher.fetch(digest, options) }
 }
 
-test.each(SIZES)('the only source of %i bytes may be busy at first', { timeout: 60_000 }, async (size) => {
+test.each(SIZES)('the only source of %i bytes may be busy at first', async (size) => {
   const { node, digest, fetch } = await network(pattern(size), 2, 30_000)
   await fetch()
   expect((await node.store.contents(digest))?.byteLength).toBe(size)

@@ -61,7 +61,7 @@ function honest(bytes = BLOB) {
 }
 
 describe('several who fetch the same blob at once', () => {
-  test.each([4, 8])('%i of them: they have most of it from each other', { timeout: 60_000 }, async (count) => {
+  test.each([4, 8])('%i of them: they have most of it from each other', async (count) => {
     const net = network()
     const source = await net.seed()
     const nodes = await Promise.all(Array.from({ length: count }, () => net.node()))
@@ -76,7 +76,7 @@ describe('several who fetch the same blob at once', () => {
     expect(source.server.servedBytes / BLOB.byteLength).toBeLessThan(count / 2)
   })
 
-  test('go on among themselves when the source is gone', { timeout: 60_000 }, async () => {
+  test('go on among themselves when the source is gone', async () => {
     const net = network()
     const source = await net.peer()
     const { holder, given } = honest()
@@ -98,7 +98,7 @@ describe('several who fetch the same blob at once', () => {
     for (const node of nodes) await expectBlob(node)
   })
 
-  test('who comes when another is half through has what that one has from it', { timeout: 60_000 }, async () => {
+  test('who comes when another is half through has what that one has from it', async () => {
     const net = network()
     const source = await net.peer()
     const { holder, given } = honest()

@@ -56,7 +56,7 @@ it('after kill -9 at any moment each network is whole or gone, and no token is u
     db.close()
   }
   expect(said.size).toBeGreaterThan(KILLS)
-}, 60_000)
+})
 
 function opened(directory: string) {
   const db = openDatabase(join(directory, 'state.db'))

@@ -77,4 +77,4 @@ test('so that hosts that did not answer each other at first are told of all the 
   await join(near, far)
   await until('each is told of', () => told.length === 2, 20_000)
   expect(told.sort()).toEqual([near.peerId, far.peerId].sort())
-}, 30_000)
+})

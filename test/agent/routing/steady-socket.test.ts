@@ -136,7 +136,7 @@ describe('many steady sockets that share a connection', () => {
     )
     await until('all streams are there', () => arrived.length === TUNNELS)
     expect((await Promise.all(arrived)).sort()).toEqual(sent.sort())
-  }, 60_000)
+  })
 
   test('queue no more for a peer that makes room by the byte', async () => {
     const [near, far] = await Promise.all([startHost(), startHost()])
