@@ -132,8 +132,8 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(await refuses(nas, 'run', '--image', 'curious:1', '--node', 'nas')).toContain('"*" has no value')
     // For a registry that is not mirrored, the config comes from Podman.
     const { api } = engines.nas
-    const [{ Id } = {}] = await api.call<{ Id: string }[]>('GET', '/images/json')
-    const image = await api.call<{ Id: string; ManifestType: string }>('GET', `/images/${Id}/json`)
+    const [listed] = await api.call<{ Id: string }[]>('GET', '/images/json')
+    const image = await api.call<{ Id: string; ManifestType: string }>('GET', `/images/${listed?.Id}/json`)
     expect(await exportedConfig(api, image, AbortSignal.timeout(SOON_MS_MAX))).toBeDefined()
   })
 

@@ -172,7 +172,7 @@ describe('apps', needs('rootless podman'), () => {
       [[...APP, '--volume', '/etc:/host'], /--name app-job --restart no.*run:privileged app-job/s],
       [['run', '--image', 'team/app:9'], /nobody has the image team\/app:9/],
       [['run', '--image', 'team/odd:1'], /no machine can run.*nas: team\/odd:1 is for linux\/s390x/s],
-      [['run', '--image', '127.0.0.1:7478/work/app'], /exists on one machine only/],
+      [['run', '--image', '127.0.0.1:7478/office/app'], /exists on one machine only/],
       [[...APP, '--node', 'laptop'], /not set up to run containers.*install --run/s],
       [[...APP, ...Array.from({ length: 300 }, () => ['--env-path', 'hello']).flat()], /32/],
     ]
