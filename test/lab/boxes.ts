@@ -36,7 +36,7 @@ stop() { if running; then kill "$(cat $pid)"; while running; do sleep 0.05; done
 case "$*" in
   --version) echo 'systemd 252 (a box)' ;;
   show*) echo "ActiveState=$(running && echo active || echo inactive)"; echo NeedDaemonReload=no ;;
-  *undernet-dns*) ;;
+  *undernet-dns* | 'stop undernet-'* | 'start undernet-'* | 'restart undernet-'*) ;;
   'start undernet'*) running || start ;;
   'restart undernet'*) stop; start ;;
   'reload undernet'*) kill -HUP "$(cat $pid)" ;;
