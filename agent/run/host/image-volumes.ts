@@ -6,15 +6,13 @@ import { hash } from 'node:crypto'
 import { posix } from 'node:path'
 import { ITEMS_MAX } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
-import type { Supplied } from './supply.ts'
+import type { ImageVolume, Supplied } from './supply.ts'
 
 /** A name has at most 63 characters. The hash is long enough that no app can choose a path that leads to another's volume. */
 const LENGTH = { words: 46, hash: 16 }
 const HASHED = new RegExp(`-[0-9a-f]{${LENGTH.hash}}$`)
 /** As `defaultName` in ../deploy.ts ends the name of a job. */
 const NUMBERED = /-\d{5}$/
-
-export type ImageVolume = { name: string; path: string }
 
 /** A job that was given no name is never updated, so its image's volumes stay anonymous and go with its container. */
 export function keepsImageVolumes({ name, project, app }: Supplied): boolean {

@@ -2,7 +2,6 @@
 import type { App } from '../../../protocols/run/app.ts'
 import type { InstanceBody, Slot } from '../../../protocols/run/instance.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
-import type { ImageVolume } from './image-volumes.ts'
 import type { Asker } from './rights.ts'
 
 /** An instance as supplies see it. `askedBy` is the peer id of the member that last deployed it; `earlier` is what a rollback would run. */
@@ -13,6 +12,9 @@ export type Supplied = Slot & {
   container: string
   project?: string | undefined
 }
+
+/** A volume that the image declares. */
+export type ImageVolume = { name: string; path: string }
 
 export type Preparation = Supplied & {
   /** Tells the waiting user what is happening. */
