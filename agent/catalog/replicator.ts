@@ -41,7 +41,7 @@ const DRIVEN_MAX = 4
 const ANSWERED_MAX = 32
 /** In the open network, a sync gives way to waiting ones after this long. It keeps what it has received. */
 const TURN_MS = 10_000
-/** The same when the waiting peer ranks higher. */
+/** The same when a member waits. A stranger's rank does not shorten it: on a busy node, honest syncs would keep displacing each other. */
 const OUTRANKED_TURN_MS = 1_000
 /** Per connection: one active sync and one that is ending. */
 const STREAMS_MAX = 2
@@ -220,8 +220,11 @@ export class Replicator implements AsyncDisposable {
 
   /** Members come first, then the peers that have been reliable for longest. One stalled sync costs a stranger its rank. */
   #rankOf(peerId: string): number {
-    if (this.#records.isClosed || this.#peers.isMember?.(peerId)) return Number.POSITIVE_INFINITY
-    return this.#limits.syncsOf(peerId)
+    return this.#isMember(peerId) ? Number.POSITIVE_INFINITY : this.#limits.syncsOf(peerId)
+  }
+
+  #isMember(peerId: string): boolean {
+    return this.#records.isClosed || this.#peers.isMember?.(peerId) === true
   }
 
   /** Runs one sync. Never rejects. */
@@ -233,7 +236,7 @@ export class Replicator implements AsyncDisposable {
       runningMs += OUTRANKED_TURN_MS
       const next = this.#driving.size >= DRIVEN_MAX && !this.#records.isClosed ? this.#next() : undefined
       if (next === undefined) return
-      if (runningMs >= TURN_MS || (peerId !== this.#unranked && this.#rankOf(next) > this.#rankOf(peerId)))
+      if (runningMs >= TURN_MS || (peerId !== this.#unranked && this.#isMember(next) && !this.#isMember(peerId)))
         displaced.abort(new WireError('timeout', 'other peers are waiting'))
     }, OUTRANKED_TURN_MS)
     let frames: Frames | undefined

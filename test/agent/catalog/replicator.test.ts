@@ -130,7 +130,7 @@ describe('replication', () => {
       mesh.connect(node, honest)
       // Timers fire in order, so the sync is queued by then.
       await new Promise((resolve) => setTimeout(resolve, 0))
-      vi.advanceTimersByTime(1_000)
+      vi.advanceTimersByTime(why === 'is a member' ? 1_000 : 10_000)
       await until(() => names(node).includes('x'))
     },
   )
