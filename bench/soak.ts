@@ -6,8 +6,10 @@
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
  * `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
- * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts).
+ * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts). `-- full` runs the tests of many agents and many kills at full size.
+ * `-- limits` checks --memory and --cpu on Debian's kernel (soak-limits.ts).
  */
+import { spawnSync } from 'node:child_process'
 import { styleText } from 'node:util'
 import { median } from './harness.ts'
 import { parsers } from './soak-parsers.ts'
@@ -29,6 +31,12 @@ if (process.argv[2] === 'upstreams') await import('./soak-upstreams.ts')
 if (process.argv[2] === 'typed') await import('./soak-typed.ts')
 if (process.argv[2] === 'sandboxes') await import('./soak-sandboxes.ts')
 if (process.argv[2] === 'failover') await import('./soak-failover.ts')
+if (process.argv[2] === 'full') {
+  const files = ['many-agents', 'fleet', 'kill', 'content-kill', 'networks-kill'].map((one) => `cluster/${one}.test`)
+  const words = ['run', 'test:all', '--', '--no-file-parallelism', ...files]
+  process.exit(spawnSync('npm', words, { env: { ...process.env, TEST_SIZE: 'full' }, stdio: 'inherit' }).status ?? 1)
+}
+if (process.argv[2] === 'limits') await import('./soak-limits.ts')
 if (process.argv[2] === 'nix') await import('./soak-nix.ts')
 if (process.argv[2] === 'install') await import('./soak-install.ts')
 if (process.argv[2] === 'versions') {

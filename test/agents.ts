@@ -23,6 +23,8 @@ const SETPRIV = '/usr/bin/setpriv'
 const DIES_WITH_US = existsSync(SETPRIV) ? [SETPRIV, '--pdeathsig', 'KILL'] : []
 /** Names the directory of a bundle for all tests of a run. */
 export const SHARED_BUNDLE = 'TEST_BUNDLE'
+/** Set by `npm run soak -- full`. Other runs use fewer agents and fewer kills, to keep CI short. */
+export const IS_FULL_SIZE = process.env.TEST_SIZE === 'full'
 /** Kept of each agent's log, for the message of a failure. */
 const LOG_LINES_MAX = 200
 const POLL_MS = 25

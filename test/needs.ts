@@ -6,7 +6,6 @@
  */
 import { spawnSync } from 'node:child_process'
 import { existsSync } from 'node:fs'
-import { freemem } from 'node:os'
 import { delimiter, join, resolve } from 'node:path'
 
 /** Debian's own, which sees the modules that apt installs. */
@@ -50,7 +49,6 @@ const NEEDS = {
     note: 'also requires root, with CAP_SYS_ADMIN and CAP_NET_ADMIN',
   },
   // Thirty agents of about 100 MB each, with room for the tests themselves.
-  memory: { isMet: () => freemem() > 6 * 1024 ** 3, note: '6 GiB must be free' },
   nix: {
     isMet: () =>
       isInstalled('nix-store') &&

@@ -19,12 +19,12 @@ process.env.PATH += ':/usr/sbin:/sbin'
 
 const UNIT = ['test/{agent,nix,protocols}/**/*.test.ts', 'test/architecture.test.ts']
 const ALONE = globSync(UNIT).filter((path) => /vi\.mock\(|process\.env\.PATH = /.test(readFileSync(path, 'utf8')))
-/** Thirty agents, twenty that start at once, a comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
-const CROWD = ['test/cluster/{thirty,fleet,heavy-records}.test.ts', 'test/lab/nix-package.test.ts']
+/** A comparison of response times, and a Nix build whose builder was killed when other tests built with Nix, too. */
+const CROWD = ['test/cluster/heavy-records.test.ts', 'test/lab/nix-package.test.ts']
 /** Long runs that keep the CPU busy: crowds, floods, dozens of restarts, package builds, every example of every command. */
 const LONG = [
   ...CROWD,
-  'test/cluster/{hostile,kill,content-kill,networks-kill}.test.ts',
+  'test/cluster/{many-agents,fleet,hostile,kill,content-kill,networks-kill}.test.ts',
   'test/lab/{deb,examples,mesh-thirty}.test.ts',
 ]
 /** Unit tests with floods, crashes or other programs: a few files that take about half the time. */

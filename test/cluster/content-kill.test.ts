@@ -1,4 +1,5 @@
 /** kill -9 at any moment of fetching: the state opens again, the fetch goes on, and no byte is ever wrong. */
+
 import { type ChildProcess, fork } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdtempSync, rmSync } from 'node:fs'
@@ -7,9 +8,10 @@ import { join } from 'node:path'
 import { expect, test } from 'vitest'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { ContentNode, Store } from '../agent/content/peers.ts'
+import { IS_FULL_SIZE } from '../agents.ts'
 import { pattern } from '../protocols/pieces/pattern.ts'
 
-const KILLS = 20
+const KILLS = IS_FULL_SIZE ? 20 : 8
 const BLOB = pattern(160 * PIECE_BYTES + 7)
 
 test(`killed ${KILLS} times at random, a fetch ends with the right bytes each time it ends`, {
@@ -21,7 +23,8 @@ test(`killed ${KILLS} times at random, a fetch ends with the right bytes each ti
   let directory = freshDirectory()
   let ends = 0
   let resumedBytes = 0
-  for (let kills = 0; kills < KILLS; ) {
+  // By chance, every fetch may be killed before the end.
+  for (let kills = 0; kills < KILLS || ends === 0; ) {
     const child = fork(join(import.meta.dirname, 'content-fetch.ts'), [directory, digest, honest.peerId, address])
     const ended = await killAtRandom(child, (firstBytes) => {
       resumedBytes = Math.max(resumedBytes, firstBytes)
@@ -40,7 +43,6 @@ test(`killed ${KILLS} times at random, a fetch ends with the right bytes each ti
     }
   }
   rmSync(directory, { recursive: true, force: true })
-  expect(ends).toBeGreaterThan(0)
   expect(resumedBytes).toBeGreaterThan(0)
 })
 

@@ -1,6 +1,6 @@
 /**
- * Twenty nodes in one network from nothing in less than 60 s: by a script that somebody writes once (fleet.sh), and by a file with a
- * token, without anybody at the keyboard. All members see all.
+ * Many nodes in one network from nothing in less than 60 s: by a script that somebody writes once (fleet.sh), and by a file with a
+ * token, without anybody at the keyboard. All members see all. `npm run soak -- full` runs twenty.
  */
 import { type ChildProcess, spawn } from 'node:child_process'
 import { readdirSync, readFileSync } from 'node:fs'
@@ -9,10 +9,10 @@ import { fileURLToPath } from 'node:url'
 import { expect, onTestFinished, test } from 'vitest'
 import { Client } from '../../agent/api/client.ts'
 import type { MemberList } from '../../agent/members/api.ts'
-import { cpuSecondsOf, fairClock, type RealAgent, until } from '../agents.ts'
+import { cpuSecondsOf, fairClock, IS_FULL_SIZE, type RealAgent, until } from '../agents.ts'
 import { allSee, invite, Lab, membersOf, says } from './members.ts'
 
-const NODES = 20
+const NODES = IS_FULL_SIZE ? 20 : 6
 /** What the issue promises, from nothing until all see all. */
 const JOINED_MS_MAX = 60_000
 const POLL_MS = 250

@@ -13,7 +13,6 @@ import { EvilPeer } from '../evil-peer.ts'
 const PADDING_BYTES = 60_000
 /** A megabyte a second: twice what once stopped an agent. */
 const OFFER_MS = 60
-const STATUS_MS = 10
 /** The kinds alternate, so that other load on the machine affects them alike. */
 const ROUNDS = 6
 const RECORDS_PER_ROUND = 8
@@ -72,9 +71,8 @@ async function offer(from: EvilPeer, peerId: string, records: Uint8Array[]): Pro
 async function timeStatus(agent: RealAgent, timesMs: number[], signal: AbortSignal): Promise<void> {
   while (!signal.aborted) {
     const startedMs = performance.now()
-    await agent.status()
+    await agent.json('status')
     timesMs.push(performance.now() - startedMs)
-    await delay(STATUS_MS)
   }
 }
 

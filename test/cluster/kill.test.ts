@@ -19,10 +19,10 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { expect, test } from 'vitest'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import { fileCid } from '../../protocols/artifact/artifact.ts'
-import { Bundle, freePort, RealAgent, until } from '../agents.ts'
+import { Bundle, freePort, IS_FULL_SIZE, RealAgent, until } from '../agents.ts'
 import { randomFrom } from '../random.ts'
 
-const KILLS = 50
+const KILLS = IS_FULL_SIZE ? 50 : 12
 /** After the work of a round began; enough for several operations. */
 const KILL_MS_MAX = 500
 /** A start takes about as long. */

@@ -17,11 +17,11 @@ import { ephemeralNodeKey } from '../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../agent/identity/peer-id.ts'
 import type { InviteResult, NetworkDetail, NetworkList, PolicyView } from '../../agent/members/api.ts'
 import { decodeRevocation } from '../../protocols/membership/revocation.ts'
-import type { RealAgent } from '../agents.ts'
+import { IS_FULL_SIZE, type RealAgent } from '../agents.ts'
 import { randomFrom } from '../random.ts'
 import { Lab } from './members.ts'
 
-const KILLS = 20
+const KILLS = IS_FULL_SIZE ? 20 : 8
 /** After the work of a round began: several operations, each of some milliseconds and a few syncs of the disk. */
 const KILL_MS_MAX = 400
 /** A node is in sixteen at most; fewer, so that leaving them has its share. */

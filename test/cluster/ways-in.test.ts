@@ -64,8 +64,9 @@ describe('services by their names', () => {
 
   /** Each an application of this machine that the server's agent offers. */
   const ports: Record<string, number> = {}
+  const web = webServer()
   async function offerAll(): Promise<void> {
-    ports.web = await listens(webServer())
+    ports.web = await listens(web)
     const http2 = createHttp2Server((request, response) => response.end(`h2 ${request.url}`))
     ports.h2 = await listens(http2 as unknown as Server)
     const udp = createSocket('udp4')
@@ -146,13 +147,17 @@ describe('services by their names', () => {
     async () => {
       const place = { hostname: await lookup('web.home.internal'), port: ports.web ?? 0 }
       using held = new DisposableStack()
-      let refused = 0
+      let [arrived, refused] = [0, 0]
+      web.on('connection', () => arrived++)
       // More than the member accepts, and fewer than the name's own limit.
-      for (let batch = 0; batch < TUNNELS_PER_PEER_MAX / 128; batch++)
+      for (let batch = 0; batch < TUNNELS_PER_PEER_MAX / 128; batch++) {
         for (const socket of await Promise.all(Array.from({ length: 128 }, () => connectAs(NOBODY, place)))) {
           held.defer(() => void socket.destroy())
           socket.on('error', () => refused++).resume()
         }
+        // Thousands that open at once would time out on a slow machine.
+        await until(() => arrived + refused >= 128 * (batch + 1), { what: 'the batch is through', ms: SOON_MS_MAX })
+      }
       await until(() => refused >= 32, { what: 'all tunnels to the member are in use', ms: SOON_MS_MAX })
       const proxy = ['--noproxy', '', '-x', `http://${proxies.get(client)}`]
       const { stdout, stderr } = await run('curl', ['-sS', ...proxy, 'http://web.home.internal/x'])

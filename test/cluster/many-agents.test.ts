@@ -1,18 +1,16 @@
 /**
- * Thirty agents on one machine, each a process of its own as it is shipped: what all of them say is everywhere within 10 s of the last
- * start; of ten that are killed, everybody knows within the lease and 5 s; restarted ones are back in everybody's view.
+ * Many agents on one machine, each its own process: what they publish is everywhere within 10 s of the last start; when a third are killed,
+ * everybody knows within the lease and 5 s; restarted ones are back in everybody's view.
  *
- * They know one bootstrap and no mDNS. Starting thirty takes two cores some 20 s, so they start a few at a time; memory is measured, and
- * the test is skipped, loudly, where there is not enough.
+ * They know one bootstrap and no mDNS, and start a few at a time. `npm run soak -- full` runs thirty.
  */
 import { loadavg } from 'node:os'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
-import { type AgentOptions, Bundle, fairClock, freePort, RealAgent, until } from '../agents.ts'
-import { needs } from '../needs.ts'
+import { type AgentOptions, Bundle, fairClock, freePort, IS_FULL_SIZE, RealAgent, until } from '../agents.ts'
 
-const AGENTS = 30
-const KILLED = 10
+const AGENTS = IS_FULL_SIZE ? 30 : 9
+const KILLED = AGENTS / 3
 /** Two cores share what starts at once. */
 const STARTS_AT_ONCE = 3
 /** Of the presence of a node in a network of this size, as agent/catalog/presence.ts has it. */
@@ -25,7 +23,7 @@ const GONE_MS_MAX = LEASE_MS + 5_000
 /** A look is a request to each agent. */
 const POLL_MS = 200
 
-describe('thirty agents', { ...needs('memory'), timeout: 600_000 }, () => {
+describe(`${AGENTS} agents`, { timeout: 600_000 }, () => {
   const agents: RealAgent[] = []
   let bundle: Bundle
   /** Of the bootstrap, which has to be found again after a restart. */
@@ -57,8 +55,14 @@ describe('thirty agents', { ...needs('memory'), timeout: 600_000 }, () => {
     await agreeOnArtifacts(agents)
   })
 
-  test('know within the lease and 5 s that ten of them were killed', async () => {
+  test('know within the lease and 5 s that a third of them were killed', async () => {
     const [dead, alive] = [agents.slice(0, KILLED), agents.slice(KILLED)]
+    const hasMorePeers = async (agent: RealAgent) => (await agent.status()).peers.length > KILLED
+    await until(async () => (await Promise.all(alive.map(hasMorePeers))).every(Boolean), {
+      what: 'nobody depends on those that are killed',
+      ms: 2 * JOINED_MS_MAX,
+      everyMs: POLL_MS,
+    })
     const killedMs = performance.now()
     await Promise.all(dead.map((agent) => agent.end('SIGKILL')))
     await allSee(alive, AGENTS - KILLED, GONE_MS_MAX)
@@ -115,7 +119,7 @@ describe('thirty agents', { ...needs('memory'), timeout: 600_000 }, () => {
 })
 
 /**
- * Waits until the agents together use less than one core. Thirty share two cores here, so the work of earlier starts queues up, and on a slow machine
+ * Waits until the agents together use less than one core. They may share two cores, so the work of earlier starts queues up, and on a slow machine
  * the ten seconds after the last start would measure that queue.
  */
 async function caughtUp(agents: RealAgent[]): Promise<void> {
