@@ -35,6 +35,8 @@ const HEARD_MAX = 4
 const EXCHANGE_MS = 5_000
 /** How long to wait for a busy source, or for one that delivered data and then vanished: it may be restarting or reconnecting. */
 const COMEBACK_MS_MAX = 20_000
+/** Once no other source is left, one gets this many times as long to read the blob for its list: a small machine manages about 30 MB/s. */
+const SLOW_LISTING = 10
 
 /** The timeouts of a fetch. */
 export type JobLimits = {
@@ -386,7 +388,8 @@ export class FetchJob {
   async #state({ requester, peerId, bulk }: PieceSession, { source }: Run): Promise<Stated> {
     const { limits, onAnswer } = this.#init
     const sizes = { sizeBytes: this.sizeBytes, sizeBytesMax: this.sizeBytesMax ?? BLOB_BYTES_MAX }
-    const patience = { patienceMs: source.patienceMs, listMsPerGib: limits.listMsPerGib }
+    const slowness = source.isPatient && this.sizeBytes !== undefined ? SLOW_LISTING : 1
+    const patience = { patienceMs: source.patienceMs, listMsPerGib: slowness * limits.listMsPerGib }
     const known = this.#filling.supply?.list
     const isListOnly = (this.sizeBytes ?? 0) >= BULK_BYTES_MIN && bulk?.hasOpen(peerId) === true
     const terms = { ...sizes, ...patience, known, isListOnly, peerId, network: this.network }

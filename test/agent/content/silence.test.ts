@@ -14,9 +14,9 @@ const CASE_MS_MAX = 90_000
 const BLOBS = [1, 2, 3].map((seed) => pattern(3 * PIECE_BYTES, seed))
 const DIGESTS = BLOBS.map((bytes) => digestOf(bytes).digest)
 
-async function network() {
+async function network(limits = LIMITS) {
   const known = new Map()
-  const node = await ContentNode.start(known, { limits: LIMITS })
+  const node = await ContentNode.start(known, { limits })
   const honest = await ContentNode.start(known)
   const peer = await Peer.start(known)
   onTestFinished(async () => {
@@ -112,4 +112,22 @@ test('who is slow is not kept waiting for a search that takes long', { timeout: 
   }
   await node.fetcher.fetch(digest, { network: OPEN_NETWORK_ID, sources: sources(), signal: never })
   searching.resolve()
+})
+
+test('the only source gets much longer to list a blob of known size', { timeout: CASE_MS_MAX }, async () => {
+  const [bytes = new Uint8Array(), digest = ''] = [BLOBS[0], DIGESTS[0]]
+  const listMs = 1_000
+  const listMsPerGib = (listMs * 2 ** 30) / bytes.byteLength
+  const { node, peer } = await network({ ...LIMITS, hasteMs: 100, pieceMs: 1_500, listMsPerGib })
+  const honest = liar(bytes)
+  await serve(peer, {
+    ...honest,
+    hashes: async (...request) => {
+      await delay(3 * listMs)
+      return await honest.hashes(...request)
+    },
+  })
+  const options = { network: OPEN_NETWORK_ID, sources: [peer.peerId], sizeBytes: bytes.byteLength, signal: never }
+  await node.fetcher.fetch(digest, options)
+  expect(node.store.blobs.has(digest)).toBe(true)
 })
