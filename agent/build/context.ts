@@ -11,7 +11,7 @@ import { tarEnd, tarHeader, tarPadding } from '../tar.ts'
 /** The Containerfile may be ignored, or lie outside the directory, so the archive has its own copy. */
 export const PACKED_CONTAINERFILE = '.undernet.Containerfile'
 /** The first that exists applies. */
-const IGNORE_FILES = ['.containerignore', '.dockerignore'] as const
+export const IGNORE_FILES = ['.containerignore', '.dockerignore'] as const
 /** 1980, since ZIP tools in a build reject anything earlier. */
 const TIME_MS = 315_619_200_000
 

@@ -1,11 +1,11 @@
 /** The keys of a service that describe its process: command, variables, health, limits and rights. Each key has one entry in KEYS. */
 import { resolve } from 'node:path'
-import { STOP_SECONDS_MAX } from '../../protocols/run/app.ts'
+import { HOST_GATEWAY, STOP_SECONDS_MAX } from '../../protocols/run/app.ts'
 import { FILE_BYTES_MAX } from './document.ts'
 import type { Draft, Fields } from './draft.ts'
 import type { Field } from './field.ts'
-import { readLocalFile } from './local-file.ts'
-import { type Project, shown } from './project.ts'
+import { readLocalFile, shown } from './local-file.ts'
+import type { Project } from './project.ts'
 import { parseEnvFile } from './variables.ts'
 import { splitWords } from './words.ts'
 
@@ -138,7 +138,7 @@ function wordsOf(field: Field): string[] | undefined {
   return words?.length === 1 && words[0] === '' ? [] : words
 }
 
-function envFiles(field: Field, draft: Draft, { lookup, findings }: Project): void {
+function envFiles(field: Field, draft: Draft, { findings }: Project): void {
   if (field.items().length > ENV_FILES_MAX) field.refuse(`names more than ${ENV_FILES_MAX} files`)
   const earlier = new Map<string, string>()
   for (const item of field.items().slice(0, ENV_FILES_MAX)) {
@@ -150,7 +150,7 @@ function envFiles(field: Field, draft: Draft, { lookup, findings }: Project): vo
       if (isRequired || !file.isMissing) item.refuse(`${named} ${file.fault}`)
       continue
     }
-    const known = (name: string) => lookup(name) ?? earlier.get(name)
+    const known = (name: string) => item.tree.lookup(name) ?? earlier.get(name)
     for (const [name, value] of parseEnvFile(shown(path), file.bytes.toString(), known, findings)) {
       earlier.set(name, value)
       draft.put(item, 'variables', name, value)
@@ -158,9 +158,9 @@ function envFiles(field: Field, draft: Draft, { lookup, findings }: Project): vo
   }
 }
 
-function environment(field: Field, draft: Draft, { lookup }: Project): void {
+function environment(field: Field, draft: Draft): void {
   for (const [name, value] of field.entries()) {
-    const text = value.isNull ? lookup(name) : value.text
+    const text = value.isNull ? value.tree.lookup(name) : value.text
     if (text !== undefined) draft.put(value, 'variables', name, text)
   }
 }
@@ -206,11 +206,11 @@ function extraHosts(field: Field, draft: Draft): void {
         return { item, name, address }
       })
   for (const { item, name, address } of hosts) {
-    if (address === 'host-gateway')
-      item.refuse(
-        "a container has no name for its machine. Offer the machine's port with `agent service add`, and list that service under `x-undernet: {use: [...]}`",
+    if (address === HOST_GATEWAY)
+      item.note(
+        'leads to the machine that runs the service; as in Docker, not to programs that listen on localhost only',
       )
-    else draft.add(item, 'hosts', { name, address: address.replace(/^\[(.*)\]$/, '$1') })
+    draft.add(item, 'hosts', { name, address: address.replace(/^\[(.*)\]$/, '$1') })
   }
 }
 

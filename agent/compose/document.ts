@@ -20,8 +20,9 @@ const REPLACED = new Set(['command', 'entrypoint', 'test'])
 /** Each is either one text or a list. */
 const ONE_OR_MORE = new Set(['env_file', 'dns', 'dns_search', 'tmpfs'])
 
-/** Relative paths in a file start at `directory`. */
-export type Source = { file: string; directory: string }
+/** Relative paths in a file start at `directory`. An included file has variables of its own. */
+export type Scope = { directory: string; lookup: Lookup }
+type Source = Scope & { file: string }
 type Shape =
   | { kind: 'scalar'; value: string | number | boolean | null /** As written: `1.10`, `0440`. */; text: string }
   | { kind: 'list'; items: Tree[] }
@@ -29,7 +30,7 @@ type Shape =
 export type Tree = Place & Source & Shape & { tag?: '!reset' | '!override' }
 
 /** Undefined if the file cannot be parsed; `findings` then says why. */
-export function parseTree(source: Source, text: string, lookup: Lookup, findings: Findings): Tree | undefined {
+export function parseTree(source: Source, text: string, findings: Findings): Tree | undefined {
   const lines = new LineCounter()
   const placeOf = (offset: number) => ({ ...source, line: Math.max(1, lines.linePos(offset).line) })
   // The library's own check for duplicate keys takes quadratic time, and so does its search for anchors.
@@ -100,7 +101,7 @@ export function parseTree(source: Source, text: string, lookup: Lookup, findings
     if (value === null) return { kind: 'scalar', value, text: '' }
     if (typeof value === 'boolean') return { kind: 'scalar', value, text: String(value) }
     if (typeof value === 'number') return { kind: 'scalar', value, text: written }
-    const text = interpolate(written, lookup, {
+    const text = interpolate(written, source.lookup, {
       refuse: (message) => findings.refuse(place, key, message),
       note: (message) => findings.note(place, key, message),
     })

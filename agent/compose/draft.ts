@@ -24,8 +24,13 @@ export class Draft {
     item: ItemOf<Key>,
     idOf: (item: ItemOf<Key>) => unknown = (one) => JSON.stringify(one),
   ): void {
-    const others = ((this.fields[key] ?? []) as ItemOf<Key>[]).filter((one) => idOf(one) !== idOf(item))
-    this.set(from, key, [...others, item] as Fields[Key])
+    this.addAll(from, key, [item], idOf)
+  }
+
+  addAll<Key extends ListKey>(from: Field, key: Key, items: ItemOf<Key>[], idOf: (item: ItemOf<Key>) => unknown): void {
+    const ids = new Set(items.map(idOf))
+    const others = ((this.fields[key] ?? []) as ItemOf<Key>[]).filter((one) => !ids.has(idOf(one)))
+    this.set(from, key, [...others, ...items] as Fields[Key])
   }
 
   put(from: Field, key: RecordKey, name: string, value: string): void {

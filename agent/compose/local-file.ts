@@ -1,5 +1,6 @@
 /** Reads the files that a compose project names. They may be anything, such as /dev/zero or a pipe. */
 import { closeSync, constants, fstatSync, openSync, readSync } from 'node:fs'
+import { relative, resolve } from 'node:path'
 import { showSize } from '../cli/measures.ts'
 import { reasonOf } from '../error.ts'
 
@@ -21,4 +22,10 @@ export function readLocalFile(path: string, bytesMax: number): LocalFile {
   } finally {
     if (fd !== undefined) closeSync(fd)
   }
+}
+
+/** A path as the user would type it. */
+export function shown(path: string): string {
+  const below = relative('', path)
+  return below.startsWith('..') ? resolve(path) : below
 }

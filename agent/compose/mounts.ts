@@ -72,8 +72,9 @@ function shortMount(from: Field): Mount | undefined {
 function longMount(from: Field): Mount {
   from.get('consistency')
   from.get('bind')?.get('selinux')?.skip("the node's files keep their SELinux labels")
-  from.get('bind')?.get('create_host_path')?.skip('a path of the node must exist')
   const [source = '', path = ''] = ['source', 'target'].map((key) => from.get(key)?.text)
+  const creates = from.get('bind')?.get('create_host_path')
+  if (source.startsWith('/')) creates?.skip('a path of the node must exist')
   return { from, source, path: targetOf(path), isReadOnly: from.get('read_only')?.flag() ?? false }
 }
 
@@ -138,9 +139,9 @@ function addLocal(mount: Mount, mounting: Mounting): void {
   let isDirectory = true
   try {
     const stats = statSync(local, { throwIfNoEntry: false })
-    isDirectory = stats?.isDirectory() ?? !LOOKS_LIKE_FILE.test(path)
-    if (!isDirectory) copies = copyOfFile(local, path, roomIn(draft))
-    else copies = stats === undefined ? [] : copyOfDirectory(local, path, roomIn(draft))
+    isDirectory = stats?.isDirectory() ?? true
+    if (stats === undefined) copies = standInFor(mount)
+    else copies = (isDirectory ? copyOfDirectory : copyOfFile)(local, path, roomIn(draft))
   } catch (error) {
     copies = `cannot be read (${reasonOf(error)})`
   }
@@ -164,6 +165,16 @@ function addLocal(mount: Mount, mounting: Mounting): void {
     copies.map((copy) => ({ ...copy, seed: true })),
     draft,
   )
+}
+
+/** Docker creates a missing path as an empty directory, but in the long syntax only if `create_host_path` says so. */
+function standInFor({ from, source, path }: Mount): Copy[] | string {
+  const creates = from.get('bind')?.get('create_host_path')?.flag()
+  if (creates === false) return 'does not exist'
+  if (!LOOKS_LIKE_FILE.test(path)) return []
+  if (from.isMap && !creates) return 'does not exist'
+  from.note(`${source} does not exist, so ${path} is an empty directory, as in Docker. If it must be a file, create it`)
+  return []
 }
 
 /** The same wherever the project is checked out. */
@@ -220,7 +231,7 @@ function addDeclaredFile(kind: 'secrets' | 'configs', item: Field, { draft, proj
   }
   declared.get('name')?.skip('it is copied into the containers that use it')
   const [file, variable, content] = ['file', 'environment', 'content'].map((key) => declared.get(key))
-  const text = variable ? project.lookup(variable.text) : content?.text
+  const text = variable ? variable.tree.lookup(variable.text) : content?.text
   if (file !== undefined) {
     const copies = copyOfFile(
       resolve(file.tree.directory, file.text.replace(/^~(?=\/)/, homedir())),

@@ -1,5 +1,5 @@
 /** `networks` and `ports` of a service. Each network becomes a VPC, and each port a service of the mesh. */
-import { ITEMS_MAX } from '../../protocols/run/app.ts'
+import { ITEMS_MAX, PUBLISHES_MAX } from '../../protocols/run/app.ts'
 import type { Draft } from './draft.ts'
 import { EXTENSION, type Field } from './field.ts'
 import { externalName } from './mounts.ts'
@@ -92,26 +92,32 @@ function addPorts(item: Field, { address, published, target, protocol, isPublic 
   const proto = (['tcp', 'udp'] as const).find((one) => one === protocol.toLowerCase())
   if (targets.length === 0 || ports.length < targets.length)
     item.refuse('must be like 80, 8080:80, 53:53/udp or 8000-8009:8000-8009')
-  else if (targets.length > ITEMS_MAX) item.refuse(`a service can have at most ${ITEMS_MAX} ports`)
+  else if (targets.length > PUBLISHES_MAX) item.refuse(`a service can have at most ${PUBLISHES_MAX} ports`)
   else if (proto === undefined) item.refuse('only TCP and UDP are supported')
   else if (!ANY_ADDRESS.includes(address) && !LOOPBACK.includes(address))
     item.refuse(`a port cannot be tied to the address ${address}; leave the address out`)
-  else
-    for (const [at, to] of targets.entries()) {
-      const mapping = { port: ports[at] ?? to, target: to, proto }
-      const idOf = (one: typeof mapping) => `${one.port}/${one.proto}`
-      // The file keeps this port from other machines, so it must not become a service.
-      if (LOOPBACK.includes(address)) draft.add(item, 'publishes', { ...mapping, loopback: true }, idOf)
-      else {
-        draft.add(item, 'offers', mapping, idOf)
-        if (isPublic) draft.add(item, 'publishes', mapping, idOf)
-      }
+  else {
+    const mappings = targets.map((to, at) => ({ port: ports[at] ?? to, target: to, proto }))
+    const idOf = (one: { port: number; proto: string }) => `${one.port}/${one.proto}`
+    // The file keeps these ports from other machines, so they must not become services.
+    if (LOOPBACK.includes(address)) {
+      const local = mappings.map((one) => ({ ...one, loopback: true as const }))
+      draft.addAll(item, 'publishes', local, idOf)
+      return
     }
+    if (isPublic) draft.addAll(item, 'publishes', mappings, idOf)
+    if (targets.length <= ITEMS_MAX) draft.addAll(item, 'offers', mappings, idOf)
+    else if (isPublic) item.note(`is open on its machine only, since at most ${ITEMS_MAX} ports become services`)
+    else
+      item.refuse(
+        `at most ${ITEMS_MAX} ports become services. To open these to everybody who can reach the machine, add \`x-undernet: { publish: true }\``,
+      )
+  }
 }
 
 /** Empty if it is not a port or a range of them. A long range is cut just above the limit. */
 function rangeOf(text: string): number[] {
   const [, first, last = first] = /^(\d{1,5})(?:-(\d{1,5}))?$/.exec(text) ?? []
-  const length = Math.min(Number(last) - Number(first) + 1, ITEMS_MAX + 1)
+  const length = Math.min(Number(last) - Number(first) + 1, PUBLISHES_MAX + 1)
   return length > 0 ? Array.from({ length }, (_, at) => Number(first) + at) : []
 }

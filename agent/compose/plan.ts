@@ -9,19 +9,21 @@ import { parseImage } from '../run/images.ts'
 import { translateContainer } from './container.ts'
 import { Draft } from './draft.ts'
 import { EXTENSION, type Field } from './field.ts'
+import { SECTIONS } from './files.ts'
 import { type Finding, Findings } from './findings.ts'
 import { translateMounts } from './mounts.ts'
 import { appName } from './names.ts'
 import { translateNetwork } from './network.ts'
 import { type Group, groupsOf, type Wish, wishOf } from './placement.ts'
 import { loadProject, type Project, type ProjectChoices } from './project.ts'
+import { type Repository, repositoryOf } from './repository.ts'
 
 /** Stands in for the image when a manifest is measured. */
 const LONGEST_IMAGE = { registry: 'r'.repeat(253), repository: 'r'.repeat(239), digest: `sha256:${'0'.repeat(64)}` }
 
 export type Condition = 'started' | 'healthy' | 'completed'
 type Build = {
-  context: string
+  context: string | Repository
   file: string | undefined
   target: string | undefined
   args: Record<string, string>
@@ -81,7 +83,7 @@ export function planProject(choices: ProjectChoices & { node?: string | undefine
   const services = inOrder(planned, project)
   for (const key of ['version', 'name']) root.get(key)
   // As in Docker, what no service uses is not created.
-  for (const key of ['services', 'volumes', 'networks', 'secrets', 'configs']) root.get(key)?.allowUnused()
+  for (const key of SECTIONS) root.get(key)?.allowUnused()
   root.refuseUnread()
   const { refusals } = findings
   if (refusals.length > 0)
@@ -98,14 +100,14 @@ function sourceOf(service: Field, project: Project): { image?: string; build?: B
     policy.skip('each `agent up` looks for a newer image in your network and its `registries`, and nowhere else')
   if (build !== undefined) {
     image?.skip('the image is built, and named after the service')
-    return { build: buildOf(build, project) }
+    return { build: buildOf(build) }
   }
   // Docker gives a built image this name, and other services of the file may use it.
   const builder = project.services
     .values()
     .find((one) => one.get('build') && image && one.get('image')?.text === image.text)
   const shared = builder?.get('build')
-  if (shared !== undefined) return { build: buildOf(shared, project) }
+  if (shared !== undefined) return { build: buildOf(shared) }
   if (image === undefined) project.findings.refuse(service.tree, service.key, 'needs `image` or `build`')
   try {
     if (image !== undefined) parseImage(image.text, '')
@@ -116,17 +118,26 @@ function sourceOf(service: Field, project: Project): { image?: string; build?: B
   return image ? { image: image.text } : {}
 }
 
-function buildOf(build: Field, { lookup }: Project): Build {
-  const from = build.isMap ? build.get('context') : build
-  if (/^(\w+:\/\/|git@)/.test(from?.text ?? '')) from?.refuse('must be a directory; clone the repository first')
-  const context = resolve((from ?? build).tree.directory, from?.text ?? '.')
-  if (!existsSync(`${context}/`)) (from ?? build).refuse(`${from?.text} is not a directory`)
+function buildOf(build: Field): Build {
+  const context = contextOf(build)
   const args: Record<string, string> = {}
   for (const [name, value] of build.get('args')?.entries() ?? []) {
-    const text = value.isNull ? lookup(name) : value.text
+    const text = value.isNull ? value.tree.lookup(name) : value.text
     if (text !== undefined) args[name] = text
   }
   return { context, file: build.get('dockerfile')?.text, target: build.get('target')?.text, args }
+}
+
+function contextOf(build: Field): Build['context'] {
+  const from = build.isMap ? build.get('context') : build
+  const text = from?.text ?? '.'
+  const repository = repositoryOf(text)
+  if (repository !== undefined) return repository
+  const directory = resolve((from ?? build).tree.directory, text)
+  if (/^(\w+:\/\/|git@)/.test(text))
+    from?.refuse('must be a directory, or a Git repository as in URL.git#REF:DIRECTORY')
+  else if (!existsSync(`${directory}/`)) (from ?? build).refuse(`${text} is not a directory`)
+  return directory
 }
 
 function needsOf(service: Field, { services, disabled }: Project): PlannedService['needs'] {

@@ -1,21 +1,18 @@
 /** Loads a compose project: its variables, its files merged into one, and its services with `extends` and `profiles` applied. */
-import { existsSync } from 'node:fs'
-import { basename, dirname, join, relative, resolve } from 'node:path'
+import { basename, dirname, resolve } from 'node:path'
 import { AgentError } from '../error.ts'
 import { FILE_BYTES_MAX, merged, parseTree, type Tree } from './document.ts'
 import { Field } from './field.ts'
+import { ComposeFiles, envFileIn } from './files.ts'
 import { Findings } from './findings.ts'
-import { readLocalFile } from './local-file.ts'
+import { readLocalFile, shown } from './local-file.ts'
 import { projectName } from './names.ts'
-import { checkSchema } from './schema.ts'
 import { type Lookup, parseEnvFile } from './variables.ts'
 
 /** The most that one node runs. */
 const SERVICES_MAX = 256
 /** Of a chain of `extends`, which also ends a circle. */
 const EXTENDS_MAX = 8
-/** Including those that `extends` names. */
-const FILES_MAX = 32
 
 export type ProjectChoices = {
   /** Later files override earlier ones. */
@@ -33,7 +30,6 @@ export type Project = {
   services: Map<string, Field>
   /** Those that they do not enable. */
   disabled: string[]
-  lookup: Lookup
   findings: Findings
 }
 
@@ -45,33 +41,19 @@ export function loadProject(choices: ProjectChoices, findings: Findings): Projec
   const lookup: Lookup = (one) =>
     given(one) ?? (one === 'COMPOSE_PROJECT_NAME' ? (name ?? basename(directory)) : undefined)
 
-  const parse = (path: string, text: string, from: string) => {
-    const tree = parseTree({ file: shown(path), directory: from }, text, lookup, findings)
-    if (tree !== undefined) checkSchema(tree, findings)
-    return tree
-  }
+  const files = new ComposeFiles(findings)
   let whole: Tree | undefined
   for (const path of choices.files) {
     const text = textOf(path)
     // The file may use its own name as a variable.
     if (choices.name === undefined && !given('COMPOSE_PROJECT_NAME')) name = declaredName(text, given) ?? name
-    const tree = parse(path, text, directory)
+    const tree = files.load(path, text, { directory, lookup })
     if (tree === undefined) return undefined
     whole = whole === undefined ? tree : merged(whole, tree)
   }
   if (whole === undefined) return undefined
 
   const root = new Field('', whole, findings)
-  const trees = new Map<string, Tree | undefined>()
-  const load = (file: Field): Tree | undefined => {
-    const path = resolve(file.tree.directory, file.text)
-    if (trees.has(path)) return trees.get(path)
-    const read = trees.size < FILES_MAX ? readLocalFile(path, FILE_BYTES_MAX) : { fault: 'is one file too many' }
-    if ('bytes' in read) trees.set(path, parse(path, read.bytes.toString(), dirname(path)))
-    else file.refuse(`${file.text} ${read.fault}`)
-    return trees.get(path)
-  }
-
   const all = whole.kind === 'map' ? whole.entries.get('services') : undefined
   const declared = all?.kind === 'map' ? [...all.entries] : []
   if (declared.length === 0) findings.refuse(whole, 'services', 'the file has no services')
@@ -81,27 +63,20 @@ export function loadProject(choices: ProjectChoices, findings: Findings): Projec
   const disabled: string[] = []
   for (const [one, tree] of declared.slice(0, SERVICES_MAX)) {
     const key = `services.${one}`
-    const service = new Field(key, extended(new Field(key, tree, findings), whole, load, findings), findings)
+    const service = new Field(key, extended(new Field(key, tree, findings), whole, files, findings), findings)
     const needed = service.get('profiles')?.items() ?? []
     if (needed.length === 0 || profiles.includes('*') || needed.some(({ text }) => profiles.includes(text)))
       services.set(one, service)
     else disabled.push(one)
   }
-  return { name: projectName(name ?? basename(directory)), root, services, disabled, lookup, findings }
-}
-
-/** A path as the user would type it. */
-export function shown(path: string): string {
-  const below = relative('', path)
-  return below.startsWith('..') ? resolve(path) : below
+  return { name: projectName(name ?? basename(directory)), root, services, disabled, findings }
 }
 
 /** The environment comes before the env file. */
 function variablesOf({ envFile, environment }: ProjectChoices, directory: string, findings: Findings): Lookup {
   const outer: Lookup = (name) => (Object.hasOwn(environment, name) ? environment[name] : undefined)
-  const path = envFile ?? join(directory, '.env')
-  // Python users call their virtual environment .env.
-  if (envFile === undefined && (!existsSync(path) || existsSync(`${path}/`))) return outer
+  const path = envFile ?? envFileIn(directory)
+  if (path === undefined) return outer
   const values = parseEnvFile(shown(path), textOf(path), outer, findings)
   return (name) => outer(name) ?? values.get(name)
 }
@@ -113,29 +88,23 @@ function textOf(path: string): string {
 }
 
 function declaredName(text: string, lookup: Lookup): string | undefined {
-  const tree = parseTree({ file: '', directory: '' }, text, lookup, new Findings())
+  const tree = parseTree({ file: '', directory: '', lookup }, text, new Findings())
   const name = tree?.kind === 'map' ? tree.entries.get('name') : undefined
   return (name?.kind === 'scalar' && name.text) || undefined
 }
 
 /** The service merged over the one that it extends. `file` is the file that the service is in. */
-function extended(
-  service: Field,
-  file: Tree,
-  load: (file: Field) => Tree | undefined,
-  findings: Findings,
-  depth = 0,
-): Tree {
+function extended(service: Field, file: Tree, files: ComposeFiles, findings: Findings, depth = 0): Tree {
   const base = service.get('extends')
   if (base === undefined || service.tree.kind !== 'map') return service.tree
   const own = { ...service.tree, entries: new Map([...service.tree.entries].filter(([key]) => key !== 'extends')) }
   const other = base.get('file')
-  const home = other === undefined ? file : load(other)
+  const home = other === undefined ? file : files.extended(other)
   if (home === undefined) return own
   const name = (base.get('service') ?? base).text
   const found = new Field('', home, findings).get('services')?.get(name)
   if (found === undefined) base.refuse(`there is no service ${name} in ${home.file}`)
   else if (depth >= EXTENDS_MAX) base.refuse(`goes in a circle, or through more than ${EXTENDS_MAX} services`)
-  else return merged(extended(found, home, load, findings, depth + 1), own)
+  else return merged(extended(found, home, files, findings, depth + 1), own)
   return own
 }

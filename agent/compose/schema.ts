@@ -40,7 +40,7 @@ export function checkSchema(tree: Tree, findings: Findings): void {
   }
 }
 
-function plain(tree: Tree): unknown {
+export function plain(tree: Tree): unknown {
   if (tree.kind === 'scalar') return tree.value
   if (tree.kind === 'list') return tree.items.map(plain)
   const entries = [...tree.entries].filter(([, value]) => value.tag !== '!reset')

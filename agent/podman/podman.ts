@@ -43,6 +43,8 @@ export type Engine = {
   controllers: readonly string[]
   /** Of the disk that holds images and volumes. */
   freeDiskBytes: number
+  /** Whether pasta connects containers to the machine's network. Otherwise slirp4netns does. */
+  usesPasta: boolean
 }
 
 export type Info = {
@@ -55,6 +57,8 @@ export type Info = {
     logDriver: string
     eventLogger: string
     networkBackend: string
+    /** Since Podman 5. */
+    rootlessNetworkCmd?: string
   }
   store: { graphRootAllocated: number; graphRootUsed: number; runRoot: string }
   version: { Version: string }
@@ -221,6 +225,7 @@ function engineOf({ host, store, version: { Version: version } }: Info): Engine 
     // A rootless Podman ignores limits on cgroup v1.
     controllers: host.cgroupVersion === 'v2' ? (host.cgroupControllers ?? []) : [],
     freeDiskBytes: store.graphRootAllocated - store.graphRootUsed,
+    usesPasta: host.rootlessNetworkCmd === 'pasta',
   }
 }
 

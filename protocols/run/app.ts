@@ -16,6 +16,10 @@ const APP_VALUES_MAX = 8_192
 export const ENVIRONMENTS_MAX = 32
 /** Of ports, volumes and the like. */
 export const ITEMS_MAX = 64
+/** Calls and video need a range of ports. */
+export const PUBLISHES_MAX = 256
+/** In `hosts`, stands for the machine that runs the app. */
+export const HOST_GATEWAY = 'host-gateway'
 const WORDS_MAX = 1_024
 /** Linux's limit for one argument or variable. */
 const TEXT_LENGTH_MAX = 128 * 1024 - 1
@@ -132,6 +136,7 @@ export const appFields = z.strictObject({
   /** Ports opened on all addresses of the machine, for clients outside the network; or with `loopback`, for the machine alone. */
   publishes: list(
     z.strictObject({ port: port.min(1_024, 'must be 1024 or above'), target: port, proto, loopback: flag }),
+    PUBLISHES_MAX,
   ),
   /** Services of the network that the container reaches by these names. */
   uses: list(name),
@@ -140,7 +145,9 @@ export const appFields = z.strictObject({
   dns: list(address),
   dnsSearch: list(hostName),
   /** Lines for /etc/hosts. */
-  hosts: list(z.strictObject({ name: hostName, address })),
+  hosts: list(
+    z.strictObject({ name: hostName, address: z.union([address, z.literal(HOST_GATEWAY)], 'not an IP address') }),
+  ),
   volumes: list(z.strictObject({ name, path, readOnly: flag })),
   /** Paths of the machine. */
   binds: list(z.strictObject({ source: path, path, readOnly: flag })),

@@ -11,6 +11,7 @@ import type { InstanceView } from '../../run/api.ts'
 import { labelOf } from '../../run/commands/ps.ts'
 import { showFinding } from '../findings.ts'
 import type { Plan, PlannedService } from '../plan.ts'
+import { checkOut, showRepository } from '../repository.ts'
 import { filesOf, type ProjectFlags, planOf, refusal, repeated, withProjectFlags } from './project-flags.ts'
 
 /** For somebody who knows `up` from a VPN. */
@@ -60,7 +61,11 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
   const signal = session.interrupted()
   for (const { service, name, app, build } of dryRun ? [] : plan.services) {
     if (build === undefined) continue
-    const { image, foundOn } = await buildImage(session, { ...build, name, network }, signal)
+    using fetched = new DisposableStack()
+    const { context: from, file } = build
+    if (typeof from !== 'string') say(`Fetching ${showRepository(from)}.`)
+    const context = typeof from === 'string' ? from : await checkOut(from, file, fetched, signal)
+    const { image, foundOn } = await buildImage(session, { ...build, context, name, network }, signal)
     say(foundOn === null ? `Built ${service}.` : `Using the image of ${service} that ${foundOn} has built.`)
     app.image = image
   }
@@ -88,8 +93,9 @@ function describe({ name, app, build, replicas, needs }: PlannedService, termina
   const port = (one: { port: number; target: number; proto: string }) => `${one.port}:${one.target}/${one.proto}`
   const mode = (one: { readOnly?: true }) => (one.readOnly ? ', read-only' : '')
   const { image, offers, publishes, vpcs, volumes, binds, files, variables, ...rest } = app
+  const from = build?.context
   const entries: [string, string[] | undefined][] = [
-    ['Image', [image ?? `built from ${build?.context}`]],
+    ['Image', [image ?? `built from ${typeof from === 'object' ? showRepository(from) : from}`]],
     ['Replicas', replicas === 1 ? [] : [replicas === 'each' ? 'one on each machine' : String(replicas)]],
     [
       'After',

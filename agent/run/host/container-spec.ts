@@ -63,7 +63,6 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     ...confinement(app),
     dns_server: app.dns,
     dns_search: app.dnsSearch,
-    hostadd: app.hosts?.map((one) => `${one.name}:${one.address}`),
     shm_size: app.shmBytes,
     sysctl: app.sysctls,
     r_limits: app.ulimits?.map(({ name: type, soft, hard }) => ({ type, soft: rlimit(soft), hard: rlimit(hard) })),

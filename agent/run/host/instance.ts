@@ -8,6 +8,7 @@ import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Assignment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
+import { hostsOf } from './host-gateway.ts'
 import { lastOutput } from './output.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
 import type { Preparation, Supplied, Supply } from './supply.ts'
@@ -84,6 +85,7 @@ export class Instance implements AsyncDisposable {
     const { podman, owner, supplies } = this.#deps
     const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [] }
     const spec = containerSpec(preparation, owner)
+    spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health

@@ -14,6 +14,7 @@ import { inspect, listContainers, removeContainer } from '../../podman/container
 import { serviceName } from '../../routing/internal-names.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
+import { hostsOf } from '../host/host-gateway.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
 import type { VpcCatalog } from './catalog.ts'
 import { GATEWAY_LABEL, Gateway, type GatewayDeps } from './gateway.ts'
@@ -97,7 +98,7 @@ export class Subnets implements Supply, AsyncDisposable {
     if (seats.length === 0) return
     for (const seat of seats) await this.#subnetOf(instance, seat, { mustFit: true })
     this.#announce()
-    this.#writeHosts(instance)
+    await this.#writeHosts(instance)
     spec.netns = { nsmode: 'bridge' }
     spec.networks = Object.fromEntries(seats.map(({ subnet, aliases }) => [subnet, { aliases }]))
     spec.use_image_hosts = true
@@ -220,7 +221,7 @@ export class Subnets implements Supply, AsyncDisposable {
       const subnet = await this.#subnetOf(instance, seat)
       if (subnet.hasAddresses || this.#farNames(instance, seat).size > 0) await this.#gatewayOf(subnet)
     }
-    if (seats.length > 0) this.#writeHosts(instance)
+    if (seats.length > 0) await this.#writeHosts(instance)
   }
 
   #gatewayOf(subnet: Subnet): Promise<Gateway> {
@@ -241,8 +242,9 @@ export class Subnets implements Supply, AsyncDisposable {
     return namesOf(residents.filter(({ peerId }) => peerId !== network.self)).difference(namesOf(near))
   }
 
-  #writeHosts(instance: Supplied): void {
-    const { files, network } = this.#deps
+  async #writeHosts(instance: Supplied): Promise<void> {
+    const { files, network, podman } = this.#deps
+    const given = await hostsOf(instance.app, podman)
     const seats = this.#seatsOf(instance)
     const own = new Set(seats.flatMap(({ aliases }) => aliases))
     const lines = new Map<string, string>()
@@ -256,7 +258,7 @@ export class Subnets implements Supply, AsyncDisposable {
           lines.set(name, `${address} ${name}\n`)
       }
     }
-    const fixed = (instance.app.hosts ?? []).map(({ name, address }) => `${address} ${name}\n`)
+    const fixed = given.map(({ name, address }) => `${address} ${name}\n`)
     const text = HOSTS_HEAD + [...fixed, ...lines.values()].join('')
     if (this.#hosts.get(instance.container) !== text) files.write(instance.container, 'hosts', text)
     this.#hosts.set(instance.container, text)

@@ -78,6 +78,17 @@ describe('a service', () => {
     expect([app?.offers, app?.publishes]).toEqual([undefined, [{ ...tcp(8080, 80), loopback: true }]])
   })
 
+  it('opens a long range of ports on request, without services', () => {
+    const app = appOf(web('ports: [8080, "50000-50100/udp"], x-undernet: { publish: true }'))
+    expect([app?.offers?.length, app?.publishes?.length]).toEqual([1, 102])
+  })
+
+  it('gets an empty directory for a missing file, as in Docker, and says so', () => {
+    const { services, notes } = planOf(web('volumes: ["./app.conf:/app.conf"]'))
+    expect(services[0]?.app.volumes).toEqual([{ name: 'blog--dir-app-conf', path: '/app.conf' }])
+    expect(notes[0]?.message).toContain('./app.conf does not exist, so /app.conf is an empty directory')
+  })
+
   it('takes variables from the environment, .env, env_file and its own list, in that order', () => {
     const files = { '.env': 'A=dot\nB=dot', 'app.env': 'C=file\nD=file' }
     const text = web('env_file: [app.env, { path: none, required: false }], environment: [A, "B=$B", D=own]')
@@ -121,6 +132,32 @@ services:
     const { files, vpcs, offers, ...rest } = plan.services[0]?.app ?? {}
     expect(rest).toEqual({ image: 'a', restart: 'always', user: 'own', command: ['b'], variables: { A: '1', B: '2' } })
     expect([offers?.map(({ target }) => target), contentsOf(plan)]).toEqual([[81, 90], ['/f=f']])
+  })
+
+  it('includes other projects, each with its own directory and variables', () => {
+    const text = web(
+      'depends_on: [db], environment: [B]',
+      'include: [db/compose.yaml, { path: [lib/a.yaml, lib/b.yaml], project_directory: db, env_file: other.env }]',
+    )
+    const files = {
+      '.env': 'A=outer',
+      'other.env': 'B=other',
+      'db/.env': 'A=inner\nB=inner',
+      'db/f.txt': 'f',
+      'db/compose.yaml': `services: { db: { image: a, environment: [A, B], volumes: ["./f.txt:/f", "v:/v"] } }\nvolumes: { v: }`,
+      'lib/a.yaml': 'services: { job: { image: a, volumes: ["./f.txt:/g"] } }\nvolumes: { v: }',
+      'lib/b.yaml': 'services: { job: { user: $B } }',
+      'compose.override.yaml': 'services: { db: { user: over } }',
+    }
+    const [db, own, job] = planOf(text, files).services.map(({ app }) => app)
+    expect(db).toMatchObject({ variables: { A: 'outer', B: 'inner' }, user: 'over', files: [{ path: '/f' }] })
+    expect([own?.variables, job]).toMatchObject([undefined, { user: 'other', files: [{ path: '/g' }] }])
+    const other = 'services:\n  web: { image: b }\n  db: { image: a, ipc: host }\nx-undernet: { node: nas }'
+    expect(refusalsOf(web('', 'include: [b.yaml]'), { 'b.yaml': other })).toEqual([
+      expect.stringMatching(/^b.yaml:2: services.web: .*compose.yaml declares it differently/),
+      'b.yaml:3: services.db.ipc: is not supported',
+      'b.yaml:4: x-undernet: is not supported',
+    ])
   })
 
   it('orders services, and leaves out other profiles', () => {
@@ -192,7 +229,7 @@ describe('refusals', () => {
     deploy:
       endpoint_mode: dnsrr
     volumes: [/var/run/docker.sock:/var/run/docker.sock]
-include: [other.yaml]`
+models: { small: { model: a } }`
     const directory = write(text, { 'compose.override.yaml': 'services:\n  web:\n    init: [1]' })
     expect(refusalsIn(directory)).toEqual([
       'compose.override.yaml:3: services.web.init: must be true or false or text',
@@ -202,7 +239,7 @@ include: [other.yaml]`
       'compose.yaml:8: services.web.ports[1].colour: the Compose specification has no such key',
       'compose.yaml:10: services.web.deploy.endpoint_mode: is not supported',
       'compose.yaml:11: services.web.volumes[0]: a node has no Docker, and does not let containers control its engine',
-      'compose.yaml:12: include: is not supported',
+      'compose.yaml:12: models: is not supported',
     ])
     expect(await run(['up', directory])).toMatchObject({ status: 2, err: expect.stringContaining('has 8 problems') })
   })
@@ -214,9 +251,15 @@ include: [other.yaml]`
     [web('networks: [back]'), 'there is no network back'],
     [web('volumes: ["data:/data"]'), 'there is no volume data'],
     [web('volumes: ["a_b:/a", "a.b:/b"]', 'volumes: { a_b: , a.b: }'), 'would be the same volume as a_b'],
-    [web('volumes: ["./app.conf:/app.conf"]'), './app.conf does not exist'],
+    [web('volumes: [{ type: bind, source: ./app.conf, target: /app.conf }]'), './app.conf does not exist'],
+    [web('build: "https://example.org/a.tar.gz"'), 'must be a directory, or a Git repository'],
+    [web('build: "https://example.org/a.git#--upload-pack=evil"'), 'must be a directory, or a Git repository'],
+    [web('', 'include: [compose.yaml]'), 'include[0]: goes in a circle'],
+    [web('', 'include: [none.yaml]'), 'none.yaml does not exist'],
+    [web('', 'include: ["oci://example.org/a"]'), 'download it first'],
     [web('volumes: ["/srv:/srv", "./compose.yaml:/srv/a"]'), 'cannot be copied into a path of the node'],
-    [web('ports: ["1-100:1-100"]'), 'at most 64 ports'],
+    [web('ports: ["1-100:1-100"]'), 'at most 64 ports become services'],
+    [web('ports: ["127.0.0.1:2000-2256:2000-2256"]'), 'at most 256 ports'],
     [web('ports: [70000]'), 'port: '],
     [web('labels: { undernet.owner: x }'), 'this label is reserved'],
     [web('sysctls: { kernel.core_pattern: x }'), 'can be set for a container'],
@@ -257,6 +300,12 @@ describe('hostile files', () => {
     ['an endless env file', web('env_file: /dev/zero'), /not a regular file/],
   ])('cannot exhaust memory with %s', (_, text, message) => {
     expect(refusalsOf(text, { '.env': `A=${'a'.repeat(100_000)}` }).join('\n')).toMatch(message)
+  })
+
+  it('cannot include each other without end', () => {
+    const twice = (at: number) => `include: [${at + 1}.yaml, ${at + 1}.yaml]`
+    const files = Object.fromEntries(Array.from({ length: 30 }, (_, at) => [`${at + 1}.yaml`, twice(at + 1)]))
+    expect(refusalsOf(twice(0), { ...files, '31.yaml': web('') }).join()).toContain('is one file too many')
   })
 
   it('cannot be huge', async () => {

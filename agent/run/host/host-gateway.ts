@@ -1,0 +1,28 @@
+/**
+ * Resolves `host-gateway` in an app's `hosts`. It needs no grant, because it only names an address that the container can reach anyway.
+ *
+ * Podman 4.3 does not know the word, and the agent writes the hosts file of a container in a VPC itself.
+ */
+import { networkInterfaces } from 'node:os'
+import { type App, HOST_GATEWAY } from '../../../protocols/run/app.ts'
+import type { Podman } from '../../podman/podman.ts'
+
+/** Pasta gives containers the machine's own address, so Podman (from 5.3) maps this one to the machine instead. */
+const PASTA_ADDRESS = '169.254.1.2'
+const LOOPBACK = '127.0.0.1'
+
+/** Never leads to the machine's loopback, unless the app shares the machine's network. */
+export async function hostsOf({ hosts = [], hostNetwork }: App, podman: Podman): Promise<NonNullable<App['hosts']>> {
+  if (!hosts.some(({ address }) => address === HOST_GATEWAY)) return hosts
+  const gateway = hostNetwork ? LOOPBACK : (await podman.engine()).usesPasta ? PASTA_ADDRESS : machineAddress()
+  return hosts.flatMap((one) => {
+    const address = one.address === HOST_GATEWAY ? gateway : one.address
+    return address === undefined ? [] : { ...one, address }
+  })
+}
+
+/** As Podman chooses it for host.containers.internal. */
+function machineAddress(): string | undefined {
+  const all = Object.values(networkInterfaces()).flatMap((one) => one ?? [])
+  return all.find(({ family, internal }) => family === 'IPv4' && !internal)?.address
+}
