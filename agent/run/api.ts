@@ -112,22 +112,23 @@ const deployEvent = z.discriminatedUnion('type', [
   z.object({ type: z.literal('done'), name: z.string(), cid: z.string(), isJob: z.boolean(), ...instanceList.shape }),
 ])
 
-const removedVolumes = z.object({
-  volumes: z.array(z.object({ name: z.string(), node: z.string() })),
-  /** Why a member may still have some. */
-  skipped: z.array(z.string()),
-})
-
 const logLine = z.discriminatedUnion('type', [
   /** `data` is base64, since a container may write anything. */
   z.object({
     type: z.literal('output'),
+    name: z.string(),
     slot: z.int(),
     node: z.string(),
     stream: z.enum(['stdout', 'stderr']),
     data: z.base64(),
   }),
-  z.object({ type: z.literal('ended'), slot: z.int(), node: z.string(), exitCode: z.int().nullable() }),
+  z.object({
+    type: z.literal('ended'),
+    name: z.string(),
+    slot: z.int(),
+    node: z.string(),
+    exitCode: z.int().nullable(),
+  }),
 ])
 
 const statsList = z.object({
@@ -159,7 +160,6 @@ export type DeployEvent = z.infer<typeof deployEvent>
 export type PlanStep = z.infer<typeof planStep>
 export type InstanceView = z.infer<typeof instanceView>
 export type InstanceList = z.infer<typeof instanceList>
-export type RemovedVolumes = z.infer<typeof removedVolumes>
 export type LogLine = z.infer<typeof logLine>
 export type StatsList = z.infer<typeof statsList>
 export type ExecMessage = z.infer<typeof execMessage>
@@ -230,15 +230,6 @@ export function runRoutes(api: RunRequests): Route[] {
       input: ref.extend({ volumes: yes }),
       reply: instanceList,
       handle: (call) => api.remove(confined(call), call.signal),
-    }),
-    route({
-      method: 'DELETE',
-      path: 'projects/:project/volumes',
-      remote: 'admin',
-      summary: 'Delete the unused volumes of a compose project on all members',
-      input: z.strictObject({ project: name, network }),
-      reply: removedVolumes,
-      handle: ({ input, signal }) => api.purge(input.project, input.network, signal),
     }),
     route({
       method: 'GET',

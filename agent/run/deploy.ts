@@ -30,6 +30,8 @@ type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void;
 type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
   name: string
   manifest: Uint8Array
+  /** A job whose name was made up. */
+  isUnnamed: boolean
 }
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
 type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
@@ -210,7 +212,8 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   }
   // The clock orders two deployments that did not know of each other.
   const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
-  const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...(project && { project }) }
+  const optional = { ...(project && { project }), ...(wanted.isUnnamed && { unnamed: true as const }) }
+  const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...optional }
   const { instance } = await hosts.ask(peerId, { ...request, ...failover }, 'instance', {
     signal,
     onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
@@ -223,7 +226,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
 }
 
 /** A name or peer id. @throws {AgentError} `not-found`, `usage` */
-function memberNamed(network: ClosedNetwork, reference: string): MemberView {
+export function memberNamed(network: ClosedNetwork, reference: string): MemberView {
   const byId = network.members.get(reference)
   const [member, ...others] = byId ? [byId] : network.members.byName(reference)
   if (member === undefined)

@@ -18,7 +18,7 @@ import { prefixOf } from '../oci/upstream/repositories.ts'
 import type { HealthConfig } from '../podman/containers.ts'
 import { CONFIG_BYTES_MAX, exportedConfig } from '../podman/image-config.ts'
 import { type Podman, podmanError } from '../podman/podman.ts'
-import { imageVolumesOf, keepsImageVolumes } from './host/image-volumes.ts'
+import { imageVolumesOf } from './host/image-volumes.ts'
 import { PROGRESS_MS } from './host/progress.ts'
 import type { Supply } from './host/supply.ts'
 import type { Unused } from './host/unused.ts'
@@ -110,7 +110,8 @@ export class AppImages implements Supply {
     const found = await this.pull(image, instance.step, signal)
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
-    if (!keepsImageVolumes(instance)) return
+    // It is never updated, so its image's volumes stay anonymous and go with its container.
+    if (instance.unnamed) return
     Object.assign(spec, { image_volume_mode: 'ignore' })
     instance.imageVolumes.push(...imageVolumesOf(instance, Object.keys(found.Config?.Volumes ?? {})))
   }

@@ -7,7 +7,6 @@ import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import type { PublishResult } from '../artifacts/api.ts'
-import type { MemberView } from '../catalog/members.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
@@ -23,7 +22,6 @@ import type {
   InstanceView,
   LogLine,
   Ref,
-  RemovedVolumes,
   StatsList,
 } from './api.ts'
 import type { AppClosures } from './closures.ts'
@@ -39,8 +37,6 @@ import type { Vpcs } from './vpc/start.ts'
 const RECORD_MS_MAX = 3_000
 /** For a request that changes nothing. */
 const READ_MS_MAX = 15_000
-/** Deleting a volume takes as long as deleting its files. */
-const PURGE_MS_MAX = 120_000
 /** Measurements under way at once. */
 const STATS_AT_ONCE = 16
 
@@ -77,8 +73,9 @@ export class RunRequests {
         next: `Add \`--name ${name}\` to update it, or give this one another name.`,
       })
     const isJob = decodeApp(manifest).restart === undefined
-    const placed = await deploy({ site, wanted: { ...rest, name, manifest }, emit, signal }).catch((error: unknown) => {
-      throw isJob && request.name === undefined ? withLastingName(error, name, request) : error
+    const wanted = { ...rest, name, manifest, isUnnamed: isJob && request.name === undefined }
+    const placed = await deploy({ site, wanted, emit, signal }).catch((error: unknown) => {
+      throw wanted.isUnnamed ? withLastingName(error, name, request) : error
     })
     const { instances } = await settled(site, placed)
     if (placed.length > 0)
@@ -143,25 +140,6 @@ export class RunRequests {
     return { instances: views }
   }
 
-  /** No record says where an unused volume is, so every member is asked. */
-  async purge(project: string, networkName: string | undefined, signal: AbortSignal): Promise<RemovedVolumes> {
-    const { network, hosts } = this.onlySite(networkName)
-    const result: RemovedVolumes = { volumes: [], skipped: [] }
-    const ask = async ({ peerId, name: node }: MemberView) => {
-      try {
-        if (!hosts.isOnline(peerId)) throw new AgentError('failed', `${node} is offline`)
-        const asking = { signal: withTimeout(PURGE_MS_MAX, signal) }
-        const { volumes } = await hosts.ask(peerId, { op: 'purge', name: project }, 'purged', asking)
-        result.volumes.push(...volumes.map((name) => ({ name, node })))
-      } catch (error) {
-        signal.throwIfAborted()
-        result.skipped.push(error instanceof AgentError ? error.message : `${node}: ${reasonOf(error)}`)
-      }
-    }
-    await Promise.all(network.members.list().map(ask))
-    return result
-  }
-
   async *logs(ref: Ref & { follow: boolean; tail?: number | undefined }, signal: AbortSignal): AsyncGenerator<LogLine> {
     const { site, instances } = this.reachable(ref, { isPartial: true })
     const { follow, tail } = ref
@@ -170,7 +148,7 @@ export class RunRequests {
       new Promise<void>((resolve, reject) => void lines.write(line, (error) => (error ? reject(error) : resolve())))
     const over = new AbortController()
     const read = async ({ name, slot, peerId }: Placed) => {
-      const from = { slot, node: site.hosts.nameOf(peerId) }
+      const from = { name, slot, node: site.hosts.nameOf(peerId) }
       const request = { op: 'logs', name, slot, follow, ...(tail !== undefined && { tail }) } as const
       const { exitCode = null } = await site.hosts.ask(peerId, request, 'ended', {
         signal: AbortSignal.any([signal, over.signal]),

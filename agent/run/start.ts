@@ -35,6 +35,8 @@ import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
 import { PublishedApps } from './published.ts'
 import { yieldWhenReplaced } from './replaced.ts'
 import { RunRequests, type RunSite } from './requests.ts'
+import { volumeRoutes } from './volumes/api.ts'
+import { VolumeRequests } from './volumes/requests.ts'
 import { vpcRoutes } from './vpc/api.ts'
 import { VpcRequests } from './vpc/requests.ts'
 import { SharedFiles } from './vpc/shared-files.ts'
@@ -110,7 +112,11 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   return {
     podman,
     siteOf: (network) => requests.onlySite(network),
-    routes: [...runRoutes(requests), ...vpcRoutes(new VpcRequests(requests))],
+    routes: [
+      ...runRoutes(requests),
+      ...vpcRoutes(new VpcRequests(requests)),
+      ...volumeRoutes(new VolumeRequests(requests)),
+    ],
     metrics: meter(METRICS, sites),
     warnings: () => [...sites.values()].flatMap(({ host, vpcs }) => [...host.warnings(), ...vpcs.warnings()]),
     probes: (signal) => checkRunning(podman, signal),

@@ -12,6 +12,8 @@ export const REQUEST_BYTES_MAX = APP_BYTES_MAX + 4_096
 /** Of a container's input or output in one message. */
 export const CHUNK_BYTES_MAX = 64 * 1024
 export const MESSAGE_LENGTH_MAX = 4_000
+/** In one reply. */
+export const VOLUMES_MAX = 4_000
 const VALUES_MAX = 4_096
 
 const bytes = (max: number) =>
@@ -31,6 +33,8 @@ const request = z.discriminatedUnion('op', [
     epoch,
     app: bytes(APP_BYTES_MAX),
     project: name.exactOptional(),
+    /** A job with a made-up name. It is never updated, so its image's volumes go with its container. */
+    unnamed: z.literal(true).exactOptional(),
     until: z.enum(['started', 'healthy']),
     /** Its other voters have taken their seats. */
     failover: group.exactOptional(),
@@ -44,6 +48,10 @@ const request = z.discriminatedUnion('op', [
   op('remove', { slot, withVolumes: z.boolean() }),
   /** Deletes the unused volumes of the compose project `name`: those called `NAME--*`. */
   op('purge', {}),
+  /** Lists the volumes that the asker may use. */
+  z.strictObject({ op: z.literal('volumes') }),
+  /** `name` is the volume's. */
+  op('delete-volume', {}),
   /** The manifest of the instance's current or earlier app. */
   op('app', { slot, cid: cidText }),
   /** With `follow`, until the container ends. */
@@ -90,6 +98,7 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('instance'), instance: instanceBody }),
   z.object({ type: z.literal('removed') }),
   z.object({ type: z.literal('purged'), volumes: z.array(name) }),
+  z.object({ type: z.literal('volumes'), volumes: z.array(name).max(VOLUMES_MAX) }),
   z.object({ type: z.literal('seated') }),
   /** Without `vote`, the node has no seat in the group. */
   z.object({ type: z.literal('vote'), vote: vote.exactOptional() }),
@@ -124,5 +133,5 @@ export function decodeRunInput(frame: Uint8Array): RunInput {
 
 /** @throws {WireError} `too-large`, `malformed` */
 export function decodeRunReply(frame: Uint8Array): RunReply {
-  return decodeCbor(frame, reply)
+  return decodeCbor(frame, reply, VALUES_MAX)
 }

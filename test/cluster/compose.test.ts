@@ -1,12 +1,15 @@
 /** `agent up` and `agent down` on real agents with real rootless Podmans. */
-import { mkdirSync, readlinkSync, writeFileSync } from 'node:fs'
+import { execFileSync, spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { mkdirSync, readlinkSync, symlinkSync, writeFileSync } from 'node:fs'
+import { type AddressInfo, createServer, type Server } from 'node:net'
 import { dirname, join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { InstanceList } from '../../agent/run/api.ts'
 import { freePort, until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
-import { SOON_MS_MAX, says } from './members.ts'
+import { refuses, SOON_MS_MAX, says } from './members.ts'
 import { openRunLab, pageOf, type RunLab } from './run-lab.ts'
 
 const blog = (page: string) => `
@@ -26,11 +29,18 @@ services:
     depends_on: { migrate: { condition: service_completed_successfully } }
   migrate:
     image: team/app:1
-    command: sh -c "echo once >> /data/migrated"
+    command: sh -c "echo once | tee -a /data/migrated"
     volumes: [data:/data]
 volumes: { data: , theirs: { external: true, name: blog-theirs } }
 configs: { page: { content: ${page} } }
 `
+
+/** Resolves with its port. */
+async function listening(server: Server, host: string): Promise<number> {
+  onTestFinished(() => void server.close())
+  await once(server.listen(0, host), 'listening')
+  return (server.address() as AddressInfo).port
+}
 
 describe('compose', needs('rootless podman'), () => {
   let net: RunLab
@@ -86,6 +96,20 @@ describe('compose', needs('rootless podman'), () => {
     await asking
     expect([...seen]).toEqual(['first', 'second'])
     expect((await instances('blog'))[0]).toEqual(before)
+  })
+
+  test('shows the logs of a project together, by its name or in its directory', async () => {
+    const { stdout, stderr } = await net.pi.run('logs', 'blog', '--tail', '1')
+    expect(stdout).toBe('migrate | once\n')
+    expect(stderr).toMatch(/^web\.[01] {3}\| .*response:200$/m)
+    const [node = '', ...entry] = net.lab.command
+    const follower = spawn(node, [...entry, 'logs', '-f', '--socket', net.pi.socket], { cwd: net.lab.path('blog') })
+    onTestFinished(() => void follower.kill())
+    let seen = ''
+    for (const stream of [follower.stdout, follower.stderr]) stream.on('data', (chunk: Buffer) => (seen += chunk))
+    await inside('blog-db', 'echo live > /proc/1/fd/1')
+    const hasAll = () => ['db      | live\n', 'migrate | once\n', 'web.'].every((line) => seen.includes(line))
+    await until(hasAll, { what: () => `all services are followed: ${seen}`, ms: SOON_MS_MAX })
   })
 
   test('reports services that left the file, and removes them on request', async () => {
@@ -150,7 +174,7 @@ services:
     cap_add: [CAP_CHOWN]
     security_opt: ["no-new-privileges:true"]
     stop_signal: USR1
-    extra_hosts: ["printer:192.0.2.9"]
+    extra_hosts: ["printer:192.0.2.9", "machine:host-gateway"]
     dns_search: example.org
     labels: { team: a }
     secrets: [key]
@@ -166,6 +190,9 @@ secrets: { key: { file: key.txt } }`
     expect((await inside('keys-box', script)).split('\n').join(' ')).toBe(
       'mybox 0 44 hello key key deep 77 1000:444 1024 8192 ro 0000000000000001 1 100 200 1 1 1',
     )
+    const greeter = () => createServer((socket) => socket.on('error', () => undefined).end('reached'))
+    const [open, local] = await Promise.all([listening(greeter(), '0.0.0.0'), listening(greeter(), '127.0.0.1')])
+    expect(await inside('keys-box', `nc machine ${open}; nc machine ${local} || echo +refused`)).toBe('reached+refused')
     expect(await says(net.laptop, 'logs', 'keys-box')).toContain('/dev/pts/0')
     expect(await (await fetch(`http://127.0.0.1:${port}`)).text()).toBe('home/team/stateful:1')
     const [container] = await net.engines.nas.api.call<{ Id: string }[]>('GET', '/containers/json', {
@@ -200,6 +227,26 @@ networks: { back: { internal: true } }`
     await says(net.nas, 'up', project)
     expect(await inside('built-site', 'echo $WORD')).toBe('made')
     expect((await net.nas.run('up', project)).stderr).toContain('Keeping built-site')
+  })
+
+  test('builds from a Git repository, and follows no link out of it', needs('git'), async () => {
+    const repository = write('site.git', { 'sub/Dockerfile': 'FROM team/app:1\nCOPY . /src', 'sub/word': 'cloned' })
+    symlinkSync(net.lab.path('built/site'), join(repository, 'out'))
+    const git = (...args: string[]) =>
+      execFileSync('git', ['-c', 'user.name=a', '-c', 'user.email=a@example.org', ...args], { cwd: repository })
+    git('init', '--quiet', '--initial-branch=v1')
+    git('add', '.')
+    git('commit', '--quiet', '--message=first')
+    const daemon = ['daemon', '--inetd', '--export-all', `--base-path=${dirname(repository)}`]
+    const server = createServer({ pauseOnConnect: true }, (socket) =>
+      spawn('git', daemon, { stdio: [socket, socket, 'ignore'] }).once('exit', () => socket.destroy()),
+    )
+    const url = `git://127.0.0.1:${await listening(server, '127.0.0.1')}/site.git`
+    const from = (place: string) => write('cloned', { 'compose.yaml': `services: { a: { build: "${url}#${place}" } }` })
+    expect(await refuses(net.nas, 'up', from('v1:out'))).toContain('does not contain the directory out')
+    expect(await refuses(net.nas, 'up', from('v2'))).toContain(`cannot fetch ${url}#v2`)
+    await says(net.nas, 'up', from('v1:sub'), '--node', 'nas')
+    expect(await inside('cloned-a', 'cat /src/word')).toBe('cloned')
   })
 
   test('needs run:privileged to leave the container, and starts nothing without it', async () => {

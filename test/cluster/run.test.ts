@@ -108,6 +108,28 @@ describe('apps', needs('rootless podman'), () => {
     await says(net.laptop, 'rm', 'burst')
   })
 
+  test('follows a server’s log to its last line, also when it restarts or is removed', async () => {
+    const [node = '', ...entry] = net.lab.command
+    const script = `trap 'echo bye; exit' TERM; seq 3; until rm /tmp/go 2>&-; do sleep 0.1; done; seq 30000; exit 1`
+    await says(net.laptop, ...APP, '--name', 'loud', '--', 'sh', '-c', script)
+    const follow = async (...flags: string[]) => {
+      const child = spawn(node, [...entry, 'logs', '-f', 'loud', ...flags, '--socket', net.laptop.socket])
+      const exited = once(child, 'exit')
+      await once(child.stdout, 'readable')
+      return async () => ({ text: (await Array.fromAsync(child.stdout)).join(''), code: (await exited)[0] as unknown })
+    }
+    const [whole, tail] = await Promise.all([follow(), follow('--tail', '1')])
+    await net.laptop.run('exec', 'loud', 'touch', '/tmp/go')
+    const numbers = Array.from({ length: 30_000 }, (_, at) => `${at + 1}\n`).join('')
+    const texts = (await Promise.all([whole(), tail()])).map(({ text }) => text.replace(numbers, 'all\n').slice(0, 99))
+    // The next run may have begun.
+    expect(texts.map((text) => text.replace(/1\n2\n3\n$/, ''))).toEqual(['1\n2\n3\nall\n', '3\nall\n'])
+    await whenInstances(net.laptop, 'loud', ([one]) => one?.restarts === 1 && one.state === 'running')
+    const last = await follow('--tail', '1')
+    await says(net.laptop, 'rm', 'loud')
+    expect(await last()).toEqual({ text: '3\nbye\n', code: 0 })
+  })
+
   test('starts the same app elsewhere by its CID, and changes nothing when asked again', async () => {
     const [first] = await instancesOf(net.pi, 'web')
     const [before] = await running('nas', 'web')
@@ -209,6 +231,28 @@ describe('apps', needs('rootless podman'), () => {
     expect(await says(net.laptop, 'exec', 'db', 'cat', '/www/index.html')).toBe('home/team/db:1+kept')
     await says(net.laptop, 'rm', 'db', '--volumes', '--yes')
     await says(net.laptop, ...onPi, '--', 'true')
+    expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
+    const job = [...onPi, '--name', 'report-20261', '--restart', 'no', '--']
+    await says(net.laptop, ...job, 'sh', '-c', 'echo kept > /www/note')
+    expect(await says(net.laptop, ...job, 'cat', '/www/note')).toBe('kept')
+    await says(net.laptop, 'rm', 'report-20261', '--volumes')
+  })
+
+  test('lists the volumes of all machines, and deletes an unused one for a member that may use it', async () => {
+    const job = [...APP, '--volume', 'left', '--restart', 'no']
+    await says(net.laptop, ...job, '--node', 'pi', '--', 'true')
+    await says(net.laptop, ...job, '--node', 'nas', '--name', 'user', '--', 'true')
+    expect(await says(net.laptop, 'volume', 'ls')).toMatch(/^NAME +NODE +APPS\nleft +nas +user\nleft +pi +-$/)
+    expect(await refuses(net.laptop, 'volume', 'rm', 'left')).toContain('--node: nas or pi')
+    expect(await refuses(net.laptop, 'volume', 'rm', 'left', '--node', 'nas')).toContain('left is used by user')
+    await says(net.laptop, 'deny', 'nas', 'volume:use *', '--yes')
+    const isHidden = async () => (await says(net.nas, 'volume', 'ls', '--node', 'pi')) === ''
+    await until(isHidden, soon('pi hides its volume'))
+    expect(await refuses(net.nas, 'volume', 'rm', 'left', '--node', 'pi')).toContain('volume:use left')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+    await says(net.laptop, 'rm', 'user', '--volumes')
+    expect(await says(net.laptop, 'volume', 'rm', 'left')).toBe('Deleted the volume left on pi.')
+    expect(await says(net.laptop, 'volume', 'rm', 'left', '--node', 'pi')).toBe('There is no volume left on pi.')
     expect(await net.engines.pi.api.call('GET', '/volumes/json')).toEqual([])
   })
 

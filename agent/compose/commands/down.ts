@@ -3,7 +3,8 @@ import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { InstanceView, RemovedVolumes } from '../../run/api.ts'
+import type { InstanceView } from '../../run/api.ts'
+import type { VolumeList } from '../../run/volumes/api.ts'
 import { projectName } from '../names.ts'
 import { instancesOf, removeApps } from '../removal.ts'
 import { filesOf, type ProjectFlags, planOf, refusal, withProjectFlags } from './project-flags.ts'
@@ -46,9 +47,7 @@ export function addDown(line: CommandLine): void {
       signal,
     )
     const query = { network: found[0]?.network ?? network }
-    const deleted = volumes
-      ? await client.delete<RemovedVolumes>(`projects/${project}/volumes`, query, signal)
-      : undefined
+    const deleted = volumes ? await client.delete<VolumeList>(`projects/${project}/volumes`, query, signal) : undefined
     if (isJson) return terminal.json({ project, instances: found, ...deleted })
 
     const print = (text: string) => terminal.print(printable(text))

@@ -92,10 +92,8 @@ function keptBy({ volumes, node }: InstanceView): string {
   return volumes.length === 1 ? ` Its volume ${names} stays on ${node}.` : ` Its volumes ${names} stay on ${node}.`
 }
 
-/** Volumes are deleted only with an app, so this starts one that does nothing. */
 function howToDelete({ volumes, node, network }: InstanceView): string {
-  const flags = `--network ${network} --node ${node} ${volumes.map((name) => `-v ${name}`).join(' ')}`
-  return `To delete that data, run \`agent run --image busybox --name scrap --restart no ${flags} -- true\`, then \`agent rm scrap --volumes\`.`
+  return `To delete that data, run \`agent volume rm ${volumes.join(' ')} --node ${node} --network ${network}\`.`
 }
 
 function addChange(line: CommandLine, action: string, spec: CommandSpec): void {

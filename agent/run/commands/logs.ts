@@ -1,9 +1,8 @@
-/** `agent logs`: the output of an app on any member. */
+/** Prints the output of an app on any member, for `agent logs` and `agent run`. */
 import { StringDecoder } from 'node:string_decoder'
-import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
-import { readCount } from '../../cli/measures.ts'
+import type { Session } from '../../cli/command-line.ts'
 import { printable, printableJson } from '../../printable.ts'
-import type { InstanceList, LogLine } from '../api.ts'
+import type { InstanceView, LogLine } from '../api.ts'
 import { instancePath } from './ps.ts'
 
 /** A line that never ends is printed in parts of this length. */
@@ -14,37 +13,24 @@ const HARMLESS = new RegExp(`(\t|${ESCAPE}\\[[\\d;]{0,32}m)`)
 /** For a job whose exit status is unknown, as `podman run` has it. */
 const EXIT_UNKNOWN = 125
 
-type Reading = { network?: string | undefined; follow: boolean; tail?: number | undefined; isLabelled: boolean }
+export type Reading = {
+  network?: string | undefined
+  follow: boolean
+  tail?: number | undefined
+  /** Printable text to put before each line. */
+  label?: ((from: LogLine) => string) | undefined
+}
 
-export function addLogs(line: CommandLine): void {
-  const command = line
-    .command({
-      usage: 'logs <name>',
-      summary: 'show the output of an app',
-      details: 'NAME.1 means one replica. Following ends when the container does.',
-      examples: [['logs web --tail 20', 'the last lines; add -f to keep watching']],
-    })
-    .option('-f, --follow', 'keep showing new output')
-    .option('-n, --tail <lines>', 'begin this many lines before the end')
-    .option(...IN_NETWORK)
-  type Options = { follow?: boolean; tail?: string; network?: string }
-  line.asks<[string], Options>(command, async (session, { follow = false, tail, network }, ref) => {
-    const lines = tail === undefined ? undefined : readCount(tail, '--tail', { min: 0, max: 999_999_999 })
-    const { instances } = await session.client.get<InstanceList>('instances', { ref, network })
-    await showLogs(
-      session,
-      ref,
-      { network, follow, tail: lines, isLabelled: instances.length > 1 },
-      session.interrupted(),
-    )
-  })
+/** Only several replicas need a label. */
+export function replicaLabel(instances: readonly InstanceView[]): Reading['label'] {
+  return instances.length > 1 ? ({ node, slot }) => printable(`${node}.${slot}`) : undefined
 }
 
 /** Resolves with the highest exit status. Output to a pipe or file is passed on byte for byte, unless lines are labelled. */
 export async function showLogs(
   { client, terminal, isJson }: Session,
   ref: string,
-  { network, follow, tail, isLabelled }: Reading,
+  { network, follow, tail, label: labelOf }: Reading,
   signal: AbortSignal,
 ): Promise<number> {
   const unfinished = new Map<string, { decoder: StringDecoder; rest: string; print: (line: string) => Promise<void> }>()
@@ -54,14 +40,14 @@ export async function showLogs(
     if (isJson) terminal.print(printableJson(line))
     if (line.type === 'ended') status = Math.max(status, line.exitCode ?? EXIT_UNKNOWN)
     if (line.type === 'ended' || isJson) continue
-    const { stream, slot, node } = line
+    const { stream } = line
     const bytes = Buffer.from(line.data, 'base64')
     const isShown = terminal.isShown(stream)
-    if (!isShown && !isLabelled) {
+    if (!isShown && labelOf === undefined) {
       await terminal.relay(stream, bytes)
       continue
     }
-    const label = isLabelled ? printable(`${node}.${slot} | `) : ''
+    const label = labelOf ? `${labelOf(line)} | ` : ''
     const print = (text: string) => terminal.relay(stream, `${label}${isShown ? harmless(text) : text}\n`)
     const state = unfinished.get(label + stream) ?? { decoder: new StringDecoder(), rest: '', print }
     unfinished.set(label + stream, state)

@@ -7,7 +7,7 @@ import { printable } from '../../printable.ts'
 import { labelsIn } from '../../routing/service-values.ts'
 import type { DeployEvent, DeployRequest, InstanceList, PlanStep } from '../api.ts'
 import { type AppFlags, draftOf } from './flags.ts'
-import { showLogs } from './logs.ts'
+import { replicaLabel, showLogs } from './logs.ts'
 import { instancePath, reportInstances } from './ps.ts'
 
 const REPLICAS = { min: 1, max: 256 }
@@ -199,7 +199,7 @@ async function followJob(
   const remove = () => client.delete<InstanceList>(instancePath(name), query)
   let status: number
   try {
-    status = await showLogs(session, name, { ...query, follow: true, isLabelled: instances.length > 1 }, signal)
+    status = await showLogs(session, name, { ...query, follow: true, label: replicaLabel(instances) }, signal)
   } catch (error) {
     if (!(error instanceof Interrupted)) throw leftRunning(name, error)
     terminal.note(`Stopping ${name}. Press Ctrl-C again to leave.`)

@@ -23,6 +23,8 @@ export type Assignment = Slot & {
   /** The names of the volumes that its image declares, or that of an earlier version did. */
   imageVolumes?: string[]
   project: string | undefined
+  /** A job whose name was made up. */
+  unnamed?: true | undefined
   askedBy: string
   /** Set once it was stopped by hand or has exited for good. It is then not supervised. */
   ended: Status | undefined

@@ -9,7 +9,7 @@ import { existsSync } from 'node:fs'
 import { freemem, totalmem } from 'node:os'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
-import type { RequestOf, Room } from '../../../protocols/run/exchange.ts'
+import { type RequestOf, type Room, VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
 import {
   INSTANCE_KIND,
   INSTANCES_PER_NODE_MAX,
@@ -187,9 +187,9 @@ export class Host implements AsyncDisposable {
       const isSame = old?.cid === manifestCid(request.app).toString()
       if (isSame && !['exited', 'failed'].includes(old.status.state))
         return await this.#resume(old, request.until, work)
-      const { name, slot, epoch, app: manifest, project, until } = request
+      const { name, slot, epoch, app: manifest, project, unnamed, until } = request
       const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
-      return await this.#replace(old, { name, slot, epoch, manifest, earlier, project }, until, work)
+      return await this.#replace(old, { name, slot, epoch, manifest, earlier, project, unnamed }, until, work)
     })
   }
 
@@ -256,20 +256,47 @@ export class Host implements AsyncDisposable {
 
   /** Deletes a compose project's volumes, except those in use. Resolves with their names. */
   async purge(project: string, asker: Asker): Promise<string[]> {
-    const { podman, volumes } = this.#deps
-    // Every member is asked, and most run no containers.
-    if (podman.socket === undefined || !existsSync(podman.socket)) return []
-    const names = (await volumes.list()).filter((name) => name.startsWith(`${project}--`))
+    const { volumes } = this.#deps
+    const names = (await this.#volumes()).filter((name) => name.startsWith(`${project}--`))
     for (const name of names) asker.expect(`volume:use ${name}`)
     const used = [...this.list(), ...this.#coming].flatMap((one) => one.volumes)
     for (const name of names) if (!used.includes(name)) await volumes.remove(name)
-    const left = await volumes.list()
+    const left = await this.#volumes()
     return names.filter((name) => !left.includes(name))
+  }
+
+  /** @throws {AgentError} `limit` */
+  async volumesFor(asker: Asker): Promise<string[]> {
+    const names = (await this.#volumes()).filter((name) => asker.may(`volume:use ${name}`))
+    if (names.length > VOLUMES_MAX) throw new AgentError('limit', `more than ${VOLUMES_MAX} volumes cannot be listed`)
+    return names
+  }
+
+  /** Resolves with its name, or with none if there is no such volume. @throws {AgentError} `taken` if it is in use */
+  async deleteVolume(name: string, asker: Asker): Promise<string[]> {
+    const { volumes } = this.#deps
+    asker.expect(`volume:use ${name}`)
+    if (!(await this.#volumes()).includes(name)) return []
+    const users = this.listWithComing().filter((one) => one.volumes.includes(name))
+    const apps = [...new Set(users.map(({ assignment }) => assignment.name))]
+    if (apps.length > 0)
+      throw new AgentError('taken', `the volume ${name} is used by ${apps.join(', ')}`, {
+        next: `Run \`agent rm ${apps.join(' ')}\` first.`,
+      })
+    await volumes.remove(name)
+    if (!(await volumes.has(name))) return [name]
+    throw new AgentError('taken', `a container still uses the volume ${name}`, { next: 'Try again in a minute.' })
+  }
+
+  /** Every member is asked about volumes, and most run no containers. */
+  async #volumes(): Promise<string[]> {
+    const { podman, volumes } = this.#deps
+    return podman.socket !== undefined && existsSync(podman.socket) ? await volumes.list() : []
   }
 
   async #replace(
     old: Instance | undefined,
-    wanted: Pick<Assignment, 'name' | 'slot' | 'epoch' | 'manifest' | 'earlier' | 'project'>,
+    wanted: Pick<Assignment, 'name' | 'slot' | 'epoch' | 'manifest' | 'earlier' | 'project' | 'unnamed'>,
     until: 'started' | 'healthy',
     work: Work,
   ): Promise<InstanceBody> {

@@ -11,13 +11,6 @@ import type { ImageVolume, Supplied } from './supply.ts'
 /** A name has at most 63 characters. The hash is long enough that no app can choose a path that leads to another's volume. */
 const LENGTH = { words: 46, hash: 16 }
 const HASHED = new RegExp(`-[0-9a-f]{${LENGTH.hash}}$`)
-/** As `defaultName` in ../deploy.ts ends the name of a job. */
-const NUMBERED = /-\d{5}$/
-
-/** A job that was given no name is never updated, so its image's volumes stay anonymous and go with its container. */
-export function keepsImageVolumes({ name, project, app }: Supplied): boolean {
-  return app.restart !== undefined || project !== undefined || !NUMBERED.test(name)
-}
 
 /** Leaves out the paths where the app mounts something else. @throws {AgentError} `limit` */
 export function imageVolumesOf({ name, slot, project, app }: Supplied, declared: readonly string[]): ImageVolume[] {

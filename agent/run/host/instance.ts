@@ -50,8 +50,8 @@ export class Instance implements AsyncDisposable {
   }
 
   get supplied(): Supplied {
-    const { name, slot, askedBy, container, project } = this.assignment
-    return { name, slot, askedBy, container, project, app: this.app, earlier: this.#earlier }
+    const { name, slot, askedBy, container, project, unnamed } = this.assignment
+    return { name, slot, askedBy, container, project, unnamed, app: this.app, earlier: this.#earlier }
   }
 
   /** The names of its volumes, with those of its image. */

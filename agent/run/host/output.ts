@@ -20,72 +20,112 @@ const EXIT_CODE = { everyMs: 20, triesMax: 250 }
 const TIMESTAMP_LENGTH = 30
 const NEWLINE = 0x0a
 
-/** With `isGapless`, what arrives after the container has ended is left out. */
-type Reading = { follow: boolean; tail?: number; timestamps?: boolean; isGapless?: boolean }
+/** Output that is held back in case the log cannot be read again. Podman empties a server's log at this size. */
+const LATE_BYTES_MAX = 16 * 1024 * 1024
+
+/** `since` and `until` are times in ISO format. `onChunk` runs whenever output has arrived, before it is passed on. */
+type Reading = {
+  follow?: boolean
+  tail?: number | undefined
+  since?: string | undefined
+  until?: string | undefined
+  timestamps?: boolean
+  onChunk?: () => Promise<void>
+}
 type Emit = (output: Output) => Promise<void>
 
 export async function* logOf(
   podman: Podman,
   container: string,
-  { follow, tail, timestamps, isGapless }: Reading,
+  { onChunk, ...reading }: Reading,
   signal: AbortSignal,
 ): AsyncGenerator<Output> {
-  const query = { stdout: true, stderr: true, follow, tail, timestamps }
+  const query = { stdout: true, stderr: true, ...reading }
   const response = await podman.stream('GET', `/containers/${container}/logs`, { query, signal })
-  let hasEnded = false
-  async function* whileRunning(): AsyncGenerator<Uint8Array> {
+  async function* chunks(): AsyncGenerator<Uint8Array> {
     for await (const chunk of response as AsyncIterable<Buffer>) {
-      hasEnded ||= !(await inspect(podman, container))?.State.Running
-      if (!hasEnded) yield chunk
+      await onChunk?.()
+      yield chunk
     }
   }
   try {
-    yield* outputOf(isGapless ? whileRunning() : response)
+    yield* outputOf(chunks())
   } catch (cause) {
     signal.throwIfAborted()
-    // The cut may be in the middle of a line.
-    if (hasEnded && response.complete) return
     throw new AgentError('failed', 'the connection to Podman was lost, so the output is incomplete', { cause })
   }
 }
 
 /**
- * Follows a job's log to its last byte. Once the container has ended, Podman 4.3 drops lines at random from a log that is being followed. So the log
- * is then read again, and what was seen is skipped. Both readings must begin at the same byte, so `tail` is applied here.
+ * Follows a log to its last byte. Once the container has ended, Podman 4.3 drops lines at random from a log that is being followed. So what arrives
+ * from then on is held back, the log is read again, and what was seen is skipped. If the container was removed or its log emptied, what was held
+ * back is all there is.
  *
- * @throws {AgentError} `limit` if Podman has emptied the log meanwhile
+ * Both readings must begin at the same byte, so Podman cannot apply `tail`. For a job, it is counted here. For a server, that would be slow, and
+ * both begin at the present.
+ *
+ * @throws {AgentError} `limit` if Podman has emptied a job's log meanwhile
  */
-export async function* jobLogOf(
+export async function* followLog(
   podman: Podman,
   container: string,
-  { tail }: Reading,
+  { tail, isJob }: { tail: number | undefined; isJob: boolean },
   signal: AbortSignal,
 ): AsyncGenerator<Output> {
-  const read = (follow: boolean) => logOf(podman, container, { follow, isGapless: follow }, signal)
+  const read = (reading: Reading) => logOf(podman, container, reading, signal)
+  const run = (await inspect(podman, container))?.State
+  if (!run?.Running) return yield* read({ tail })
+  const since = isJob || tail === undefined ? undefined : new Date().toISOString()
+  if (since !== undefined) yield* read({ tail, until: since })
   let began = await beginningOf(podman, container, signal)
-  let seenBytes = tail === undefined ? 0 : await tailOffset(() => read(false), tail)
-  for (const follow of [true, false]) {
-    let atBytes = 0
-    for await (const { stream, bytes } of read(follow)) {
-      began ||= await beginningOf(podman, container, signal)
-      const unseen = bytes.subarray(Math.max(0, seenBytes - atBytes))
-      atBytes += bytes.byteLength
-      seenBytes += unseen.byteLength
-      if (unseen.byteLength > 0) yield { stream, bytes: unseen }
-    }
-    if (began !== '' && began !== (await beginningOf(podman, container, signal)))
-      throw new AgentError(
-        'limit',
-        `the job’s log reached ${showSize(JOB_LOG_BYTES_MAX)} and Podman emptied it, so the output may be incomplete`,
-        { next: 'Have the job write its result to a volume.' },
-      )
+  let seenBytes = isJob && tail !== undefined ? await tailOffset(() => read({}), tail) : 0
+  let atBytes = 0
+  const unseen = ({ stream, bytes }: Output): Output[] => {
+    const rest = bytes.subarray(Math.max(0, seenBytes - atBytes))
+    atBytes += bytes.byteLength
+    seenBytes += rest.byteLength
+    return rest.byteLength > 0 ? [{ stream, bytes: rest }] : []
   }
+  const isWhole = async () => {
+    if (began === '' || began === (await beginningOf(podman, container, signal))) return true
+    if (!isJob) return false
+    const message = `the job’s log reached ${showSize(JOB_LOG_BYTES_MAX)} and Podman emptied it, so the output may be incomplete`
+    throw new AgentError('limit', message, { next: 'Have the job write its result to a volume.' })
+  }
+
+  let hasEnded = false
+  const onChunk = async () => {
+    const now = hasEnded ? undefined : (await inspect(podman, container))?.State
+    hasEnded = !now?.Running || now.StartedAt !== run.StartedAt
+    if (!hasEnded) began ||= await beginningOf(podman, container, signal)
+  }
+  const late: Output[] = []
+  let lateBytes = 0
+  for await (const output of read({ follow: true, since, onChunk })) {
+    if (!hasEnded) yield* unseen(output)
+    else if (!isJob && lateBytes < LATE_BYTES_MAX) late.push(output)
+    if (hasEnded) lateBytes += output.bytes.byteLength
+  }
+
+  const lateAtBytes = atBytes
+  try {
+    if (await isWhole()) {
+      atBytes = 0
+      for await (const output of read({ since })) yield* unseen(output)
+      if (isJob) await isWhole()
+      return
+    }
+  } catch (error) {
+    if (isJob || !(error instanceof AgentError && error.code === 'not-found')) throw error
+  }
+  atBytes = lateAtBytes
+  for (const output of late) yield* unseen(output)
 }
 
 /** The time of a log's first line, which changes if Podman empties the log. Empty if there is no line. */
 async function beginningOf(podman: Podman, container: string, signal: AbortSignal): Promise<string> {
   let text = ''
-  for await (const { bytes } of logOf(podman, container, { follow: false, timestamps: true }, signal)) {
+  for await (const { bytes } of logOf(podman, container, { timestamps: true }, signal)) {
     text += Buffer.from(bytes.subarray(0, TIMESTAMP_LENGTH)).toString()
     if (text.length >= TIMESTAMP_LENGTH) break
   }
@@ -112,12 +152,7 @@ async function* lineEnds(log: AsyncIterable<Output>): AsyncGenerator<number> {
 export async function lastOutput(podman: Podman, container: string): Promise<string> {
   let text = ''
   try {
-    for await (const { bytes } of logOf(
-      podman,
-      container,
-      { follow: false, tail: LAST.lines },
-      withTimeout(LAST.msMax),
-    ))
+    for await (const { bytes } of logOf(podman, container, { tail: LAST.lines }, withTimeout(LAST.msMax)))
       text = (text + Buffer.from(bytes).toString()).slice(-LAST.lengthMax)
   } catch {
     // The failed start is what matters.

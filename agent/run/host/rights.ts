@@ -12,7 +12,7 @@ const PLAIN_CAPABILITIES = [
   ...'AUDIT_WRITE IPC_LOCK SYS_NICE SYS_RESOURCE'.split(' '),
 ]
 
-const VERBS: Record<RunRequest['op'], string> = {
+const VERBS: Record<Exclude<RunRequest['op'], 'volumes'>, string> = {
   fit: 'run:start',
   run: 'run:start',
   standby: 'run:start',
@@ -22,6 +22,7 @@ const VERBS: Record<RunRequest['op'], string> = {
   stop: 'run:stop',
   remove: 'run:stop',
   purge: 'run:stop',
+  'delete-volume': 'run:stop',
   logs: 'run:logs',
   stats: 'run:logs',
   exec: 'run:exec',
@@ -36,10 +37,14 @@ export type Asker = {
   member: Member
   /** @throws {AgentError} `not-allowed` unless the member has this verb on this node */
   expect(verb: string): void
+  may(verb: string): boolean
 }
 
 /** `current` is the app that the request's slot holds now. */
-export function verbsOf({ op, name }: RunRequest, current: App | undefined): string[] {
+export function verbsOf(request: RunRequest, current: App | undefined): string[] {
+  // Its reply is filtered instead.
+  if (request.op === 'volumes') return []
+  const { op, name } = request
   const entersPrivileged = current !== undefined && ENTERING.has(op) && isPrivileged(current)
   return [`${VERBS[op]} ${name}`, ...(entersPrivileged ? [`run:privileged ${name}`] : [])]
 }

@@ -35,7 +35,7 @@ import type { Podman } from '../../podman/podman.ts'
 import { allowHint } from '../../routing/services.ts'
 import type { Host, Work } from './host.ts'
 import type { Instance } from './instance.ts'
-import { execIn, jobLogOf, logOf, usageOf } from './output.ts'
+import { execIn, followLog, logOf, usageOf } from './output.ts'
 import { type Asker, verbsOf } from './rights.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
@@ -51,6 +51,7 @@ const AUDITED = new Set<RunRequest['op']>([
   'stop',
   'remove',
   'purge',
+  'delete-volume',
   'exec',
   'app',
 ])
@@ -118,7 +119,7 @@ export class RunServer implements AsyncDisposable {
     using listening = new DisposableStack()
     listening.defer(network.membership.onChange(recheck))
     listening.defer(gate.onProven((proven) => proven === peerId && recheck()))
-    if (AUDITED.has(request.op)) {
+    if (AUDITED.has(request.op) && 'name' in request) {
       const { name } = asker.member
       audit.append({
         event: 'instance.requested',
@@ -168,6 +169,10 @@ export class RunServer implements AsyncDisposable {
         return { type: 'removed' }
       case 'purge':
         return { type: 'purged', volumes: await host.purge(request.name, asker) }
+      case 'volumes':
+        return { type: 'volumes', volumes: await host.volumesFor(asker) }
+      case 'delete-volume':
+        return { type: 'purged', volumes: await host.deleteVolume(request.name, asker) }
       case 'app': {
         const { manifest, earlier } = host.get(request).assignment
         const app = [manifest, earlier].find((one) => one && manifestCid(one).toString() === request.cid)
@@ -191,11 +196,11 @@ export class RunServer implements AsyncDisposable {
     const { container } = instance.assignment
     const isJob = instance.app.restart === undefined
     await podman.ping()
-    // Podman 4.3 drops lines if it is asked to follow a container that has ended.
-    const follow = request.follow && (await inspect(podman, container))?.State.Running === true
-    const read = follow && isJob ? jobLogOf : logOf
-    for await (const output of read(podman, container, { ...request, follow }, exchange.signal))
-      await sendOutput(output, exchange)
+    const { tail } = request
+    const log = request.follow
+      ? followLog(podman, container, { tail, isJob }, exchange.signal)
+      : logOf(podman, container, { tail }, exchange.signal)
+    for await (const output of log) await sendOutput(output, exchange)
     if (request.follow && isJob) await jobEnded(instance, exchange.signal)
     const { state, exitCode } = instance.status
     return { type: 'ended', ...(state === 'exited' && exitCode !== undefined && { exitCode }) }
@@ -215,7 +220,7 @@ export class RunServer implements AsyncDisposable {
   #askerOf(peerId: string): Asker {
     const { network, audit } = this.#deps
     const { membership } = network
-    if (peerId === network.self) return { member: membership.self, expect: () => undefined }
+    if (peerId === network.self) return { member: membership.self, expect: () => undefined, may: () => true }
     const member = network.memberOf(peerId)
     if (member === undefined) throw new AgentError('not-allowed', 'not a member')
     const expect = (verb: string) => {
@@ -225,7 +230,7 @@ export class RunServer implements AsyncDisposable {
       const what = verb.startsWith('run:start') ? `'run:*'` : verb
       throw new AgentError('not-allowed', decision.missing, { next: allowHint(member.name, what, 'the network') })
     }
-    return { member, expect }
+    return { member, expect, may: (verb) => membership.decide(member, membership.self, verb).allowed }
   }
 
   async #serve(stream: Stream, peerId: string): Promise<void> {

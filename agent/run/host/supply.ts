@@ -11,6 +11,7 @@ export type Supplied = Slot & {
   askedBy: string
   container: string
   project?: string | undefined
+  unnamed?: true | undefined
 }
 
 /** A volume that the image declares. */

@@ -1,0 +1,54 @@
+/** The local API for the volumes of all members. */
+import { z } from 'zod'
+import { name } from '../../../protocols/run/app.ts'
+import { networkFor } from '../../api/caller.ts'
+import { type Route, route } from '../../api/route.ts'
+import type { VolumeRequests } from './requests.ts'
+
+const network = z.string().max(128).optional()
+/** A member's name or peer id. */
+const node = z.string().max(128)
+
+const volumeList = z.object({
+  /** `apps` are those that use it, whether or not they are running. */
+  volumes: z.array(z.object({ name: z.string(), node: z.string(), peerId: z.string(), apps: z.array(z.string()) })),
+  /** Why a member may have more. */
+  skipped: z.array(z.string()),
+})
+
+export type VolumeList = z.infer<typeof volumeList>
+
+export function volumeRoutes(api: VolumeRequests): Route[] {
+  return [
+    route({
+      method: 'GET',
+      path: 'volumes',
+      remote: 'admin',
+      confines: true,
+      summary: 'List the volumes of all members, or of one',
+      input: z.strictObject({ network, node: node.optional() }),
+      reply: volumeList,
+      handle: ({ input, caller, signal }) => api.list(networkFor(caller, input.network), input.node, signal),
+    }),
+    route({
+      method: 'DELETE',
+      path: 'volumes/:name',
+      remote: 'admin',
+      confines: true,
+      summary: 'Delete a volume that no app uses; the reply is empty if there was none',
+      input: z.strictObject({ name, network, node }),
+      reply: volumeList,
+      handle: ({ input, caller, signal }) =>
+        api.remove(input.name, networkFor(caller, input.network), input.node, signal),
+    }),
+    route({
+      method: 'DELETE',
+      path: 'projects/:project/volumes',
+      remote: 'admin',
+      summary: 'Delete the unused volumes of a compose project on all members',
+      input: z.strictObject({ project: name, network }),
+      reply: volumeList,
+      handle: ({ input, signal }) => api.purge(input.project, input.network, signal),
+    }),
+  ]
+}

@@ -1,0 +1,64 @@
+/** Lists and deletes volumes on any member. No record says where an unused volume is, so the members are asked. */
+import { withTimeout } from '../../abort.ts'
+import type { MemberView } from '../../catalog/members.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import { memberNamed, type Site } from '../deploy.ts'
+import type { RunRequests } from '../requests.ts'
+import type { VolumeList } from './api.ts'
+
+const LIST_MS_MAX = 15_000
+/** Deleting a volume takes as long as deleting its files. */
+const DELETE_MS_MAX = 120_000
+
+/** Resolves with names of volumes. */
+type Question = (peerId: string) => Promise<{ volumes: string[] }>
+
+export class VolumeRequests {
+  readonly #run: Pick<RunRequests, 'onlySite'>
+
+  constructor(run: Pick<RunRequests, 'onlySite'>) {
+    this.#run = run
+  }
+
+  list(network: string | undefined, node: string | undefined, signal: AbortSignal): Promise<VolumeList> {
+    const site = this.#run.onlySite(network)
+    const asking = { signal: withTimeout(LIST_MS_MAX, signal) }
+    const question: Question = (peerId) => site.hosts.ask(peerId, { op: 'volumes' }, 'volumes', asking)
+    return node === undefined ? askAll(site, question, signal) : askOne(site, memberNamed(site.network, node), question)
+  }
+
+  remove(name: string, network: string | undefined, node: string, signal: AbortSignal): Promise<VolumeList> {
+    const site = this.#run.onlySite(network)
+    const asking = { signal: withTimeout(DELETE_MS_MAX, signal) }
+    const question: Question = (peerId) => site.hosts.ask(peerId, { op: 'delete-volume', name }, 'purged', asking)
+    return askOne(site, memberNamed(site.network, node), question)
+  }
+
+  purge(project: string, network: string | undefined, signal: AbortSignal): Promise<VolumeList> {
+    const site = this.#run.onlySite(network)
+    const asking = { signal: withTimeout(DELETE_MS_MAX, signal) }
+    return askAll(site, (peerId) => site.hosts.ask(peerId, { op: 'purge', name: project }, 'purged', asking), signal)
+  }
+}
+
+async function askAll(site: Site, question: Question, signal: AbortSignal): Promise<VolumeList> {
+  const ask = (member: MemberView) =>
+    askOne(site, member, question).catch((error: unknown): VolumeList => {
+      signal.throwIfAborted()
+      return {
+        volumes: [],
+        skipped: [error instanceof AgentError ? error.message : `${member.name}: ${reasonOf(error)}`],
+      }
+    })
+  const lists = await Promise.all(site.network.members.list().map(ask))
+  return { volumes: lists.flatMap((one) => one.volumes), skipped: lists.flatMap((one) => one.skipped) }
+}
+
+async function askOne({ hosts, directory }: Site, member: MemberView, question: Question): Promise<VolumeList> {
+  const { peerId, name: node } = member
+  if (!hosts.isOnline(peerId)) throw new AgentError('failed', `${node} is offline`)
+  const { volumes } = await question(peerId)
+  const there = directory.list().filter((one) => one.peerId === peerId)
+  const usersOf = (name: string) => [...new Set(there.flatMap((one) => (one.volumes.includes(name) ? one.name : [])))]
+  return { volumes: volumes.map((name) => ({ name, node, peerId, apps: usersOf(name) })), skipped: [] }
+}
