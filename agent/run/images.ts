@@ -172,7 +172,13 @@ export class AppImages implements Supply {
     using pass = source && passes.issue(source)
     let fetchedBytes = 0
     using reporting = new DisposableStack()
-    const report = () => step(pass ? `pulled ${showSize(Math.max(fetchedBytes, pass.sentBytes()))}` : 'still pulling')
+    let reportedBytes = 0
+    const report = () => {
+      const bytes = Math.max(fetchedBytes, pass?.sentBytes() ?? 0)
+      const stalled = pass?.sentBytes() ? 'unpacking' : 'still pulling'
+      step(bytes > reportedBytes ? `pulled ${showSize(bytes)}` : stalled)
+      reportedBytes = bytes
+    }
     reporting.adopt(setInterval(report, PROGRESS_MS), clearInterval)
     const onBytes = (count: number) => {
       fetchedBytes += count
