@@ -20,7 +20,7 @@ const OWN_HOSTS = ['127.0.0.1', '0.0.0.0', '::']
 
 type Init = {
   db: Database
-  router: Pick<Router, 'services' | 'dialer' | 'get'>
+  router: Pick<Router, 'dialable' | 'dialer' | 'get'>
   config: Pick<NamesConfig, 'addresses'>
   /** This node's peer id. */
   self: string
@@ -114,7 +114,7 @@ export class LoopbackNames implements AsyncDisposable {
       if (offer === undefined || offer.port !== port || offer.proxyProtocol || offer.instancePorts) return undefined
       return OWN_HOSTS.includes(offer.host) ? '127.0.0.1' : undefined
     }
-    const { services, dialer } = router
+    const { dialable: services, dialer } = router
     const lowPort = (wanted: LowPort) => bindLowPort(LOW_PORTS_SOCKET, wanted)
     return {
       range,

@@ -37,7 +37,7 @@ export function startNames(
     udpPorts: () => proxy?.udpPorts ?? [],
     async open(stack) {
       stack.use(names)
-      const { services, dialer } = router
+      const { dialable: services, dialer } = router
       const networks = () => router.networks().map(({ name }) => name)
       const nameAt = (address: string) => names.nameAt(address)
       const destinations = { services, networks, nameAt }

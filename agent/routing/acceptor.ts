@@ -119,7 +119,7 @@ export class Acceptor implements AsyncDisposable {
   /** Connects a local client to the application. @throws {AgentError} `not-found`, `failed` */
   async connectLocal(service: string, signal: AbortSignal): Promise<Socket> {
     const offer = this.#availableOffer(service, 'tcp')
-    if ('error' in offer) throw new AgentError('failed', offer.why)
+    if ('error' in offer) throw new AgentError(offer.error === 'absent' ? 'not-found' : 'failed', offer.why)
     await this.#expectHealthy(offer)
     const caller = { ...this.#self(), address: { host: '127.0.0.1', port: 0 } }
     const socket = connect({ ...placeOf(offer), allowHalfOpen: true, noDelay: true })
@@ -155,6 +155,7 @@ export class Acceptor implements AsyncDisposable {
       path: link.path,
       rule,
     }
+    const isWithdrawn = () => this.#options.offers.get(request.service) === undefined
     let opened: TunnelStream | CreditStream = tunnel
     try {
       await this.#expectHealthy(offer)
@@ -168,13 +169,18 @@ export class Acceptor implements AsyncDisposable {
         const caller = { name: member.name, peerId, network: membership.name, address: link.address }
         const { socket, readInto } = steadySocket(placeOf(offer))
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))
+        // A tunnel that opens while the agent stops would get no grace period.
+        if (isWithdrawn()) {
+          socket.destroy()
+          throw new Error('it is no longer offered')
+        }
         opened = this.#open(tunnel, request.credit)
         void splice(socket, opened, readInto, (error) => resetAfterDelivery(opened, error))
       }
     } catch (error) {
       this.#options.offers.suspect(request.service)
       return refuse(tunnel, {
-        error: 'unreachable',
+        error: isWithdrawn() ? 'absent' : 'unreachable',
         why: `${request.service} does not answer on its node: ${reasonOf(error)}`,
       })
     }

@@ -33,7 +33,8 @@ export type DatagramTunnel = {
 
 export interface TunnelDialer {
   /**
-   * The tunnel counts towards the share of the user at the other end of `client`.
+   * The tunnel counts towards the share of the user at the other end of `client`. If the only instances have just gone away, it waits up to
+   * AWAY_MS_MAX for one to come back.
    *
    * @throws {AgentError} `not-found` if there is no instance, `not-allowed` with the missing verb, `failed` if no instance responds.
    */

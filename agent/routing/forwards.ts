@@ -19,7 +19,7 @@ import type { Proto, ServiceNames } from './services.ts'
 import { splice } from './splice.ts'
 
 /** Deadline for opening a tunnel. Clients typically time out after about a minute. */
-const OPEN_MS_MAX = 20_000
+const OPEN_MS_MAX = 30_000
 /** Per forward. Each connection costs two file descriptors, one at each end. */
 const CONNECTIONS_MAX = 4_096
 /** Reports of a forward's refused connections are throttled to a readable rate. */

@@ -3,6 +3,8 @@
  *
  * An instance is visible while its publisher is a member, the policy lets it offer the service to this node, and its lease is valid. The lease is
  * checked against both the record's expiry and the local time since receipt, so a dead node disappears on time even if its clock was wrong.
+ *
+ * An instance whose node said goodbye or fell silent is not visible, but `away` for a while: its agent may only be restarting.
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
@@ -19,10 +21,12 @@ import type { Members } from '../catalog/members.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { OfflineInstances } from './offline.ts'
-import type { Instance } from './services.ts'
+import { AWAY_MS_MAX, type Instance, isUsable } from './services.ts'
 
 /** Listeners may learn of an expired lease this late. Lookups are always exact. */
 const SWEEP_MS = 1_000
+/** Nobody waits for further instances. */
+const AWAY_MAX = 1_000
 
 export type InstancesOptions = {
   records: Pick<Records, 'list' | 'onChange' | 'now' | 'publisher'>
@@ -59,7 +63,10 @@ export class Instances implements Disposable {
   /** Caches whether a publisher may offer a service to this node. Cleared when the policy or the members change. */
   readonly #allowed = new Map<string, boolean>()
   readonly #offline = new OfflineInstances<Known>(({ peerId }) => this.#options.isConnected(peerId))
+  /** By publisher and service. */
+  readonly #away = new Map<string, Known>()
   readonly #listeners = new Set<() => void>()
+  readonly #watchers = new Set<{ service: string; listener: () => void }>()
   readonly #stop: (() => void)[]
   #isNotifying = false
 
@@ -82,6 +89,7 @@ export class Instances implements Disposable {
   [Symbol.dispose](): void {
     for (const stop of this.#stop) stop()
     this.#listeners.clear()
+    this.#wake()
   }
 
   /** The number of instances in the network, including those that the policy hides. */
@@ -104,6 +112,25 @@ export class Instances implements Disposable {
     })
   }
 
+  /** Instances that worked until their node went away, less than AWAY_MS_MAX ago. They count as draining. */
+  away(service: string): Instance[] {
+    const now = this.#options.records.now()
+    const steadyMs = this.#steadyMs()
+    const unswept = [...(this.#known.get(service)?.values() ?? [])].filter((known) => isExpired(known, now, steadyMs))
+    const gone = this.#away.values().filter(({ body }) => body.offer.service === service)
+    return [...unswept, ...gone].flatMap((known) => {
+      const member = mayReturn(known, steadyMs) ? this.#member(known) : undefined
+      return member === undefined ? [] : [{ ...this.#view(known, member), state: 'draining' as const }]
+    })
+  }
+
+  /** Calls the listener at any news of a service, including renewals, until disposed. */
+  watch(service: string, listener: () => void): Disposable {
+    const watcher = { service, listener }
+    this.#watchers.add(watcher)
+    return { [Symbol.dispose]: () => void this.#watchers.delete(watcher) }
+  }
+
   /** Instances whose node has gone offline, with the time since it last announced them. */
   offline(): (Instance & { silentMs: number })[] {
     this.#sweep()
@@ -123,13 +150,16 @@ export class Instances implements Disposable {
   }
 
   /** Returns whether the instance or its state changed. */
-  #apply({ kind, name, publisher, record }: Change): boolean {
+  #apply({ kind, name, publisher, record, cause }: Change): boolean {
     if (kind !== SERVICE_KIND) return false
     const key = hexOf(publisher)
     const before = this.#known.get(name)?.get(key)
     const body = record === undefined || record.deleted || !isGoodName(name) ? undefined : serviceIn(record)
-    if (record !== undefined) this.#offline.delete(`${key} ${name}`)
-    if (record === undefined || body === undefined) return this.#drop(name, key, record !== undefined)
+    this.#wake(name)
+    if (record === undefined) return this.#drop(name, key, { isAway: cause === 'expired' })
+    this.#offline.delete(`${key} ${name}`)
+    const wasAway = this.#away.delete(`${key} ${name}`)
+    if (body === undefined) return this.#drop(name, key, { isWithdrawn: true }) || wasAway
     if (before === undefined && this.#countOf(key) >= OFFERS_PER_NODE_MAX) return false
     const id = instanceCid(body.offer).toString()
     const { issued, expires } = record
@@ -145,6 +175,7 @@ export class Instances implements Disposable {
     const all = this.#known.get(name) ?? new Map<string, Known>()
     this.#known.set(name, all)
     all.set(key, known)
+    if (body.away) return this.#drop(name, key, { isWithdrawn: true, isAway: true })
     return before?.id !== id || before.body.state !== body.state
   }
 
@@ -152,12 +183,13 @@ export class Instances implements Disposable {
     return this.#known.values().reduce((sum, all) => sum + Number(all.has(publisher)), 0)
   }
 
-  #drop(service: string, key: string, isWithdrawn = false): boolean {
+  #drop(service: string, key: string, { isWithdrawn = false, isAway = false }): boolean {
     const all = this.#known.get(service)
     const instance = all?.get(key)
     if (instance !== undefined) {
       const seenMs = isWithdrawn ? this.#steadyMs() : instance.receivedMs
       this.#offline.add(`${key} ${service}`, { instance, seenMs, isWithdrawn })
+      if (isAway && this.#away.size < AWAY_MAX) this.#away.set(`${key} ${service}`, instance)
     }
     const wasThere = all?.delete(key) === true
     if (all?.size === 0) this.#known.delete(service)
@@ -203,6 +235,7 @@ export class Instances implements Disposable {
 
   #reevaluate(): void {
     this.#allowed.clear()
+    this.#wake()
     this.#notify()
   }
 
@@ -210,10 +243,22 @@ export class Instances implements Disposable {
     const now = this.#options.records.now()
     const steadyMs = this.#steadyMs()
     const over = [...this.#known].flatMap(([service, all]) =>
-      [...all].filter(([, known]) => isExpired(known, now, steadyMs)).map(([key]) => this.#drop(service, key)),
+      [...all]
+        .filter(([, known]) => isExpired(known, now, steadyMs))
+        .map(([key]) => this.#drop(service, key, { isAway: true })),
     )
+    const late = [...this.#away].filter(([, known]) => !mayReturn(known, steadyMs))
+    for (const [key, { body }] of late) {
+      this.#away.delete(key)
+      this.#allowed.delete(key)
+      this.#wake(body.offer.service)
+    }
     this.#offline.sweep(steadyMs)
-    if (over.length > 0) this.#notify()
+    if (over.length + late.length > 0) this.#notify()
+  }
+
+  #wake(only?: string): void {
+    for (const { service, listener } of this.#watchers) if (only === undefined || service === only) listener()
   }
 
   #notify(): void {
@@ -224,6 +269,10 @@ export class Instances implements Disposable {
       for (const listener of this.#listeners) listener()
     })
   }
+}
+
+function mayReturn({ body, receivedMs }: Known, steadyMs: number): boolean {
+  return (body.away === true || isUsable(body)) && steadyMs - receivedMs < AWAY_MS_MAX
 }
 
 function isExpired({ expires, receivedMs, leaseMs }: Known, now: number, steadyMs: number): boolean {

@@ -1,6 +1,6 @@
 /**
- * This node's service offers in one network. They are stored durably, health-checked (health.ts) and announced in leased `service` records, which are
- * withdrawn on disposal.
+ * This node's service offers in one network. They are stored durably, health-checked (health.ts) and announced in leased `service` records, which
+ * say on disposal that the node is away.
  *
  * Offers from the configuration are not stored and last only while it lists them. An offer added by hand takes precedence. Those of
  * containers are not stored either, and cannot be changed by hand.
@@ -9,6 +9,7 @@ import {
   makeServiceBody,
   OFFERS_PER_NODE_MAX,
   SERVICE_KIND,
+  type ServiceBody,
   type ServiceOffer,
 } from '../../protocols/service/service.ts'
 import type { Records } from '../catalog/records.ts'
@@ -17,7 +18,7 @@ import type { Log } from '../log.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import { type Check, checkIn, checkText, HealthCheck } from './health.ts'
 import { HttpDetection } from './http-detection.ts'
-import type { InstanceState, Proto } from './services.ts'
+import { type InstanceState, isUsable, type Proto } from './services.ts'
 
 /** The lease bounds how long peers keep using a dead node's offer. */
 const LEASE_MS_MIN = 15_000
@@ -81,15 +82,23 @@ export class Offers implements Disposable {
     this.#renew()
   }
 
-  /** Withdraws all offers, so that peers need not wait for the leases to expire. */
+  /** Tells peers to go elsewhere at once, or else to wait for this agent to come back. */
   [Symbol.dispose](): void {
     clearTimeout(this.#timer)
     this.#listeners.clear()
-    for (const [name, { health }] of this.#offers) {
-      health[Symbol.dispose]()
-      this.#withdraw(name)
+    for (const [name, entry] of this.#offers) {
+      entry.health[Symbol.dispose]()
+      if (isUsable(viewOf(entry))) this.#announce(name, { state: 'draining', away: true })
+      else this.#withdraw(name)
     }
     this.#offers.clear()
+  }
+
+  /** For a node that leaves the network. Returns the number of offers. */
+  withdrawAll(): number {
+    const names = [...this.#offers.keys()]
+    for (const name of names) this.#end(name)
+    return names.length
   }
 
   list(): Offer[] {
@@ -263,11 +272,11 @@ export class Offers implements Disposable {
     this.#timer = setTimeout(() => this.#renew(), this.#leaseMs() / RENEWALS_PER_LEASE).unref()
   }
 
-  #announce(name: string): void {
+  #announce(name: string, farewell?: Pick<ServiceBody, 'state' | 'away'>): void {
     const entry = this.#offers.get(name)
     if (entry === undefined) return
     const { records, log } = this.#options
-    const body = makeServiceBody(offerOf(entry, records.publisher), viewOf(entry).state)
+    const body = { ...makeServiceBody(offerOf(entry, records.publisher), viewOf(entry).state), ...farewell }
     try {
       records.put({ kind: SERVICE_KIND, name, body, leaseMs: this.#leaseMs() })
     } catch (error) {

@@ -21,7 +21,7 @@ import { type Offering, Offers } from './offers.ts'
 import { ownPortReason, type Place, reaches } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
-import { Services } from './services.ts'
+import { type ServiceSource, Services } from './services.ts'
 import { forwardWarnings, noNetworkWarnings, ownPortWarnings, unhealthyWarnings } from './warnings.ts'
 
 /** Cache lifetime: round-trip times are read for every instance of every answer, but measured only every few seconds. */
@@ -47,6 +47,8 @@ export type Routed = RoutedNetwork & {
 
 export class Router implements AsyncDisposable {
   readonly services = new Services()
+  /** For clients that connect by name: a name also resolves while its instances are away, since the dialer waits for them. */
+  readonly dialable = new Services()
   readonly dialer: ServiceDialer
   readonly flows: Flows
   readonly #deps: RoutingDeps
@@ -96,14 +98,20 @@ export class Router implements AsyncDisposable {
         log,
       }),
     )
-    // Withdraws the offers before the acceptor waits for tunnels to end, so that peers go elsewhere.
+    // Ends the offers before the acceptor waits for tunnels to end, so that peers go elsewhere.
     stack.defer(() => offers[Symbol.dispose]())
     const zone = () => membership.self.labels.zone
     const openStream: RoutedNetwork['openStream'] = (peerId, protocol, signal) =>
       scope.openStream(peerId, protocol, signal)
-    const routed: Routed = { name, membership, members, instances, offers, acceptor, zone, openStream }
+    const mayUse: RoutedNetwork['mayUse'] = ({ peerId, service }) => {
+      if (peerId === host.peerId) return true
+      const member = members.get(peerId)
+      return member !== undefined && membership.decide(membership.self, member, `service:connect ${service}`).allowed
+    }
+    const routed: Routed = { name, membership, members, instances, offers, acceptor, zone, openStream, mayUse }
     this.#networks.set(name, routed)
     stack.defer(this.services.add(routed))
+    stack.defer(this.dialable.add({ name, instances: withAway(instances) }))
     stack.defer(() => {
       this.#networks.delete(name)
       this.declare()
@@ -155,7 +163,7 @@ export class Router implements AsyncDisposable {
     options: Omit<Parameters<typeof Forward.start>[0], 'self' | 'services' | 'dialer' | 'log'>,
   ): Promise<Forward> {
     const { host, log } = this.#deps
-    const { services, dialer } = this
+    const { dialable: services, dialer } = this
     const forward = await Forward.start({ ...options, self: host.peerId, services, dialer, log })
     const { address } = forward
     this.#forwarded.add(address)
@@ -225,6 +233,14 @@ export class Router implements AsyncDisposable {
       this.#linksMs = now
     }
     return this.#links
+  }
+}
+
+function withAway(instances: Instances): ServiceSource['instances'] {
+  return {
+    services: () => instances.services(),
+    of: (service) => [...instances.of(service), ...instances.away(service)],
+    onChange: (listener) => instances.onChange(listener),
   }
 }
 

@@ -1,6 +1,9 @@
 /**
  * Opens tunnels to services. Instances are tried in the order given by balance.ts, moving on as soon as one fails. If one is slow, the next is tried
  * in parallel and the first to open wins, so a node that died silently costs only a fraction of a second.
+ *
+ * If none opens, and one is missing only because its agent may be restarting, a stream waits for news of the service and tries again. Datagrams
+ * never wait, since they would arrive stale.
  */
 import type { Socket } from 'node:net'
 import { WireError } from '../../protocols/error.ts'
@@ -21,11 +24,12 @@ import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { DatagramTunnel, Target, Tunnel, TunnelDialer } from './dialer.ts'
 import type { Flow, Flows } from './flows.ts'
+import type { Instances } from './instances.ts'
 import { serviceName } from './internal-names.ts'
 import { localDatagrams, localStream } from './local.ts'
-import { allowHint, type Instance, type ServiceSource } from './services.ts'
+import { AWAY_MS_MAX, allowHint, type Instance, isUsable, type ServiceSource } from './services.ts'
 import { StreamPool } from './stream-pool.ts'
-import { TunnelShares } from './tunnel-shares.ts'
+import { type Share, TunnelShares } from './tunnel-shares.ts'
 import { TunnelStream } from './tunnel-stream.ts'
 
 /** Allows for a round trip and the application's accept. After this, the next instance is tried in parallel. */
@@ -43,6 +47,9 @@ const REASONS_MAX = 3
 
 /** What the dialer needs from a network. */
 export type RoutedNetwork = ServiceSource & {
+  readonly instances: Pick<Instances, 'away' | 'watch'>
+  /** What the instance's node would say to this one, going by the local policy. */
+  mayUse(instance: Instance): boolean
   /** This node's zone in the network. */
   zone(): string | undefined
   openStream: Streams['openStream']
@@ -57,14 +64,15 @@ export type DialerOptions = {
   pathOf: (peerId: string) => string
   flows: Flows
   patienceMs?: number
+  awayMs?: number
 }
 
 /** Opens a tunnel to one instance. */
 type Open<T> = (network: RoutedNetwork, instance: Instance, signal: AbortSignal) => Promise<T>
 type Opened<T> = { tunnel: T; stream: Flow['stream'] }
 type Accepted = { stream: TunnelStream; hasCredit: boolean }
-/** A failed attempt. `isRefused` means that a grant is missing. */
-type Failure = { instance: Instance; reason: string; isRefused: boolean }
+/** A failed attempt. `isRefused` means that a grant is missing, and `isMissing` that the node did not respond or no longer has the offer. */
+type Failure = { instance: Instance; reason: string; isRefused: boolean; isMissing: boolean }
 
 export class ServiceDialer implements TunnelDialer, Disposable {
   /** Also counts the tunnels to ports of containers. */
@@ -78,8 +86,27 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     this.#options = options
   }
 
-  open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel> {
-    return this.#first(target, signal, this.#counted('tcp', client, this.#openStream.bind(this)))
+  async open(target: Target, signal: AbortSignal, client?: Socket): Promise<Tunnel> {
+    const open = this.#counted('tcp', client, this.#openStream.bind(this))
+    const untilMs = performance.now() + (this.#options.awayMs ?? AWAY_MS_MAX)
+    for (;;) {
+      const network = this.#network(target.network)
+      const news = Promise.withResolvers<undefined>()
+      // The news may come during the attempt.
+      using _watching = network.instances.watch(target.service, () => news.resolve(undefined))
+      const failures: Failure[] = []
+      try {
+        return await this.#first(target, signal, open, failures)
+      } catch (error) {
+        const awaited = awaitedOf(target, network, failures)
+        const leftMs = untilMs - performance.now()
+        if (awaited === undefined || leftMs <= 0 || signal.aborted) throw error
+        await this.shares.during(this.#shareOf(awaited, client), signal, async (limited) => {
+          if ((await soonest([news.promise], leftMs, limited)) === 'late') throw error
+          limited.throwIfAborted()
+        })
+      }
+    }
   }
 
   openDatagrams(target: Target, signal: AbortSignal, client?: Socket): Promise<DatagramTunnel> {
@@ -92,9 +119,9 @@ export class ServiceDialer implements TunnelDialer, Disposable {
 
   /** The instances to try, in order. @throws {AgentError} `not-found`, `failed` */
   candidates(target: Target): Instance[] {
-    const { network: name, service, node, sticky, admits = () => true } = target
+    const { network: name, service, sticky } = target
     const network = this.#network(name)
-    const all = network.instances.of(service).filter((one) => (node === undefined || one.node === node) && admits(one))
+    const all = network.instances.of(service).filter((one) => isMeant(target, one))
     const shown = serviceName(target)
     if (all.length === 0) {
       throw new AgentError('not-found', `no member offers ${shown}`, {
@@ -114,15 +141,15 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     })
   }
 
-  /** Returns the first tunnel that opens and cancels the other attempts. */
+  /** Returns the first tunnel that opens and cancels the other attempts. Adds those that fail to `failures`. */
   async #first<T extends { destroy?: () => unknown; close?: () => void }>(
     target: Target,
     signal: AbortSignal,
     open: Open<T>,
+    failures: Failure[] = [],
   ): Promise<T> {
     const waiting = this.candidates(target)
     const network = this.#network(target.network)
-    const failures: Failure[] = []
     const over = new AbortController()
     const tries = new Set<Promise<T | undefined>>()
     const outer = AbortSignal.any([signal, over.signal])
@@ -181,7 +208,11 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     // One user's exhausted share says nothing about the instance.
     const isOverShare = error instanceof AgentError && error.code === 'limit'
     if (!isRefused && !isOverShare) this.#avoid(instance)
-    return { instance, reason: reasonOf(error), isRefused }
+    const isMissing =
+      instance.peerId === this.#options.self
+        ? error instanceof AgentError && error.code === 'not-found'
+        : !isRefused && !isOverShare && !(error instanceof WireError && error.code === 'refused')
+    return { instance, reason: reasonOf(error), isRefused, isMissing }
   }
 
   #avoid(instance: Instance): void {
@@ -236,11 +267,15 @@ export class ServiceDialer implements TunnelDialer, Disposable {
   #counted<T extends { path: string }>(carrier: Carrier, client: Socket | undefined, open: Open<Opened<T>>): Open<T> {
     return async (routed, instance, signal) => {
       const { network, service, peerId, node } = instance
-      const share = { peerId: peerId === this.#options.self ? undefined : peerId, client }
+      const share = this.#shareOf(instance, client)
       const { tunnel, stream } = await this.shares.open(share, signal, (limited) => open(routed, instance, limited))
       this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path: tunnel.path, stream })
       return tunnel
     }
+  }
+
+  #shareOf({ peerId }: Instance, client: Socket | undefined): Share {
+    return { peerId: peerId === this.#options.self ? undefined : peerId, client }
   }
 
   #network(name: string): RoutedNetwork {
@@ -259,7 +294,8 @@ async function handshake(stream: TunnelStream, request: TunnelRequest, signal: A
     stream.writeFrame(encodeTunnelRequest({ ...request, ...(credit && { credit }) }))
     const answer = decodeTunnelAnswer(await stream.readFrame(ANSWER_BYTES_MAX, signal))
     if (answer.error === 'refused') throw new AgentError('not-allowed', answer.why)
-    if (answer.error !== undefined) throw new AgentError('failed', answer.why || answer.error)
+    if (answer.error === 'absent') throw new AgentError('not-found', answer.why || answer.error)
+    if (answer.error !== undefined) throw new WireError('refused', answer.why || answer.error)
     stream.begin()
     return { stream, hasCredit: credit && answer.credit === true }
   } catch (error) {
@@ -274,13 +310,25 @@ function noAnswer(error: unknown): undefined {
   throw error
 }
 
+function isMeant({ node, admits }: Target, instance: Instance): boolean {
+  return (node === undefined || instance.node === node) && (admits?.(instance) ?? true)
+}
+
+/** An instance that is worth waiting for. */
+function awaitedOf(target: Target, network: RoutedNetwork, failures: readonly Failure[]): Instance | undefined {
+  const missing = failures.flatMap(({ instance, isMissing }) => (isMissing && isUsable(instance) ? [instance] : []))
+  return [...missing, ...network.instances.away(target.service)].find(
+    (one) => one.proto !== 'udp' && isMeant(target, one) && network.mayUse(one),
+  )
+}
+
 function keyOf({ network, service, peerId }: Instance): string {
   return `${network} ${service} ${peerId}`
 }
 
 /** The result of the first attempt to settle, or `late` after `ms`. */
 async function soonest<T>(
-  tries: ReadonlySet<Promise<T | undefined>>,
+  tries: Iterable<Promise<T | undefined>>,
   ms: number | undefined,
   signal: AbortSignal,
 ): Promise<T | undefined | 'late'> {

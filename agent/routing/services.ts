@@ -2,6 +2,12 @@
 import { AgentError } from '../error.ts'
 import { normalName, parseServiceName, serviceName } from './internal-names.ts'
 
+/**
+ * How long a node has to come back after it last announced an instance, and so the longest that a connection waits for it. An agent restarts in a
+ * few seconds, and clients typically time out after about a minute.
+ */
+export const AWAY_MS_MAX = 20_000
+
 /** The current state of one node's offer of a service. */
 export type Instance = {
   /** Content address of the offer: its CID. */

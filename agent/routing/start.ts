@@ -58,6 +58,7 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
     async join(network, stack) {
       if (network instanceof ClosedNetwork) stack.use(await router.route(network))
     },
+    withdraw: ({ name }) => router.get(name)?.offers.withdrawAll() ?? 0,
     // Leaving a network that never started can leave one closed network, which is then the default.
     forget: () => router.declare(),
     open: () => router.configure(config),

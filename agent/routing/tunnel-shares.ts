@@ -16,9 +16,8 @@ import { FLOWS_MAX, type Flow } from './flows.ts'
 const PER_MEMBER_MAX = TUNNELS_PER_PEER_MAX - 32
 
 type Stream = Pick<Flow['stream'], 'activeMs' | 'destroyed' | 'destroy' | 'once'>
-type Slot = {
-  readonly peerId: string | undefined
-  readonly client: Socket | undefined
+export type Share = { readonly peerId: string | undefined; readonly client: Socket | undefined }
+type Slot = Share & {
   readonly evicted: AbortController
   ends?: string
   /** Looked up only when there is no room. */
@@ -44,18 +43,11 @@ export class TunnelShares {
    * @throws {AgentError} `limit`; errors of `open` pass through
    */
   async open<T extends { stream: Stream }>(
-    { peerId, client }: Pick<Slot, 'peerId' | 'client'>,
+    share: Share,
     signal: AbortSignal,
     open: (signal: AbortSignal) => Promise<T>,
   ): Promise<T> {
-    const slot: Slot = { peerId, client, evicted: new AbortController() }
-    if (this.#isFull(peerId)) {
-      const users = await this.#users()
-      signal.throwIfAborted()
-      if (this.#isFull(peerId)) this.#makeRoom(slot, users)
-    }
-    this.#slots.add(slot)
-    this.#counts.set(peerId, this.#countOf(peerId) + 1)
+    const slot = await this.#take(share, signal)
     try {
       const opened = await open(AbortSignal.any([signal, slot.evicted.signal]))
       // Not every step of opening heeds the signal.
@@ -69,6 +61,28 @@ export class TunnelShares {
       this.#release(slot)
       throw error
     }
+  }
+
+  /** Counts a connection like a tunnel while it waits for one. @throws {AgentError} `limit`; errors of `wait` pass through */
+  async during<T>(share: Share, signal: AbortSignal, wait: (signal: AbortSignal) => Promise<T>): Promise<T> {
+    const slot = await this.#take(share, signal)
+    try {
+      return await wait(AbortSignal.any([signal, slot.evicted.signal]))
+    } finally {
+      this.#release(slot)
+    }
+  }
+
+  async #take({ peerId, client }: Share, signal: AbortSignal): Promise<Slot> {
+    const slot: Slot = { peerId, client, evicted: new AbortController() }
+    if (this.#isFull(peerId)) {
+      const users = await this.#users()
+      signal.throwIfAborted()
+      if (this.#isFull(peerId)) this.#makeRoom(slot, users)
+    }
+    this.#slots.add(slot)
+    this.#counts.set(peerId, this.#countOf(peerId) + 1)
+    return slot
   }
 
   #countOf(peerId: string | undefined): number {

@@ -49,6 +49,8 @@ const serviceBody = z.object({
     .string()
     .max(32)
     .transform((word) => STATES.find((one) => one === word) ?? 'unknown'),
+  /** The node's agent is stopping, and will offer the service again when it is back. */
+  away: z.boolean().optional(),
 })
 
 export type ServiceOffer = z.infer<typeof offer>

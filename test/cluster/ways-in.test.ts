@@ -4,8 +4,9 @@
  */
 import { spawn } from 'node:child_process'
 import { createSocket } from 'node:dgram'
+import { Resolver } from 'node:dns/promises'
 import { once } from 'node:events'
-import type { Server } from 'node:http'
+import { get, type Server } from 'node:http'
 import { connect as connectHttp2, createServer as createHttp2Server } from 'node:http2'
 import type { AddressInfo } from 'node:net'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
@@ -34,6 +35,7 @@ allow = ["service:connect *"]
 
 describe('services by their names', () => {
   const stack = new AsyncDisposableStack()
+  let lab: Lab
   let client: RealAgent
   let server: RealAgent
   let guest: RealAgent
@@ -41,7 +43,7 @@ describe('services by their names', () => {
   const proxies = new Map<RealAgent, string>()
 
   beforeAll(async () => {
-    const lab = stack.use(await Lab.open())
+    lab = stack.use(await Lab.open())
     const flags = ['--no-open']
     server = await lab.start({ name: 'server', flags })
     const bootstrap = [await server.address()]
@@ -230,6 +232,43 @@ describe('services by their names', () => {
       await answers(...through)
     })
 
+  test.each(['SIGTERM', 'SIGKILL'] as const)('new connections wait for an agent that gets %s', async (signal) => {
+    const resolver = new Resolver()
+    resolver.setServers([dns])
+    const ask = async () => {
+      const [host] = await resolver.resolve4('web.home.internal')
+      const [response] = await once(get({ host, port: ports.web, agent: false }), 'response')
+      return (await Array.fromAsync(response)).join('')
+    }
+    const asked: { startMs: number; said: string }[] = []
+    let isOver = false
+    const loop = async () => {
+      while (!isOver) asked.push({ startMs: performance.now(), said: await ask().catch(String) })
+    }
+    const loops = Promise.all([loop(), loop(), loop()])
+    const answered = (sinceMs: number) =>
+      until(() => asked.filter(({ startMs, said }) => startMs > sinceMs && said === 'web /').length > 20, {
+        what: 'requests are answered',
+        ms: SOON_MS_MAX,
+      })
+    try {
+      await answered(0)
+      await server.end(signal)
+      // A request in flight dies with a killed agent.
+      const safeMs = signal === 'SIGKILL' ? performance.now() : 0
+      const late = ask().catch(String)
+      // Without a grant, nothing is worth waiting for.
+      await expect(fetchThrough(proxies.get(guest) ?? '')).resolves.toBeOneOf([502, 503])
+      server = await lab.restart(server)
+      await answered(performance.now())
+      expect(await late).toBe('web /')
+      expect(asked.filter(({ startMs, said }) => startMs > safeMs && said !== 'web /')).toEqual([])
+    } finally {
+      isOver = true
+      await loops
+    }
+  })
+
   test('discovery lists a service until it is drained, DNS until it is removed', needs('dig'), async () => {
     const { http } = await client.status()
     const registered = async () =>
@@ -289,6 +328,12 @@ describe('services by their names', () => {
     expect(await says(client, 'dns-conf', 'dnsmasq')).toContain(`server=/home.internal/${dns.replace(':', '#')}`)
   })
 })
+
+/** The status with which a proxy answers a request for web. */
+async function fetchThrough(proxy: string): Promise<number> {
+  const [response] = await once(get(`http://${proxy}`, { path: 'http://web.home.internal/', agent: false }), 'response')
+  return response.resume().statusCode
+}
 
 async function sees(agent: RealAgent, name: string): Promise<void> {
   const look = async () => {

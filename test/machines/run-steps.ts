@@ -40,7 +40,10 @@ export const RUN_STEPS: readonly Step[] = [
   { what: 'a compose file has its client on the second and its database on the third', does: compose },
   { what: 'only the agent’s user reaches Podman', does: keepOthersOut },
   { what: 'a privileged container with / mounted gains nothing', does: attack },
-  { what: 'the container outlives a restart, kill -9 and upgrade of the agent', does: outliveAgent },
+  {
+    what: 'the container outlives a restart, kill -9 and upgrade of the agent, and its clients wait',
+    does: outliveAgent,
+  },
   { what: 'the container outlives Podman’s service, and is restarted when it is killed', does: outlivePodman },
   { what: 'after a reboot and a power cut it runs again, and what was stopped stays stopped', does: reboot },
   { what: 'with --failover, it moves when the plug is pulled, and only one copy runs afterwards', does: failOver },
@@ -153,7 +156,7 @@ async function attack({ all: [, second] }: ThreeMachines): Promise<undefined> {
 async function outliveAgent({ all: [first, second, third], packages }: ThreeMachines): Promise<string> {
   const identity = () => sh(second, `pgrep -x httpd; stat -c %i ${GATEWAY_SOCKETS}`)
   const port = /127\.0\.0\.1:\d+/.exec(await sh(second, 'ss -Hltnp | grep -E "rootlessport|pasta"'))?.[0]
-  // Connections by name pass through the agent, so only a second replica can hide its absence.
+  // Connections by name pass through the agent: they wait for it, or go to a second replica.
   await runApp(first, ['--name', 'pair', '--offer', '8080', '--node', second.name, '--node', third.name], SERVE)
   const pair = URL.replace('web', 'pair')
   await answers(first, pair)
@@ -165,19 +168,23 @@ async function outliveAgent({ all: [first, second, third], packages }: ThreeMach
     upgrade: `dpkg -i ${packages.newerFile}`,
   })) {
     let isOver = false
+    let doneMs = Number.POSITIVE_INFINITY
     const ask = async (machine: Machine, url: string) => {
-      let [failed, gapMs, answeredMs] = [0, 0, performance.now()]
+      const failed: { why: string; wasInFlight: boolean }[] = []
+      let [gapMs, answeredMs] = [0, performance.now()]
       while (!isOver) {
-        const { code } = await machine.run('curl', '-fsS', '-m', '30', url)
+        const startMs = performance.now()
+        const { code, stderr } = await machine.run('curl', '-fsS', '-m', '30', url)
         gapMs = Math.max(gapMs, performance.now() - answeredMs)
         if (code === 0) answeredMs = performance.now()
-        else failed++
+        else failed.push({ why: `${url}: ${stderr}`, wasInFlight: startMs < doneMs })
       }
       return { failed, gapMs }
     }
     const asking = Promise.all([ask(second, `http://${port}/`), ask(third, URL), ask(first, pair)])
     try {
       await sh(second, line)
+      doneMs = performance.now()
       await soon('the agent is back', async () => (await second.run('agent', 'ps')).code === 0)
       await isIn(first, 'web', 'healthy')
       await answers(third)
@@ -186,11 +193,15 @@ async function outliveAgent({ all: [first, second, third], packages }: ThreeMach
       isOver = true
     }
     const [direct, alone, paired] = await asking
-    assert.deepEqual([await identity(), direct.failed], [before, 0])
-    gaps.push(`${what}: by name away for ${seconds(alone.gapMs)}, ${paired.failed} failed with two replicas`)
+    assert.deepEqual([await identity(), direct.failed], [before, []])
+    // Each client has one request in flight, which kill -9 may cut.
+    for (const { failed } of [alone, paired])
+      assert.deepEqual(failed.slice(what === 'kill -9' && failed[0]?.wasInFlight ? 1 : 0), [], what)
+    const cut = alone.failed.length + paired.failed.length
+    gaps.push(`${what}: waited ${seconds(alone.gapMs)}${cut > 0 ? `, ${cut} cut in flight` : ''}`)
   }
   await first.does('agent', 'rm', 'pair')
-  return `same pid, no failure at its port; ${gaps.join('; ')}`
+  return `same pid, no new connection failed; ${gaps.join('; ')}`
 }
 
 async function outlivePodman({ all: [first, second, third] }: ThreeMachines): Promise<undefined> {

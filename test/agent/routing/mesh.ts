@@ -36,7 +36,7 @@ export class FakeMesh {
   }
 
   /** A member of this name, which is its peer id, too. */
-  async member(name: string, offers: Record<string, Partial<Offer>> = {}) {
+  async member(name: string, offers: Record<string, Partial<Offer>> = {}, awayMs = 0) {
     const audit: AuditFields[] = []
     const flows = new Flows({ append: (fields) => void audit.push(fields) }, log)
     const suspected: string[] = []
@@ -70,13 +70,18 @@ export class FakeMesh {
       log,
     })
     const instances: Instance[] = []
+    const away: Instance[] = []
+    const watchers = new Set<() => void>()
+    const mayUse = ({ peerId, service }: Instance) =>
+      decide({ grants: this.grants }, subject(name), subject(peerId), `service:connect ${service}`).allowed
+    const routed = () => ({ ...source(instances, away, watchers), zone: () => undefined, openStream, acceptor, mayUse })
     const dialer = new ServiceDialer({
       self: name,
-      network: (network) =>
-        network === 'home' ? { ...source(instances), zone: () => undefined, openStream, acceptor } : undefined,
+      network: (network) => (network === 'home' ? routed() : undefined),
       pathOf: () => 'direct',
       flows,
       patienceMs: 50,
+      awayMs,
     })
     const openStream = async (peerId: string): Promise<Stream> => this.#open(peerId, name)
     const stop = async () => {
@@ -85,7 +90,11 @@ export class FakeMesh {
       flows[Symbol.dispose]()
     }
     onTestFinished(stop)
-    return { acceptor, dialer, flows, audit, suspected, instances, offers, stop, changed }
+    /** A record has arrived. */
+    const hear = () => {
+      for (const watcher of watchers) watcher()
+    }
+    return { acceptor, dialer, flows, audit, suspected, instances, away, hear, offers, stop, changed }
   }
 
   async #open(peerId: string, from: string): Promise<Stream> {
@@ -105,12 +114,14 @@ export class FakeMesh {
   }
 }
 
-function source(instances: Instance[]) {
+function source(instances: Instance[], away: Instance[], watchers: Set<() => void>) {
   return {
     name: 'home',
     instances: {
       services: () => [...new Set(instances.map(({ service }) => service))],
       of: (service: string) => instances.filter((one) => one.service === service),
+      away: () => away,
+      watch: (_service: string, listener: () => void) => ({ [Symbol.dispose]: listening(watchers, listener) }),
       onChange: () => () => undefined,
     },
   }

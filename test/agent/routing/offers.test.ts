@@ -4,6 +4,7 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { Instances } from '../../../agent/routing/instances.ts'
 import { type Offering, Offers } from '../../../agent/routing/offers.ts'
+import { AWAY_MS_MAX } from '../../../agent/routing/services.ts'
 import { decide, type Grant } from '../../../protocols/membership/policy.ts'
 import { makeServiceBody, OFFERS_PER_NODE_MAX, SERVICE_KIND } from '../../../protocols/service/service.ts'
 import { makeStore, recordBy } from '../catalog/catalog.ts'
@@ -101,6 +102,23 @@ describe('an offer', () => {
     expect(node.nodes()).toEqual([])
   })
 
+  it('is away after its agent stops, unless it was removed or drained, or its node left', () => {
+    const node = makeNode()
+    const names = ['web', 'removed', 'drained']
+    const away = () => names.filter((name) => node.instances.away(name).length > 0)
+    const before = node.start()
+    for (const name of names) before.add(offering({ name }))
+    before.remove('removed')
+    before.drain('drained', true)
+    before[Symbol.dispose]()
+    expect(away()).toEqual(['web'])
+    const after = node.start()
+    expect([away(), node.nodes()]).toEqual([[], ['me healthy']])
+    after.withdrawAll()
+    after[Symbol.dispose]()
+    expect([away(), node.nodes()]).toEqual([[], []])
+  })
+
   it('outlives the process, drained or not, and is gone when it was removed', () => {
     const node = makeNode()
     const before = node.start()
@@ -158,6 +176,23 @@ describe('an instance', () => {
     node.hear({}, 2, 10 * LEASE_MS)
     node.state.steadyMs += 10 * LEASE_MS + 1
     expect(node.nodes()).toEqual([])
+  })
+
+  it('is away for a while after its lease, if its node may still offer it', () => {
+    const node = makeNode()
+    const away = () => node.instances.away('web').map(({ node: on }) => on)
+    node.hear()
+    expect(away()).toEqual([])
+    node.clock.at += LEASE_MS
+    node.state.steadyMs += LEASE_MS
+    expect(away()).toEqual(['alice'])
+    node.records.sweep()
+    expect(away()).toEqual(['alice'])
+    node.state.gone.add(alice.peerId)
+    expect(away()).toEqual([])
+    node.state.gone.clear()
+    node.state.steadyMs = AWAY_MS_MAX
+    expect(away()).toEqual([])
   })
 
   it('is remembered as offline after its lease, until its node is back', () => {

@@ -210,6 +210,79 @@ describe('a tunnel', () => {
   })
 })
 
+describe('a connection to a service whose node has gone away', () => {
+  /** Longer than `signal`, so a connection that waits by mistake fails its test. */
+  const LONG_MS = 60_000
+  const AWAY = instanceOf({ peerId: 'pear', state: 'draining' })
+
+  it('waits while the node is away, unreachable or not offering yet, and takes a share meanwhile', async () => {
+    using during = vi.spyOn(TunnelShares.prototype, 'during')
+    const waits = (count: number) => wait('it waits', () => during.mock.calls.length === count)
+    const mesh = new FakeMesh()
+    const apple = await mesh.member('apple', {}, LONG_MS)
+    apple.away.push(AWAY)
+    const opening = apple.dialer.open(WEB, signal)
+    await waits(1)
+    apple.away.pop()
+    apple.instances.push(instanceOf({ peerId: 'pear' }))
+    apple.hear()
+    await waits(2)
+    const pear = await mesh.member('pear')
+    apple.hear()
+    await waits(3)
+    pear.offers.web = { port: (await application()).port }
+    apple.hear()
+    expect(await said(await opening, 'back')).toBe('back')
+  })
+
+  it('goes to another replica instead', async () => {
+    const mesh = new FakeMesh()
+    await mesh.member('good', { web: { port: (await application()).port } })
+    const apple = await mesh.member('apple', {}, LONG_MS)
+    apple.away.push(AWAY)
+    apple.instances.push(instanceOf({ peerId: 'dead', rttMs: 1 }), instanceOf({ peerId: 'good', rttMs: 100 }))
+    expect((await apple.dialer.open(WEB, signal)).instance.node).toBe('good')
+  })
+
+  it('fails when time is up, and as soon as the service is withdrawn', async () => {
+    const mesh = new FakeMesh()
+    const [hasty, patient] = [await mesh.member('hasty', {}, 20), await mesh.member('patient', {}, LONG_MS)]
+    for (const { instances } of [hasty, patient]) instances.push(instanceOf({ peerId: 'pear' }))
+    const opening = patient.dialer.open(WEB, signal)
+    await expect(hasty.dialer.open(WEB, signal)).rejects.toThrow('pear cannot be reached')
+    patient.instances.pop()
+    patient.hear()
+    await expect(opening).rejects.toMatchObject({ code: 'not-found' })
+  })
+
+  it('does not wait for a refusal, a dead application, another node, or with datagrams', async () => {
+    const mesh = new FakeMesh()
+    const pear = await mesh.member('pear', { web: { port: 1 } }, LONG_MS)
+    const apple = await mesh.member('apple', {}, LONG_MS)
+    for (const { instances, dialer } of [apple, pear]) {
+      instances.push(instanceOf({ peerId: 'pear' }))
+      await expect(dialer.open(WEB, signal)).rejects.toThrow('ECONNREFUSED')
+    }
+    apple.instances.pop()
+    apple.away.push(AWAY)
+    await expect(apple.dialer.open({ ...WEB, node: 'plum' }, signal)).rejects.toMatchObject({ code: 'not-found' })
+    await expect(apple.dialer.openDatagrams(WEB, signal)).rejects.toMatchObject({ code: 'not-found' })
+    mesh.change([])
+    await expect(apple.dialer.open(WEB, signal)).rejects.toMatchObject({ code: 'not-found' })
+  })
+
+  it('is refused when the shares are used up by others that wait', async () => {
+    const shares = new TunnelShares({ perMember: 1, total: 1 })
+    const share = { peerId: 'pear', client: undefined }
+    const back = Promise.withResolvers<void>()
+    const waiting = shares.during(share, signal, () => back.promise)
+    await expect(shares.during(share, signal, () => back.promise)).rejects.toMatchObject({ code: 'limit' })
+    back.resolve()
+    await waiting
+    await shares.during(share, signal, () => back.promise)
+  })
+})
+
 describe('the limits on tunnels', () => {
   it('cover datagrams to a service of this node', async () => {
     using shared = vi.spyOn(TunnelShares.prototype, 'open')

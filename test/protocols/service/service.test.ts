@@ -17,6 +17,7 @@ const vectors = JSON.parse(readFileSync('protocols/service/vectors.json', 'utf8'
   bodies: {
     offer: Omit<ServiceOffer, 'node'> & { node: string }
     state: ServiceBody['state']
+    away?: boolean
     bytes: string
     cid: string
   }[]
@@ -29,11 +30,11 @@ const decoded = (hex: string) => decodeCbor(bytesOf(hex), z.unknown())
 describe('an offer', () => {
   it.each(vectors.bodies)(
     'of $offer.service is read, made and addressed as it stands',
-    ({ offer, state, bytes, cid }) => {
+    ({ offer, state, bytes, cid, ...more }) => {
       const own = { ...offer, node: bytesOf(offer.node) } as ServiceOffer
       const read = serviceIn({ name: own.service, publisher, body: decoded(bytes) })
-      expect(read).toEqual({ v: 1, offer: own, state })
-      expect(Buffer.from(encodeCbor(makeServiceBody(own, state))).toString('hex')).toBe(bytes)
+      expect(read).toEqual({ v: 1, offer: own, state, ...more })
+      expect(Buffer.from(encodeCbor({ ...makeServiceBody(own, state), ...more })).toString('hex')).toBe(bytes)
       expect(instanceCid(own).toString()).toBe(cid)
     },
   )
