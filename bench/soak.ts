@@ -6,7 +6,7 @@
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
  * `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
- * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts).
+ * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts), and `-- nat` runs a compose file behind two NAT routers (soak-nat.ts).
  */
 import { styleText } from 'node:util'
 import { median } from './harness.ts'
@@ -29,6 +29,7 @@ if (process.argv[2] === 'upstreams') await import('./soak-upstreams.ts')
 if (process.argv[2] === 'typed') await import('./soak-typed.ts')
 if (process.argv[2] === 'sandboxes') await import('./soak-sandboxes.ts')
 if (process.argv[2] === 'failover') await import('./soak-failover.ts')
+if (process.argv[2] === 'nat') await import('./soak-nat.ts')
 if (process.argv[2] === 'nix') await import('./soak-nix.ts')
 if (process.argv[2] === 'install') await import('./soak-install.ts')
 if (process.argv[2] === 'versions') {
