@@ -106,7 +106,8 @@ export class Router implements AsyncDisposable {
     const mayUse: RoutedNetwork['mayUse'] = ({ peerId, service }) => {
       if (peerId === host.peerId) return true
       const member = members.get(peerId)
-      return member !== undefined && membership.decide(membership.self, member, `service:connect ${service}`).allowed
+      if (member === undefined || membership.fault() !== undefined) return false
+      return membership.decide(membership.self, member, `service:connect ${service}`).allowed
     }
     const routed: Routed = { name, membership, members, instances, offers, acceptor, zone, openStream, mayUse }
     this.#networks.set(name, routed)

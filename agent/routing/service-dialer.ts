@@ -17,6 +17,7 @@ import {
 } from '../../protocols/tunnel/tunnel.ts'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { refusalIn } from '../mesh/admission/refusals.ts'
 import type { Streams } from '../mesh/streams.ts'
 import type { Acceptor } from './acceptor.ts'
 import { order } from './balance.ts'
@@ -48,7 +49,7 @@ const REASONS_MAX = 3
 /** What the dialer needs from a network. */
 export type RoutedNetwork = ServiceSource & {
   readonly instances: Pick<Instances, 'away' | 'watch'>
-  /** What the instance's node would say to this one, going by the local policy. */
+  /** What the instance's node would say to this one, going by the local policy and certificate. */
   mayUse(instance: Instance): boolean
   /** This node's zone in the network. */
   zone(): string | undefined
@@ -211,7 +212,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
     const isMissing =
       instance.peerId === this.#options.self
         ? error instanceof AgentError && error.code === 'not-found'
-        : !isRefused && !isOverShare && !(error instanceof WireError && error.code === 'refused')
+        : !isRefused && !isOverShare && !wasDeclined(error)
     return { instance, reason: reasonOf(error), isRefused, isMissing }
   }
 
@@ -308,6 +309,12 @@ async function handshake(stream: TunnelStream, request: TunnelRequest, signal: A
 function noAnswer(error: unknown): undefined {
   if (error instanceof WireError && error.code === 'closed') return undefined
   throw error
+}
+
+/** Whether the node responded to the request with an error, or the connection to it was refused admission. */
+function wasDeclined(error: unknown): boolean {
+  if (error instanceof WireError) return error.code === 'refused'
+  return error instanceof AgentError && refusalIn(error.cause) !== undefined
 }
 
 function isMeant({ node, admits }: Target, instance: Instance): boolean {

@@ -280,7 +280,9 @@ describe('a service of a network', needs('curl'), () => {
     const again = failureOf(await hold())
     await says(first, 'member', 'revoke', 'client', '--yes')
     expect(await again).toBe('ECONNRESET')
+    const askedMs = performance.now()
     expect(await failureOf(connect(port, '127.0.0.1'))).toBe('ECONNRESET')
+    expect(performance.now() - askedMs, 'it does not wait as for a restart').toBeLessThan(RECOVERY_MS_MAX)
   })
 })
 
