@@ -76,7 +76,7 @@ async function withMachines(): Promise<void> {
   print(await says(laptop, 'ps'))
   await engines.nas.powerOn()
   const rebooted = await lab.restart(nas)
-  await takes('power on: nas has removed its container', 60, async () => (await containersOn('nas')).length === 0)
+  await takes('power on: nas has removed its container', 10, async () => (await containersOn('nas')).length === 0)
   await whenInstances(laptop, 'web', ([one]) => one?.failover?.standbys.includes('nas'))
 
   const chain = (hook: string, side: string) =>
@@ -89,7 +89,7 @@ async function withMachines(): Promise<void> {
   ])
   print(`On pi:\n${await says(pi, 'ps')}`)
   nft('pi', 'delete table inet cut')
-  await takes('mended: pi has removed its container', 60, async () => (await containersOn('pi')).length === 0)
+  await takes('mended: pi has removed its container', 10, async () => (await containersOn('pi')).length === 0)
   print(await says(laptop, 'ps'))
   holds(`two copies in ${looks.double} of ${looks.all} looks`, looks.double === 0 && (await runs('nas')))
 
