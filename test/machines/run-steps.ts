@@ -23,6 +23,8 @@ const IMAGE = 'team/app:1'
 const URL = 'http://web.home.internal:8080/'
 const AS_RUN_USER = 'systemctl --user -M undernet-run@'
 const SERVE = serve(8080)
+/** Without the process that httpd forks for each connection. */
+const SERVER_PIDS = 'pgrep -x httpd -P "$(pgrep -d, -x sh)"'
 const COMPOSE = `
 name: shop
 services:
@@ -154,7 +156,7 @@ async function attack({ all: [, second] }: ThreeMachines): Promise<undefined> {
 }
 
 async function outliveAgent({ all: [first, second, third], packages }: ThreeMachines): Promise<string> {
-  const identity = () => sh(second, `pgrep -x httpd; stat -c %i ${GATEWAY_SOCKETS}`)
+  const identity = () => sh(second, `${SERVER_PIDS}; stat -c %i ${GATEWAY_SOCKETS}`)
   // Podman also holds the port that the agent's check expects to be closed.
   const held = `ss -Hltnp | grep -E 'rootlessport|pasta' | grep -oE '127.0.0.1:[0-9]+'`
   const port = await sh(second, `for one in $(${held}); do curl -fso /dev/null $one && echo $one && break; done`)
@@ -207,11 +209,11 @@ async function outliveAgent({ all: [first, second, third], packages }: ThreeMach
 }
 
 async function outlivePodman({ all: [first, second, third] }: ThreeMachines): Promise<undefined> {
-  const before = await sh(second, 'pgrep -x httpd')
+  const before = await sh(second, SERVER_PIDS)
   for (const line of [`${AS_RUN_USER} restart undernet-podman`, 'kill -9 $(pgrep -fx "podman system service")']) {
     await sh(second, line)
     await soon('exec works', async () => (await first.run('agent', 'exec', 'web', '--', 'sh', '-c', ':')).code === 0)
-    assert.deepEqual([await sh(second, 'pgrep -x httpd'), await third.does('curl', '-fsS', URL)], [before, 'web'])
+    assert.deepEqual([await sh(second, SERVER_PIDS), await third.does('curl', '-fsS', URL)], [before, 'web'])
   }
   await sh(second, `kill -9 ${before}`)
   await soon('it was restarted', async () => (await instance(first, 'web'))?.restarts === 1)
