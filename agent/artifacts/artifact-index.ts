@@ -5,6 +5,7 @@
 import type { StatementSync } from 'node:sqlite'
 import { type ArtifactBody, type NixArtifactBody, PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import type { Key, Total } from '../catalog/record-tables.ts'
 import { RANKED_MAX, Vocabulary } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
@@ -73,16 +74,13 @@ export class ArtifactIndex {
     this.#isFound = mayPublish ? 'expires > $now AND mayPublish(publisher)' : 'expires > $now'
     // Filter inside SQLite, so that limits and deduplication apply to visible rows only.
     if (mayPublish) db.function('mayPublish', (publisher) => Number(this.#isAllowed(publisher as Uint8Array)))
-    // Records with a short lease do not survive a restart.
-    transaction(db, () => {
-      const gone = db
-        .prepare(
-          `SELECT publisher, name FROM artifacts a WHERE NOT EXISTS
-             (SELECT 1 FROM main.records r WHERE r.publisher = a.publisher AND r.kind = 'artifact' AND r.name = a.name)`,
-        )
-        .all() as ArtifactKey[]
-      for (const key of gone) this.delete(key)
-    })
+  }
+
+  /** Rows without a record: those with a short lease do not survive a restart. */
+  lost(): Key[] {
+    const sql = `SELECT publisher, 'artifact' AS kind, name FROM artifacts a WHERE NOT EXISTS
+      (SELECT 1 FROM main.records r WHERE r.publisher = a.publisher AND r.kind = 'artifact' AND r.name = a.name)`
+    return this.#statement(sql).all() as Key[]
   }
 
   /** Inserts or replaces a publisher's artifact. */
@@ -119,16 +117,30 @@ export class ArtifactIndex {
     if (row.signer !== null) this.#statement('DELETE FROM artifact_paths WHERE rowid = ?').run(row.artifact)
   }
 
-  /** Updates the publisher's search terms in up to `limit` artifacts whose names follow `after`, and returns those names. */
-  rename(publisher: Uint8Array, publisherWords: string, after: string, limit: number): string[] {
-    const rows = this.#statement(
-      'SELECT artifact, name FROM artifacts WHERE publisher = ? AND name > ? ORDER BY name LIMIT ?',
-    ).all(publisher, after, limit) as { artifact: number; name: string }[]
+  /**
+   * Updates the publisher's search terms in the artifacts whose names follow `after`. FTS5 indexes all of a row's text again, so this
+   * deducts from `left` and stops when that is used up. Returns the name to continue after; undefined if none is left.
+   */
+  rename(publisher: Uint8Array, publisherWords: string, after: string, left: Total): string | undefined {
+    const following = this.#statement(
+      `SELECT artifact, a.name, octet_length(description) AS bytes FROM artifacts a CROSS JOIN artifact_words w ON w.rowid = artifact
+         WHERE a.publisher = ? AND a.name > ? ORDER BY a.name`,
+    ).iterate(publisher, after) as Iterable<{ artifact: number; name: string; bytes: number }>
+    const rows: number[] = []
+    let last: string | undefined
+    for (const { artifact, name, bytes } of following) {
+      rows.push(artifact)
+      left.count -= 1
+      left.bytes -= bytes
+      if (left.count > 0 && left.bytes > 0) continue
+      last = name
+      break
+    }
     this.#vocabulary.changed()
     this.#statement(
       'UPDATE artifact_words SET publisher = $words WHERE rowid IN (SELECT value FROM json_each($rows)) AND publisher <> $words',
-    ).run({ words: publisherWords, rows: JSON.stringify(rows.map(({ artifact }) => artifact)) })
-    return rows.map(({ name }) => name)
+    ).run({ words: publisherWords, rows: JSON.stringify(rows) })
+    return last
   }
 
   /** The names under which a publisher shares some content, including expired ones. */

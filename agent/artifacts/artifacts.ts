@@ -16,6 +16,7 @@ import {
 } from '../../protocols/artifact/artifact.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
+import { Chore, STEP_BYTES } from '../catalog/chore.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { showShortDuration } from '../cli/measures.ts'
@@ -39,9 +40,8 @@ const PLAIN_NAME = /^\w[\w.-]{0,39}$/
 const SEARCH_LIMIT_MAX = 1_000
 /** Cached candidates, about 1.5 kB each. */
 const CACHED_MAX = 8_192
-/** Artifacts whose publisher's name is updated in one go, and the pause before the next batch. */
+/** Artifacts whose publisher's name is updated in one go. */
 const RENAMED_MAX = 200
-const RENAME_PAUSE_MS = 50
 
 export type Artifact = {
   cid: string
@@ -70,7 +70,18 @@ export type ArtifactsOptions = {
   db: Database
   records: Pick<
     Records,
-    'network' | 'publisher' | 'now' | 'put' | 'remove' | 'get' | 'own' | 'ownAt' | 'ownNames' | 'addIndex'
+    | 'network'
+    | 'publisher'
+    | 'now'
+    | 'put'
+    | 'remove'
+    | 'get'
+    | 'own'
+    | 'ownAt'
+    | 'ownNames'
+    | 'addIndex'
+    | 'dropLost'
+    | 'isClosed'
   >
   /** Resolves publisher names. */
   nodes: Names
@@ -89,6 +100,7 @@ export class Artifacts implements Disposable {
   readonly #candidates = new Map<string, Candidate>()
   /** Publishers whose name changed since the last search, by peer id: renames cost nothing until somebody searches. */
   readonly #renamed = new Map<string, { publisher: Uint8Array; after: string }>()
+  readonly #renaming: Chore
   readonly #stop: () => void
   #renameTimer: NodeJS.Timeout | undefined
 
@@ -99,7 +111,9 @@ export class Artifacts implements Disposable {
     this.#nodes = nodes
     this.#index = new ArtifactIndex(db, mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)))
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
+    this.#renaming = new Chore(records.isClosed)
     records.addIndex((change) => this.#apply(change))
+    records.dropLost(this.#index.lost())
     this.#stop = nodes.onRename((publisher) => this.#renamed.set(peerIdOf(publisher), { publisher, after: '' }))
   }
 
@@ -292,23 +306,28 @@ export class Artifacts implements Disposable {
     return candidate
   }
 
-  /** Updates one batch now, and the rest in the background. */
+  /** Updates one slice now, and the rest in the background. */
   #updateNames(): void {
     clearTimeout(this.#renameTimer)
     try {
-      let left = RENAMED_MAX
-      for (const [peerId, progress] of this.#renamed) {
-        const { publisher, after } = progress
-        const names = transaction(this.#db, () => this.#index.rename(publisher, this.#wordsOf(publisher), after, left))
-        progress.after = names.at(-1) ?? after
-        if (names.length < left) this.#renamed.delete(peerId)
-        left -= Math.max(1, names.length)
-        if (left === 0) break
-      }
-      if (this.#renamed.size > 0) this.#renameTimer = setTimeout(() => this.#updateNames(), RENAME_PAUSE_MS).unref()
+      if (this.#renamed.size > 0 && this.#renaming.run(() => this.#renameSome()))
+        this.#renameTimer = setTimeout(() => this.#updateNames(), this.#renaming.waitMs).unref()
     } catch {
       // A full disk must not break search: use the old names until the update succeeds.
     }
+  }
+
+  /** Returns false if nothing is left. */
+  #renameSome(): boolean {
+    const left = { count: RENAMED_MAX, bytes: STEP_BYTES }
+    for (const [peerId, progress] of this.#renamed) {
+      const { publisher, after } = progress
+      const last = transaction(this.#db, () => this.#index.rename(publisher, this.#wordsOf(publisher), after, left))
+      if (last === undefined) this.#renamed.delete(peerId)
+      else progress.after = last
+      if (last !== undefined || --left.count === 0) break
+    }
+    return this.#renamed.size > 0
   }
 
   #wordsOf(publisher: Uint8Array): string {

@@ -81,7 +81,7 @@ export type FetchArtifactDeps = {
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
   content: Pick<Content, 'blobs' | 'holdings' | 'fetcher'>
-  networks: Pick<RunningNetworks, 'find' | 'nameOf' | 'withNames'>
+  networks: Pick<RunningNetworks, 'find' | 'get' | 'nameOf' | 'withNames'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
 }
@@ -128,6 +128,7 @@ export async function fetchByRef(
     { ...deps, sources: withPublisher, network, name, type: body.type, also },
     signal,
   ).catch(fail)
+  networks.get(network)?.records.noteUse(entry.peerId)
   return { cid: body.cid, network, entry, fetched, digests: digestsOf(body.cid, fetched, also) }
 }
 

@@ -7,9 +7,11 @@
  *
  * In the open network anyone can generate keys and fill the store. Every publisher's byte share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
- * on every node, and evicted publishers stay out, so each sync does not bring them back. Connected publishers are never evicted.
+ * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are connected
+ * or whose content this node has fetched, are never evicted. Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
 import { createHash, randomBytes } from 'node:crypto'
+import { hexOf } from '../../protocols/hex.ts'
 import { MEMBER_KIND, MEMBER_NAME } from '../../protocols/records/member.ts'
 import { PRESENCE_KIND, PRESENCE_NAME } from '../../protocols/records/presence.ts'
 import {
@@ -32,8 +34,8 @@ const LIMITS = {
 }
 /** Publishers are evicted in batches, because choosing them takes a full scan. */
 const DISMISSED = 625
-/** A connected publisher gets this many shares: announcing a Nix store takes about 100 KB. */
-const CONNECTED_SHARES = 8
+/** A favoured publisher gets this many shares: announcing a Nix store takes about 100 KB. */
+const FAVOURED_SHARES = 8
 /** Reserved for this node's member record (a 2 KiB chain) and its presence (up to 4 KiB of addresses). */
 const RESERVED_BYTES = 10 * 1024
 /** No record is smaller than its signature, publisher and network. */
@@ -50,22 +52,26 @@ export class Bounds {
   readonly #tables: RecordTables
   readonly #own: Uint8Array
   readonly #isClosed: boolean
-  readonly #isConnected: (publisher: Uint8Array) => boolean
+  readonly #isFavoured: (publisher: Uint8Array) => boolean
   readonly #secret = randomBytes(32)
   /** Strangers whose keys rank below this are rejected. */
   #lowestRank = 0
+  /** Evicted publishers that still have rows, by their keys in hexadecimal. */
+  readonly #leaving = new Map<string, Uint8Array>()
+  /** Publishers that may have more than their share. */
+  readonly #overShare = new Map<string, Uint8Array>()
   /** Bytes allowed per stranger. */
   #share = PUBLISHER_SIZE_BYTES_MAX
 
   constructor(
     tables: RecordTables,
     own: Uint8Array,
-    { isClosed, isConnected }: { isClosed: boolean; isConnected: (publisher: Uint8Array) => boolean },
+    { isClosed, isFavoured }: { isClosed: boolean; isFavoured: (publisher: Uint8Array) => boolean },
   ) {
     this.#tables = tables
     this.#own = own
     this.#isClosed = isClosed
-    this.#isConnected = isConnected
+    this.#isFavoured = isFavoured
   }
 
   /** Why a record would be refused even though it is the newest; `held` is the row it would replace. */
@@ -98,9 +104,10 @@ export class Bounds {
   takes(publisher: Uint8Array): boolean {
     const { publisherCount } = this.#tables
     if (publisherCount < PUBLISHERS_MAX / 2) this.#lowestRank = 0
+    if (this.isLeaving(publisher)) return this.#isFavoured(publisher)
     if (this.#isOwn(publisher) || this.#tables.holds(publisher)) return true
     if (this.#isClosed) return publisherCount < PUBLISHERS_MAX
-    return this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.#isConnected(publisher)
+    return this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.#isFavoured(publisher)
   }
 
   /** The publisher's next row to evict; undefined if it is within its limits. */
@@ -110,27 +117,58 @@ export class Bounds {
     return this.#lowest(publisher, shelf, 1)[0]
   }
 
-  /** Publishers to evict entirely because there are too many. */
-  dismissed(): Uint8Array[] {
-    if (this.#isClosed || this.#tables.publisherCount <= PUBLISHERS_MAX) return []
-    const ranked = this.#tables.publishers().map((publisher) => ({ publisher, rank: this.#rankOf(publisher) }))
+  /** Whether the publisher has been evicted, but still has rows. */
+  isLeaving(publisher: Uint8Array): boolean {
+    return this.#leaving.size > 0 && this.#leaving.has(hexOf(publisher))
+  }
+
+  /** Whether the open network's store exceeds its limits. It must then not grow. */
+  get isOverfull(): boolean {
+    return !this.#isClosed && (this.#tables.publisherCount > PUBLISHERS_MAX || this.#hasTooManyBytes)
+  }
+
+  /** Call after storing a publisher's record. Returns the publishers that must now leave, because there are too many. */
+  stored(publisher: Uint8Array): Uint8Array[] {
+    if (this.#isClosed) return []
+    this.#leaving.delete(hexOf(publisher))
+    if (this.#tables.totalBytes('general') < TOTAL_SIZE_BYTES_MAX.general / 4) this.#share = PUBLISHER_SIZE_BYTES_MAX
+    if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))
+    if (this.#tables.publisherCount - this.#leaving.size <= PUBLISHERS_MAX) return []
+    const staying = this.#tables.publishers().filter((one) => !this.isLeaving(one))
+    const ranked = staying.map((one) => ({ one, rank: this.#rankOf(one) }))
     const out: Uint8Array[] = []
-    for (const { publisher, rank } of ranked.sort((a, b) => a.rank - b.rank)) {
+    for (const { one, rank } of ranked.sort((a, b) => a.rank - b.rank)) {
       if (out.length === DISMISSED) break
-      if (this.#isOwn(publisher) || this.#isConnected(publisher)) continue
+      if (this.#isOwn(one) || this.#isFavoured(one)) continue
       this.#lowestRank = rank + 1
-      out.push(publisher)
+      this.#leaving.set(hexOf(one), one)
+      out.push(one)
     }
     return out
   }
 
-  /** Halves every share if the store is too large. The caller must then check `surplusOf` for every publisher. */
-  shrinkShares(): boolean {
-    const totalBytes = this.#tables.totalBytes('general')
-    if (totalBytes < TOTAL_SIZE_BYTES_MAX.general / 4) this.#share = PUBLISHER_SIZE_BYTES_MAX
-    if (this.#isClosed || totalBytes <= TOTAL_SIZE_BYTES_MAX.general) return false
-    this.#share /= 2
-    return true
+  /** Call after removing a publisher's row. */
+  removed(publisher: Uint8Array): void {
+    if (this.isLeaving(publisher) && !this.#tables.holds(publisher)) this.#leaving.delete(hexOf(publisher))
+  }
+
+  /** The next row to evict for the sake of the whole store. Halves every share if there is none and the store is still too large. */
+  nextEvicted(): Row | undefined {
+    for (const [key, publisher] of this.#leaving) {
+      const [row] = this.#lowest(publisher, 'general', 1)
+      if (row) return row
+      this.#leaving.delete(key)
+    }
+    for (;;) {
+      for (const [key, publisher] of this.#overShare) {
+        const row = this.surplusOf(publisher, 'general')
+        if (row) return row
+        this.#overShare.delete(key)
+      }
+      if (this.#isClosed || !this.#hasTooManyBytes) return undefined
+      this.#share /= 2
+      for (const one of this.#tables.publishers()) if (this.#exceedsShare(one)) this.#overShare.set(hexOf(one), one)
+    }
   }
 
   /** Whether this node can publish the record without exceeding what other nodes keep. */
@@ -167,6 +205,14 @@ export class Bounds {
     return fullness(this.#tables.totalBytes(shelf) / 2 ** 20, TOTAL_SIZE_BYTES_MAX[shelf] / 2 ** 20, 'MiB of records')
   }
 
+  get #hasTooManyBytes(): boolean {
+    return this.#tables.totalBytes('general') > TOTAL_SIZE_BYTES_MAX.general
+  }
+
+  #exceedsShare(publisher: Uint8Array): boolean {
+    return this.#tables.total(publisher, 'general').bytes > this.#share
+  }
+
   /** Room for the records that this node must always be able to publish. */
   #reserved(): Total {
     const keys = this.#isClosed ? [PRESENCE, MEMBER] : [PRESENCE]
@@ -176,7 +222,7 @@ export class Bounds {
 
   #limitsOf(publisher: Uint8Array, shelf: Shelf): Total {
     if (this.#share === PUBLISHER_SIZE_BYTES_MAX || this.#isOwn(publisher)) return LIMITS[shelf]
-    const shares = this.#isConnected(publisher) ? CONNECTED_SHARES : 1
+    const shares = this.#isFavoured(publisher) ? FAVOURED_SHARES : 1
     return { count: PUBLISHER_RECORDS_MAX, bytes: Math.min(PUBLISHER_SIZE_BYTES_MAX, this.#share * shares) }
   }
 

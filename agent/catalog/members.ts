@@ -32,6 +32,8 @@ import type { Change, Records } from './records.ts'
 const SWEEP_MS_MAX = 4_000
 /** Certificates that expire close together are swept together. */
 const SWEEP_MS_MIN = 250
+/** Between the slices in which former members' records are dropped. */
+const EXPEL_PAUSE_MS = 10
 
 /** A member, as described by its certificate. */
 export type MemberView = Member & {
@@ -206,7 +208,7 @@ export class Members implements Names, Disposable {
     try {
       this.#isExpelDue = !this.#records.expel((publisher) => !this.isMember(publisher))
       clearTimeout(this.#expelTimer)
-      if (this.#isExpelDue) this.#expelTimer = setTimeout(() => this.#expel(), SWEEP_MS_MIN).unref()
+      if (this.#isExpelDue) this.#expelTimer = setTimeout(() => this.#expel(), EXPEL_PAUSE_MS).unref()
     } catch (error) {
       // Probably a full disk; the next sweep retries.
       this.#isExpelDue = true

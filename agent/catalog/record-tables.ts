@@ -13,7 +13,6 @@ import {
   compareRank,
   keyTag,
   LISTING_KINDS,
-  PUBLISHER_RECORDS_MAX,
   parseRecord,
   type Rank,
   type SignedRecord,
@@ -111,11 +110,6 @@ export class RecordTables implements Disposable {
       .slice(0, limit)
   }
 
-  /** All of the general shelf, but only some of a large number of listings. */
-  ofPublisher(publisher: Uint8Array): Row[] {
-    return this.#all.flatMap((table) => table.ofPublisher(publisher))
-  }
-
   /** Ids of unexpired records, unsorted. Without a slice, stops after more than POSITIONS_MAX. */
   liveIds(publisher: Uint8Array, now: number, slice?: number): Uint8Array[] {
     return this.#all.flatMap((table) => table.liveIds(publisher, now, slice))
@@ -137,7 +131,7 @@ export class RecordTables implements Disposable {
   }
 
   expired(now: number, limit: number): Row[] {
-    return this.#all.flatMap((table) => table.expired(now, limit))
+    return this.#all.flatMap((table) => table.expired(now, limit)).sort((a, b) => a.expires - b.expires)
   }
 
   nextExpiry(): number {
@@ -355,13 +349,6 @@ class RecordTable {
   slicesExpiring(from: number, to: number): number[] {
     const sql = 'SELECT DISTINCT slice FROM RECORDS WHERE mine = 1 AND deleted = 0 AND expires BETWEEN ? AND ?'
     return (this.#statement(sql).all(from, to) as { slice: number }[]).map(({ slice }) => slice)
-  }
-
-  ofPublisher(publisher: Uint8Array): Row[] {
-    return this.#rows(
-      `SELECT ${ROW} FROM RECORDS WHERE publisher = ? ORDER BY shelf LIMIT ${PUBLISHER_RECORDS_MAX}`,
-      publisher,
-    )
   }
 
   /** Expired rows. Records created here are excluded, because their owner decides whether to renew them. */

@@ -5,6 +5,9 @@
  * and a publisher over its limit keeps its newest records. Stores that see the same records therefore converge (unless strangers fill the
  * whole store: see bounds.ts).
  *
+ * Others decide how many records expire or lose their place at once, so those are removed in slices (chore.ts). Reads skip expired
+ * records meanwhile, though digests may still count them, which only costs a comparison.
+ *
  * Every change is committed when the call returns. This node's own records are also synced to disk.
  */
 import { WireError } from '../../protocols/error.ts'
@@ -22,14 +25,16 @@ import {
   verifyRecord,
 } from '../../protocols/records/record.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { Bounds, type Fullness, fullest } from './bounds.ts'
+import { Chore, STEP_BYTES } from './chore.ts'
 import { Positions } from './positions.ts'
 import { type Proof, Proofs } from './proofs.ts'
-import type { ExpiryRange, Key, Row, Shelf } from './record-tables.ts'
+import type { ExpiryRange, Key, Row } from './record-tables.ts'
 import { RecordTables } from './record-tables.ts'
+import { UsedPublishers } from './used-publishers.ts'
 
 /** A deletion outlives its target by this margin, so that a node with a slow clock cannot resurrect it. */
 const DELETION_MARGIN_MS = ISSUED_AHEAD_MS_MAX
@@ -37,8 +42,8 @@ const DELETION_MARGIN_MS = ISSUED_AHEAD_MS_MAX
 const SWEEP_MS_MAX = 4_000
 /** Expiries that come close together are swept together. */
 const SWEEP_MS_MIN = 250
-/** Rows per table and transaction. */
-const SWEEP_ROWS_MAX = 1_000
+/** Rows removed per transaction. */
+const STEP_ROWS_MAX = 64
 
 type Refusal = 'malformed' | 'too-large' | 'bad-signature' | 'network' | 'stranger' | 'future' | 'bounds' | 'full'
 /** The outcome for a received record; only 'new' changes the store. */
@@ -79,12 +84,18 @@ export class Records implements Disposable {
   readonly #db: Database
   readonly #tables: RecordTables
   readonly #bounds: Bounds
+  readonly #used: UsedPublishers
+  readonly #removal: Chore
   readonly #proofs: Proofs
   readonly #positions: Positions
   readonly #indexes: ((change: Change) => void)[] = []
   readonly #undone: (() => void)[] = []
   readonly #listeners = new Set<(changes: readonly Change[]) => void>()
   readonly #received = new Map<Acceptance, number>()
+  /** Keys that an index may still hold, although their records are gone. */
+  #lost: Key[] = []
+  /** The size of all records removed or replaced since the start. */
+  #removedBytes = 0
   /** The highest seq that this publisher is known to have used. */
   #lastSeq: number
   /** No record expires before this time. */
@@ -104,12 +115,16 @@ export class Records implements Disposable {
     this.isClosed = options.admits !== undefined
     this.#refreshed = this.now()
     this.#tables = new RecordTables(db, this.isClosed)
+    this.#used = new UsedPublishers(db)
+    this.#removal = new Chore(this.isClosed)
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
-      isConnected: options.isConnected ?? (() => false),
+      isFavoured: (publisher) => this.#used.has(publisher) || options.isConnected?.(publisher) === true,
     })
     this.#proofs = new Proofs(db)
-    this.#positions = new Positions((publisher, slice) => this.#tables.liveIds(publisher, this.#refreshed, slice))
+    this.#positions = new Positions((publisher, slice) =>
+      this.#bounds.isLeaving(publisher) ? [] : this.#tables.liveIds(publisher, this.#refreshed, slice),
+    )
     for (const publisher of this.#tables.publishers()) this.#positions.changed(publisher)
     const counter = db.prepare('SELECT seq FROM record_counters WHERE publisher = ?').get(this.publisher)
     this.#lastSeq = (counter as { seq: number } | undefined)?.seq ?? 0
@@ -128,9 +143,16 @@ export class Records implements Disposable {
     return acceptance
   }
 
-  /** Like `accept`, in one transaction. Each record blocks the event loop for about 0.2 ms, so keep lists short. */
-  acceptAll(list: readonly Uint8Array[]): Acceptance[] {
-    const outcomes = this.#commit((changes) => list.map((bytes) => this.#accept(bytes, changes)))
+  /**
+   * Like `accept`, in one transaction. Each record blocks the event loop for about 0.2 ms, so keep lists short. A small record can
+   * displace a large one, so this stops, and returns fewer outcomes, once it has removed `removedBytesMax`.
+   */
+  acceptAll(list: readonly Uint8Array[], removedBytesMax = Number.POSITIVE_INFINITY): Acceptance[] {
+    const outcomes: Acceptance[] = []
+    const end = this.#removedBytes + removedBytesMax
+    this.#commit((changes) => {
+      for (const bytes of list) if (this.#removedBytes < end) outcomes.push(this.#accept(bytes, changes))
+    })
     for (const outcome of outcomes) this.#received.set(outcome, (this.#received.get(outcome) ?? 0) + 1)
     return outcomes
   }
@@ -198,19 +220,38 @@ export class Records implements Disposable {
   }
 
   /**
-   * Drops the records of the matching publishers, but never this node's own. Returns false if it must be called again:
-   * dropping a large number of listings at once would stall the agent.
+   * Drops the records of the matching publishers for one slice of time, listings last, but never this node's own. Returns false if
+   * it must be called again.
    */
   expel(isOut: (publisher: Uint8Array) => boolean): boolean {
-    let isDone = true
-    for (const publisher of this.#tables.publishers()) {
-      if (isSame(publisher, this.publisher) || !isOut(publisher)) continue
-      this.#commit((changes) => {
-        for (const row of this.#tables.ofPublisher(publisher)) this.#drop(row, 'expelled', changes)
-      })
-      isDone &&= !this.#tables.holds(publisher)
+    const out = this.#tables.publishers().filter((one) => !isSame(one, this.publisher) && isOut(one))
+    const parts = (['listings', 'general'] as const).flatMap((shelf) => out.map((publisher) => ({ publisher, shelf })))
+    const next = () => {
+      for (let part = parts.at(-1); part; part = parts.at(-1)) {
+        const { publisher, shelf } = part
+        if (this.#tables.total(publisher, shelf).count > 0) return this.#tables.lowest(publisher, shelf, 1)[0]
+        parts.pop()
+      }
+      return undefined
     }
-    return isDone
+    return !this.#removal.run(() => this.#dropSome(next, 'expelled'))
+  }
+
+  /** Has the indexes drop, in the background, keys whose records vanished while they were not attached. */
+  dropLost(keys: readonly Key[]): void {
+    this.#lost = this.#lost.concat(keys)
+    this.sweep()
+  }
+
+  /** Notes that this node has fetched a publisher's content, so that strangers cannot crowd out its records. */
+  noteUse(peerId: string): void {
+    const publisher = publisherOf(peerId)
+    try {
+      if (publisher && !this.isClosed) this.#used.add(publisher)
+    } catch (error) {
+      // Probably a full disk, which is no reason to fail a finished download.
+      this.#log.warn({ reason: reasonOf(error) }, 'records.note_failed')
+    }
   }
 
   /**
@@ -282,18 +323,41 @@ export class Records implements Disposable {
     return this.#tables.bytes(id)
   }
 
-  /** Drops expired records. Also runs on a timer. */
+  /** Drops expired and evicted records for one slice of time. A timer continues the work, and repeats it. */
   sweep(): void {
-    const now = this.now()
-    while (this.#nextExpiry <= now) {
-      this.#commit((changes) => {
-        for (const row of this.#tables.expired(now, SWEEP_ROWS_MAX)) this.#drop(row, 'expired', changes)
-      })
-      this.#nextExpiry = this.#tables.nextExpiry()
-    }
+    const isUnfinished = this.#removal.run(() => this.#sweepSome())
+    const idleMs = Math.min(Math.max(this.#nextExpiry - this.now(), SWEEP_MS_MIN), SWEEP_MS_MAX)
     clearTimeout(this.#timer)
-    const waitMs = Math.min(Math.max(this.#nextExpiry - now, SWEEP_MS_MIN), SWEEP_MS_MAX)
-    this.#timer = setTimeout(() => this.#sweepLater(), waitMs).unref()
+    this.#timer = setTimeout(() => this.#sweepLater(), isUnfinished ? this.#removal.waitMs : idleMs).unref()
+  }
+
+  /** One transaction of a sweep. Returns false if nothing is left. */
+  #sweepSome(): boolean {
+    const lost = this.#lost.at(-1)
+    const now = this.now()
+    if (lost) {
+      if (!this.#tables.at(lost))
+        this.#commit((changes) => this.#post({ ...lost, record: undefined, cause: 'expired' }, changes))
+      this.#lost.pop()
+      return true
+    }
+    if (this.#nextExpiry > now) return this.#dropSome(() => this.#bounds.nextEvicted(), 'evicted')
+    const rows = this.#tables.expired(now, STEP_ROWS_MAX)
+    this.#dropSome(() => rows.shift(), 'expired')
+    this.#nextExpiry = this.#tables.nextExpiry()
+    return true
+  }
+
+  /** Drops one step's worth of rows in a transaction. Returns false if `next` ran out. */
+  #dropSome(next: () => Row | undefined, cause: Change['cause']): boolean {
+    let row = next()
+    if (!row) return false
+    const end = this.#removedBytes + STEP_BYTES
+    this.#commit((changes) => {
+      for (; row && changes.length < STEP_ROWS_MAX && this.#removedBytes < end; row = next())
+        this.#drop(row, cause, changes)
+    })
+    return row !== undefined
   }
 
   #sweepLater(): void {
@@ -374,27 +438,30 @@ export class Records implements Disposable {
   ) {
     const { publisher, kind, name } = record
     if (held) this.#tables.remove(held)
+    this.#removedBytes += held?.size ?? 0
     this.#tables.insert(record, how.mine)
     this.#nextExpiry = Math.min(this.#nextExpiry, record.expires)
     this.#post({ publisher, kind, name, record, cause: how.cause }, changes)
-    this.#trim(publisher, this.#tables.shelfOf(kind), changes)
-    for (const one of this.#bounds.dismissed()) {
-      for (const row of this.#tables.ofPublisher(one)) this.#drop(row, 'evicted', changes)
-    }
-    while (this.#bounds.shrinkShares()) for (const one of this.#tables.publishers()) this.#trim(one, 'general', changes)
+    // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
+    const end = this.#removedBytes + record.bytes.byteLength - (held?.size ?? 0)
+    this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
+    for (const leaving of this.#bounds.stored(publisher)) this.#positions.changed(leaving)
+    this.#evictUntil(end, () => (this.#bounds.isOverfull ? this.#bounds.nextEvicted() : undefined), changes)
   }
 
-  #trim(publisher: Uint8Array, shelf: Shelf, changes: Change[]): void {
-    for (;;) {
-      const surplus = this.#bounds.surplusOf(publisher, shelf)
-      if (!surplus) return
-      this.#drop(surplus, 'evicted', changes)
+  #evictUntil(removedBytes: number, next: () => Row | undefined, changes: Change[]): void {
+    while (this.#removedBytes < removedBytes) {
+      const row = next()
+      if (!row) return
+      this.#drop(row, 'evicted', changes)
     }
   }
 
   #drop(row: Row, cause: Change['cause'], changes: Change[]): void {
     const { publisher, kind, name } = row
     this.#tables.remove(row)
+    this.#removedBytes += row.size
+    this.#bounds.removed(publisher)
     this.#post({ publisher, kind, name, record: undefined, cause }, changes)
   }
 

@@ -33,7 +33,7 @@ const SLICES_ASKED_MAX = 16
 const WASTED_MAX = 1_024
 /** Records verified and stored before yielding to the event loop: about 10 ms. */
 const TURN_RECORDS = 48
-/** Large records end a turn sooner: indexing the paths of the largest closure takes 20 ms. */
+/** Large records, added or displaced, end a turn sooner: indexing the paths of the largest closure takes 20 ms. */
 const TURN_BYTES = 48 * 1024
 /** Clock samples with a longer round trip are too imprecise. */
 const CLOCK_RTT_MS_MAX = 5_000
@@ -178,7 +178,7 @@ export async function acceptInTurns(
   const all: Acceptance[] = []
   while (all.length < list.length) {
     if (all.length > 0) await turn()
-    const acceptances = store.acceptAll(oneTurn(list, all.length))
+    const acceptances = store.acceptAll(oneTurn(list, all.length), TURN_BYTES)
     all.push(...acceptances)
     const fault = acceptances.find(isFault)
     if (fault)

@@ -12,6 +12,7 @@ import type { StatementSync } from 'node:sqlite'
 import { hexOf } from '../../protocols/hex.ts'
 import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
+import type { Key } from '../catalog/record-tables.ts'
 import { RANKED_MAX, Vocabulary } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
@@ -117,16 +118,13 @@ export class ImageIndex {
     db.function('may_push', (publisher, repository) => Number(mayPush(publisher as Uint8Array, repository as string)))
     migrate(db, 'images', STEPS)
     this.#vocabulary = new Vocabulary(db, 'image_words', 'SELECT DISTINCT repository AS text FROM image_tags')
-    // Records with a short lease do not survive a restart.
-    transaction(db, () => {
-      const gone = db
-        .prepare(
-          `SELECT publisher, name FROM image_tags a WHERE NOT EXISTS
-             (SELECT 1 FROM main.records r WHERE r.publisher = a.publisher AND r.kind = 'oci-tag' AND r.name = a.name)`,
-        )
-        .all() as ImageKey[]
-      for (const key of gone) this.delete(key)
-    })
+  }
+
+  /** Rows without a record: those with a short lease do not survive a restart. */
+  lost(): Key[] {
+    const sql = `SELECT publisher, 'oci-tag' AS kind, name FROM image_tags a WHERE NOT EXISTS
+      (SELECT 1 FROM main.records r WHERE r.publisher = a.publisher AND r.kind = 'oci-tag' AND r.name = a.name)`
+    return this.#statement(sql).all() as Key[]
   }
 
   /** Inserts or replaces a publisher's record. `repository` is the network-wide name. */

@@ -76,7 +76,17 @@ export type ImageTagsOptions = {
   db: Database
   records: Pick<
     Records,
-    'network' | 'publisher' | 'now' | 'put' | 'putOptional' | 'remove' | 'get' | 'addIndex' | 'onChange'
+    | 'network'
+    | 'publisher'
+    | 'now'
+    | 'put'
+    | 'putOptional'
+    | 'remove'
+    | 'get'
+    | 'addIndex'
+    | 'dropLost'
+    | 'noteUse'
+    | 'onChange'
   >
   /** Resolves publisher names. */
   nodes: Pick<Names, 'nameOf'>
@@ -105,6 +115,7 @@ export class ImageTags implements Disposable {
       this.#apply({ ...key, kind: OCI_TAG_KIND, record: records.get(key.publisher, OCI_TAG_KIND, key.name) }),
     )
     records.addIndex((change) => this.#apply(change))
+    records.dropLost(this.#index.lost())
     this.#stop = records.onChange((changes) => {
       for (const { kind, record } of changes) {
         const body = kind === OCI_TAG_KIND && record ? bodyOf(record) : undefined
@@ -138,6 +149,11 @@ export class ImageTags implements Disposable {
   get(repository: string, tag: string): ImageTag | undefined {
     const row = this.#first(this.#index.tagged(repository, tag, this.#records.now()))
     return row && this.#open(row)
+  }
+
+  /** Call after fetching an image, so that strangers cannot crowd out its publisher. */
+  noteUse({ peerId }: ImageTag): void {
+    this.#records.noteUse(peerId)
   }
 
   /** Whether the tag's winning record is a deletion. */

@@ -112,7 +112,14 @@ export class NetworkRepositories implements Repositories {
       evenIfHere,
     }
     try {
-      return await this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
+      const got = await this.#init.fetched.fetch(
+        name,
+        evenIfHere ? { ...wanted, isUnlisted: false } : wanted,
+        from,
+        signal,
+      )
+      if (announced) network.tags.noteUse(announced)
+      return got
     } catch (error) {
       signal.throwIfAborted()
       // A manifest that nobody announces or holds simply does not exist.

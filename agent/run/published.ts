@@ -110,6 +110,7 @@ export class PublishedApps {
     if (!entry.isOwn && cidOf(ref) === undefined && (isStranger ? wants.length > 0 : isPrivileged(app)))
       throw new AgentError('not-allowed', text, { next: `To allow that, run it by its CID: ${entry.cid}` })
     note(text)
+    source.records.noteUse(entry.peerId)
     return manifest
   }
 }

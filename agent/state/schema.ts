@@ -41,4 +41,5 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   services: 1,
   'store-shares': 1,
   trust: 1,
+  'used-publishers': 1,
 }

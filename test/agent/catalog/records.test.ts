@@ -189,13 +189,13 @@ describe('expiry', () => {
     expect(store.records.own('note')).toHaveLength(1)
   })
 
-  it('takes a thousand at once', () => {
+  it('takes a thousand at once', async () => {
     using store = makeStore()
     const all = Array.from({ length: 1_000 }, (_, nth) => recordBy(alice, { seq: nth, name: `n${nth}` }).bytes)
     store.records.acceptAll(all)
     store.clock.at += DAY_MS
     store.records.sweep()
-    expect(store.records.counts().records).toBe(0)
+    await until(() => store.records.counts().records === 0)
   })
 })
 
@@ -293,16 +293,27 @@ describe('bounds of one publisher', () => {
 })
 
 describe('bounds of the whole store', () => {
-  it('have room for newcomers and for who is connected, whoever filled it', () => {
+  it('have room for newcomers, connected publishers and used ones, whoever filled it', async () => {
     const friends = Array.from({ length: 20 }, () => ephemeralNodeKey())
     const isConnected = (publisher: Uint8Array) => friends.some((one) => Buffer.compare(one.publicKey, publisher) === 0)
     using store = makeStore({ isConnected })
     const { records } = store
     put(store, 'mine', MINUTE_MS)
     for (const friend of friends.slice(0, 10)) records.accept(recordBy(friend).bytes)
-    const strangers = Array.from({ length: 10_100 }, () => recordBy(ephemeralNodeKey(), { leaseMs: MINUTE_MS }))
+    // One in sixteen publishers is evicted below, so some of this many would be.
+    const used = Array.from({ length: 300 }, () => ephemeralNodeKey())
+    for (const key of used) {
+      records.accept(recordBy(key).bytes)
+      records.noteUse(key.peerId)
+    }
+    const strangers = Array.from({ length: 9_800 }, () => recordBy(ephemeralNodeKey(), { leaseMs: MINUTE_MS }))
     for (const { bytes } of strangers) records.accept(bytes)
-    expect(records.counts().publishers).toBeLessThanOrEqual(10_000)
+    // The newcomers have removed only as much as they added, and peers no longer hear of the rest.
+    expect(records.counts().publishers).toBe(10_000)
+    const listed = records.publishers(Uint8Array.from({ length: 256 }, (_, nth) => nth)).length
+    expect(listed).toBeLessThan(9_500)
+    await until(() => records.counts().publishers === listed)
+    expect(used.filter(({ publicKey }) => !records.get(publicKey, 'note', 'a'))).toEqual([])
 
     for (const friend of friends.slice(10)) expect(records.accept(recordBy(friend).bytes)).toBe('new')
     for (const friend of friends) expect(records.get(friend.publicKey, 'note', 'a')).toBeDefined()
@@ -319,10 +330,10 @@ describe('bounds of the whole store', () => {
     }
     store.clock.at += MINUTE_MS
     records.sweep()
-    expect(records.takes(gone[0]?.publisher ?? new Uint8Array())).toBe(true)
+    await until(() => records.takes(gone[0]?.publisher ?? new Uint8Array()), 30_000)
   })
 
-  it('give each publisher a smaller share of the bytes when few say too much', () => {
+  it('give each publisher a smaller share of the bytes when few say too much', async () => {
     using store = makeStore()
     const { records } = store
     records.accept(recordBy(alice, { body: new Uint8Array(20_000) }).bytes)
@@ -334,6 +345,9 @@ describe('bounds of the whole store', () => {
     expect(records.counts().bytes).toBeLessThanOrEqual(256 * 2 ** 20)
     expect(records.get(alice.publicKey, 'note', 'a')).toBeDefined()
     expect(records.accept(recordBy(bob, { body }).bytes)).toBe('new')
+    // No single record had to wait for all that the smaller shares evict.
+    expect(records.counts().bytes).toBeGreaterThan(250 * 2 ** 20)
+    await until(() => records.counts().bytes < 240 * 2 ** 20)
   })
 })
 

@@ -447,7 +447,7 @@ describe('a member with more listings than fit in one list', () => {
     expect(stateOf(newcomer)).toBe(stateOf(large))
 
     clock.at += DAY_MS
-    expect(stateOf(newcomer)).toBe(stateOf(large))
+    await until(() => stateOf(newcomer) === stateOf(large), 30_000)
   })
 
   it('does not ask for slices of a peer that may not know them', async () => {

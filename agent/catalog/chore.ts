@@ -1,0 +1,37 @@
+/**
+ * Paces work whose amount others decide, such as removing records that expire together. It runs in short slices, and in the open
+ * network within a share of the CPU. The owner keeps the timer that continues it.
+ */
+import { CpuBudget, cpuMs } from '../mesh/limits/cpu-budget.ts'
+
+/**
+ * A step ends once its records add up to this size. The search index writes an entry for each word and prefix of a record, both to
+ * add and to remove it, which takes up to 1 ms per KiB.
+ */
+export const STEP_BYTES = 16 * 1024
+/** No step begins after this much CPU time. */
+const SLICE_MS = 10
+const OPEN_SHARE = 0.2
+
+export class Chore {
+  readonly #budget: CpuBudget
+
+  constructor(isClosed: boolean) {
+    this.#budget = new CpuBudget(isClosed ? 1 : OPEN_SHARE)
+  }
+
+  /** How long to wait before the next slice. */
+  get waitMs(): number {
+    return Math.ceil(this.#budget.waitMs)
+  }
+
+  /** Runs one slice, if the share allows it. `step` returns whether work may be left, and so does this. */
+  run(step: () => boolean): boolean {
+    if (this.waitMs > 0) return true
+    return this.#budget.spend(() => {
+      const endMs = cpuMs() + SLICE_MS
+      while (step()) if (cpuMs() >= endMs) return true
+      return false
+    })
+  }
+}
