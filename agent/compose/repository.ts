@@ -25,7 +25,7 @@ export function repositoryOf(text: string): Repository | undefined {
 
 /** Without the token that an address may hold. */
 export function showRepository({ url, ref }: Repository): string {
-  return `${url.replace(/(?<=^https?:\/\/)[^/]*@/, '')}${ref === 'HEAD' ? '' : `#${ref}`}`
+  return `${url.replace(/(?<=^\w+:\/\/)[^/]*@/, '')}${ref === 'HEAD' ? '' : `#${ref}`}`
 }
 
 /** Fetches one commit into a directory that lasts as long as `stack`. Resolves with the context's path. @throws {AgentError} `failed`, `usage` */

@@ -201,7 +201,9 @@ export class Rollout {
     if (this.#before.length === 0) {
       try {
         await removeApps(this.#session, await instancesOf(this.#session, this.#scope), new AbortController().signal)
-        left = `Nothing of ${this.#plan.project} is running. \`agent up -d\` does not wait, and leaves failed services for \`agent logs\`.`
+        left = `Nothing of ${this.#plan.project} is running.`
+        if (error instanceof AgentError && error.next === undefined)
+          left += ' `agent up -d` does not wait, and leaves failed services for `agent logs`.'
       } catch (cause) {
         left = `Its other services could not be removed (${reasonOf(cause)}); try \`agent down\`.`
       }

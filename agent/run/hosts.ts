@@ -90,10 +90,11 @@ export class Hosts {
       }
     } catch (cause) {
       if (cause instanceof AgentError) throw cause
-      throw new AgentError('failed', `the connection was lost (${reasonOf(cause)})`, {
-        cause,
-        next: `It undoes a start that it had not finished. \`agent ps\` shows what runs. If ${name} is online, its agent may need an upgrade.`,
-      })
+      const next =
+        request.op === 'logs'
+          ? 'Its agent may be restarting, which does not stop the app. Run the command again.'
+          : `It undoes a start that it had not finished. \`agent ps\` shows what runs. If ${name} is online, its agent may need an upgrade.`
+      throw new AgentError('failed', `the connection was lost (${reasonOf(cause)})`, { cause, next })
     } finally {
       frames.abort(new Error('the request is over'))
     }

@@ -125,7 +125,10 @@ describe('compose', needs('rootless podman'), () => {
     expect(await says(net.laptop, 'down', project)).toContain('Data is kept in blog--data on ')
     await says(net.laptop, 'up', project, '-f', join(project, 'less.yaml'))
     expect(await inside('blog-db', 'cat /seeded/a.txt')).toBe('changed')
+    const namesake = net.lab.file('namesake.yaml', 'name: blog\nservices: { other: { image: team/app:1 } }')
+    expect(await says(net.pi, 'down', namesake)).toMatch(/^Kept .*blog-db/)
     await says(net.pi, 'down', 'blog')
+    expect((await net.pi.run('down', namesake, '-v')).stderr).toContain('the volume blog--data')
     const { stdout, stderr } = await net.pi.run('down', 'blog', '-v')
     expect([stdout.match(/(?<=Deleted the volume )\S+/g)?.sort(), stderr]).toEqual([
       ['blog--data', 'blog--dir-seeded'],

@@ -278,6 +278,17 @@ describe('apps', needs('rootless podman'), () => {
     await says(net.laptop, 'rm', 'long')
   })
 
+  test('says that Podman is down, and that a job ended with its machine', async () => {
+    const { pi } = net.engines
+    await says(net.laptop, ...APP, '--name', 'cut', '--restart', 'no', '--node', 'pi', '-d', '--', 'sleep', '100')
+    await whenInstances(net.laptop, 'cut', ([one]) => one?.state === 'running')
+    await pi.powerOff()
+    await whenInstances(net.laptop, 'cut', ([one]) => one?.why?.includes('Podman does not answer'))
+    await pi.powerOn()
+    await whenInstances(net.laptop, 'cut', ([one]) => one?.why === 'the machine was restarted' && one.exitCode === null)
+    await says(net.laptop, 'rm', 'cut')
+  })
+
   test('keeps a volume’s data when a start fails after Podman has lost its database', async () => {
     const { pi } = net.engines
     const withData = [...APP, '--volume', 'precious', '--node', 'pi', '--']

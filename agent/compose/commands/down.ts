@@ -4,8 +4,10 @@ import type { CommandLine } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceView } from '../../run/api.ts'
+import { isImageVolumeOf } from '../../run/host/image-volumes.ts'
 import type { VolumeList } from '../../run/volumes/api.ts'
 import { projectName } from '../names.ts'
+import type { Plan } from '../plan.ts'
 import { instancesOf, removeApps } from '../removal.ts'
 import { filesOf, type ProjectFlags, planOf, refusal, withProjectFlags } from './project-flags.ts'
 
@@ -35,8 +37,13 @@ export function addDown(line: CommandLine): void {
   line.asks<[string | undefined], Options>(command, async (session, options, given) => {
     const { client, terminal, isJson } = session
     const { network, volumes = false, yes = false } = options
-    const { project, order } = await projectOf(given, options)
-    const found = await instancesOf(session, { project, network })
+    const { project, plan } = await projectOf(given, options)
+    const all = await instancesOf(session, { project, network })
+    const query = { network: all[0]?.network ?? network }
+    const order = plan?.services.map(({ name }) => name) ?? []
+    const found = all.filter(({ name }) => plan === undefined || order.includes(name) || plan.disabled.includes(name))
+    const orphans = [...new Set(all.flatMap((one) => (found.includes(one) ? [] : one.name)))]
+    if (volumes && plan !== undefined) expectOwnData(plan, orphans, await client.get<VolumeList>('volumes', query))
     await agreed(session, yes || !volumes, `Permanently delete the volumes of ${project}?`)
     const signal = session.interrupted()
     // A database outlives its clients. Without the file, the youngest goes first.
@@ -46,15 +53,18 @@ export function addDown(line: CommandLine): void {
       found.toSorted((a, b) => rank(b) - rank(a) || b.since.localeCompare(a.since)),
       signal,
     )
-    const query = { network: found[0]?.network ?? network }
     const deleted = volumes ? await client.delete<VolumeList>(`projects/${project}/volumes`, query, signal) : undefined
+    const isDeleted = (name: string) => deleted?.volumes.some((one) => one.name === name)
+    const isLeft = (name: string) => name.startsWith(`${project}--`) && !isDeleted(name)
+    if (deleted?.skipped.length && found.some((one) => one.volumes.some(isLeft))) line.endWith(1)
     if (isJson) return terminal.json({ project, instances: found, ...deleted })
 
     const print = (text: string) => terminal.print(printable(text))
-    print(found.length > 0 ? `${project} is down.` : `Nothing of ${project} is running.`)
+    if (orphans.length > 0)
+      print(`Kept ${orphans.join(', ')}, which the file does not have. \`agent down ${project}\` removes those too.`)
+    else print(found.length > 0 ? `${project} is down.` : `Nothing of ${project} is running.`)
     for (const { name, node } of deleted?.volumes ?? []) print(`Deleted the volume ${name} on ${node}.`)
     for (const why of deleted?.skipped ?? []) terminal.note(printable(`Note: ${why}; any volumes there are kept.`))
-    const isDeleted = (name: string) => deleted?.volumes.some((one) => one.name === name)
     const kept = found.flatMap((one) =>
       one.volumes.flatMap((name) => (isDeleted(name) ? [] : `${name} on ${one.node}`)),
     )
@@ -62,19 +72,31 @@ export function addDown(line: CommandLine): void {
   })
 }
 
-/** `order` is the order in which its apps start, if the file says. A file that cannot be run any more still names its project. */
-async function projectOf(
-  given: string | undefined,
-  flags: ProjectFlags,
-): Promise<{ project: string; order: string[] }> {
+/** A project's name counts for the whole network, so another directory may have the same. @throws {AgentError} `usage` */
+function expectOwnData({ project, services }: Plan, orphans: readonly string[], { volumes }: VolumeList): void {
+  const isOwn = (volume: string) =>
+    services.some(
+      ({ name, app }) => app.volumes?.some((one) => one.name === volume) || isImageVolumeOf(volume, name, project),
+    )
+  const others = volumes.filter(({ name }) => name.startsWith(`${project}--`) && !isOwn(name))
+  const unknown = new Set([...orphans, ...others.map(({ name }) => `the volume ${name}`)])
+  if (unknown.size === 0) return
+  throw new AgentError('usage', `the project ${project} has more than this file does: ${[...unknown].join(', ')}`, {
+    next: `Another compose file may use the same name, so nothing was removed. To delete all of it, run \`agent down ${project} --volumes\`.`,
+  })
+}
+
+/** There is no plan if the project is named. A file that cannot be run any more still names its project, but may delete no data. */
+async function projectOf(given: string | undefined, flags: Options): Promise<{ project: string; plan?: Plan }> {
   const isPath = given !== undefined && PATH.test(given)
   const named = (isPath ? undefined : given) ?? flags.projectName
-  if (named !== undefined) return { project: projectName(named), order: [] }
+  if (named !== undefined) return { project: projectName(named) }
   const files = filesOf(given, flags)
   if (files.length === 0)
     throw new AgentError('usage', 'there is no compose.yaml in this directory', { next: OTHERWISE })
   const plan = await planOf(files, flags)
-  if (!('refusals' in plan)) return { project: plan.project, order: plan.services.map(({ name }) => name) }
-  if (plan.project !== undefined) return { project: plan.project, order: [] }
-  throw new AgentError('usage', refusal(plan).message, { next: 'Name the project instead, as in `agent down blog`.' })
+  if (!('refusals' in plan)) return { project: plan.project, plan }
+  if (plan.project !== undefined && !flags.volumes) return { project: plan.project }
+  const next = `Name the project instead, as in \`agent down ${plan.project ?? 'blog'}\`.`
+  throw new AgentError('usage', refusal(plan).message, { next })
 }

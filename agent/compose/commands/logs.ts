@@ -19,7 +19,7 @@ export function addLogs(line: CommandLine): void {
       usage: 'logs [name]',
       summary: 'show the output of an app or a compose project',
       details:
-        'NAME.1 means one replica. Without a name, it shows the project of the compose file in this directory. Following ends when the containers do.',
+        'NAME.1 means one replica. Without a name, it shows the project of the compose file in this directory. Following ends when the containers do, or when their agent restarts.',
       examples: [['logs web --tail 20', 'the last lines; add -f to keep watching']],
     })
     .option('-f, --follow', 'keep showing new output')

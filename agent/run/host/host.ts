@@ -30,6 +30,7 @@ import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
 import type { InstanceServices } from './instance-services.ts'
 import { type Asker, verbsFor } from './rights.ts'
+import { isServing } from './supervisor.ts'
 import type { Supply } from './supply.ts'
 import type { Volumes } from './volumes.ts'
 import { watchContainers } from './watcher.ts'
@@ -89,9 +90,7 @@ export class Host implements AsyncDisposable {
       },
       onChange: (instance) => this.#isCurrent(instance) && this.#changed(instance.assignment),
     }
-    this.#announcer = this.#stack.use(
-      new Announcer(network.records, (name) => this.#instances.get(name)?.body, network.log),
-    )
+    this.#announcer = this.#stack.use(new Announcer(network.records, (name) => this.#bodyOf(name), network.log))
     this.#stack.use(network.renew(INSTANCE_KIND, INSTANCE_LEASE_MS))
     for (const one of assignments.list(network.id))
       this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
@@ -449,13 +448,26 @@ export class Host implements AsyncDisposable {
       if (this.#stopping.signal.aborted) return
       try {
         this.#isUntidy = (await this.#tidy()) || this.#isSweepQueued
-        this.#engineFault = undefined
+        this.#setEngineFault(undefined)
       } catch (error) {
         if (this.#engineFault === undefined && this.#instances.size > 0)
           this.#deps.network.log.warn({ reason: reasonOf(error) }, 'instances.sweep_failed')
-        this.#engineFault = reasonOf(error)
+        this.#setEngineFault(reasonOf(error))
       }
     })
+  }
+
+  #setEngineFault(fault: string | undefined): void {
+    const hasChanged = (fault === undefined) !== (this.#engineFault === undefined)
+    this.#engineFault = fault
+    if (hasChanged && !this.#stopping.signal.aborted)
+      for (const name of this.#instances.keys()) this.#announcer.changed(name)
+  }
+
+  #bodyOf(name: string): InstanceBody | undefined {
+    const body = this.#instances.get(name)?.body
+    if (body === undefined || this.#engineFault === undefined || !isServing(body)) return body
+    return { ...body, why: 'Podman does not answer on its machine, so it may have stopped' }
   }
 
   /** Resolves with whether something is left for later. */

@@ -31,3 +31,7 @@ export function imageVolumesOf({ name, slot, project, app }: Supplied, declared:
 export function isImageVolume(name: string): boolean {
   return HASHED.test(name)
 }
+
+export function isImageVolumeOf(volume: string, app: string, project: string): boolean {
+  return isImageVolume(volume) && volume.startsWith(`${project}--${app}-`.slice(0, LENGTH.words))
+}

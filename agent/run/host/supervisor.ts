@@ -28,6 +28,8 @@ const SETTLE_MS = 300
 const PORT_CHECK = { intervalMs: 10_000, retries: 3, startMs: 90_000 }
 /** Podman can enforce a size only on XFS, so the agent measures it. */
 const DISK_CHECK_MS = 60_000
+/** Podman may date the end of a short run this long before its start. */
+const EARLY_END_MS = 60_000
 /** 128 + SIGKILL. */
 const EXIT_KILLED = 137
 
@@ -226,7 +228,7 @@ function restarts({ restart }: App, exitCode: number | undefined): boolean {
   return restart === 'always' || (restart === 'on-failure' && exitCode !== 0)
 }
 
-/** `wasWatched` rules out a reboot, after which Podman has no exit code. */
+/** After a reboot, Podman has no exit code, and the time of an earlier end or none. */
 function endingOf(
   seen: Container | undefined,
   { memoryBytes }: App,
@@ -235,7 +237,8 @@ function endingOf(
   if (seen === undefined) return { since: Date.now(), why: 'its container was removed' }
   const { ExitCode: exitCode, OOMKilled, StartedAt, FinishedAt } = seen.State
   const since = Math.max(0, Date.parse(FinishedAt))
-  if (!wasWatched && !(since > Date.parse(StartedAt))) return { since: Date.now(), why: 'the machine was restarted' }
+  if (!(since > Date.parse(StartedAt) - (wasWatched ? EARLY_END_MS : 0)))
+    return { since: Date.now(), why: 'the machine was restarted' }
   // Podman often misses that the kernel killed it.
   if (!OOMKilled && !(exitCode === EXIT_KILLED && memoryBytes !== undefined)) return { since, exitCode }
   const limit = memoryBytes === undefined ? '' : ` (${showSize(memoryBytes)})`

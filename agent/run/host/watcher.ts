@@ -28,6 +28,7 @@ export async function watchContainers(
         onEnded(Actor.Attributes.name)
     } catch {
       // The host's sweep reports an engine that is down.
+      if (!signal.aborted) onGap()
     }
     await delay(RECONNECT_MS, undefined, { signal }).catch(() => undefined)
   }

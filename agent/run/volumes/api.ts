@@ -23,7 +23,7 @@ export function volumeRoutes(api: VolumeRequests): Route[] {
     route({
       method: 'GET',
       path: 'volumes',
-      remote: 'admin',
+      remote: 'read',
       confines: true,
       summary: 'List the volumes of all members, or of one',
       input: z.strictObject({ network, node: node.optional() }),

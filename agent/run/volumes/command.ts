@@ -60,6 +60,15 @@ function addRemove(line: CommandLine, parent: Command): void {
     const { client, terminal, isJson } = session
     const { volumes: known, skipped } = await client.get<VolumeList>('volumes', { network, node })
     const wanted = [...new Set(names)].map((name) => ({ name, on: node ?? holderOf(name, known) }))
+    const unseen = wanted.find(({ on }) => on === undefined)?.name
+    if (unseen !== undefined && skipped.length > 0)
+      throw new AgentError(
+        'failed',
+        `the volume ${unseen} was not found, but a machine did not answer: ${skipped[0]}`,
+        {
+          next: 'Try again when it does, or name the machine with --node.',
+        },
+      )
     const found = known.filter(({ name }) => names.includes(name)).map((one) => `${one.name} on ${one.node}`)
     await agreed(session, yes || found.length === 0, `Permanently delete ${printable(found.join(', '))}?`)
     const signal = session.interrupted()
@@ -68,7 +77,8 @@ function addRemove(line: CommandLine, parent: Command): void {
       const path = `volumes/${encodeURIComponent(name)}`
       const [one] = on ? (await client.delete<VolumeList>(path, { network, node: on }, signal)).volumes : []
       if (one !== undefined) deleted.volumes.push(one)
-      const missing = `There is no volume ${name}${node === undefined ? ' that you may use' : ` on ${node}`}.`
+      const near = known.find((other) => other.name.endsWith(`--${name}`))
+      const missing = `There is no volume ${name}${node === undefined ? ' that you may use' : ` on ${node}`}.${near ? ` Did you mean ${near.name}?` : ''}`
       if (!isJson) terminal.print(printable(one ? `Deleted the volume ${name} on ${one.node}.` : missing))
     }
     if (isJson) terminal.json(deleted)
