@@ -3,7 +3,7 @@
  *
  * A slow or dishonest peer costs little, however many paths are requested: concurrent loads are merged, each caller has its own
  * deadline, and failures are cached briefly. Each network is tried separately, so a failure in one does not affect another.
- * Decoded closures are shared, because their CIDs determine their contents.
+ * Decoded closures are shared, because their CIDs determine their contents. The open network has limits of its own, apart from closed ones.
  */
 
 import { setTimeout as delay } from 'node:timers/promises'
@@ -22,6 +22,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobHolder } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { Sides } from '../content/sides.ts'
 import { AgentError } from '../error.ts'
 import { CpuBudget } from '../mesh/limits/cpu-budget.ts'
 import { isSignature, type SignedFacts } from './signing.ts'
@@ -36,6 +37,8 @@ const RETRY_MS = 15_000
 const PATHS_IN_MEMORY_MAX = 50_000
 /** Running and failed loads. Peers can publish any number of closures. */
 const PENDING_MAX = 256
+/** One stranger's share of them: as many as one lookup tries. */
+const LOADS_PER_STRANGER_MAX = 16
 /** Of the CPU time, for decoding strangers' manifests. One can take 300 ms. */
 const STRANGERS_SHARE = 0.1
 
@@ -81,13 +84,15 @@ export class PublishedClosure {
 
 export type Wanted = {
   body: Pick<NixArtifactBody, 'cid' | 'signatures'>
+  /** Its publisher. */
+  peerId: string
   /** The network in which it is published, by its id in hex. */
   network: string
   /** Peers of the network that may have the manifest, best first; called once for each blob. */
   sources: (signal: AbortSignal) => Iterable<string> | AsyncIterable<string>
 }
 
-type Pending = { loading: Promise<PublishedClosure>; since: number; failedAt: number | undefined }
+type Pending = { peerId: string; loading: Promise<PublishedClosure>; since: number; failedAt: number | undefined }
 type Deps = {
   blobs: Pick<BlobHolder, 'open'>
   fetcher: Pick<BlobFetcher, 'fetch'>
@@ -100,12 +105,10 @@ export class Closures implements AsyncDisposable {
   readonly #deps: Deps
   readonly #now: () => number
   readonly #stopping = new AbortController()
-  /** Keyed by both CIDs, in LRU order. */
-  readonly #loaded = new Map<string, PublishedClosure>()
+  readonly #loaded = new Sides(() => new LoadedClosures())
   readonly #strangers = new CpuBudget(STRANGERS_SHARE)
-  #pathsInMemory = 0
   /** By network and both CIDs. */
-  readonly #pending = new Map<string, Pending>()
+  readonly #pending = new Sides(() => new Map<string, Pending>())
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -115,12 +118,7 @@ export class Closures implements AsyncDisposable {
   /** The closure, if it is in memory. */
   peek(body: Wanted['body']): PublishedClosure | undefined {
     const key = keyOf(body)
-    const closure = this.#loaded.get(key)
-    if (closure) {
-      this.#loaded.delete(key)
-      this.#loaded.set(key, closure)
-    }
-    return closure
+    return this.#loaded.closed.get(key) ?? this.#loaded.open.get(key)
   }
 
   /**
@@ -128,7 +126,7 @@ export class Closures implements AsyncDisposable {
    * a deadline use this to skip overdue loads.
    */
   delayMs(wanted: Pick<Wanted, 'body' | 'network'>): number {
-    const pending = this.#pending.get(pendingKeyOf(wanted))
+    const pending = this.#pending.of(wanted.network).get(pendingKeyOf(wanted))
     if (!pending) return 0
     if (pending.failedAt === undefined) return this.#now() - pending.since
     return this.#now() - pending.failedAt < RETRY_MS ? Number.POSITIVE_INFINITY : 0
@@ -143,7 +141,7 @@ export class Closures implements AsyncDisposable {
     signal.throwIfAborted()
     const known = this.peek(wanted.body)
     if (known) return known
-    const pending = this.#pending.get(pendingKeyOf(wanted))
+    const pending = this.#pending.of(wanted.network).get(pendingKeyOf(wanted))
     if (pending && (pending.failedAt === undefined || this.#now() - pending.failedAt < RETRY_MS)) {
       return untilAborted(pending.loading, signal)
     }
@@ -152,36 +150,28 @@ export class Closures implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
-    await Promise.allSettled([...this.#pending.values()].map(({ loading }) => loading))
+    await Promise.allSettled(this.#pending.both.flatMap((side) => [...side.values()].map(({ loading }) => loading)))
   }
 
   #start(wanted: Wanted): Promise<PublishedClosure> {
+    const { peerId, network } = wanted
     const key = pendingKeyOf(wanted)
-    this.#makeRoom()
+    const pending = this.#pending.of(network)
+    if (network === OPEN_NETWORK_ID) checkShare(pending, peerId)
+    makeRoom(pending)
     const loading = this.#fetch(wanted)
-    const entry: Pending = { loading, since: this.#now(), failedAt: undefined }
-    this.#pending.set(key, entry)
+    const entry: Pending = { peerId, loading, since: this.#now(), failedAt: undefined }
+    pending.set(key, entry)
     loading.then(
       (closure) => {
-        this.#pending.delete(key)
-        this.#keep(keyOf(wanted.body), closure)
+        pending.delete(key)
+        this.#loaded.of(network).keep(keyOf(wanted.body), closure)
       },
       () => {
         entry.failedAt = this.#now()
       },
     )
     return loading
-  }
-
-  /** Evicts the oldest failure. Throws if every entry is still loading. */
-  #makeRoom(): void {
-    if (this.#pending.size < PENDING_MAX) return
-    for (const [key, { failedAt }] of this.#pending) {
-      if (failedAt === undefined) continue
-      this.#pending.delete(key)
-      return
-    }
-    throw new AgentError('limit', `${PENDING_MAX} manifests are already being fetched`)
   }
 
   async #fetch(wanted: Wanted): Promise<PublishedClosure> {
@@ -223,18 +213,50 @@ export class Closures implements AsyncDisposable {
       await source.close?.()
     }
   }
+}
 
-  #keep(key: string, closure: PublishedClosure): void {
+/** Decoded closures by both CIDs, in LRU order. */
+class LoadedClosures {
+  readonly #all = new Map<string, PublishedClosure>()
+  #pathCount = 0
+
+  get(key: string): PublishedClosure | undefined {
+    const closure = this.#all.get(key)
+    if (closure) {
+      this.#all.delete(key)
+      this.#all.set(key, closure)
+    }
+    return closure
+  }
+
+  keep(key: string, closure: PublishedClosure): void {
     // Two networks may have been asked at the same time.
-    if (this.#loaded.has(key)) return
-    this.#loaded.set(key, closure)
-    this.#pathsInMemory += closure.pathCount
-    for (const [oldest, { pathCount }] of this.#loaded) {
-      if (this.#pathsInMemory <= PATHS_IN_MEMORY_MAX || oldest === key) break
-      this.#loaded.delete(oldest)
-      this.#pathsInMemory -= pathCount
+    if (this.#all.has(key)) return
+    this.#all.set(key, closure)
+    this.#pathCount += closure.pathCount
+    for (const [oldest, { pathCount }] of this.#all) {
+      if (this.#pathCount <= PATHS_IN_MEMORY_MAX || oldest === key) break
+      this.#all.delete(oldest)
+      this.#pathCount -= pathCount
     }
   }
+}
+
+function checkShare(pending: ReadonlyMap<string, Pending>, stranger: string): void {
+  const running = [...pending.values()].filter(({ peerId, failedAt }) => peerId === stranger && failedAt === undefined)
+  if (running.length >= LOADS_PER_STRANGER_MAX)
+    throw new AgentError('limit', `${LOADS_PER_STRANGER_MAX} of its manifests are already being fetched`)
+}
+
+/** Evicts the oldest failure. Throws if every entry is still loading. */
+function makeRoom(pending: Map<string, Pending>): void {
+  if (pending.size < PENDING_MAX) return
+  for (const [key, { failedAt }] of pending) {
+    if (failedAt === undefined) continue
+    pending.delete(key)
+    return
+  }
+  throw new AgentError('limit', `${PENDING_MAX} manifests are already being fetched`)
 }
 
 function closureOf(manifestBytes: Uint8Array, signatureBytes: Uint8Array): PublishedClosure {

@@ -19,6 +19,7 @@ import { WireError } from '../../protocols/error.ts'
 import { withTimeout } from '../abort.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { Sides } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
@@ -119,7 +120,7 @@ type Lookup = {
 export class Substituter implements AsyncDisposable {
   readonly #deps: Deps
   readonly #wholeBytesMax: number
-  readonly #prefetch: Prefetch
+  readonly #prefetch: Sides<Prefetch>
   readonly #answered: AnsweredNars
   readonly #faults: PathFaults
   readonly #pool: SignaturePool
@@ -133,7 +134,7 @@ export class Substituter implements AsyncDisposable {
     this.#answered = new AnsweredNars(now)
     this.#faults = new PathFaults(deps.onFault, now, deps.log)
     this.#wholeBytesMax = deps.wholeBytesMax ?? WHOLE_BYTES_MAX
-    this.#prefetch = new Prefetch((...next) => this.#fetchAhead(...next))
+    this.#prefetch = new Sides(() => new Prefetch((...next) => this.#fetchAhead(...next)))
   }
 
   /** Counts of narinfo requests. */
@@ -169,7 +170,7 @@ export class Substituter implements AsyncDisposable {
     const own = await this.#deps.published.open(digest)
     const here = own ?? (await this.#openStored(digest, hashPart, signal))
     if (here) {
-      this.#prefetch.claim(digest, here.sizeBytes)
+      this.#prefetch.of(this.#answered.get(digest)?.network).claim(digest, here.sizeBytes)
       return own === undefined && this.#answered.isFresh(digest) ? here : checkedSource(digest, here)
     }
     const answered = await this.#answeredFor(digest, hashPart, signal)
@@ -225,7 +226,7 @@ export class Substituter implements AsyncDisposable {
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined)
       return await this.#inEachNetwork(wanted, signal, (how) => fetcher.open(digest, { ...how, evenIfHere: true }))
     const fetching = this.#fetchHere(digest, wanted, signal)
-    this.#prefetch.claim(digest, wanted.sizeBytes)
+    this.#prefetch.of(wanted.network).claim(digest, wanted.sizeBytes)
     return await fetching.then(() => this.#openStored(digest, wanted.hashPart, signal))
   }
 
@@ -275,7 +276,7 @@ export class Substituter implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    await this.#prefetch[Symbol.asyncDispose]()
+    await Promise.all(this.#prefetch.both.map((side) => side[Symbol.asyncDispose]()))
   }
 
   /** Looks up a local path: published from the store, or pushed or cached and still trusted. */
@@ -374,7 +375,7 @@ export class Substituter implements AsyncDisposable {
     const sources = (loading: AbortSignal) =>
       narPeers({ candidates: [candidate, ...same] }, this.#deps.sources, loading)
     try {
-      return await this.#deps.closures.load({ body, network, sources }, signal)
+      return await this.#deps.closures.load({ peerId, body, network, sources }, signal)
     } catch (error) {
       if (error instanceof WireError) {
         this.#faults.report(
@@ -472,7 +473,7 @@ export class Substituter implements AsyncDisposable {
     // An unsigned offer must not displace a signed one for the same NAR.
     if (!isUnsigned || this.#answered.get(facts.narHash)?.isUnsigned !== false)
       this.#answered.set(facts.narHash, { path: facts.path, sizeBytes: facts.narSize, hashPart, network, isUnsigned })
-    if (facts.narSize <= this.#wholeBytesMax) this.#prefetch.want(facts)
+    if (facts.narSize <= this.#wholeBytesMax) this.#prefetch.of(network).want(facts)
   }
 
   /** The narinfo served for this NAR. Looked up again if Nix cached it before the agent restarted. */

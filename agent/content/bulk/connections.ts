@@ -14,6 +14,7 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
+import { Sides } from '../sides.ts'
 import type { Hasher } from '../store/whole-hash.ts'
 import type { BulkEnd } from './bulk-worker.ts'
 import { type BulkConnection, type BulkUser, BulkWorkers } from './workers.ts'
@@ -25,7 +26,7 @@ const OPEN_BYTES_MIN = 16 * 2 ** 20
 /** Smaller blobs count if they add up to that much within this time. */
 const WANTED_MS = 5_000
 const WANTED_MAX = 1_000
-/** Each holds one piece in memory. */
+/** For the open network, and again for closed ones. Each holds one piece in memory. */
 const CONNECTIONS_MAX = 16
 /** How long a connection stays open between blobs. */
 const IDLE_MS = 5_000
@@ -90,7 +91,7 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   readonly #backoffs = new Map<string, number>()
   readonly #stopping = new AbortController()
   /** Connections that are open or requested. */
-  #count = 0
+  readonly #used = new Sides(() => ({ count: 0 }))
 
   constructor(init: BulkConnectionsInit) {
     this.#init = init
@@ -174,15 +175,16 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   async #openAll(want: BulkWant): Promise<void> {
     if (this.#stopping.signal.aborted || this.#rests(want.peerId)) return
     const host = this.#init.hostOf(want.peerId)
-    if (host === undefined || this.#count + CONNECTIONS_PER_PEER > CONNECTIONS_MAX) return
-    this.#count += CONNECTIONS_PER_PEER
+    const used = this.#used.of(want.network)
+    if (host === undefined || used.count + CONNECTIONS_PER_PEER > CONNECTIONS_MAX) return
+    used.count += CONNECTIONS_PER_PEER
     try {
       this.#workers.start()
       await this.#open(want, host)
     } catch (error) {
       if (!this.#stopping.signal.aborted) this.#failed(want.peerId, error)
     } finally {
-      this.#count -= CONNECTIONS_PER_PEER
+      used.count -= CONNECTIONS_PER_PEER
     }
   }
 
@@ -196,8 +198,11 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
       const connection = this.#workers.open({ host, port: offers.port, identity: identityOf(id), key })
       control.connections.add(connection)
       this.#byPeer.set(peerId, control.connections)
-      this.#count++
-      void connection.ended.then((end) => this.#ended(control, connection, end))
+      this.#used.of(network).count++
+      void connection.ended.then((end) => {
+        this.#used.of(network).count--
+        this.#ended(control, connection, end)
+      })
       return connection
     })
     await Promise.allSettled(connections.map(({ opened }) => opened))
@@ -262,7 +267,6 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
 
   #ended(control: ControlStream, connection: BulkConnection, end: BulkEnd): void {
     control.connections.delete(connection)
-    this.#count--
     clearTimeout(this.#idle.get(connection))
     this.#idle.delete(connection)
     this.#taken.delete(connection)

@@ -19,6 +19,7 @@ import { AgentError } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import type { BlobFetcher, BlobSource, Fault, FetchOptions } from '../content.ts'
+import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import type { JobLimits } from './fetch-job.ts'
@@ -29,7 +30,7 @@ import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
 import { SlotsByPeer } from './slots.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
-/** Concurrent streams per peer (below the server's limit) and in total. Each may have 8 MiB in flight. */
+/** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
 const DOWNLOADS_PER_PEER_MAX = 12
 const DOWNLOADS_MAX = 48
 /** Equivalent to 13 KB/s. Below that, another source or a later retry serves the user better. */
@@ -69,7 +70,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #init: FetcherInit
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
-  readonly #slots = new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX)
+  readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   /** `peerId digest` -> the reason and end of the ban. */
   readonly #shunned = new Map<string, { reason: string; untilMs: number }>()
   /** Peer id -> when its last timeout is forgotten. */
@@ -211,7 +212,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       blobs,
       sessions: this.#sessions,
       whole: this.#whole,
-      slots: this.#slots,
+      slots: this.#slots.of(network),
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#shunnedFor(peerId, digest),

@@ -5,11 +5,12 @@
 import { createHash } from 'node:crypto'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { type Database, migrate, transaction } from '../../state/database.ts'
+import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { SignedList } from './statements.ts'
 
 /** More per peer would prove nothing new. */
 const LIES_PER_PEER_MAX = 4
-/** The oldest are dropped first. They take 300 bytes each, and cover more peers than anyone will review. */
+/** Those of the open network are dropped first, then the oldest. They take 300 bytes each, and cover more peers than anyone will review. */
 const LIES_MAX = 256
 
 const SCHEMA = [
@@ -39,7 +40,8 @@ export class Lies {
     this.#sql = {
       put: db.prepare('INSERT OR IGNORE INTO content_lies VALUES (?, ?, ?, ?, ?, ?)'),
       trim: db.prepare(
-        'DELETE FROM content_lies WHERE id NOT IN (SELECT id FROM content_lies ORDER BY found_ms DESC, rowid DESC LIMIT ?)',
+        `DELETE FROM content_lies WHERE id NOT IN
+          (SELECT id FROM content_lies ORDER BY network = '${OPEN_NETWORK_ID}', found_ms DESC, rowid DESC LIMIT ?)`,
       ),
       countOf: db.prepare('SELECT count(*) AS count FROM content_lies WHERE peer_id = ?'),
       all: db.prepare(

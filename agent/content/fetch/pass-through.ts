@@ -21,13 +21,14 @@ import {
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
+import { Sides } from '../sides.ts'
 import { Deadline } from './deadline.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
 import { Slots } from './slots.ts'
 
 /** Held in memory until it is read. */
 const WHOLE_BYTES_MAX = 8 * 1024 * 1024
-/** Concurrent transfers; each holds a blob or a window of pieces in memory. */
+/** Concurrent transfers, for the open network and again for all others; each holds a blob or a window of pieces in memory. */
 const AT_ONCE_MAX = 8
 /** Pieces per request; two requests are in flight. */
 const GET_PIECES = 4
@@ -51,7 +52,7 @@ type Listed = { session: PieceSession; list: PieceList }
 export class PassThrough implements AsyncDisposable {
   readonly #init: PassThroughInit
   readonly #sessions: PieceSessions
-  readonly #slots = new Slots(AT_ONCE_MAX)
+  readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
   #count = 0
   #lastBytes = 0
   #lastMs: number | undefined
@@ -72,7 +73,7 @@ export class PassThrough implements AsyncDisposable {
    * @throws {AgentError} as BlobFetcher.fetch.
    */
   async open(digest: Digest, options: FetchOptions): Promise<BlobSource> {
-    const free = await this.#slots.take(options.signal)
+    const free = await this.#slots.of(options.network).take(options.signal)
     const peers = new Peers(digest, options, this.#sessions, this.#init)
     try {
       for (;;) {
@@ -102,7 +103,7 @@ export class PassThrough implements AsyncDisposable {
     read: (from: number, signal: AbortSignal) => AsyncIterable<Uint8Array>,
     signal: AbortSignal,
   ): Promise<BlobSource> {
-    const free = await this.#slots.take(signal)
+    const free = await this.#slots.closed.take(signal)
     this.#note(digest, sizeBytes)
     return {
       sizeBytes,

@@ -42,7 +42,7 @@ const BACKOFFS_MAX = 1_000
 const IDLE_MS = 10_000
 /** Queued queries per peer. */
 const WAITING_MAX = 1_000
-/** Peers queried concurrently. */
+/** Peers queried concurrently in each network. */
 const LINES_MAX = 256
 /** Idle timeout of inbound streams. */
 const QUIET_MS_MAX = 30_000
@@ -162,7 +162,7 @@ export class StorePaths implements AsyncDisposable {
       frames: undefined,
       idle: undefined,
     }
-    const isFull = line.waiting.length >= WAITING_MAX || (!this.#lines.has(key) && this.#lines.size >= LINES_MAX)
+    const isFull = line.waiting.length >= WAITING_MAX || (!this.#lines.has(key) && this.#linesIn(network) >= LINES_MAX)
     if (isFull || this.#stopping.signal.aborted) throw new AgentError('limit', 'too many pending path queries')
     this.#lines.set(key, line)
     return new Promise((resolve, reject) => {
@@ -174,6 +174,10 @@ export class StorePaths implements AsyncDisposable {
       })
       line.running ??= this.#run(key, line, { peerId, network })
     })
+  }
+
+  #linesIn(network: string): number {
+    return [...this.#lines.keys()].filter((key) => key.startsWith(`${network} `)).length
   }
 
   /** Sends queued queries in batches until the queue is empty. */

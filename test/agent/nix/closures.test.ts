@@ -35,7 +35,13 @@ function network(now?: () => number) {
   return { blobs, peers, closures, publish, theirs }
 }
 
-const from = (body: Body, ...sources: string[]) => ({ body, network: OPEN_NETWORK_ID, sources: () => sources })
+const from = (body: Body, ...sources: string[]) => ({
+  peerId: 'peer',
+  body,
+  network: OPEN_NETWORK_ID,
+  sources: () => sources,
+})
+const CLOSED = 'c1'.repeat(32)
 
 it('are fetched once for all who ask, and answered from memory after', async () => {
   const { closures, peers, publish } = network()
@@ -67,16 +73,15 @@ it('that failed are not asked for again at once, but later', async () => {
 
 it('that failed in one network are asked for in another, and are shared once they are here', async () => {
   const { closures, peers, publish } = network()
-  const closed = 'c1'.repeat(32)
   const body = await publish(1)
   peers.peers.set('empty', { holds: new MemoryBlobs() })
   await expect(closures.load(from(body, 'empty'), never)).rejects.toMatchObject({ code: 'not-found' })
-  const inClosed = { ...from(body, 'peer'), network: closed }
+  const inClosed = { ...from(body, 'peer'), network: CLOSED }
   expect([closures.delayMs(from(body)), closures.delayMs(inClosed)]).toEqual([Number.POSITIVE_INFINITY, 0])
   const closure = await closures.load(inClosed, never)
   expect(await closures.load(from(body, 'empty'), never)).toBe(closure)
   expect(new Set(peers.asked.map(({ peerId, network }) => `${peerId} ${network}`))).toEqual(
-    new Set([`empty ${OPEN_NETWORK_ID}`, `peer ${closed}`]),
+    new Set([`empty ${OPEN_NETWORK_ID}`, `peer ${CLOSED}`]),
   )
 })
 
@@ -109,12 +114,25 @@ it('make room for each other, those unused for longest first', async () => {
   expect(bodies.map((body) => closures.peek(body) !== undefined)).toEqual([true, false, true, true, true, true])
 })
 
-it('are bounded while they are under way', async () => {
+it('of members stay in memory, however many strangers publish', async () => {
+  const { closures, publish } = network()
+  const ours = await publish(9)
+  await closures.load({ ...from(ours, 'peer'), network: CLOSED }, never)
+  for (let nth = 1; nth <= 5; nth++) await closures.load(from(await publish(nth, 10_000), 'peer'), never)
+  expect(closures.peek(ours)).toBeDefined()
+})
+
+it('are bounded while they are under way: for each stranger, for all strangers, and apart from members', async () => {
   const { closures, peers, publish } = network()
   peers.peers.set('hung', { holds: new MemoryBlobs(), hangs: true })
   const loads: Promise<unknown>[] = []
-  for (let nth = 0; nth < 257; nth++) loads.push(closures.load(from(await publish(nth), 'hung'), never))
-  await expect(loads[256]).rejects.toMatchObject({ code: 'limit' })
+  const load = (body: Body, peerId: string) => closures.load({ ...from(body, 'hung'), peerId }, never)
+  for (let nth = 0; nth < 256; nth++) {
+    loads.push(load(await publish(nth), `stranger-${nth >> 4}`))
+    if (nth === 15) await expect(load(await publish(300), 'stranger-0')).rejects.toThrow('16 of its manifests')
+  }
+  await expect(load(await publish(301), 'another')).rejects.toThrow('256 manifests')
+  expect((await closures.load({ ...from(await publish(302), 'peer'), network: CLOSED }, never)).pathCount).toBe(1)
   const ended = Promise.allSettled(loads)
   await closures[Symbol.asyncDispose]()
   expect((await ended).every(({ status }) => status === 'rejected')).toBe(true)

@@ -93,6 +93,17 @@ async function joins(self: string, store: ReadonlyMap<string, PathInfo> = new Ma
 }
 
 describe('asked of a peer', () => {
+  it('is answered by a member while as many strangers are being asked as may be', async () => {
+    paths.set(hashPart(1), info(1))
+    await joins('builder', paths)
+    const laptop = await joins('laptop')
+    const ask = (nth: number) => laptop.ask(`stranger-${nth}`, OPEN_NETWORK_ID, hashPart(1), signal)
+    const asked = Promise.allSettled(Array.from({ length: 256 }, (_, nth) => ask(nth)))
+    await expect(ask(256)).rejects.toMatchObject({ code: 'limit' })
+    expect(await laptop.ask('builder', HOME, hashPart(1), signal)).toMatchObject({ narSize: 1_001 })
+    await asked
+  })
+
   it('is what its Nix says, signed by it where nobody else has, with the deriver if its name may be told', async () => {
     const deriver = (name: string) => `/nix/store/${hashPart(9)}-${name}.drv`
     paths.set(hashPart(1), info(1, { deriver: deriver('some') }))
