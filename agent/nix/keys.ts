@@ -16,7 +16,7 @@ const SIGNATURES_MAX = 8
 const BASE64_KEY_LENGTH = 44
 const KEY_PATTERN = /^[^\s:]+:[0-9A-Za-z+/]+=*$/
 const STORE_NAME_PATTERN = /^[0-9a-zA-Z+._?=*-]{1,211}$/
-const CACHE_NIXOS_ORG = 'cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY='
+export const CACHE_NIXOS_ORG = 'cache.nixos.org-1:6NCHdD59X431o0gWypbMrAURkbJ16ZPMQFGspcDShjY='
 
 /**
  * Names that look like secrets, matched as whole words because many packages depend on `libsecret`. Derivations are private too: they contain

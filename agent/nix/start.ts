@@ -8,6 +8,7 @@ import type { PublishRequest } from '../artifacts/api.ts'
 import type { Artifact } from '../artifacts/artifacts.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPush } from '../artifacts/destination.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -150,6 +151,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const upstreams = stack.use(
     new Upstreams({ urls, netrc, blobs, held, trust, storeDirectory, networkOf, membersOf, paths, shared, log }),
   )
+  const mayAsk = askingRule(deps, trust)
   const substituter = stack.use(
     new Substituter({
       store,
@@ -164,9 +166,11 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       named: (digest, path) => blobs.index.notes.name(digest, path),
       upstreams,
       signersIn,
+      mayAsk,
       candidates: (hashPart) => catalog.catalogs.candidates(hashPart).filter(({ peerId }) => peerId !== host.peerId),
       stores: new StorePeers({
         holders: (hashPart) => networks.list().flatMap((network) => filters.of(network).holders(hashPart)),
+        mayAsk,
         paths,
         isConnected: (peerId) => host.isConnected(peerId),
         isTrusted: (signer) => trust.has(signer),
@@ -183,6 +187,15 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
     }),
   )
   return { trust, filters, misses, signersIn, upstreams, substituter }
+}
+
+/** A member of a closed network asks a stranger only if the user trusts the stranger's key, or shares the store with strangers anyway. */
+function askingRule({ networks, nixStore }: NixDeps, trust: TrustedKeys) {
+  return ({ network, signer }: { network: string; signer: string }) =>
+    network !== OPEN_NETWORK_ID ||
+    networks.closed().length === 0 ||
+    trust.isChosen(signer) ||
+    nixStore.shares.modeOf(OPEN_NETWORK_ID) === 'store'
 }
 
 /** Whether a store path has arrived by any means: Nix may build what the agent could not fetch. */

@@ -78,6 +78,8 @@ type Deps = {
   named?(digest: Digest, path: string): void
   /** Artifacts of other nodes whose prefixes have this hash part. In memory: called for every path that Nix asks for. */
   candidates(hashPart: string): readonly Candidate[]
+  /** Whether lookups may turn to a peer that claims this signing key in this network. A request tells it what Nix is looking for. */
+  mayAsk(claim: { network: string; signer: string }): boolean
   /** Peers that share their Nix stores. */
   stores?: Pick<StorePeers, 'holders' | 'find'>
   sources: Sources
@@ -444,7 +446,10 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** The most promising candidates first: already decoded, or built with a trusted key. Decoys claim that too, so publishers take turns and refused offers come last. */
-  #ranked(hashPart: string, isMeant = (_candidate: Candidate) => true): Candidate[] {
+  #ranked(
+    hashPart: string,
+    isMeant = ({ network, body }: Candidate) => this.#deps.mayAsk({ network, signer: body.signer }),
+  ): Candidate[] {
     const rank = ({ body }: Candidate) =>
       this.#deps.closures.peek(body) ? 0 : this.#deps.trust.has(body.signer) ? 1 : 2
     const counts = new Map<string, number>()

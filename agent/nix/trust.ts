@@ -7,6 +7,7 @@
 import { AgentError } from '../error.ts'
 import { type Database, migrate } from '../state/database.ts'
 import { contentAddressFits, provesContents } from './content-address.ts'
+import { CACHE_NIXOS_ORG } from './keys.ts'
 import { isSignedBy, type PublicKey, parsePublicKey, type SignedFacts, signerOf } from './signing.ts'
 
 /** Each is tried for a signature that bears its name; a list longer than this is a mistake. */
@@ -70,6 +71,11 @@ export class TrustedKeys {
   /** Whether this exact key (`name:base64`) is trusted. */
   has(text: string): boolean {
     return this.#keys().some((key) => key.text === text)
+  }
+
+  /** Whether the user chose to trust this key. Anyone can name the default key or this agent's own, and no other agent signs with them. */
+  isChosen(text: string): boolean {
+    return text !== CACHE_NIXOS_ORG && text !== this.#own.text && this.has(text)
   }
 
   /** Trusts a key. Idempotent. @throws {AgentError} `usage`, `limit` */

@@ -17,6 +17,8 @@ const HOLDERS_MAX = 64
 type Init = {
   /** An in-memory lookup across all networks. */
   holders: (hashPart: string) => readonly Holder[]
+  /** As in the substituter. */
+  mayAsk: (holder: Holder) => boolean
   paths: Pick<StorePaths, 'ask' | 'isShunned'>
   isConnected: (peerId: string) => boolean
   /** Whether a cache key, `name:base64`, is trusted. */
@@ -32,8 +34,8 @@ export class StorePeers {
 
   /** Peers that may have the path: members first, then by being connected and claiming a trusted key. Omits peers that failed recently. */
   holders(hashPart: string): Holder[] {
-    const { holders, paths, isConnected, isTrusted } = this.#init
-    const found = holders(hashPart).filter(({ peerId, network }) => !paths.isShunned(peerId, network))
+    const { holders, mayAsk, paths, isConnected, isTrusted } = this.#init
+    const found = holders(hashPart).filter((one) => mayAsk(one) && !paths.isShunned(one.peerId, one.network))
     if (found.length < 2) return [...found]
     const rank = ({ peerId, network, signer }: Holder) =>
       (network === OPEN_NETWORK_ID ? 4 : 0) + (isConnected(peerId) ? 0 : 2) + (isTrusted(signer) ? 0 : 1)

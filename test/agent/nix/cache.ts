@@ -91,6 +91,7 @@ export class Receiver implements AsyncDisposable {
   askStore: StorePaths['ask'] = async () => undefined
   readonly #stores = new StorePeers({
     holders: (hashPart) => this.storesOf(hashPart),
+    mayAsk: () => true,
     paths: { ask: (...all) => this.askStore(...all), isShunned: () => false },
     isConnected: () => true,
     isTrusted: () => false,
@@ -148,6 +149,7 @@ export class Receiver implements AsyncDisposable {
       fetcher: this.peers,
       passThrough: this.passThrough,
       candidates: (hashPart) => this.candidates.filter(({ body }) => hasPrefix(body.paths, hashPart)),
+      mayAsk: () => true,
       stores: this.#stores,
       upstreams: this.upstreams,
       signersIn: (network) => this.signers.get(network) ?? [],

@@ -201,7 +201,8 @@ describe('found among peers', () => {
   function peersOf(all: readonly Holder[], said: Record<string, PathInfo | 'silent' | undefined>) {
     const asked: string[] = []
     const peers = new StorePeers({
-      holders: () => all,
+      holders: () => [{ peerId: 'not to be asked', network: OPEN_NETWORK_ID, signer: 'x' }, ...all],
+      mayAsk: ({ signer }) => signer !== 'x',
       paths: {
         isShunned: (peerId) => peerId === 'shunned',
         ask: async (peerId) => {
