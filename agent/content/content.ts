@@ -62,6 +62,8 @@ export type WriteOptions = {
   network?: string
   /** The blob can be fetched again, so its fsync may be deferred unless it is pinned (late-sync.ts). */
   isLate?: boolean
+  /** As in FetchOptions. */
+  isUnrequested?: boolean
   /** Called once the file exists. A reader that opens it now can keep reading after it is moved. */
   onFile?: (path: string) => void
 }
@@ -109,6 +111,11 @@ export type FetchOptions = {
   moreBytes?: number
   /** Fetch even if the blob is stored locally: for callers entitled only to what the network's peers provide. */
   evenIfHere?: boolean
+  /**
+   * The agent turned to the open network although nobody named it. The blob may then evict only other content from there, and the fetch
+   * waits while a closed network is asked for the same blob.
+   */
+  isUnrequested?: boolean
   /** How long a source may be silent before another is tried. Keep it short when a client is waiting for a small blob. */
   hasteMs?: number
 }

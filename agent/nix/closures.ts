@@ -194,6 +194,7 @@ export class Closures implements AsyncDisposable {
       signal,
       sizeBytesMax: MANIFEST_BYTES_MAX,
       hasteMs: HASTE_MS,
+      isUnrequested: network === OPEN_NETWORK_ID,
     })
     const source = await fetcher.fetch(digest, options()).then(
       () => blobs.open(digest),

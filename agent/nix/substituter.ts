@@ -532,7 +532,14 @@ export class Substituter implements AsyncDisposable {
       const who = { candidates: candidates.filter(isHere), holders: holders.filter(isHere) }
       const sources = narPeers(who, this.#deps.sources, signal)
       try {
-        return await fetch({ network, sources, signal, sizeBytes, moreBytes })
+        return await fetch({
+          network,
+          sources,
+          signal,
+          sizeBytes,
+          moreBytes,
+          isUnrequested: network === OPEN_NETWORK_ID,
+        })
       } catch (error) {
         failure = error
         if (signal.aborted) break

@@ -12,6 +12,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
 import type { FetchOptions } from '../content.ts'
+import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import { Candidates, type Source } from './candidates.ts'
@@ -54,7 +55,10 @@ export type JobLimits = {
 
 export type FetchJobInit = {
   digest: Digest
-  terms: Pick<FetchOptions, 'network' | 'repository' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs'>
+  terms: Pick<
+    FetchOptions,
+    'network' | 'repository' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs' | 'isUnrequested'
+  >
   /** This node's peer id, which identifies it to all other leechers. */
   self: string
   /** The fetch began before a recent restart, so its peers may become reachable shortly. */
@@ -96,6 +100,7 @@ export class FetchJob {
   readonly digest: Digest
   readonly network: string
   readonly repository: string
+  readonly isUnrequested: boolean
   readonly sizeBytes: number | undefined
   readonly sizeBytesMax: number | undefined
   /** Resolves when the job has fully stopped, whatever the outcome. */
@@ -113,6 +118,7 @@ export class FetchJob {
   #fault: unknown
   #isWhole = false
   #isDone = false
+  #hasReader = false
   #gaveMs = Number.NEGATIVE_INFINITY
   /** When a source first said that it was busy. */
   #busyMs = Number.NEGATIVE_INFINITY
@@ -124,12 +130,13 @@ export class FetchJob {
     this.digest = init.digest
     this.network = init.terms.network
     this.repository = init.terms.repository ?? ''
+    this.isUnrequested = init.terms.isUnrequested ?? false
     this.sizeBytes = init.terms.sizeBytes
     this.sizeBytesMax = init.terms.sizeBytesMax
     if (init.isResumed) this.#gaveMs = performance.now()
     this.#outcomes = new Outcomes(init.digest, init.onFault)
     this.#filling = new Filling({
-      fetching: { digest: this.digest, network: this.network, repository: this.repository },
+      fetching: this.#fetching,
       self: init.self,
       blobs: init.blobs,
       onSupply: (supply) => this.#begin(supply),
@@ -174,6 +181,11 @@ export class FetchJob {
     this.#notifyChanged()
   }
 
+  /** Whether it can be stopped for a fetch from a closed network. A reader could not start over. */
+  get mayYield(): boolean {
+    return this.isUnrequested && !this.#hasReader
+  }
+
   get isStopping(): boolean {
     return this.#stopping.signal.aborted
   }
@@ -190,6 +202,7 @@ export class FetchJob {
 
   /** Resolves when the size is known and pieces are about to arrive; undefined if the blob arrived whole. */
   started(signal: AbortSignal): Promise<PartialBlob | undefined> {
+    this.#hasReader = true
     return untilAborted(this.#started.promise, signal, cancelled)
   }
 
@@ -306,6 +319,11 @@ export class FetchJob {
     return this.#candidates.hasBackoffs && performance.now() - Math.max(this.#gaveMs, this.#busyMs) < comebackMs
   }
 
+  get #fetching(): Fetching {
+    const { digest, network, repository, isUnrequested } = this
+    return { digest, network, repository, isUnrequested }
+  }
+
   get #isLarge(): boolean {
     return (this.#filling.supply?.list.sizeBytes ?? this.sizeBytes ?? 0) >= SHARED_BYTES_MIN
   }
@@ -333,22 +351,17 @@ export class FetchJob {
   }
 
   async #fetchSmall({ peerId, patienceMs }: Source): Promise<void> {
-    const { digest, network, repository, sizeBytes = 0 } = this
-    await this.#init.whole.fetchSmall(
-      { peerId, network, repository, digest, sizeBytes, patienceMs },
-      this.#stopping.signal,
-    )
+    const { sizeBytes = 0 } = this
+    await this.#init.whole.fetchSmall({ ...this.#fetching, peerId, sizeBytes, patienceMs }, this.#stopping.signal)
     this.#cameWhole(peerId, sizeBytes, false)
   }
 
   /** @returns false if the blob must be fetched piece by piece. */
   async #fetchOverBulk({ peerId }: Source): Promise<boolean> {
-    const { digest, network, repository, sizeBytes = 0 } = this
+    const { sizeBytes = 0 } = this
     const { whole, terms } = this.#init
     const { moreBytes = 0 } = terms
-    if (
-      !(await whole.fetchOverBulk({ peerId, network, repository, digest, sizeBytes, moreBytes }, this.#stopping.signal))
-    )
+    if (!(await whole.fetchOverBulk({ ...this.#fetching, peerId, sizeBytes, moreBytes }, this.#stopping.signal)))
       return false
     this.#cameWhole(peerId, sizeBytes, true)
     return true

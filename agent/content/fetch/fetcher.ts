@@ -12,6 +12,7 @@
  * network does not. Otherwise any member could name a hash and make this node leak one network's private content into another.
  */
 
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
 import { onAbort, untilAborted } from '../../abort.ts'
@@ -19,6 +20,7 @@ import { AgentError } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import type { BlobFetcher, BlobSource, Fault, FetchOptions } from '../content.ts'
+import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
@@ -48,6 +50,9 @@ const SHUNNED_MAX = 10_000
 /** A peer that timed out is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
 const SILENT_MAX = 1_000
+
+/** Ends a job whose waiters should try again. */
+const YIELDED = new AgentError('cancelled', 'a closed network is asked first')
 
 export type FetcherInit = {
   blobs: Blobs
@@ -111,17 +116,26 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   async fetch(digest: Digest, options: FetchOptions): Promise<void> {
     const { blobs } = this.#init
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
+    // A blob from the open network is the first to be evicted, even before its caller has opened it.
+    const release = blobs.hold(digest)
     try {
-      const joined = await this.#join(digest, options)
-      if (!joined) return
-      try {
-        await joined.job.wait(options.signal)
-      } finally {
-        joined.leave()
+      for (;;) {
+        const joined = await this.#join(digest, options)
+        try {
+          return await joined?.job.wait(options.signal)
+        } catch (error) {
+          if (error !== YIELDED) throw error
+        } finally {
+          joined?.leave()
+        }
+        // Let the closed network's caller start its job first.
+        await nextTurn()
       }
     } catch (error) {
       if (options.pin !== undefined && !blobs.has(digest)) blobs.unpin(digest, options.pin)
       throw error
+    } finally {
+      release()
     }
   }
 
@@ -193,7 +207,10 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       const job = running ?? this.#begin(digest, options)
       const isSize = job.sizeBytes === options.sizeBytes && job.sizeBytesMax === options.sizeBytesMax
       const isSame = isSize && job.network === options.network && job.repository === (options.repository ?? '')
-      if (isSame && !job.isStopping) return { job, leave: job.join(options) }
+      if (isSame && job.isUnrequested === (options.isUnrequested ?? false) && !job.isStopping)
+        return { job, leave: job.join(options) }
+      // Otherwise a stranger could delay a member's blob by claiming to have it.
+      if (job.mayYield && options.network !== OPEN_NETWORK_ID) job.cancel(YIELDED)
       // The job is ending, belongs to another network or repository, or expects a different size. Another caller's wrong size must
       // not fail this fetch.
       await untilAborted(job.ended, options.signal, cancelled)

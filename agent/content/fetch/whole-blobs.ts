@@ -15,6 +15,7 @@ import { writeFault } from '../../state/disk.ts'
 import type { BulkSource, BulkWant } from '../bulk/connections.ts'
 import type { BulkConnection } from '../bulk/workers.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
+import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { cancelled } from './outcomes.ts'
 import type { PieceSessions } from './piece-sessions.ts'
@@ -28,7 +29,7 @@ const OPENING_MS_MAX = 250
 export type WholeBlobsInit = { blobs: Blobs; sessions: PieceSessions; bulk: BulkSource | undefined; openMs: number }
 
 /** Bulk connections have their own idle timeout. `moreBytes` is the size of the blobs queued behind this one. */
-type BulkBlob = Omit<SmallBlob, 'patienceMs'> & { moreBytes: number }
+type BulkBlob = Omit<SmallBlob, 'patienceMs'> & Fetching & { moreBytes: number }
 
 export class WholeBlobs implements AsyncDisposable {
   readonly #blobs: Blobs
@@ -53,11 +54,11 @@ export class WholeBlobs implements AsyncDisposable {
    *
    * @throws {WireError} on a peer failure.
    */
-  async fetchSmall(blob: SmallBlob, signal: AbortSignal): Promise<void> {
-    const { digest, network } = blob
+  async fetchSmall(blob: SmallBlob & Fetching, signal: AbortSignal): Promise<void> {
+    const { digest, network, isUnrequested = false } = blob
     const bytes = await this.#small.get(blob, signal)
     if (hash('sha256', bytes) !== digest) throw new WireError('mismatch', 'piece 0 does not match its advertised hash')
-    await this.#blobs.write(digest, [bytes], signal, { network, isLate: true })
+    await this.#blobs.write(digest, [bytes], signal, { network, isUnrequested, isLate: true })
   }
 
   /**
@@ -68,7 +69,7 @@ export class WholeBlobs implements AsyncDisposable {
    * @throws {AgentError} on a local failure.
    */
   async fetchOverBulk(blob: BulkBlob, signal: AbortSignal): Promise<boolean> {
-    const { network, digest, sizeBytes } = blob
+    const { digest, sizeBytes } = blob
     if (sizeBytes < PIECE_BYTES || sizeBytes > WHOLE_BYTES_MAX) return false
     if (this.#blobs.index.partial(digest) !== undefined) return false
     const connections = await this.#connectionsFor(blob, signal)
@@ -77,9 +78,7 @@ export class WholeBlobs implements AsyncDisposable {
     const connection = others.reduce((least, one) => (one.load < least.load ? one : least), first)
     const request = requestOf(blob)
     try {
-      await this.#blobs.takeIn(blob, { network, signal }, (path) =>
-        connection.take(request, { path, digest, sizeBytes }),
-      )
+      await this.#blobs.takeIn(blob, signal, (path) => connection.take(request, { path, digest, sizeBytes }))
       return true
     } catch (error) {
       if (error instanceof WireError) return false

@@ -18,7 +18,7 @@ const PARTIAL = 'partial'
 export const INCOMING = 'incoming'
 
 /** What is being fetched, and for which network. */
-export type Fetching = { digest: Digest; network: string; repository?: string }
+export type Fetching = { digest: Digest; network: string; repository?: string; isUnrequested?: boolean }
 
 export function blobPath(directory: string, digest: Digest): string {
   return join(directory, digest.slice(0, 2), digest)

@@ -49,6 +49,9 @@ const SCHEMA = [
   `,
 ]
 
+/** Up to this many blobs from the open network, sorting them is faster than looking for them among all blobs in order of use. */
+const SORTED_MAX = 1_000
+
 export type BlobRow = { digest: Digest; sizeBytes: number; usedMs: number }
 /** A half-fetched blob, and the network and image repository that it is fetched for. */
 type PartialRow = { digest: Digest; sizeBytes: number; network: string; repository?: string }
@@ -97,6 +100,11 @@ export class BlobIndex {
       evictable: db.prepare(`
         SELECT digest, size_bytes AS sizeBytes, used_ms AS usedMs FROM content_blobs AS b
           WHERE NOT EXISTS (SELECT 1 FROM content_pins AS p WHERE p.digest = b.digest) ORDER BY used_ms`),
+      openCount: db.prepare(
+        `SELECT count(*) AS count FROM (SELECT 1 FROM content_fetched WHERE network = '${OPEN_NETWORK_ID}' LIMIT ${SORTED_MAX})`,
+      ),
+      fewFromOpen: db.prepare(fromOpen('content_fetched AS f CROSS JOIN content_blobs AS b')),
+      manyFromOpen: db.prepare(fromOpen('content_blobs AS b CROSS JOIN content_fetched AS f')),
       evictablePartials: db.prepare(
         'SELECT digest, size_bytes AS sizeBytes, used_ms AS usedMs, network AS partialOf FROM content_partials ORDER BY used_ms',
       ),
@@ -271,14 +279,15 @@ export class BlobIndex {
 
   /** Eviction candidates, least recently used first. */
   *evictable(): Iterable<Evictable> {
-    const partials = this.#sql.evictablePartials.all() as Evictable[]
-    let next = partials.shift()
-    for (const row of this.#sql.evictable.iterate()) {
-      const blob = row as BlobRow
-      for (; next && next.usedMs <= blob.usedMs; next = partials.shift()) yield next
-      yield { ...blob, partialOf: undefined }
-    }
-    for (; next; next = partials.shift()) yield next
+    yield* byUse(this.#sql.evictable, this.#sql.evictablePartials.all() as Evictable[])
+  }
+
+  /** Those of them that were fetched in the open network and in no other. */
+  *evictableFromOpen(): Iterable<Evictable> {
+    const { openCount, fewFromOpen, manyFromOpen, evictablePartials } = this.#sql
+    const { count } = openCount.get() as { count: number }
+    const partials = (evictablePartials.all() as Evictable[]).filter(({ partialOf }) => partialOf === OPEN_NETWORK_ID)
+    yield* byUse(count < SORTED_MAX ? fewFromOpen : manyFromOpen, partials)
   }
 
   /** All blobs including partial ones, in descending order. A folder has one row for its pinned blobs and one for the rest. */
@@ -328,6 +337,25 @@ export class BlobIndex {
   partialBytes(): number {
     return (this.#sql.partialBytes.get() as { bytes: number }).bytes
   }
+}
+
+/** SQLite keeps the order of the tables in a CROSS JOIN. */
+function fromOpen(tables: string): string {
+  return `SELECT b.digest, size_bytes AS sizeBytes, used_ms AS usedMs FROM ${tables}
+    WHERE f.digest = b.digest AND f.network = '${OPEN_NETWORK_ID}'
+      AND NOT EXISTS (SELECT 1 FROM content_fetched AS o WHERE o.digest = b.digest AND o.network != f.network)
+      AND NOT EXISTS (SELECT 1 FROM content_pins AS p WHERE p.digest = b.digest) ORDER BY used_ms`
+}
+
+/** Merges whole and partial blobs, which are each in order of use. */
+function* byUse(whole: { iterate(): Iterable<unknown> }, partials: Evictable[]): Iterable<Evictable> {
+  let next = partials.shift()
+  for (const row of whole.iterate()) {
+    const blob = row as BlobRow
+    for (; next && next.usedMs <= blob.usedMs; next = partials.shift()) yield next
+    yield { ...blob, partialOf: undefined }
+  }
+  for (; next; next = partials.shift()) yield next
 }
 
 function networksIn(rows: unknown[]): string[] {

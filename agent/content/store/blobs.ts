@@ -6,8 +6,8 @@
  *   <directory>/incoming/    blobs being written; removed at start (uploads/ belongs to oci/uploads.ts)
  *
  * A blob is written, synced and renamed before it gets its row. Blobs that can be fetched again are marked and synced
- * later (late-sync.ts). Eviction removes the least recently used blobs, except those that are pinned, open or being
- * fetched. The quota counts content bytes, not file system blocks.
+ * later (late-sync.ts). Eviction removes the least recently used blobs, starting with those from the open network, except
+ * those that are pinned, open or being fetched. The quota counts content bytes, not file system blocks.
  *
  * `networksOf` determines where a blob may be served. Only publishing it in a network or fetching it from one adds that
  * network; a request for a blob that happens to be here never does.
@@ -46,6 +46,9 @@ export type BlobsInit = {
   /** Free disk space, if known. */
   freeBytes?: () => number | undefined
 }
+
+/** The blob that room is made for. */
+type Arrival = Pick<WriteOptions, 'isUnrequested'>
 
 export class Blobs implements BlobStore, AsyncDisposable {
   readonly index: BlobIndex
@@ -160,7 +163,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
       options.onFile?.(path)
       for await (const chunk of chunks) {
         signal.throwIfAborted()
-        this.takeRoom(chunk.byteLength, hasher.sizeBytes + chunk.byteLength)
+        this.takeRoom(chunk.byteLength, hasher.sizeBytes + chunk.byteLength, options)
         hasher.update(chunk)
         await writeAll(file, chunk)
       }
@@ -185,15 +188,16 @@ export class Blobs implements BlobStore, AsyncDisposable {
    * the signal fires first.
    */
   async takeIn(
-    { digest, sizeBytes }: { digest: Digest; sizeBytes: number },
-    { network, signal }: { network: string; signal: AbortSignal },
+    blob: Fetching & { sizeBytes: number },
+    signal: AbortSignal,
     write: (path: string) => Promise<void>,
   ): Promise<void> {
-    this.takeRoom(sizeBytes, sizeBytes)
+    const { digest, sizeBytes, network } = blob
+    this.takeRoom(sizeBytes, sizeBytes, blob)
     const path = this.#incoming()
     let writing: Promise<void> | undefined
     try {
-      this.makeDiskRoom(sizeBytes)
+      this.makeDiskRoom(sizeBytes, blob)
       writing = write(path)
       await untilAborted(writing, signal, cancelled)
       await this.adopt(path, { digest, sizeBytes }, { network, isLate: true })
@@ -275,13 +279,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
    * in neither. The file name includes the network too, because after a power cut the row may be older than the file.
    * Pieces fetched for another image repository are discarded too, since different grants cover them.
    */
-  keepPartial({ digest, network, repository = '' }: Fetching, sizeBytes: number): void {
+  keepPartial(fetching: Fetching, sizeBytes: number): void {
+    const { digest, network, repository = '' } = fetching
     const before = this.index.partial(digest)
     if (before !== undefined && (before.network !== network || before.repository !== repository))
       this.dropPartial(before)
     const heldBytes = this.index.partial(digest)?.sizeBytes ?? 0
-    this.makeRoom(sizeBytes - heldBytes, sizeBytes)
-    this.makeDiskRoom(sizeBytes - heldBytes)
+    this.makeRoom(sizeBytes - heldBytes, sizeBytes, fetching)
+    this.makeDiskRoom(sizeBytes - heldBytes, fetching)
     this.index.putPartial({ digest, sizeBytes, network, repository }, this.#now())
     this.#partialBytes += sizeBytes - heldBytes
   }
@@ -302,12 +307,12 @@ export class Blobs implements BlobStore, AsyncDisposable {
    *
    * @throws {AgentError} `limit` when they cannot be made to fit; nothing was evicted then.
    */
-  makeRoom(bytes: number, blobBytes: number): void {
+  makeRoom(bytes: number, blobBytes: number, arrival: Arrival = {}): void {
     if (blobBytes > BLOB_BYTES_MAX)
       throw new AgentError('limit', `a blob cannot be larger than ${sizeText(BLOB_BYTES_MAX)}`)
     const excess = this.excessBytes + bytes
     if (excess <= 0 || bytes <= 0) return
-    const leaving = this.#toFree(excess)
+    const leaving = this.#toFree(excess, arrival)
     if (leaving === undefined) throw this.#noRoom(blobBytes)
     for (const one of leaving) this.evict(one)
   }
@@ -317,8 +322,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
    *
    * @throws {AgentError} `limit` as makeRoom
    */
-  takeRoom(bytes: number, blobBytes: number): void {
-    this.makeRoom(bytes, blobBytes)
+  takeRoom(bytes: number, blobBytes: number, arrival: Arrival = {}): void {
+    this.makeRoom(bytes, blobBytes, arrival)
     this.#writingBytes += bytes
   }
 
@@ -328,10 +333,10 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   /** Other programs can fill the disk regardless of the quota. Checking before the fetch lets the caller fall back to pass-through. */
-  makeDiskRoom(bytes: number): void {
+  makeDiskRoom(bytes: number, arrival: Arrival = {}): void {
     const freeBytes = bytes > 0 ? this.#freeBytes() : undefined
     if (freeBytes === undefined || freeBytes >= bytes + DISK_SPARE_BYTES) return
-    const leaving = this.#toFree(bytes + DISK_SPARE_BYTES - freeBytes)
+    const leaving = this.#toFree(bytes + DISK_SPARE_BYTES - freeBytes, arrival)
     if (leaving === undefined)
       throw diskError(Object.assign(new Error('no space'), { code: 'ENOSPC' }), this.#directory)
     for (const one of leaving) this.evict(one)
@@ -367,16 +372,20 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return partialOf === undefined ? !this.#openCounts.has(digest) : !this.#fetching.has(digest)
   }
 
-  /** The least recently used blobs that add up to `bytes`; undefined if there are too few. */
-  #toFree(bytes: number): Evictable[] | undefined {
-    const leaving: Evictable[] = []
+  /** The least recently used blobs that add up to `bytes`, those from the open network first; undefined if there are too few. */
+  #toFree(bytes: number, { isUnrequested }: Arrival): Evictable[] | undefined {
+    const leaving = new Map<string, Evictable>()
     let missing = bytes
-    for (const one of this.evictable()) {
-      if (missing <= 0) break
-      leaving.push(one)
-      missing -= one.sizeBytes
+    for (const candidates of [this.index.evictableFromOpen(), isUnrequested ? [] : this.index.evictable()]) {
+      for (const one of candidates) {
+        const key = `${one.digest} ${one.partialOf}`
+        if (leaving.has(key) || !this.#isEvictable(one)) continue
+        leaving.set(key, one)
+        missing -= one.sizeBytes
+        if (missing <= 0) return [...leaving.values()]
+      }
     }
-    return missing <= 0 ? leaving : undefined
+    return undefined
   }
 
   #noRoom(blobBytes: number): AgentError {

@@ -34,6 +34,7 @@ export class PartialBlob implements PartSource {
   readonly digest: Digest
   readonly network: string
   readonly repository: string
+  readonly isUnrequested: boolean
   /** The signed form of the current list, relayed with it. */
   signed: Uint8Array | undefined
   readonly #blobs: Blobs
@@ -74,10 +75,12 @@ export class PartialBlob implements PartSource {
     }
   }
 
-  private constructor(blobs: Blobs, { digest, network, repository = '' }: Fetching, list: PieceList, file: FileHandle) {
+  private constructor(blobs: Blobs, fetching: Fetching, list: PieceList, file: FileHandle) {
+    const { digest, network, repository = '', isUnrequested = false } = fetching
     this.digest = digest
     this.network = network
     this.repository = repository
+    this.isUnrequested = isUnrequested
     this.#blobs = blobs
     this.#list = list
     this.#file = file

@@ -5,7 +5,7 @@ import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { serveRaw } from './hostile.ts'
-import { ContentNode, digestOf, type NodeOptions, never, Peer, until } from './peers.ts'
+import { ContentNode, digestOf, type NodeOptions, never, Peer, Store, until } from './peers.ts'
 
 const HOME = '11'.repeat(32)
 const BLOB = pattern(2 * PIECE_BYTES)
@@ -63,3 +63,41 @@ test('a member’s blob is passed through while a stranger holds every transfer'
   expect(source.sizeBytes).toBe(BLOB.byteLength)
   await source.close?.()
 })
+
+test('a stranger who claims a member’s blob does not delay it', async () => {
+  const [here, stranger] = await Promise.all([node(PATIENT), silent()])
+  const claimed = here.fetcher.fetch(DIGEST, { ...fromStranger(stranger), isUnrequested: true })
+  await until(() => stranger.streams === 1)
+  await here.fetcher.fetch(DIGEST, await fromMember())
+  await claimed
+})
+
+test.each([
+  { way: 'in pieces', bytes: pattern(2 * PIECE_BYTES, 1), size: {} },
+  { way: 'whole', bytes: pattern(1_000, 1), size: { sizeBytes: 1_000 } },
+])('a stranger’s blob that comes $way evicts a member’s only if it was requested', async ({ bytes, size }) => {
+  const [here, stranger] = await Promise.all([node({ quotaBytes: BLOB.byteLength }), node()])
+  await here.store.blobs.write(DIGEST, [BLOB], never, { network: HOME })
+  const { digest } = await stranger.store.publish(bytes)
+  const options = { ...fromStranger(stranger), ...size }
+  await expect(here.fetcher.fetch(digest, { ...options, isUnrequested: true })).rejects.toMatchObject({ code: 'limit' })
+  expect(here.store.blobs.has(DIGEST)).toBe(true)
+  await here.fetcher.fetch(digest, options)
+  expect(here.store.blobs.has(DIGEST)).toBe(false)
+})
+
+test.each([1, 1_000])(
+  'of %i blobs from strangers, the oldest is evicted before a member’s older one',
+  async (count) => {
+    let now = 0
+    using store = new Store({ quotaBytes: 30, now: () => now++ })
+    const write = async (nth: number, network: string) =>
+      (await store.blobs.write(undefined, [pattern(10, nth)], never, { network, isLate: true })).digest
+    const [ours, inBoth, theirs] = [await write(1, HOME), await write(2, HOME), await write(3, OPEN_NETWORK_ID)]
+    store.index.addFetched(inBoth, OPEN_NETWORK_ID)
+    for (let nth = 1; nth < count; nth++)
+      store.index.put({ digest: `${nth}`, sizeBytes: 10, usedMs: now++ }, { network: OPEN_NETWORK_ID })
+    await write(4, HOME)
+    expect([ours, inBoth, theirs].map((digest) => store.blobs.has(digest))).toEqual([true, true, false])
+  },
+)
