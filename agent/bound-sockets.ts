@@ -1,5 +1,5 @@
 /** Lists this machine's listening sockets and their owners from the Linux kernel's tables. On other systems the list is empty. */
-import { readFileSync } from 'node:fs'
+import { readdirSync, readFileSync, readlinkSync } from 'node:fs'
 import { AgentError, reasonOf } from './error.ts'
 
 /** Below /proc/self they can be read even where the rest of /proc is hidden. */
@@ -22,6 +22,21 @@ export function boundSockets(protocol: Protocol): BoundSocket[] {
       state === OPEN[protocol] ? [{ protocol, address, port: Number.parseInt(port, 16), uid: Number(uid), inode }] : [],
     ),
   )
+}
+
+/** Those that a process holds. */
+export function socketsOf(pid: number | 'self', protocol: Protocol): BoundSocket[] {
+  const sockets = boundSockets(protocol)
+  if (sockets.length === 0) return []
+  const links = readdirSync(`/proc/${pid}/fd`).flatMap((fd) => {
+    try {
+      return readlinkSync(`/proc/${pid}/fd/${fd}`)
+    } catch {
+      // It was closed meanwhile.
+      return []
+    }
+  })
+  return sockets.filter(({ inode }) => links.includes(`socket:[${inode}]`))
 }
 
 /** Whether a socket is bound to exactly this loopback address and port. */

@@ -32,6 +32,10 @@ export class ClaimedRange implements AsyncDisposable {
     this.#claim = claim
   }
 
+  get claimAddress(): string {
+    return textOf(this.range.base + 1)
+  }
+
   /**
    * Claims the given range, or picks one.
    *

@@ -62,6 +62,11 @@ export class LoopbackNames implements AsyncDisposable {
     return this.#running?.addresses.nameAt(address)
   }
 
+  /** Whether this is a name's address, or the one by which the range is claimed. */
+  hasAddress(address: string): boolean {
+    return this.nameAt(address) !== undefined || this.#running?.range.claimAddress === address
+  }
+
   get reverseZone(): string | undefined {
     return this.#running && reverseZone(this.#running.range.range)
   }

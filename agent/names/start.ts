@@ -24,7 +24,7 @@ export function startNames(
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
   const part: Part = {
-    hasAddress: (address) => names.nameAt(address) !== undefined,
+    hasAddress: (address) => names.hasAddress(address),
     routes: nameRoutes({ list: () => names.list(), dnsConf: () => resolverConf(dns, router, names) }),
     warnings: () => names.warnings(),
     ports: () => [

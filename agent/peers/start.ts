@@ -3,6 +3,7 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../abort.ts'
 import type { Caller } from '../api/caller.ts'
+import { socketsOf } from '../bound-sockets.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -13,6 +14,7 @@ import type { MeshConfig } from '../mesh/keys.ts'
 import type { Reach } from '../mesh/nat/reach.ts'
 import type { BootstrapView } from '../mesh/peering/bootstraps.ts'
 import { ConnectionManager } from '../mesh/peering/connection-manager.ts'
+import { MDNS_PORT } from '../mesh/peering/lan-socket.ts'
 import type { Mesh } from '../mesh/start.ts'
 import type { MetricTable } from '../metric.ts'
 import { gauge, meter } from '../metric.ts'
@@ -67,11 +69,13 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   const bootstraps = () => connections?.bootstraps() ?? []
   const list = (confinedTo?: Caller['confinedTo']) =>
     confinedTo === undefined ? listPeers(deps) : confined(listPeers(deps), confinedTo, networks)
+  // The host is running, and only the kernel knows the ports from which QUIC dials.
+  const hostPorts = [...socketsOf('self', 'udp').map(({ port }) => port), ...(mdns ? [MDNS_PORT] : [])]
   const part: Part = {
     routes: peerRoutes({ peers: list, ping: (peer, signal) => ping(peer, deps, signal) }),
     metrics: meter(METRICS, { ...deps, bootstraps }),
     ports: () => host.addresses().map((address) => Number(/\/(?:tcp|udp)\/(\d+)/.exec(address)?.[1])),
-    udpPorts: () => deps.traversal.stunPorts,
+    udpPorts: () => [...hostPorts, ...deps.traversal.stunPorts],
     warnings: () =>
       peerWarnings({
         uptimeSeconds: process.uptime(),

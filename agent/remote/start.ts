@@ -58,6 +58,7 @@ export function startRemote(context: Context<RemoteConfig & DaemonConfig>, { adm
         return token
       },
     }),
+    ports: () => [config.endpoint?.port, https?.endpoint.port],
     async join(network, stack) {
       if (network instanceof ClosedNetwork) await members.join(network, stack)
     },

@@ -7,7 +7,7 @@ import { networkInterfaces } from 'node:os'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 
-const PORT = 5353
+export const MDNS_PORT = 5353
 /** RFC 6762, section 3. */
 const GROUPS = { IPv4: '224.0.0.251', IPv6: 'ff02::fb' } as const
 const TYPES = { IPv4: 'udp4', IPv6: 'udp6' } as const
@@ -46,7 +46,7 @@ export class LanSocket implements AsyncDisposable {
       else log.warn(fields, 'lan.failed')
     })
     this.#socket.on('message', heard)
-    this.#socket.bind(PORT, () => {
+    this.#socket.bind(MDNS_PORT, () => {
       this.#isOpen = true
       this.#socket.setMulticastTTL(TTL_HOPS)
       ready()
@@ -80,7 +80,9 @@ export class LanSocket implements AsyncDisposable {
           this.#join(place)
         }
         this.#socket.setMulticastInterface(place)
-        this.#socket.send(bytes, PORT, GROUPS[this.#family], (error) => (error === null ? resolve() : failed(error)))
+        this.#socket.send(bytes, MDNS_PORT, GROUPS[this.#family], (error) =>
+          error === null ? resolve() : failed(error),
+        )
       } catch (error) {
         failed(error)
       }
