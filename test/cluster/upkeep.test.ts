@@ -105,7 +105,9 @@ describe('a node that is looked after', () => {
     }
     const { peerId } = await elm.status()
     const other = (await oak.status()).peerId
+    await elm.client.post('services', { name: 'shed', port: 9, proto: 'http', check: `http:/${PLANTED}` })
     const report = await read()
+    await done(elm, 'service', 'rm', 'shed')
     for (const secret of [PLANTED, peerId, other, 'elm-tree', 'oak-tree', 'grove', 'acorn-'])
       expect(report.includes(secret), secret).toBe(false)
     expect(report).toMatch(/"version"/)

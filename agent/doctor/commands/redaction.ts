@@ -19,6 +19,12 @@ const SECRETS: readonly (readonly [RegExp, string])[] = [
   [/(?<=:\/\/)[^\s/"'\\]+@/g, '[login]@'],
   // Some caches take a token in the path.
   [/(:\/\/[^\s/"'\\]+\/)[^\s"'\\]+/g, '$1[path]'],
+  // So do health checks.
+  [/\bhttp:\/(?!\/)\S+/g, 'http:/[path]'],
+  // A configured service, with its check. Its options may contain quotes.
+  [/(?<=\d)\?&*(?:check|proto|label|weight|network|proxy-protocol)=\S*/g, '?[query]'],
+  // Errors that quote a mistyped setting, or an app's whole command.
+  [/(, not|has the check|has no program) \\?["[{].*/g, '$1 [value]'],
   [/(?<=[\w/.~%=-])\?[\w%][^\s"'\\]*/g, '?[query]'],
   [/\b(authorization|cookie)((?:\\?["'])?\s*[:=]\s*(?:\\?["'])?)[^"'\r\n\\]+/gi, '$1$2[secret]'],
   [/\b(basic|bearer) +[A-Za-z0-9._~+/=-]{6,}/gi, '$1 [secret]'],
@@ -77,13 +83,16 @@ export class Redaction {
     return rest.replace(new RegExp(`${MARK}(\\d+)${MARK}`, 'g'), (_, at: string) => kept[Number(at)] ?? '')
   }
 
-  /** Redacts every string value. Object keys are ours, so they stay. */
-  json(value: unknown): unknown {
-    if (typeof value === 'string') return this.#names.get(value) ?? this.text(value)
-    if (Array.isArray(value)) return value.map((item) => this.json(item))
+  /** Redacts every string value, by its field and then as text. Object keys are ours, so they stay. */
+  json(value: unknown, field = ''): unknown {
+    if (SECRET_KEY.test(field)) return '[secret]'
+    if (typeof value === 'string') return this.#names.get(value) ?? this.text(FIELDS.get(field)?.(value) ?? value)
+    if (Array.isArray(value)) return value.map((item) => this.json(item, field))
     if (typeof value !== 'object' || value === null) return value
+    // An entry of the configuration names its field in `key`.
+    const setting = 'key' in value ? String(value.key) : 'value'
     return Object.fromEntries(
-      Object.entries(value).map(([key, item]) => [key, SECRET_KEY.test(key) ? '[secret]' : this.json(item)]),
+      Object.entries(value).map(([key, item]) => [key, this.json(item, key === 'value' ? setting : key)]),
     )
   }
 
@@ -104,6 +113,19 @@ export class Redaction {
 
 /** Matches fields whose value is always secret. */
 const SECRET_KEY = /pass(word|phrase)|secret|token$|api_?key/i
+
+/** Fields that may hold a token, each with the part that is safe to show. */
+const FIELDS = new Map<string, (value: string) => string>([
+  ['check', (check) => (check.startsWith('http:') ? 'http:/[path]' : check)],
+  ['services', (offer) => offer.replace(/\?.*/s, '?[query]')],
+  ['upstreams', originOf],
+  ['registries', originOf],
+])
+
+function originOf(url: string): string {
+  const { origin, href } = URL.parse(url) ?? { origin: '[value]', href: '' }
+  return href === `${origin}/` ? origin : `${origin}/[path]`
+}
 
 /** Loopback addresses identify nobody and are kept. */
 function shortAddresses(text: string): string {

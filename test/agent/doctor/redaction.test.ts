@@ -23,6 +23,11 @@ const SECRETS = [
   '{"password":"hunter22"}',
   "passphrase: 'hunter22'",
   'API_KEY=hunter22',
+  'check http:/hunter22',
+  "the configured service web=80?proto=http&check=http%3A/a'hunter22 is not offered",
+  'services has the check "/hunter22"; use tcp',
+  'upstreams accepts only ?network=NAME, not "hunter22"',
+  '{"why":"the container has no program \\"mysql -phunter22\\""}',
   'Authorization: Basic aHVudGVyMjI=hunter22',
   '"authorization":"Bearer hunter22hunter22"',
   'curl -H "Cookie: session=hunter22"',
@@ -45,6 +50,22 @@ describe('redaction', () => {
       apiKey: '[secret]',
       invitationToken: '[secret]',
       name: 'ok',
+    })
+  })
+
+  it('leaves only the safe part of a field that may hold a token', () => {
+    const entries = [
+      { key: 'upstreams', value: ["https://cache.example.org/a'hunter22", 'https://cache.nixos.org'] },
+      { key: 'registries', value: ['https://registry.example.org/"hunter22?prefix=a'] },
+      { key: 'services', value: ['web=80?%63heck=http%3A/"hunter22'] },
+    ]
+    expect(plain().json({ offers: [{ check: 'http:/"hunter22' }, { check: 'tcp' }], entries })).toEqual({
+      offers: [{ check: 'http:/[path]' }, { check: 'tcp' }],
+      entries: [
+        { key: 'upstreams', value: ['https://cache.example.org/[path]', 'https://cache.nixos.org'] },
+        { key: 'registries', value: ['https://registry.example.org/[path]'] },
+        { key: 'services', value: ['web=80?[query]'] },
+      ],
     })
   })
 
@@ -128,6 +149,9 @@ describe('redaction', () => {
     pumped.push(
       '\u00001',
       'password=',
+      'http:/',
+      '1?&',
+      ', not "',
       'token',
       'cookie ',
       'basic ',
