@@ -114,11 +114,13 @@ it('make room for each other, those unused for longest first', async () => {
   expect(bodies.map((body) => closures.peek(body) !== undefined)).toEqual([true, false, true, true, true, true])
 })
 
-it('of members stay in memory, however many strangers publish', async () => {
+it('of members do not make room for those of strangers', async () => {
   const { closures, publish } = network()
-  const ours = await publish(9)
+  const ours = await publish(9, 10_000)
   await closures.load({ ...from(ours, 'peer'), network: CLOSED }, never)
-  for (let nth = 1; nth <= 5; nth++) await closures.load(from(await publish(nth, 10_000), 'peer'), never)
+  for (let nth = 1; nth <= 4; nth++)
+    await closures.load({ ...from(await publish(nth, 10_000), 'peer'), network: CLOSED }, never)
+  await closures.load(from(await publish(5), 'peer'), never)
   expect(closures.peek(ours)).toBeDefined()
 })
 
