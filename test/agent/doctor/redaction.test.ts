@@ -164,7 +164,9 @@ describe('redaction', () => {
       const text = `x ${piece.repeat(length / piece.length)}A!`
       const begun = process.cpuUsage()
       plain().text(text)
-      return process.cpuUsage(begun).user
+      // Only the sum is exact: the kernel estimates the two parts.
+      const { user, system } = process.cpuUsage(begun)
+      return user + system
     }
     for (const piece of pumped) {
       const [short, long] = [microsFor(50_000, piece), microsFor(200_000, piece)]
