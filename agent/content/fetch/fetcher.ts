@@ -12,6 +12,7 @@
  * network does not. Otherwise any member could name a hash and make this node leak one network's private content into another.
  */
 
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
 import { onAbort, untilAborted } from '../../abort.ts'
@@ -19,6 +20,8 @@ import { AgentError } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import type { BlobFetcher, BlobSource, Fault, FetchOptions } from '../content.ts'
+import { OPEN_NETWORK_ID } from '../publication-key.ts'
+import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import type { JobLimits } from './fetch-job.ts'
@@ -29,7 +32,7 @@ import { type OpenStreams, PieceSessions } from './piece-sessions.ts'
 import { SlotsByPeer } from './slots.ts'
 import { WholeBlobs } from './whole-blobs.ts'
 
-/** Concurrent streams per peer (below the server's limit) and in total. Each may have 8 MiB in flight. */
+/** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
 const DOWNLOADS_PER_PEER_MAX = 12
 const DOWNLOADS_MAX = 48
 /** Equivalent to 13 KB/s. Below that, another source or a later retry serves the user better. */
@@ -47,6 +50,9 @@ const SHUNNED_MAX = 10_000
 /** A peer that timed out is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
 const SILENT_MAX = 1_000
+
+/** Ends a job whose waiters should try again. */
+const YIELDED = new AgentError('cancelled', 'a closed network is asked first')
 
 export type FetcherInit = {
   blobs: Blobs
@@ -69,7 +75,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #init: FetcherInit
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
-  readonly #slots = new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX)
+  readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   /** `peerId digest` -> the reason and end of the ban. */
   readonly #shunned = new Map<string, { reason: string; untilMs: number }>()
   /** Peer id -> when its last timeout is forgotten. */
@@ -110,17 +116,26 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   async fetch(digest: Digest, options: FetchOptions): Promise<void> {
     const { blobs } = this.#init
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
+    // A blob from the open network is the first to be evicted, even before its caller has opened it.
+    const release = blobs.hold(digest)
     try {
-      const joined = await this.#join(digest, options)
-      if (!joined) return
-      try {
-        await joined.job.wait(options.signal)
-      } finally {
-        joined.leave()
+      for (;;) {
+        const joined = await this.#join(digest, options)
+        try {
+          return await joined?.job.wait(options.signal)
+        } catch (error) {
+          if (error !== YIELDED) throw error
+        } finally {
+          joined?.leave()
+        }
+        // Let the closed network's caller start its job first.
+        await nextTurn()
       }
     } catch (error) {
       if (options.pin !== undefined && !blobs.has(digest)) blobs.unpin(digest, options.pin)
       throw error
+    } finally {
+      release()
     }
   }
 
@@ -192,7 +207,10 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       const job = running ?? this.#begin(digest, options)
       const isSize = job.sizeBytes === options.sizeBytes && job.sizeBytesMax === options.sizeBytesMax
       const isSame = isSize && job.network === options.network && job.repository === (options.repository ?? '')
-      if (isSame && !job.isStopping) return { job, leave: job.join(options) }
+      if (isSame && job.isUnrequested === (options.isUnrequested ?? false) && !job.isStopping)
+        return { job, leave: job.join(options) }
+      // Otherwise a stranger could delay a member's blob by claiming to have it.
+      if (job.mayYield && options.network !== OPEN_NETWORK_ID) job.cancel(YIELDED)
       // The job is ending, belongs to another network or repository, or expects a different size. Another caller's wrong size must
       // not fail this fetch.
       await untilAborted(job.ended, options.signal, cancelled)
@@ -211,7 +229,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       blobs,
       sessions: this.#sessions,
       whole: this.#whole,
-      slots: this.#slots,
+      slots: this.#slots.of(network),
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#shunnedFor(peerId, digest),
