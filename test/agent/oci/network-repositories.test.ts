@@ -37,6 +37,7 @@ beforeAll(async () => {
     return { repository, peerId: stranger.peerId, body }
   }
   const tags = {
+    noteUse: () => undefined,
     callOf: (repository: string) => repository,
     get: (repository: string) => recordOf(repository, said.get(repository) ?? ''),
     announcement: (repository: string, digest: string) =>
