@@ -11,6 +11,7 @@ import { REMOTE_KEYS } from './remote/keys.ts'
 import { ROUTING_KEYS } from './routing/keys.ts'
 import { RUN_KEYS } from './run/keys.ts'
 import { STORAGE_KEYS } from './storage/keys.ts'
+import { VOLUME_KEYS } from './volumes/keys.ts'
 
 const TABLE = {
   ...DAEMON_KEYS,
@@ -21,6 +22,7 @@ const TABLE = {
   ...ROUTING_KEYS,
   ...NAMES_KEYS,
   ...RUN_KEYS,
+  ...VOLUME_KEYS,
   ...MEMBERS_KEYS,
   ...REMOTE_KEYS,
 }

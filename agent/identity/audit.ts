@@ -68,6 +68,7 @@ type AuditEvent =
   | 'certificate.renewed'
   | 'backup.made'
   | 'instance.requested'
+  | 'volume.requested'
   | 'flow.used'
   | 'flow.served'
 

@@ -10,6 +10,7 @@ import { withTimeout } from '../abort.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { memberNamed } from '../networks/member-named.ts'
 import { allowHint } from '../routing/services.ts'
 import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
@@ -223,20 +224,6 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   // The old node has yielded to the higher epoch, so a move that succeeded stays.
   if (action === 'move') undo.length = undoneBefore
   return { ...instance, name, slot, peerId, key: memberNamed(network, peerId).key }
-}
-
-/** A name or peer id. @throws {AgentError} `not-found`, `usage` */
-export function memberNamed(network: ClosedNetwork, reference: string): MemberView {
-  const byId = network.members.get(reference)
-  const [member, ...others] = byId ? [byId] : network.members.byName(reference)
-  if (member === undefined)
-    throw new AgentError('not-found', `${network.name} has no member ${JSON.stringify(reference)}`, {
-      next: '`agent member ls` lists the members.',
-    })
-  if (others.length === 0) return member
-  throw new AgentError('usage', `${others.length + 1} members are named ${reference}`, {
-    next: `Give the peer id: ${[member, ...others].map(({ peerId }) => peerId).join(' or ')}.`,
-  })
 }
 
 /** For an app that was given no name: the name that it is published under, its image or environment, and for a job a number. */

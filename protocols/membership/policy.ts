@@ -45,7 +45,7 @@ export const RUN_VERBS = [
   'volume:use',
   'vpc:use',
 ] as const
-const NAMED_VERBS = ['service:connect', 'service:offer', ...RUN_VERBS, 'run:privileged'] as const
+const NAMED_VERBS = ['service:connect', 'service:offer', ...RUN_VERBS, 'run:privileged', 'volume:hold'] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
 export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS]
 /** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */

@@ -43,7 +43,8 @@ export function addDown(line: CommandLine): void {
     const order = plan?.services.map(({ name }) => name) ?? []
     const found = all.filter(({ name }) => plan === undefined || order.includes(name) || plan.disabled.includes(name))
     const orphans = [...new Set(all.flatMap((one) => (found.includes(one) ? [] : one.name)))]
-    if (volumes && plan !== undefined) expectOwnData(plan, orphans, await client.get<VolumeList>('volumes', query))
+    if (volumes && plan !== undefined)
+      expectOwnData(plan, orphans, await client.get<VolumeList>('plain-volumes', query))
     await agreed(session, yes || !volumes, `Permanently delete the volumes of ${project}?`)
     const signal = session.interrupted()
     // A database outlives its clients. Without the file, the youngest goes first.

@@ -1,4 +1,4 @@
-/** The local API for the volumes of all members. */
+/** The local API for the plain volumes of all members: directories that Podman keeps, without snapshots or copies. */
 import { z } from 'zod'
 import { name } from '../../../protocols/run/app.ts'
 import { networkFor } from '../../api/caller.ts'
@@ -22,20 +22,20 @@ export function volumeRoutes(api: VolumeRequests): Route[] {
   return [
     route({
       method: 'GET',
-      path: 'volumes',
+      path: 'plain-volumes',
       remote: 'read',
       confines: true,
-      summary: 'List the volumes of all members, or of one',
+      summary: 'List the plain volumes of all members, or of one',
       input: z.strictObject({ network, node: node.optional() }),
       reply: volumeList,
       handle: ({ input, caller, signal }) => api.list(networkFor(caller, input.network), input.node, signal),
     }),
     route({
       method: 'DELETE',
-      path: 'volumes/:name',
+      path: 'plain-volumes/:name',
       remote: 'admin',
       confines: true,
-      summary: 'Delete a volume that no app uses; the reply is empty if there was none',
+      summary: 'Delete a plain volume that no app uses; the reply is empty if there was none',
       input: z.strictObject({ name, network, node }),
       reply: volumeList,
       handle: ({ input, caller, signal }) =>

@@ -2,7 +2,8 @@
 import { withTimeout } from '../../abort.ts'
 import type { MemberView } from '../../catalog/members.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { memberNamed, type Site } from '../deploy.ts'
+import { memberNamed } from '../../networks/member-named.ts'
+import type { Site } from '../deploy.ts'
 import type { RunRequests } from '../requests.ts'
 import type { VolumeList } from './api.ts'
 

@@ -1,0 +1,61 @@
+/** Finds the snapshot that people mean by `db@before-upgrade`, `db@nas` or `--at yesterday`. Times are in the local time zone. */
+import { AgentError } from '../../error.ts'
+import type { VolumeView } from '../api.ts'
+
+const UNIT_MS: Readonly<Record<string, number>> = { s: 1_000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 }
+
+export const MOMENT_HELP = 'a named snapshot, a branch, or a time: 10m, 3h, yesterday, 14:00, "2026-12-24 14:00"'
+
+export type SnapshotView = VolumeView['snapshots'][number]
+
+/** Splits `NAME@WHAT`. `at` is the value of --at. @throws {AgentError} `usage` if both are given */
+export function splitRef(text: string, at?: string): { ref: string; what: string | undefined } {
+  const [ref = '', ...rest] = text.split('@')
+  if (rest.length > 0 && at !== undefined) throw new AgentError('usage', `give either ${text} or --at, not both`)
+  return { ref, what: rest.length > 0 ? rest.join('@') : at }
+}
+
+/** A label, a branch, or a snapshot's own name. */
+export function snapshotNamed({ snapshots, branches }: VolumeView, what: string): SnapshotView | undefined {
+  const branch = branches.find(({ name }) => name === what)?.snapshot
+  return snapshots.find(({ label }) => label === what) ?? snapshots.find(({ name }) => name === what || name === branch)
+}
+
+/** Without `what`, the newest. A time means the last snapshot before it that an online member has. @throws {AgentError} `not-found` */
+export function snapshotAt(volume: VolumeView, what: string | undefined, now = new Date()): SnapshotView {
+  const named = what === undefined ? undefined : snapshotNamed(volume, what)
+  if (named !== undefined) return named
+  const next = `\`agent volume show ${volume.ref}\` lists its snapshots.`
+  const timeMs = what === undefined ? Number.POSITIVE_INFINITY : timeOf(what, now)
+  if (timeMs === undefined)
+    throw new AgentError('not-found', `${volume.ref} has no snapshot ${JSON.stringify(what)}`, {
+      next: `Give ${MOMENT_HELP}. ${next}`,
+    })
+  const online = volume.snapshots.filter(({ isMain, holders }) => isMain && holders.some(({ isOnline }) => isOnline))
+  const found = online.find(({ takenMs }) => takenMs <= timeMs)
+  if (found !== undefined) return found
+  const oldest = online.at(-1)
+  if (oldest === undefined)
+    throw new AgentError('not-found', `no machine that is online has a copy of ${volume.ref}`, { next })
+  throw new AgentError('not-found', `the oldest snapshot of ${volume.ref} is from ${showTime(oldest.takenMs)}`, {
+    next,
+  })
+}
+
+/** `2026-12-24 14:00:05`, which `snapshotAt` accepts. */
+export function showTime(timeMs: number): string {
+  const shifted = new Date(timeMs - new Date(timeMs).getTimezoneOffset() * 60_000)
+  return shifted.toISOString().slice(0, 19).replace('T', ' ')
+}
+
+/** The end of the day or second that the text names. */
+function timeOf(text: string, now: Date): number | undefined {
+  const [, digits, unit = ''] = /^(\d{1,9}) ?([smhdw])(?: ago)?$/.exec(text) ?? []
+  if (digits !== undefined) return now.getTime() - Number(digits) * (UNIT_MS[unit] ?? 0)
+  const [match, day, time] = /^(yesterday|today|\d{4}-\d\d-\d\d)?(?:(?:^|[ T])(\d\d:\d\d(?::\d\d)?))?$/.exec(text) ?? []
+  if (!match) return undefined
+  const relative = new Date(now.getFullYear(), now.getMonth(), now.getDate() - Number(day === 'yesterday'), 12)
+  const date = day?.includes('-') ? day : showTime(relative.getTime()).slice(0, 10)
+  const timeMs = new Date(`${date}T${time ?? '23:59:59'}`).getTime()
+  return Number.isNaN(timeMs) ? undefined : timeMs + 999
+}

@@ -1,0 +1,106 @@
+/** `agent volume rm`: deletes volumes, plain volumes, branches and named snapshots. */
+import type { Command } from 'commander'
+import { agreed } from '../../cli/agreement.ts'
+import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import { count } from '../../cli/measures.ts'
+import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import type { VolumeList } from '../../run/volumes/api.ts'
+import type { VolumeView } from '../api.ts'
+import { snapshotNamed, splitRef } from './moment.ts'
+import { noteSkipped, volumePath } from './show.ts'
+
+type Options = { network?: string; node?: string; yes?: boolean; anyway?: boolean }
+/** Without `path`, there is nothing of that name, and `text` says so. */
+type Target = { name: string; text: string; path?: string; query?: Record<string, string | undefined> }
+
+export function addRemove(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'rm <name...>',
+      summary: 'delete a volume that is not in use, with its data and all its copies',
+      details:
+        'NAME@BRANCH deletes a branch. NAME@SNAPSHOT takes the name off a snapshot, which then expires like any other.',
+      examples: [['volume rm scratch --yes', 'also succeeds if it is already gone']],
+    })
+    .option('--node <name>', 'for a plain volume: the member that has it; needed if several do')
+    .option('--anyway', 'even if the machine that it is attached on is offline')
+    .option('-y, --yes', 'do not ask')
+    .option(...IN_NETWORK)
+  line.asks<[string[]], Options>(command, async (session, options, names) => {
+    const { client, terminal, isJson } = session
+    const { network, node, yes = false, anyway } = options
+    const volumes =
+      node === undefined ? (await client.get<{ volumes: VolumeView[] }>('volumes', { network })).volumes : []
+    const found = [...new Set(names)].map((name) => ({ name, target: volumeTarget(name, volumes, anyway) }))
+    const plain: VolumeList = found.every(({ target }) => target)
+      ? { volumes: [], skipped: [] }
+      : await client.get<VolumeList>('plain-volumes', { network, node })
+    const targets = found.map(({ name, target }) => target ?? plainTarget(name, plain, options))
+    const existing = targets.filter(({ path }) => path !== undefined)
+    await agreed(
+      session,
+      yes || existing.length === 0,
+      printable(`Permanently delete ${existing.map(({ text }) => text).join(', ')}?`),
+    )
+    const signal = session.interrupted()
+    for (const { path, query, text } of targets) {
+      if (path !== undefined) await client.delete(path, { network, ...query }, signal)
+      if (!isJson) terminal.print(printable(path === undefined ? text : `Deleted ${text}.`))
+    }
+    if (isJson) terminal.json({ deleted: existing.map(({ name }) => name), skipped: plain.skipped })
+    else noteSkipped(terminal, plain.skipped)
+  })
+}
+
+/** @throws {AgentError} `usage` if the name means several */
+function volumeTarget(name: string, volumes: readonly VolumeView[], anyway: boolean | undefined): Target | undefined {
+  const { ref, what } = splitRef(name)
+  const all = volumes.filter((one) => `${one.name}.${one.id}`.startsWith(ref.includes('.') ? ref : `${ref}.`))
+  const [volume] = all
+  if (volume === undefined) return what === undefined ? undefined : { name, text: `There is no volume ${ref}.` }
+  if (all.length > 1) {
+    const choices = all.map((one) => (one.ref === one.name ? `--network ${one.network}` : one.ref))
+    throw new AgentError('usage', `${all.length} volumes are called ${ref}`, {
+      next: `Choose one: ${choices.join(' or ')}.`,
+    })
+  }
+  const [path, { network }] = [volumePath(`${volume.name}.${volume.id}`), volume]
+  if (what === undefined) {
+    const copies = volume.holders.length > 0 ? ` and its ${count(volume.holders.length, 'copy', 'copies')}` : ''
+    return { name, text: `the volume ${ref}${copies}`, path, query: { network, anyway: anyway ? 'true' : undefined } }
+  }
+  const snapshot = snapshotNamed(volume, what)
+  if (snapshot === undefined) return { name, text: `${ref} has no branch or named snapshot ${what}.` }
+  const isBranch = volume.branches.some((one) => one.snapshot === snapshot.name)
+  return {
+    name,
+    text: `the ${isBranch ? 'branch' : 'snapshot'} ${name}`,
+    path,
+    query: { network, snapshot: snapshot.name },
+  }
+}
+
+/** @throws {AgentError} `usage` if several members have the volume, `failed` if one that may have it did not answer */
+function plainTarget(name: string, { volumes, skipped }: VolumeList, { node }: Options): Target {
+  const holders = volumes.filter((one) => one.name === name)
+  const [holder] = holders
+  if (holders.length > 1)
+    throw new AgentError('usage', `${holders.length} machines have a volume ${name}`, {
+      next: `Choose one with --node: ${holders
+        .map((one) => one.node)
+        .sort()
+        .join(' or ')}.`,
+    })
+  const path = `plain-volumes/${encodeURIComponent(name)}`
+  if (holder !== undefined)
+    return { name, text: `the volume ${name} on ${holder.node}`, path, query: { node: holder.peerId } }
+  if (skipped.length > 0)
+    throw new AgentError('failed', `the volume ${name} was not found, but a machine did not answer: ${skipped[0]}`, {
+      next: 'Try again when it does, or name the machine with --node.',
+    })
+  const near = volumes.find((other) => other.name.endsWith(`--${name}`))
+  const where = node === undefined ? ' that you may use' : ` on ${node}`
+  return { name, text: `There is no volume ${name}${where}.${near ? ` Did you mean ${near.name}?` : ''}` }
+}

@@ -1,0 +1,194 @@
+/** `agent volume`, and its subcommands that change a volume. */
+import type { Command } from 'commander'
+import { COPIES_MAX, SIZE_BYTES_MIN } from '../../../protocols/volume/limits.ts'
+import { agreed } from '../../cli/agreement.ts'
+import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
+import { count, readCount, showSize } from '../../cli/measures.ts'
+import { size } from '../../config/values.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import { printable } from '../../printable.ts'
+import type { VolumeDone, VolumeEvent, VolumeView } from '../api.ts'
+import { MOMENT_HELP, showTime, snapshotAt, splitRef } from './moment.ts'
+import { addRemove } from './remove.ts'
+import { addList, addShow, ageOf, volumePath } from './show.ts'
+
+type Options = { network?: string }
+
+export function addVolume(line: CommandLine): void {
+  const parent = line.command({
+    usage: 'volume',
+    summary: 'keep data with snapshots, and with copies on other members',
+    details:
+      'A volume is attached on one machine at a time, where it is as fast as the disk. An app that names a volume which does not exist gets a plain one, without snapshots or copies. You see the volumes for which you have the grant volume:use.',
+    examples: [['volume ls', 'list the volumes on all your machines']],
+  })
+  for (const add of [addCreate, addList, addShow, addSave, addMove, addAttach, addSnapshot, addRestore, addRemove])
+    add(line, parent)
+}
+
+function addCreate(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'create <name>',
+      summary: 'create a volume on this machine',
+      details:
+        'It takes its whole size on the disk at once, here and with each copy. It needs `sudo agent install --volumes`.',
+      examples: [['volume create db --size 1GiB --copies 2', 'keep its latest state on two other members']],
+    })
+    .option('--size <size>', 'room for its data and snapshots', '1GiB')
+    .option('--copies <number>', 'how many other members keep a copy; without any, it is lost with this machine', '0')
+    .option(...IN_NETWORK)
+  line.asks<[string], Options & { size: string; copies: string }>(command, async (session, options, name) => {
+    const { client, terminal, isJson } = session
+    const copies = readCopies(options.copies)
+    const request = { name, network: options.network, copies, sizeBytes: readSize(options.size) }
+    const volume = await client.post<VolumeView>('volumes', request)
+    if (isJson) return terminal.json(volume)
+    const kept = copies === 0 ? 'without copies' : `with ${count(copies, 'copy', 'copies')}`
+    terminal.print(`Created the volume ${name} (${showSize(volume.sizeBytes)}) on ${volume.writer?.node}, ${kept}.`)
+    terminal.note(
+      `Use it with \`agent run --volume ${name}:/data IMAGE\`.${copies > 0 ? ' `agent volume ls` shows who has the copies.' : ''}`,
+    )
+  })
+}
+
+function addSave(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'save <name>',
+      summary: 'wait until all that was written so far is on other members',
+      details: 'Copies follow by themselves within seconds. This is for scripts that must know.',
+      examples: [['volume save db --copies 1', 'return as soon as one other member has it on its disk']],
+    })
+    .option('--copies <number>', 'how many members to wait for (default: all its copies)')
+    .option(...IN_NETWORK)
+  line.asks<[string], Options & { copies?: string }>(command, async (session, { network, copies }, ref) => {
+    const wanted = copies === undefined ? undefined : readCopies(copies)
+    await act(session, ref, 'save', { network, copies: wanted }, ({ volume }) =>
+      (wanted ?? volume.copies) === 0
+        ? `Took a snapshot of ${ref}. It is only on ${volume.writer?.node}.`
+        : `Saved ${ref} on ${count(wanted ?? volume.copies, 'other machine')}.`,
+    )
+  })
+}
+
+function addMove(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'move <name> <node>',
+      summary: 'attach a volume on another member, without losing anything',
+      details: 'It must not be in use. `agent move APP NODE` moves an app together with its volumes.',
+      examples: [['volume move db nas', 'hand it over to nas']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string, string], Options>(command, (session, { network }, ref, node) =>
+    act(session, ref, 'attach', { network, node, how: 'move' }, attachedText),
+  )
+}
+
+function addAttach(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'attach <name>',
+      summary: 'go on here from the newest copy, when the volume’s machine is lost',
+      details: 'If that machine returns, it stops writing, and what the copy lacked is kept as a branch.',
+      examples: [['volume attach db', 'say how old the copy is, and go on from it']],
+    })
+    .option('--anyway', 'even if that machine may still be writing')
+    .option(...IN_NETWORK)
+  line.asks<[string], Options & { anyway?: boolean }>(command, (session, { network, anyway }, ref) =>
+    act(session, ref, 'attach', { network, how: anyway ? 'anyway' : 'takeover' }, attachedText),
+  )
+}
+
+function addSnapshot(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'snapshot <name> [label]',
+      summary: 'take a snapshot that is kept until you delete it',
+      details:
+        'Without a label, it is named after the time. The automatic snapshots get fewer as they age, and go when space is short.',
+      examples: [['volume snapshot db before-upgrade', 'keep this state as db@before-upgrade']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[string, string | undefined], Options>(command, (session, { network }, text, given) => {
+    const { ref, what: label = showTime(Date.now()).replaceAll(':', '').replace(' ', '-') } = splitRef(text, given)
+    return act(session, ref, 'snapshot', { network, label }, () => `Took the snapshot ${ref}@${label}.`)
+  })
+}
+
+function addRestore(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'restore <name>',
+      summary: 'return a volume to an earlier state',
+      details: 'It must not be in use. Its present state is kept as a named snapshot.',
+      examples: [['volume restore db@before-upgrade --yes', 'the same as `--at before-upgrade`']],
+    })
+    .option('--at <when>', MOMENT_HELP)
+    .option('-y, --yes', 'do not ask')
+    .option(...IN_NETWORK)
+  line.asks<[string], Options & { at?: string; yes?: boolean }>(
+    command,
+    async (session, { network, at, yes = false }, text) => {
+      const { ref, what } = splitRef(text, at)
+      if (what === undefined)
+        throw new AgentError('usage', `which state of ${ref} should be restored?`, {
+          next: `Add --at with ${MOMENT_HELP}.`,
+        })
+      const { name: snapshot, takenMs } = snapshotAt(
+        await session.client.get<VolumeView>(volumePath(ref), { network }),
+        what,
+      )
+      const state = `its state of ${showTime(takenMs)} (${ageOf(takenMs)})`
+      await agreed(session, yes, `Return ${ref} to ${state}?`)
+      await act(
+        session,
+        ref,
+        'restore',
+        { network, snapshot },
+        ({ label }) => `Returned ${ref} to ${state}. What it held is kept as ${ref}@${label}.`,
+      )
+    },
+  )
+}
+
+async function act(
+  session: Session,
+  ref: string,
+  verb: string,
+  request: object,
+  textOf: (done: VolumeDone) => string,
+): Promise<void> {
+  const { client, terminal, isJson } = session
+  for await (const event of client.events<VolumeEvent>(`${volumePath(ref)}/${verb}`, request, session.interrupted())) {
+    if (event.type === 'step') terminal.note(printable(event.text))
+    else if (event.type === 'done' && isJson) terminal.json(event)
+    else if (event.type === 'done') terminal.print(printable(textOf(event)))
+  }
+}
+
+function attachedText({ volume: { ref, writer }, from, isComplete, takenMs = 0 }: VolumeDone): string {
+  if (isComplete)
+    return from ? `Moved ${ref} from ${from} to ${writer?.node}.` : `${ref} is attached on ${writer?.node} already.`
+  const lost = from ? ` It lacks anything that ${from} wrote after that.` : ''
+  return `Attached ${ref} on ${writer?.node}, from the copy of ${showTime(takenMs)} (${ageOf(takenMs)}).${lost}`
+}
+
+function readCopies(text: string): number {
+  return readCount(text, '--copies', { min: 0, max: COPIES_MAX })
+}
+
+function readSize(text: string): number {
+  try {
+    return size(SIZE_BYTES_MIN).read(text, '')
+  } catch (cause) {
+    throw new AgentError('usage', `--size ${reasonOf(cause)}`, { cause })
+  }
+}

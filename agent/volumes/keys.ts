@@ -1,0 +1,46 @@
+/** Configuration keys for volumes. */
+import { duration, type KeyTable, type Kind, optionalPath, size, type ValuesOf } from '../config/values.ts'
+import { VOLUMES_SOCKET } from '../systemd/volumes-unit.ts'
+
+const DAY_MS = 86_400_000
+const bytes = size(0)
+
+/** Undefined is `auto`. */
+const room: Kind<number | undefined> = {
+  form: {
+    is: 'text',
+    what: 'a size like 200GiB, or auto',
+    pattern: /^\s*(auto|\d+(\.\d+)?\s*[A-Za-z]*)\s*$/,
+    orNumber: true,
+  },
+  read: (raw, base) => (raw === 'auto' ? undefined : bytes.read(raw, base)),
+  show: (value) => (value === undefined ? 'auto' : bytes.show(value)),
+}
+
+export const VOLUME_KEYS = {
+  volume_helper: {
+    field: 'volumeHelper',
+    kind: optionalPath,
+    byDefault: () => VOLUMES_SOCKET,
+    help: 'socket of the root helper that mounts volumes, or off',
+    details: '`sudo agent install --volumes` creates the default one. Until then, this machine cannot attach volumes.',
+  },
+  volume_room: {
+    field: 'volumeRoomBytes',
+    kind: room,
+    byDefault: () => 'auto',
+    reloads: true,
+    help: 'disk space for copies of other members’ volumes, or auto',
+    details:
+      'With the root helper, `auto` is what its disk has free, and 0 refuses all copies. Without it, `auto` is 0, and a size lets this machine keep copies in its state directory; it cannot attach or open those, but other members can fetch them.',
+  },
+  volume_grace: {
+    field: 'volumeGraceMs',
+    kind: duration(1_000, 90 * DAY_MS),
+    byDefault: () => '1h',
+    reloads: true,
+    help: 'how long a member with a copy of a volume may be offline before another gets one',
+  },
+} as const satisfies KeyTable
+
+export type VolumeConfig = ValuesOf<typeof VOLUME_KEYS>

@@ -1,0 +1,206 @@
+/** The replicas that this node has in one network. Its own records say which exist, so they come back after a restart. */
+import { isIn } from '../../protocols/volume/history.ts'
+import { type Entry, emptyEntry } from '../../protocols/volume/volume.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { Volume } from './catalog.ts'
+import type { Work } from './peers.ts'
+import { Replica, Turns } from './replica.ts'
+import type { Store } from './store.ts'
+import { imageIdOf, type StoreKind, type Stores } from './stores.ts'
+import { Upkeep, type UpkeepDeps } from './upkeep.ts'
+
+/** How often records that only cancel others are checked for being obsolete. */
+const TIDY_MS = 30_000
+
+export type Kept = { replica: Replica; upkeep: Upkeep }
+export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores }
+
+export class Replicas implements AsyncDisposable {
+  readonly #deps: ReplicasDeps
+  readonly #kept = new Map<string, Kept>()
+  /** Creating and deleting, one at a time, so that the room is counted right. */
+  readonly #turns = new Turns()
+  readonly #stack = new DisposableStack()
+
+  constructor(deps: ReplicasDeps) {
+    const { catalog, stores } = deps
+    this.#deps = deps
+    this.#stack.defer(catalog.onChange((key) => this.#kept.get(key)?.upkeep.changed()))
+    this.#stack.adopt(setInterval(() => this.#tidy(), TIDY_MS).unref(), clearInterval)
+    const copyBytes = () =>
+      catalog.ownKeys().reduce((sum, key) => {
+        const { store, writing, sizeBytes = 0 } = catalog.own(key) ?? {}
+        return store === 'image' && writing === undefined ? sum + sizeBytes : sum
+      }, 0)
+    stores.copyBytes.add(copyBytes)
+    this.#stack.defer(() => void stores.copyBytes.delete(copyBytes))
+    this.#tidy()
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.#stack.dispose()
+    await this.#turns.run(() => undefined)
+    await Promise.all([...this.#kept.values()].map(({ upkeep }) => upkeep[Symbol.asyncDispose]()))
+  }
+
+  get(key: string): Kept | undefined {
+    return this.#kept.get(key)
+  }
+
+  idOf(key: string): string {
+    return imageIdOf(this.#deps.network.id, key)
+  }
+
+  /** The replica, as a copy if there is none yet. @throws {AgentError} `limit` */
+  hold(volume: Volume): Promise<Kept> {
+    const { key, sizeBytes, writer } = volume
+    const kept = this.#kept.get(key)
+    if (kept !== undefined && !kept.replica.isLeaving) return Promise.resolve(kept)
+    return this.#turns.run(async () => {
+      const staying = this.#staying(key)
+      if (staying !== undefined) return staying
+      return await this.#add(
+        volume,
+        await this.#deps.stores.kindForCopy(this.idOf(key), sizeBytes, writer?.usedBytes ?? 0),
+      )
+    })
+  }
+
+  /** The replica, in an image. A copy in stream files is converted. @throws {AgentError} `failed`, `limit` */
+  image(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, work: Work): Promise<Kept> {
+    const { catalog, stores } = this.#deps
+    const { key, sizeBytes } = volume
+    return this.#turns.run(async () => {
+      await stores.expectImage(this.idOf(key), sizeBytes)
+      const kept = this.#staying(key)
+      if (kept === undefined) return await this.#add(volume, 'image')
+      return catalog.own(key)?.store === 'image' ? kept : await this.#convert(kept, work)
+    })
+  }
+
+  /** Deletes the replica. `change` goes into the record, but only if that is possible. @throws {AgentError} `taken` */
+  drop(key: string, change: Partial<Entry>): Promise<void> {
+    return this.#turns.run(() => this.#drop(key, change))
+  }
+
+  /** A replica that somebody asks for is no longer surplus. */
+  #staying(key: string): Kept | undefined {
+    const kept = this.#kept.get(key)
+    if (kept !== undefined) kept.replica.isLeaving = false
+    return kept
+  }
+
+  async #drop(key: string, change: Partial<Entry>): Promise<void> {
+    const { catalog } = this.#deps
+    const kept = this.#kept.get(key)
+    if (kept === undefined) return
+    const { replica, upkeep } = kept
+    await replica.destroy(() => replica.update({ holds: [], writing: undefined, sealed: undefined, ...change }))
+    upkeep.stop()
+    this.#kept.delete(key)
+    const own = catalog.own(key)
+    const gone = { store: undefined, trouble: undefined, shortage: undefined, usedBytes: undefined }
+    this.#putWithoutObsolete(key, own && { ...own, ...gone, holds: [] })
+  }
+
+  async #add(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, store: StoreKind): Promise<Kept> {
+    const { catalog } = this.#deps
+    const { key } = volume
+    const before = catalog.own(key)
+    try {
+      // The record comes first, so that a crash leaves no image that nothing knows of.
+      catalog.put(key, { ...(before ?? emptyEntry(volume)), store })
+      const replica = this.#replicaOf(key, store, volume.sizeBytes)
+      await replica.open()
+      return this.#keep(replica)
+    } catch (error) {
+      catalog.put(key, before)
+      throw error
+    }
+  }
+
+  async #convert({ replica: old, upkeep }: Kept, { step, signal }: Work): Promise<Kept> {
+    const replica = this.#replicaOf(old.key, 'image', old.entry.sizeBytes)
+    step('unpacking the copy that is kept here')
+    upkeep.stop()
+    await old.settled()
+    try {
+      await old.open()
+      const { history } = old.volume
+      const holds = history.needed(old.entry)
+      await replay(old.store, replica.store, { held: holds, history }, signal)
+      old.update({ store: 'image', holds })
+    } catch (error) {
+      this.#keep(old)
+      throw error
+    }
+    const kept = this.#keep(replica)
+    await old.store.destroy()
+    return kept
+  }
+
+  #replicaOf(key: string, kind: StoreKind, sizeBytes: number): Replica {
+    const { stores, network } = this.#deps
+    return new Replica(key, stores.storeOf(kind, this.idOf(key), sizeBytes), { ...this.#deps, self: network.self })
+  }
+
+  #keep(replica: Replica): Kept {
+    const { key } = replica
+    const isDue = () => this.#kept.get(key) === kept && (replica.isLeaving || this.#deps.catalog.get(key)?.isRemoved)
+    const drop = () => this.#turns.run(() => (isDue() ? this.#drop(key, {}) : undefined))
+    const kept: Kept = { replica, upkeep: new Upkeep(replica, { ...this.#deps, drop }) }
+    this.#kept.set(key, kept)
+    kept.upkeep.round()
+    return kept
+  }
+
+  /** Also starts the replicas of own records that came back from the network, after the state was restored from a backup. */
+  #tidy(): void {
+    const { catalog, network } = this.#deps
+    const tidy = () => {
+      for (const key of this.#stack.disposed ? [] : catalog.ownKeys()) {
+        const own = catalog.own(key)
+        if (own?.store !== undefined && !this.#kept.has(key)) this.#keep(this.#replicaOf(key, own.store, own.sizeBytes))
+        this.#putWithoutObsolete(key, own)
+      }
+    }
+    this.#turns.run(tidy).catch((error: unknown) => network.log.warn({ reason: reasonOf(error) }, 'volume.tidy_failed'))
+  }
+
+  /** What cancels something is kept for as long as a record still says that. */
+  #putWithoutObsolete(key: string, own: Entry | undefined): void {
+    const { catalog, network } = this.#deps
+    if (own === undefined) return
+    const others = catalog.get(key)?.entries.filter(({ peerId }) => peerId !== network.self) ?? []
+    const holds = [own, ...others].flatMap((one) => one.holds)
+    const dropped = own.dropped.filter((span) => holds.some(({ name }) => isIn(span, name)))
+    const unlabeled = own.unlabeled.filter((one) =>
+      holds.some(({ name, label }) => name === one && label !== undefined),
+    )
+    const isNeeded = own.removed
+      ? others.some(({ store }) => store !== undefined)
+      : dropped.length + unlabeled.length > 0
+    catalog.put(key, own.store !== undefined || isNeeded ? { ...own, dropped, unlabeled } : undefined)
+  }
+}
+
+/** Copies the snapshots from one store of this node into another. */
+async function replay(
+  from: Store,
+  to: Store,
+  wish: Pick<Parameters<Store['offer']>[0], 'held' | 'history'>,
+  signal: AbortSignal,
+): Promise<void> {
+  const have = (await to.open()).map(({ name }) => name)
+  for (const { name: want } of wish.held)
+    while (!have.includes(want)) {
+      const increment = from.offer({ ...wish, want, have })
+      if (increment === undefined) throw new AgentError('corrupt', 'a part of the copy that is kept here is missing')
+      await to.receive(increment, from.send(increment, signal), signal)
+      have.push(increment.snapshot.name)
+      const { parent } = increment
+      if (parent === undefined || wish.held.some(({ name }) => name === parent)) continue
+      have.splice(have.indexOf(parent), 1)
+      await to.prune([parent], have)
+    }
+}

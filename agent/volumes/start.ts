@@ -1,0 +1,100 @@
+/** Volumes with snapshots and copies, in each closed network. */
+import type { Context } from '../context.ts'
+import { AgentError } from '../error.ts'
+import { gauge, type MetricTable, meter } from '../metric.ts'
+import type { AdmissionControl } from '../networks/admission-control.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import type { Part } from '../part.ts'
+import { type VolumeView, volumeRoutes } from './api.ts'
+import { connectDisks } from './disk/client.ts'
+import type { VolumeConfig } from './keys.ts'
+import { VolumeServer } from './server.ts'
+import { Stores } from './stores.ts'
+import { warningsAbout } from './views.ts'
+import { Volumes } from './volumes.ts'
+
+type Deps = { admission: Pick<AdmissionControl, 'gate' | 'audit'>; networks: Pick<RunningNetworks, 'find'> }
+export type VolumeSites = { of(network: ClosedNetwork): Volumes; siteOf(network?: string): Volumes }
+
+const each = (pick: (view: VolumeView) => number | undefined) => (views: () => VolumeView[]) =>
+  views().map((view) => [pick(view) ?? 0, view.network, view.ref] as const)
+
+export const METRICS: MetricTable<() => VolumeView[]> = {
+  undernet_volume_size_bytes: gauge(
+    'Size of a volume that is attached here.',
+    ['network', 'volume'],
+    each((one) => one.sizeBytes),
+  ),
+  undernet_volume_used_bytes: gauge(
+    'What its data and snapshots take.',
+    ['network', 'volume'],
+    each((one) => one.usedBytes),
+  ),
+  undernet_volume_copies_missing: gauge(
+    'Its copies that are offline, incomplete or not placed.',
+    ['network', 'volume'],
+    each((one) => Math.max(0, one.copies - one.goodCopies)),
+  ),
+}
+
+export function startVolumes(
+  { config, state }: Context<VolumeConfig>,
+  { admission, networks }: Deps,
+): Part & VolumeSites {
+  const stores = new Stores(connectDisks(config.volumeHelper), state.file('volumes'), config.volumeRoomBytes)
+  const sites = new Map<string, Volumes>()
+  let graceMs = config.volumeGraceMs
+  let isOpen = false
+
+  async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
+    const volumes = stack.use(new Volumes(network, stores, () => graceMs))
+    stack.use(await VolumeServer.start({ volumes, gate: admission.gate, audit: admission.audit }))
+    sites.set(network.id, volumes)
+    stack.defer(() => void sites.delete(network.id))
+    if (isOpen) volumes.open()
+  }
+
+  function of({ id }: { id: string }): Volumes {
+    const site = sites.get(id)
+    if (site === undefined) throw new AgentError('usage', 'volumes exist in private networks only, not in the open one')
+    return site
+  }
+
+  const sitesOf = (network?: string) => (network === undefined ? [...sites.values()] : [of(networks.find(network))])
+
+  function siteOf(network?: string): Volumes {
+    const [site, ...others] = sitesOf(network)
+    if (site === undefined)
+      throw new AgentError('usage', 'volumes belong to a network, and this machine is not in one yet', {
+        next: 'Run `agent network create home`, or `agent join`.',
+      })
+    if (others.length === 0) return site
+    throw new AgentError('usage', `this machine is in ${others.length + 1} networks`, {
+      next: `Choose one with --network: ${[site, ...others].map((one) => one.network.name).join(' or ')}.`,
+    })
+  }
+
+  const viewsWhere = (isWanted: (view: VolumeView, self: string) => boolean) =>
+    sitesOf().flatMap((site) => site.list().filter((view) => isWanted(view, site.network.self)))
+  const isAttached = (view: VolumeView, self: string) => view.writer?.peerId === self
+  const isKept = (view: VolumeView, self: string) =>
+    isAttached(view, self) || view.holders.some(({ peerId }) => peerId === self)
+
+  return {
+    of,
+    siteOf,
+    routes: volumeRoutes({ siteOf, sitesOf }),
+    metrics: meter(METRICS, () => viewsWhere(isAttached)),
+    warnings: () => viewsWhere(isKept).flatMap(warningsAbout),
+    join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
+    open() {
+      isOpen = true
+      for (const site of sites.values()) site.open()
+    },
+    configure(next) {
+      stores.roomBytes = next.volumeRoomBytes
+      graceMs = next.volumeGraceMs
+    },
+  }
+}

@@ -1,0 +1,176 @@
+/** What a node does for one volume without being asked. The tasks run side by side, so that a long transfer never delays a snapshot. */
+import { nameOf, TROUBLE_LENGTH_MAX } from '../../protocols/volume/volume.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import { Copies, type CopiesDeps } from './copies.ts'
+import type { Replica, Users } from './replica.ts'
+import { Image } from './store.ts'
+
+/** How often an attached volume is checked for changes, and so about how much a lost machine takes with it. */
+const ROUND_MS = 3_000
+/** Without btrfs each increment stays a file, so they are fetched less often. */
+const STREAM_FILES_PAUSE_MS = 30_000
+/** A failing transfer waits twice as long each time, up to this. */
+const RETRY_MS_MAX = 10 * 60_000
+/** A transfer can fail because its source went away. That is this node's trouble only if it keeps happening. */
+const FAILURES_TOLERATED = 2
+
+type TaskName = 'tree' | 'fetch' | 'copies'
+type Task = {
+  running?: Promise<void> | undefined
+  isDue?: boolean
+  failures: number
+  notBeforeMs: number
+  trouble?: string | undefined
+}
+
+export type UpkeepDeps = CopiesDeps & {
+  users: Required<Users>
+  /** Deletes the replica and ends its upkeep, unless somebody has asked for it since it was found surplus. */
+  drop(): Promise<void>
+}
+
+export class Upkeep implements AsyncDisposable {
+  readonly copies: Copies
+  readonly #replica: Replica
+  readonly #deps: UpkeepDeps
+  readonly #stopping = new AbortController()
+  readonly #timer: NodeJS.Timeout
+  readonly #tasks: Record<TaskName, Task> = {
+    tree: { failures: 0, notBeforeMs: 0 },
+    fetch: { failures: 0, notBeforeMs: 0 },
+    copies: { failures: 0, notBeforeMs: 0 },
+  }
+  /** The volume as it was when the snapshots were last pruned. */
+  #pruned: unknown
+  /** See `stay`. On the monotonic clock. */
+  readonly #staying = { count: 0, untilMs: 0 }
+
+  constructor(replica: Replica, deps: UpkeepDeps) {
+    this.#replica = replica
+    this.#deps = deps
+    this.copies = new Copies(replica, deps)
+    this.#timer = setInterval(() => this.round(), ROUND_MS).unref()
+  }
+
+  /** Does not wait for the tasks, since one of them may be the caller. */
+  stop(): void {
+    clearInterval(this.#timer)
+    this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.stop()
+    await Promise.all([...Object.values(this.#tasks).map(({ running }) => running), this.#replica.settled()])
+  }
+
+  /** Keeps the replica even if it is surplus, until `lingerMs` after the result is disposed. */
+  stay(lingerMs = 0): Disposable {
+    const staying = this.#staying
+    staying.count++
+    return {
+      [Symbol.dispose]: () => {
+        staying.count--
+        staying.untilMs = Math.max(staying.untilMs, performance.now() + lingerMs)
+      },
+    }
+  }
+
+  round(): void {
+    this.#start('tree')
+    this.#start('fetch')
+    this.#start('copies')
+  }
+
+  /** A record has changed. */
+  changed(): void {
+    const { catalog } = this.#deps
+    const { key, isWriter } = this.#replica
+    if (catalog.get(key)?.isRemoved || (catalog.own(key)?.writing !== undefined && !isWriter)) this.#start('tree')
+    this.#start('fetch')
+  }
+
+  #start(name: TaskName): void {
+    const task = this.#tasks[name]
+    if (this.#stopping.signal.aborted || performance.now() < task.notBeforeMs) return
+    task.isDue = task.running !== undefined
+    task.running ??= this.#run(name).then(() => {
+      task.running = undefined
+      if (task.isDue && name === 'fetch') this.#start(name)
+    })
+  }
+
+  async #run(name: TaskName): Promise<void> {
+    const { signal } = this.#stopping
+    const { catalog, network } = this.#deps
+    const { key } = this.#replica
+    const task = this.#tasks[name]
+    // Not inside the change that started it.
+    await Promise.resolve()
+    try {
+      if (catalog.get(key)?.isRemoved) return name === 'tree' ? await this.#remove() : undefined
+      if (name === 'tree') await this.#keepTree()
+      else if (name === 'fetch') await this.#fetch(signal)
+      else await this.copies.keep(signal)
+      Object.assign(task, { failures: 0, trouble: undefined })
+    } catch (error) {
+      if (signal.aborted) return
+      this.#replica.doubt()
+      this.#replica.isLeaving = false
+      if (task.failures++ === 0)
+        network.log.warn({ volume: nameOf(key), task: name, reason: reasonOf(error) }, 'volume.upkeep_failed')
+      const isOwn = name === 'tree' || (error instanceof AgentError && error.code === 'limit')
+      if (isOwn || task.failures > FAILURES_TOLERATED) task.trouble = reasonOf(error).slice(0, TROUBLE_LENGTH_MAX)
+      task.notBeforeMs =
+        performance.now() + Math.min(name === 'fetch' ? 500 * 2 ** task.failures : ROUND_MS / 2, RETRY_MS_MAX)
+    }
+    try {
+      if (!signal.aborted) this.#replica.update({ trouble: this.#tasks.tree.trouble ?? this.#tasks.fetch.trouble })
+    } catch {
+      // The record cannot be written. The task that needs it reports that.
+    }
+  }
+
+  async #remove(): Promise<void> {
+    if (this.#deps.users.of(nameOf(this.#replica.key)).length === 0) await this.#deps.drop()
+  }
+
+  async #keepTree(): Promise<void> {
+    const { users, network } = this.#deps
+    const replica = this.#replica
+    const name = nameOf(replica.key)
+    await replica.open()
+    try {
+      if (replica.isWriter)
+        await replica.snapshot().catch((error: unknown) => {
+          if (replica.isWriter) throw error
+        })
+      if (replica.entry.writing !== undefined && !replica.isWriter) {
+        network.log.warn({ volume: name }, 'volume.taken_over')
+        await replica.stepDown()
+      }
+      await replica.retire()
+    } finally {
+      if (replica.entry.sealed !== undefined && users.of(name).length > 0) await users.stop(name)
+      // Also when the snapshot failed: it may need the room.
+      if (replica.isWriter || this.#pruned !== replica.volume) await replica.prune()
+      this.#pruned = replica.volume
+    }
+  }
+
+  async #fetch(signal: AbortSignal): Promise<void> {
+    const { peers, drop } = this.#deps
+    const replica = this.#replica
+    const mayLeave = this.#staying.count === 0 && performance.now() > this.#staying.untilMs
+    if (mayLeave && (await this.copies.isSurplus(signal))) return await drop()
+    const { history, entries } = replica.volume
+    const online = entries.filter(({ peerId }) => peers.isOnline(peerId))
+    // Branches would take room from the user's data.
+    const missing = history
+      .missing(replica.entry, online)
+      .filter(({ label }) => !replica.isWriter || label !== undefined)
+    for (const { name, label } of missing)
+      await replica.fetch(name, label !== undefined, { step: () => undefined, signal })
+    if (missing.length > 0 && !(replica.store instanceof Image))
+      this.#tasks.fetch.notBeforeMs = performance.now() + STREAM_FILES_PAUSE_MS
+  }
+}

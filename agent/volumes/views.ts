@@ -1,0 +1,87 @@
+/** Describes a volume for people and scripts, and says what is wrong with it. */
+import { type Snapshot, writerOf } from '../../protocols/volume/volume.ts'
+import type { Warning } from '../api/schemas.ts'
+import type { VolumeView } from './api.ts'
+import type { Holder, Volume } from './catalog.ts'
+import { holdersOf } from './copies.ts'
+import type { Peers } from './peers.ts'
+
+/** Of the id, in the name of a volume that has a namesake. */
+const SHORT_ID_LENGTH = 8
+
+type Surroundings = { peers: Pick<Peers, 'nameOf' | 'isOnline'>; network: string; hasNamesake: boolean }
+
+export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surroundings): VolumeView {
+  const { key, name, sizeBytes, copies, history, entries, writer } = volume
+  const nodeOf = ({ peerId, trouble }: Holder) => ({
+    peerId,
+    node: peers.nameOf(peerId),
+    isOnline: peers.isOnline(peerId),
+    trouble,
+  })
+  const heads = history.heads(entries)
+  const main = heads.find((one) => writerOf(one.name) === writer?.writing) ?? heads[0]
+  const isMain = (one: Snapshot) => main !== undefined && history.contains(main.name, one.name)
+  const holders = holdersOf(volume)
+    .map((one) => {
+      const newest = history.held([one]).find(isMain)
+      const isCurrent = newest !== undefined && newest.name === main?.name
+      return { ...nodeOf(one), canAttach: one.store === 'image', takenMs: newest?.takenMs, isCurrent }
+    })
+    .sort((a, b) => a.node.localeCompare(b.node))
+  const good = holders.filter((one) => one.isOnline && one.trouble === undefined && one.takenMs !== undefined)
+  const problems = [
+    ...holders.flatMap(({ node, isOnline, trouble, takenMs }) => {
+      if (!isOnline) return `${node} is offline`
+      return trouble ? `${node}: ${trouble}` : takenMs === undefined ? `copying to ${node}` : []
+    }),
+    ...entries.flatMap(({ peerId, shortage }) => (shortage && peers.isOnline(peerId) ? [shortage] : [])),
+  ]
+  const names = [good.map(({ node }) => node).join(', '), ...(good.length < copies ? problems : [])].filter(Boolean)
+  const counted = `${good.length} of ${copies}${names.length > 0 ? `: ${names.join('; ')}` : ''}`
+  const branchHeads = heads.filter((one) => one !== main)
+  const nodeOfBranch = ({ name: head }: Snapshot) => peers.nameOf(history.writer(writerOf(head))?.node ?? '')
+  return {
+    name,
+    id: key.slice(name.length + 1),
+    ref: hasNamesake ? key.slice(0, name.length + 1 + SHORT_ID_LENGTH) : name,
+    network,
+    sizeBytes,
+    usedBytes: (writer ?? entries.find((one) => one.usedBytes !== undefined))?.usedBytes,
+    copies,
+    goodCopies: good.length,
+    summary: copies === 0 && good.length === 0 ? 'none' : counted,
+    writer: writer && nodeOf(writer),
+    holders,
+    snapshots: history.held(entries).map((one) => ({
+      ...one,
+      isMain: isMain(one),
+      holders: entries
+        .filter(({ holds }) => holds.some((held) => held.name === one.name))
+        .map((holder) => ({ ...nodeOf(holder), canAttach: holder.store === 'image' })),
+    })),
+    branches: branchHeads.map((head) => {
+      const isUnique = branchHeads.every((one) => one === head || nodeOfBranch(one) !== nodeOfBranch(head))
+      return { name: isUnique ? nodeOfBranch(head) : head.name, node: nodeOfBranch(head), snapshot: head.name }
+    }),
+  }
+}
+
+export function warningsAbout(view: VolumeView): Warning[] {
+  const { name, ref, writer, copies, goodCopies, summary, branches, snapshots, holders } = view
+  const show = `\`agent volume show ${ref}\` shows the details.`
+  const warnings: Warning[] = []
+  const warn = (code: string, message: string, next: string) => warnings.push({ code: `volume.${code}`, message, next })
+  const isCopying = holders.filter((one) => one.isOnline && !one.trouble).length >= copies
+  if (goodCopies < copies && !isCopying) warn('copies_missing', `the volume ${ref} lacks copies (${summary})`, show)
+  if (writer?.trouble) warn('failing', `the volume ${ref} gets no snapshots on ${writer.node}: ${writer.trouble}`, show)
+  if (ref !== name)
+    warn('namesake', `two volumes are called ${name}`, `Delete one, such as with \`agent volume rm ${ref}\`.`)
+  for (const branch of branches) {
+    if (!snapshots.find((one) => one.name === branch.snapshot)?.holders.some(({ isOnline }) => isOnline)) continue
+    const at = `${ref}@${branch.name}`
+    const next = `Look at it with \`agent volume open ${at} DIR\`, then delete it with \`agent volume rm ${at}\`.`
+    warn('branch', `${branch.node} wrote to the volume ${ref} before it was taken over; that is kept as ${at}`, next)
+  }
+  return warnings
+}

@@ -1,0 +1,357 @@
+/** The volumes of one closed network: what this node's user, its apps and other members can do with them. Methods throw AgentErrors. */
+import { randomBytes } from 'node:crypto'
+import type { How, Outcome, Pull, VolumeRequest } from '../../protocols/volume/exchange.ts'
+import { DROPPED_MAX, type Entry, emptyEntry, LABELS_MAX, nameOf } from '../../protocols/volume/volume.ts'
+import { AgentError } from '../error.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { allowHint } from '../routing/services.ts'
+import type { VolumeView } from './api.ts'
+import { attach, attachedElsewhere } from './attaching.ts'
+import { type Volume, VolumeCatalog } from './catalog.ts'
+import { Peers, type Work } from './peers.ts'
+import { Turns, type Users } from './replica.ts'
+import { type Kept, Replicas } from './replicas.ts'
+import type { Stores } from './stores.ts'
+import { viewOf } from './views.ts'
+
+/** How long a copy that was made ahead of a move waits for it. */
+const COPY_STAYS_MS = 10 * 60_000
+
+export type Attached = {
+  /** When the snapshot that the node goes on from was taken. */
+  takenMs: number
+  /** The name of the previous writer. */
+  from?: string | undefined
+  /** False if that may have written more. */
+  isComplete: boolean
+}
+type Request = Exclude<VolumeRequest, Pull>
+
+export class Volumes implements AsyncDisposable {
+  readonly network: ClosedNetwork
+  readonly catalog: VolumeCatalog
+  readonly peers: Peers
+  readonly replicas: Replicas
+  readonly #stores: Stores
+  readonly #users = new Set<Users>()
+  readonly #creating = new Turns()
+  /** By key: the attachment that is under way. */
+  readonly #attaching = new Map<string, Promise<unknown>>()
+  /** By key: resolves once the other nodes have been asked whether they took the volume over while this agent was down. */
+  readonly #checked = new Map<string, Promise<unknown>>()
+  readonly #stopping = new AbortController()
+
+  constructor(network: ClosedNetwork, stores: Stores, graceMs: () => number) {
+    const catalog = new VolumeCatalog(network)
+    const peers = new Peers(network, catalog)
+    const users = {
+      of: (name: string) => [...this.#users].flatMap((one) => one.of(name)),
+      stop: async (name: string) => void (await Promise.all([...this.#users].map(async (one) => one.stop?.(name)))),
+    }
+    this.network = network
+    this.catalog = catalog
+    this.peers = peers
+    this.#stores = stores
+    this.replicas = new Replicas({ network, catalog, peers, stores, users, graceMs })
+  }
+
+  /** Call once the agent listens. */
+  open(): void {
+    for (const key of this.catalog.ownKeys()) void this.#check(key)
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
+    await this.replicas[Symbol.asyncDispose]()
+    this.catalog[Symbol.dispose]()
+  }
+
+  /** Users block a move, a restore and a removal, until disposed. */
+  addUsers(users: Users): Disposable {
+    this.#users.add(users)
+    return { [Symbol.dispose]: () => void this.#users.delete(users) }
+  }
+
+  /** Those that this node has a grant for, sorted. */
+  list(): VolumeView[] {
+    const all = this.#visible()
+    return all.map((one) => this.#viewOf(one, all)).sort((a, b) => a.ref.localeCompare(b.ref))
+  }
+
+  names(): string[] {
+    return [...new Set(this.#visible().map(({ name }) => name))]
+  }
+
+  /** `ref` is a name, or `NAME.ID` with a prefix of the id. */
+  find(ref: string): VolumeView | undefined {
+    const volume = this.#find(ref)
+    return volume && this.#viewOf(volume, this.#visible())
+  }
+
+  view(ref: string): VolumeView {
+    return this.#viewOf(this.volumeOf(ref), this.#visible())
+  }
+
+  volumeOf(ref: string): Volume {
+    const volume = this.#find(ref)
+    if (volume !== undefined) return volume
+    throw new AgentError('not-found', `there is no volume ${ref}`, {
+      next: '`agent volume ls` lists the volumes. This works for those that `agent volume create` made.',
+    })
+  }
+
+  /** This node's replica. */
+  keptOf(key: string): Kept {
+    const kept = this.replicas.get(key)
+    if (kept === undefined) throw new AgentError('not-found', `it has no copy of ${nameOf(key)}`)
+    return kept
+  }
+
+  /** Throws unless this node can attach volumes. */
+  expectDisks(): Promise<void> {
+    return this.#stores.expectImage('', 0)
+  }
+
+  /** The new volume is attached here. */
+  create({ name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number }): Promise<VolumeView> {
+    return this.#creating.run(async () => {
+      const keys = this.catalog.keys().filter((one) => nameOf(one) === name)
+      if (keys.some((one) => this.catalog.get(one)?.isRemoved === false))
+        throw new AgentError('taken', `the volume ${name} exists already`, {
+          next: `\`agent volume show ${name}\` shows it.`,
+        })
+      if (copies > 0) this.#expectGrant(name)
+      const key = `${name}.${randomBytes(8).toString('hex')}`
+      const { replica, upkeep } = await this.replicas.image({ key, sizeBytes, copies }, this.#quietly())
+      try {
+        await replica.attach(undefined)
+      } catch (error) {
+        await this.replicas.drop(key, { removed: true })
+        throw error
+      }
+      this.#checked.set(key, Promise.resolve())
+      upkeep.round()
+      return this.view(key)
+    })
+  }
+
+  /** Deletes the volume and all its copies; those of members that are offline when they return. */
+  async remove(ref: string, { anyway }: { anyway: boolean }, signal: AbortSignal): Promise<void> {
+    const volume = this.volumeOf(ref)
+    const { key, name, writer } = volume
+    if (writer !== undefined && (!anyway || this.peers.isOnline(writer.peerId))) {
+      if (!this.peers.isOnline(writer.peerId))
+        throw new AgentError('failed', `${name} is attached on ${this.peers.nameOf(writer.peerId)}, which is offline`, {
+          next: `To delete it there too when that machine returns, run \`agent volume rm ${name} --anyway\`.`,
+        })
+      await this.ask(writer.peerId, key, { op: 'remove' }, { ...this.#quietly(), signal })
+    } else if (this.replicas.get(key) === undefined) this.#say(volume, { removed: true })
+    else await this.replicas.drop(key, { removed: true })
+  }
+
+  /** Deletes a branch, or takes the label off a snapshot, so that it is thinned out like any other. */
+  removeSnapshot(ref: string, snapshot: string): void {
+    const volume = this.volumeOf(ref)
+    const { branches, snapshots } = this.view(ref)
+    const { dropped, unlabeled } = this.catalog.own(volume.key) ?? emptyEntry(volume)
+    const isBranch = branches.some((one) => one.snapshot === snapshot)
+    if (!isBranch && !snapshots.some(({ name, label }) => name === snapshot && label !== undefined))
+      throw new AgentError('usage', 'only branches and named snapshots can be deleted', {
+        next: 'The other snapshots are deleted as they get old.',
+      })
+    const next = isBranch
+      ? { dropped: [...dropped, ...volume.history.branchOf(snapshot)], unlabeled }
+      : { dropped, unlabeled: [...unlabeled, snapshot] }
+    if (next.dropped.length > DROPPED_MAX || next.unlabeled.length > LABELS_MAX)
+      throw new AgentError('limit', `too many deletions in ${volume.name} are waiting for members that are offline`, {
+        next: 'Bring them online, or run this on another member.',
+      })
+    this.#say(volume, next)
+  }
+
+  /** Resolves with the path of the volume for this user's containers. Call it before each start. */
+  async mount(ref: string, uid: number, signal: AbortSignal): Promise<string> {
+    const { key } = this.volumeOf(ref)
+    await this.#check(key)
+    await this.replicas.get(key)?.replica.open()
+    signal.throwIfAborted()
+    const volume = this.catalog.expect(key)
+    if (volume.writer?.peerId !== this.network.self) throw attachedElsewhere(this, volume)
+    return await this.keptOf(key).replica.expose(uid)
+  }
+
+  /** Brings the newest snapshot here, ahead of a move. */
+  async copy(ref: string, work: Work): Promise<void> {
+    await this.perform(this.volumeOf(ref).key, { op: 'copy' }, work)
+  }
+
+  /** Attaches the volume on a member, by default this node. */
+  async attach(ref: string, how: How, work: Work, peerId = this.network.self): Promise<Attached> {
+    const { key, writer } = this.volumeOf(ref)
+    const { snapshot, isComplete = false } = await this.ask(peerId, key, { op: 'attach', how }, work)
+    const from = writer && writer.peerId !== peerId ? this.peers.nameOf(writer.peerId) : undefined
+    return { takenMs: snapshot?.takenMs ?? 0, from, isComplete }
+  }
+
+  /** Sends a request to a member, which may be this node. */
+  ask(peerId: string, ref: string, request: Request, work: Work): Promise<Outcome> {
+    const { key } = this.volumeOf(ref)
+    return peerId === this.network.self ? this.perform(key, request, work) : this.peers.ask(peerId, key, request, work)
+  }
+
+  async askWriter(ref: string, request: Request, work: Work): Promise<Outcome> {
+    const volume = this.volumeOf(ref)
+    if (volume.writer === undefined || !this.peers.isOnline(volume.writer.peerId)) throw attachedElsewhere(this, volume)
+    return await this.ask(volume.writer.peerId, volume.key, request, work)
+  }
+
+  /** Does on this node what a member, or this node itself, has asked for. */
+  async perform(key: string, request: Request, asked: Work): Promise<Outcome> {
+    const work = { ...asked, signal: AbortSignal.any([asked.signal, this.#stopping.signal]) }
+    if (request.op === 'state') return await this.#state(key)
+    const volume = this.catalog.expect(key)
+    switch (request.op) {
+      case 'hold':
+        await this.replicas.hold(volume)
+        return {}
+      case 'copy':
+        return await this.#copy(volume, request.snapshot, work)
+      case 'attach':
+        return await this.#attach(key, request.how, work)
+      case 'snapshot':
+        return { snapshot: await this.keptOf(key).replica.snapshot(request.label) }
+      case 'save':
+        return await this.#save(volume, request.copies, work)
+      case 'restore': {
+        const { replica } = this.keptOf(key)
+        using _pin = replica.pin(request.snapshot)
+        return { snapshot: await replica.restore(await replica.fetch(request.snapshot, true, work)) }
+      }
+      case 'release':
+        return { snapshot: await this.keptOf(key).replica.release() }
+      case 'remove':
+        if (volume.writer?.peerId !== this.network.self) throw attachedElsewhere(this, volume)
+        await this.replicas.drop(key, { removed: true })
+        return {}
+    }
+  }
+
+  /** The asker may rely on the record that goes with the reply, so it is compared with the disk first. */
+  async #state(key: string): Promise<Outcome> {
+    const replica = this.replicas.get(key)?.replica
+    const { writer, isRemoved } = this.catalog.get(key) ?? {}
+    const isSound =
+      isRemoved ||
+      (await replica?.verify().then(
+        () => true,
+        () => false,
+      ))
+    return {
+      isLeaving: !isSound || replica?.isLeaving === true,
+      seesWriter: writer !== undefined && this.peers.isConnected(writer.peerId),
+    }
+  }
+
+  async #copy(volume: Volume, snapshot: string | undefined, work: Work): Promise<Outcome> {
+    const { history, entries, writer } = volume
+    const { replica, upkeep } = await this.replicas.hold(volume)
+    using _staying = upkeep.stay(snapshot === undefined ? COPY_STAYS_MS : 0)
+    const online = entries.filter(({ peerId }) => this.peers.isOnline(peerId))
+    const want = snapshot ?? history.heads(writer && online.includes(writer) ? [writer] : online)[0]?.name
+    if (want === undefined) throw new AgentError('not-found', `no machine that is online has a copy of ${volume.name}`)
+    await replica.verify()
+    await replica.fetch(want, false, work)
+    return {}
+  }
+
+  async #attach(key: string, how: How, work: Work): Promise<Outcome> {
+    while (this.#attaching.has(key)) await this.#attaching.get(key)
+    const attaching = attach(this, key, how, work).finally(() => this.#attaching.delete(key))
+    this.#attaching.set(
+      key,
+      attaching.catch(() => undefined),
+    )
+    const outcome = await attaching
+    this.#checked.set(key, Promise.resolve())
+    return outcome
+  }
+
+  async #save({ key, name, copies: copiesMax }: Volume, copies: number, work: Work): Promise<Outcome> {
+    if (copies > copiesMax)
+      throw new AgentError(
+        'usage',
+        `${name} was created with --copies ${copiesMax}, so it cannot be saved on ${copies}`,
+      )
+    const { replica, upkeep } = this.keptOf(key)
+    const snapshot = await replica.snapshot()
+    await upkeep.copies.spread(snapshot.name, copies, work)
+    // The holders' replies would have told of a takeover.
+    if (!replica.isWriter) throw attachedElsewhere(this, replica.volume)
+    return { snapshot }
+  }
+
+  #check(key: string): Promise<unknown> {
+    const volume = this.catalog.get(key)
+    if (volume?.writer?.peerId === this.network.self && !this.#checked.has(key)) {
+      const peerIds = volume.entries.map(({ peerId }) => peerId)
+      this.#checked.set(
+        key,
+        this.peers.refresh(volume, peerIds, this.#stopping.signal).catch(() => undefined),
+      )
+    }
+    return this.#checked.get(key) ?? Promise.resolve()
+  }
+
+  /** Adds to this node's record, whether or not it has a copy. */
+  #say(volume: Volume, change: Partial<Entry>): void {
+    this.#expectGrant(volume.name)
+    this.catalog.put(volume.key, { ...(this.catalog.own(volume.key) ?? emptyEntry(volume)), ...change })
+  }
+
+  /** Throws if there are other members, and all would ignore what this node says about the volume. */
+  #expectGrant(name: string): void {
+    const { membership, members, self } = this.network
+    const others = members.list().filter(({ peerId }) => peerId !== self)
+    const verb = `volume:use ${name}`
+    if (others.length === 0 || others.some((member) => membership.decide(membership.self, member, verb).allowed)) return
+    throw new AgentError('not-allowed', `this machine lacks the grant ${verb}`, {
+      next: allowHint(membership.self.name, `'${verb}'`, this.network.name),
+    })
+  }
+
+  #visible(): Volume[] {
+    const { membership, members, self } = this.network
+    const mayAsk = (peerId: string, name: string) => {
+      const member = members.get(peerId)
+      const has = (verb: string) =>
+        member && membership.decide(membership.self, member, `volume:${verb} ${name}`).allowed
+      return peerId === self || has('use') || has('hold')
+    }
+    return this.catalog
+      .keys()
+      .flatMap((key) => this.catalog.get(key) ?? [])
+      .filter(
+        ({ isRemoved, entries, name }) => !isRemoved && entries.some((one) => one.store && mayAsk(one.peerId, name)),
+      )
+  }
+
+  /** Of two volumes with one name, the name means the one that is attached here. */
+  #find(ref: string): Volume | undefined {
+    const all = this.#visible().filter(({ key }) => key.startsWith(ref.includes('.') ? ref : `${ref}.`))
+    const here = all.filter(({ writer }) => writer?.peerId === this.network.self)
+    const [volume, ...others] = here.length === 1 ? here : all
+    if (others.length === 0) return volume
+    throw new AgentError('usage', `${all.length} volumes are called ${ref}`, {
+      next: `Choose one: ${all.map((one) => this.#viewOf(one, all).ref).join(' or ')}.`,
+    })
+  }
+
+  #viewOf(volume: Volume, all: readonly Volume[]): VolumeView {
+    const hasNamesake = all.some((one) => one.name === volume.name && one.key !== volume.key)
+    return viewOf(volume, { peers: this.peers, network: this.network.name, hasNamesake })
+  }
+
+  #quietly(): Work {
+    return { step: () => undefined, signal: this.#stopping.signal }
+  }
+}

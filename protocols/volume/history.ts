@@ -1,0 +1,195 @@
+/**
+ * The history of one volume, as far as the records of its nodes tell it, and the four rules that keep writes from getting lost (spec.md):
+ *
+ * 1. Only a snapshot that a reachable node holds counts, and a node gives one up only for one that contains it.
+ * 2. Snapshots are ordered by a version vector that counts by writer, never by a clock.
+ * 3. A new writer starts from a held snapshot, with the next epoch.
+ * 4. A writer that hears of a later one stops, and what it wrote stays as a branch.
+ *
+ * Histories fork but never merge, so a record states only where each writer began, and the vectors are derived from that.
+ */
+import {
+  countOf,
+  type Entry,
+  EPOCH_MAX,
+  LABELS_MAX,
+  type Snapshot,
+  type Span,
+  WRITERS_MAX,
+  type Writer,
+  writerOf,
+} from './volume.ts'
+
+/** Branches that are copied. More would let a faulty member fill the holders. */
+const HEADS_MAX = 8
+
+export type Told = Pick<Entry, 'writers' | 'holds' | 'dropped' | 'unlabeled'>
+
+export class History {
+  readonly #entries: readonly Told[]
+  /** Records may name different ancestors of one writer: see `lineageOf`. */
+  readonly #writers = new Map<string, Writer[]>()
+  readonly #dropped: readonly Span[]
+  readonly #unlabeled: readonly string[]
+  /** For each writer, the counts of the earlier writers that it contains. */
+  readonly #vectors = new Map<string, ReadonlyMap<string, number>>()
+
+  constructor(entries: readonly Told[]) {
+    this.#entries = entries
+    for (const { writers } of entries)
+      for (const writer of writers) {
+        const known = this.#writers.get(writer.id)
+        if (known === undefined) this.#writers.set(writer.id, [writer])
+        else if (!known.some(({ from }) => from === writer.from)) known.push(writer)
+      }
+    this.#dropped = entries.flatMap(({ dropped }) => dropped)
+    this.#unlabeled = entries.flatMap(({ unlabeled }) => unlabeled)
+  }
+
+  writer(id: string): Writer | undefined {
+    return this.#writers.get(id)?.[0]
+  }
+
+  /** The only writer that may write. */
+  latestWriter(): Writer | undefined {
+    let latest: Writer | undefined
+    for (const [writer] of this.#writers.values())
+      if (writer !== undefined && (latest === undefined || compareWriters(writer, latest) > 0)) latest = writer
+    return latest
+  }
+
+  /** The writer that a node becomes by attaching the volume. */
+  nextWriter(id: string, node: string, from: string | undefined): Writer {
+    return { id, node, from, epoch: Math.min(EPOCH_MAX, (this.latestWriter()?.epoch ?? 0) + 1) }
+  }
+
+  /** A name that no known snapshot has, and that no later writer contains. */
+  nextSnapshot(writer: string): string {
+    let last = 0
+    const note = (name = '') => {
+      if (name.startsWith(writer)) last = Math.max(last, countOf(name))
+    }
+    for (const { holds, writers } of this.#entries) {
+      for (const { name } of holds) note(name)
+      for (const { from } of writers) note(from)
+    }
+    return `${writer}-${last + 1}`
+  }
+
+  /** Whether `a` is `b`, or came after it. */
+  contains(a: string, b: string): boolean {
+    const [writer, other] = [writerOf(a), writerOf(b)]
+    return (writer === other ? countOf(a) : (this.#vectorOf(writer).get(other) ?? 0)) >= countOf(b)
+  }
+
+  /** What these nodes hold, each snapshot once, the latest first, without what has been dropped. */
+  held(entries: readonly Pick<Told, 'holds'>[]): Snapshot[] {
+    const all = new Map<string, Snapshot>()
+    for (const { holds } of entries)
+      for (const one of holds)
+        if (!all.has(one.name) && this.isValid(one.name))
+          all.set(one.name, this.#unlabeled.includes(one.name) ? { name: one.name, takenMs: one.takenMs } : one)
+    return [...all.values()].sort((a, b) => this.#compare(b.name, a.name))
+  }
+
+  /** Those of `held` that no other contains. The first is the volume's state, and the others are branches. */
+  heads(entries: readonly Pick<Told, 'holds'>[]): Snapshot[] {
+    const heads: Snapshot[] = []
+    for (const one of this.held(entries)) if (!heads.some(({ name }) => this.contains(name, one.name))) heads.push(one)
+    return heads
+  }
+
+  /** Whether a node has this snapshot or a later state of it. */
+  covers(entry: Pick<Told, 'holds'>, snapshot: string): boolean {
+    return entry.holds.some(({ name }) => this.isValid(name) && this.contains(name, snapshot))
+  }
+
+  /** What `own` must fetch from the `others` to be a full copy: each head, then each labelled snapshot. */
+  missing(own: Pick<Told, 'holds'>, others: readonly Pick<Told, 'holds'>[]): Snapshot[] {
+    const heads = this.heads(others).slice(0, HEADS_MAX)
+    const labelled = this.held(others).filter(({ label }) => label !== undefined)
+    return [
+      ...heads.filter(({ name }) => !this.covers(own, name)),
+      ...labelled.slice(0, LABELS_MAX).filter((one) => !own.holds.some(({ name }) => name === one.name)),
+    ]
+  }
+
+  /** What a node must not delete. */
+  needed(own: Pick<Told, 'holds'>): Snapshot[] {
+    const heads = this.heads([own])
+    return this.held([own]).filter((one) => one.label !== undefined || heads.some(({ name }) => name === one.name))
+  }
+
+  /** The snapshots that only this head contains. */
+  branchOf(head: string): Span[] {
+    const others = this.heads(this.#entries).filter(({ name }) => name !== head)
+    return [...this.#countsOf(head)].flatMap(([writer, last]) => {
+      const shared = Math.max(0, ...others.map(({ name }) => this.#countsOf(name).get(writer) ?? 0))
+      return shared < last ? [{ writer, first: shared + 1, last }] : []
+    })
+  }
+
+  /**
+   * What a record must say about the writers, so that its readers can order the snapshots of these. If that is too much, the earliest ancestors
+   * that nobody has a snapshot of are left out, and their successors name the ancestor before.
+   */
+  lineageOf(ids: readonly string[]): Writer[] {
+    const ancestors = new Set(ids.flatMap((id) => [id, ...this.#vectorOf(id).keys()]))
+    const all = [...ancestors].flatMap((id) => this.writer(id) ?? [])
+    if (all.length <= WRITERS_MAX) return all.map((one) => this.#withNearest(one, ancestors))
+    const inUse = new Set(this.#entries.flatMap(({ holds }) => holds.map(({ name }) => writerOf(name))))
+    const need = ({ id }: Writer) => Number(ids.includes(id)) * 2 + Number(inUse.has(id))
+    const kept = all.sort((a, b) => need(b) - need(a) || compareWriters(b, a)).slice(0, WRITERS_MAX)
+    const keptIds = new Set(kept.map(({ id }) => id))
+    return kept.map((one) => this.#withNearest(one, keptIds))
+  }
+
+  /** Whether the snapshot can be ordered, and has not been dropped. */
+  isValid(snapshot: string): boolean {
+    return this.#writers.has(writerOf(snapshot)) && !this.#dropped.some((span) => isIn(span, snapshot))
+  }
+
+  #withNearest(writer: Writer, among: ReadonlySet<string>): Writer {
+    const isUndisputed = this.#writers.get(writer.id)?.length === 1
+    if (isUndisputed && (writer.from === undefined || among.has(writerOf(writer.from)))) return writer
+    let from: string | undefined
+    for (const [id, count] of this.#vectorOf(writer.id))
+      if (among.has(id) && (from === undefined || this.#compare(`${id}-${count}`, from) > 0)) from = `${id}-${count}`
+    return from === writer.from ? writer : { ...writer, from }
+  }
+
+  #compare(a: string, b: string): number {
+    const [one, other] = [this.writer(writerOf(a)), this.writer(writerOf(b))]
+    return (one && other ? compareWriters(one, other) : 0) || countOf(a) - countOf(b)
+  }
+
+  #countsOf(snapshot: string): ReadonlyMap<string, number> {
+    return new Map([...this.#vectorOf(writerOf(snapshot)), [writerOf(snapshot), countOf(snapshot)]])
+  }
+
+  #vectorOf(id: string): ReadonlyMap<string, number> {
+    const known = this.#vectors.get(id)
+    if (known !== undefined) return known
+    const vector = new Map<string, number>()
+    const ahead = [id]
+    for (const next of ahead)
+      for (const { from } of this.#writers.get(next) ?? []) {
+        const before = from === undefined ? undefined : this.writer(writerOf(from))
+        // Epochs only grow, so a record that claims a cycle is ignored here.
+        if (from === undefined || before === undefined || before.epoch >= (this.writer(next)?.epoch ?? 0)) continue
+        if (!vector.has(before.id)) ahead.push(before.id)
+        vector.set(before.id, Math.max(vector.get(before.id) ?? 0, countOf(from)))
+      }
+    this.#vectors.set(id, vector)
+    return vector
+  }
+}
+
+export function isIn({ writer, first, last }: Span, snapshot: string): boolean {
+  return writer === writerOf(snapshot) && first <= countOf(snapshot) && countOf(snapshot) <= last
+}
+
+/** Positive if `a` is the later one. Two sides of a partition can choose the same epoch. */
+export function compareWriters(a: Writer, b: Writer): number {
+  return a.epoch - b.epoch || Number(a.id > b.id) - Number(a.id < b.id)
+}

@@ -1,0 +1,98 @@
+/** The body of a `volume` record: what one node has of one volume. See spec.md. Lists hold tuples, since a record has at most 1,024 values. */
+import { z } from 'zod'
+import { TIME_MS_MAX } from '../artifact/artifact.ts'
+import { NAME_PATTERN } from '../membership/words.ts'
+import { peerId } from '../run/instance.ts'
+import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from './limits.ts'
+
+export const VOLUME_KIND = 'volume'
+/** Each takes a record, a loop device and a timer. */
+export const VOLUMES_PER_NODE_MAX = 128
+export const WRITERS_MAX = 64
+export const HOLDS_MAX = 112
+export const DROPPED_MAX = 32
+export const LABELS_MAX = 32
+export const TROUBLE_LENGTH_MAX = 400
+export const EPOCH_MAX = 2 ** 48
+
+const WRITER_LENGTH = 16
+
+/** `NAME.ID`, the name of the record. The id keeps apart two volumes that were given the same name. */
+export const volumeKey = z
+  .string()
+  .refine((key) => /^[^.]+\.[0-9a-f]{16}$/.test(key) && NAME_PATTERN.test(nameOf(key)), 'not a volume')
+const writerId = z.string().regex(/^[0-9a-f]{16}$/, 'not a writer')
+/** `WRITER-COUNT`. */
+export const snapshotName = z.string().regex(/^[0-9a-f]{16}-[1-9]\d{0,14}$/, 'not a snapshot')
+export const label = z.string().regex(NAME_PATTERN, 'must be lower-case letters, digits and dashes, at most 63')
+export const takenMs = z.int().min(0).max(TIME_MS_MAX)
+const count = z.int().min(1)
+
+const body = z.object({
+  sizeBytes: z.int().min(SIZE_BYTES_MIN).max(SIZE_BYTES_MAX),
+  copies: z.int().min(0).max(COPIES_MAX),
+  store: z.enum(['image', 'streams']).optional(),
+  writing: writerId.optional(),
+  sealed: writerId.optional(),
+  writers: z.array(z.tuple([writerId, count.max(EPOCH_MAX), peerId, snapshotName.nullable()])).max(WRITERS_MAX),
+  holds: z.array(z.tuple([snapshotName, takenMs, label.nullable()])).max(HOLDS_MAX),
+  dropped: z.array(z.tuple([writerId, count, count])).max(DROPPED_MAX),
+  unlabeled: z.array(snapshotName).max(LABELS_MAX),
+  usedBytes: z.int().min(0).optional(),
+  trouble: z.string().max(TROUBLE_LENGTH_MAX).optional(),
+  shortage: z.string().max(TROUBLE_LENGTH_MAX).optional(),
+  removed: z.literal(true).optional(),
+})
+
+/** One attachment of a volume. It went on `from` a snapshot, unless it created the volume. */
+export type Writer = { id: string; epoch: number; node: string; from: string | undefined }
+/** `takenMs` is for people and for thinning out old snapshots. It never decides which state is newer. */
+export type Snapshot = { name: string; takenMs: number; label?: string | undefined }
+/** The snapshots of a writer with these counts, inclusive. */
+export type Span = { writer: string; first: number; last: number }
+
+type Body = z.infer<typeof body>
+export type Entry = Omit<Body, 'writers' | 'holds' | 'dropped'> & {
+  writers: readonly Writer[]
+  holds: readonly Snapshot[]
+  dropped: readonly Span[]
+}
+
+/** Undefined for an invalid body. */
+export function entryIn(value: unknown): Entry | undefined {
+  const said = body.safeParse(value).data
+  return (
+    said && {
+      ...said,
+      writers: said.writers.map(([id, epoch, node, from]) => ({ id, epoch, node, from: from ?? undefined })),
+      holds: said.holds.map(([name, taken, text]) => ({ name, takenMs: taken, ...(text !== null && { label: text }) })),
+      dropped: said.dropped.map(([writer, first, last]) => ({ writer, first, last })),
+    }
+  )
+}
+
+export function bodyOf({ writers, holds, dropped, ...rest }: Entry): unknown {
+  return {
+    ...Object.fromEntries(Object.entries(rest).filter(([, value]) => value !== undefined)),
+    writers: writers.map(({ id, epoch, node, from }) => [id, epoch, node, from ?? null]),
+    holds: holds.map((one) => [one.name, one.takenMs, one.label ?? null]),
+    dropped: dropped.map(({ writer, first, last }) => [writer, first, last]),
+  }
+}
+
+/** The entry of a node that has nothing of the volume yet. */
+export function emptyEntry({ sizeBytes, copies }: Pick<Entry, 'sizeBytes' | 'copies'>): Entry {
+  return { sizeBytes, copies, writers: [], holds: [], dropped: [], unlabeled: [] }
+}
+
+export function nameOf(key: string): string {
+  return key.slice(0, key.indexOf('.'))
+}
+
+export function writerOf(snapshot: string): string {
+  return snapshot.slice(0, WRITER_LENGTH)
+}
+
+export function countOf(snapshot: string): number {
+  return Number(snapshot.slice(WRITER_LENGTH + 1))
+}

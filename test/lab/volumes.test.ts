@@ -1,0 +1,173 @@
+/** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
+import { randomBytes } from 'node:crypto'
+import { closeSync, openSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { until } from '../agents.ts'
+import { refuses, SOON_MS_MAX, says } from '../cluster/members.ts'
+import { needs } from '../needs.ts'
+import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
+
+const MIB = 1024 * 1024
+const SMALL = ['--size', '128MiB']
+const GRACE = ['--volume-grace', '2s']
+const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
+
+describe('a volume with copies', needs('btrfs'), () => {
+  let net: VolumeLab<'nas' | 'pi' | 'box' | 'laptop'>
+  const on = (name: keyof typeof net.agents, ...words: string[]) => says(net.agents[name], 'volume', ...words)
+  const fails = (name: keyof typeof net.agents, ...words: string[]) => refuses(net.agents[name], 'volume', ...words)
+
+  beforeAll(async () => {
+    const box = { helper: { diskBytes: 400 * MIB }, flags: GRACE }
+    net = await openVolumeLab({ laptop: { helper: false }, nas: { flags: GRACE }, pi: { flags: GRACE }, box })
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('gets its copies by itself, and every member shows them', async () => {
+    expect(await fails('laptop', 'create', 'db')).toContain('sudo agent install --volumes')
+    expect(await on('nas', 'create', 'db', ...SMALL, '--copies', '2')).toBe(
+      'Created the volume db (128 MiB) on nas, with 2 copies.',
+    )
+    commit(await net.pathOf('nas', 'db'), 'one')
+    await net.when('laptop', 'db', ({ snapshots }) => snapshots.length > 1 && snapshots[0]?.holders.length === 3)
+    expect(await on('laptop', 'ls')).toMatch(/^db +128 MiB +\S+ \S+ +nas +up to date +2 of 2: box, pi$/m)
+    expect(await fails('pi', 'create', 'db')).toContain('exists already')
+  })
+
+  test('moves without a loss, but not while it is in use', async () => {
+    const path = await net.pathOf('nas', 'db')
+    const file = openSync(join(path, 'open'), 'w')
+    expect(await fails('laptop', 'move', 'db', 'pi')).toContain('in use')
+    expect(await fails('laptop', 'rm', 'db')).toContain('in use')
+    closeSync(file)
+    commit(await net.pathOf('nas', 'db'), 'two')
+    expect(await fails('pi', 'attach', 'db')).toContain('agent volume move db pi')
+    expect(await on('laptop', 'move', 'db', 'pi')).toBe('Moved db from nas to pi.')
+    expect(committed(await net.pathOf('pi', 'db'))).toEqual(['one', 'two'])
+    await net.when('laptop', 'db', ({ summary, branches }) => summary === '2 of 2: box, nas' && branches.length === 0)
+  })
+
+  test('returns to a named snapshot, and keeps the state that it replaces', async () => {
+    await on('box', 'snapshot', 'db', 'good')
+    commit(await net.pathOf('pi', 'db'), 'mistake')
+    expect(await on('box', 'restore', 'db@good')).toContain('kept as db@before-restore.')
+    expect(committed(await net.pathOf('pi', 'db'))).toEqual(['one', 'two'])
+    expect(await on('box', 'show', 'db')).toMatch(/db@before-restore .*db@good /s)
+    await on('laptop', 'rm', 'db@before-restore')
+    await net.when('pi', 'db', ({ snapshots }) => snapshots.flatMap(({ label }) => label ?? []).join() === 'good')
+  })
+
+  test('goes on elsewhere with all that was saved, and keeps the rest as a branch, whatever the clocks say', async () => {
+    const path = await net.pathOf('pi', 'db')
+    commit(path, 'saved')
+    expect(await on('laptop', 'save', 'db')).toBe('Saved db on 2 other machines.')
+    await net.agents.pi.end('SIGKILL')
+    commit(path, 'late')
+    await net.when('box', 'db', ({ writer }) => !writer?.isOnline)
+    expect(await fails('nas', 'move', 'db', 'nas')).toContain('agent volume attach db')
+    expect(await on('nas', 'attach', 'db')).toMatch(
+      /^Attached db on nas, from the copy of .* ago\)\. It lacks anything that pi wrote/,
+    )
+    commit(await net.pathOf('nas', 'db'), 'new')
+
+    await net.restart('pi', { aheadMs: 86_400_000 })
+    await net.when('pi', 'db', ({ writer }) => writer?.node === 'nas')
+    for (const node of ['nas', 'box'] as const)
+      await net.when(node, 'db', ({ branches: [branch], snapshots, writer }) => {
+        const holders = snapshots.find(({ name }) => name === branch?.snapshot)?.holders
+        return writer?.node === 'nas' && branch?.name === 'pi' && holders?.length === 2
+      })
+    expect(() => commit(path, 'too late')).toThrow()
+    expect(await says(net.agents.nas, 'status')).toContain('that is kept as db@pi')
+    expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'new'])
+    await on('nas', 'restore', 'db@pi')
+    expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'late'])
+    await on('nas', 'rm', 'db@pi')
+    for (const node of ['pi', 'box'] as const) await net.when(node, 'db', ({ branches }) => branches.length === 0)
+  })
+
+  test('is deleted everywhere, also on a member that was offline', async () => {
+    await net.agents.box.end('SIGKILL')
+    expect(await on('laptop', 'rm', 'db')).toBe('Deleted the volume db and its 2 copies.')
+    await net.restart('box')
+    for (const node of ['nas', 'pi', 'box'] as const)
+      await until(async () => (await net.imagesOn(node)).length === 0, soon(`${node} deletes its image`))
+    expect(await on('nas', 'rm', 'db')).toContain('There is no volume db')
+  })
+})
+
+describe('the copies of a volume', needs('btrfs'), () => {
+  let net: VolumeLab<'nas' | 'pi' | 'small' | 'old'>
+  const on = (name: keyof typeof net.agents, ...words: string[]) => says(net.agents[name], 'volume', ...words)
+
+  beforeAll(async () => {
+    const old = { helper: false as const, flags: ['--volume-room', '1GiB'] }
+    net = await openVolumeLab({ nas: { flags: GRACE }, pi: {}, small: { helper: { diskBytes: 100 * MIB } }, old })
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('say who has no room, and are also kept without btrfs', async () => {
+    await on('nas', 'create', 'db', ...SMALL, '--copies', '3')
+    await net.when('pi', 'db', ({ summary }) => summary.startsWith('2 of 3: old, pi; small: no room'))
+    expect(await on('pi', 'show', 'db')).toMatch(/^old .*kept, cannot attach/m)
+    expect(await refuses(net.agents.nas, 'volume', 'save', 'db')).toContain(
+      'db is saved on 2 of 3 other machines: small: no room',
+    )
+    expect(await says(net.agents.nas, 'status')).toContain('the volume db lacks copies')
+    await on('nas', 'rm', 'db')
+    await until(() => readdirSync(join(net.agents.old.state, 'volumes')).length === 0, soon('old deletes its files'))
+  })
+
+  test('replace one that is lost, and give up the surplus when it is back', async () => {
+    await on('nas', 'create', 'db', ...SMALL, '--copies', '1')
+    const { holders } = await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 1)
+    const [lost, other] = holders[0]?.node === 'pi' ? (['pi', 'old'] as const) : (['old', 'pi'] as const)
+    await net.agents[lost].end('SIGKILL')
+    await net.when('nas', 'db', ({ summary }) => summary === `1 of 1: ${other}`)
+    await net.restart(lost)
+    await net.when('nas', 'db', ({ goodCopies, holders: all }) => {
+      expect(goodCopies).toBeGreaterThan(0)
+      return all.length === 1
+    })
+    await on('nas', 'rm', 'db')
+  })
+
+  test('survive a full volume, which takes writes again once files are deleted', async () => {
+    await on('nas', 'create', 'db', ...SMALL, '--copies', '2')
+    const path = await net.pathOf('nas', 'db')
+    commit(path, 'one')
+    expect(() => writeFileSync(join(path, 'big'), randomBytes(128 * MIB), { flush: true })).toThrow('ENOSPC')
+    const fits = (bytes: number) =>
+      Promise.try(() => writeFileSync(join(path, 'big'), randomBytes(bytes), { flush: true })).then(
+        () => true,
+        () => false,
+      )
+    await until(() => fits(0), soon('the file is emptied'))
+    await until(() => fits(8 * MIB), soon('there is room again'))
+    commit(path, 'two')
+    await on('nas', 'save', 'db')
+  })
+
+  test('go to nobody who has lost the grant, and bring the volume back from a member without btrfs', async () => {
+    await says(net.agents.nas, 'deny', 'pi', 'volume:use', 'db', '--yes')
+    await net.when('nas', 'db', ({ holders }) => holders.every(({ node }) => node !== 'pi'))
+    commit(await net.pathOf('nas', 'db'), 'three')
+    await on('nas', 'save', 'db', '--copies', '1')
+    expect(await refuses(net.agents.pi, 'volume', 'move', 'db', 'pi')).toContain('volume:')
+    await says(net.agents.nas, 'policy', 'undo', '--yes')
+    await net.when('old', 'db', ({ holders }) => holders.length === 2)
+    await net.agents.pi.end('SIGKILL')
+    commit(await net.pathOf('nas', 'db'), 'four')
+    await on('nas', 'save', 'db', '--copies', '1')
+    await net.agents.nas.end('SIGKILL')
+    // Its machine gets btrfs, and nothing else is left.
+    await net.restart('old', { flags: ['--no-open', '--volume-helper', net.helpers.pi?.socket ?? ''] })
+    await net.helpers.pi?.restart({ reboot: true })
+    for (const file of readdirSync(net.helpers.pi?.imageDirectory ?? ''))
+      rmSync(join(net.helpers.pi?.imageDirectory ?? '', file))
+    await on('old', 'attach', 'db', '--anyway')
+    net.helpers.old = net.helpers.pi as NonNullable<typeof net.helpers.pi>
+    expect(committed(await net.pathOf('old', 'db'))).toEqual(['one', 'two', 'three', 'four'])
+  })
+})
