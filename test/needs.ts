@@ -58,6 +58,11 @@ const NEEDS = {
     note: 'also requires root, or access to nix-daemon',
   },
   age: programs('age', 'age'),
+  btrfs: {
+    isMet: () => isRoot && ['btrfs', 'mkfs.btrfs', '/dev/loop-control', '/dev/btrfs-control'].every(isInstalled),
+    packages: 'btrfs-progs',
+    note: 'also requires root, and a kernel with btrfs and loop devices',
+  },
   chromium: programs('chromium', 'chromium'),
   containerd: programs('containerd', 'containerd', 'ctr'),
   curl: programs('curl', 'curl'),

@@ -27,7 +27,7 @@ const BUSYBOX = '/bin/busybox'
 
 /** `$1` is the engine's directory. The service is started again if it is killed, as its socket unit would. */
 const ENTER = `set -e
-mount --bind $1/passwd /etc/passwd; mount --bind $1/subids /etc/subuid; mount --bind $1/subids /etc/subgid
+mount --bind $1/passwd /etc/passwd; mount --bind $1/subuid /etc/subuid; mount --bind $1/subgid /etc/subgid
 mount -t tmpfs tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
@@ -54,11 +54,7 @@ export class TestPodman implements AsyncDisposable {
     chmodSync(directory, 0o755)
     for (const name of ['home', 'run', 'gateways']) mkdirSync(join(directory, name))
     for (const name of ['.', 'home']) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
-    write(
-      'passwd',
-      `${readFileSync('/etc/passwd', 'utf8')}tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`,
-    )
-    write('subids', 'tested:2000000:65536\n')
+    writePodmanUser(directory)
     // crun refuses machines that mix cgroup v1 and v2.
     write('containers.conf', '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n')
     write(
@@ -76,7 +72,8 @@ export class TestPodman implements AsyncDisposable {
 
   /** With an empty runtime directory, as after a reboot. */
   async powerOn(): Promise<void> {
-    const namespaces = ['unshare', '--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    // As a slave, it sees the volumes that are mounted later.
+    const namespaces = ['unshare', '--mount', '--propagation=slave', '--pid', '--fork', '--kill-child', '--mount-proc']
     const args = [
       '--pdeathsig',
       'KILL',
@@ -127,6 +124,18 @@ export class TestPodman implements AsyncDisposable {
     await this.powerOff()
     rmSync(this.directory, { recursive: true, force: true, maxRetries: 10 })
   }
+}
+
+/** Writes `passwd`, `subuid` and `subgid` with the user PODMAN_UID, to be mounted over those of the machine. */
+export function writePodmanUser(directory: string): void {
+  const user = `tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`
+  const ids = 'tested:2000000:65536\n'
+  for (const [name, text] of Object.entries({
+    passwd: readFileSync('/etc/passwd', 'utf8') + user,
+    subuid: ids,
+    subgid: ids,
+  }))
+    writeFileSync(join(directory, name), text, { mode: 0o644 })
 }
 
 /**

@@ -19,6 +19,8 @@ export const NEW_ZONES_NAME = 'dns-zones.new'
 /** Where the helper for ports below 1024 takes requests, and the word that starts it: see names/low-ports.ts. */
 export const LOW_PORTS_SOCKET = '/run/undernet-low-ports.sock'
 export const LOW_PORTS_COMMAND = 'bind-low-ports'
+/** The word that starts the root helper for volumes: see volumes/disk/helper.ts. */
+export const VOLUMES_COMMAND = 'serve-volumes'
 
 /** Where distribution packages install the unit. */
 export const PACKAGE_UNITS = ['/usr/lib/systemd/system/undernet.service', '/lib/systemd/system/undernet.service']

@@ -5,6 +5,8 @@
  * AgentErrors: `not-running` if there is no usable helper, `limit` if the disk or the image is full, `not-found`, `taken`, `corrupt`.
  */
 
+export const IMAGE_BYTES_MIN = 128 * 1024 * 1024
+
 export type ImageState = {
   sizeBytes: number
   /** By `live` and all snapshots together. */
@@ -24,7 +26,7 @@ export type Place = { id: string; snapshot: string; path: readonly string[] }
 export type Disks = {
   /** The room for further images, and the images that exist. */
   room(): Promise<{ freeBytes: number; images: { id: string; sizeBytes: number }[] }>
-  /** Mounts the image if necessary. With `sizeBytes`, first creates it, or grows or shrinks it to that size. Cheap if there is nothing to do. */
+  /** Mounts the image if necessary. With `sizeBytes`, first creates it, or grows or shrinks it to that size (256 MiB or more). Cheap if there is nothing to do. */
   mount(id: string, sizeBytes?: number): Promise<ImageState>
   /** Replaces `live` with a writable copy of a snapshot, or with an empty tree. Implies `hide`. */
   checkOut(id: string, from: string | undefined): Promise<void>
@@ -35,7 +37,10 @@ export type Disks = {
   expose(id: string, uid: number): Promise<string>
   /** Unmounts all that `expose` mounted. `taken` if a process of the host uses one. */
   hide(id: string): Promise<void>
-  /** Makes `live` read-only, even if it is in use. */
+  /**
+   * Makes `live` read-only, even if it is in use. Linux still takes writes to files that are open for writing already: stop their programs, then
+   * take a last snapshot.
+   */
   seal(id: string): Promise<void>
   /** Deletes `live`. Implies `hide`. */
   discard(id: string): Promise<void>
@@ -51,7 +56,7 @@ export type Disks = {
     stream: AsyncIterable<Uint8Array>,
     signal: AbortSignal,
   ): Promise<void>
-  /** Deletes snapshots. Missing ones are fine. */
+  /** Deletes snapshots. Missing ones are fine. If a `send` or `receive` needs one, deletes the others and throws `taken`. */
   prune(id: string, names: readonly string[]): Promise<void>
   /** Unmounts and deletes the image. A missing one is fine. */
   destroy(id: string): Promise<void>

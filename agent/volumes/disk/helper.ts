@@ -1,0 +1,149 @@
+/**
+ * The root helper for volumes: `agent serve-volumes IMAGES MOUNTS [SOCKET]`. Without SOCKET, it takes the socket that systemd passes.
+ *
+ * It does not trust the agent, which can only name volumes and snapshots (calls.ts), never a path of the host. Stopping it unmounts nothing.
+ */
+import { once } from 'node:events'
+import { chmod, mkdir, realpath, rm } from 'node:fs/promises'
+import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import { join } from 'node:path'
+import { AgentError, reasonOf } from '../../error.ts'
+import { CALL_BYTES_MAX, type Call, type Failure, parseCall } from './calls.ts'
+import { listFiles, readBytes, statFile } from './files.ts'
+import { Image } from './image.ts'
+import { ImageFiles } from './image-files.ts'
+import { codeOf } from './kernel.ts'
+import { requireRootOnly } from './root-directory.ts'
+
+/** Also the limit on connections. A call counts until its work ends, even if the agent has left. */
+const CALLS_MAX = 256
+/** Each runs a program. */
+const TRANSFERS_MAX = 32
+/** A connection on which nothing moves for this long is closed, which ends its transfer. */
+const STALL_MS_MAX = 300_000
+const SYSTEMD_SOCKET_FD = 3
+
+/** Resolves only if the helper cannot start. */
+export async function serveVolumes([images, mounts, socket]: readonly string[]): Promise<void> {
+  try {
+    if (images === undefined || mounts === undefined) throw new Error('name the directories for images and for mounts')
+    process.umask(0o077)
+    for (const directory of [images, mounts]) {
+      await mkdir(directory, { recursive: true })
+      requireRootOnly(directory)
+    }
+    await chmod(mounts, 0o755)
+    await mkdir(join(mounts, 'images'), { recursive: true })
+    const helper = new Helper(await ImageFiles.open(await realpath(images)), await realpath(mounts))
+    const server = createServer({ maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }, (request, response) => {
+      void helper.answer(request, response)
+    })
+    server.maxConnections = CALLS_MAX
+    server.timeout = STALL_MS_MAX
+    if (socket !== undefined) await rm(socket, { force: true })
+    await once(server.listen(socket ?? { fd: SYSTEMD_SOCKET_FD }), 'close')
+  } catch (error) {
+    process.stderr.write(`The helper for volumes cannot run: ${reasonOf(error)}\n`)
+  }
+}
+
+class Helper {
+  readonly #files: ImageFiles
+  readonly #mounts: string
+  /** Those that are open or in a call. */
+  readonly #images = new Map<string, { image: Image; calls: number }>()
+  #calls = 0
+  #transfers = 0
+
+  constructor(files: ImageFiles, mounts: string) {
+    this.#files = files
+    this.#mounts = mounts
+  }
+
+  async answer(request: IncomingMessage, response: ServerResponse): Promise<void> {
+    const gone = new AbortController()
+    response.on('close', () => gone.abort())
+    try {
+      const result = await this.#admit(parseCall(request.url ?? ''), request, response, gone.signal)
+      response.end(result === undefined || result instanceof Uint8Array ? result : JSON.stringify(result))
+    } catch (error) {
+      if (response.headersSent) response.destroy()
+      else response.writeHead(500).end(JSON.stringify(failureOf(error)))
+    }
+    // Closing the connection while the agent still writes would hide the answer from it.
+    request.resume()
+  }
+
+  async #admit(call: Call, request: IncomingMessage, response: ServerResponse, signal: AbortSignal): Promise<unknown> {
+    const transfers = call.verb === 'send' || call.verb === 'receive' ? 1 : 0
+    if (this.#calls >= CALLS_MAX || this.#transfers + transfers > TRANSFERS_MAX)
+      throw new AgentError('taken', 'the helper for volumes is busy', { next: 'Try again.' })
+    using counted = new DisposableStack()
+    this.#calls += 1
+    this.#transfers += transfers
+    counted.defer(() => {
+      this.#calls -= 1
+      this.#transfers -= transfers
+    })
+    if (call.verb === 'room') return await this.#files.room()
+    const entry = this.#images.get(call.id) ?? { image: new Image(call.id, this.#files, this.#mounts), calls: 0 }
+    this.#images.set(call.id, entry)
+    entry.calls += 1
+    counted.defer(() => {
+      entry.calls -= 1
+      if (entry.calls === 0 && !entry.image.isOpen) this.#images.delete(call.id)
+    })
+    return await perform(entry.image, call, request, response, signal)
+  }
+}
+
+async function perform(
+  image: Image,
+  call: Exclude<Call, { verb: 'room' }>,
+  request: IncomingMessage,
+  response: ServerResponse,
+  signal: AbortSignal,
+): Promise<unknown> {
+  switch (call.verb) {
+    case 'mount':
+      return image.mount(call.sizeBytes)
+    case 'checkOut':
+      return image.checkOut(call.from)
+    case 'expose':
+      return image.expose(call.uid)
+    case 'hide':
+    case 'seal':
+    case 'discard':
+    case 'destroy':
+      return image[call.verb]()
+    case 'snapshot':
+      return image.snapshot(call.name, call.unlessSameAs)
+    case 'send':
+      return image.send(call.name, call.parent, response, signal)
+    case 'receive':
+      return image.receive(call.name, call.parent, request.iterator({ destroyOnReturn: false }), signal)
+    case 'prune':
+      return image.prune(call.names)
+    case 'stat':
+      return statFile(await image.rootOf(call.snapshot), call.path)
+    case 'list':
+      return listFiles(await image.rootOf(call.snapshot), call.path, call.after)
+    case 'read':
+      return readBytes(await image.rootOf(call.snapshot), call.path, call.offset, call.length)
+  }
+}
+
+function failureOf(error: unknown): Failure {
+  if (error instanceof SuppressedError) return failureOf(error.suppressed)
+  if (error instanceof AgentError) return { code: error.code, message: error.message, next: error.next }
+  const code = codeOf(error) ?? ''
+  if (['ENOSPC', 'EDQUOT', 'EFBIG'].includes(code))
+    return {
+      code: 'limit',
+      message: 'the volume or its disk is full',
+      next: 'Delete files, or make the volume larger.',
+    }
+  if (['ENOENT', 'ENOTDIR', 'ELOOP', 'ENAMETOOLONG'].includes(code))
+    return { code: 'not-found', message: 'the volume has no such file or directory', next: undefined }
+  return { code: 'failed', message: `the helper for volumes failed: ${reasonOf(error)}`, next: undefined }
+}

@@ -1,0 +1,101 @@
+/**
+ * The directory of image files, and the room on its disk. Images are fully allocated, because btrfs turns read-only when a write to its device
+ * fails. An image gets its name only when it is complete.
+ */
+import { chmod, mkdir, open, readdir, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
+import { join } from 'node:path'
+import { AgentError } from '../../error.ts'
+import type { Disks } from './disks.ts'
+import { allocate, avoidCopyOnWrite, ignoring } from './kernel.ts'
+import { run } from './programs.ts'
+import { Turns } from './turns.ts'
+
+const MIB = 1024 * 1024
+/** Each takes a loop device and kernel threads. */
+const IMAGES_MAX = 256
+/** Images leave this much of the disk to the rest of the machine. */
+const SPARE = { share: 0.05, bytesMin: 32 * MIB, bytesMax: 2048 * MIB }
+const BTRFS_MAGIC = 0x9123683e
+
+export class ImageFiles {
+  readonly #directory: string
+  /** Two allocations must not count on the same room. */
+  readonly #allocations = new Turns()
+
+  private constructor(directory: string) {
+    this.#directory = directory
+  }
+
+  static async open(directory: string): Promise<ImageFiles> {
+    await mkdir(directory, { recursive: true })
+    await chmod(directory, 0o700)
+    if ((await statfs(directory)).type === BTRFS_MAGIC) await avoidCopyOnWrite(directory)
+    for (const name of await readdir(directory)) if (/^[0-9a-f]{32}\.new$/.test(name)) await rm(join(directory, name))
+    return new ImageFiles(directory)
+  }
+
+  pathOf(id: string): string {
+    return join(this.#directory, `${id}.img`)
+  }
+
+  async sizeOf(id: string): Promise<number | undefined> {
+    return (await stat(this.pathOf(id)).catch(ignoring('ENOENT')))?.size
+  }
+
+  async room(): ReturnType<Disks['room']> {
+    const images = []
+    for (const name of await readdir(this.#directory)) {
+      const id = /^([0-9a-f]{32})\.img$/.exec(name)?.[1]
+      const sizeBytes = id === undefined ? undefined : await this.sizeOf(id)
+      if (id !== undefined && sizeBytes !== undefined) images.push({ id, sizeBytes })
+    }
+    const { bavail, blocks, bsize } = await statfs(this.#directory)
+    const spareBytes = Math.min(Math.max(blocks * bsize * SPARE.share, SPARE.bytesMin), SPARE.bytesMax)
+    return { freeBytes: images.length < IMAGES_MAX ? Math.max(0, Math.floor(bavail * bsize - spareBytes)) : 0, images }
+  }
+
+  create(id: string, sizeBytes: number): Promise<void> {
+    return this.#allocations.take(async () => {
+      await this.#requireRoom(sizeBytes)
+      const draft = join(this.#directory, `${id}.new`)
+      try {
+        await allocate(draft, sizeBytes)
+        // A second copy of the metadata in the same file would cost room and time; the copies are on other machines.
+        await run('mkfs.btrfs', '--quiet', '--nodiscard', '--metadata', 'single', '--data', 'single', draft)
+        await rename(draft, this.pathOf(id))
+      } finally {
+        await rm(draft, { force: true })
+      }
+      await this.#sync()
+    })
+  }
+
+  grow(id: string, fromBytes: number, toBytes: number): Promise<void> {
+    return this.#allocations.take(async () => {
+      await this.#requireRoom(toBytes - fromBytes)
+      await allocate(this.pathOf(id), toBytes).catch(async (error) => {
+        await truncate(this.pathOf(id), fromBytes)
+        throw error
+      })
+    })
+  }
+
+  async remove(id: string): Promise<void> {
+    await rm(this.pathOf(id), { force: true })
+    await this.#sync()
+  }
+
+  async #requireRoom(bytes: number): Promise<void> {
+    const { freeBytes } = await this.room()
+    if (bytes <= freeBytes) return
+    const [free, needed] = [Math.floor(freeBytes / MIB), Math.ceil(bytes / MIB)]
+    throw new AgentError('limit', `${this.#directory} has room for ${free} MiB, and the volume needs ${needed} MiB`, {
+      next: 'Free some room on that disk, or choose a smaller size.',
+    })
+  }
+
+  async #sync(): Promise<void> {
+    await using directory = await open(this.#directory)
+    await directory.sync()
+  }
+}
