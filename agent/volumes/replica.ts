@@ -10,6 +10,7 @@ import { untilAborted } from '../abort.ts'
 import { showSize } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
 import type { Volume, VolumeCatalog } from './catalog.ts'
+import { Turns } from './disk/turns.ts'
 import type { Peers, Work } from './peers.ts'
 import { worthKeeping } from './retention.ts'
 import { Image, type Increment, type Store } from './store.ts'
@@ -173,7 +174,7 @@ export class Replica {
 
   /** Deletes everything, after `commit` has taken it out of the record. @throws {AgentError} `taken` while the tree is in use */
   destroy(commit: () => void): Promise<void> {
-    return this.#changes.run(async () => {
+    return this.#changes.take(async () => {
       if (this.#isGone) return
       const { writing, sealed } = this.entry
       if ((writing ?? sealed) !== undefined) await this.#close()
@@ -221,13 +222,13 @@ export class Replica {
       throw failure ?? new AgentError('not-found', `no machine that is online has that state of ${name}`)
     }
     const here = this.#isOpen ? found(this.entry) : undefined
-    return here === undefined ? untilAborted(this.#fetches.run(fetchFromAny), work.signal) : Promise.resolve(here)
+    return here === undefined ? untilAborted(this.#fetches.take(fetchFromAny), work.signal) : Promise.resolve(here)
   }
 
   /** Resolves when no change is under way. */
   async settled(): Promise<void> {
-    await this.#fetches.run(() => undefined)
-    await this.#changes.run(() => undefined)
+    await this.#fetches.take(() => undefined)
+    await this.#changes.take(() => undefined)
   }
 
   /** A source with stream files sends one link of its chain at a time. */
@@ -297,7 +298,7 @@ export class Replica {
   }
 
   #change<T>(change: () => Promise<T> | T): Promise<T> {
-    return this.#changes.run(async () => {
+    return this.#changes.take(async () => {
       if (!this.#isOpen) await this.#open()
       return await change()
     })
@@ -354,7 +355,10 @@ export class Replica {
       throw new AgentError('taken', `the volume ${name} is in use by ${users.join(' and ')}`, {
         next: 'Stop that first. `agent move APP NODE` moves an app together with its volumes.',
       })
-    await this.#image.disks.hide(this.#image.id)
+    await this.#image.disks.hide(this.#image.id).catch((cause: unknown) => {
+      if (!(cause instanceof AgentError && cause.code === 'taken')) throw cause
+      throw new AgentError('taken', `the volume ${name} is in use by a process`, { cause, next: cause.next ?? '' })
+    })
   }
 
   async #snapshot(label?: string): Promise<Snapshot> {
@@ -435,17 +439,6 @@ export class Replica {
       throw new AgentError('limit', `a volume has at most ${LABELS_MAX} named snapshots`, {
         next: `Delete one, such as with \`agent volume rm ${name}@${labels.at(-1)}\`.`,
       })
-  }
-}
-
-/** Runs tasks one after the other. */
-export class Turns {
-  #last: Promise<unknown> = Promise.resolve()
-
-  run<T>(task: () => Promise<T> | T): Promise<T> {
-    const result = this.#last.then(task)
-    this.#last = result.catch(() => undefined)
-    return result
   }
 }
 

@@ -3,8 +3,9 @@ import { isIn } from '../../protocols/volume/history.ts'
 import { type Entry, emptyEntry } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Volume } from './catalog.ts'
+import { Turns } from './disk/turns.ts'
 import type { Work } from './peers.ts'
-import { Replica, Turns } from './replica.ts'
+import { Replica } from './replica.ts'
 import type { Store } from './store.ts'
 import { imageIdOf, type StoreKind, type Stores } from './stores.ts'
 import { Upkeep, type UpkeepDeps } from './upkeep.ts'
@@ -39,7 +40,7 @@ export class Replicas implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stack.dispose()
-    await this.#turns.run(() => undefined)
+    await this.#turns.take(() => undefined)
     await Promise.all([...this.#kept.values()].map(({ upkeep }) => upkeep[Symbol.asyncDispose]()))
   }
 
@@ -56,7 +57,7 @@ export class Replicas implements AsyncDisposable {
     const { key, sizeBytes, writer } = volume
     const kept = this.#kept.get(key)
     if (kept !== undefined && !kept.replica.isLeaving) return Promise.resolve(kept)
-    return this.#turns.run(async () => {
+    return this.#turns.take(async () => {
       const staying = this.#staying(key)
       if (staying !== undefined) return staying
       return await this.#add(
@@ -70,7 +71,7 @@ export class Replicas implements AsyncDisposable {
   image(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, work: Work): Promise<Kept> {
     const { catalog, stores } = this.#deps
     const { key, sizeBytes } = volume
-    return this.#turns.run(async () => {
+    return this.#turns.take(async () => {
       await stores.expectImage(this.idOf(key), sizeBytes)
       const kept = this.#staying(key)
       if (kept === undefined) return await this.#add(volume, 'image')
@@ -80,7 +81,7 @@ export class Replicas implements AsyncDisposable {
 
   /** Deletes the replica. `change` goes into the record, but only if that is possible. @throws {AgentError} `taken` */
   drop(key: string, change: Partial<Entry>): Promise<void> {
-    return this.#turns.run(() => this.#drop(key, change))
+    return this.#turns.take(() => this.#drop(key, change))
   }
 
   /** A replica that somebody asks for is no longer surplus. */
@@ -147,7 +148,7 @@ export class Replicas implements AsyncDisposable {
   #keep(replica: Replica): Kept {
     const { key } = replica
     const isDue = () => this.#kept.get(key) === kept && (replica.isLeaving || this.#deps.catalog.get(key)?.isRemoved)
-    const drop = () => this.#turns.run(() => (isDue() ? this.#drop(key, {}) : undefined))
+    const drop = () => this.#turns.take(() => (isDue() ? this.#drop(key, {}) : undefined))
     const kept: Kept = { replica, upkeep: new Upkeep(replica, { ...this.#deps, drop }) }
     this.#kept.set(key, kept)
     kept.upkeep.round()
@@ -164,7 +165,9 @@ export class Replicas implements AsyncDisposable {
         this.#putWithoutObsolete(key, own)
       }
     }
-    this.#turns.run(tidy).catch((error: unknown) => network.log.warn({ reason: reasonOf(error) }, 'volume.tidy_failed'))
+    this.#turns
+      .take(tidy)
+      .catch((error: unknown) => network.log.warn({ reason: reasonOf(error) }, 'volume.tidy_failed'))
   }
 
   /** What cancels something is kept for as long as a record still says that. */

@@ -8,8 +8,9 @@ import { allowHint } from '../routing/services.ts'
 import type { VolumeView } from './api.ts'
 import { attach, attachedElsewhere } from './attaching.ts'
 import { type Volume, VolumeCatalog } from './catalog.ts'
+import { Turns } from './disk/turns.ts'
 import { Peers, type Work } from './peers.ts'
-import { Turns, type Users } from './replica.ts'
+import type { Users } from './replica.ts'
 import { type Kept, Replicas } from './replicas.ts'
 import type { Stores } from './stores.ts'
 import { viewOf } from './views.ts'
@@ -114,7 +115,7 @@ export class Volumes implements AsyncDisposable {
 
   /** The new volume is attached here. */
   create({ name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number }): Promise<VolumeView> {
-    return this.#creating.run(async () => {
+    return this.#creating.take(async () => {
       const keys = this.catalog.keys().filter((one) => nameOf(one) === name)
       if (keys.some((one) => this.catalog.get(one)?.isRemoved === false))
         throw new AgentError('taken', `the volume ${name} exists already`, {

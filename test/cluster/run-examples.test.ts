@@ -1,6 +1,6 @@
 /**
  * The README's blocks marked `<!-- run with Podman -->`, and the examples in --help of the commands for apps, typed word for word on a member
- * without Podman (except to build an image), in a directory with the files that they expect.
+ * without Podman (except to build an image), in a directory with the files that they expect. Those of `agent volume` are in test/lab/volumes.test.ts.
  */
 import { mkdirSync, readFileSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
@@ -24,11 +24,13 @@ const FILES: Readonly<Record<string, string>> = {
 const readme = [...readFileSync('README.md', 'utf8').matchAll(/<!-- run with Podman -->\n```sh\n(.*?)^```$/gms)]
 const typed = readme.flatMap(([, block = '']) => block.replaceAll('\\\n', ' ').trim().split('\n'))
 const declared = await new CommandLine(commands).withAllCommands()
-const examples = (commands.groups.Apps ?? []).flatMap((word) =>
-  [...declared.examples]
-    .filter(([one]) => (one.parent?.parent ? one.parent : one).name() === word)
-    .flatMap(([, all]) => all.map(([line]) => `agent ${line}`)),
-)
+const examples = (commands.groups.Apps ?? [])
+  .filter((word) => word !== 'volume')
+  .flatMap((word) =>
+    [...declared.examples]
+      .filter(([one]) => (one.parent?.parent ? one.parent : one).name() === word)
+      .flatMap(([, all]) => all.map(([line]) => `agent ${line}`)),
+  )
 
 describe('typed as it stands', needs('rootless podman', 'nix'), () => {
   let net: RunLab

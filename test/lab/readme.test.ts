@@ -7,6 +7,7 @@
  *   <!-- run on nas, with what was printed before as input -->
  *   <!-- run on nas, where BECAUSE: COMMAND -->          another command in place of the block
  *   <!-- run with Podman -->                  by test/cluster/run-examples.test.ts, since a box cannot run a rootless one
+ *   <!-- run with volumes -->                 by volumes.test.ts, which has root helpers
  *   <!-- not run: BECAUSE -->
  *
  * A block without such a comment fails, and so does one that nobody can run.
@@ -41,7 +42,7 @@ const shellBlocks = blocks.filter(({ language }) => SHELLS.includes(language))
 
 /** What a comment says. */
 function wayOf(comment = ''): { machines: string[]; how: string; command?: string | undefined } | 'not run' {
-  if (/^(not run: .{10,}|run with Podman$)/.test(comment)) return 'not run'
+  if (/^(not run: .{10,}|run with (Podman|volumes)$)/.test(comment)) return 'not run'
   const [, machines, how = '', command] =
     /^run on ([a-z]+(?: and [a-z]+)*)(?:, ([^:]+))?(?:: (.+))?$/.exec(comment) ?? []
   if (machines === undefined) throw new Error(`a block of README.md says "${comment}", which nobody understands`)

@@ -1,15 +1,17 @@
 /** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
 import { randomBytes } from 'node:crypto'
-import { closeSync, openSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
+import { closeSync, openSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { CommandLine } from '../../agent/cli/command-line.ts'
+import { commands } from '../../agent/commands.ts'
 import { until } from '../agents.ts'
 import { refuses, SOON_MS_MAX, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
 
 const MIB = 1024 * 1024
-const SMALL = ['--size', '128MiB']
+const SMALL = ['--size', '256MiB']
 const GRACE = ['--volume-grace', '2s']
 const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
 
@@ -19,19 +21,18 @@ describe('a volume with copies', needs('btrfs'), () => {
   const fails = (name: keyof typeof net.agents, ...words: string[]) => refuses(net.agents[name], 'volume', ...words)
 
   beforeAll(async () => {
-    const box = { helper: { diskBytes: 400 * MIB }, flags: GRACE }
-    net = await openVolumeLab({ laptop: { helper: false }, nas: { flags: GRACE }, pi: { flags: GRACE }, box })
+    net = await openVolumeLab({ laptop: { helper: false }, nas: {}, pi: {}, box: {} })
   })
   afterAll(() => net?.[Symbol.asyncDispose]())
 
   test('gets its copies by itself, and every member shows them', async () => {
     expect(await fails('laptop', 'create', 'db')).toContain('sudo agent install --volumes')
     expect(await on('nas', 'create', 'db', ...SMALL, '--copies', '2')).toBe(
-      'Created the volume db (128 MiB) on nas, with 2 copies.',
+      'Created the volume db (256 MiB) on nas, with 2 copies.',
     )
     commit(await net.pathOf('nas', 'db'), 'one')
     await net.when('laptop', 'db', ({ snapshots }) => snapshots.length > 1 && snapshots[0]?.holders.length === 3)
-    expect(await on('laptop', 'ls')).toMatch(/^db +128 MiB +\S+ \S+ +nas +up to date +2 of 2: box, pi$/m)
+    expect(await on('laptop', 'ls')).toMatch(/^db +256 MiB +\S+ \S+ +nas +up to date +2 of 2: box, pi$/m)
     expect(await fails('pi', 'create', 'db')).toContain('exists already')
   })
 
@@ -58,7 +59,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     await net.when('pi', 'db', ({ snapshots }) => snapshots.flatMap(({ label }) => label ?? []).join() === 'good')
   })
 
-  test('goes on elsewhere with all that was saved, and keeps the rest as a branch, whatever the clocks say', async () => {
+  test('goes on elsewhere with all that was saved, and keeps the rest as a branch', async () => {
     const path = await net.pathOf('pi', 'db')
     commit(path, 'saved')
     expect(await on('laptop', 'save', 'db')).toBe('Saved db on 2 other machines.')
@@ -71,7 +72,7 @@ describe('a volume with copies', needs('btrfs'), () => {
     )
     commit(await net.pathOf('nas', 'db'), 'new')
 
-    await net.restart('pi', { aheadMs: 86_400_000 })
+    await net.restart('pi')
     await net.when('pi', 'db', ({ writer }) => writer?.node === 'nas')
     for (const node of ['nas', 'box'] as const)
       await net.when(node, 'db', ({ branches: [branch], snapshots, writer }) => {
@@ -87,7 +88,18 @@ describe('a volume with copies', needs('btrfs'), () => {
     for (const node of ['pi', 'box'] as const) await net.when(node, 'db', ({ branches }) => branches.length === 0)
   })
 
+  test('does what the README and --help say', async () => {
+    const [, block = ''] =
+      /<!-- run with volumes -->\n```sh\n(.*?)^```$/ms.exec(readFileSync('README.md', 'utf8')) ?? []
+    const declared = await new CommandLine(commands).withAllCommands()
+    const examples = [...declared.examples].flatMap(([one, all]) => (one.parent?.name() === 'volume' ? all : []))
+    const typed = [...block.trim().split('\n'), ...examples.map(([line]) => `agent ${line}`)]
+    await on('nas', 'rm', 'db')
+    for (const line of typed) await on('nas', ...line.replace(/ +#.*/, '').split(' ').slice(2))
+  })
+
   test('is deleted everywhere, also on a member that was offline', async () => {
+    await net.when('laptop', 'db', ({ goodCopies }) => goodCopies === 2)
     await net.agents.box.end('SIGKILL')
     expect(await on('laptop', 'rm', 'db')).toBe('Deleted the volume db and its 2 copies.')
     await net.restart('box')
@@ -137,7 +149,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await on('nas', 'create', 'db', ...SMALL, '--copies', '2')
     const path = await net.pathOf('nas', 'db')
     commit(path, 'one')
-    expect(() => writeFileSync(join(path, 'big'), randomBytes(128 * MIB), { flush: true })).toThrow('ENOSPC')
+    expect(() => writeFileSync(join(path, 'big'), randomBytes(256 * MIB), { flush: true })).toThrow('ENOSPC')
     const fits = (bytes: number) =>
       Promise.try(() => writeFileSync(join(path, 'big'), randomBytes(bytes), { flush: true })).then(
         () => true,

@@ -2,7 +2,7 @@
 export class Turns {
   #last: Promise<unknown> = Promise.resolve()
 
-  take<T>(task: () => Promise<T>): Promise<T> {
+  take<T>(task: () => Promise<T> | T): Promise<T> {
     const result = this.#last.then(task)
     this.#last = result.catch(() => {})
     return result
