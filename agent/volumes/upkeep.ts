@@ -42,6 +42,8 @@ export class Upkeep implements AsyncDisposable {
   }
   /** The volume as it was when the snapshots were last pruned. */
   #pruned: unknown
+  /** See STREAM_FILES_PAUSE_MS. On the monotonic clock. */
+  #pausedUntilMs = 0
   /** See `stay`. On the monotonic clock. */
   readonly #staying = { count: 0, untilMs: 0 }
 
@@ -162,6 +164,7 @@ export class Upkeep implements AsyncDisposable {
     const replica = this.#replica
     const mayLeave = this.#staying.count === 0 && performance.now() > this.#staying.untilMs
     if (mayLeave && (await this.copies.isSurplus(signal))) return await drop()
+    if (performance.now() < this.#pausedUntilMs) return
     const { history, entries } = replica.volume
     const online = entries.filter(({ peerId }) => peers.isOnline(peerId))
     // Branches would take room from the user's data.
@@ -171,6 +174,6 @@ export class Upkeep implements AsyncDisposable {
     for (const { name, label } of missing)
       await replica.fetch(name, label !== undefined, { step: () => undefined, signal })
     if (missing.length > 0 && !(replica.store instanceof Image))
-      this.#tasks.fetch.notBeforeMs = performance.now() + STREAM_FILES_PAUSE_MS
+      this.#pausedUntilMs = performance.now() + STREAM_FILES_PAUSE_MS
   }
 }

@@ -150,13 +150,11 @@ describe('the copies of a volume', needs('btrfs'), () => {
     const path = await net.pathOf('nas', 'db')
     commit(path, 'one')
     expect(() => writeFileSync(join(path, 'big'), randomBytes(256 * MIB), { flush: true })).toThrow('ENOSPC')
-    const fits = (bytes: number) =>
-      Promise.try(() => writeFileSync(join(path, 'big'), randomBytes(bytes), { flush: true })).then(
-        () => true,
-        () => false,
-      )
-    await until(() => fits(0), soon('the file is emptied'))
-    await until(() => fits(8 * MIB), soon('there is room again'))
+    // Now snapshots hold on to the space, too.
+    await on('nas', 'save', 'db', '--copies', '1')
+    await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes > 128 * MIB)
+    rmSync(join(path, 'big'))
+    await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes < 128 * MIB)
     commit(path, 'two')
     await on('nas', 'save', 'db')
   })
