@@ -238,6 +238,8 @@ export class Image {
     if (this.#snapshots) return this.#snapshots
     // This avoids caching everything twice, where the disk allows it.
     await kernel.useDirectIo(await this.#device()).catch(ignoring('EINVAL'))
+    // mkfs sets aside 8 MiB for metadata. If files took all the rest, that would not do for a snapshot.
+    if (!(await exists(join(this.#top, 'snapshots')))) await kernel.moveMetadata(this.#top)
     for (const name of ['snapshots', 'incoming']) await mkdir(join(this.#top, name), { recursive: true })
     await deleteIfThere(join(this.#top, 'next'))
     await this.#clearIncoming()

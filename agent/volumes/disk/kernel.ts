@@ -17,10 +17,12 @@ const BTRFS = {
   snapshot: 0x50009417,
   create: 0x50009418,
   setFlags: 0x4008941a,
+  balance: 0xc4009420,
   info: 0x81f8943c,
   destroy: 0x5000943f,
 }
 const SUBVOLUME = { readOnly: 2n, byId: 16n }
+const BALANCE_METADATA = 4n
 const [ARGUMENT_BYTES, INFO_BYTES] = [4096, 504]
 const [ROOT_TREE, ROOT_REF] = [1n, 156]
 const LOOP = { setCapacity: 0x4c07, setDirectIo: 0x4c08 }
@@ -113,6 +115,13 @@ export async function resizeFileSystem(mount: string, sizeBytes: number): Promis
   await commit(mount)
   await control(mount, BTRFS.resize, argument)
   await commit(mount)
+}
+
+/** Moves the metadata to new chunks, each a tenth of the file system and at most 256 MiB (1 GiB above 50 GiB). */
+export async function moveMetadata(mount: string): Promise<void> {
+  const argument = Buffer.alloc(ARGUMENT_BYTES)
+  argument.writeBigUInt64LE(BALANCE_METADATA)
+  await control(mount, BTRFS.balance, argument)
 }
 
 export async function exchange(one: string, other: string): Promise<void> {
