@@ -17,6 +17,7 @@ const NAMES = [
 
   'transfer',
   'folders',
+  'volumes',
   'forward',
   'tricks',
   'recovery',

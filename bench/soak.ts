@@ -8,6 +8,7 @@
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts). `-- full` runs the tests of many agents and many kills at full size.
  * `-- limits` checks --memory and --cpu on Debian's kernel (soak-limits.ts), and `-- nat` runs a compose file behind two NAT routers (soak-nat.ts).
+ * `-- volume-helper` installs the root helper for volumes on a machine that boots (soak-volume-helper.ts).
  */
 import { spawnSync } from 'node:child_process'
 import { styleText } from 'node:util'
@@ -38,6 +39,7 @@ if (process.argv[2] === 'full') {
 }
 if (process.argv[2] === 'limits') await import('./soak-limits.ts')
 if (process.argv[2] === 'nat') await import('./soak-nat.ts')
+if (process.argv[2] === 'volume-helper') await import('./soak-volume-helper.ts')
 if (process.argv[2] === 'nix') await import('./soak-nix.ts')
 if (process.argv[2] === 'install') await import('./soak-install.ts')
 if (process.argv[2] === 'versions') {

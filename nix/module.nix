@@ -1,7 +1,7 @@
 # services.undernet on NixOS: the agent as a systemd service, and its integration with Nix, containers and DNS.
 #
-# The `settings` options come from options.json, the unit from unit.json, and Podman's setup from run.json. All are generated from
-# the agent's code (`npm run reference`), so unknown keys and invalid values fail at evaluation time.
+# The `settings` options come from options.json, the unit from unit.json, Podman's setup from run.json, and the helper for volumes from
+# volumes.json. All are generated from the agent's code (`npm run reference`), so unknown keys and invalid values fail at evaluation time.
 {
   config,
   lib,
@@ -13,6 +13,7 @@ let
   keys = builtins.fromJSON (builtins.readFile ./options.json);
   unit = builtins.fromJSON (builtins.readFile ./unit.json);
   run = builtins.fromJSON (builtins.readFile ./run.json);
+  volumes = builtins.fromJSON (builtins.readFile ./volumes.json);
   inherit (lib) mkIf mkOption types;
 
   # Secrets are given as strings, because a Nix path would be copied to the world-readable store.
@@ -188,6 +189,19 @@ in
       description = "Whether the agent can run containers, with a rootless Podman under the user undernet-run. Its volumes are in /var/lib/undernet-run.";
     };
 
+    volumes = {
+      enable = mkOption {
+        type = types.bool;
+        default = false;
+        description = "Whether the agent can mount volumes, with a helper that runs as root.";
+      };
+      directory = mkOption {
+        type = types.strMatching "(/[A-Za-z0-9_@+][A-Za-z0-9_@+.-]*)+";
+        default = volumes.directory;
+        description = "The directory for the images of volumes, on any disk. Only root can read it.";
+      };
+    };
+
     dns = {
       enable = mkOption {
         type = types.bool;
@@ -268,7 +282,10 @@ in
 
     # Explained in agent/systemd/podman-units.ts. NixOS already delegates the cpu, memory and pids controllers to users.
     virtualisation.podman.enable = mkIf cfg.run.enable true;
-    systemd.tmpfiles.rules = mkIf cfg.run.enable run.tmpfiles;
+    systemd.tmpfiles.rules = mkIf (cfg.run.enable || cfg.volumes.enable) (
+      (if cfg.run.enable then run.tmpfiles else [ ])
+      ++ lib.optional cfg.volumes.enable "d ${cfg.volumes.directory} 0700 root root"
+    );
     # The uid is not known yet, so these apply to every user's service manager and check whose it is.
     systemd.services."user@" = mkIf cfg.run.enable {
       serviceConfig = lib.mapAttrs (
@@ -294,6 +311,36 @@ in
           ExecStart = map inSystem run.service.serviceConfig.ExecStart;
         };
       };
+    };
+
+    # Explained in agent/systemd/volumes-unit.ts.
+    systemd.sockets.undernet-volumes = mkIf cfg.volumes.enable (
+      volumes.socket // { wantedBy = [ "sockets.target" ]; }
+    );
+    systemd.mounts = mkIf cfg.volumes.enable [
+      {
+        what = volumes.mount.mountConfig.What;
+        where = volumes.mount.mountConfig.Where;
+        type = volumes.mount.mountConfig.Type;
+        options = volumes.mount.mountConfig.Options;
+        unitConfig = volumes.mount.unitConfig // {
+          RequiresMountsFor = cfg.volumes.directory;
+        };
+      }
+    ];
+    systemd.services.undernet-volumes = mkIf cfg.volumes.enable {
+      inherit (volumes.service) unitConfig;
+      serviceConfig = volumes.service.serviceConfig // {
+        ExecStart = map (builtins.replaceStrings
+          [ "@agent@" "@images@" ]
+          [ agent cfg.volumes.directory ]
+        ) volumes.service.serviceConfig.ExecStart;
+      };
+      path = [
+        pkgs.btrfs-progs
+        pkgs.getent
+        pkgs.util-linux
+      ];
     };
 
     # Explained in agent/systemd/dns-unit.ts.

@@ -9,6 +9,7 @@ import { KEYS } from '../agent/keys.ts'
 import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
+import * as volumes from '../agent/systemd/volumes-unit.ts'
 
 /** As systemd gives it to the service. */
 const SERVICE_STATE = '/var/lib/undernet'
@@ -128,13 +129,23 @@ export function runJson(): string {
   })
 }
 
-/** `[Unit]` becomes `unitConfig`, and so on. Commands become lists. */
+/** What `agent install --volumes` writes, in the form of NixOS options. The module replaces `@images@`. */
+export function volumesJson(): string {
+  return json({
+    directory: volumes.VOLUMES_IMAGES,
+    socket: unitOptions(volumes.volumesSocketUnit()),
+    mount: unitOptions(volumes.volumesMountUnit('@images@')),
+    service: unitOptions(volumes.volumesServiceUnit(PROGRAM, '@images@')),
+  })
+}
+
+/** `[Unit]` becomes `unitConfig`, and so on. Commands and repeated settings become lists. */
 function unitOptions(lines: readonly string[]): object {
   const sections = lines.join('\n').matchAll(/^\[(\w+)\]$([^[]*)/gm)
   const settings = (text: string) =>
     [...Map.groupBy(text.matchAll(/^(\w+)=(.*)$/gm), ([, key = '']) => key)].map(([key, found]) => {
       const values = found.map(([, , value]) => value)
-      return [key, key.startsWith('Exec') ? values : values[0]]
+      return [key, key.startsWith('Exec') || values.length > 1 ? values : values[0]]
     })
   return Object.fromEntries(
     [...sections].map(([, name = '', text = '']) => [

@@ -32,6 +32,7 @@ import type { Part } from './manifest.ts'
 import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
 import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
+import { VOLUMES_SERVICE_FILE } from './volumes.ts'
 
 const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
@@ -48,7 +49,7 @@ const LOW_PORTS_FILES = [LOW_PORTS_CONF, LOW_PORTS_SOCKET_FILE, LOW_PORTS_UNIT_F
 /** The plugins that hold the registry settings in containerd 1 and 2. */
 const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 
-export type OtherPart = Exclude<Part, 'agent' | 'run'>
+export type OtherPart = Exclude<Part, 'agent' | 'run' | 'volumes'>
 export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 
 /** The commands that each file needs to take effect, in order. */
@@ -59,7 +60,15 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
   [[DNS_UNIT_FILE], ['systemctl', 'stop', DNS_UNIT]],
   [LOW_PORTS_FILES, ['systemctl', 'stop', RESOLVER_UNIT, `${LOW_PORTS_UNIT}.socket`, `${LOW_PORTS_UNIT}.service`]],
   [
-    [DNS_UNIT_FILE, DNS_UNIT_LINK, ZONES_PATH_FILE, ZONES_UNIT_FILE, ...LOW_PORTS_FILES, GATEWAY_ACCESS_FILE],
+    [
+      DNS_UNIT_FILE,
+      DNS_UNIT_LINK,
+      ZONES_PATH_FILE,
+      ZONES_UNIT_FILE,
+      ...LOW_PORTS_FILES,
+      GATEWAY_ACCESS_FILE,
+      VOLUMES_SERVICE_FILE,
+    ],
     ['systemctl', 'daemon-reload'],
   ],
   [

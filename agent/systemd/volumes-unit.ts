@@ -1,2 +1,85 @@
-/** The units of the root helper for volumes (volumes/disk/helper.ts). */
-export const VOLUMES_SOCKET = '/run/undernet-volumes.sock'
+/**
+ * The units of the root helper for volumes (volumes/disk/helper.ts). `agent install --volumes` writes them, and nix/module.nix has the same.
+ *
+ * The helper's mounts must reach the host, which rules out every setting that gives a service its own mount namespace, such as ProtectSystem.
+ * Imports nothing heavy.
+ */
+import { VOLUMES_COMMAND } from '../config/paths.ts'
+
+/** The name of a socket unit and its service. */
+export const VOLUMES_UNIT = 'undernet-volumes'
+export const VOLUMES_SOCKET = `/run/${VOLUMES_UNIT}.sock`
+/** The directory of the images, or a link to it. */
+export const VOLUMES_IMAGES = `/var/lib/${VOLUMES_UNIT}`
+export const VOLUMES_MOUNTS = `/run/${VOLUMES_UNIT}`
+export const VOLUMES_MOUNT_UNIT = 'run-undernet\\x2dvolumes.mount'
+/** Paths that a unit and a shell take without quotes. */
+export const PLAIN_PATH = /^(\/[\w@+][\w@+.-]*)+$/
+
+export function volumesSocketUnit(): string[] {
+  return [
+    '[Unit]',
+    'Description=undernet agent: requests for volumes',
+    '',
+    '[Socket]',
+    `ListenStream=${VOLUMES_SOCKET}`,
+    'SocketUser=undernet',
+    'SocketMode=0600',
+    'RemoveOnStop=yes',
+    '# If the helper cannot start, the call fails, and the next one tries again.',
+    'FlushPending=yes',
+    'TriggerLimitIntervalSec=0',
+  ]
+}
+
+/** This orders the shutdown: first all services and their containers stop, then the volumes are unmounted, then the disk of their images. */
+export function volumesMountUnit(images: string): string[] {
+  return [
+    '[Unit]',
+    'Description=undernet agent: mounted volumes',
+    `RequiresMountsFor=${images}`,
+    '',
+    '[Mount]',
+    'What=tmpfs',
+    'Type=tmpfs',
+    `Where=${VOLUMES_MOUNTS}`,
+    'Options=mode=0755,size=1M,nodev,nosuid,noexec',
+  ]
+}
+
+/** `agent` is the absolute path of the command. */
+export function volumesServiceUnit(agent: string, images: string): string[] {
+  return [
+    '[Unit]',
+    'Description=undernet agent: mount and copy volumes',
+    `RequiresMountsFor=${VOLUMES_MOUNTS}`,
+    'Wants=modprobe@loop.service',
+    'After=modprobe@loop.service',
+    'Before=undernet.service',
+    'StartLimitIntervalSec=0',
+    '',
+    '[Service]',
+    `ExecStart=${agent} ${VOLUMES_COMMAND} ${images} ${VOLUMES_MOUNTS}`,
+    '# Each call that waits for a disk takes a thread.',
+    'Environment=UV_THREADPOOL_SIZE=32',
+    '# To mount, to map ids, and to receive files with their owners and modes.',
+    'CapabilityBoundingSet=CAP_SYS_ADMIN CAP_SETUID CAP_SETGID CAP_SYS_CHROOT CAP_CHOWN CAP_DAC_OVERRIDE CAP_FOWNER CAP_FSETID CAP_SETFCAP',
+    'NoNewPrivileges=yes',
+    'DevicePolicy=closed',
+    'DeviceAllow=block-loop rw',
+    'DeviceAllow=/dev/loop-control rw',
+    'RestrictAddressFamilies=AF_UNIX',
+    'IPAddressDeny=any',
+    'RestrictNamespaces=user',
+    'RestrictRealtime=yes',
+    'LockPersonality=yes',
+    'KeyringMode=private',
+    'SystemCallArchitectures=native',
+    'SystemCallFilter=@system-service @mount',
+    'SystemCallFilter=~@resources @keyring @memlock',
+    'SystemCallErrorNumber=EPERM',
+    'MemoryMax=1G',
+    'TasksMax=512',
+    'LimitCORE=0',
+  ]
+}

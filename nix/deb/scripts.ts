@@ -6,6 +6,7 @@
 import { LOW_PORTS_CONF } from '../../agent/config/paths.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
+import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/systemd/volumes-unit.ts'
 
 const UNIT = `${SERVICE_NAME}.service`
 /** The loopback ports are held by the first. */
@@ -28,6 +29,7 @@ Architecture: ${architecture}
 Maintainer: ${maintainer}
 Installed-Size: ${installedKiB}
 Depends: ${depends.join(', ')}
+Recommends: btrfs-progs
 Suggests: nix-bin, podman, systemd-resolved
 Section: net
 Priority: optional
@@ -74,6 +76,7 @@ case "$1" in
     done
     if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
       systemctl --system daemon-reload >/dev/null || true
+      systemctl try-restart ${VOLUMES_UNIT}.service >/dev/null 2>&1 || true
       if [ -n "$2" ]; then action=restart; else action=start; fi
       deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
       # Earlier versions gave the agent a capability when they set up names.
@@ -97,7 +100,7 @@ set -e
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
   if [ -d /var/lib/${SERVICE_NAME}-install ]; then
-    agent uninstall --nix --containers --dns --run ||
+    agent uninstall --nix --containers --dns --run --volumes ||
       echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can now take the ports that they name." >&2
   fi
   deb-systemd-invoke stop ${UNITS} >/dev/null || true
@@ -123,6 +126,12 @@ if [ "$1" = purge ]; then
   if grep -qs '"${RUN_USER}"' "$record/manifest.json" && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
     rm -rf --one-file-system "\${DPKG_ROOT:-}${RUN_HOME}" "$record"
     users="$users ${RUN_USER}"
+  fi
+  # And those that 'agent uninstall --volumes' kept. The directory may be a link to another disk.
+  images="\${DPKG_ROOT:-}${VOLUMES_IMAGES}"
+  if [ -d "$images" ] && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
+    rm -f "$images"/*.img
+    rm -rf --one-file-system "$images"
   fi
   # The users and groups own no more files. Exit status 6 means not found: userdel may already have removed the group.
   for user in $users; do

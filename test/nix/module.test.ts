@@ -179,6 +179,19 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     expect(environment.etc['undernet/podman/containers.conf']?.text).toContain('k8s-file')
   })
 
+  it('starts the helper for volumes on demand, with the chosen directory', async () => {
+    const { systemd } = await systemWith(lib, { volumes: { enable: true, directory: '/srv/v' } })
+    const ExecStart = [
+      expect.stringMatching(/^\/nix\/store\/.*\/agent serve-volumes \/srv\/v \/run\/undernet-volumes$/),
+    ]
+    expect(systemd).toMatchObject({
+      tmpfiles: { rules: ['d /srv/v 0700 root root'] },
+      mounts: [{ where: '/run/undernet-volumes', unitConfig: { RequiresMountsFor: '/srv/v' } }],
+      sockets: { 'undernet-volumes': { socketConfig: { SocketUser: 'undernet', SocketMode: '0600' } } },
+      services: { 'undernet-volumes': { serviceConfig: { ExecStart, RestrictAddressFamilies: 'AF_UNIX' } } },
+    })
+  })
+
   it('has systemd hold the loopback ports of the configuration', async () => {
     const held = async (settings: object) =>
       (await systemWith(lib, { settings })).systemd.sockets?.undernet?.socketConfig

@@ -33,10 +33,28 @@ import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart, restartProgr
 import { Root } from '../root.ts'
 import { accountOf, hasUser, oldTrees, runOnService, serviceState, startCommands } from '../service.ts'
 import { applyUndo } from '../undo.ts'
+import {
+  checkVolumes,
+  chooseDirectory,
+  IS_LISTENING,
+  imageDirectory,
+  makeDirectory,
+  RESTART_HELPER,
+  START_VOLUMES,
+  VOLUMES_SERVICE_FILE,
+  volumesFiles,
+} from '../volumes.ts'
 import { doneLine, planLines, shownSteps, summarized } from './changes.ts'
 import { rerunAsRoot, rerunFromBundle } from './rerun.ts'
 
-type Options = { dryRun?: boolean; root?: string; force?: boolean; verbose?: boolean; run?: boolean } & {
+type Options = {
+  dryRun?: boolean
+  root?: string
+  force?: boolean
+  verbose?: boolean
+  run?: boolean
+  volumes?: true | string
+} & {
   [part in OtherPart]?: boolean
 }
 
@@ -63,6 +81,7 @@ export function addInstall(line: CommandLine): void {
       ['install', 'install, and offer to set up Nix and other programs'],
       ['install --nix --containers --dns', 'the same, without prompts'],
       ['install --run --dry-run', 'preview the setup for running containers'],
+      ['install --volumes /srv/volumes --dry-run', 'preview the setup for volumes on another disk'],
       ['install --root /mnt', 'install into a system image mounted at /mnt'],
     ],
   })
@@ -74,6 +93,10 @@ export function addInstall(line: CommandLine): void {
     .option('--dns', 'let systemd-resolved resolve service names through the agent')
     .option('--no-dns', 'do not set up service names')
     .option('--run', 'let the agent run containers, with a rootless Podman under its own user')
+    .option(
+      '--volumes [directory]',
+      'let the agent mount volumes, with a root helper that keeps them in this directory',
+    )
     .option('--force', 'replace conflicting files, keeping backups')
     .option('--root <directory>', 'install into this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => install(line, session, options))
@@ -100,6 +123,8 @@ async function install(line: CommandLine, session: Session, options: Options): P
   if (status !== undefined) return line.endWith(status)
   checkMachine(root, isDryRun)
   if (options.run) await checkPodman(root, runCommand)
+  if (options.volumes) await checkVolumes(runCommand)
+  const images = options.volumes && chooseDirectory(root, options.volumes === true ? undefined : options.volumes)
   using _lock = isDryRun ? undefined : await lockInstallation(root)
   const manifest = Manifest.load(root)
   const client = new Client(async () => [serviceSocket()])
@@ -107,10 +132,12 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const wasInterrupted = manifest.isUnfinished
   const isUpgrade = manifest.get(UNIT_FILE) !== undefined && !manifest.isUnfinished
   if (!isPackaged(root)) await installAgent(line, version, work)
-  else if (asked.length === 0 && !options.run && !session.isJson)
+  else if (asked.length === 0 && !options.run && !images && !session.isJson)
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
   if (root.isMachine) await installParts(asked, isUpgrade, work)
   if (root.isMachine && (options.run || manifest.file(SYSUSERS_FILE))) await installPodman(wasInterrupted, work)
+  if (root.isMachine && (images || manifest.file(VOLUMES_SERVICE_FILE)))
+    await installVolumes(images || imageDirectory(root), wasInterrupted, work)
   if (!isDryRun && manifest.isUnfinished) manifest.finish()
   await conclude(work)
 }
@@ -153,9 +180,10 @@ async function installAgent(line: CommandLine, version: number, work: Work): Pro
 /** The parts requested by flags. They need a running machine. */
 function askedParts(options: Options, root: Root): OtherPart[] {
   const asked = OTHER_PARTS.filter((part) => options[part])
-  if (options.run && !root.isMachine)
-    throw new AgentError('usage', '--run needs a running machine', {
-      next: 'Install with --root alone, then run this on the target machine: sudo agent install --run',
+  const flag = (['run', 'volumes'] as const).find((part) => options[part])
+  if (flag !== undefined && !root.isMachine)
+    throw new AgentError('usage', `--${flag} needs a running machine`, {
+      next: `Install with --root alone, then run this on the target machine: sudo agent install --${flag}`,
     })
   if (asked.length > 0 && !root.isMachine)
     throw new AgentError(
@@ -172,7 +200,7 @@ function askedParts(options: Options, root: Root): OtherPart[] {
 async function installParts(asked: readonly OtherPart[], isUpgrade: boolean, work: Work): Promise<void> {
   const { session, options, root, manifest } = work
   const chosen = new Set<Part>([...asked, ...manifest.entries.map(({ part }) => part)])
-  const isPlain = asked.length === 0 && !options.run
+  const isPlain = asked.length === 0 && !options.run && !options.volumes
   const canAsk = isPlain && !options.dryRun && !session.isJson && session.terminal.canAsk
   // Names are the default, but an upgrade must not give the agent more rights than it had.
   const wantsNames = isPlain && !isUpgrade && options.dns !== false
@@ -218,19 +246,10 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
 
 /** Sets up the Podman that runs the agent's containers. Without --run, only updates its files. */
 async function installPodman(isUnfinished: boolean, work: Work): Promise<void> {
-  const { session, options, root, manifest } = work
+  const { options, root, manifest } = work
   const plan = () => {
     const planned = planChanges(podmanFiles(root), root, manifest, options.force)
     return options.run ? planned : withoutTakenOut(planned, manifest)
-  }
-  const apply = async (steps: readonly Step[], commands: readonly Command[]) => {
-    work.steps.push(...steps)
-    work.commands.push(...commands)
-    const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
-    if (!session.isJson) session.terminal.print(...planLines(shown, commands))
-    if (options.dryRun) return
-    for (const step of steps) applyChange(step, root, manifest)
-    for (const command of commands) await runOnService(runCommand, command)
   }
   let steps = plan()
   if (!options.run && !isUnfinished && shownSteps(steps).every(({ action }) => action === 'keep')) return
@@ -244,10 +263,41 @@ async function installPodman(isUnfinished: boolean, work: Work): Promise<void> {
   // The user comes first, because one of the paths contains its uid.
   if (accountOf(root, RUN_USER) === undefined) {
     if (!options.dryRun) manifest.record({ kind: 'user', path: RUN_USER, part: 'run' })
-    await apply(steps.slice(0, 1), [CREATE_USER])
+    await apply(steps.slice(0, 1), [CREATE_USER], work)
     steps = plan().slice(1)
   }
-  await apply(steps, podmanCommands(steps, root, await podmanState(root, runCommand, isUnfinished)))
+  await apply(steps, podmanCommands(steps, root, await podmanState(root, runCommand, isUnfinished)), work)
+}
+
+/** Sets up the root helper for volumes. Without --volumes, only updates it. */
+async function installVolumes(directory: string, isUnfinished: boolean, work: Work): Promise<void> {
+  const { options, root, manifest } = work
+  const planned = planChanges(volumesFiles(root, directory), root, manifest, options.force)
+  const steps = options.volumes ? planned : withoutTakenOut(planned, manifest)
+  const isChanged = isUnfinished || shownSteps(steps).some(({ action }) => action !== 'keep')
+  const isDown = options.volumes && (await runCommand(IS_LISTENING)).status !== 0
+  const isNewProgram = work.steps.some(({ wanted, action }) => wanted.kind === 'tree' && action !== 'same')
+  if (!options.dryRun && isChanged) {
+    checkWritable(
+      root,
+      steps.map(({ wanted }) => wanted.path),
+    )
+    manifest.begin()
+  }
+  if (!options.dryRun && options.volumes) makeDirectory(root, directory)
+  await apply(steps, isChanged || isDown ? START_VOLUMES : isNewProgram ? [RESTART_HELPER] : [], work)
+}
+
+/** Shows the changes, and makes them unless this is a dry run. */
+async function apply(steps: readonly Step[], commands: readonly Command[], work: Work): Promise<void> {
+  const { session, options, root, manifest } = work
+  work.steps.push(...steps)
+  work.commands.push(...commands)
+  const shown = options.verbose ? shownSteps(steps) : summarized(shownSteps(steps))
+  if (!session.isJson) session.terminal.print(...planLines(shown, commands))
+  if (options.dryRun) return
+  for (const step of steps) applyChange(step, root, manifest)
+  for (const command of commands) await runOnService(runCommand, command)
 }
 
 function removeTree(path: string, { root, manifest }: Work): void {

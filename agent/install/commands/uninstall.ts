@@ -5,6 +5,7 @@ import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
+import { VOLUMES_IMAGES } from '../../systemd/volumes-unit.ts'
 import {
   type Command,
   checkMachine,
@@ -21,6 +22,7 @@ import { commandsFor, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
 import { forgetService, removeUser, stateDirectories, stopService } from '../service.ts'
 import { applyUndo, planUndo, removeDirectories, removeLastDirectories, type Undoing } from '../undo.ts'
+import { hasImages, imageDirectory, removeImages, STOP_VOLUMES, VOLUMES_SERVICE_FILE } from '../volumes.ts'
 import { doneLine, planLines, shownUndoing } from './changes.ts'
 import { rerunAsRoot } from './rerun.ts'
 
@@ -33,7 +35,7 @@ export function addUninstall(line: CommandLine): void {
     usage: 'uninstall',
     summary: 'remove what `agent install` added to this machine',
     details:
-      'Files you have changed since are kept and listed. The agent’s state (identity, networks and content) and the volumes of its containers are also kept unless you pass --purge.',
+      'Files you have changed since are kept and listed. The agent’s state (identity, networks and content) and all volumes are also kept unless you pass --purge.',
     examples: [
       ['uninstall --dry-run', 'preview what would be removed and kept'],
       ['uninstall', 'everything but the state'],
@@ -48,7 +50,11 @@ export function addUninstall(line: CommandLine): void {
     .option('--containers', 'remove only the podman and containerd settings')
     .option('--dns', 'remove only the systemd-resolved settings')
     .option('--run', 'stop all containers, and remove only the setup for running them')
-    .option('--purge', 'also remove the agent’s state, configuration, users and volumes; with --run, only the volumes')
+    .option('--volumes', 'unmount all volumes, and remove only their root helper')
+    .option(
+      '--purge',
+      'also remove the agent’s state, configuration, users and volumes; with --run or --volumes, only those volumes',
+    )
     .option('--root <directory>', 'uninstall from this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => uninstall(line, session, options))
 }
@@ -57,11 +63,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const { dryRun: isDryRun = false, purge: isPurge = false } = options
   const root = new Root(options.root)
   const named = PARTS.filter((part) => part !== 'agent' && options[part])
-  const other = named.find((part) => part !== 'run')
+  const other = named.find((part) => part !== 'run' && part !== 'volumes')
   if (other !== undefined && isPurge)
     throw new AgentError('usage', `--purge removes the whole agent and cannot be combined with --${other}`)
   const hasPackage = isPackaged(root)
-  if (hasPackage && isPurge && !options.run)
+  if (hasPackage && isPurge && named.length === 0)
     throw new AgentError('taken', 'the agent was installed by a package', { next: 'Run `sudo apt purge undernet`.' })
   const status = rerunAsRoot(root, isDryRun, session.terminal)
   if (status !== undefined) return line.endWith(status)
@@ -79,7 +85,10 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const hasUser = manifest.entries.some(({ kind, part }) => kind === 'user' && parts.includes(part))
   const stops = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : []
   const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
-  if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0))) {
+  if (root.isMachine && undoing.some(({ entry, action }) => entry.path === VOLUMES_SERVICE_FILE && action !== 'gone'))
+    stops.push(STOP_VOLUMES)
+  const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
+  if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
     const what = named.map((part) => ` --${part}`).join('')
     session.terminal.print(`Nothing to remove: \`agent install${what}\` was not run here, or has already been undone.`)
@@ -94,13 +103,14 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     const lost = [
       ...(state.length > 0 ? [`this node’s identity, networks and content (${state.join(', ')})`] : []),
       ...(hasVolumes ? [VOLUMES] : []),
+      ...(images ? [`this machine’s volumes and copies (${images})`] : []),
     ]
     await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
     for (const command of stops) await must(runCommand, command)
     await takeAway({ session, root, manifest, undoing, commands, parts, isPurge, isWhole, state })
   } else if (!session.isJson)
     session.terminal.print(...planLines([], stops), ...planLines(shownUndoing(undoing), commands))
-  tell(session, { undoing, commands: [...stops, ...commands], state, isPurge, isWhole, isDryRun, hasVolumes })
+  tell(session, { undoing, commands: [...stops, ...commands], state, isPurge, isWhole, isDryRun, hasVolumes, images })
 }
 
 type Work = {
@@ -127,6 +137,7 @@ async function takeAway(work: Work): Promise<void> {
   undoPart(false)
   session.terminal.note(...(await restartPrograms(commands)))
   if (parts.includes('run') && root.stat(RUN_HOME) === undefined) await removeUser(root, runCommand, manifest, RUN_USER)
+  if (parts.includes('volumes') && isPurge) removeImages(root)
   if (isWhole) await stopService(root, runCommand)
   undoPart(true)
   if (isWhole) {
@@ -160,13 +171,19 @@ function tell(
     isWhole,
     isDryRun,
     hasVolumes,
-  }: Pick<Work, 'undoing' | 'commands' | 'state' | 'isPurge' | 'isWhole'> & { isDryRun: boolean; hasVolumes: boolean },
+    images,
+  }: Pick<Work, 'undoing' | 'commands' | 'state' | 'isPurge' | 'isWhole'> & {
+    isDryRun: boolean
+    hasVolumes: boolean
+    images: string | undefined
+  },
 ): void {
   const kept = isPurge ? [] : state
   const keepsVolumes = hasVolumes && !isPurge
+  const keptImages = images === undefined || isPurge ? [] : [images]
   if (isJson) {
     const changes = shownUndoing(undoing).map(({ action, path, note }) => ({ action, path, ...(note && { note }) }))
-    const all = keepsVolumes ? [...kept, RUN_HOME] : kept
+    const all = [...kept, ...(keepsVolumes ? [RUN_HOME] : []), ...keptImages]
     terminal.json({ changes, commands: commands.map((command) => command.join(' ')), kept: all })
     return
   }
@@ -175,6 +192,11 @@ function tell(
       `${isDryRun ? 'Would keep' : 'Kept'}: ${VOLUMES}, and the user ${RUN_USER}.`,
       `To remove them as well: ${isWhole ? `sudo rm -r ${RUN_HOME}; sudo userdel ${RUN_USER}` : 'sudo agent uninstall --run --purge'}`,
     )
+  for (const directory of keptImages)
+    terminal.print(
+      `${isDryRun ? 'Would keep' : 'Kept'}: this machine’s volumes and copies (${directory}).`,
+      `To remove them as well: ${isWhole ? `sudo rm -r ${[...new Set([directory, VOLUMES_IMAGES])].join(' ')}` : 'sudo agent uninstall --volumes --purge'}`,
+    )
   if (kept.length > 0)
     terminal.print(
       `${isDryRun ? 'Would keep' : 'Kept'}: ${kept.join(', ')} (this node’s identity, networks and content), and the user undernet.`,
@@ -182,5 +204,6 @@ function tell(
         ? 'Add --purge to remove them too.'
         : `To remove them as well: sudo rm -r ${kept.join(' ')}; sudo userdel undernet`,
     )
-  else if (!isDryRun && isWhole && !keepsVolumes) terminal.print('The agent has been removed completely.')
+  else if (!isDryRun && isWhole && !keepsVolumes && keptImages.length === 0)
+    terminal.print('The agent has been removed completely.')
 }

@@ -55,8 +55,10 @@ async function* exchange(
     broken = { error }
     outgoing.destroy()
   })
+  let hasReplied = false
   try {
     const reply = await replied
+    hasReplied = true
     if (reply.statusCode === 200) return yield* reply
     const { code, message, next }: Failure = JSON.parse(Buffer.concat(await reply.toArray()).toString())
     throw new AgentError(code, message, next === undefined ? {} : { next })
@@ -65,10 +67,14 @@ async function* exchange(
     if (cause instanceof AgentError) throw cause
     if (signal?.aborted) throw new AgentError('cancelled', 'the transfer of the snapshot was cancelled', { cause })
     if ((cause as NodeJS.ErrnoException).syscall === 'connect') throw notInstalled(cause)
-    throw new AgentError('not-running', `the helper for volumes broke off: ${reasonOf(cause)}`, {
-      cause,
-      next: '`journalctl -u undernet-volumes` may show why.',
-    })
+    throw new AgentError(
+      hasReplied ? 'failed' : 'not-running',
+      `the helper for volumes broke off: ${reasonOf(cause)}`,
+      {
+        cause,
+        next: '`journalctl -u undernet-volumes` may show why.',
+      },
+    )
   } finally {
     outgoing.destroy()
   }

@@ -4,7 +4,7 @@
  * It does not trust the agent, which can only name volumes and snapshots (calls.ts), never a path of the host. Stopping it unmounts nothing.
  */
 import { once } from 'node:events'
-import { chmod, mkdir, realpath, rm } from 'node:fs/promises'
+import { mkdir, realpath, rm } from 'node:fs/promises'
 import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
 import { join } from 'node:path'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -28,12 +28,9 @@ export async function serveVolumes([images, mounts, socket]: readonly string[]):
   try {
     if (images === undefined || mounts === undefined) throw new Error('name the directories for images and for mounts')
     process.umask(0o077)
-    for (const directory of [images, mounts]) {
-      await mkdir(directory, { recursive: true })
-      requireRootOnly(directory)
-    }
-    await chmod(mounts, 0o755)
-    await mkdir(join(mounts, 'images'), { recursive: true })
+    // It creates neither: a missing directory may be on a disk that is not mounted.
+    for (const directory of [images, mounts]) requireRootOnly(directory)
+    await mkdir(join(await realpath(mounts), 'images'), { recursive: true })
     const helper = new Helper(await ImageFiles.open(await realpath(images)), await realpath(mounts))
     const server = createServer({ maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }, (request, response) => {
       void helper.answer(request, response)
@@ -67,6 +64,7 @@ class Helper {
       const result = await this.#admit(parseCall(request.url ?? ''), request, response, gone.signal)
       response.end(result === undefined || result instanceof Uint8Array ? result : JSON.stringify(result))
     } catch (error) {
+      if (response.headersSent && !gone.signal.aborted) process.stderr.write(`${failureOf(error).message}\n`)
       if (response.headersSent) response.destroy()
       else response.writeHead(500).end(JSON.stringify(failureOf(error)))
     }

@@ -2,7 +2,7 @@
  * The directory of image files, and the room on its disk. Images are fully allocated, because btrfs turns read-only when a write to its device
  * fails. An image gets its name only when it is complete.
  */
-import { chmod, mkdir, open, readdir, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
+import { chmod, open, readdir, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
 import { join } from 'node:path'
 import { AgentError } from '../../error.ts'
 import type { Disks } from './disks.ts'
@@ -27,7 +27,6 @@ export class ImageFiles {
   }
 
   static async open(directory: string): Promise<ImageFiles> {
-    await mkdir(directory, { recursive: true })
     await chmod(directory, 0o700)
     if ((await statfs(directory)).type === BTRFS_MAGIC) await avoidCopyOnWrite(directory)
     for (const name of await readdir(directory)) if (/^[0-9a-f]{32}\.new$/.test(name)) await rm(join(directory, name))

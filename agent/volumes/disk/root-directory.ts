@@ -1,5 +1,5 @@
 /** Whoever can replace the helper's directories can make root mount any image anywhere, so only root may be able to. */
-import { existsSync, realpathSync, statSync } from 'node:fs'
+import { existsSync, lstatSync, realpathSync, statSync } from 'node:fs'
 import { dirname, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
 
@@ -8,8 +8,9 @@ const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
 /** The directory need not exist yet. @throws {AgentError} `not-allowed` */
 export function requireRootOnly(directory: string): void {
   const existing = ancestry(resolve(directory)).filter((path) => existsSync(path))
-  for (const path of existing.flatMap((each) => ancestry(realpathSync(each)))) {
-    const { uid, mode } = statSync(path)
+  for (const path of existing.flatMap((each) => [each, ...ancestry(realpathSync(each))])) {
+    // The owner of a link counts, but not its mode.
+    const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
     if (uid === 0 && ((mode & WRITABLE_BY_OTHERS) === 0 || (mode & STICKY) !== 0)) continue
     throw new AgentError('not-allowed', `volumes cannot use ${directory}: users other than root can change ${path}`, {
       next: 'Choose a directory that belongs to root, as do all above it.',

@@ -48,6 +48,7 @@ export async function startHelper({ diskBytes, uid = 0 }: HelperOptions = {}): P
     await run('mount', ['-o', 'loop', file, disk])
     stack.defer(async () => void (await run('umount', ['--lazy', disk])))
   }
+  await mkdir(imageDirectory)
   // Like /run under systemd.
   const mount = () => run('mount', ['--make-shared', '-t', 'tmpfs', '-o', 'mode=755', 'tmpfs', mountDirectory])
   const unmount = async () => void (await run('umount', ['--lazy', mountDirectory]))

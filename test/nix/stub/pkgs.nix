@@ -89,12 +89,14 @@ let
   }
   // lib.genAttrs [
     "autoPatchelfHook"
+    "btrfs-progs"
     "buildah"
     "cacert"
     "coreutils"
     "curl"
     "diffutils"
     "dnsutils"
+    "getent"
     "hello"
     "installShellFiles"
     "iproute2"
@@ -104,6 +106,7 @@ let
     "python3"
     "redis"
     "skopeo"
+    "util-linux"
     "xz"
   ] named;
 in

@@ -1,0 +1,119 @@
+/**
+ * The part `volumes` of an installation: the root helper's units, and the directory of its images. That directory is data, so it is not in the
+ * manifest and only a purge removes it. If it is on another disk, a link in the default place remembers where.
+ */
+import { existsSync, mkdirSync, readdirSync, readFileSync, rmdirSync, rmSync, symlinkSync } from 'node:fs'
+import { release } from 'node:os'
+import { join, resolve } from 'node:path'
+import { PACKAGE_LAUNCHER } from '../config/paths.ts'
+import { AgentError } from '../error.ts'
+import {
+  PLAIN_PATH,
+  VOLUMES_IMAGES,
+  VOLUMES_MOUNT_UNIT,
+  VOLUMES_UNIT,
+  volumesMountUnit,
+  volumesServiceUnit,
+  volumesSocketUnit,
+} from '../systemd/volumes-unit.ts'
+import { requireRootOnly } from '../volumes/disk/root-directory.ts'
+import type { Wanted } from './change.ts'
+import { LAUNCHER } from './layout.ts'
+import { type Command, isPackaged, type Run } from './machine.ts'
+import { packageAdvice } from './podman-needs.ts'
+import type { Root } from './root.ts'
+
+const UNITS = '/etc/systemd/system'
+const [SOCKET, SERVICE] = [`${VOLUMES_UNIT}.socket`, `${VOLUMES_UNIT}.service`]
+/** Written first and removed last, so it marks the part as installed. */
+export const VOLUMES_SERVICE_FILE = `${UNITS}/${SERVICE}`
+/** For id-mapped mounts of btrfs. */
+const LINUX_MIN = '5.15'
+const IMAGE = /^[0-9a-f]{32}\.(img|new)$/
+const WITHOUT_HELPER =
+  'Without that, this machine can still keep copies of other members’ volumes: set `volume_room` in /etc/undernet/agent.toml.'
+
+/** Mounted volumes stay mounted. */
+export const RESTART_HELPER: Command = ['systemctl', 'try-restart', SERVICE]
+export const START_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTART_HELPER, ['systemctl', 'start', SOCKET]]
+export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
+/** Also unmounts the volumes. */
+export const STOP_VOLUMES: Command = ['systemctl', 'stop', SOCKET, SERVICE, VOLUMES_MOUNT_UNIT]
+
+/** @throws {AgentError} `not-found` if this machine cannot mount volumes */
+export async function checkVolumes(run: Run): Promise<void> {
+  const lacks = (what: string, advice: string) =>
+    new AgentError('not-found', `volumes need ${what}`, { next: `${advice} ${WITHOUT_HELPER}` })
+  if ((await run(['mkfs.btrfs', '--version'])).status !== 0)
+    throw lacks('the package btrfs-progs', packageAdvice(['btrfs-progs'], existsSync))
+  if (release().localeCompare(LINUX_MIN, 'en', { numeric: true }) < 0)
+    throw lacks(`Linux ${LINUX_MIN} or later, and this is ${release()}`, 'Install a newer kernel.')
+  const isLoaded = /\bbtrfs$/m.test(readFileSync('/proc/filesystems', 'utf8'))
+  if (!isLoaded && (await run(['modprobe', '--dry-run', 'btrfs'])).status !== 0)
+    throw lacks('btrfs, which this kernel does not have', 'Install a kernel that has it.')
+  if (!existsSync('/dev/loop-control'))
+    throw lacks('loop devices, which this machine does not have', 'Install the agent outside any container.')
+}
+
+export function imageDirectory(root: Root): string {
+  return resolve('/var/lib', root.linkTarget(VOLUMES_IMAGES) ?? VOLUMES_IMAGES)
+}
+
+export function hasImages(root: Root): boolean {
+  return namesIn(root, imageDirectory(root)).some((name) => IMAGE.test(name))
+}
+
+/** The requested directory, or else the present one. @throws {AgentError} `usage`, `taken`, `not-allowed` */
+export function chooseDirectory(root: Root, requested: string | undefined): string {
+  const present = imageDirectory(root)
+  const directory = resolve(requested ?? present)
+  if (!PLAIN_PATH.test(directory))
+    throw new AgentError('usage', `the path ${directory} has characters other than letters, digits and _@+.-`)
+  if (directory !== present && hasImages(root))
+    throw new AgentError('taken', `${present} holds volumes`, {
+      next: `Run \`sudo agent uninstall --volumes\`, move the files to ${directory}, and run this again.`,
+    })
+  if (namesIn(root, directory).some((name) => !IMAGE.test(name) && name !== 'lost+found'))
+    throw new AgentError('taken', `${directory} holds other files, and only root would be able to read them`, {
+      next: `Choose a new directory: sudo agent install --volumes ${join(directory, 'volumes')}`,
+    })
+  requireRootOnly(root.at(directory))
+  return directory
+}
+
+export function makeDirectory(root: Root, directory: string): void {
+  if (directory !== imageDirectory(root)) {
+    removeImages(root)
+    if (directory !== VOLUMES_IMAGES) symlinkSync(directory, root.at(VOLUMES_IMAGES))
+  }
+  mkdirSync(root.at(directory), { recursive: true, mode: 0o700 })
+}
+
+/** Leaves the directory if it holds anything else, or is a mount point. */
+export function removeImages(root: Root): void {
+  const directory = imageDirectory(root)
+  for (const name of namesIn(root, directory)) if (IMAGE.test(name)) rmSync(root.at(join(directory, name)))
+  if (directory !== VOLUMES_IMAGES) rmSync(root.at(VOLUMES_IMAGES))
+  try {
+    rmdirSync(root.at(directory))
+  } catch (error) {
+    if (!['ENOENT', 'ENOTEMPTY', 'EBUSY'].includes((error as NodeJS.ErrnoException).code ?? '')) throw error
+  }
+}
+
+export function volumesFiles(root: Root, directory: string): Wanted[] {
+  const part = 'volumes'
+  const file = (name: string, lines: readonly string[]): Wanted => {
+    return { kind: 'file', part, path: `${UNITS}/${name}`, text: `${lines.join('\n')}\n`, mode: 0o644 }
+  }
+  return [
+    file(SERVICE, volumesServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER, directory)),
+    file(VOLUMES_MOUNT_UNIT, volumesMountUnit(directory)),
+    file(SOCKET, volumesSocketUnit()),
+    { kind: 'link', part, path: `${UNITS}/sockets.target.wants/${SOCKET}`, target: `${UNITS}/${SOCKET}` },
+  ]
+}
+
+function namesIn(root: Root, directory: string): string[] {
+  return existsSync(root.at(directory)) ? readdirSync(root.at(directory)) : []
+}

@@ -1,0 +1,101 @@
+/**
+ * `npm run soak -- volume-helper`: `agent install --volumes` on a machine that boots a real systemd, every kind of work under the helper's sandbox,
+ * a shutdown with a volume in use, and uninstalling. Needs what soak-install.ts needs, and btrfs-progs on a host with Debian 12, which lends it.
+ */
+import assert from 'node:assert/strict'
+import { chmodSync, copyFileSync, globSync, mkdtempDisposableSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { basename, join } from 'node:path'
+import { copyProgram, runningProgram } from '../agent/install/program.ts'
+import { Root } from '../agent/install/root.ts'
+import { VOLUMES_MOUNT_UNIT, VOLUMES_SOCKET } from '../agent/systemd/volumes-unit.ts'
+import { type Call, formatCall } from '../agent/volumes/disk/calls.ts'
+import { IMAGE_BYTES_MIN } from '../agent/volumes/disk/disks.ts'
+import { bundle } from '../nix/build.ts'
+import { makeHosts } from '../test/lab/three-hosts.ts'
+import { Machine } from '../test/machines/machine.ts'
+import { machineRoot } from '../test/machines/root.ts'
+
+const BROUGHT = ['/mnt/program/bin/node', '/mnt/program/dist/main.js']
+const LENT = globSync(['/usr/bin/btrfs', '/usr/sbin/mkfs.btrfs', '/usr/lib/*/liblzo2.so.2'])
+/** A container has no loop devices of its own. */
+const LOOPS = 'mknod /dev/loop-control c 10 237; for n in $(seq 0 63); do mknod /dev/loop$n b 7 $n; done'
+const [A, B] = ['a'.repeat(32), 'b'.repeat(32)]
+const NAME = '0123456789abcdef-1'
+const FILES =
+  'echo hello >f; chown 999:70 f; cp /bin/true t; chmod 6755 t; mkfifo p; mknod w c 0 0; mkdir -m 0 d; ln -s f l'
+const LISTING = 'stat -c "%n %a %u %g %F" *'
+const print = (line: string) => process.stdout.write(`${line}\n`)
+
+async function soak(machine: Machine): Promise<void> {
+  const curl = (call: Call) =>
+    `runuser -u undernet -- curl -sS --fail-with-body --unix-socket ${VOLUMES_SOCKET} 'http://helper${formatCall(call)}'`
+  const shell = (script: string) => machine.does('bash', '-eo', 'pipefail', '-c', script)
+  const ask = async (call: Call) => JSON.parse((await shell(curl(call))) || 'null')
+
+  const refusal = await machine.run(...BROUGHT, 'install', '--volumes')
+  assert.match(refusal.stderr, /apt install btrfs-progs.*volume_room/s)
+  for (const path of LENT) await machine.does('cp', `/mnt/${basename(path)}`, path)
+  await shell(LOOPS)
+  print(await machine.does(...BROUGHT, 'install', '--volumes', '/srv/volumes', '--no-dns'))
+  assert.match(await machine.does('agent', 'install', '--volumes'), /Nothing to change/)
+  assert.notEqual((await machine.run('sh', '-c', curl({ verb: 'room' }).replace('undernet', 'nobody'))).code, 0)
+
+  await shell('useradd -u 1234 someone')
+  for (const id of [A, B]) await ask({ verb: 'mount', id, sizeBytes: IMAGE_BYTES_MIN })
+  await ask({ verb: 'checkOut', id: A, from: undefined })
+  const onA = await ask({ verb: 'expose', id: A, uid: 0 })
+  const listing = await shell(`cd ${onA}; ${FILES}; ${LISTING}`)
+  await ask({ verb: 'snapshot', id: A, name: NAME, unlessSameAs: undefined })
+  const transfer = { name: NAME, parent: undefined }
+  await shell(
+    `${curl({ verb: 'send', id: A, ...transfer })} | ${curl({ verb: 'receive', id: B, ...transfer })} --data-binary @-`,
+  )
+  await ask({ verb: 'mount', id: B, sizeBytes: 2 * IMAGE_BYTES_MIN })
+  await ask({ verb: 'checkOut', id: B, from: NAME })
+  assert.equal(await shell(`cd ${await ask({ verb: 'expose', id: B, uid: 0 })}; ${LISTING}`), listing)
+  const mapped = await ask({ verb: 'expose', id: B, uid: 1234 })
+  assert.equal(await shell(`runuser -u someone -- stat -c %u ${mapped}/t`), '1234')
+  await ask({ verb: 'prune', id: B, names: [NAME] })
+  await ask({ verb: 'destroy', id: B })
+  print((await shell('systemd-analyze security --no-pager undernet-volumes.service')).split('\n').at(-1) ?? '')
+
+  await shell('systemctl kill -s KILL undernet-volumes.service')
+  const writer = `trap "sleep 2; echo last >>${onA}/f; exit" TERM; sleep 1000 & wait`
+  await machine.does('systemd-run', '--unit=writer', 'sh', '-c', writer)
+  await machine.powerOff()
+  await machine.boot()
+  await shell(LOOPS)
+  assert.equal(await shell(`cat ${await ask({ verb: 'expose', id: A, uid: 0 })}/f`), 'hello\nlast')
+  assert.match(await machine.does('journalctl', '-b', '-1', '-u', VOLUMES_MOUNT_UNIT), /Unmounted/)
+
+  print(await machine.does('agent', 'uninstall', '--volumes'))
+  assert.equal(await shell('grep -c undernet-volumes /proc/mounts || true; ls /srv/volumes'), `0\n${A}.img`)
+  await machine.does('agent', 'install', '--volumes')
+  assert.equal((await ask({ verb: 'mount', id: A, sizeBytes: undefined })).hasLive, true)
+  await machine.does('agent', 'uninstall', '--purge')
+  assert.equal(await shell('find /srv /var/lib /run /etc/systemd -maxdepth 3 -name "*volumes*"'), '')
+}
+
+{
+  using shared = mkdtempDisposableSync(join(tmpdir(), 'undernet-install-'))
+  using built = mkdtempDisposableSync(join(import.meta.dirname, '../node_modules/.undernet-'))
+  await bundle(built.path)
+  copyProgram(runningProgram(join(built.path, 'main.js')), new Root(shared.path), '/program')
+  for (const path of LENT) copyFileSync(path, join(shared.path, basename(path)))
+  chmodSync(shared.path, 0o755)
+  await using hosts = makeHosts(1)
+  const root = await machineRoot(print)
+  await using machine = await Machine.start({
+    name: 'volumes',
+    root,
+    namespace: hosts.namespace(0),
+    shared: shared.path,
+  })
+  await soak(machine).catch(async (error) => {
+    print((await machine.run('journalctl', '-n', '30', '--no-pager')).stdout)
+    throw error
+  })
+}
+print('ok')
+process.exit()
