@@ -237,6 +237,8 @@ export class Replica {
     const tried = new Set<string>()
     this.#pins.add(pin)
     try {
+      // The same files can take more space here, and finding that out would cost the whole transfer.
+      if (this.#isTight(this.volume.writer)) await this.#makeRoom()
       for (let step = 0; !isDone(); step++) {
         if (step === STEPS_MAX) throw new AgentError('limit', `${this.#deps.peers.nameOf(peerId)} sent too many parts`)
         const held = this.volume.history.held([this.entry]).map(({ name }) => name)
@@ -382,9 +384,9 @@ export class Replica {
 
   async #prune({ isCramped }: { isCramped: boolean }): Promise<void> {
     const state = this.store instanceof Image ? await this.store.state() : undefined
-    const { history, entries, sizeBytes } = this.volume
+    const { history, entries, sizeBytes, writer } = this.volume
     const { peers, self } = this.#deps
-    const isTight = state !== undefined && state.usedBytes > sizeBytes * (1 - FREE_SHARE_MIN)
+    const isTight = this.#isTight(state)
     const held = history.held([this.entry])
     const others = entries.filter(
       ({ peerId, trouble }) => peerId !== self && (!isTight || (peers.isOnline(peerId) && trouble === undefined)),
@@ -408,8 +410,12 @@ export class Replica {
     const updating = Promise.try(() => this.update({ holds, usedBytes: state && roughly(state.usedBytes) }))
     const names = [...kept].flatMap((name) => name ?? [])
     await Promise.all([updating, surplus.length > 0 && this.store.prune(surplus, names)])
-    if (state !== undefined && state.sizeBytes > sizeBytes * 1.5 && !isCramped && this.#pulling === undefined)
-      await this.#image.shrink().catch(() => undefined)
+    const needsRoom = isCramped || this.#pulling !== undefined || (!this.isWriter && this.#isTight(writer))
+    if (state !== undefined && state.sizeBytes > sizeBytes && !needsRoom) await this.#image.shrink().catch(() => undefined)
+  }
+
+  #isTight(usage: Pick<Entry, 'usedBytes'> | undefined): boolean {
+    return (usage?.usedBytes ?? 0) > this.entry.sizeBytes * (1 - FREE_SHARE_MIN)
   }
 
   #expectWriter(): void {

@@ -266,6 +266,8 @@ export class Volumes implements AsyncDisposable {
   }
 
   async #attach(key: string, how: How, work: Work): Promise<Outcome> {
+    // A refusal by the writer must not pass for its silence.
+    this.#expectGrant(nameOf(key), this.catalog.expect(key).writer?.peerId)
     while (this.#attaching.has(key)) await this.#attaching.get(key)
     const attaching = attach(this, key, how, work).finally(() => this.#attaching.delete(key))
     this.#attaching.set(
@@ -309,10 +311,10 @@ export class Volumes implements AsyncDisposable {
     this.catalog.put(volume.key, { ...(this.catalog.own(volume.key) ?? emptyEntry(volume)), ...change })
   }
 
-  /** Throws if there are other members, and all would ignore what this node says about the volume. */
-  #expectGrant(name: string): void {
+  /** Throws if the member `at`, or without it every other member, would ignore what this node says about the volume. */
+  #expectGrant(name: string, at?: string): void {
     const { membership, members, self } = this.network
-    const others = members.list().filter(({ peerId }) => peerId !== self)
+    const others = members.list().filter(({ peerId }) => peerId !== self && (at ?? peerId) === peerId)
     const verb = `volume:use ${name}`
     if (others.length === 0 || others.some((member) => membership.decide(membership.self, member, verb).allowed)) return
     throw new AgentError('not-allowed', `this machine lacks the grant ${verb}`, {

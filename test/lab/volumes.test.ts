@@ -1,11 +1,10 @@
 /** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
-import { randomBytes } from 'node:crypto'
 import { closeSync, openSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
-import { until } from '../agents.ts'
+import { run, until } from '../agents.ts'
 import { refuses, SOON_MS_MAX, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
@@ -149,7 +148,9 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await on('nas', 'create', 'db', ...SMALL, '--copies', '2')
     const path = await net.pathOf('nas', 'db')
     commit(path, 'one')
-    expect(() => writeFileSync(join(path, 'big'), randomBytes(256 * MIB), { flush: true })).toThrow('ENOSPC')
+    // Space that is only reserved is not sent, which keeps this test fast.
+    await run('fallocate', ['--length', String(256 * MIB), join(path, 'big')])
+    expect(() => writeFileSync(join(path, 'more'), Buffer.alloc(256 * MIB), { flush: true })).toThrow('ENOSPC')
     // Now snapshots hold on to the space, too.
     await on('nas', 'save', 'db', '--copies', '1')
     await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes > 128 * MIB)
