@@ -149,7 +149,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
     const path = await net.pathOf('nas', 'db')
     commit(path, 'one')
     // Space that is only reserved is not sent, which keeps this test fast.
-    await run('fallocate', ['--length', String(256 * MIB), join(path, 'big')])
+    await run('fallocate', ['--length', String(200 * MIB), join(path, 'big')])
     expect(() => writeFileSync(join(path, 'more'), Buffer.alloc(256 * MIB), { flush: true })).toThrow('ENOSPC')
     // Now snapshots hold on to the space, too.
     await on('nas', 'save', 'db', '--copies', '1')
