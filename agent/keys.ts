@@ -8,6 +8,7 @@ import { NAMES_KEYS } from './names/keys.ts'
 import { NIX_KEYS } from './nix/keys.ts'
 import { OCI_KEYS } from './oci/keys.ts'
 import { REMOTE_KEYS } from './remote/keys.ts'
+import { RESTIC_KEYS } from './restic/keys.ts'
 import { ROUTING_KEYS } from './routing/keys.ts'
 import { RUN_KEYS } from './run/keys.ts'
 import { STORAGE_KEYS } from './storage/keys.ts'
@@ -16,6 +17,7 @@ const TABLE = {
   ...DAEMON_KEYS,
   ...MESH_KEYS,
   ...STORAGE_KEYS,
+  ...RESTIC_KEYS,
   ...NIX_KEYS,
   ...OCI_KEYS,
   ...ROUTING_KEYS,

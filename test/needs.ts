@@ -95,6 +95,7 @@ const NEEDS = {
   },
   python3: programs('python3', 'python3'),
   redis: programs('redis-server', 'redis-server', 'redis-cli'),
+  restic: programs('restic', 'restic'),
   skopeo: programs('skopeo', 'skopeo'),
   ssh: programs('openssh-client openssh-server', 'ssh', 'ssh-keygen', '/usr/sbin/sshd'),
   systemd: programs('systemd', 'systemd-analyze', 'systemd-sysusers', 'userdel'),

@@ -80,6 +80,7 @@ const DURATION_MS = new Map([
   ['s', 1_000],
 ])
 const SIZE_PATTERN = /^\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*$/
+const OPTIONAL_SIZE_PATTERN = /^(off|\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*)$/
 const RATE_PATTERN = /^(off|\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*(\/[sS]\s*)?)$/
 const DURATION_PATTERN = /^\s*\d+\s*[smhdSMHD]\s*$/
 const LOOPBACK_PATTERN = /^(off|(localhost|\[::1\]|127\.\d+\.\d+\.\d+):\d+)$/
@@ -178,6 +179,16 @@ export function size(min: number): Kind<number> {
       return bytes
     },
     show: showSize,
+  }
+}
+
+/** A size, or `off`. */
+export function optionalSize(min: number): Kind<number | undefined> {
+  const bytes = size(min)
+  return {
+    form: { is: 'text', what: 'a size like 20GiB, or off', pattern: OPTIONAL_SIZE_PATTERN, orNumber: true },
+    read: (raw, base) => (raw === 'off' || raw === false ? undefined : bytes.read(raw, base)),
+    show: (value) => (value === undefined ? 'off' : showSize(value)),
   }
 }
 

@@ -45,7 +45,7 @@ export const RUN_VERBS = [
   'volume:use',
   'vpc:use',
 ] as const
-const NAMED_VERBS = ['service:connect', 'service:offer', ...RUN_VERBS, 'run:privileged'] as const
+const NAMED_VERBS = ['service:connect', 'service:offer', ...RUN_VERBS, 'run:privileged', 'restic:use'] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
 export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS]
 /** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */
@@ -89,7 +89,7 @@ const POLICY: Form<PolicyFields> = {
   valuesMax: POLICY_VALUES_MAX,
 }
 
-/** The initial policy, for machines that trust each other: everything except private images, privileged containers and the remote API. */
+/** The initial policy, for machines that trust each other: everything except private images, privileged containers, backups and the remote API. */
 export const DEFAULT_GRANTS: readonly Grant[] = [
   { from: '*', to: '*', allow: ['content:fetch', 'content:publish', 'relay:use', 'image:pull *', 'image:push *'] },
   { from: '*', to: '*', allow: ['content:sign'] },
@@ -267,7 +267,7 @@ export function verbFault(verb: string): string | undefined {
 /** What a verb's argument names. */
 function nounOf(verb: string): string {
   const [family = ''] = verb.split(':')
-  return { image: 'repository', run: 'app', vpc: 'VPC' }[family] ?? family
+  return { image: 'repository', restic: 'repository', run: 'app', vpc: 'VPC' }[family] ?? family
 }
 
 /** Returns an error message for an invalid selector. */

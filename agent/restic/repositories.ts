@@ -1,0 +1,201 @@
+/**
+ * The restic repositories on this node's disk: `NETWORK_ID/NAME/`, in the layout of restic's local backend. An object appears whole, verified and
+ * synced, or not at all. Only a client's request deletes one.
+ */
+import { createHash, randomUUID } from 'node:crypto'
+import { existsSync } from 'node:fs'
+import { type FileHandle, lstat, mkdir, open, opendir, readdir, rename, rm } from 'node:fs/promises'
+import { basename, dirname, join } from 'node:path'
+import { DIGEST_PATTERN, type Listing, OBJECT_BYTES_MAX, type StoredObject } from '../../protocols/restic/restic.ts'
+import { AgentError } from '../error.ts'
+import { freeBytesOf, sizeText, syncPath } from '../state/disk.ts'
+
+/** Per network. Their directories are not counted against the quota. */
+const REPOSITORIES_MAX = 256
+/** What a smaller object counts as, so that the quota also bounds the number of files. */
+const COUNTED_BYTES_MIN = 16 * 1024
+/** The rest is for index files: restic writes a new index before it deletes any data. */
+const DATA_SHARE_MAX = 0.98
+/** Data never takes the end of the disk, which index files and the agent's databases need. */
+const FREE_BYTES_MIN = 256 * 1024 * 1024
+/** Even a restore takes a lock, so locks have limits of their own in place of the quota. A lock has about 200 bytes, and each crash leaves one. */
+const LOCK_BYTES_MAX = 4_096
+const LOCKS_MAX = 1_024
+/** Uploads in progress. It is next to the repositories, since they may have a disk of their own. */
+const ARRIVING = 'arriving'
+
+export type Upload = { sizeBytes: number; body: AsyncIterable<Uint8Array>; quotaBytes: number }
+
+export class Repositories {
+  readonly #root: string
+  /** Counted on first use. */
+  #usedBytes: number | undefined
+  #arrivingBytes = 0
+  #isPrepared = false
+  #turn: Promise<unknown> = Promise.resolve()
+
+  constructor(root: string) {
+    this.#root = root
+  }
+
+  /** As of the last count; undefined if there has been none. */
+  get usedBytes(): number | undefined {
+    return this.#usedBytes
+  }
+
+  /** Counts again, in case a person has added or deleted repositories. */
+  recount(): Promise<number> {
+    return this.#inTurn(() => {
+      this.#usedBytes = undefined
+      return this.#count()
+    })
+  }
+
+  /** Undefined if the object is missing. */
+  open(network: string, object: StoredObject): Promise<FileHandle | undefined> {
+    return open(this.#pathOf(network, object)).catch(unlessMissing)
+  }
+
+  async *list(network: string, { repository, type }: Listing): AsyncGenerator<{ name: string; size: number }> {
+    for await (const { path, size } of filesIn(join(this.#root, network, repository, type)))
+      if (DIGEST_PATTERN.test(basename(path))) yield { name: basename(path), size }
+  }
+
+  /** @throws {AgentError} `limit`, `corrupt`, `not-allowed`; errors of the disk and of the body */
+  async put(network: string, object: StoredObject, upload: Upload): Promise<void> {
+    const path = this.#pathOf(network, object)
+    const arriving = join(this.#root, ARRIVING, randomUUID())
+    await this.#inTurn(() => this.#reserve(network, object, upload))
+    try {
+      const digest = await writeSynced(arriving, upload.body)
+      if (object.is === 'object' && digest !== object.digest)
+        throw new AgentError('corrupt', 'the upload does not match its name')
+      await this.#inTurn(async () => {
+        const before = await lstat(path).catch(unlessMissing)
+        if (object.is === 'config' && before !== undefined && (await digestOf(path)) !== digest)
+          throw new AgentError('not-allowed', `the repository ${object.repository} exists already`)
+        await mkdir(dirname(path), { recursive: true, mode: 0o700 })
+        await rename(arriving, path)
+        this.#add(counted(path, upload.sizeBytes) - (before === undefined ? 0 : counted(path, before.size)))
+      })
+    } finally {
+      this.#arrivingBytes -= counted(path, upload.sizeBytes)
+      await rm(arriving, { force: true })
+    }
+    // Any of them may be new. Syncing one that has not changed costs little.
+    for (let at = path; at !== dirname(this.#root); at = dirname(at)) await syncPath(dirname(at))
+  }
+
+  async delete(network: string, object: StoredObject): Promise<void> {
+    const path = this.#pathOf(network, object)
+    await this.#inTurn(async () => {
+      const before = await lstat(path).catch(unlessMissing)
+      if (before === undefined) return
+      await rm(path)
+      this.#add(-counted(path, before.size))
+    })
+    // restic deletes an index before the data that it lists, and relies on that order after a power cut.
+    await syncPath(dirname(path)).catch(unlessMissing)
+  }
+
+  async #reserve(network: string, object: StoredObject, { sizeBytes, quotaBytes }: Upload): Promise<void> {
+    await this.#prepare()
+    const type = object.is === 'object' ? object.type : undefined
+    const path = this.#pathOf(network, object)
+    const others = (await namesIn(join(this.#root, network))).filter((name) => name !== object.repository)
+    if (others.length >= REPOSITORIES_MAX) throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
+    if (sizeBytes > (type === 'locks' ? LOCK_BYTES_MAX : OBJECT_BYTES_MAX)) throw full('the object is too large')
+    if (type === 'locks') {
+      if ((await namesIn(dirname(path))).length >= LOCKS_MAX)
+        throw full('the repository has too many locks', 'Run `restic unlock`.')
+      return
+    }
+    const neededBytes = this.#arrivingBytes + counted(path, sizeBytes)
+    const prune = 'Make room there, or run `restic forget --prune --max-repack-size 0` with the snapshots to drop.'
+    if ((await this.#count()) + neededBytes > quotaBytes * (type === 'index' ? 1 : DATA_SHARE_MAX))
+      throw full(`its restic_quota of ${sizeText(quotaBytes)} is used up`, prune)
+    if ((freeBytesOf(this.#root) ?? 0) - neededBytes < FREE_BYTES_MIN * (type === 'index' ? 0.5 : 1))
+      throw full('its disk is full', prune)
+    this.#arrivingBytes += counted(path, sizeBytes)
+  }
+
+  /** Removes what a crash left behind. */
+  async #prepare(): Promise<void> {
+    const arriving = join(this.#root, ARRIVING)
+    if (!this.#isPrepared) await rm(arriving, { recursive: true, force: true })
+    this.#isPrepared = true
+    if (!existsSync(arriving)) await mkdir(arriving, { recursive: true, mode: 0o700 })
+  }
+
+  async #count(): Promise<number> {
+    if (this.#usedBytes !== undefined) return this.#usedBytes
+    let usedBytes = 0
+    // A disk of its own also has lost+found.
+    for (const network of (await namesIn(this.#root)).filter((name) => DIGEST_PATTERN.test(name)))
+      for await (const { path, size } of filesIn(join(this.#root, network))) usedBytes += counted(path, size)
+    this.#usedBytes = usedBytes
+    return usedBytes
+  }
+
+  #add(bytes: number): void {
+    if (this.#usedBytes !== undefined) this.#usedBytes += bytes
+  }
+
+  /** Counting and changing never overlap, so the count is exact. */
+  #inTurn<T>(work: () => Promise<T>): Promise<T> {
+    const done = this.#turn.then(work)
+    this.#turn = done.catch(() => {})
+    return done
+  }
+
+  #pathOf(network: string, object: StoredObject): string {
+    const directory = join(this.#root, network, object.repository)
+    if (object.is === 'config') return join(directory, 'config')
+    return join(directory, object.type, object.type === 'data' ? object.digest.slice(0, 2) : '', object.digest)
+  }
+}
+
+function counted(path: string, sizeBytes: number): number {
+  return /\/locks\/[0-9a-f]{64}$/.test(path) ? 0 : Math.max(sizeBytes, COUNTED_BYTES_MIN)
+}
+
+function full(why: string, next?: string): AgentError {
+  return new AgentError('limit', why, next === undefined ? {} : { next })
+}
+
+/** Resolves with the SHA-256 of the body. */
+async function writeSynced(path: string, body: AsyncIterable<Uint8Array>): Promise<string> {
+  const hash = createHash('sha256')
+  await using file = await open(path, 'wx', 0o600)
+  for await (const chunk of body) {
+    hash.update(chunk)
+    await file.writeFile(chunk)
+  }
+  await file.sync()
+  return hash.digest('hex')
+}
+
+async function digestOf(path: string): Promise<string> {
+  const hash = createHash('sha256')
+  for await (const chunk of (await open(path)).createReadStream()) hash.update(chunk as Buffer)
+  return hash.digest('hex')
+}
+
+async function* filesIn(directory: string): AsyncGenerator<{ path: string; size: number }> {
+  for await (const { name } of (await opendir(directory).catch(unlessMissing)) ?? []) {
+    const path = join(directory, name)
+    const stats = await lstat(path).catch(unlessMissing)
+    if (stats?.isDirectory()) yield* filesIn(path)
+    else if (stats !== undefined) yield { path, size: stats.size }
+  }
+}
+
+async function namesIn(directory: string): Promise<string[]> {
+  return (await readdir(directory).catch(unlessMissing)) ?? []
+}
+
+/** Any other error must reach restic, which would take an unreadable directory for an empty one. */
+function unlessMissing(error: NodeJS.ErrnoException): undefined {
+  if (error.code !== 'ENOENT') throw error
+  return undefined
+}

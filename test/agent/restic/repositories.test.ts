@@ -1,0 +1,89 @@
+/** restic's objects on disk: what is refused leaves nothing behind, and the quota holds. */
+import { execFileSync } from 'node:child_process'
+import { createHash, randomBytes } from 'node:crypto'
+import { mkdirSync, mkdtempSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterEach, beforeEach, expect, it } from 'vitest'
+import { Repositories } from '../../../agent/restic/repositories.ts'
+import type { ObjectType, StoredObject } from '../../../protocols/restic/restic.ts'
+import { needs } from '../../needs.ts'
+
+const NETWORK = 'a'.repeat(64)
+const KIB = 1024
+let root: string
+let repositories: Repositories
+
+beforeEach(() => {
+  root = mkdtempSync(join(tmpdir(), 'undernet-restic-'))
+  repositories = new Repositories(root)
+})
+afterEach(() => rmSync(root, { recursive: true }))
+
+function named(type: ObjectType, bytes: Uint8Array): StoredObject {
+  return { is: 'object', repository: 'laptop', type, digest: createHash('sha256').update(bytes).digest('hex') }
+}
+
+function put(object: StoredObject, bytes: Uint8Array, { quotaBytes = 1_000 * KIB, midway = () => {} } = {}) {
+  const body = (async function* () {
+    yield bytes.subarray(0, 10)
+    midway()
+    yield bytes.subarray(10)
+  })()
+  return repositories.put(NETWORK, object, { sizeBytes: bytes.byteLength, body, quotaBytes })
+}
+
+const putRandom = (type: ObjectType, sizeBytes: number, options?: Parameters<typeof put>[2]) => {
+  const bytes = randomBytes(sizeBytes)
+  return put(named(type, bytes), bytes, options)
+}
+const listed = (type: ObjectType) =>
+  Array.fromAsync(repositories.list(NETWORK, { is: 'listing', repository: 'laptop', type }))
+
+it('keeps nothing of an upload that is wrong, cut off or left by a crash', async () => {
+  mkdirSync(join(root, 'arriving'))
+  writeFileSync(join(root, 'arriving', 'old'), 'x')
+  const bytes = randomBytes(400 * KIB)
+  await put(named('data', bytes), bytes)
+  await expect(put(named('data', bytes), randomBytes(400 * KIB))).rejects.toMatchObject({ code: 'corrupt' })
+  await expect(put(named('data', bytes), bytes, { midway: () => expect.fail('cut') })).rejects.toThrow('cut')
+  await put(named('data', bytes), bytes)
+  expect(readdirSync(join(root, 'arriving'))).toEqual([])
+  expect([repositories.usedBytes, await repositories.recount()]).toEqual([400 * KIB, 400 * KIB])
+  await repositories.delete(NETWORK, named('data', bytes))
+  await repositories.delete(NETWORK, named('data', bytes))
+  expect(repositories.usedBytes).toBe(0)
+})
+
+it('takes the same config twice, but never another', async () => {
+  const config = { is: 'config', repository: 'laptop' } as const
+  await put(config, Buffer.from('one'))
+  await put(config, Buffer.from('one'))
+  await expect(put(config, Buffer.from('two'))).rejects.toMatchObject({ code: 'not-allowed' })
+})
+
+it('holds parallel uploads to the quota, and leaves room for pruning', async () => {
+  await Promise.allSettled(Array.from({ length: 5 }, () => putRandom('data', 490 * KIB)))
+  expect(await listed('data')).toHaveLength(2)
+  await expect(putRandom('data', 1)).rejects.toMatchObject({ code: 'limit' })
+  await putRandom('index', 100)
+  await expect(putRandom('index', 100)).rejects.toMatchObject({ code: 'limit' })
+  await putRandom('locks', 200)
+  await expect(putRandom('locks', 5 * KIB)).rejects.toMatchObject({ code: 'limit' })
+})
+
+it('loses nothing when the disk fills up', needs('mounts'), async () => {
+  execFileSync('mount', ['-t', 'tmpfs', '-o', 'size=257m', 'none', root])
+  try {
+    const quotaBytes = 2 ** 40
+    await putRandom('data', 600 * KIB, { quotaBytes })
+    const before = await listed('data')
+    await expect(putRandom('data', 600 * KIB, { quotaBytes })).rejects.toThrow('disk is full')
+    const midway = () => void execFileSync('mount', ['-o', 'remount,size=700k', root])
+    await expect(putRandom('data', 300 * KIB, { quotaBytes, midway })).rejects.toMatchObject({ code: 'ENOSPC' })
+    expect(await listed('data')).toEqual(before)
+    expect(readdirSync(join(root, 'arriving'))).toEqual([])
+  } finally {
+    execFileSync('umount', ['--lazy', root])
+  }
+})
