@@ -67,6 +67,11 @@ const NEEDS = {
   'docker-registry': programs('docker-registry', 'docker-registry'),
   envoy: programs('python3-pip', ENVOY),
   fish: programs('fish', 'fish'),
+  fuse: {
+    isMet: () => isInstalled('fusermount3') && succeeds('test', '-w', '/dev/fuse'),
+    packages: 'fuse3',
+    note: 'also requires access to /dev/fuse',
+  },
   git: programs('git', 'git'),
   grpcio: { isMet: () => succeeds(PYTHON, '-c', 'import grpc'), packages: 'python3-grpcio' },
   haproxy: programs('haproxy', 'haproxy'),

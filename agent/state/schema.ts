@@ -42,4 +42,5 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'store-shares': 1,
   trust: 1,
   'used-publishers': 1,
+  'volume-leases': 1,
 }

@@ -1,0 +1,112 @@
+/** The FUSE server under the real kernel, with a tree that misbehaves. Only other programs touch the mount, since this process serves it. */
+import { spawn } from 'node:child_process'
+import { hash } from 'node:crypto'
+import { once } from 'node:events'
+import { constants, mkdtempSync, rmdirSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
+import { Client } from '../../../../agent/api/client.ts'
+import { AgentError } from '../../../../agent/error.ts'
+import type { Entry } from '../../../../agent/volumes/disk/disks.ts'
+import { AgentTree } from '../../../../agent/volumes/open/agent-tree.ts'
+import { FuseServer, type Tree } from '../../../../agent/volumes/open/fuse.ts'
+import { mount, openDirectories, unmount } from '../../../../agent/volumes/open/fusermount.ts'
+import { run } from '../../../agents.ts'
+import { needs } from '../../../needs.ts'
+
+const { S_IFCHR, S_IFDIR, S_IFIFO, S_IFREG } = constants
+const MIB = 2 ** 20
+const entry = (name: string, mode = S_IFREG | 0o644, sizeBytes = 10): Entry => ({ name, mode, sizeBytes, modifiedMs: 1_500 })
+const ROOT = [
+  entry('denied'),
+  entry('device', S_IFCHR | 0o666),
+  entry('endless', S_IFDIR),
+  entry('fifo', S_IFIFO | 0o666),
+  entry('film', S_IFREG, 2 ** 50),
+  entry('lost'),
+  entry('many', S_IFDIR),
+  entry('setuid', S_IFREG | 0o6777),
+  entry('short'),
+]
+const MANY = Array.from({ length: 1_300 }, (_, nth) => entry(String(nth).padStart(4, '0')))
+const nowhere = new AgentTree(new Client(async () => ['/nonexistent']), { network: '', volume: '', snapshot: '' }, 100)
+const reads: { offset: number; length: number }[] = []
+const stuck = Promise.withResolvers<void>()
+
+const tree: Tree = {
+  stat(path) {
+    if (path !== 'stuck') return Promise.resolve(ROOT.find(({ name }) => name === path) ?? null)
+    stuck.resolve()
+    return new Promise(() => {})
+  },
+  async list(path, after = '') {
+    if (path === 'endless') return { entries: [entry(`${after}x`, S_IFIFO)], more: true }
+    const rest = (path === '' ? ROOT : MANY).filter(({ name }) => name > after)
+    return { entries: rest.slice(0, 512), more: rest.length > 512 }
+  },
+  async read(path, offset, length) {
+    if (path === 'denied') throw new AgentError('not-allowed', 'no grant')
+    if (path === 'lost') return await nowhere.read(path, offset, length)
+    if (path === 'short') return new Uint8Array(1)
+    reads.push({ offset, length })
+    return new Uint8Array(Float64Array.from({ length: length / 8 }, (_, nth) => offset + 8 * nth).buffer)
+  },
+}
+
+describe('an open snapshot', needs('fuse'), () => {
+  let directory: string
+  let serving: Promise<void>
+  const shell = async (script: string) => {
+    const { stdout, stderr } = await run('sh', ['-c', `cd "$0" && ${script}`, directory], { LC_ALL: 'C' })
+    return (stdout + stderr).trim()
+  }
+
+  beforeAll(async () => {
+    directory = mkdtempSync(join(tmpdir(), 'open volume-'))
+    serving = new FuseServer(await mount(directory, 'db,suid'), tree, entry('', S_IFREG)).serve()
+  })
+  afterAll(async () => {
+    unmount(directory, { isLazy: true })
+    // This also ends the copies in mount namespaces that other tests have made meanwhile.
+    rmdirSync(directory)
+    await serving
+  })
+
+  it('has no special files or bits, and cannot be changed', async () => {
+    expect(openDirectories()).toContain(directory)
+    expect(await shell('findmnt -no OPTIONS "$0"')).toMatch(/^ro,nosuid,nodev/)
+    expect(await shell('echo *')).toBe('denied endless film lost many setuid short')
+    expect(await shell('stat -c "%a %u %.1Y" setuid film')).toBe(`755 ${process.getuid?.()} 1.5\n400 ${process.getuid?.()} 1.5`)
+    expect(await shell('cat device')).toContain('No such file')
+    expect(await shell('touch new')).toContain('Read-only')
+  })
+
+  it('lists a directory of several pages', async () => {
+    const names = ['.', '..', ...MANY.map(({ name }) => name)].join('\n')
+    expect(await shell('ls -f many')).toBe(names)
+  })
+
+  it('fails instead of hanging or passing on wrong data', async () => {
+    for (const script of ['cat short', 'cat lost', 'ls endless']) expect(await shell(script)).toContain('Input/output error')
+    expect(await shell('cat denied')).toContain('Permission denied')
+  })
+
+  it('lets a waiting program be killed', async () => {
+    const waiting = spawn('stat', [join(directory, 'stuck')])
+    await stuck.promise
+    waiting.kill('SIGTERM')
+    expect(await once(waiting, 'exit')).toEqual([null, 'SIGTERM'])
+  })
+
+  it('fetches little more than was asked for, and reads ahead only in sequence', async () => {
+    const fetchedBytes = () => reads.reduce((sum, { length }) => sum + length, 0)
+    await shell(`dd if=film of=/dev/null bs=4096 count=1 skip=${2 ** 37}`)
+    expect(reads).toEqual([{ offset: 2 ** 49, length: 4_096 }])
+    const expected = Buffer.from(await tree.read('film', 0, 6 * MIB))
+    reads.length = 0
+    expect(await shell(`head -c ${6 * MIB} film | sha256sum`)).toContain(hash('sha256', expected))
+    await vi.waitFor(() => expect(fetchedBytes()).toBeGreaterThan(7 * MIB))
+    expect(fetchedBytes()).toBeLessThanOrEqual(9 * MIB)
+  })
+})

@@ -1,0 +1,113 @@
+/** `agent volume open` with the real kernel: nas has the volume on btrfs, and laptop has no helper. */
+import { hash, randomBytes } from 'node:crypto'
+import { existsSync, mkdirSync, readFileSync, rmdirSync, symlinkSync, writeFileSync } from 'node:fs'
+import { open, readFile } from 'node:fs/promises'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import type { VolumeView } from '../../agent/volumes/api.ts'
+import { openDirectories, unmount } from '../../agent/volumes/open/fusermount.ts'
+import { type Helper, startHelper } from '../agent/volumes/helper.ts'
+import { type RealAgent, run, until } from '../agents.ts'
+import { needs } from '../needs.ts'
+import { allSee, invite, joinWith, Lab, refuses, says } from './members.ts'
+
+const GIB = 2 ** 30
+const PHOTO = randomBytes(3_000_001)
+let lab: Lab
+let helpers: Helper[]
+let nas: RealAgent
+let pi: RealAgent
+let laptop: RealAgent
+let pid: number
+
+async function readAt(path: string, offset: number): Promise<string> {
+  await using file = await open(lab.path(path))
+  return (await file.read(Buffer.alloc(4), 0, 4, offset)).buffer.toString()
+}
+
+describe('agent volume open', needs('btrfs', 'fuse'), () => {
+  beforeAll(async () => {
+    lab = await Lab.open()
+    helpers = await Promise.all([startHelper(), startHelper()])
+    const start = (name: string, helper?: Helper) => lab.start({ name, flags: ['--volume-helper', helper?.socket ?? 'off'] })
+    ;[nas, pi, laptop] = await Promise.all([start('nas', helpers[0]), start('pi', helpers[1]), start('laptop')])
+    await nas.client.post('networks', { name: 'home' })
+    await Promise.all([pi, laptop].map(async (one) => joinWith(one, await invite(nas))))
+    await allSee([nas, pi, laptop], ['nas', 'pi', 'laptop'])
+    await nas.client.post('volumes', { name: 'films', sizeBytes: 128 * 2 ** 20, copies: 1 })
+    const live = LIVE
+    mkdirSync(`${live}/photos`)
+    writeFileSync(Buffer.from(`${live}/photos/caf\xe9`, 'latin1'), PHOTO)
+    symlinkSync('photos', `${live}/link`)
+    writeFileSync(`${live}/note`, 'old.')
+    await using film = await open(`${live}/film`, 'w')
+    await film.truncate(20 * GIB)
+    for (const gib of [1, 2, 3, 18]) await film.write(`at${gib}.`, gib * GIB)
+    await says(nas, 'volume', 'snapshot', 'films', 'before')
+    writeFileSync(`${live}/note`, 'new.')
+    await says(nas, 'volume', 'save', 'films')
+    await until(
+      async () => {
+        const { snapshots } = await laptop.client.get<VolumeView>('volumes/films')
+        return snapshots.find(({ label }) => label === 'before')?.holders.length === 2
+      },
+      { what: 'the copy' },
+    )
+  })
+  afterAll(async () => {
+    for (const one of openDirectories()) if (one.startsWith(lab.path(''))) unmount(one, { isLazy: true })
+    await lab[Symbol.asyncDispose]()
+    for (const helper of helpers) await helper[Symbol.asyncDispose]()
+  })
+
+  it('shows a snapshot on a member without a copy', async () => {
+    ;({ pid } = await laptop.json<{ pid: number }>('volume', 'open', 'films', lab.path('old'), '--at', 'before'))
+    expect(await readAt('old/film', 18 * GIB)).toBe('at18')
+    expect(await readAt('old/note', 0)).toBe('old.')
+    expect(existsSync(lab.path('old/missing'))).toBe(false)
+    const { stdout } = await run('sh', ['-c', 'cat "$0"/old/link/* | sha256sum', lab.path('')])
+    expect(stdout).toContain(hash('sha256', PHOTO))
+  })
+
+  it('shows the newest one from the machine’s own disk, and closes it when its process is told to end', async () => {
+    const own = await nas.json<{ pid: number }>('volume', 'open', 'films', lab.path('new'))
+    expect(readFileSync(lab.path('new/note'), 'utf8')).toBe('new.')
+    process.kill(own.pid)
+    await until(() => !openDirectories().includes(lab.path('new')), { what: 'the unmount' })
+  })
+
+  it('goes on after kill -9 of the agent', async () => {
+    await laptop.end('SIGKILL')
+    const reading = readAt('old/film', GIB)
+    laptop = await lab.restart(laptop)
+    expect(await reading).toBe('at1.')
+  })
+
+  it('stops when the grant goes', async () => {
+    await says(nas, 'deny', 'laptop', 'volume:use', 'films')
+    let offset = 5 * GIB
+    const failure = () => readAt('old/film', (offset += 2 ** 20)).then(() => undefined, ({ code }) => code)
+    expect(await until(failure, { what: 'a refusal' })).toBe('EACCES')
+    await says(nas, 'policy', 'undo', '--yes')
+    await until(async () => (await failure()) === undefined, { what: 'the grant' })
+  })
+
+  it('turns to the other holder when one is gone', async () => {
+    await helpers[1]?.stop()
+    expect(await readAt('old/film', 2 * GIB)).toBe('at2.')
+    await Promise.all([helpers[1]?.restart(), nas.end('SIGKILL')])
+    expect(await readAt('old/film', 3 * GIB)).toBe('at3.')
+  })
+
+  it('closes once nobody uses it', async () => {
+    {
+      await using _file = await open(lab.path('old/note'))
+      expect(await refuses(laptop, 'volume', 'close', lab.path('old'))).toContain('a program is using it')
+    }
+    await says(laptop, 'volume', 'close', lab.path('old'))
+    expect(openDirectories()).not.toContain(lab.path('old'))
+    // Ends the copies in mount namespaces that other tests have made meanwhile.
+    rmdirSync(lab.path('old'))
+    const isGone = async () => !/\) [RSD]/.test(await readFile(`/proc/${pid}/stat`, 'utf8').catch(() => ''))
+    await until(isGone, { what: 'the end of its process' })
+  })
+})
