@@ -12,6 +12,7 @@ import { RESTIC_KEYS } from './restic/keys.ts'
 import { ROUTING_KEYS } from './routing/keys.ts'
 import { RUN_KEYS } from './run/keys.ts'
 import { STORAGE_KEYS } from './storage/keys.ts'
+import { VOLUME_KEYS } from './volumes/keys.ts'
 
 const TABLE = {
   ...DAEMON_KEYS,
@@ -23,6 +24,7 @@ const TABLE = {
   ...ROUTING_KEYS,
   ...NAMES_KEYS,
   ...RUN_KEYS,
+  ...VOLUME_KEYS,
   ...MEMBERS_KEYS,
   ...REMOTE_KEYS,
 }
