@@ -9,6 +9,9 @@ import type { Part } from '../part.ts'
 import { type VolumeView, volumeRoutes } from './api.ts'
 import { connectDisks } from './disk/client.ts'
 import type { VolumeConfig } from './keys.ts'
+import { fileRoutes } from './open/api.ts'
+import { FileReader } from './open/file-reader.ts'
+import { FileServer } from './open/file-server.ts'
 import { VolumeServer } from './server.ts'
 import { Stores } from './stores.ts'
 import { warningsAbout } from './views.ts'
@@ -44,12 +47,14 @@ export function startVolumes(
 ): Part & VolumeSites {
   const stores = new Stores(connectDisks(config.volumeHelper), state.file('volumes'), config.volumeRoomBytes)
   const sites = new Map<string, Volumes>()
+  const readers = new WeakMap<Volumes, FileReader>()
   let graceMs = config.volumeGraceMs
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
     const volumes = stack.use(new Volumes(network, stores, () => graceMs))
     stack.use(await VolumeServer.start({ volumes, gate: admission.gate, audit: admission.audit }))
+    readers.set(volumes, new FileReader(volumes, stack.use(await FileServer.start(volumes, admission.audit))))
     sites.set(network.id, volumes)
     stack.defer(() => void sites.delete(network.id))
     if (isOpen) volumes.open()
@@ -84,7 +89,10 @@ export function startVolumes(
   return {
     of,
     siteOf,
-    routes: volumeRoutes({ siteOf, sitesOf }),
+    routes: [
+      ...volumeRoutes({ siteOf, sitesOf }),
+      ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
+    ],
     metrics: meter(METRICS, () => viewsWhere(isAttached)),
     warnings: () => viewsWhere(isKept).flatMap(warningsAbout),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),

@@ -28,7 +28,7 @@ Architecture: ${architecture}
 Maintainer: ${maintainer}
 Installed-Size: ${installedKiB}
 Depends: ${depends.join(', ')}
-Suggests: nix-bin, podman, systemd-resolved
+Suggests: fuse3, nix-bin, podman, systemd-resolved
 Section: net
 Priority: optional
 Description: peer-to-peer agent that shares Nix paths, images and services

@@ -1,13 +1,15 @@
 /** `agent volume open` with the real kernel: nas has the volume on btrfs, and laptop has no helper. */
 import { hash, randomBytes } from 'node:crypto'
-import { existsSync, mkdirSync, readFileSync, rmdirSync, symlinkSync, writeFileSync } from 'node:fs'
+import { chmodSync, existsSync, globSync, mkdirSync, readFileSync, rmdirSync, symlinkSync, writeFileSync } from 'node:fs'
 import { open, readFile } from 'node:fs/promises'
+import { dirname } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { VolumeView } from '../../agent/volumes/api.ts'
 import { openDirectories, unmount } from '../../agent/volumes/open/fusermount.ts'
 import { type Helper, startHelper } from '../agent/volumes/helper.ts'
 import { type RealAgent, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
+import { NOBODY } from '../users.ts'
 import { allSee, invite, joinWith, Lab, refuses, says } from './members.ts'
 
 const GIB = 2 ** 30
@@ -18,6 +20,7 @@ let nas: RealAgent
 let pi: RealAgent
 let laptop: RealAgent
 let pid: number
+let live: string
 
 async function readAt(path: string, offset: number): Promise<string> {
   await using file = await open(lab.path(path))
@@ -28,13 +31,14 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
   beforeAll(async () => {
     lab = await Lab.open()
     helpers = await Promise.all([startHelper(), startHelper()])
-    const start = (name: string, helper?: Helper) => lab.start({ name, flags: ['--volume-helper', helper?.socket ?? 'off'] })
+    const start = (name: string, helper?: Helper) =>
+      lab.start({ name, flags: ['--volume-helper', helper?.socket ?? 'off'] })
     ;[nas, pi, laptop] = await Promise.all([start('nas', helpers[0]), start('pi', helpers[1]), start('laptop')])
     await nas.client.post('networks', { name: 'home' })
     await Promise.all([pi, laptop].map(async (one) => joinWith(one, await invite(nas))))
     await allSee([nas, pi, laptop], ['nas', 'pi', 'laptop'])
     await nas.client.post('volumes', { name: 'films', sizeBytes: 128 * 2 ** 20, copies: 1 })
-    const live = LIVE
+    live = globSync(`${helpers[0]?.mountDirectory}/images/*/live`).join()
     mkdirSync(`${live}/photos`)
     writeFileSync(Buffer.from(`${live}/photos/caf\xe9`, 'latin1'), PHOTO)
     symlinkSync('photos', `${live}/link`)
@@ -68,11 +72,33 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
     expect(stdout).toContain(hash('sha256', PHOTO))
   })
 
-  it('shows the newest one from the machine’s own disk, and closes it when its process is told to end', async () => {
+  it('keeps an open snapshot while later ones are thinned out, and unmounts when its process is told to end', async () => {
     const own = await nas.json<{ pid: number }>('volume', 'open', 'films', lab.path('new'))
+    const snapshots = async () => (await nas.client.get<VolumeView>('volumes/films')).snapshots
+    const later: (string | undefined)[] = []
+    for (let nth = 0; nth < 7; nth++) {
+      writeFileSync(`${live}/note`, `${nth}`)
+      await Array.fromAsync(nas.client.events('volumes/films/save', { copies: 1 }, new AbortController().signal))
+      later.push((await snapshots())[0]?.name)
+    }
+    const kept = async () => (await snapshots()).filter(({ name, holders }) => later.includes(name) && holders.some(({ node }) => node === 'nas'))
+    await until(async () => (await kept()).length < later.length, { what: 'the thinning' })
     expect(readFileSync(lab.path('new/note'), 'utf8')).toBe('new.')
     process.kill(own.pid)
     await until(() => !openDirectories().includes(lab.path('new')), { what: 'the unmount' })
+  })
+
+  it('needs no root', needs('second user', 'mounts'), async () => {
+    const home = lab.path('nobody')
+    mkdirSync(home)
+    for (const path of [lab.path(''), laptop.state, dirname(lab.command[1] ?? '')]) chmodSync(path, 0o755)
+    chmodSync(laptop.socket, 0o666)
+    // Distributions open /dev/fuse to all users, but containers may not.
+    const script = `cd "$HOME" && mount -t tmpfs none . && cd "$HOME" && mknod -m 666 fuse c 10 229 && mount --bind fuse /dev/fuse &&
+      exec setpriv --reuid=${NOBODY} --regid=${NOBODY} --clear-groups sh -c '"$@" volume open films@before f >&2 && stat -c %u f/note && cat f/note; "$@" volume close f >&2' - "$@"`
+    const env = { HOME: home, UNDERNET_SOCKET: laptop.socket }
+    const { code, stdout, stderr } = await run('unshare', ['--mount', 'sh', '-c', script, '-', ...lab.command], env)
+    expect({ code, stdout }, stderr).toEqual({ code: 0, stdout: `${NOBODY}\nold.` })
   })
 
   it('goes on after kill -9 of the agent', async () => {
@@ -85,7 +111,10 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
   it('stops when the grant goes', async () => {
     await says(nas, 'deny', 'laptop', 'volume:use', 'films')
     let offset = 5 * GIB
-    const failure = () => readAt('old/film', (offset += 2 ** 20)).then(() => undefined, ({ code }) => code)
+    const failure = () => {
+      offset += 2 ** 20
+      return readAt('old/film', offset).then(() => undefined, ({ code }) => code)
+    }
     expect(await until(failure, { what: 'a refusal' })).toBe('EACCES')
     await says(nas, 'policy', 'undo', '--yes')
     await until(async () => (await failure()) === undefined, { what: 'the grant' })

@@ -8,6 +8,7 @@ import { size } from '../../config/values.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { VolumeDone, VolumeEvent, VolumeView } from '../api.ts'
+import { addClose, addOpen } from '../open/command.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from './moment.ts'
 import { addRemove } from './remove.ts'
 import { addList, addShow, ageOf, volumePath } from './show.ts'
@@ -22,7 +23,19 @@ export function addVolume(line: CommandLine): void {
       'A volume is attached on one machine at a time, where it is as fast as the disk. An app that names a volume which does not exist gets a plain one, without snapshots or copies. You see the volumes for which you have the grant volume:use.',
     examples: [['volume ls', 'list the volumes on all your machines']],
   })
-  for (const add of [addCreate, addList, addShow, addSave, addMove, addAttach, addSnapshot, addRestore, addRemove])
+  for (const add of [
+    addCreate,
+    addList,
+    addShow,
+    addSave,
+    addMove,
+    addAttach,
+    addSnapshot,
+    addRestore,
+    addOpen,
+    addClose,
+    addRemove,
+  ])
     add(line, parent)
 }
 

@@ -36,7 +36,12 @@ export class AgentTree implements Tree {
     return this.#patiently(async (signal) => {
       const bytes = Buffer.allocUnsafeSlow(length)
       let filled = 0
-      for await (const chunk of this.#client.download('volume-files/read', signal, { ...this.#opened, path, offset, length })) {
+      for await (const chunk of this.#client.download('volume-files/read', signal, {
+        ...this.#opened,
+        path,
+        offset,
+        length,
+      })) {
         bytes.set(chunk, filled)
         filled += chunk.byteLength
       }

@@ -9,7 +9,13 @@ import type { FileReader } from './file-reader.ts'
 /** `volume` is `NAME.ID`. */
 const opened = z.strictObject({ network: networkRef, volume: volumeKey, snapshot: snapshotName })
 const place = opened.extend({ path: z.string().refine(isPath, 'is not a path in a volume') })
-const entry = z.object({ name: z.string(), mode: count, sizeBytes: count, modifiedMs: count, target: z.string().exactOptional() })
+const entry = z.object({
+  name: z.string(),
+  mode: count,
+  sizeBytes: count,
+  modifiedMs: count,
+  target: z.string().exactOptional(),
+})
 const listing = z.object({ entries: z.array(entry), more: z.boolean() })
 
 export type Opened = z.infer<typeof opened>

@@ -90,7 +90,10 @@ function expectLocal({ client }: Session, verb: string): void {
 
 /** Leaves out the holders that keep only streams. */
 function readable(volume: VolumeView): VolumeView {
-  const snapshots = volume.snapshots.map((one) => ({ ...one, holders: one.holders.filter(({ canAttach }) => canAttach) }))
+  const snapshots = volume.snapshots.map((one) => ({
+    ...one,
+    holders: one.holders.filter(({ canAttach }) => canAttach),
+  }))
   return { ...volume, snapshots }
 }
 
@@ -120,11 +123,17 @@ function emptyDirectory(given: string): string {
 
 /** Resolves with the id of the serving process, once the mount is there. */
 async function serve(orders: Orders): Promise<number | undefined> {
-  const child = spawn(process.execPath, [PROGRAM], { cwd: '/', detached: true, stdio: ['ignore', 'ignore', 'ignore', 'ipc'] })
+  const child = spawn(process.execPath, [PROGRAM], {
+    cwd: '/',
+    detached: true,
+    stdio: ['ignore', 'ignore', 'ignore', 'ipc'],
+  })
   child.send(orders)
   const { failure } = await new Promise<Report>((resolve, reject) => {
     child.once('message', resolve).once('error', reject)
-    child.once('disconnect', () => reject(new AgentError('failed', 'the process that serves the directory did not start')))
+    child.once('disconnect', () =>
+      reject(new AgentError('failed', 'the process that serves the directory did not start')),
+    )
   })
   child.unref()
   if (failure === undefined) return child.pid

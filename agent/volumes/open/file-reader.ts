@@ -36,15 +36,13 @@ export class FileReader {
     const failures = new Map<string, unknown>()
     const attempt = (peerId: string) =>
       this.#askOne(peerId, request, signal).catch((error: unknown) => {
-        signal.throwIfAborted()
         failures.set(peerId, error)
-        this.#failedMs.set(peerId, performance.now())
-        return undefined
+        if (!signal.aborted) this.#failedMs.set(peerId, performance.now())
+        throw error
       })
-    const keeping = request.op === 'keep' ? await Promise.all(holders.map(attempt)) : undefined
-    for (const [nth, peerId] of holders.entries()) {
-      const answer = keeping === undefined ? await attempt(peerId) : keeping[nth]
-      if (answer !== undefined) return answer
+    for (const together of request.op === 'keep' ? [holders] : holders.map((one) => [one])) {
+      const answer = await Promise.any(together.map(attempt)).catch(() => signal.throwIfAborted())
+      if (answer) return answer
     }
     throw this.#explain(nameOf(request.volume), failures)
   }
@@ -78,7 +76,8 @@ export class FileReader {
       if (frame === undefined) throw new WireError('closed', 'the stream ended without a reply')
       const { entries, more, length } = decodeReply(frame, request)
       const bytes = new Uint8Array(length)
-      for (let at = 0; at < length; at += SLICE_BYTES) await frames.readInto(bytes.subarray(at, at + SLICE_BYTES), step())
+      for (let at = 0; at < length; at += SLICE_BYTES)
+        await frames.readInto(bytes.subarray(at, at + SLICE_BYTES), step())
       return { entries, more, bytes }
     } finally {
       frames.abort(new Error('the request is over'))

@@ -30,8 +30,8 @@ export class Leases implements Disposable {
     const own = [...this.#all].filter(({ peer }) => peer === lease.peer)
     const before = own.find(({ volume, snapshot }) => volume === lease.volume && snapshot === lease.snapshot)
     this.#start(lease)
-    if (before !== undefined) return this.#stop(before)
-    if (own[0] !== undefined && own.length >= LEASES_MAX) this.#end(own[0])
+    if (before !== undefined) this.#stop(before)
+    else if (own[0] !== undefined && own.length >= LEASES_MAX) this.#end(own[0])
     this.#write('INSERT OR IGNORE INTO volume_leases VALUES (?, ?, ?)', lease)
   }
 

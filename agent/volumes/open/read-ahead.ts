@@ -12,7 +12,10 @@ const FETCHING_MAX = 8
 /** The kernel sends neighbouring reads of up to 128 KiB in parallel, so they may arrive out of order. */
 const NEAR_BYTES = 256 * 1024
 
-export type OpenFile = { sizeBytes: number; fetch(offset: number, length: number, signal?: AbortSignal): Promise<Uint8Array> }
+export type OpenFile = {
+  sizeBytes: number
+  fetch(offset: number, length: number, signal?: AbortSignal): Promise<Uint8Array>
+}
 
 type Block = { file: OpenFile; index: number; bytes: Promise<Uint8Array>; cancel: AbortController; readers: number }
 

@@ -31,7 +31,13 @@ it.each(vectors.replies)('follows the vector for reply %#', ({ request, bytes, v
 it('fits any page in a frame', () => {
   const most = Number.MAX_SAFE_INTEGER
   for (const target of ['x', 'x'.repeat(300), 'x'.repeat(4_095)]) {
-    const entry = (nth: number) => ({ name: `${nth}`.padStart(255, '0'), mode: 0xffff, sizeBytes: most, modifiedMs: most, target })
+    const entry = (nth: number) => ({
+      name: `${nth}`.padStart(255, '0'),
+      mode: 0xffff,
+      sizeBytes: most,
+      modifiedMs: most,
+      target,
+    })
     const entries = pageOf(Array.from({ length: 600 }, (_, nth) => entry(nth)))
     const frame = encodeReply({ entries, more: true, length: 0 })
     expect(frame.byteLength).toBeLessThanOrEqual(REPLY_BYTES_MAX)

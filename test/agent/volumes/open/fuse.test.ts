@@ -17,7 +17,12 @@ import { needs } from '../../../needs.ts'
 
 const { S_IFCHR, S_IFDIR, S_IFIFO, S_IFREG } = constants
 const MIB = 2 ** 20
-const entry = (name: string, mode = S_IFREG | 0o644, sizeBytes = 10): Entry => ({ name, mode, sizeBytes, modifiedMs: 1_500 })
+const entry = (name: string, mode = S_IFREG | 0o644, sizeBytes = 10): Entry => ({
+  name,
+  mode,
+  sizeBytes,
+  modifiedMs: 1_500,
+})
 const ROOT = [
   entry('denied'),
   entry('device', S_IFCHR | 0o666),
@@ -77,7 +82,9 @@ describe('an open snapshot', needs('fuse'), () => {
     expect(openDirectories()).toContain(directory)
     expect(await shell('findmnt -no OPTIONS "$0"')).toMatch(/^ro,nosuid,nodev/)
     expect(await shell('echo *')).toBe('denied endless film lost many setuid short')
-    expect(await shell('stat -c "%a %u %.1Y" setuid film')).toBe(`755 ${process.getuid?.()} 1.5\n400 ${process.getuid?.()} 1.5`)
+    expect(await shell('stat -c "%a %u %.1Y" setuid film')).toBe(
+      `755 ${process.getuid?.()} 1.5\n400 ${process.getuid?.()} 1.5`,
+    )
     expect(await shell('cat device')).toContain('No such file')
     expect(await shell('touch new')).toContain('Read-only')
   })
@@ -88,7 +95,8 @@ describe('an open snapshot', needs('fuse'), () => {
   })
 
   it('fails instead of hanging or passing on wrong data', async () => {
-    for (const script of ['cat short', 'cat lost', 'ls endless']) expect(await shell(script)).toContain('Input/output error')
+    for (const script of ['cat short', 'cat lost', 'ls endless'])
+      expect(await shell(script)).toContain('Input/output error')
     expect(await shell('cat denied')).toContain('Permission denied')
   })
 
