@@ -1,6 +1,15 @@
 /** `agent volume open` with the real kernel: nas has the volume on btrfs, and laptop has no helper. */
 import { hash, randomBytes } from 'node:crypto'
-import { chmodSync, existsSync, globSync, mkdirSync, readFileSync, rmdirSync, symlinkSync, writeFileSync } from 'node:fs'
+import {
+  chmodSync,
+  existsSync,
+  globSync,
+  mkdirSync,
+  readFileSync,
+  rmdirSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
 import { open, readFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
@@ -81,7 +90,10 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
       await Array.fromAsync(nas.client.events('volumes/films/save', { copies: 1 }, new AbortController().signal))
       later.push((await snapshots())[0]?.name)
     }
-    const kept = async () => (await snapshots()).filter(({ name, holders }) => later.includes(name) && holders.some(({ node }) => node === 'nas'))
+    const kept = async () =>
+      (await snapshots()).filter(
+        ({ name, holders }) => later.includes(name) && holders.some(({ node }) => node === 'nas'),
+      )
     await until(async () => (await kept()).length < later.length, { what: 'the thinning' })
     expect(readFileSync(lab.path('new/note'), 'utf8')).toBe('new.')
     process.kill(own.pid)
@@ -113,7 +125,10 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
     let offset = 5 * GIB
     const failure = () => {
       offset += 2 ** 20
-      return readAt('old/film', offset).then(() => undefined, ({ code }) => code)
+      return readAt('old/film', offset).then(
+        () => undefined,
+        ({ code }) => code,
+      )
     }
     expect(await until(failure, { what: 'a refusal' })).toBe('EACCES')
     await says(nas, 'policy', 'undo', '--yes')

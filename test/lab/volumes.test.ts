@@ -88,14 +88,15 @@ describe('a volume with copies', needs('btrfs'), () => {
     for (const node of ['pi', 'box'] as const) await net.when(node, 'db', ({ branches }) => branches.length === 0)
   })
 
-  test('does what the README and --help say', async () => {
+  test('does what the README and --help say', needs('fuse'), async () => {
     const [, block = ''] =
       /<!-- run with volumes -->\n```sh\n(.*?)^```$/ms.exec(readFileSync('README.md', 'utf8')) ?? []
     const declared = await new CommandLine(commands).withAllCommands()
     const examples = [...declared.examples].flatMap(([one, all]) => (one.parent?.name() === 'volume' ? all : []))
     const typed = [...block.trim().split('\n'), ...examples.map(([line]) => `agent ${line}`)]
     await on('nas', 'rm', 'db')
-    for (const line of typed) await on('nas', ...line.replace(/ +#.*/, '').split(' ').slice(2))
+    for (const line of typed)
+      await on('nas', ...line.replace(/ +#.*/, '').replace('~', net.lab.path('home')).split(' ').slice(2))
   })
 
   test('is deleted everywhere, also on a member that was offline', async () => {

@@ -30,10 +30,7 @@ export function addOpen(line: CommandLine, parent: Command): void {
       summary: 'show a snapshot as a read-only directory on this machine',
       details:
         'Files are fetched from a member as you read them, and only you can see them. Later changes to the volume do not appear. It needs the package fuse3, but neither root nor btrfs.',
-      examples: [
-        ['volume open db ./db', 'the newest snapshot'],
-        ['volume open db ./old --at yesterday', 'the last one of yesterday'],
-      ],
+      examples: [['volume open db ~/db', 'the newest snapshot; add --at yesterday for an earlier one']],
     })
     .option('--at <when>', MOMENT_HELP)
     .option(...IN_NETWORK)
@@ -64,7 +61,7 @@ export function addClose(line: CommandLine, parent: Command): void {
       usage: 'close <directory>',
       summary: 'close a directory that `volume open` has opened',
       details: 'It needs no running agent.',
-      examples: [['volume close ./db', 'the directory stays, empty']],
+      examples: [['volume close ~/db', 'the directory stays, empty']],
     })
     .option('--force', 'even if programs are using it; they keep what they have open')
   line.asks<[string], { force?: boolean }>(command, async (session, { force = false }, given) => {

@@ -29,7 +29,7 @@ try {
     process.kill(process.pid, 'SIGKILL')
   }
   for (const event of ['exit', 'SIGTERM', 'SIGINT', 'SIGHUP']) process.once(event, abandon)
-  setInterval(() => tree.keep().catch(() => {}), KEEP_EVERY_MS)
+  setInterval(() => void tree.keep().catch(() => {}), KEEP_EVERY_MS)
   report({})
   await serving
   process.off('exit', abandon).exit()
