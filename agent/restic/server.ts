@@ -27,7 +27,7 @@ const READ_BYTES = 256 * 1024
 /** Never 404, which tells restic that a repository or a list is empty. */
 const STATUS: Partial<Record<AgentErrorCode, number>> = { usage: 400, corrupt: 400, 'not-allowed': 403, limit: 507 }
 
-type Deps = { repositories: Repositories; quotaBytes(): number | undefined; audit: Pick<Audit, 'append'>; log: Log }
+type Deps = { repositories: Repositories; quotaBytes: () => number | undefined; audit: Pick<Audit, 'append'>; log: Log }
 /** `repository` is that of the latest request that was allowed. */
 type Client = { network: ClosedNetwork; peerId: string; repository?: string }
 /** `url` is the request's target without the front door's prefix. */

@@ -8,10 +8,10 @@ export const FILES_PROTOCOL = '/undernet/volume-files/1'
 /** Per member: the kernel's parallel reads and the blocks ahead, for a few mounts. */
 export const FILES_STREAMS_MAX = 64
 export const READ_BYTES_MAX = 512 * 1024
-export const ENTRIES_MAX = 512
+const ENTRIES_MAX = 512
 /** Linux's limits, without the final zero. */
-export const PATH_BYTES_MAX = 4_095
-export const NAME_BYTES_MAX = 255
+const PATH_BYTES_MAX = 4_095
+const NAME_BYTES_MAX = 255
 export const REQUEST_BYTES_MAX = 8 * 1024
 export const REPLY_BYTES_MAX = 256 * 1024
 /** How long a snapshot is kept after `keep`. */
