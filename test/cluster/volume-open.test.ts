@@ -15,6 +15,7 @@ import { dirname } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { VolumeView } from '../../agent/volumes/api.ts'
 import { openDirectories, unmount } from '../../agent/volumes/open/fusermount.ts'
+import { SIZE_BYTES_MIN } from '../../protocols/volume/limits.ts'
 import { type Helper, startHelper } from '../agent/volumes/helper.ts'
 import { type RealAgent, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
@@ -46,7 +47,7 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
     await nas.client.post('networks', { name: 'home' })
     await Promise.all([pi, laptop].map(async (one) => joinWith(one, await invite(nas))))
     await allSee([nas, pi, laptop], ['nas', 'pi', 'laptop'])
-    await nas.client.post('volumes', { name: 'films', sizeBytes: 128 * 2 ** 20, copies: 1 })
+    await nas.client.post('volumes', { name: 'films', sizeBytes: SIZE_BYTES_MIN, copies: 1 })
     live = globSync(`${helpers[0]?.mountDirectory}/images/*/live`).join()
     mkdirSync(`${live}/photos`)
     writeFileSync(Buffer.from(`${live}/photos/caf\xe9`, 'latin1'), PHOTO)
