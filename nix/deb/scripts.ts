@@ -30,7 +30,7 @@ Maintainer: ${maintainer}
 Installed-Size: ${installedKiB}
 Depends: ${depends.join(', ')}
 Recommends: btrfs-progs
-Suggests: nix-bin, podman, systemd-resolved
+Suggests: fuse3, nix-bin, podman, systemd-resolved
 Section: net
 Priority: optional
 Description: peer-to-peer agent that shares Nix paths, images and services
