@@ -56,21 +56,18 @@ async function size(net: Net, bridge: Bridge<Node>): Promise<void> {
   holds(`2 of 2 copies ${secondsSince(startMs)} s after create (goal: 10)`, performance.now() - startMs < 10_000)
   {
     using db = new DatabaseSync(join(await net.pathOf('nas', 'size'), 'big.sqlite'))
-    db.exec('CREATE TABLE rows (id INTEGER PRIMARY KEY, text BLOB)')
-    db.exec(
-      'WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 370000) INSERT INTO rows SELECT i * 1000, randomblob(200) FROM n',
-    )
-    db.exec('DELETE FROM rows WHERE id % 10000 = 0')
+    db.exec('CREATE TABLE notes (id INTEGER PRIMARY KEY, uuid TEXT UNIQUE, body BLOB)')
+    const insert = db.prepare(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?)
+      INSERT INTO notes (uuid, body) SELECT hex(randomblob(16)), randomblob(300) FROM n`)
+    insert.run(200_000)
     const firstMs = performance.now()
     await says(net.agents.nas, 'volume', 'save', 'size')
     print(`two first copies of 80 MB took ${secondsSince(firstMs)} s`)
     const before = bridge.receivedBytes('pi')
-    db.exec(
-      'WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) INSERT OR IGNORE INTO rows SELECT abs(random()) % 370000000, randomblob(200) FROM n',
-    )
+    insert.run(1_000)
     await says(net.agents.nas, 'volume', 'save', 'size')
     const megabytes = (bridge.receivedBytes('pi') - before) / MB
-    holds(`1,000 random inserts: a copy fetched ${megabytes.toFixed(1)} MB (goal: under 6)`, megabytes < 6)
+    holds(`1,000 inserts with random keys: a copy fetched ${megabytes.toFixed(1)} MB (goal: under 6)`, megabytes < 6)
   }
   writeFileSync(join(await net.pathOf('nas', 'size'), 'film'), randomBytes(150 * MB))
   const before = bridge.receivedBytes('pi')

@@ -30,8 +30,10 @@ export class Copies {
   /** By peer id, on the monotonic clock. */
   readonly #awaySinceMs = new Map<string, number>()
   readonly #refusals = new Map<string, { why: string; untilMs: number; pauseMs: number }>()
-  /** The volume's state in the previous round. */
-  #previous: string | undefined
+  /** This node's heads in the previous round. */
+  #previous: string[] = []
+  /** The last of those that the writer was told of. It fetches no branches, so it would seem behind for ever. */
+  #toldWriter = ''
 
   constructor(replica: Replica, deps: CopiesDeps) {
     this.#replica = replica
@@ -40,10 +42,12 @@ export class Copies {
 
   /** One round: replaces the copies that are missing, if that is this node's task. */
   async keep(signal: AbortSignal): Promise<void> {
-    const { network, peers } = this.#deps
+    await this.#tellThoseBehind(signal)
+    const { network } = this.#deps
     const { volume } = this.#replica
-    const holders = holdersOf(volume)
-    const counted = holders.filter((one) => this.#counts(one)).map(({ peerId }) => peerId)
+    const counted = holdersOf(volume)
+      .filter((one) => this.#counts(one))
+      .map(({ peerId }) => peerId)
     if (this.#coordinatorOf(volume) !== network.self) return this.#replica.update({ shortage: undefined })
     const candidates = this.#candidates(volume, counted)
     const isDue = (peerId: string) => (this.#refusals.get(peerId)?.untilMs ?? 0) <= performance.now()
@@ -53,17 +57,6 @@ export class Copies {
     const reasons = candidates.flatMap((peerId) => this.#refusals.get(peerId)?.why ?? []).slice(0, REASONS_MAX)
     const shortage = reasons.join('; ').slice(0, TROUBLE_LENGTH_MAX) || 'no further member is online'
     this.#replica.update({ shortage: missing > 0 ? shortage : undefined })
-    // Those that lag may not be getting our records.
-    const previous = this.#previous
-    this.#previous = volume.history.heads([this.#replica.entry])[0]?.name
-    const late = holders.filter(
-      (one) => peers.isOnline(one.peerId) && previous && !volume.history.covers(one, previous),
-    )
-    await peers.refresh(
-      volume,
-      late.map(({ peerId }) => peerId),
-      signal,
-    )
   }
 
   /** Resolves once this many other members have the snapshot on their disks. Members without a copy stand in for those that fail. */
@@ -125,6 +118,24 @@ export class Copies {
       return isSound && history.missing(other, [replica.entry]).length === 0
     })
     return replica.isLeaving
+  }
+
+  /** A node that still lacks something after a whole round may not be getting our records, or we not its. */
+  async #tellThoseBehind(signal: AbortSignal): Promise<void> {
+    const { peers } = this.#deps
+    const { volume, entry } = this.#replica
+    const { history, entries, writer } = volume
+    const previous = this.#previous.filter((name) => history.isValid(name))
+    this.#previous = history.heads([entry]).map(({ name }) => name)
+    const lackedBy = (node: Holder) => previous.filter((name) => !history.covers(node, name)).join()
+    const isBehind = (node: Holder) => lackedBy(node) !== '' && (node !== writer || lackedBy(node) !== this.#toldWriter)
+    const behind = entries.filter((one) => one.store !== undefined && peers.isOnline(one.peerId) && isBehind(one))
+    const replies = await peers.refresh(
+      volume,
+      behind.map(({ peerId }) => peerId),
+      signal,
+    )
+    if (writer !== undefined && replies.has(writer.peerId)) this.#toldWriter = lackedBy(writer)
   }
 
   async #recruit(peerId: string, signal: AbortSignal): Promise<boolean> {
