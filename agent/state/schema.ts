@@ -42,5 +42,6 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'store-shares': 1,
   trust: 1,
   'used-publishers': 1,
+  volumes: 1,
   'volume-leases': 1,
 }

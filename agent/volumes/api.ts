@@ -71,7 +71,7 @@ export type VolumeView = z.infer<typeof volumeView>
 export type VolumeEvent = z.infer<typeof volumeEvent>
 export type VolumeDone = Extract<VolumeEvent, { type: 'done' }>
 
-type Sites = { siteOf(network: string | undefined): Volumes; sitesOf(network: string | undefined): Volumes[] }
+type Sites = { siteOf: (network: string | undefined) => Volumes; sitesOf: (network: string | undefined) => Volumes[] }
 type Work = Parameters<Volumes['copy']>[1]
 
 export function volumeRoutes({ siteOf, sitesOf }: Sites): Route[] {

@@ -1,5 +1,5 @@
 /**
- * The volumes of one network: a view of the `volume` records, and this node's own, which are also its only durable notes about them. A record
+ * The volumes of one network: a view of the `volume` records, and this node's own. A record
  * counts if its publisher has `volume:use` on this node; with `volume:hold` it can only say what it holds. Rules: protocols/volume/spec.md.
  */
 import { isDeepStrictEqual } from 'node:util'
@@ -19,6 +19,7 @@ import {
 import { AgentError } from '../error.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { Inventory } from './inventory.ts'
 
 export type Holder = Entry & { peerId: string; mayUse: boolean }
 
@@ -36,6 +37,7 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
 
 export class VolumeCatalog implements Disposable {
   readonly #network: ClosedNetwork
+  readonly #inventory: Inventory
   readonly #stack = new DisposableStack()
   /** By the volume's key, then by peer id. */
   readonly #said = new Map<string, Map<string, { seq: number; entry: Entry }>>()
@@ -43,14 +45,20 @@ export class VolumeCatalog implements Disposable {
   readonly #keysOf = new Map<string, Set<string>>()
   readonly #volumes = new Map<string, Volume | undefined>()
   readonly #listeners = new Set<(key: string) => void>()
-  /** Own entries that could not be written, probably for lack of disk space. */
+  /** Own entries that are not in a record: the disk was full, or they come from the inventory. */
   readonly #unsaved = new Set<string>()
 
-  constructor(network: ClosedNetwork) {
+  constructor(network: ClosedNetwork, inventory: Inventory) {
     const { records, membership, members, self } = network
     this.#network = network
+    this.#inventory = inventory
     for (const record of [...records.own(VOLUME_KIND), ...records.list(VOLUME_KIND)])
       this.hear(peerIdOf(record.publisher), record.name, record)
+    for (const { network: id, key, entry } of inventory.list()) {
+      if (id !== network.id || this.own(key) !== undefined) continue
+      this.#set(self, key, { seq: 0, entry })
+      this.#unsaved.add(key)
+    }
     this.#stack.defer(
       records.onChange((changes) => {
         for (const { kind, publisher, name, record } of changes) {
@@ -113,6 +121,7 @@ export class VolumeCatalog implements Disposable {
     const said = entry && { seq: this.#said.get(key)?.get(self)?.seq ?? 0, entry }
     this.#unsaved.add(key)
     this.#set(self, key, said)
+    this.#inventory.note(this.#network.id, key, entry)
     if (said === undefined) records.remove(VOLUME_KIND, key)
     else said.seq = records.put({ kind: VOLUME_KIND, name: key, body: bodyOf(said.entry), leaseMs: LEASE_MS_MAX }).seq
     this.#unsaved.delete(key)

@@ -36,7 +36,7 @@ const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'restore', 'rele
 export type VolumeServerDeps = { volumes: Volumes; gate: Pick<Gate, 'onProven'>; audit: Pick<Audit, 'append'> }
 
 /** The asker's side of a request. */
-type Exchange = { peerId: string; key: string; write(frame: Uint8Array): Promise<void>; abort: AbortController }
+type Exchange = { peerId: string; key: string; write: (frame: Uint8Array) => Promise<void>; abort: AbortController }
 
 export class VolumeServer implements AsyncDisposable {
   readonly #deps: VolumeServerDeps

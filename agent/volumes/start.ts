@@ -1,4 +1,6 @@
 /** Volumes with snapshots and copies, in each closed network. */
+import { nameOf } from '../../protocols/volume/volume.ts'
+import type { Check } from '../api/schemas.ts'
 import type { Context } from '../context.ts'
 import { AgentError } from '../error.ts'
 import { gauge, type MetricTable, meter } from '../metric.ts'
@@ -8,12 +10,14 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { type VolumeView, volumeRoutes } from './api.ts'
 import { connectDisks } from './disk/client.ts'
+import type { Disks } from './disk/disks.ts'
+import { Inventory } from './inventory.ts'
 import type { VolumeConfig } from './keys.ts'
 import { fileRoutes } from './open/api.ts'
 import { FileReader } from './open/file-reader.ts'
 import { FileServer } from './open/file-server.ts'
 import { VolumeServer } from './server.ts'
-import { Stores } from './stores.ts'
+import { imageIdOf, Stores } from './stores.ts'
 import { warningsAbout } from './views.ts'
 import { Volumes } from './volumes.ts'
 
@@ -42,17 +46,18 @@ export const METRICS: MetricTable<() => VolumeView[]> = {
 }
 
 export function startVolumes(
-  { config, state }: Context<VolumeConfig>,
+  { config, state, db }: Context<VolumeConfig>,
   { admission, networks }: Deps,
 ): Part & VolumeSites {
   const stores = new Stores(connectDisks(config.volumeHelper), state.file('volumes'), config.volumeRoomBytes)
+  const inventory = new Inventory(db)
   const sites = new Map<string, Volumes>()
   const readers = new WeakMap<Volumes, FileReader>()
   let graceMs = config.volumeGraceMs
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
-    const volumes = stack.use(new Volumes(network, stores, () => graceMs))
+    const volumes = stack.use(new Volumes(network, { stores, inventory, graceMs: () => graceMs }))
     stack.use(await VolumeServer.start({ volumes, gate: admission.gate, audit: admission.audit }))
     readers.set(volumes, new FileReader(volumes, stack.use(await FileServer.start(volumes, admission.audit))))
     sites.set(network.id, volumes)
@@ -95,6 +100,11 @@ export function startVolumes(
     ],
     metrics: meter(METRICS, () => viewsWhere(isAttached)),
     warnings: () => viewsWhere(isKept).flatMap(warningsAbout),
+    probes: () =>
+      leftBehind(
+        inventory.list().filter(({ network }) => !sites.has(network)),
+        stores.disks,
+      ),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {
       isOpen = true
@@ -105,4 +115,16 @@ export function startVolumes(
       graceMs = next.volumeGraceMs
     },
   }
+}
+
+/** Nothing deletes these by itself, since one may be the last copy. */
+async function leftBehind(listed: ReturnType<Inventory['list']>, disks: Pick<Disks, 'room'>): Promise<Check[]> {
+  if (listed.length === 0) return []
+  const { images } = await disks.room().catch(() => ({ images: [] }))
+  const volumes = listed.filter(({ network, key }) => images.some(({ id }) => id === imageIdOf(network, key)))
+  if (volumes.length === 0) return []
+  const names = volumes.map(({ key }) => nameOf(key)).join(', ')
+  const message = `this machine still has volumes of a network that it has left: ${names}`
+  const next = 'They come back if it joins again. `sudo agent uninstall --volumes --purge` deletes all volumes here.'
+  return [{ id: 'volumes-left', name: 'volumes', state: 'warning', message, next }]
 }

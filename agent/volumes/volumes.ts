@@ -9,6 +9,7 @@ import type { VolumeView } from './api.ts'
 import { attach, attachedElsewhere } from './attaching.ts'
 import { type Volume, VolumeCatalog } from './catalog.ts'
 import { Turns } from './disk/turns.ts'
+import type { Inventory } from './inventory.ts'
 import { Peers, type Work } from './peers.ts'
 import type { Users } from './replica.ts'
 import { type Kept, Replicas } from './replicas.ts'
@@ -26,6 +27,8 @@ export type Attached = {
   /** False if that may have written more. */
   isComplete: boolean
 }
+/** What the networks of a node have in common. */
+type Shared = { stores: Stores; inventory: Inventory; graceMs: () => number }
 type Request = Exclude<VolumeRequest, Pull>
 
 export class Volumes implements AsyncDisposable {
@@ -42,8 +45,8 @@ export class Volumes implements AsyncDisposable {
   readonly #checked = new Map<string, Promise<unknown>>()
   readonly #stopping = new AbortController()
 
-  constructor(network: ClosedNetwork, stores: Stores, graceMs: () => number) {
-    const catalog = new VolumeCatalog(network)
+  constructor(network: ClosedNetwork, { stores, inventory, graceMs }: Shared) {
+    const catalog = new VolumeCatalog(network, inventory)
     const peers = new Peers(network, catalog)
     const users = {
       of: (name: string) => [...this.#users].flatMap((one) => one.of(name)),

@@ -161,6 +161,19 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await on('nas', 'save', 'db')
   })
 
+  test('are found again after the records of their machine are lost', async () => {
+    await on('nas', 'create', 'solo', ...SMALL)
+    commit(await net.pathOf('nas', 'solo'), 'one')
+    await on('nas', 'snapshot', 'solo', 'first')
+    await net.agents.nas.end('SIGKILL')
+    const { state } = net.agents.nas
+    for (const file of readdirSync(state)) if (/^[0-9a-f]{64}\.db/.test(file)) rmSync(join(state, file))
+    await net.restart('nas')
+    await on('nas', 'restore', 'solo@first')
+    expect(committed(await net.pathOf('nas', 'solo'))).toEqual(['one'])
+    await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
+  })
+
   test('go to nobody who has lost the grant, and bring the volume back from a member without btrfs', async () => {
     await says(net.agents.nas, 'deny', 'pi', 'volume:use', 'db', '--yes')
     await net.when('nas', 'db', ({ holders }) => holders.every(({ node }) => node !== 'pi'))

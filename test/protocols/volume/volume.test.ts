@@ -54,8 +54,15 @@ describe('the wire', () => {
   it('fits the largest body into a record', () => {
     const times = <T>(length: number, one: T) => Array.from({ length }, () => one)
     const body = bodyOf({
-      ...{ sizeBytes: 2 ** 40, copies: 8, store: 'image', writing: idOf(1), sealed: idOf(1), usedBytes: 1 },
-      ...{ trouble: 'x', shortage: 'x', removed: true },
+      sizeBytes: 2 ** 40,
+      copies: 8,
+      store: 'image',
+      writing: idOf(1),
+      sealed: idOf(1),
+      usedBytes: 1,
+      trouble: 'x',
+      shortage: 'x',
+      removed: true,
       writers: times(WRITERS_MAX, writer(2, 2, at(1, 1))),
       holds: times(HOLDS_MAX, { name: at(1, 1), takenMs: 1, label: 'x' }),
       dropped: times(DROPPED_MAX, { writer: idOf(1), first: 1, last: 1 }),

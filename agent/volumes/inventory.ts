@@ -1,0 +1,39 @@
+/**
+ * The volumes that this node has on disk, in the state database. Records say the same, but they go when the node leaves a network and are not in
+ * a backup, and then nothing would tell what an image is. A row is a record without the automatic snapshots, so it rarely changes.
+ */
+import { bodyOf, type Entry, entryIn } from '../../protocols/volume/volume.ts'
+import { type Database, durably, migrate } from '../state/database.ts'
+
+const STEPS = ['CREATE TABLE volumes (network TEXT, key TEXT, body TEXT NOT NULL, PRIMARY KEY (network, key)) STRICT;']
+
+export class Inventory {
+  readonly #db: Database
+
+  constructor(db: Database) {
+    this.#db = db
+    migrate(db, 'volumes', STEPS)
+  }
+
+  /** `network` is an id. */
+  list(): { network: string; key: string; entry: Entry }[] {
+    const rows = this.#db.prepare('SELECT * FROM volumes').all() as { network: string; key: string; body: string }[]
+    return rows.flatMap(({ network, key, body }) => {
+      const entry = entryIn(JSON.parse(body))
+      return entry === undefined ? [] : [{ network, key, entry }]
+    })
+  }
+
+  note(network: string, key: string, entry: Entry | undefined): void {
+    const db = this.#db
+    const lasting = { usedBytes: undefined, trouble: undefined, shortage: undefined }
+    const body =
+      entry?.store && JSON.stringify(bodyOf({ ...entry, ...lasting, holds: entry.holds.filter(({ label }) => label) }))
+    if (body === db.prepare('SELECT body FROM volumes WHERE network = ? AND key = ?').get(network, key)?.body) return
+    durably(db, () =>
+      body === undefined
+        ? db.prepare('DELETE FROM volumes WHERE network = ? AND key = ?').run(network, key)
+        : db.prepare('INSERT OR REPLACE INTO volumes VALUES (?, ?, ?)').run(network, key, body),
+    )
+  }
+}
