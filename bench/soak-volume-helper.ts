@@ -84,7 +84,7 @@ async function soak(machine: Machine): Promise<void> {
   copyProgram(runningProgram(join(built.path, 'main.js')), new Root(shared.path), '/program')
   for (const path of LENT) copyFileSync(path, join(shared.path, basename(path)))
   chmodSync(shared.path, 0o755)
-  await using hosts = makeHosts(1)
+  using hosts = makeHosts(1)
   const root = await machineRoot(print)
   await using machine = await Machine.start({
     name: 'volumes',

@@ -11,6 +11,7 @@ import {
   PLAIN_PATH,
   VOLUMES_IMAGES,
   VOLUMES_MOUNT_UNIT,
+  VOLUMES_MOUNTS,
   VOLUMES_UNIT,
   volumesMountUnit,
   volumesServiceUnit,
@@ -38,7 +39,10 @@ export const RESTART_HELPER: Command = ['systemctl', 'try-restart', SERVICE]
 export const START_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTART_HELPER, ['systemctl', 'start', SOCKET]]
 export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
 /** Also unmounts the volumes. */
-export const STOP_VOLUMES: Command = ['systemctl', 'stop', SOCKET, SERVICE, VOLUMES_MOUNT_UNIT]
+export const STOP_VOLUMES: Command[] = [
+  ['systemctl', 'stop', SOCKET, SERVICE, VOLUMES_MOUNT_UNIT],
+  ['rm', '-df', VOLUMES_MOUNTS],
+]
 
 /** @throws {AgentError} `not-found` if this machine cannot mount volumes */
 export async function checkVolumes(run: Run): Promise<void> {

@@ -86,7 +86,7 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const stops = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : []
   const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
   if (root.isMachine && undoing.some(({ entry, action }) => entry.path === VOLUMES_SERVICE_FILE && action !== 'gone'))
-    stops.push(STOP_VOLUMES)
+    stops.push(...STOP_VOLUMES)
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })

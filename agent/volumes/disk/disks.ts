@@ -44,7 +44,10 @@ export type Disks = {
   seal(id: string): Promise<void>
   /** Deletes `live`. Implies `hide`. */
   discard(id: string): Promise<void>
-  /** Snapshots `live`, with all that was written before the call. Resolves with false, and does nothing, if it has not changed since `unlessSameAs`. */
+  /**
+   * Snapshots `live`, with all that was written before the call, except in btrfs subvolumes that a program has created inside it. Resolves with
+   * false, and does nothing, if it has not changed since `unlessSameAs`.
+   */
   snapshot(id: string, name: string, unlessSameAs?: string): Promise<boolean>
   /** The stream of `btrfs send`. Throws if that fails. */
   send(id: string, name: string, parent: string | undefined, signal: AbortSignal): AsyncIterable<Uint8Array>

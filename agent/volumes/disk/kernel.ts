@@ -227,7 +227,7 @@ function bind(name: string, ...parameters: string[]): (...values: unknown[]) => 
         if (result >= 0) return resolve(result)
         const code = getSystemErrorName(-koffi.errno())
         // Naming the values here also keeps their memory alive during the call.
-        const subject = values.find((value) => typeof value === 'string' && value !== '')
+        const subject = values.find((value): value is string => typeof value === 'string' && value !== '')
         reject(Object.assign(new Error(`${name}${subject ? ` of ${subject}` : ''} failed with ${code}`), { code }))
       })
     })

@@ -115,5 +115,5 @@ describe('parseCall', () => {
   })
 
   it('refuses anything else', () =>
-    fc.assert(fc.property(fc.jsonValue(), (value) => void expect(parse(value)).toThrow('refused a call'))))
+    fc.assert(fc.property(fc.jsonValue(), (value) => expect(parse(value)).toThrow('refused a call'))))
 })
