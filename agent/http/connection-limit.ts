@@ -13,7 +13,7 @@ import { connectedUsers, endsOf } from './caller.ts'
 const RANGE_USERS = 65_536
 /** Reading a large socket table takes tens of milliseconds. */
 export const READ_EVERY_MS = 100
-/** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one of any user. */
+/** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one that arrived since, of any user. */
 const SURGE = 2
 
 /** A connection, or a stream on one. */
@@ -25,6 +25,8 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   readonly #max: number
   /** Ordered by idle time, longest first. */
   readonly #slots = new Map<T, Slot>()
+  /** Those that arrived above the limit and wait for the table to be read. The others never yield to an unknown user. */
+  readonly #surplus = new Map<T, Slot>()
   #isClosing = false
 
   constructor(max: number) {
@@ -33,9 +35,11 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
 
   /** Counts a connection until it closes. `socket` identifies its owner. */
   add(member: T, socket: Socket): void {
-    if (this.#slots.size >= this.#max * SURGE) this.#closeOne([...this.#slots])
-    this.#slots.set(member, { ends: endsOf(socket), work: 0 })
-    member.once('close', () => this.#slots.delete(member))
+    if (this.#slots.size >= this.#max * SURGE) this.#closeOne([...this.#surplus])
+    const slot = { ends: endsOf(socket), work: 0 }
+    this.#slots.set(member, slot)
+    if (this.#slots.size > this.#max) this.#surplus.set(member, slot)
+    member.once('close', () => this.#forget(member))
     if (this.#slots.size > this.#max && !this.#isClosing) void this.#closeSurplus()
   }
 
@@ -61,8 +65,10 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
       const byUser = Map.groupBy(this.#slots, ([, { ends }]) => accountOf(users.get(ends)))
       while (this.#slots.size > this.#max)
         this.#closeOne([...byUser.values()].reduce((most, one) => (one.length > most.length ? one : most)))
+      this.#surplus.clear()
       await delay(READ_EVERY_MS, undefined, { ref: false })
     }
+    this.#surplus.clear()
     this.#isClosing = false
   }
 
@@ -70,9 +76,14 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
   #closeOne(list: [T, Slot][]): void {
     const idle = list.findIndex(([, { work }]) => work === 0)
     for (const [member] of list.splice(idle, 1)) {
-      this.#slots.delete(member)
+      this.#forget(member)
       member.destroy()
     }
+  }
+
+  #forget(member: T): void {
+    this.#slots.delete(member)
+    this.#surplus.delete(member)
   }
 }
 

@@ -1,6 +1,6 @@
 /** Who has to go when a server on loopback has too many connections. */
 import { EventEmitter, once } from 'node:events'
-import { createServer, type Socket } from 'node:net'
+import { createServer, Socket } from 'node:net'
 import { afterEach, describe, expect, it } from 'vitest'
 import { ConnectionLimit } from '../../../agent/http/connection-limit.ts'
 import { needs } from '../../needs.ts'
@@ -42,6 +42,14 @@ describe('too many connections', () => {
     request.emit('close')
     await Promise.all([once(third, 'close'), connect()])
     expect(all.map(({ destroyed }) => destroyed)).toEqual([false, false, true, false])
+  })
+
+  it('that arrive faster than their users can be told cost no earlier one its place', async () => {
+    const { limit, connect } = await limited()
+    const earlier = await connect()
+    for (let nth = 0; nth < 5 * MAX; nth++) limit.add(new Socket(), new Socket())
+    expect([...limit]).toHaveLength(2 * MAX)
+    expect(earlier.destroyed).toBe(false)
   })
 
   it('are not let in while all others are in use', async () => {
