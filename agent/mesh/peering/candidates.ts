@@ -6,7 +6,7 @@ import type { Multiaddr } from '@multiformats/multiaddr'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
 
-/** Far more than a node keeps connected. A flood of fake peers evicts failed candidates first. */
+/** Far more than a node keeps connected. A flood of fake peers evicts failed candidates first, but no member. */
 const CANDIDATES_MAX = 1_000
 const ADDRESSES_MAX = 16
 const BACKOFF_FIRST_MS = 1_000
@@ -26,6 +26,9 @@ const ORDER: readonly Source[] = ['lan', 'network', 'book', 'dht']
 export type Candidate = {
   readonly peerId: string
   addresses: Multiaddr[]
+  /** Those that the peer itself gave. Anyone can add to `addresses`, so every other attempt uses only these. */
+  own: Multiaddr[]
+  isOwnTurn: boolean
   source: Source
   failures: number
   /** Not dialled before this time. */
@@ -36,9 +39,11 @@ export type Candidate = {
 export class Candidates {
   readonly #self: string
   readonly #random: () => number
+  readonly #isMember: (peerId: string) => boolean
   readonly #known = new Map<string, Candidate>()
 
-  constructor(self: string, random: () => number = Math.random) {
+  constructor(self: string, random: () => number = Math.random, isMember: (peerId: string) => boolean = () => false) {
+    this.#isMember = isMember
     this.#self = self
     this.#random = random
   }
@@ -47,8 +52,14 @@ export class Candidates {
     return this.#known.size
   }
 
-  /** Records a peer and its addresses. A LAN sighting or a member's new address resets the back-off. */
-  hear(peerId: string, addresses: readonly Multiaddr[], source: Source, nowMs: number): void {
+  /** Records a peer and its addresses. A LAN sighting or a member's new address resets the back-off. `isOwn`: the peer itself gave them. */
+  hear(
+    peerId: string,
+    addresses: readonly Multiaddr[],
+    source: Source,
+    nowMs: number,
+    isOwn = source === 'network' || source === 'book',
+  ): void {
     if (peerId === this.#self || addresses.length === 0) return
     const politeMs = nowMs + (isFirstToDial(this.#self, peerId) ? 0 : SECOND_MS + this.#random() * REDIAL_MS)
     const known = this.#known.get(peerId)
@@ -57,6 +68,8 @@ export class Candidates {
       this.#known.set(peerId, {
         peerId,
         addresses: addresses.slice(0, ADDRESSES_MAX),
+        own: isOwn ? addresses.slice(0, ADDRESSES_MAX) : [],
+        isOwnTurn: false,
         source,
         failures: 0,
         dueMs: politeMs,
@@ -67,6 +80,7 @@ export class Candidates {
     const hasMoved = source === 'network' && addresses.some((one) => !known.addresses.some((old) => old.equals(one)))
     // Anyone can make claims in the DHT, so they never displace known addresses.
     known.addresses = source === 'dht' ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
+    if (isOwn) known.own = merge(addresses, known.own)
     known.heardMs = nowMs
     if (ORDER.indexOf(source) <= ORDER.indexOf(known.source)) known.source = source
     if (source === 'lan' || hasMoved) {
@@ -90,6 +104,7 @@ export class Candidates {
     const known = this.#known.get(peerId)
     if (known === undefined) return
     known.failures++
+    known.isOwnTurn = !known.isOwnTurn
     known.heardMs = nowMs
     known.dueMs = nowMs + backoffMs(known.failures, BACKOFF_MAX_MS, this.#random)
   }
@@ -131,8 +146,8 @@ export class Candidates {
   #dropWorst(): void {
     let worst: Candidate | undefined
     for (const one of this.#known.values()) {
-      if (worst === undefined || one.failures > worst.failures) worst = one
-      else if (one.failures === worst.failures && one.heardMs < worst.heardMs) worst = one
+      const isWorse = worst === undefined || (one.failures - worst.failures || worst.heardMs - one.heardMs) > 0
+      if (isWorse && !this.#isMember(one.peerId)) worst = one
     }
     if (worst !== undefined) this.#known.delete(worst.peerId)
   }
@@ -154,6 +169,11 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
     return { candidate, nth }
   })
   return ranked.sort((a, b) => a.nth - b.nth).map(({ candidate }) => candidate)
+}
+
+/** The addresses for the next attempt. */
+export function addressesToDial({ addresses, own, isOwnTurn }: Candidate): Multiaddr[] {
+  return isOwnTurn && own.length > 0 ? own : addresses
 }
 
 /** A candidate's address ranges. Unrelated peers often share the same private addresses. */

@@ -19,7 +19,7 @@ import type { Link } from '../connections.ts'
 import type { Direction, Found, Host } from '../host.ts'
 import { yielding } from '../limits/yielding.ts'
 import { Bootstraps, type BootstrapView } from './bootstraps.ts'
-import { type Candidate, Candidates, spread } from './candidates.ts'
+import { addressesToDial, type Candidate, Candidates, spread } from './candidates.ts'
 import type { PeerBook } from './peer-book.ts'
 
 const TICK_MS = 1_000
@@ -118,7 +118,7 @@ export class ConnectionManager implements AsyncDisposable {
     this.#wants = options.wants ?? (() => false)
     this.#isMember = options.isMember ?? (() => false)
     this.#random = options.random ?? Math.random
-    this.#candidates = new Candidates(this.#host.peerId, this.#random)
+    this.#candidates = new Candidates(this.#host.peerId, this.#random, this.#isMember)
     this.#bootstraps = new Bootstraps(this.#host, this.#log, this.#random)
     this.#addresses = this.#host.addresses().join()
     this.#addressesDueMs = Date.now() + ADDRESSES_MS
@@ -163,7 +163,7 @@ export class ConnectionManager implements AsyncDisposable {
 
   async #hear(peerId: string, addresses: readonly Multiaddr[]): Promise<void> {
     const known = addresses.length > 0 ? addresses : await this.#host.addressesOf(peerId)
-    this.#candidates.hear(peerId, known, 'network', Date.now())
+    this.#candidates.hear(peerId, known, 'network', Date.now(), addresses.length > 0)
     this.#tick()
   }
 
@@ -251,8 +251,8 @@ export class ConnectionManager implements AsyncDisposable {
     const members = (others.get(true) ?? []).slice(0, room.members)
     const connected = links.map(({ group }) => group)
     const strangers = spread(others.get(false) ?? [], connected).slice(0, room.strangers)
-    for (const { peerId, addresses } of [...wanted, ...members, ...strangers].slice(0, atOnce))
-      this.#begin(this.#dial(peerId, addresses))
+    for (const candidate of [...wanted, ...members, ...strangers].slice(0, atOnce))
+      this.#begin(this.#dial(candidate.peerId, addressesToDial(candidate)))
   }
 
   /** How many more members and strangers to dial. */

@@ -2,7 +2,7 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { backoffMs, Candidates } from '../../../agent/mesh/peering/candidates.ts'
+import { addressesToDial, backoffMs, Candidates } from '../../../agent/mesh/peering/candidates.ts'
 
 const at = [multiaddr('/ip4/192.0.2.1/tcp/7477')]
 const nobody = () => false
@@ -26,6 +26,26 @@ describe('Candidates', () => {
     candidates.hear('b', at, 'book', 0)
     candidates.hear('b', claimed, 'dht', 0)
     expect(candidates.due(0, false, nobody)[0]?.addresses[0]).toBe(at[0])
+  })
+
+  test.each(['lan', 'dht', 'network'] as const)('hearsay from the %s takes at most every other attempt', (source) => {
+    const candidates = new Candidates('a', half)
+    const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
+    candidates.hear('b', at, 'network', 0)
+    const attempts = [0, 1].flatMap(() => {
+      candidates.failed('b', 0)
+      candidates.hear('b', claimed, source, 0, false)
+      return candidates.due(60_000, false, nobody).map(addressesToDial)
+    })
+    expect(attempts).toContainEqual(at)
+  })
+
+  test('made-up peers do not evict a member that is down', () => {
+    const candidates = new Candidates('a', half, (peerId) => peerId === 'member')
+    candidates.hear('member', at, 'network', 0)
+    candidates.failed('member', 0)
+    for (let nth = 0; nth < 1_001; nth++) candidates.hear(`fake-${nth}`, at, 'lan', 1)
+    expect(ids(candidates.due(60_000, false, nobody))).toContain('member')
   })
 
   test('the LAN goes before remembered peers, and those before the DHT; who failed less goes first', () => {
