@@ -111,6 +111,7 @@ export class ImageIndex {
   readonly #vocabulary: Vocabulary
   readonly #mayPush: MayPush
   readonly #prepared = new Map<string, StatementSync>()
+  #prunedRound = 0
 
   constructor(db: Database, mayPush: MayPush) {
     this.#db = db
@@ -220,8 +221,8 @@ export class ImageIndex {
   }
 
   /** Publishers that announce the manifest anywhere, whether or not their records count. */
-  holders(digest: string, now: number): Uint8Array[] {
-    return [...this.#publishers('digest', 'digest = $digest AND expires > $now', { digest, now }).take(ROWS_MAX)]
+  holders(digest: string, now: number, limit = ROWS_MAX): Uint8Array[] {
+    return [...this.#publishers('digest', 'digest = $digest AND expires > $now', { digest, now }).take(limit)]
   }
 
   /** Some of a publisher's records of the manifest, in any repository, whether or not they count. */
@@ -272,7 +273,7 @@ export class ImageIndex {
     return this.#rows('publisher = $publisher', { publisher, now }, MANY_ROWS_MAX)
   }
 
-  /** Full-text search, best match first. An empty query lists everything, newest first, starting with the publisher `first`. Rows are read on demand. */
+  /** Full-text search of current tags, best match first. An empty query lists everything, newest first, starting with the publisher `first`. Rows are read on demand. */
   search(
     typed: string,
     { wanted, after, now, first }: { wanted: number; after: number; now: number; first: Uint8Array | undefined },
@@ -280,11 +281,16 @@ export class ImageIndex {
     const isEmpty = typed.trim() === ''
     const query = this.#vocabulary.query(typed)
     if (!isEmpty && query === '') return [].values()
-    const isFound = 'expires > $now AND tag IS NOT NULL AND +digest IS NOT NULL'
+    const counts = (row: string) => `${row}.expires > $now AND +${row}.moved <= $now + ${ISSUED_AHEAD_MS_MAX}`
+    // Decided before any limit applies, so that records that do not count cannot take the place of those that do.
+    const isFound = `${counts('image_tags')} AND tag IS NOT NULL AND +digest IS NOT NULL AND may_push(publisher, repository)
+      AND NOT EXISTS (SELECT 1 FROM image_tags later INDEXED BY image_tags_by_tag
+        WHERE later.repository = image_tags.repository AND later.tag = image_tags.tag AND ${counts('later')}
+          AND (later.moved, later.publisher) > (image_tags.moved, image_tags.publisher) AND may_push(later.publisher, later.repository))`
     const matches = (match: string) => `SELECT * FROM (
       SELECT image AS hit, score
         FROM (SELECT rowid AS word, bm25(image_words, ${WEIGHTS}) AS score FROM image_words WHERE image_words MATCH ${match})
-        CROSS JOIN image_tags ON image = word WHERE ${isFound} AND may_push(publisher, repository)
+        CROSS JOIN image_tags ON image = word WHERE ${isFound}
         ORDER BY word DESC LIMIT $wanted + ${RANKED_MAX})`
     // Each part reads an index in order, whereas sorting by publisher would read every tag.
     const newest = (first ? ['AND publisher = $first', 'AND publisher != $first'] : ['']).map(
@@ -316,7 +322,10 @@ export class ImageIndex {
     const { changes, lastInsertRowid } = this.#statement(
       'INSERT OR IGNORE INTO image_history (repository, tag, publisher, moved, digest) VALUES (?, ?, ?, ?, ?)',
     ).run(repository, tag, publisher, moved, digest)
-    if (changes === 0 || Number(lastInsertRowid) % HISTORY_SLACK !== 0) return
+    // An ignored insert uses up an id too, so a publisher can have any given id skipped.
+    const round = Math.floor(Number(lastInsertRowid) / HISTORY_SLACK)
+    if (changes === 0 || round === this.#prunedRound) return
+    this.#prunedRound = round
     this.#statement(
       `DELETE FROM image_history WHERE nth IN (
          SELECT nth FROM (SELECT nth, row_number() OVER (PARTITION BY publisher ORDER BY nth DESC) AS age FROM image_history)

@@ -31,8 +31,8 @@ import { ImageIndex, type ImageKey, type ImageRow } from './image-index.ts'
 export const OCI_TAG_LEASE_MS = 30 * 24 * 3_600_000
 /** Time for absent nodes to learn of a deleted manifest. Keeping deletions forever would use up the record quota. */
 const DELETION_MS_MIN = 30 * 24 * 3_600_000
-/** A search reads rows until it has enough current tags, or this many from publishers that may push. */
-const SEARCH_ROWS_MAX = 10_000
+/** Holders named besides those whose records count. Anyone can announce any manifest, and a listing asks this for each image. */
+const OTHER_HOLDERS_MAX = 32
 /** Full pages and their successors all rank the same matches, so that they fit together. */
 const FULL_PAGE = 1_000
 const PAGED_MATCHES_MAX = 150_000
@@ -240,7 +240,7 @@ export class ImageTags implements Disposable {
   holders(repository: string, digest: string): string[] {
     const now = this.#records.now()
     const valid = this.#index.withDigest(repository, digest, now).map(({ publisher }) => publisher)
-    return [...new Set([...valid, ...this.#index.holders(digest, now)].map(peerIdOf))]
+    return [...new Set([...valid, ...this.#index.holders(digest, now, OTHER_HOLDERS_MAX)].map(peerIdOf))]
   }
 
   /** Current tags, best match first. An empty query lists all of them, newest first. To continue, pass the last one's `position`. */
@@ -251,12 +251,9 @@ export class ImageTags implements Disposable {
     const wanted = after > 0 || limit >= FULL_PAGE ? PAGED_MATCHES_MAX : limit
     const rows = this.#index.search(words, { wanted, after, now: this.#records.now(), first })
     let position = after
-    let examined = 0
     for (const row of rows) {
       position++
-      if (!this.#isAuthorized(row.publisher, row.repository)) continue
-      if (++examined > SEARCH_ROWS_MAX) break
-      const image = this.#isMeant(row) ? this.#open(row) : undefined
+      const image = this.#open(row)
       if (image) images.push({ ...image, position })
       if (images.length > limit) return { images: images.slice(0, limit), truncated: true }
     }

@@ -343,3 +343,48 @@ describe('in the open network', () => {
     expect(party.at(0).placeOfOwn(of(0))).toEqual({ named: of(0), said: 'app' })
   })
 })
+
+describe('a flood of records', () => {
+  it.each(['dated ahead', 'deleted by another'])('that are %s hides no image from a search', (how) => {
+    using party = new Party(1)
+    party.at(0).move('prod/web', '1', manifest('one'))
+    const { db } = party.stores[0] as Store
+    const index = new ImageIndex(db, () => true)
+    const row = (byte: number, tag: string) => ({
+      publisher: Buffer.alloc(32, byte),
+      name: tag,
+      repository: 'web',
+      expires: START_MS + DAY_MS,
+    })
+    for (let nth = 0; nth < 300; nth++) {
+      const place = { repository: 'web', tag: `${nth}`, moved: START_MS + (how === 'dated ahead' ? DAY_MS : 1) }
+      index.set(row(1, place.tag), { ...manifest('decoy'), ...place }, '')
+      if (how !== 'dated ahead') index.set(row(2, place.tag), { ...place, gone: true }, '')
+    }
+    for (const words of ['', 'web'])
+      expect(party.at(0).search(words, 1).images).toMatchObject([{ repository: 'prod/web', position: 1 }])
+  })
+
+  it('of one manifest adds few holders to an image', () => {
+    using party = new Party(1, { isOpen: true })
+    const index = new ImageIndex((party.stores[0] as Store).db, () => true)
+    const body = { ...manifest('one'), repository: 'app', tag: '1', moved: START_MS }
+    for (let nth = 0; nth < 50; nth++)
+      index.set(
+        { publisher: ephemeralNodeKey().publicKey, name: 'app:1', repository: `${nth}/app`, expires: START_MS + 1 },
+        body,
+        '',
+      )
+    expect(party.at(0).holders('other/app', body.digest)).toHaveLength(32)
+  })
+
+  it('cannot skip the pruning of the history by repeating a move', () => {
+    using store = makeStore()
+    const index = new ImageIndex(store.db, () => true)
+    const key = { publisher: Buffer.alloc(32), name: 'a:1', repository: 'a', expires: 1 }
+    store.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20998)
+      INSERT INTO image_history (repository, tag, publisher, moved) SELECT 'b', '1', x'01', i FROM n`)
+    for (const moved of [1, 1, 2]) index.set(key, { repository: 'a', tag: '1', gone: true, moved }, '')
+    expect(index.history('b', '1').length).toBeLessThanOrEqual(20_000)
+  })
+})
