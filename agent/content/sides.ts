@@ -1,6 +1,13 @@
 /** Two of a pool, queue or cache: one for the open network and one for all closed ones, so that strangers cannot use up what members need. */
 import { OPEN_NETWORK_ID } from './publication-key.ts'
 
+export type Side = 'open' | 'closed'
+
+/** `network` is a hex id. Work that involves no network counts as closed. */
+export function sideOf(network: string | undefined): Side {
+  return network === OPEN_NETWORK_ID ? 'open' : 'closed'
+}
+
 export class Sides<T> {
   readonly open: T
   readonly closed: T
@@ -14,8 +21,7 @@ export class Sides<T> {
     return [this.closed, this.open]
   }
 
-  /** `network` is a hex id. Work that involves no network counts as closed. */
   of(network: string | undefined): T {
-    return network === OPEN_NETWORK_ID ? this.open : this.closed
+    return this[sideOf(network)]
   }
 }

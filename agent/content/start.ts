@@ -21,6 +21,7 @@ import { Holdings } from './holdings.ts'
 import type { PieceServerInit } from './serve/server.ts'
 import { PieceServer } from './serve/server.ts'
 import { Uploads } from './serve/uploads.ts'
+import { Sides } from './sides.ts'
 import { BlobIndex } from './store/blob-index.ts'
 import { Blobs } from './store/blobs.ts'
 import { PieceLists } from './store/piece-lists.ts'
@@ -121,11 +122,11 @@ export async function startContent(context: Context<ContentKeys>, { host, access
 function contentRules({ db, log }: Context, access: ContentDeps['access']) {
   const kinds: BlobKind[] = []
   const lies = new Lies(db)
-  const faults = new RecentWarnings()
+  const faults = new Sides(() => new RecentWarnings())
   let isOpen = false
   const describe = (digest: Digest) => kinds.flatMap((kind) => kind.describe?.(digest) ?? [])[0] ?? `blob ${digest}`
   const noteFault = (peerId: string, about: string, reason: string, next?: string, isResolved?: () => boolean) =>
-    faults.set(
+    faults[access.gate.isMember(peerId) ? 'closed' : 'open'].set(
       `${peerId} ${about}`,
       {
         code: 'peer.fault',

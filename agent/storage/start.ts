@@ -100,11 +100,13 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
         now: Date.now(),
       }),
       ...missingContentWarnings(missing()),
-      ...content.faults.list().map((one) => ({ ...one, message: deps.networks.withNames(one.message) })),
+      ...content.faults.both
+        .flatMap((side) => side.list())
+        .map((one) => ({ ...one, message: deps.networks.withNames(one.message) })),
       ...lieWarnings(
-        lies.liars(LIARS_SHOWN_MAX).filter(({ peerId }) => !deps.admission.isRevoked(peerId)),
+        lies.liars().filter(({ peerId }) => !deps.admission.isRevoked(peerId)),
         content.describe,
-      ),
+      ).slice(0, LIARS_SHOWN_MAX),
     ],
     checks: () => quotaChecks(blobs.stats, freeBytesOf(directory)),
     async join(network, stack) {

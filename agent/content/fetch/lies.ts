@@ -8,7 +8,7 @@ import { type Database, migrate, transaction } from '../../state/database.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { SignedList } from './statements.ts'
 
-/** More per peer would prove nothing new. */
+/** More per peer and network would prove nothing new. */
 const LIES_PER_PEER_MAX = 4
 /** Those of the open network are dropped first, then the oldest. They take 300 bytes each, and cover more peers than anyone will review. */
 const LIES_MAX = 256
@@ -43,12 +43,12 @@ export class Lies {
         `DELETE FROM content_lies WHERE id NOT IN
           (SELECT id FROM content_lies ORDER BY network = '${OPEN_NETWORK_ID}', found_ms DESC, rowid DESC LIMIT ?)`,
       ),
-      countOf: db.prepare('SELECT count(*) AS count FROM content_lies WHERE peer_id = ?'),
+      countOf: db.prepare('SELECT count(*) AS count FROM content_lies WHERE peer_id = ? AND network = ?'),
       all: db.prepare(
         'SELECT peer_id AS peerId, network, digest, signed AS bytes FROM content_lies ORDER BY found_ms, rowid',
       ),
       liars: db.prepare(`SELECT peer_id AS peerId, count(*) AS lies, digest, max(found_ms) AS foundMs
-        FROM content_lies GROUP BY peer_id ORDER BY foundMs DESC LIMIT ?`),
+        FROM content_lies GROUP BY peer_id ORDER BY total(network <> '${OPEN_NETWORK_ID}') = 0, foundMs DESC LIMIT ?`),
       forgetNetwork: db.prepare('DELETE FROM content_lies WHERE network = ?'),
     }
   }
@@ -56,7 +56,7 @@ export class Lies {
   /** @returns whether it is new. */
   keep({ peerId, network, digest, bytes }: Lie): boolean {
     return transaction(this.#db, () => {
-      const { count } = this.#sql.countOf.get(peerId) as { count: number }
+      const { count } = this.#sql.countOf.get(peerId, network) as { count: number }
       if (count >= LIES_PER_PEER_MAX) return false
       const id = createHash('sha256').update(bytes).digest('hex')
       const { changes } = this.#sql.put.run(id, peerId, network, digest, this.#now(), bytes)
@@ -69,8 +69,8 @@ export class Lies {
     return this.#sql.all.all() as Lie[]
   }
 
-  /** Most recent first. */
-  liars(countMax: number): Liar[] {
+  /** Those of closed networks first, then the most recent. */
+  liars(countMax = LIES_MAX): Liar[] {
     return this.#sql.liars.all(countMax) as Liar[]
   }
 

@@ -155,3 +155,15 @@ test('what is kept survives, is bounded, for each peer and in all, and goes with
   expect(lies.all()).toEqual([])
   db.close()
 })
+
+test('lies in the open network neither hide nor use up the proofs of a closed one', () => {
+  using db = openDatabase(':memory:')
+  let now = 0
+  const lies = new Lies(db, () => now++)
+  const keep = (peerId: string, network: string) =>
+    lies.keep({ peerId, network, digest: DIGEST, bytes: Buffer.from(`${now}`) })
+  for (let nth = 0; nth < 4; nth++) keep('member', OPEN_NETWORK_ID)
+  expect(keep('member', '1'.repeat(64))).toBe(true)
+  keep('stranger', OPEN_NETWORK_ID)
+  expect(lies.liars(1)).toMatchObject([{ peerId: 'member' }])
+})
