@@ -47,6 +47,9 @@ const STEPS = [
 export type ArtifactKey = { publisher: Uint8Array; name: string }
 export type ArtifactRow = ArtifactKey & { cid: string; issued: number; expires: number }
 
+/** `key` is `<publisher in hex>/<name>`. */
+export type PathRow = { key: string; cid: string; signer: string }
+
 export type SearchOptions = { limit: number; now: number; preferred: Uint8Array }
 
 /** Whether a publisher's content is visible. */
@@ -143,6 +146,10 @@ export class ArtifactIndex {
     return last
   }
 
+  has(publisher: Uint8Array): boolean {
+    return this.#statement('SELECT 1 FROM artifacts WHERE publisher = ?').get(publisher) !== undefined
+  }
+
   /** The names under which a publisher shares some content, including expired ones. */
   namesOf(publisher: Uint8Array, cid: string): string[] {
     return this.#rows('cid = $cid AND +publisher = $publisher ORDER BY name', { publisher, cid }).map(
@@ -150,14 +157,14 @@ export class ArtifactIndex {
     )
   }
 
-  /** The newest Nix artifacts that list a path prefix, in order of arrival, as `<publisher in hex>/<name>`. */
-  withPath(prefix: Uint8Array, now: number): string[] {
+  /** The newest Nix artifacts that list a path prefix, in order of arrival. */
+  withPath(prefix: Uint8Array, now: number): PathRow[] {
     this.#verdicts.clear()
     const rows = this.#statement(
-      `SELECT lower(hex(publisher)) || '/' || name AS key FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
+      `SELECT lower(hex(publisher)) || '/' || name AS key, cid, signer FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
          WHERE artifact_paths MATCH $word AND ${this.#isFound} ORDER BY artifact_paths.rowid DESC LIMIT ${PATH_ROWS_MAX}`,
-    ).all({ word: hexOf(prefix), now }) as { key: string }[]
-    return rows.map(({ key }) => key).reverse()
+    ).all({ word: hexOf(prefix), now }) as PathRow[]
+    return rows.reverse()
   }
 
   /** The distinct signing keys of each publisher's Nix artifacts, oldest first. */

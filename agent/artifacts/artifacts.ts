@@ -25,7 +25,13 @@ import { AgentError } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Database } from '../state/database.ts'
 import { transaction } from '../state/database.ts'
-import { ArtifactIndex, type ArtifactKey, type ArtifactRow, type PublisherFilter } from './artifact-index.ts'
+import {
+  ArtifactIndex,
+  type ArtifactKey,
+  type ArtifactRow,
+  type PathRow,
+  type PublisherFilter,
+} from './artifact-index.ts'
 
 export const ARTIFACT_KIND = 'artifact'
 /** Renewer renews a record halfway through its lease. A publisher that never returns is forgotten when it expires. */
@@ -40,6 +46,8 @@ const PLAIN_NAME = /^\w[\w.-]{0,39}$/
 const SEARCH_LIMIT_MAX = 1_000
 /** Cached candidates, about 1.5 kB each. */
 const CACHED_MAX = 8_192
+/** Strangers' records read for one store path: twice as many as a lookup tries. */
+const STRANGERS_CANDIDATES_MAX = 32
 /** Artifacts whose publisher's name is updated in one go. */
 const RENAMED_MAX = 200
 
@@ -60,6 +68,9 @@ export type Artifact = {
 /** A Nix artifact's record without its path list. */
 type NixSummary = Pick<NixArtifactBody, 'type' | 'cid' | 'root' | 'signatures' | 'signer'>
 export type Candidate = { peerId: string; name: string; body: NixSummary; network: string }
+
+/** What the index says of a candidate, without its record. */
+export type Claim = { network: string; cid: string; signer: string }
 
 /** One possible match for a reference. */
 export type Meaning = Pick<Artifact, 'cid' | 'name' | 'nodeName' | 'isOwn' | 'issued' | 'network'> & {
@@ -98,7 +109,7 @@ export class Artifacts implements Disposable {
   readonly #index: ArtifactIndex
   /** Nix requests a closure's thousand paths in turn, and each would otherwise reread and parse the record. */
   readonly #candidates = new Map<string, Candidate>()
-  /** Publishers whose name changed since the last search, by peer id: renames cost nothing until somebody searches. */
+  /** Publishers of stored artifacts whose name changed since the last search, by peer id: renames cost little until somebody searches. */
   readonly #renamed = new Map<string, { publisher: Uint8Array; after: string }>()
   readonly #renaming: Chore
   readonly #stop: () => void
@@ -114,7 +125,9 @@ export class Artifacts implements Disposable {
     this.#renaming = new Chore(records.isClosed)
     records.addIndex((change) => this.#apply(change))
     records.dropLost(this.#index.lost())
-    this.#stop = nodes.onRename((publisher) => this.#renamed.set(peerIdOf(publisher), { publisher, after: '' }))
+    this.#stop = nodes.onRename((publisher) => {
+      if (this.#index.has(publisher)) this.#renamed.set(peerIdOf(publisher), { publisher, after: '' })
+    })
   }
 
   [Symbol.dispose](): void {
@@ -217,8 +230,13 @@ export class Artifacts implements Disposable {
   }
 
   /** Nix artifacts that may have the path with this hash part (the 32 characters before its name). */
-  candidates(hashPart: string): Candidate[] {
-    return this.#index.withPath(pathPrefix(hashPart), this.#records.now()).flatMap((key) => this.#candidate(key) ?? [])
+  candidates(hashPart: string, isMeant: (claim: Claim) => boolean = () => true): Candidate[] {
+    const { network } = this
+    const rows = this.#index
+      .withPath(pathPrefix(hashPart), this.#records.now())
+      .filter(({ cid, signer }) => isMeant({ network, cid, signer }))
+    const read = network === OPEN_NETWORK_ID ? inTurns(rows).slice(0, STRANGERS_CANDIDATES_MAX) : rows
+    return read.flatMap(({ key }) => this.#candidate(key) ?? [])
   }
 
   /** The distinct signing keys that each publisher claims. The caller must validate them. */
@@ -292,6 +310,7 @@ export class Artifacts implements Disposable {
     const body = record && bodyOf(record)
     if (record && body) this.#index.set({ ...record, cid: body.cid.toString() }, body, this.#wordsOf(publisher))
     else this.#index.delete({ publisher, name })
+    if (!body && this.#renamed.size > 0 && !this.#index.has(publisher)) this.#renamed.delete(peerIdOf(publisher))
   }
 
   #candidate(key: string): Candidate | undefined {
@@ -383,6 +402,14 @@ export function cidOf(ref: string): string | undefined {
   } catch {
     return undefined
   }
+}
+
+/** The first row of each publisher, then the second of each, and so on. */
+function inTurns(rows: readonly PathRow[]): PathRow[] {
+  return [...Map.groupBy(rows, ({ key }) => key.slice(0, key.indexOf('/'))).values()]
+    .flatMap((own) => own.slice(0, STRANGERS_CANDIDATES_MAX).map((row, turn) => ({ row, turn })))
+    .sort((a, b) => a.turn - b.turn)
+    .map(({ row }) => row)
 }
 
 /** Copies the fields, because parsed values are views that would retain the whole record. */

@@ -7,11 +7,13 @@
  * a stranger's artifact only when the open network is specified.
  */
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { type Side, sideOf } from '../content/sides.ts'
 import { AgentError } from '../error.ts'
 import {
   type Artifact,
   type Artifacts,
   type Candidate,
+  type Claim,
   cidOf,
   type Meaning,
   theOne,
@@ -103,10 +105,11 @@ export class Catalogs {
     return [...new Set(this.#of(network).flatMap(({ artifacts }) => artifacts.holders(cid)))]
   }
 
-  /** Nix artifacts in any network that may contain the path with this hash part, closed networks first. */
-  candidates(hashPart: string): Candidate[] {
-    const found = this.#of(undefined).flatMap(({ artifacts }) => artifacts.candidates(hashPart))
-    return found.sort((a, b) => Number(a.network === OPEN_NETWORK_ID) - Number(b.network === OPEN_NETWORK_ID))
+  /** Nix artifacts of members, or of the open network, that may contain the path with this hash part. */
+  candidates(hashPart: string, side: Side, isMeant?: (claim: Claim) => boolean): Candidate[] {
+    return this.#of(undefined)
+      .filter(({ artifacts }) => sideOf(artifacts.network) === side)
+      .flatMap(({ artifacts }) => artifacts.candidates(hashPart, isMeant))
   }
 
   /** Counts live artifact records, once per network. */

@@ -99,7 +99,7 @@ export const NIX_KEYS = {
     kind: list(upstream),
     byDefault: () => [],
     reloads: true,
-    help: 'binary cache to use when no peer has a path; ?network=NAME shares its paths in that network',
+    help: 'binary cache to use when no member has a path; ?network=NAME shares its paths in that network',
     details: 'Without `?network=`, they are shared in your closed network if you have exactly one.',
   },
   netrc_file: {

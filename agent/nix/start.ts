@@ -167,7 +167,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       upstreams,
       signersIn,
       mayAsk,
-      candidates: (hashPart) => catalog.catalogs.candidates(hashPart).filter(({ peerId }) => peerId !== host.peerId),
+      candidates: (...wanted) => catalog.catalogs.candidates(...wanted).filter(({ peerId }) => peerId !== host.peerId),
       stores: new StorePeers({
         holders: (hashPart) => networks.list().flatMap((network) => filters.of(network).holders(hashPart)),
         mayAsk,

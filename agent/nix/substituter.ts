@@ -1,7 +1,7 @@
 /**
  * Serves narinfos and NARs to the local Nix. Sources are tried in order: this node's published paths; pushed and cached
- * paths; peers' artifacts (by the prefixes in their records) and stores (by their filters); upstream caches. Anything
- * else is an immediate miss.
+ * paths; members' artifacts (by the prefixes in their records) and stores (by their filters); upstream caches; strangers'
+ * artifacts and stores. Strangers come last because anyone can repeat a signed narinfo and then withhold the NAR.
  *
  * A peer's path is served only if it is named after its NAR's hash or signed by a trusted key. In the latter case it is also
  * signed with the agent's own key, which nix.conf must trust. Other offers are reported through `onFault`, and the next
@@ -17,13 +17,16 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest, NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
 import { withTimeout } from '../abort.ts'
+import type { Claim } from '../artifacts/artifacts.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
-import { Sides } from '../content/sides.ts'
+import { type Side, Sides, sideOf } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { type Answered, AnsweredNars } from './answered-nars.ts'
 import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
+import { JudgingLimit } from './judging-limit.ts'
 import { checkedSource, openNarBlob } from './nar-blobs.ts'
 import type { Narinfo } from './narinfo.ts'
 import {
@@ -57,10 +60,6 @@ const CANDIDATES_MAX = 16
 const WHOLE_BYTES_MAX = 256 * 1024 * 1024
 /** Signatures verified before yielding to the event loop: about 5 ms. */
 const JUDGED_AT_ONCE = 32
-const ANSWERED_MAX = 20_000
-/** A NAR verified this recently is most likely still in memory, so hashing it again gains nothing. */
-const FRESH_MS = 5 * 60_000
-const FRESH_MAX = 20_000
 
 type Deps = {
   store: Pick<NixStore, 'directory'>
@@ -77,7 +76,7 @@ type Deps = {
   /** Labels a blob that is about to be fetched. */
   named?(digest: Digest, path: string): void
   /** Artifacts of other nodes whose prefixes have this hash part. In memory: called for every path that Nix asks for. */
-  candidates(hashPart: string): readonly Candidate[]
+  candidates(hashPart: string, side: Side, isMeant: (claim: Claim) => boolean): readonly Candidate[]
   /** Whether lookups may turn to a peer that claims this signing key in this network. A request tells it what Nix is looking for. */
   mayAsk(claim: { network: string; signer: string }): boolean
   /** Peers that share their Nix stores. */
@@ -104,10 +103,10 @@ type Sources = (
   signal: AbortSignal,
 ) => Iterable<string> | AsyncIterable<string>
 
-/** `network` is where the accepted answer came from; undefined for an upstream cache. Anyone can make an unsigned offer, for any hash. */
-type Answered = { path: string; sizeBytes: number; hashPart: string; network: string | undefined; isUnsigned: boolean }
 /** `moreBytes` is the total size queued behind this NAR. */
 type Wanted = Answered & { moreBytes?: number }
+/** The peers of a network that offer a path. */
+type Place = { network: string; candidates: readonly Candidate[]; holders: readonly Holder[] }
 
 /**
  * `undersigned` offers become faults only if no other peer supplies the missing signatures. An `unsigned` offer is the last resort, because a
@@ -117,6 +116,9 @@ type Lookup = {
   refusals: string[]
   undersigned: [Provider, Fault][]
   unsigned?: { entry: PublishedPath; network: string }
+  strangers: JudgingLimit
+  /** How much longer it may wait for peers. */
+  leftMs: number
 }
 
 export class Substituter implements AsyncDisposable {
@@ -224,12 +226,17 @@ export class Substituter implements AsyncDisposable {
 
   /** Fetches the NAR and stores it for later requests. */
   async #openKept(digest: Digest, wanted: Answered, signal: AbortSignal): Promise<BlobSource | undefined> {
-    const { fetcher } = this.#deps
-    if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined)
-      return await this.#inEachNetwork(wanted, signal, (how) => fetcher.open(digest, { ...how, evenIfHere: true }))
+    const { fetcher, upstreams } = this.#deps
+    const stored = () => this.#openStored(digest, wanted.hashPart, signal)
+    if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
+      return await this.#fromAnywhere(wanted, signal, {
+        peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }),
+        upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal).then(stored),
+      })
+    }
     const fetching = this.#fetchHere(digest, wanted, signal)
     this.#prefetch.of(wanted.network).claim(digest, wanted.sizeBytes)
-    return await fetching.then(() => this.#openStored(digest, wanted.hashPart, signal))
+    return await fetching.then(stored)
   }
 
   /** Streams the NAR without storing it, if lack of space was the only problem. */
@@ -237,7 +244,7 @@ export class Substituter implements AsyncDisposable {
     const { passThrough } = this.#deps
     const isFull = error instanceof AgentError && error.code === 'limit'
     if (passThrough === undefined || wanted.network === undefined || !isFull) throw error
-    return await this.#inEachNetwork(wanted, signal, (options) => passThrough.open(digest, options))
+    return await this.#fromAnywhere(wanted, signal, { peers: (options) => passThrough.open(digest, options) })
   }
 
   /**
@@ -247,9 +254,11 @@ export class Substituter implements AsyncDisposable {
    * publishers.
    */
   async vouch(body: Pick<NixArtifactBody, 'cid' | 'root'>, network: string, signal: AbortSignal): Promise<void> {
+    const cid = body.cid.toString()
     const all = this.#ranked(
       hashPartOf(body.root),
-      (candidate) => candidate.network === network && candidate.body.cid.equals(body.cid),
+      sideOf(network),
+      (claim) => claim.network === network && claim.cid === cid,
     )
     const refusals: string[] = []
     const faults: Fault[] = []
@@ -311,24 +320,14 @@ export class Substituter implements AsyncDisposable {
   async #find(hashPart: string, signal: AbortSignal, msMax = ANSWER_MS_MAX): Promise<Answer> {
     const local = this.local(hashPart)
     if (local) return { narinfo: local }
-    const candidates = this.#ranked(hashPart)
     const refusals: string[] = []
-    const lookup: Lookup = { refusals, undersigned: [] }
-    const waiting: Candidate[] = []
-    for (const candidate of candidates) {
-      const closure = this.#deps.closures.peek(candidate.body)
-      if (!closure) {
-        waiting.push(candidate)
-        continue
-      }
-      const narinfo = this.#judge(providerOf(candidate), closure.byHashPart(hashPart), hashPart, lookup)
-      if (narinfo) return { narinfo }
-    }
-    const isWorthIt = waiting.length > 0 || this.#holders(hashPart).length > 0
-    const slow = isWorthIt && (await this.#findSlowly(waiting, hashPart, lookup, signal, msMax))
-    if (slow) return { narinfo: slow }
-    for (const [provider, fault] of lookup.undersigned) this.#faults.report(provider, fault, refusals)
+    const lookup: Lookup = { refusals, undersigned: [], strangers: new JudgingLimit(), leftMs: msMax }
+    const ofMembers = await this.#findAtPeers('closed', hashPart, lookup, signal)
+    if (ofMembers) return { narinfo: ofMembers }
     const { info, refusals: others = [] } = await this.#deps.upstreams.find(hashPart, signal)
+    const ofStrangers = info ? undefined : await this.#findAtPeers('open', hashPart, lookup, signal)
+    if (ofStrangers) return { narinfo: ofStrangers }
+    for (const [provider, fault] of lookup.undersigned) this.#faults.report(provider, fault, refusals)
     if (!info && lookup.unsigned) {
       this.#remember(lookup.unsigned.entry, hashPart, lookup.unsigned.network, true)
       return { narinfo: { ...lookup.unsigned.entry, deriver: undefined } }
@@ -338,15 +337,35 @@ export class Substituter implements AsyncDisposable {
     return { narinfo: { ...info, signatures: this.#signaturesOf(info, info.signatures) } }
   }
 
+  /** Tries the closures that are in memory, and then asks peers. */
+  async #findAtPeers(side: Side, hashPart: string, lookup: Lookup, signal: AbortSignal): Promise<Narinfo | undefined> {
+    const candidates: Candidate[] = []
+    for (const candidate of this.#ranked(hashPart, side)) {
+      const closure = this.#deps.closures.peek(candidate.body)
+      if (!closure) {
+        candidates.push(candidate)
+        continue
+      }
+      const narinfo = this.#judge(providerOf(candidate), closure.byHashPart(hashPart), hashPart, lookup)
+      if (narinfo) return narinfo
+    }
+    // The question would tell strangers what is being installed.
+    const holders = side === 'open' && hasMemberOffer(lookup) ? [] : this.#holders(hashPart, side)
+    if (candidates.length + holders.length === 0) return undefined
+    const startedMs = performance.now()
+    const narinfo = await this.#findSlowly({ candidates, holders }, hashPart, lookup, signal)
+    lookup.leftMs = Math.max(0, Math.ceil(lookup.leftMs - (performance.now() - startedMs)))
+    return narinfo
+  }
+
   /** Queries all responsive candidates in parallel and takes the first acceptable answer. */
   async #findSlowly(
-    candidates: readonly Candidate[],
+    { candidates, holders }: Omit<Place, 'network'>,
     hashPart: string,
     lookup: Lookup,
     signal: AbortSignal,
-    msMax: number,
   ): Promise<Narinfo | undefined> {
-    const deadline = withTimeout(msMax, signal)
+    const deadline = withTimeout(lookup.leftMs, signal)
     const ask = async (candidate: Candidate) => {
       const closure = await this.#load(candidate, candidates, deadline, lookup.refusals)
       const narinfo = closure && this.#judge(providerOf(candidate), closure.byHashPart(hashPart), hashPart, lookup)
@@ -357,10 +376,7 @@ export class Substituter implements AsyncDisposable {
     const worthIt = candidates.filter((candidate) => this.#deps.closures.delayMs(candidate) < ANSWER_MS_MAX)
     const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, hashPart, lookup)
     const { stores } = this.#deps
-    const asked = [
-      ...worthIt.map(ask),
-      ...(stores ? [stores.find(hashPart, judge, deadline, () => hasMemberOffer(lookup))] : []),
-    ]
+    const asked = [...worthIt.map(ask), ...(stores ? [stores.find(holders, hashPart, judge, deadline)] : [])]
     const narinfo = await Promise.any(asked).catch(() => undefined)
     signal.throwIfAborted()
     return narinfo
@@ -394,9 +410,20 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** Turns a provider's metadata into a narinfo, if it is trusted. */
-  #judge(provider: Provider, entry: PublishedPath | undefined, hashPart: string, lookup: Lookup): Narinfo | undefined {
+  #judge(provider: Provider, offer: PublishedPath | undefined, hashPart: string, lookup: Lookup): Narinfo | undefined {
     // Short prefixes give false positives, and a peer may use a different store directory.
-    if (!entry?.path.startsWith(`${this.#deps.store.directory}/`)) return undefined
+    if (!offer?.path.startsWith(`${this.#deps.store.directory}/`)) return undefined
+    const entry = provider.network === OPEN_NETWORK_ID ? lookup.strangers.take(offer) : offer
+    if (!entry) {
+      const fault: Fault = {
+        path: offer.path,
+        code: 'malformed',
+        reason: 'it has too many references',
+        next: undefined,
+      }
+      this.#faults.report(provider, fault, lookup.refusals)
+      return undefined
+    }
     const verdict = this.#verdictOn(entry, provider.network)
     if (!verdict.ok) {
       const fault = this.#faultOf(provider, entry, verdict)
@@ -446,14 +473,11 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** The most promising candidates first: already decoded, or built with a trusted key. Decoys claim that too, so publishers take turns and refused offers come last. */
-  #ranked(
-    hashPart: string,
-    isMeant = ({ network, body }: Candidate) => this.#deps.mayAsk({ network, signer: body.signer }),
-  ): Candidate[] {
+  #ranked(hashPart: string, side: Side, isMeant = (claim: Claim) => this.#deps.mayAsk(claim)): Candidate[] {
     const rank = ({ body }: Candidate) =>
       this.#deps.closures.peek(body) ? 0 : this.#deps.trust.has(body.signer) ? 1 : 2
     const counts = new Map<string, number>()
-    const meant = this.#deps.candidates(hashPart).filter(isMeant)
+    const meant = this.#deps.candidates(hashPart, side, isMeant)
     return [...Map.groupBy(meant, ({ peerId }) => peerId).values()]
       .flatMap((offers) =>
         offers
@@ -498,68 +522,69 @@ export class Substituter implements AsyncDisposable {
 
   async #fetchHere(digest: Digest, wanted: Wanted, signal: AbortSignal): Promise<void> {
     if (this.#deps.blobs.has(digest) && !this.#needsProof(digest, wanted)) return
-    await this.#fetchRemote(digest, wanted, signal)
+    const { fetcher, upstreams } = this.#deps
+    await this.#fromAnywhere(wanted, signal, {
+      peers: (options) => fetcher.fetch(digest, { ...options, evenIfHere: wanted.isUnsigned }),
+      upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal),
+    })
     this.#answered.markFresh(digest)
   }
 
-  /** Tries peers, then upstream caches. @throws {AgentError} the first failure */
-  async #fetchRemote(digest: Digest, wanted: Wanted, signal: AbortSignal): Promise<void> {
-    const { fetcher, upstreams } = this.#deps
-    const evenIfHere = wanted.isUnsigned
-    try {
-      if (wanted.network !== undefined)
-        return await this.#inEachNetwork(wanted, signal, (options) => fetcher.fetch(digest, { ...options, evenIfHere }))
-    } catch (failure) {
-      signal.throwIfAborted()
-      return await upstreams.fetch(digest, wanted.hashPart, signal).catch(() => Promise.reject(failure as Error))
-    }
-    await upstreams.fetch(digest, wanted.hashPart, signal)
-  }
-
   /**
-   * Tries each network in which the path is published, starting with the one that supplied the narinfo. An unsigned offer is fetched only there.
-   * @throws {AgentError} the last failure.
+   * Tries the places that may have a NAR, in turn.
+   * @throws {AgentError} the last failure of peers, if any were tried.
    */
-  async #inEachNetwork<T>(
-    { hashPart, network: first, sizeBytes, isUnsigned, moreBytes = 0 }: Wanted,
+  async #fromAnywhere<T>(
+    wanted: Wanted,
     signal: AbortSignal,
-    fetch: (options: FetchOptions) => Promise<T>,
+    from: { peers: (options: FetchOptions) => Promise<T>; upstreams?: () => Promise<T> },
   ): Promise<T> {
-    const [candidates, holders] = [this.#ranked(hashPart), this.#holders(hashPart)]
+    const { sizeBytes, moreBytes = 0 } = wanted
     let failure: unknown
-    for (const network of networksOf(first, isUnsigned ? [] : [...candidates, ...holders])) {
-      const isHere = (one: { network: string }) => one.network === network
-      const who = { candidates: candidates.filter(isHere), holders: holders.filter(isHere) }
-      const sources = narPeers(who, this.#deps.sources, signal)
+    for (const place of this.#placesOf(wanted)) {
       try {
-        return await fetch({
-          network,
-          sources,
-          signal,
-          sizeBytes,
-          moreBytes,
-          isUnrequested: network === OPEN_NETWORK_ID,
-        })
+        if (place !== 'upstreams') {
+          const { network } = place
+          const sources = narPeers(place, this.#deps.sources, signal)
+          const isUnrequested = network === OPEN_NETWORK_ID
+          return await from.peers({ network, sources, signal, sizeBytes, moreBytes, isUnrequested })
+        }
+        if (from.upstreams) return await from.upstreams()
       } catch (error) {
-        failure = error
+        if (place !== 'upstreams' || failure === undefined) failure = error
         if (signal.aborted) break
       }
     }
     throw failure
   }
 
-  #holders(hashPart: string): readonly Holder[] {
-    return this.#deps.stores?.holders(hashPart) ?? []
+  /**
+   * Closed networks, starting with the one that supplied the narinfo, then upstream caches, then the open network. An unsigned offer is
+   * fetched only in its own network.
+   */
+  *#placesOf({ hashPart, network: first, isUnsigned }: Answered): Generator<Place | 'upstreams'> {
+    const placesOn = (side: Side): Place[] => {
+      const [candidates, holders] = [this.#ranked(hashPart, side), this.#holders(hashPart, side)]
+      const others = isUnsigned ? [] : [...candidates, ...holders].map(({ network }) => network)
+      const networks = new Set(first !== undefined && sideOf(first) === side ? [first, ...others] : others)
+      return Array.from(networks, (network) => ({
+        network,
+        candidates: candidates.filter((one) => one.network === network),
+        holders: holders.filter((one) => one.network === network),
+      }))
+    }
+    if (first !== undefined) yield* placesOn(isUnsigned ? sideOf(first) : 'closed')
+    yield 'upstreams'
+    if (first !== undefined && !isUnsigned) yield* placesOn('open')
+  }
+
+  #holders(hashPart: string, side: Side): readonly Holder[] {
+    return this.#deps.stores?.holders(hashPart).filter(({ network }) => sideOf(network) === side) ?? []
   }
 }
 
 function hasMemberOffer({ unsigned }: Lookup): boolean {
   return unsigned !== undefined && unsigned.network !== OPEN_NETWORK_ID
-}
-
-/** The distinct networks, starting with `first`. */
-function networksOf(first: string | undefined, all: readonly { network: string }[]): string[] {
-  return [...new Set([first, ...all.map(({ network }) => network)])].filter((network) => network !== undefined)
 }
 
 /** Peers to try within one network, each once: publishers, peers whose stores have the path, then other holders of the artifacts. */
@@ -577,48 +602,5 @@ async function* narPeers(
       seen.add(peerId)
       yield peerId
     }
-  }
-}
-
-/**
- * NARs whose narinfos were served, and which Nix will therefore request next. Also tracks which were just fetched. The
- * oldest entries are evicted, and looked up again on demand.
- */
-class AnsweredNars {
-  /** Oldest first. */
-  readonly #all = new Map<Digest, Answered>()
-  /** When each NAR was fetched and verified, oldest first. */
-  readonly #verifiedMs = new Map<Digest, number>()
-  readonly #now: () => number
-
-  constructor(now: () => number = () => performance.now()) {
-    this.#now = now
-  }
-
-  get(digest: Digest): Answered | undefined {
-    return this.#all.get(digest)
-  }
-
-  set(digest: Digest, answered: Answered): void {
-    this.#all.delete(digest)
-    this.#all.set(digest, answered)
-    if (this.#all.size <= ANSWERED_MAX) return
-    for (const oldest of this.#all.keys()) {
-      this.#all.delete(oldest)
-      break
-    }
-  }
-
-  markFresh(digest: Digest): void {
-    this.#verifiedMs.delete(digest)
-    this.#verifiedMs.set(digest, this.#now())
-    for (const [oldest, atMs] of this.#verifiedMs) {
-      if (this.#verifiedMs.size <= FRESH_MAX && this.#now() - atMs < FRESH_MS) return
-      this.#verifiedMs.delete(oldest)
-    }
-  }
-
-  isFresh(digest: Digest): boolean {
-    return this.#now() - (this.#verifiedMs.get(digest) ?? Number.NEGATIVE_INFINITY) < FRESH_MS
   }
 }

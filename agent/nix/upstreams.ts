@@ -1,5 +1,5 @@
 /**
- * Upstream binary caches, used when no peer has a path. All are queried in parallel, and the first trusted narinfo
+ * Upstream binary caches, used when no member has a path. All are queried in parallel, and the first trusted narinfo
  * wins. NARs are decompressed, verified against the signed hash, and stored as blobs.
  *
  * Misses are cached for a while. So are NARs that did not match their narinfo, in which case the next cache is tried.

@@ -44,20 +44,17 @@ export class StorePeers {
   }
 
   /**
-   * The first answer that `judge` accepts. Strangers are asked only if no member has the path, since the question tells them what is being installed.
-   * @param hasMemberOffer whether `judge` has kept a member's answer as a last resort
+   * The first answer of these holders that `judge` accepts.
    * @throws {AgentError} `not-found` if there is none before the signal fires
    */
   async find<T>(
+    holders: readonly Holder[],
     hashPart: string,
     judge: (provider: Provider, info: StorePath) => T | undefined,
     signal: AbortSignal,
-    hasMemberOffer = () => false,
   ): Promise<T> {
-    const { members = [], strangers = [] } = Object.groupBy(this.holders(hashPart), ({ network }) =>
-      network === OPEN_NETWORK_ID ? 'strangers' : 'members',
-    )
-    const askOn = async (waiting: Holder[]): Promise<T> => {
+    const waiting = [...holders]
+    const askOn = async (): Promise<T> => {
       for (let next = waiting.shift(); next !== undefined && !signal.aborted; next = waiting.shift()) {
         const { peerId, network, signer } = next
         const info = await this.#init.paths.ask(peerId, network, hashPart, signal).catch(() => undefined)
@@ -66,7 +63,6 @@ export class StorePeers {
       }
       throw new AgentError('not-found', 'not in any store')
     }
-    const among = (waiting: Holder[]) => Promise.any(Array.from({ length: ASKED_AT_ONCE }, () => askOn(waiting)))
-    return await among(members).catch(() => among(hasMemberOffer() ? [] : strangers))
+    return await Promise.any(Array.from({ length: ASKED_AT_ONCE }, askOn))
   }
 }

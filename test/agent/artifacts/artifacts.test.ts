@@ -1,7 +1,8 @@
 /** The view of artifacts: announcing, searching, naming, and which of them may answer for a store path. */
 
 import fc from 'fast-check'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
+import { ArtifactIndex } from '../../../agent/artifacts/artifact-index.ts'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { queryOf, RANKED_MAX, Vocabulary } from '../../../agent/catalog/search-query.ts'
@@ -363,4 +364,28 @@ it('never widens a word to a phrase that a publisher chose', () => {
     db.prepare('INSERT INTO words VALUES (?)').run(`myholidays ${`a${separator}`.repeat(1_000)}holidays0`)
   const vocabulary = new Vocabulary(db, 'words', 'SELECT name AS text FROM words')
   expect(vocabulary.query('holidays')).toBe('("holidays"* OR "myholidays")')
+})
+
+describe('a flood of strangers', () => {
+  it('costs a path lookup only a few records, of every publisher in turn, and none that it would not use', () => {
+    using view = makeView()
+    for (let nth = 0; nth < 50; nth++) view.hear(alice, `decoy-${nth}`, nixBody(hashParts), nth)
+    view.hear(bob, 'real', nixBody(hashParts))
+    const read = vi.spyOn(view.records, 'get')
+    expect(view.artifacts.candidates(hashParts[0], () => false)).toEqual([])
+    expect(read).not.toHaveBeenCalled()
+    expect(view.artifacts.candidates(hashParts[0])[1]?.name).toBe('real')
+    expect(read).toHaveBeenCalledTimes(32)
+  })
+
+  it('leaves no pending renames behind for publishers without artifacts', () => {
+    using view = makeView()
+    view.call(alice, 'never-published')
+    view.hear(bob, 'gone', fileBody('1'))
+    view.call(bob, 'withdrew')
+    view.hear(bob, 'gone', 'unreadable', 2)
+    using rename = vi.spyOn(ArtifactIndex.prototype, 'rename')
+    view.names('')
+    expect(rename).not.toHaveBeenCalled()
+  })
 })

@@ -139,10 +139,8 @@ describe('several networks', () => {
     using all = makeCatalogs()
     all.open.hear('closure', closure)
     all.home.hear('closure', closure, ephemeralNodeKey())
-    expect(all.catalogs.candidates(hashPart).map(({ network }) => network)).toEqual([
-      all.home.network,
-      all.open.network,
-    ])
+    expect(all.catalogs.candidates(hashPart, 'closed')).toMatchObject([{ network: all.home.network }])
+    expect(all.catalogs.candidates(hashPart, 'open')).toMatchObject([{ network: all.open.network }])
     expect(all.catalogs.holders(closure.cid.toString())).toHaveLength(2)
     expect(all.catalogs.holders(closure.cid.toString(), all.open.network)).toEqual([alice.peerId])
   })

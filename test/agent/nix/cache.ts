@@ -2,6 +2,7 @@
 import { type FastifyInstance, fastify } from 'fastify'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { sideOf } from '../../../agent/content/sides.ts'
 import { Closures } from '../../../agent/nix/closures.ts'
 import { HeldPaths } from '../../../agent/nix/held-paths.ts'
 import type { Candidate, PathFault } from '../../../agent/nix/path-faults.ts'
@@ -148,7 +149,10 @@ export class Receiver implements AsyncDisposable {
       held: this.held,
       fetcher: this.peers,
       passThrough: this.passThrough,
-      candidates: (hashPart) => this.candidates.filter(({ body }) => hasPrefix(body.paths, hashPart)),
+      candidates: (hashPart, side, isMeant) =>
+        this.candidates
+          .filter(({ body, network }) => sideOf(network) === side && hasPrefix(body.paths, hashPart))
+          .filter(({ body, network }) => isMeant({ network, cid: body.cid.toString(), signer: body.signer })),
       mayAsk: () => true,
       stores: this.#stores,
       upstreams: this.upstreams,

@@ -231,17 +231,13 @@ describe('found among peers', () => {
     expect(peers.holders(hashPart(1)).map(({ peerId }) => peerId)).toEqual(order)
   })
 
-  it('is requested from strangers only if no member has it, however many claim to', async () => {
+  it('is looked for at a member first, however many strangers claim to have it', () => {
     const strangers = Array.from({ length: 100 }, (_, nth) => ({
       ...holder(`near-${nth}`, 'trusted'),
       network: OPEN_NETWORK_ID,
     }))
     const all = [...strangers, holder('member')]
-    const giver = ({ peerId }: { peerId: string }) => peerId
-    const { peers, asked } = peersOf(all, { member: info(1), 'near-0': info(1) })
-    expect(await peers.find(hashPart(1), giver, signal)).toBe('member')
-    expect(asked).toEqual(['member'])
-    expect(await peersOf(all, { 'near-0': info(1) }).peers.find(hashPart(1), giver, signal)).toBe('near-0')
+    expect(peersOf(all, {}).peers.holders(hashPart(1))[0]?.peerId).toBe('member')
   })
 
   it('is taken of the first whose word is believed, whoever else has nothing, is silent or is not', async () => {
@@ -250,9 +246,9 @@ describe('found among peers', () => {
     const { peers, asked } = peersOf(all, said)
     const judge = ({ peerId }: { peerId: string }, facts: { narSize: number }) =>
       peerId === 'a' ? undefined : facts.narSize
-    expect(await peers.find(hashPart(1), judge, signal)).toBe(1_002)
+    expect(await peers.find(all, hashPart(1), judge, signal)).toBe(1_002)
     expect(asked.slice(0, 2)).toEqual(['near-1', 'near-2'])
-    await expect(peersOf(all, {}).peers.find(hashPart(1), judge, signal)).rejects.toThrow()
-    await expect(peersOf([], {}).peers.find(hashPart(1), judge, signal)).rejects.toThrow()
+    await expect(peersOf(all, {}).peers.find(all, hashPart(1), judge, signal)).rejects.toThrow()
+    await expect(peersOf([], {}).peers.find([], hashPart(1), judge, signal)).rejects.toThrow()
   })
 })

@@ -583,3 +583,39 @@ it.each([1, 20])('finds a trusted path behind twenty decoys of %i publishers', a
   if (publishers > 1) await here.server.inject(narinfoUrl(root))
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
 })
+
+it('checks few signatures over few references, whatever strangers offer, and still finds the honest one', async () => {
+  using nix = new FakeNix()
+  const { root } = await closureOn(nix)
+  await using here = new Receiver(nix.store)
+  const honest = await publisher('honest', nix.store, root)
+  here.trust.add(honest.key.publicKey.text)
+  const forged = Array.from(
+    { length: 8 },
+    (_, nth) => `${honest.key.publicKey.name}:${Buffer.alloc(64, nth).toString('base64')}`,
+  )
+  const padding = Array.from(
+    { length: 1_200 },
+    (_, nth) => `${nix.directory}/${`${nth}`.padStart(32, '0')}-${'x'.repeat(200)}`,
+  )
+  const references = padding.map((_, nth) => nth)
+  const paths = [...padding, root].map((path) => ({
+    path,
+    nar: new Uint8Array(32),
+    sizeBytes: 1,
+    references: path === root ? references : [],
+  }))
+  const liar = await publisher('liar', nix.store, root)
+  await restate(
+    liar,
+    (manifest) => ({ ...manifest, paths }),
+    paths.map(({ path }) => (path === root ? forged : [])),
+  )
+  for (let nth = 0; nth < 8; nth++) here.meet(liar)
+  await here.closures.load({ ...liar.candidate, sources: () => ['liar'] }, never)
+  const judge = vi.spyOn(here.trust, 'judge')
+  expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
+  expect(judge.mock.calls.map(([, signatures]) => signatures.length)).toEqual([1])
+  here.meet(honest)
+  expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
+})

@@ -1,6 +1,7 @@
 /** Binary caches upstream: what is taken from them, and that those which misbehave cost nothing but the miss. */
 import { randomBytes } from 'node:crypto'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
 import { publisher, Receiver } from './cache.ts'
@@ -81,11 +82,42 @@ describe('a cache upstream', () => {
     expect((await here.server.inject(narinfoUrl(root))).body).toContain(`Sig: ${upstream.key.publicKey.name}:`)
   })
 
-  it('is asked after peers only', async () => {
+  it('comes before a stranger who repeats its signature, and so does a member', async () => {
+    const [cached, built] = [await path('cached'), await path('built')]
+    await upstream.add(nix.store, cached)
+    const here = receiver()
+    for (const root of [cached, built]) {
+      const stranger = await publisher('stranger', nix.store, root, upstream.key)
+      here.meet(stranger)
+      await here.substituter.refusal(stranger.candidate)
+    }
+    here.meet(await publisher('member', nix.store, built, upstream.key, 'home'))
+    here.storesOf = () => [{ peerId: 'stranger', signer: '', network: OPEN_NETWORK_ID }]
+    const askStore = vi.spyOn(here, 'askStore')
+    const fetch = vi.spyOn(here.peers, 'fetch')
+    for (const root of [cached, built])
+      expect((await narOf(here, (await here.server.inject(narinfoUrl(root))).body)).statusCode).toBe(200)
+    expect(new Set(fetch.mock.calls.map(([, { network }]) => network))).toEqual(new Set(['home']))
+    expect(askStore).not.toHaveBeenCalled()
+  })
+
+  it('helps out before strangers with a NAR that is streamed, when the member does not deliver it', async () => {
+    const root = await path('root')
+    const { narHash } = await upstream.add(nix.store, root)
+    const here = receiver({ wholeBytesMax: 1 })
+    here.meet(await publisher('member', nix.store, root, upstream.key, 'home'))
+    here.meet(await publisher('stranger', nix.store, root, upstream.key))
+    const { body } = await here.server.inject(narinfoUrl(root))
+    here.peers.peers.delete('member')
+    expect(sha256((await narOf(here, body)).rawPayload)).toBe(narHash)
+    expect(upstream.nars).toHaveLength(1)
+  })
+
+  it('is asked after members only', async () => {
     const root = await path('root')
     await upstream.add(nix.store, root)
     const here = receiver()
-    const other = await publisher('peer-a', nix.store, root)
+    const other = await publisher('peer-a', nix.store, root, undefined, 'home')
     here.trust.add(other.key.publicKey.text)
     here.meet(other)
     const { body } = await here.server.inject(narinfoUrl(root))
@@ -97,7 +129,7 @@ describe('a cache upstream', () => {
     const root = await path('root')
     const { narHash } = await upstream.add(nix.store, root)
     const here = receiver()
-    const other = await publisher('peer-a', nix.store, root)
+    const other = await publisher('peer-a', nix.store, root, undefined, 'home')
     here.trust.add(other.key.publicKey.text)
     here.meet(other)
     const { body } = await here.server.inject(narinfoUrl(root))
