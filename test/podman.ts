@@ -19,7 +19,7 @@ import {
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Podman } from '../agent/podman/podman.ts'
-import { type RealAgent, run, until } from './agents.ts'
+import { type Outcome, type RealAgent, run, until } from './agents.ts'
 import { copy, imageAt } from './images.ts'
 
 export const PODMAN_UID = 41_999
@@ -27,7 +27,7 @@ const BUSYBOX = '/bin/busybox'
 
 /** `$1` is the engine's directory. The service is started again if it is killed, as its socket unit would. */
 const ENTER = `set -e
-mount --bind $1/passwd /etc/passwd; mount --bind $1/subids /etc/subuid; mount --bind $1/subids /etc/subgid
+mount --bind $1/passwd /etc/passwd; mount --bind $1/subuid /etc/subuid; mount --bind $1/subgid /etc/subgid
 mount -t tmpfs tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
@@ -40,6 +40,8 @@ done`
 export class TestPodman implements AsyncDisposable {
   readonly directory = mkdtempSync(join(tmpdir(), 'undernet-podman-'))
   readonly socket = join(this.directory, 'podman.sock')
+  /** Where it looks for the volume driver `undernet`. */
+  readonly driverSocket = join(this.directory, 'driver.sock')
   readonly api = new Podman(this.socket)
   #process: ChildProcess | undefined
   #namespace: string | undefined
@@ -47,6 +49,13 @@ export class TestPodman implements AsyncDisposable {
 
   /** `namespace` is the network namespace of its agent, if that has one. */
   static async start(namespace?: string): Promise<TestPodman> {
+    const podman = TestPodman.create(namespace)
+    await podman.powerOn()
+    return podman
+  }
+
+  /** Switched off. Its directory has the `passwd`, `subuid` and `subgid` that it will see. */
+  static create(namespace?: string, firstId = 2_000_000): TestPodman {
     const podman = new TestPodman()
     podman.#namespace = namespace
     const { directory } = podman
@@ -58,14 +67,14 @@ export class TestPodman implements AsyncDisposable {
       'passwd',
       `${readFileSync('/etc/passwd', 'utf8')}tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`,
     )
-    write('subids', 'tested:2000000:65536\n')
+    for (const name of ['subuid', 'subgid']) write(name, `tested:${firstId}:65536\n`)
     // crun refuses machines that mix cgroup v1 and v2.
-    write('containers.conf', '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n')
+    const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
+    write('containers.conf', `${engine}[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
     write(
       'storage.conf',
       `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,
     )
-    await podman.powerOn()
     return podman
   }
 
@@ -76,7 +85,7 @@ export class TestPodman implements AsyncDisposable {
 
   /** With an empty runtime directory, as after a reboot. */
   async powerOn(): Promise<void> {
-    const namespaces = ['unshare', '--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    const namespaces = ['unshare', '--mount', '--propagation=slave', '--pid', '--fork', '--kill-child', '--mount-proc']
     const args = [
       '--pdeathsig',
       'KILL',
@@ -116,6 +125,11 @@ export class TestPodman implements AsyncDisposable {
         // It has ended.
       }
     }
+  }
+
+  /** Runs the command `podman`. */
+  run(...args: string[]): Promise<Outcome> {
+    return run('podman', ['--url', `unix://${this.socket}`, ...args])
   }
 
   /** All containers. `Pid` counts within the engine's PID namespace. */

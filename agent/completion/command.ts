@@ -21,7 +21,7 @@ export function completionScript(shell: keyof typeof SHELLS, program: Command): 
 /** Commands whose first argument the agent can complete, by kind of name. */
 const TAKES = {
   artifact: ['get', 'history', 'show', 'unpublish', 'pin', 'content'],
-  app: ['ps', 'logs', 'exec', 'stats', 'stop', 'resume', 'rollback', 'rm'],
+  app: ['ps', 'logs', 'exec', 'stats', 'stop', 'resume', 'rollback', 'move', 'rm'],
   pinned: ['pin show', 'pin rm'],
   invitation: ['invite show', 'invite rm'],
   key: ['trust rm'],

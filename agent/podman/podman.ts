@@ -24,7 +24,7 @@ const LINE_LENGTH_MAX = 1024 * 1024
 const ENGINE_KEPT_MS = 5 * 60_000
 const SET_UP = 'Run `sudo agent install --run` on that machine; `agent doctor` there shows what is missing.'
 
-export type Method = 'GET' | 'POST' | 'PUT' | 'DELETE'
+export type Method = 'GET' | 'HEAD' | 'POST' | 'PUT' | 'DELETE'
 export type Call = {
   /** Objects are sent as JSON, as Podman wants its filters. */
   query?: Readonly<Record<string, string | number | boolean | object | undefined>>
@@ -37,6 +37,8 @@ export type Call = {
 
 export type Engine = {
   version: string
+  /** Of the user that it runs as. */
+  uid: number
   /** As images name it: `amd64`, `arm64`. */
   architecture: string
   /** The cgroup controllers that containers can be limited with. */
@@ -53,7 +55,7 @@ export type Info = {
     cgroupVersion: string
     cgroupControllers: string[] | null
     security: { rootless: boolean }
-    idMappings: { uidmap: unknown[] | null }
+    idMappings: { uidmap: { host_id: number }[] | null }
     logDriver: string
     eventLogger: string
     networkBackend: string
@@ -215,12 +217,14 @@ function engineOf({ host, store, version: { Version: version } }: Info): Engine 
     throw new AgentError('failed', `Podman ${version} is too old`, {
       next: `Install Podman ${VERSION_MIN.join('.')} or later on that machine.`,
     })
-  if (!host.security.rootless)
+  const uid = host.idMappings.uidmap?.[0]?.host_id
+  if (!host.security.rootless || uid === undefined)
     throw new AgentError('failed', 'Podman runs as root, so every container could take over the machine', {
       next: 'Remove `podman` from that machine’s configuration, and run `sudo agent install --run` there.',
     })
   return {
     version,
+    uid,
     architecture: host.arch,
     // A rootless Podman ignores limits on cgroup v1.
     controllers: host.cgroupVersion === 'v2' ? (host.cgroupControllers ?? []) : [],

@@ -69,6 +69,13 @@ const appPublication = z.strictObject({
   withSecrets: z.boolean().optional(),
 })
 
+const moveRequest = ref.extend({
+  /** A name or peer id. */
+  node: z.string().max(128),
+  /** Leaves behind the data that cannot move. */
+  force: z.boolean().optional(),
+})
+
 const instanceView = z.object({
   /** The instance's own content address. */
   id: z.string(),
@@ -87,6 +94,8 @@ const instanceView = z.object({
   project: z.string().nullable(),
   services: z.array(z.object({ name: z.string(), address: z.string(), port: z.int() })),
   volumes: z.array(z.string()),
+  /** Those of `volumes` that are replicated. If a failover went on from a copy, `ageSeconds` says how old that was. */
+  replicated: z.array(z.object({ name: z.string(), ageSeconds: z.int().nullable() })),
   vpcs: z.array(z.string()),
   state: z.enum(STATES),
   since: z.iso.datetime(),
@@ -109,6 +118,8 @@ const deployEvent = z.discriminatedUnion('type', [
   z.object({ type: z.literal('note'), text: z.string() }),
   z.object({ type: z.literal('plan'), name: z.string(), steps: z.array(planStep) }),
   z.object({ type: z.literal('step'), slot: z.int(), node: z.string(), text: z.string() }),
+  /** `gapMs` is from asking the old instance to stop until the new one was healthy. */
+  z.object({ type: z.literal('moved'), slot: z.int(), node: z.string(), gapMs: z.int() }),
   z.object({ type: z.literal('done'), name: z.string(), cid: z.string(), isJob: z.boolean(), ...instanceList.shape }),
 ])
 
@@ -155,6 +166,7 @@ const execReply = z.discriminatedUnion('type', [
 export type Ref = z.infer<typeof ref>
 export type AppDraft = z.infer<typeof draft>
 export type DeployRequest = z.infer<typeof deployRequest>
+export type MoveRequest = z.infer<typeof moveRequest>
 export type AppPublication = z.infer<typeof appPublication>
 export type DeployEvent = z.infer<typeof deployEvent>
 export type PlanStep = z.infer<typeof planStep>
@@ -221,6 +233,17 @@ export function runRoutes(api: RunRequests): Route[] {
     change('start', 'Start an app that was stopped'),
     change('stop', 'Stop an app'),
     change('rollback', 'Return an app to its previous version'),
+    route({
+      method: 'POST',
+      path: 'instances/:ref/move',
+      remote: 'admin',
+      confines: true,
+      summary: 'Move an app to another member, with its replicated volumes',
+      input: moveRequest,
+      answers: 'events',
+      reply: deployEvent,
+      handle: (call) => api.move(confined(call), call.emit, call.signal),
+    }),
     route({
       method: 'DELETE',
       path: 'instances/:ref',

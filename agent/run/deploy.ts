@@ -3,6 +3,7 @@
  * fails, those before it are put back as they were.
  */
 import { randomInt } from 'node:crypto'
+import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
 import type { RunRequest } from '../../protocols/run/exchange.ts'
@@ -11,12 +12,14 @@ import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { allowHint } from '../routing/services.ts'
+import type { Volumes } from '../volumes/volumes.ts'
 import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume } from './host/image-volumes.ts'
-import type { Hosts } from './hosts.ts'
+import type { Asking, Hosts } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
+import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
 /** Podman's service may have to start first, and the image's manifest be fetched. */
 const FIT_MS_MAX = 20_000
@@ -24,14 +27,18 @@ const FIT_MS_MAX = 20_000
 const ASKED_MAX = 32
 /** Putting a replica back includes starting it. */
 const UNDO_MS_MAX = 10 * 60_000
+/** After a move has failed, the other node may need this long to stop its container and release the volumes. */
+const RELEASE = { tries: 90, everyMs: 1_000 }
 
-export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts }
+export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts; volumes: Pick<Volumes, 'find'> }
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
-type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
+export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from' | 'network'> & {
   name: string
   manifest: Uint8Array
   /** A job whose name was made up. */
   isUnnamed: boolean
+  /** For `agent move`: the one replica to place. The others stay as they are. */
+  slot?: number
 }
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
 type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
@@ -66,7 +73,7 @@ async function plan(job: Job): Promise<Step[]> {
   const { directory, hosts } = site
   const { name, manifest, nodes = [], force = false } = wanted
   const app = decodeApp(manifest)
-  const current = directory.current(name)
+  const current = directory.current(name).filter(({ slot }) => slot === (wanted.slot ?? slot))
   const foreign = current.find(({ project }) => project !== wanted.project)
   if (foreign !== undefined) throw takenBy(foreign)
   const volumes = new Set(app.volumes?.map((one) => one.name))
@@ -74,8 +81,9 @@ async function plan(job: Job): Promise<Step[]> {
   const away = current.find(({ peerId }) => !hosts.isOnline(peerId))
   if (away !== undefined && !force) throw unreachable(job, away, volumes)
   const reachable = current.filter(({ peerId }) => hosts.isOnline(peerId))
-  const holders = directory.list().filter((one) => one.volumes.some((volume) => volumes.has(volume)))
-  const candidates = await candidatesOf(job, app, new Set([...reachable, ...holders].map(({ peerId }) => peerId)))
+  const holders = directory.list().filter((one) => plainVolumesOf(one).some((volume) => volumes.has(volume)))
+  const involved = [...reachable, ...holders, ...replicatedOf(site, app).flatMap(({ writer }) => writer ?? [])]
+  const candidates = await candidatesOf(job, app, new Set(involved.map(({ peerId }) => peerId)))
   const isOnEach = wanted.everywhere === true || (nodes.length > 1 && wanted.replicas === undefined)
   const refused = nodes.length > 0 && candidates.find(({ refusal }) => refusal !== undefined)?.refusal
   if (refused) throw refused
@@ -85,28 +93,29 @@ async function plan(job: Job): Promise<Step[]> {
       app,
       replicas: isOnEach ? 'each' : (wanted.replicas ?? Math.max(1, current.length)),
       spread: wanted.spread,
-      existing: new Map(reachable.map(({ slot, peerId }) => [slot, peerId])),
+      existing: new Map(reachable.map(({ slot, peerId }) => [slot - (wanted.slot ?? 0), peerId])),
       holders: new Set(holders.map(({ peerId }) => peerId)),
       isNamed: nodes.length > 0,
     },
     candidates,
-  )
+  ).map((one) => ({ ...one, slot: wanted.slot ?? one.slot }))
   const cid = manifestCid(manifest).toString()
   const steps = choices.map(({ slot, peerId, why }): Step => {
     const before = current.find((one) => one.slot === slot)
     return { slot, peerId, node: hosts.nameOf(peerId), why, before, action: actionOf(before, peerId, cid) }
   })
   const leaving = steps.find(
-    ({ action, before }) => action === 'move' && before?.volumes.some((one) => volumes.has(one) || isImageVolume(one)),
+    ({ action, before }) => action === 'move' && before && plainVolumesOf(before).some((one) => volumes.has(one) || isImageVolume(one)),
   )
   if (leaving?.before !== undefined && !force)
     throw new AgentError(
       'usage',
-      `${name} has its data on ${hosts.nameOf(leaving.before.peerId)}, and volumes do not move`,
+      `${name} has its data on ${hosts.nameOf(leaving.before.peerId)}, and only replicated volumes move`,
       {
-        next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept.`,
+        next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept. \`agent volume create --help\` explains replicated ones.`,
       },
     )
+  expectAttachable(site, name, app, steps)
   const surplus = current.filter(({ slot }) => !choices.some((one) => one.slot === slot))
   for (const before of surplus) {
     const { slot, peerId } = before
@@ -131,15 +140,20 @@ function checkDropped({ wanted, emit }: Job, current: readonly Placed[], kept: R
 
 /** --node says only where the app starts, so any member with the labels may stand by. */
 async function planFailover(job: Job): Promise<Step[]> {
-  const { name, manifest } = job.wanted
+  const { site, wanted } = job
+  const { name, manifest } = wanted
   const app = decodeApp(manifest)
-  expectMovable(name, app)
+  const volumes = replicatedOf(site, app)
+  expectMovable(name, app, new Set(volumes.map((one) => one.name)))
   const voters = votersOf(job)
   const steps = await plan(job)
+  expectSurvivable(site, name, volumes, steps.filter(({ action }) => action !== 'remove').length)
   const anywhere = { ...job, wanted: { ...job.wanted, nodes: [], everywhere: false } }
   const load = ({ peerId }: Candidate) => steps.filter((one) => one.peerId === peerId).length
-  const standbys = (await candidatesOf(anywhere, app, new Set())).sort(
-    (a, b) => load(a) - load(b) || (b.room?.freeBytes ?? 0) - (a.room?.freeBytes ?? 0),
+  const copies = volumes.flatMap(({ holders }) => holders.map(({ peerId }) => peerId))
+  const held = ({ peerId }: Candidate) => copies.filter((one) => one === peerId).length
+  const standbys = (await candidatesOf(anywhere, app, new Set(copies))).sort(
+    (a, b) => held(b) - held(a) || load(a) - load(b) || (b.room?.freeBytes ?? 0) - (a.room?.freeBytes ?? 0),
   )
   for (const { action, peerId } of steps) if (action !== 'remove') chooseGroup(name, peerId, standbys, voters)
   return steps.map((step) => ({ ...step, standbys }))
@@ -179,7 +193,7 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       throw new AgentError('failed', `${node}: offline`, { next: '`agent member ls` shows who is online.' })
     return (await hosts.ask(peerId, request, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })).room
   }
-  return await Promise.all(
+  const candidates = await Promise.all(
     drawn.slice(0, count).map(async ({ member }): Promise<Candidate> => {
       try {
         return { ...member, room: await roomOf(member) }
@@ -191,6 +205,7 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       }
     }),
   )
+  return agreeing(candidates, replicatedOf(site, app).map((one) => one.name))
 }
 
 async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]): Promise<Placed> {
@@ -202,10 +217,21 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const later = (to: string, request: RunRequest, type: 'instance' | 'removed') =>
     undo.push(() => hosts.ask(to, request, type, { signal: withTimeout(UNDO_MS_MAX) }))
   const undoneBefore = undo.length
+  const asking: Asking = {
+    signal,
+    onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
+  }
+  let stoppedMs: number | undefined
   if (action === 'move' && before !== undefined && hosts.isOnline(before.peerId)) {
+    // Older agents do not know this request, and neither `agent move` nor replicated volumes.
+    if (wanted.slot !== undefined || before.replicated !== undefined)
+      await hosts.ask(peerId, { op: 'fetch', name, app: encodeApp(outlineOf(decodeApp(manifest))) }, 'fetched', asking)
     emit({ type: 'step', slot, node: hosts.nameOf(before.peerId), text: 'stopping' })
+    if (before.state !== 'stopped') {
+      undo.push(() => putBack(job, before, peerId))
+      stoppedMs = performance.now()
+    }
     await hosts.ask(before.peerId, { op: 'stop', name, slot }, 'instance', job)
-    if (before.state !== 'stopped') later(before.peerId, { op: 'start', name, slot }, 'instance')
   } else if (action === 'move' && before !== undefined) {
     const text = `${name} may still be running on ${hosts.nameOf(before.peerId)}; that copy stops when the machine is back`
     emit({ type: 'note', text })
@@ -214,15 +240,29 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
   const optional = { ...(project && { project }), ...(wanted.isUnnamed && { unnamed: true as const }) }
   const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...optional }
-  const { instance } = await hosts.ask(peerId, { ...request, ...failover }, 'instance', {
-    signal,
-    onReply: (reply) => (reply.type === 'step' ? emit({ type: 'step', slot, node, text: reply.text }) : undefined),
-  })
+  const { instance } = await hosts.ask(peerId, { ...request, ...failover }, 'instance', asking)
+  if (stoppedMs !== undefined) emit({ type: 'moved', slot, node, gapMs: Math.round(performance.now() - stoppedMs) })
   if (action === 'update') later(peerId, { op: 'rollback', name, slot }, 'instance')
   if (action === 'create') later(peerId, { op: 'remove', name, slot, withVolumes: false }, 'removed')
   // The old node has yielded to the higher epoch, so a move that succeeded stays.
   if (action === 'move') undo.length = undoneBefore
   return { ...instance, name, slot, peerId, key: memberNamed(network, peerId).key }
+}
+
+/** Starts a replica again after its move to another node has failed. Its volumes may have gone ahead. */
+async function putBack({ site: { hosts }, emit }: Job, before: Placed, to: string): Promise<void> {
+  const { name, slot, peerId, replicated } = before
+  const request: RunRequest = { op: 'start', name, slot, ...(replicated && { from: to }) }
+  const signal = withTimeout(UNDO_MS_MAX)
+  for (let tries = 1; ; tries++) {
+    try {
+      await hosts.ask(peerId, request, 'instance', { signal })
+      return emit({ type: 'note', text: `${name} runs on ${hosts.nameOf(peerId)} again` })
+    } catch (error) {
+      if (!(replicated && error instanceof AgentError && error.code === 'taken') || tries === RELEASE.tries) throw error
+      await delay(RELEASE.everyMs)
+    }
+  }
 }
 
 /** A name or peer id. @throws {AgentError} `not-found`, `usage` */
@@ -262,17 +302,19 @@ function takenBy({ name, project }: Placed): AgentError {
   })
 }
 
-function unreachable({ site, wanted }: Job, { name, peerId, volumes }: Placed, used: ReadonlySet<string>): AgentError {
+function unreachable({ site, wanted }: Job, away: Placed, used: ReadonlySet<string>): AgentError {
+  const { name, peerId, replicated = [] } = away
   const node = site.hosts.nameOf(peerId)
   const flags = wanted.nodes?.length ? '--force' : '`--force --node MACHINE`'
-  const how = volumes.some((one) => used.has(one))
+  const attach = replicated.map((one) => `run \`agent volume attach ${one.name}\` on another machine and `).join('')
+  const how = plainVolumesOf(away).some((one) => used.has(one))
     ? `${flags} to start another copy without the data that is on ${node}`
     : '--force to start another copy elsewhere'
   return new AgentError('failed', `${name} is on ${node}, which is offline and may still be running it`, {
     // `agent up` has no --force.
     next:
       wanted.project === undefined
-        ? `Wait for ${node}, or add ${how}. The old one stops when ${node} is back.`
+        ? `Wait for ${node}, or ${attach}add ${how}. The old one stops when ${node} is back.`
         : `Wait for ${node}. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
   })
 }

@@ -21,11 +21,12 @@ import type {
   InstanceList,
   InstanceView,
   LogLine,
+  MoveRequest,
   Ref,
   StatsList,
 } from './api.ts'
 import type { AppClosures } from './closures.ts'
-import { defaultName, deploy, type Site } from './deploy.ts'
+import { type Deployment, defaultName, deploy, type Site } from './deploy.ts'
 import { idOf, type Placed } from './directory.ts'
 import { missingProgramIn } from './host/instance.ts'
 import { isServing } from './host/supervisor.ts'
@@ -74,13 +75,33 @@ export class RunRequests {
       })
     const isJob = decodeApp(manifest).restart === undefined
     const wanted = { ...rest, name, manifest, isUnnamed: isJob && request.name === undefined }
-    const placed = await deploy({ site, wanted, emit, signal }).catch((error: unknown) => {
+    await deployAndReport(site, wanted, emit, signal).catch((error: unknown) => {
       throw wanted.isUnnamed ? withLastingName(error, name, request) : error
     })
-    const { instances } = await settled(site, placed)
-    if (placed.length > 0)
-      await directory.settled(() => online(site, directory.of(name)).length <= placed.length, RECORD_MS_MAX)
-    emit({ type: 'done', name, cid: manifestCid(manifest).toString(), isJob, instances })
+  }
+
+  /** Deploys one replica again, as it is, on another node. */
+  async move(request: MoveRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
+    const { node, force } = request
+    const { site, instances } = this.reachable(request)
+    const { name, slot, peerId, app: cid, project, failover } = instances[0] as Placed
+    if (instances.length > 1)
+      throw new AgentError('usage', `${name} has ${instances.length} replicas`, {
+        next: `Move one at a time, as in \`agent move ${name}.${slot} ${node}\`.`,
+      })
+    const manifest = await manifestOf(site, cid, signal)
+    const { restart, binds = [] } = decodeApp(manifest)
+    if (restart === undefined)
+      throw new AgentError('usage', `${name} is a job, and would begin again on ${node}`, {
+        next: `For that, run \`agent run ${cid} --name ${name} --node ${node}\`.`,
+      })
+    const bind = binds.find(({ readOnly }) => !readOnly)
+    if (bind !== undefined && !force)
+      throw new AgentError('usage', `${name} writes to ${bind.source} on ${site.hosts.nameOf(peerId)}, which does not move`, {
+        next: `To use that path of ${node} instead, add --force.`,
+      })
+    const same = { name, slot, manifest, project, failover: failover !== undefined, isUnnamed: false }
+    await deployAndReport(site, { ...same, nodes: [node], force }, emit, signal)
   }
 
   async publish(asked: AppPublication, signal: AbortSignal): Promise<PublishResult> {
@@ -303,6 +324,17 @@ export class RunRequests {
   }
 }
 
+async function deployAndReport(site: Site, wanted: Deployment, emit: (event: DeployEvent) => void, signal: AbortSignal) {
+  const { directory } = site
+  const { name, manifest } = wanted
+  const placed = await deploy({ site, wanted, emit, signal })
+  const { instances } = await settled(site, placed)
+  const known = () => online(site, directory.of(name)).filter(({ slot }) => slot === (wanted.slot ?? slot))
+  if (placed.length > 0) await directory.settled(() => known().length <= placed.length, RECORD_MS_MAX)
+  const isJob = decodeApp(manifest).restart === undefined
+  emit({ type: 'done', name, cid: manifestCid(manifest).toString(), isJob, instances })
+}
+
 async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void, signal: AbortSignal) {
   const { image, environments: named = [], ...fields } = draft
   if (image === undefined && named.length > 0 && !fields.command?.length && !fields.entrypoint?.length)
@@ -386,6 +418,7 @@ function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceVi
       address: serviceName({ network: network.name, service: one.name }),
     })),
     volumes,
+    replicated: (placed.replicated ?? []).map((one) => ({ name: one.name, ageSeconds: one.ageSeconds ?? null })),
     vpcs,
     state,
     // Years beyond 9999 are no ISO date.

@@ -11,6 +11,7 @@ import type { Part } from '../part.ts'
 import { listContainers, removeContainer } from '../podman/containers.ts'
 import { Podman } from '../podman/podman.ts'
 import type { Router } from '../routing/router.ts'
+import type { Volumes as NetworkVolumes } from '../volumes/volumes.ts'
 import { runRoutes } from './api.ts'
 import { checkRunning } from './checks.ts'
 import { AppClosures } from './closures.ts'
@@ -23,7 +24,9 @@ import { OWNER_LABEL } from './host/container-spec.ts'
 import { Environments } from './host/environments.ts'
 import { Files } from './host/files.ts'
 import { Host, ownerOf } from './host/host.ts'
+import type { Instance } from './host/instance.ts'
 import { InstanceServices } from './host/instance-services.ts'
+import { Replicated } from './host/replicated.ts'
 import { RunServer } from './host/server.ts'
 import type { Supply } from './host/supply.ts'
 import { Unused } from './host/unused.ts'
@@ -49,6 +52,7 @@ type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed
     networks: RunningNetworks
     loopback: Loopback
     router: Router
+    volumes: { of(network: ClosedNetwork): NetworkVolumes }
   }
 /** What building images needs. */
 type Builds = { podman: Podman; siteOf: RunRequests['onlySite'] }
@@ -83,21 +87,23 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const volumes = new Volumes(podman, owner, db)
     const seats = new Seats(db, network)
     const fetchers = [seats.keeping(images)]
-    const supplies: Supply[] = [...fetchers, environments, new Files(podman, volumes), volumes]
+    const instances = (): Instance[] => host.listWithComing()
+    const shared = deps.volumes.of(network)
+    const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, seats, instances }))
+    const supplies: Supply[] = [...fetchers, environments, replicated, volumes, new Files(podman)]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())
-    const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, supplies }))
-    const instances = () => host.listWithComing()
+    const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, replicated, supplies }))
     const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances }, networking)
     // Seats come last, so that nothing slow happens between the check of the lease and the start.
     supplies.push(...vpcs.supplies, seats)
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats }))
-    const guard = new Guard({ network, host, seats, keeper, fetchers })
+    const guard = new Guard({ network, host, seats, keeper, fetchers, replicated })
     const server = stack.use(await RunServer.start({ network, host, guard, podman, gate, audit }))
-    const site = { network, directory, hosts: new Hosts(network, server), images, closures, vpcs }
+    const site = { network, directory, hosts: new Hosts(network, server), volumes: shared, images, closures, vpcs }
     const opened = stack.use(new DisposableStack())
     const open = () => {
       host.open()

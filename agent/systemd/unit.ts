@@ -104,6 +104,7 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
     },
     { key: 'ExecStart', value: [...program, 'start', ...flags].map(quoted).join(' ') },
     { key: 'ExecReload', value: [...program, 'config', 'reload'].map(quoted).join(' ') },
+    { key: 'Environment', value: 'BOOT_ID=%b', comment: 'ProcSubset hides the boot id in /proc.' },
     { key: 'User', value: SERVICE_NAME },
     { key: 'Group', value: SERVICE_NAME },
     { key: 'Restart', value: 'always' },

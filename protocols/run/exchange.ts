@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { APP_BYTES_MAX, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
-import { cidText, epoch, groupId, instanceBody, slot } from './instance.ts'
+import { cidText, epoch, groupId, instanceBody, peerId, slot } from './instance.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -27,6 +27,8 @@ const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Sha
 const request = z.discriminatedUnion('op', [
   /** Whether the node would run this app. The asker leaves out its command, variables and files. */
   op('fit', { app: bytes(APP_BYTES_MAX) }),
+  /** Fetches the app's image and copies its replicated volumes, so that a move interrupts it only briefly. `app` is as for `fit`. */
+  op('fetch', { app: bytes(APP_BYTES_MAX) }),
   /** Creates or replaces an instance. If that fails, or the stream is reset first, the node undoes it. */
   op('run', {
     slot,
@@ -43,7 +45,8 @@ const request = z.discriminatedUnion('op', [
   op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: name.exactOptional() }),
   op('vote', { slot, group: groupId, call }),
   op('rollback', { slot }),
-  op('start', { slot }),
+  /** `from` is the node of a move that failed. If that has the app's volumes and does not answer, they are taken over. */
+  op('start', { slot, from: peerId.exactOptional() }),
   op('stop', { slot }),
   op('remove', { slot, withVolumes: z.boolean() }),
   /** Deletes the unused volumes of the compose project `name`: those called `NAME--*`. */
@@ -78,8 +81,10 @@ const room = z.object({
   /** Available memory, less what the limits of the node's instances reserve. */
   freeBytes: count,
   instances: count,
-  /** Those of the app's volumes that the node has. */
+  /** Those of the app's volumes that the node has, or has attached. */
   volumes: z.array(name).max(ITEMS_MAX),
+  /** Those of the app's volumes that it knows to be replicated. */
+  replicated: z.array(name).max(ITEMS_MAX).exactOptional(),
   hasGpu: z.boolean(),
 })
 
@@ -99,6 +104,7 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('removed') }),
   z.object({ type: z.literal('purged'), volumes: z.array(name) }),
   z.object({ type: z.literal('volumes'), volumes: z.array(name).max(VOLUMES_MAX) }),
+  z.object({ type: z.literal('fetched') }),
   z.object({ type: z.literal('seated') }),
   /** Without `vote`, the node has no seat in the group. */
   z.object({ type: z.literal('vote'), vote: vote.exactOptional() }),

@@ -55,6 +55,11 @@ export const instanceBody = z.object({
   project: name.exactOptional(),
   services: z.array(z.object({ name, port: z.int().min(1).max(65_535) })).max(ITEMS_MAX),
   volumes: z.array(name).max(ITEMS_MAX),
+  /** Those of `volumes` that are replicated. If a failover went on from a copy, `ageSeconds` says how old that was. */
+  replicated: z
+    .array(z.object({ name, ageSeconds: z.int().min(0).exactOptional() }))
+    .max(ITEMS_MAX)
+    .exactOptional(),
   vpcs: z.array(name).max(ITEMS_MAX),
   state: z.enum(STATES).catch('unknown'),
   /** When it entered this state, in milliseconds since 1970. */

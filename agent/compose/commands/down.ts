@@ -4,6 +4,7 @@ import type { CommandLine } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceView } from '../../run/api.ts'
+import { plainVolumes, reportReplicated } from '../../run/commands/ps.ts'
 import { isImageVolumeOf } from '../../run/host/image-volumes.ts'
 import type { VolumeList } from '../../run/volumes/api.ts'
 import { projectName } from '../names.ts'
@@ -32,7 +33,7 @@ export function addDown(line: CommandLine): void {
       ],
     }),
   )
-    .option('-v, --volumes', 'also delete its volumes, except those with a `name` or `external`')
+    .option('-v, --volumes', 'also delete its volumes, except replicated ones and those with a `name` or `external`')
     .option('-y, --yes', 'do not ask')
   line.asks<[string | undefined], Options>(command, async (session, options, given) => {
     const { client, terminal, isJson } = session
@@ -56,7 +57,7 @@ export function addDown(line: CommandLine): void {
     const deleted = volumes ? await client.delete<VolumeList>(`projects/${project}/volumes`, query, signal) : undefined
     const isDeleted = (name: string) => deleted?.volumes.some((one) => one.name === name)
     const isLeft = (name: string) => name.startsWith(`${project}--`) && !isDeleted(name)
-    if (deleted?.skipped.length && found.some((one) => one.volumes.some(isLeft))) line.endWith(1)
+    if (deleted?.skipped.length && found.some((one) => plainVolumes(one).some(isLeft))) line.endWith(1)
     if (isJson) return terminal.json({ project, instances: found, ...deleted })
 
     const print = (text: string) => terminal.print(printable(text))
@@ -66,9 +67,10 @@ export function addDown(line: CommandLine): void {
     for (const { name, node } of deleted?.volumes ?? []) print(`Deleted the volume ${name} on ${node}.`)
     for (const why of deleted?.skipped ?? []) terminal.note(printable(`Note: ${why}; any volumes there are kept.`))
     const kept = found.flatMap((one) =>
-      one.volumes.flatMap((name) => (isDeleted(name) ? [] : `${name} on ${one.node}`)),
+      plainVolumes(one).flatMap((name) => (isDeleted(name) ? [] : `${name} on ${one.node}`)),
     )
     if (kept.length > 0) print(`Data is kept in ${[...new Set(kept)].join(', ')}.`)
+    reportReplicated(terminal, found)
   })
 }
 

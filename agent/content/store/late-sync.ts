@@ -17,8 +17,8 @@ const DELAY_MS = 5_000
 /** Time allowed for a final sync, since the machine may be shutting down too. */
 const LAST_MS_MAX = 5_000
 
-/** The boot id or, where there is none, an id for this run of the agent. */
-export const BOOT = bootOf('/proc/sys/kernel/random/boot_id')
+/** The boot id or, where there is none, an id for this run of the agent. The service's sandbox hides the file, so its unit passes the id. */
+export const BOOT = process.env.BOOT_ID ?? bootOf('/proc/sys/kernel/random/boot_id')
 
 type Init = { index: Pick<BlobIndex, 'synced'>; pathOf: (digest: Digest) => string; log: Log; delayMs?: number }
 

@@ -4,7 +4,7 @@ import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../cli/comman
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceList, InstanceView } from '../api.ts'
-import { instancePath, labelOf, reportInstances } from './ps.ts'
+import { instancePath, labelOf, plainVolumes, reportInstances, reportReplicated } from './ps.ts'
 
 const REPLICA = 'NAME.1 means one replica.'
 const STOP_AGENT =
@@ -47,7 +47,7 @@ export function addRm(line: CommandLine): void {
       details: `Its volumes are kept, and the next app that names them runs on that machine. ${REPLICA}`,
       examples: [['rm web', 'remove it, but keep its data']],
     })
-    .option('--volumes', 'also delete its volumes, unless another app uses them')
+    .option('--volumes', 'also delete its volumes, unless they are replicated or another app uses them')
     .option('-y, --yes', 'do not ask')
     .option(...IN_NETWORK)
   type Options = { volumes?: boolean; yes?: boolean; network?: string }
@@ -63,7 +63,7 @@ export function addRm(line: CommandLine): void {
       ),
     )
     const data = listed.flatMap(({ instances }) =>
-      instances.flatMap((one) => one.volumes.map((name) => `${name} on ${one.node}`)),
+      instances.flatMap((one) => plainVolumes(one).map((name) => `${name} on ${one.node}`)),
     )
     const question = `Permanently delete ${printable([...new Set(data)].join(', '))}?`
     await agreed(session, yes || !volumes || data.length === 0, question)
@@ -81,18 +81,21 @@ export function addRm(line: CommandLine): void {
       }
     }
     if (isJson) return terminal.json({ instances })
-    const holder = volumes ? undefined : instances.find((one) => one.volumes.length > 0)
+    reportReplicated(terminal, instances)
+    const holder = volumes ? undefined : instances.find((one) => plainVolumes(one).length > 0)
     if (holder !== undefined) terminal.note(printable(howToDelete(holder)))
   })
 }
 
-function keptBy({ volumes, node }: InstanceView): string {
+function keptBy(instance: InstanceView): string {
+  const [volumes, { node }] = [plainVolumes(instance), instance]
   if (volumes.length === 0) return ''
   const names = volumes.map((name) => `"${name}"`).join(', ')
   return volumes.length === 1 ? ` Its volume ${names} stays on ${node}.` : ` Its volumes ${names} stay on ${node}.`
 }
 
-function howToDelete({ volumes, node, network }: InstanceView): string {
+function howToDelete(instance: InstanceView): string {
+  const [volumes, { node, network }] = [plainVolumes(instance), instance]
   return `To delete that data, run \`agent volume rm ${volumes.join(' ')} --node ${node} --network ${network}\`.`
 }
 

@@ -1,7 +1,7 @@
 /** `agent ps` and `agent stats`: the instances of all members. */
 import { Option } from 'commander'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
-import { count, showShortDuration, showSize } from '../../cli/measures.ts'
+import { count, showDuration, showShortDuration, showSize } from '../../cli/measures.ts'
 import { type Column, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
@@ -94,6 +94,22 @@ export function reportInstances(terminal: Terminal, instances: readonly Instance
     terminal.print(`Offered as ${terminal.style('bold', printable(`${address}:${port}`))}`)
 }
 
+/** The volumes that stay on its machine. */
+export function plainVolumes({ volumes, replicated }: InstanceView): string[] {
+  return volumes.filter((name) => !replicated.some((one) => one.name === name))
+}
+
+/** For instances that have been removed. */
+export function reportReplicated(terminal: Terminal, instances: readonly InstanceView[]): void {
+  const kept = instances.flatMap(({ replicated, network }) =>
+    replicated.map(
+      ({ name }) =>
+        `The replicated volume ${name} is kept. To delete it and its copies, run \`agent volume rm ${name} --network ${network}\`.`,
+    ),
+  )
+  for (const line of new Set(kept)) terminal.print(printable(line))
+}
+
 export function instancePath(ref: string, action?: string): string {
   return `instances/${encodeURIComponent(ref)}${action === undefined ? '' : `/${action}`}`
 }
@@ -104,11 +120,15 @@ export function labelOf({ name, slot, network }: InstanceView, all: readonly Ins
   return `${name}${hasReplicas ? `.${slot}` : ''}${all.some((one) => one.network !== network) ? ` (${network})` : ''}`
 }
 
-function remarksOn({ why, failover, replaced, online, state, node }: InstanceView): string[] {
+function remarksOn({ why, failover, replaced, online, state, node, replicated }: InstanceView): string[] {
   const remarks = why === null ? [] : [why]
   if (failover === null || replaced) return remarks
   const { from, standbys } = failover
-  if (from !== null) remarks.push(`${node} took over because ${from} fell silent; it started afresh from its image`)
+  const data = replicated.map(({ name, ageSeconds }) =>
+    ageSeconds === null ? `all of ${name}` : `a copy of ${name} that was ${showDuration(ageSeconds)} old`,
+  )
+  const how = data.length === 0 ? 'started afresh from its image' : `went on with ${data.join(' and ')}`
+  if (from !== null) remarks.push(`${node} took over because ${from} fell silent; it ${how}`)
   if (!online || ['waiting', 'stopped', 'exited'].includes(state)) return remarks
   if (standbys.length === 0) return [...remarks, 'failover is on, but no standby is ready']
   return [...remarks, `fails over to ${standbys.join(' or ')}`]

@@ -1,7 +1,7 @@
 /** `agent run`: starts or updates an app on some member. */
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
-import { readCount } from '../../cli/measures.ts'
+import { readCount, showMs } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import { labelsIn } from '../../routing/service-values.ts'
@@ -127,16 +127,45 @@ export function addRun(line: CommandLine): void {
   })
 }
 
+export function addMove(line: CommandLine): void {
+  const command = line
+    .command({
+      usage: 'move <name> <node>',
+      summary: 'move an app to another machine, with its replicated volumes',
+      details:
+        'The app runs on while its image and volumes are copied. Then it stops, the last changes go over, and it starts there. If that fails, it runs again where it was. NAME.1 means one replica.',
+      examples: [['move web pi', 'move it, and show how long it was down']],
+    })
+    .option('--force', 'leave its plain volumes and the paths of its machine behind')
+    .option(...IN_NETWORK)
+  type MoveOptions = { force?: boolean; network?: string }
+  line.asks<[string, string], MoveOptions>(command, async (session, { force, network }, ref, node) => {
+    const { client, terminal, isJson, interrupted } = session
+    const events = client.events<DeployEvent>(instancePath(ref, 'move'), { node, force, network }, interrupted())
+    const done = await report(session, events, {})
+    if (isJson) terminal.json(done)
+    else reportInstances(terminal, done.instances)
+  })
+}
+
 /** Sends a request, and tells the user how it goes. */
-export async function deploy({ client, terminal, isJson }: Session, request: DeployRequest, signal: AbortSignal) {
+export function deploy(session: Session, request: DeployRequest, signal: AbortSignal) {
+  return report(session, session.client.events<DeployEvent>('apps', request, signal), request)
+}
+
+async function report({ terminal, isJson }: Session, events: AsyncIterable<DeployEvent>, request: DeployRequest) {
   const say = (text: string) => !isJson && terminal.note(printable(text))
   let plan: PlanStep[] = []
   let done: Done | undefined
-  for await (const event of client.events<DeployEvent>('apps', request, signal)) {
+  let gapMs: number | undefined
+  for await (const event of events) {
     if (event.type === 'done') done = event
     else if (event.type === 'note') say(`Note: ${event.text}.`)
     else if (event.type === 'step') say(`  ${event.node}: ${event.text}`)
-    else {
+    else if (event.type === 'moved') {
+      gapMs = event.gapMs
+      say(`  ${event.node}: up after a gap of ${showMs(gapMs)}`)
+    } else {
       plan = event.steps
       for (const { action, slot, node, why } of plan) {
         const name = plan.length > 1 ? `${event.name}.${slot}` : event.name
@@ -149,7 +178,7 @@ export async function deploy({ client, terminal, isJson }: Session, request: Dep
     }
   }
   const { type, ...result } = done as Done
-  return { ...result, plan }
+  return { ...result, plan, ...(gapMs !== undefined && { gapMs }) }
 }
 
 function requestOf(options: Options, words: readonly string[]): DeployRequest {

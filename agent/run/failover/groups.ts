@@ -19,12 +19,14 @@ type Job = {
   signal: AbortSignal
 }
 
-/** @throws {AgentError} `usage` unless another machine could take the app over without losing anything */
-export function expectMovable(name: string, { volumes = [], binds = [], restart }: App): void {
-  const [data] = [...volumes.map((one) => one.name), ...binds.flatMap((one) => (one.readOnly ? [] : one.source))]
+/** @throws {AgentError} `usage` unless another machine could take the app over with its data */
+export function expectMovable(name: string, app: App, replicated: { has(volume: string): boolean }): void {
+  const { volumes = [], binds = [], restart } = app
+  const plain = volumes.map((one) => one.name).filter((one) => !replicated.has(one))
+  const [data] = [...plain, ...binds.flatMap((one) => (one.readOnly ? [] : one.source))]
   if (data !== undefined)
     throw new AgentError('usage', `${name} cannot fail over: its data in ${data} would stay behind`, {
-      next: 'Leave out --failover, or keep the data in another app and reach that with --use.',
+      next: 'Leave out --failover, or keep the data in a replicated volume: see `agent volume create --help`.',
     })
   if (restart !== 'always')
     throw new AgentError('usage', `${name} cannot fail over: only an app that always restarts can`, {

@@ -2,7 +2,7 @@
  * Answers requests about failover, and stands between other requests and an instance that has it: a change is reported as done only once a
  * majority of the group has stored it, so no standby can bring back what was stopped, replaced or removed.
  */
-import { decodeApp } from '../../../protocols/run/app.ts'
+import { type App, decodeApp } from '../../../protocols/run/app.ts'
 import type { RequestOf } from '../../../protocols/run/exchange.ts'
 import type { Group, Term, Vote } from '../../../protocols/run/failover.ts'
 import { type InstanceBody, type Slot, slotName } from '../../../protocols/run/instance.ts'
@@ -10,9 +10,9 @@ import { withTimeout } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { containerSpec } from '../host/container-spec.ts'
-import type { Work } from '../host/host.ts'
+import type { Replicated } from '../host/replicated.ts'
 import type { Asker } from '../host/rights.ts'
-import type { Supply } from '../host/supply.ts'
+import type { Supply, Work } from '../host/supply.ts'
 import { expectMovable } from './groups.ts'
 import { type Keeper, type KeeperDeps, wishOf } from './keeper.ts'
 import { nowMs, type Seat } from './seats.ts'
@@ -26,6 +26,7 @@ export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   keeper: Keeper
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
+  replicated: Pick<Replicated, 'has' | 'copy'>
 }
 
 export class Guard {
@@ -37,9 +38,13 @@ export class Guard {
     this.#deps = deps
   }
 
+  fetch({ name, app }: RequestOf<'fetch'>, work: Work): Promise<void> {
+    return this.#fetch({ name, slot: 0 }, decodeApp(app), work)
+  }
+
   /** Takes a seat in a new group. A standby fetches now what it would need later, when the holder may be gone. */
   async standBy({ name, slot, group, app: manifest, project }: RequestOf<'standby'>, work: Work): Promise<void> {
-    const { network, host, seats, keeper, fetchers } = this.#deps
+    const { network, seats, keeper, replicated } = this.#deps
     const askedBy = peerIdOf(work.asker.member.key)
     const [first = ''] = group.hosts
     const isStandby = group.hosts.indexOf(network.self) > 0
@@ -49,13 +54,8 @@ export class Guard {
     const manifests: Uint8Array[] = []
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
-      expectMovable(name, app)
-      await host.fit(name, app, work)
-      await using undo = new AsyncDisposableStack()
-      const supplied = { name, slot, app, earlier: undefined, askedBy, container: group.id }
-      const preparation = { ...supplied, step: work.step, undo, imageVolumes: [] }
-      for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
-      undo.move()
+      expectMovable(name, app, replicated)
+      await this.#fetch({ name, slot }, app, work)
       // A rollback returns to the app that runs now.
       const earlier = seats.at({ name, slot }).flatMap(inUse)
       manifests.push(manifest, ...earlier.filter((one) => Buffer.compare(one, manifest) !== 0).slice(0, 1))
@@ -80,13 +80,13 @@ export class Guard {
 
   /** Deploys, ends the group of the previous deployment, and opens the new one if the request has one. */
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
-    const { network, host } = this.#deps
+    const { network, host, replicated } = this.#deps
     const { name, failover: group } = request
     return this.#inTurn(request, async (old) => {
       if (group !== undefined) {
         if (group.hosts[0] !== network.self) throw misplaced()
         work.asker.expect(`run:stop ${name}`)
-        expectMovable(name, decodeApp(request.app))
+        expectMovable(name, decodeApp(request.app), replicated)
       }
       if (old !== undefined) await this.#expectLease(old, work.signal)
       await host.run(request, work)
@@ -116,6 +116,18 @@ export class Guard {
       await this.#deps.host.remove(request, request)
       if (seat?.election.isHolder) this.#deps.seats.delete(seat)
     })
+  }
+
+  async #fetch(slot: Slot, app: App, work: Work): Promise<void> {
+    const { host, fetchers, replicated } = this.#deps
+    await host.fit(slot.name, app, work)
+    await using undo = new AsyncDisposableStack()
+    const askedBy = peerIdOf(work.asker.member.key)
+    const supplied = { ...slot, app, earlier: undefined, askedBy, container: '', replicated: new Map() }
+    const preparation = { ...supplied, step: work.step, undo, imageVolumes: [], newVolumes: [] }
+    for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
+    undo.move()
+    await replicated.copy(app, work)
   }
 
   async #open({ name, slot }: Slot, group: Group, { asker, signal }: Work): Promise<void> {

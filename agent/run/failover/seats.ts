@@ -59,7 +59,7 @@ export class Seat {
     this.fields = fields
     this.manifests = new Map(manifests.map((one) => [manifestCid(one).toString(), one]))
     const { name, slot, askedBy, group } = fields
-    const common = { name, slot, askedBy, container: group.id, earlier: undefined }
+    const common = { name, slot, askedBy, container: group.id, earlier: undefined, replicated: new Map() }
     this.standing = manifests.map((one) => ({ ...common, app: decodeApp(one) }))
     this.#save = save
     this.election = new Election({

@@ -3,6 +3,7 @@ import type { AppHealth } from '../../../protocols/run/app.ts'
 import { type Slot, slotName } from '../../../protocols/run/instance.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
 import type { Status } from './supervisor.ts'
+import type { Binding } from './supply.ts'
 
 const STEPS = [
   `CREATE TABLE run_assignments (
@@ -22,6 +23,10 @@ export type Assignment = Slot & {
   health: AppHealth | undefined
   /** The names of the volumes that its image declares, or that of an earlier version did. */
   imageVolumes?: string[]
+  /** Its replicated volumes, by name. */
+  replicated?: [string, Binding][]
+  /** Failover has brought it here. */
+  isTakeover?: true | undefined
   project: string | undefined
   /** A job whose name was made up. */
   unnamed?: true | undefined

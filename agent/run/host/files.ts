@@ -9,7 +9,6 @@ import type { App } from '../../../protocols/run/app.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { tarEnd, tarHeader, tarPadding } from '../../tar.ts'
 import type { Preparation, Supply } from './supply.ts'
-import type { Volumes } from './volumes.ts'
 
 /** Podman's name for a volume that the image of an unnamed job declares. */
 const ANONYMOUS = /^[0-9a-f]{64}$/
@@ -19,26 +18,12 @@ type Inspected = { Mounts: { Type: string; Name?: string; Destination: string }[
 
 export class Files implements Supply {
   readonly #podman: Podman
-  readonly #volumes: Pick<Volumes, 'isNew'>
-  /** The paths of the volumes that did not exist before. */
-  readonly #fresh = new WeakMap<Preparation, string[]>()
 
-  /** Must come before `volumes` in the list of supplies. */
-  constructor(podman: Podman, volumes: Pick<Volumes, 'isNew'>) {
+  constructor(podman: Podman) {
     this.#podman = podman
-    this.#volumes = volumes
   }
 
-  async prepare(instance: Preparation): Promise<void> {
-    const { files = [], volumes = [] } = instance.app
-    if (!files.some(({ seed }) => seed)) return
-    const fresh: string[] = []
-    for (const { name, path } of volumes) if (await this.#volumes.isNew(name)) fresh.push(posix.resolve(path))
-    this.#fresh.set(instance, fresh)
-  }
-
-  async fill(instance: Preparation): Promise<void> {
-    const { app, container, imageVolumes } = instance
+  async fill({ app, container, imageVolumes, newVolumes }: Preparation): Promise<void> {
     if (app.files === undefined) return
     const { Mounts } = await this.#podman.call<Inspected>('GET', `/containers/${container}/json`)
     const anonymous = Mounts.filter(({ Type, Name = '' }) => Type === 'volume' && ANONYMOUS.test(Name))
@@ -46,7 +31,8 @@ export class Files implements Supply {
     const roots = [...anonymous.map(({ Destination }) => Destination), ...named.map(({ path }) => path)]
     const innermostFirst = roots.map((one) => posix.resolve(one)).sort((a, b) => b.length - a.length)
     const rootOf = ({ path }: File) => innermostFirst.find((root) => posix.resolve(path).startsWith(`${root}/`)) ?? '/'
-    const wanted = app.files.filter((file) => !file.seed || this.#fresh.get(instance)?.includes(rootOf(file)))
+    const fresh = app.volumes?.filter(({ name }) => newVolumes.includes(name)).map(({ path }) => posix.resolve(path))
+    const wanted = app.files.filter((file) => !file.seed || fresh?.includes(rootOf(file)))
     for (const [root, files] of Map.groupBy(wanted, rootOf)) {
       const tar = tarOf(root, files)
       await this.#podman.call('PUT', `/containers/${container}/archive`, { query: { path: root }, tar })

@@ -29,9 +29,10 @@ import type { Assignment, Assignments } from './assignments.ts'
 import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
 import type { InstanceServices } from './instance-services.ts'
+import type { Replicated } from './replicated.ts'
 import { type Asker, verbsFor } from './rights.ts'
 import { isServing } from './supervisor.ts'
-import type { Supply } from './supply.ts'
+import type { Supply, Work } from './supply.ts'
 import type { Volumes } from './volumes.ts'
 import { watchContainers } from './watcher.ts'
 
@@ -46,11 +47,9 @@ export type HostDeps = {
   assignments: Assignments
   services: InstanceServices
   volumes: Volumes
+  replicated: Pick<Replicated, 'has' | 'isHere'>
   supplies: readonly Supply[]
 }
-
-/** A change that somebody waits for. */
-export type Work = { asker: Asker; step: (text: string) => void; signal: AbortSignal }
 
 export class Host implements AsyncDisposable {
   readonly #deps: HostDeps
@@ -160,7 +159,7 @@ export class Host implements AsyncDisposable {
 
   /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
   async fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
-    const { podman, services, supplies, volumes } = this.#deps
+    const { podman, services, supplies, volumes, replicated } = this.#deps
     for (const verb of verbsFor(name, app)) asker.expect(verb)
     const engine = await podman.engine()
     expectLimits(app, engine)
@@ -174,9 +173,11 @@ export class Host implements AsyncDisposable {
     expectRoom('memory', app.memoryBytes, freeBytes)
     if (!isHere) expectRoom('disk space', app.diskBytes, engine.freeDiskBytes)
     for (const supply of supplies) await supply.check?.({ name, app, asker }, signal)
+    const names = app.volumes?.map((one) => one.name) ?? []
     const held: string[] = []
-    for (const volume of app.volumes ?? []) if (await volumes.has(volume.name)) held.push(volume.name)
-    return { freeBytes, instances: this.#instances.size, volumes: held, hasGpu: gpuDevices().length > 0 }
+    for (const one of names) if (replicated.isHere(one) || (await volumes.has(one))) held.push(one)
+    const has = { volumes: held, replicated: names.filter((one) => replicated.has(one)) }
+    return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0 }
   }
 
   /** Creates or replaces an instance. One that runs this app already stays, but a job that has ended runs again. */
@@ -197,7 +198,7 @@ export class Host implements AsyncDisposable {
     return this.#inTurn(wanted, async () => {
       const { assignments, network } = this.#deps
       if (this.find(wanted) !== undefined) throw new AgentError('taken', `${wanted.name} is there already`)
-      const instance = new Instance({ ...wanted, ...this.#fresh(wanted) }, this.#instanceDeps)
+      const instance = new Instance({ ...wanted, ...this.#fresh(wanted), isTakeover: true }, this.#instanceDeps)
       onFree()
       assignments.put(network.id, instance.assignment)
       this.#instances.set(slotName(wanted), instance)
@@ -221,8 +222,8 @@ export class Host implements AsyncDisposable {
     })
   }
 
-  start(slot: Slot, work: Work): Promise<InstanceBody> {
-    return this.#inTurn(slot, () => this.#resume(this.get(slot), 'healthy', work))
+  start(slot: Slot & { from?: string }, work: Work): Promise<InstanceBody> {
+    return this.#inTurn(slot, () => this.#resume(this.get(slot), 'healthy', work, slot.from))
   }
 
   /** Stops an instance until it is started by hand. */
@@ -346,22 +347,24 @@ export class Host implements AsyncDisposable {
     }
   }
 
-  #fresh(slot: Slot): Pick<Assignment, 'container' | 'health' | 'ended'> {
+  #fresh(slot: Slot): Pick<Assignment, 'container' | 'health' | 'ended' | 'replicated' | 'isTakeover'> {
     const container = `${this.#deps.owner}-${slotName(slot)}-${randomBytes(3).toString('hex')}`
-    return { container, health: undefined, ended: undefined }
+    return { container, health: undefined, ended: undefined, replicated: [], isTakeover: undefined }
   }
 
-  async #resume(instance: Instance, until: 'started' | 'healthy', { signal }: Work): Promise<InstanceBody> {
+  async #resume(instance: Instance, until: 'started' | 'healthy', work: Work, from?: string): Promise<InstanceBody> {
     await this.#deps.podman.engine()
+    const signal = AbortSignal.any([work.signal, this.#stopping.signal])
     const wasDown = instance.supervisor === undefined || ['exited', 'failed'].includes(instance.status.state)
     try {
       if (wasDown) {
         await instance[Symbol.asyncDispose]()
         this.#store(instance, { ended: undefined })
         instance.isDraining = false
+        for (const supply of this.#deps.supplies) await supply.claim?.(instance.supplied, { ...work, signal }, from)
         instance.supervise({ mustStart: true })
       }
-      await instance.comeUp(until, AbortSignal.any([signal, this.#stopping.signal]))
+      await instance.comeUp(until, signal)
       return instance.body
     } catch (error) {
       if (wasDown) await this.#keepStopped(instance).catch(() => undefined)

@@ -11,7 +11,7 @@ import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './containe
 import { hostsOf } from './host-gateway.ts'
 import { lastOutput } from './output.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
-import type { Preparation, Supplied, Supply } from './supply.ts'
+import type { Binding, Preparation, Supplied, Supply } from './supply.ts'
 
 /** For Podman to clean up, after the time that the application has to stop. */
 const STOPPED_MS_MAX = 60_000
@@ -31,6 +31,7 @@ export class Instance implements AsyncDisposable {
   readonly assignment: Assignment
   readonly app: App
   readonly cid: string
+  readonly replicated: Map<string, Binding>
   /** It gets no new connections, because it is about to stop. */
   isDraining = false
   supervisor: Supervisor | undefined
@@ -41,6 +42,7 @@ export class Instance implements AsyncDisposable {
     this.assignment = assignment
     this.app = decodeApp(assignment.manifest)
     this.cid = manifestCid(assignment.manifest).toString()
+    this.replicated = new Map(assignment.replicated)
     this.#earlier = assignment.earlier && decodeApp(assignment.earlier)
     this.#deps = deps
   }
@@ -50,8 +52,9 @@ export class Instance implements AsyncDisposable {
   }
 
   get supplied(): Supplied {
-    const { name, slot, askedBy, container, project, unnamed } = this.assignment
-    return { name, slot, askedBy, container, project, unnamed, app: this.app, earlier: this.#earlier }
+    const { name, slot, askedBy, container, project, unnamed, isTakeover } = this.assignment
+    const { app, replicated } = this
+    return { name, slot, askedBy, container, project, unnamed, isTakeover, app, replicated, earlier: this.#earlier }
   }
 
   /** The names of its volumes, with those of its image. */
@@ -64,6 +67,7 @@ export class Instance implements AsyncDisposable {
   get body(): InstanceBody {
     const { name, slot, epoch, earlier, project } = this.assignment
     const { vpcs = [] } = this.app
+    const replicated = [...this.replicated].map(([volume, { id, ...age }]) => ({ name: volume, ...age }))
     const body: InstanceBody = {
       name,
       slot,
@@ -74,6 +78,7 @@ export class Instance implements AsyncDisposable {
       ...(project && { project }),
       services: servicesOf(name, this.app).map(({ service, port }) => ({ name: service, port })),
       volumes: this.volumes,
+      ...(replicated.length > 0 && { replicated }),
       vpcs: vpcs.map((one) => one.name),
       ...this.status,
     }
@@ -83,12 +88,13 @@ export class Instance implements AsyncDisposable {
   /** Fetches what the container needs, and creates it. */
   async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
     const { podman, owner, supplies } = this.#deps
-    const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [] }
+    const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [], newVolumes: [] }
     const spec = containerSpec(preparation, owner)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
+    this.assignment.replicated = [...this.replicated]
     const names = [...preparation.imageVolumes.map(({ name }) => name), ...(this.assignment.imageVolumes ?? [])]
     this.assignment.imageVolumes = [...new Set(names)].slice(0, ITEMS_MAX)
     signal.throwIfAborted()

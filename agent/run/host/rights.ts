@@ -14,6 +14,7 @@ const PLAIN_CAPABILITIES = [
 
 const VERBS: Record<Exclude<RunRequest['op'], 'volumes'>, string> = {
   fit: 'run:start',
+  fetch: 'run:start',
   run: 'run:start',
   standby: 'run:start',
   vote: 'run:host',

@@ -33,10 +33,11 @@ import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { allowHint } from '../../routing/services.ts'
-import type { Host, Work } from './host.ts'
+import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
 import { execIn, followLog, logOf, usageOf } from './output.ts'
 import { type Asker, verbsOf } from './rights.ts'
+import type { Work } from './supply.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
 const FRAME_MS_MAX = 30_000
@@ -44,6 +45,7 @@ const FRAME_MS_MAX = 30_000
 const ENDED_MS_MAX = 5_000
 const UPGRADE = 'If that machine has an older agent, upgrade it.'
 const AUDITED = new Set<RunRequest['op']>([
+  'fetch',
   'run',
   'standby',
   'rollback',
@@ -69,6 +71,7 @@ type Guard = {
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody>
   change(request: RequestOf<'start' | 'stop' | 'rollback'>, work: Work): Promise<InstanceBody>
   remove(request: RequestOf<'remove'>, work: Work): Promise<void>
+  fetch(request: RequestOf<'fetch'>, work: Work): Promise<void>
   standBy(request: RequestOf<'standby'>, work: Work): Promise<void>
   vote(request: RequestOf<'vote'>, asker: Asker): Vote | undefined
 }
@@ -150,6 +153,9 @@ export class RunServer implements AsyncDisposable {
     switch (request.op) {
       case 'fit':
         return { type: 'room', room: await host.fit(request.name, decodeApp(request.app), work) }
+      case 'fetch':
+        await guard.fetch(request, work)
+        return { type: 'fetched' }
       case 'run':
         return { type: 'instance', instance: await guard.run(request, work) }
       case 'standby':

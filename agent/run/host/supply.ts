@@ -12,7 +12,17 @@ export type Supplied = Slot & {
   container: string
   project?: string | undefined
   unnamed?: true | undefined
+  /** Its replicated volumes, by name. replicated.ts adds them. */
+  replicated: Map<string, Binding>
+  /** Failover has brought it here. */
+  isTakeover?: true | undefined
 }
+
+/** If a takeover went on from a copy, `ageSeconds` says how old that was. */
+export type Binding = { id: string; ageSeconds?: number }
+
+/** A change that somebody waits for. */
+export type Work = { asker: Asker; step: (text: string) => void; signal: AbortSignal }
 
 /** A volume that the image declares. */
 export type ImageVolume = { name: string; path: string }
@@ -24,6 +34,8 @@ export type Preparation = Supplied & {
   undo: AsyncDisposableStack
   /** The supply of images adds these, for the supplies after it. */
   imageVolumes: ImageVolume[]
+  /** The names of the volumes that were empty. The supplies of volumes add them. */
+  newVolumes: string[]
 }
 
 export type Supply = {
@@ -33,6 +45,8 @@ export type Supply = {
   prepare?(instance: Preparation, spec: ContainerSpec, signal: AbortSignal): Promise<void> | void
   /** Runs between the container's creation and its first start. */
   fill?(instance: Preparation, signal: AbortSignal): Promise<void>
+  /** Runs when somebody starts an instance that was down. `from` is as in the request `start`. */
+  claim?(instance: Supplied, work: Work, from: string | undefined): Promise<void>
   /** Runs before every start, also after a crash or a reboot. */
   beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
   /** Adds to the instance's record. */

@@ -25,9 +25,11 @@ export class Volumes implements Supply {
     this.#owner = owner
   }
 
-  prepare: NonNullable<Supply['prepare']> = async ({ app, imageVolumes, step, undo }, spec) => {
+  prepare: NonNullable<Supply['prepare']> = async (instance, spec) => {
+    const { app, imageVolumes, newVolumes, replicated, step, undo } = instance
     const volumes: App['volumes'] = [...(app.volumes ?? []), ...imageVolumes]
     for (const { name, path, readOnly } of volumes) {
+      if (replicated.has(name)) continue
       const Name = this.#nameOf(name)
       spec.volumes.push({ Name, Dest: path, Options: [readOnly ? 'ro' : 'rw'] })
       if (await this.has(name)) continue
@@ -35,16 +37,11 @@ export class Volumes implements Supply {
       const isNew = durably(this.#db, () => insert.run(Name)).changes > 0
       if (isNew) {
         step(`creating the empty volume ${name}`)
+        newVolumes.push(name)
         undo.defer(() => this.remove(name))
       }
       await this.#podman.call('POST', '/volumes/create', { json: { Name, Label: { [OWNER_LABEL]: this.#owner } } })
     }
-  }
-
-  /** Whether the volume would start empty. */
-  async isNew(name: string): Promise<boolean> {
-    const isListed = this.#db.prepare('SELECT 1 FROM run_volumes WHERE name = ?').get(this.#nameOf(name))
-    return isListed === undefined && !(await this.has(name))
   }
 
   async has(name: string): Promise<boolean> {

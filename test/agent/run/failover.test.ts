@@ -126,12 +126,14 @@ describe('a failover group', () => {
     expect(() => chooseGroup('web', a, candidates.slice(0, 1), ids)).toThrow('no other machine could run it')
   })
 
-  test('is refused for an app with data, and for a job', () => {
+  test('is refused for an app with data that is not replicated, and for a job', () => {
     const app: App = { v: 1, type: 'app', restart: 'always' }
-    expectMovable('web', { ...app, binds: [{ source: '/etc/localtime', path: '/t', readOnly: true }] })
-    expect(() => expectMovable('web', { ...app, volumes: [{ name: 'data', path: '/d' }] })).toThrow('data would stay')
-    expect(() => expectMovable('web', { ...app, binds: [{ source: '/srv', path: '/d' }] })).toThrow('/srv would stay')
-    expect(() => expectMovable('web', { v: 1, type: 'app' })).toThrow('always restarts')
+    const check = (one: App) => () => expectMovable('web', one, new Set(['db']))
+    expect(check({ ...app, binds: [{ source: '/etc/localtime', path: '/t', readOnly: true }] })).not.toThrow()
+    expect(check({ ...app, volumes: [{ name: 'db', path: '/d' }] })).not.toThrow()
+    expect(check({ ...app, volumes: [{ name: 'data', path: '/d' }] })).toThrow('data would stay')
+    expect(check({ ...app, binds: [{ source: '/srv', path: '/d' }] })).toThrow('/srv would stay')
+    expect(check({ v: 1, type: 'app' })).toThrow('always restarts')
   })
 
   test('is refused on the wire if it counts a voter twice, is too small, or has a host without a vote', () => {

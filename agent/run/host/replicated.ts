@@ -1,0 +1,205 @@
+/**
+ * Gives containers the network's replicated volumes (../../volumes). A name means such a volume if one has it when the app is deployed. The
+ * instance then keeps that volume's id, and starts on nothing else.
+ *
+ * Only a request or a failover brings a volume here. A restart does not, so an app never takes back a volume that somebody has moved.
+ */
+import { AgentError } from '../../error.ts'
+import { type ContainerSpec, removeContainer } from '../../podman/containers.ts'
+import type { Podman } from '../../podman/podman.ts'
+import type { Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
+import type { Seats } from '../failover/seats.ts'
+import type { Instance } from './instance.ts'
+import type { Preparation, Supplied, Supply, Work } from './supply.ts'
+import type { Volumes } from './volumes.ts'
+
+/** A container whose volume has been taken over can no longer write, so it has little to finish. */
+const STOP_SECONDS = 2
+
+export type ReplicatedDeps = {
+  volumes: NetworkVolumes
+  plain: Pick<Volumes, 'has'>
+  podman: Podman
+  seats: Pick<Seats, 'beforeStart'>
+  /** Includes those that are being deployed. */
+  instances: () => Instance[]
+}
+type Mount = { name: string; source: string; path: string }
+
+export class Replicated implements Supply, Disposable {
+  readonly #deps: ReplicatedDeps
+  readonly #users: Disposable
+  readonly #prepared = new WeakMap<Preparation, { spec: ContainerSpec; mounts: Mount[] }>()
+  /** Containers that wait for a lease or for their volumes, and so must not hold up a handover. */
+  readonly #waiting = new Set<string>()
+
+  constructor(deps: ReplicatedDeps) {
+    this.#deps = deps
+    this.#users = deps.volumes.addUsers({
+      of: (name) => [...new Set(this.#using(name).map(({ assignment }) => `the app ${assignment.name}`))],
+      stop: async (name) => void (await Promise.all(this.#using(name).map((one) => this.#stop(one)))),
+    })
+  }
+
+  [Symbol.dispose](): void {
+    this.#users[Symbol.dispose]()
+  }
+
+  has(name: string): boolean {
+    return this.#deps.volumes.find(name) !== undefined
+  }
+
+  isHere(name: string): boolean {
+    const { volumes } = this.#deps
+    return volumes.find(name)?.writer?.peerId === volumes.network.self
+  }
+
+  check: NonNullable<Supply['check']> = async ({ app }) => {
+    for (const { name } of app.volumes ?? []) if (this.has(name)) await this.#expectUsable(name)
+  }
+
+  /** Copies an app's volumes here while they are still in use elsewhere. */
+  async copy({ volumes = [] }: Supplied['app'], work: Work): Promise<void> {
+    for (const { name } of volumes) if (this.has(name) && !this.isHere(name)) await this.#deps.volumes.copy(name, work)
+  }
+
+  async prepare(instance: Preparation, spec: ContainerSpec, signal: AbortSignal): Promise<void> {
+    const { app, replicated, step } = instance
+    const mounts: Mount[] = []
+    for (const { name, path, readOnly } of app.volumes ?? []) {
+      // With failover there are no plain volumes.
+      if (!replicated.has(name) && (this.has(name) || instance.isTakeover))
+        await this.#bind(instance, name, { step, signal })
+      if (!replicated.has(name)) continue
+      const source = await this.#mount(instance, name, signal)
+      mounts.push({ name, source, path })
+      const options = ['rbind', readOnly ? 'ro' : 'rw', 'nosuid', 'nodev', 'z']
+      spec.mounts.push({ type: 'bind', source, destination: path, options })
+    }
+    this.#prepared.set(instance, { spec, mounts })
+  }
+
+  async fill(instance: Preparation): Promise<void> {
+    const prepared = this.#prepared.get(instance)
+    if (prepared === undefined) return
+    for (const mount of prepared.mounts) {
+      if (!(await this.#isEmpty(instance.container, mount.path))) continue
+      await this.#seed(prepared.spec, mount)
+      instance.newVolumes.push(mount.name)
+    }
+  }
+
+  claim: NonNullable<Supply['claim']> = async (instance, work, from) => {
+    const { volumes } = this.#deps
+    for (const name of instance.replicated.keys()) {
+      const { writer } = this.#find(instance, name)
+      if (this.isHere(name)) continue
+      work.asker.expect(`volume:use ${name}`)
+      using _waiting = this.#wait(instance)
+      await volumes.attach(name, 'move', work).catch(async (error: unknown) => {
+        const isRefused = error instanceof AgentError && error.code === 'taken'
+        if (isRefused || from === undefined || writer?.peerId !== from || work.signal.aborted) throw error
+        await volumes.attach(name, 'anyway', work)
+      })
+    }
+  }
+
+  async beforeStart(instance: Supplied, signal: AbortSignal): Promise<void> {
+    if (instance.replicated.size === 0) return
+    await this.#lease(instance, signal)
+    for (const name of instance.replicated.keys()) await this.#mount(instance, name, signal)
+  }
+
+  async #bind(instance: Preparation, name: string, work: Pick<Work, 'step' | 'signal'>): Promise<void> {
+    const { volumes } = this.#deps
+    const { id } = this.#find(instance, name)
+    await this.#expectUsable(name)
+    if (!instance.isTakeover) {
+      await volumes.attach(name, 'move', work)
+      return void instance.replicated.set(name, { id })
+    }
+    await this.#lease(instance, work.signal)
+    const { takenMs, isComplete } = await volumes.attach(name, 'anyway', work)
+    const ageSeconds = Math.max(0, Math.round((Date.now() - takenMs) / 1_000))
+    instance.replicated.set(name, isComplete ? { id } : { id, ageSeconds })
+    if (!isComplete) volumes.network.log.warn({ app: instance.name, volume: name, ageSeconds }, 'failover.copy_used')
+  }
+
+  async #mount(instance: Supplied, name: string, signal: AbortSignal): Promise<string> {
+    const { uid } = await this.#deps.podman.engine()
+    this.#find(instance, name)
+    return await this.#deps.volumes.mount(name, uid, signal)
+  }
+
+  /** @throws {AgentError} `not-found` */
+  #find({ name: app, replicated }: Supplied, name: string) {
+    const volume = this.#deps.volumes.find(name)
+    if (volume !== undefined && volume.id === (replicated.get(name)?.id ?? volume.id)) return volume
+    throw new AgentError('not-found', `the replicated volume ${name} of ${app} has been deleted, or is hidden from this machine`, {
+      next: `\`agent volume ls\` lists the volumes. To start with other data, run \`agent rm ${app}\` and deploy it again.`,
+    })
+  }
+
+  /** @throws {AgentError} */
+  async #expectUsable(name: string): Promise<void> {
+    const { volumes, plain } = this.#deps
+    const { members, self } = volumes.network
+    if (await plain.has(name))
+      throw new AgentError('taken', `it has a plain volume ${name}, which the replicated volume ${name} would hide`, {
+        next: `Give the replicated volume another name, or delete the plain one and its data with \`agent volume rm ${name} --node ${members.nameOf(self)}\`.`,
+      })
+    await volumes.expectDisks()
+  }
+
+  async #lease(instance: Supplied, signal: AbortSignal): Promise<void> {
+    using _waiting = this.#wait(instance)
+    await this.#deps.seats.beforeStart(instance, signal)
+  }
+
+  #wait({ container }: Supplied): Disposable {
+    this.#waiting.add(container)
+    return { [Symbol.dispose]: () => void this.#waiting.delete(container) }
+  }
+
+  #using(name: string): Instance[] {
+    return this.#deps.instances().filter(({ assignment: { container, ended }, replicated, isDraining, status }) => {
+      if (!replicated.has(name) || this.#waiting.has(container)) return false
+      // One that cannot start without the volume must not keep it from coming back.
+      return isDraining || (ended === undefined && (status.state !== 'failed' || this.isHere(name)))
+    })
+  }
+
+  /** Its supervisor then fails to start it, and says where the volume is. */
+  async #stop({ assignment: { container }, supervisor }: Instance): Promise<void> {
+    await this.#deps.podman.find('POST', `/containers/${container}/stop`, { query: { timeout: STOP_SECONDS } })
+    supervisor?.ended()
+  }
+
+  /** The agent's user cannot enter the mount. On btrfs, a directory has the size 0 exactly if it is empty. */
+  async #isEmpty(container: string, path: string): Promise<boolean> {
+    const reply = await this.#deps.podman.stream('HEAD', `/containers/${container}/archive`, { query: { path } })
+    const stat = Buffer.from(String(reply.resume().headers['x-docker-container-path-stat']), 'base64')
+    return (JSON.parse(stat.toString()) as { size: number }).size === 0
+  }
+
+  /**
+   * Has Podman give an empty volume the image's files and owner, as a named volume of a container that never starts. The app itself cannot use a
+   * named volume: Podman 4 would reset the owner of its top directory on each new machine.
+   */
+  async #seed({ name: container, image, user }: ContainerSpec, { source, path }: Mount): Promise<void> {
+    const { podman } = this.#deps
+    const name = `${container}-seed`
+    const removeVolume = () => podman.find('DELETE', `/volumes/${name}`, { query: { force: true } })
+    await using made = new AsyncDisposableStack()
+    await removeVolume()
+    const Options = { type: 'bind', o: 'bind', device: source }
+    await podman.call('POST', '/volumes/create', { json: { Name: name, Options } })
+    made.defer(async () => void (await removeVolume()))
+    made.defer(() => removeContainer(podman, name))
+    const volumes = [{ Name: name, Dest: path }]
+    const idle = { entrypoint: ['/proc/self/exe'], work_dir: '/', netns: { nsmode: 'none' } }
+    const json = { name, image, user, volumes, image_volume_mode: 'ignore', ...idle }
+    await podman.call('POST', '/containers/create', { json })
+    await podman.call('POST', `/containers/${name}/init`)
+  }
+}

@@ -1,0 +1,213 @@
+/**
+ * Podman's volume driver `undernet`: https://docs.docker.com/engine/extend/plugins_volume/. Its socket is beside that of the local API and has
+ * the same permissions. A mount is for the user who connected, as the kernel tells.
+ *
+ * Podman counts its containers itself: it sends one `Mount` for the first and one `Unmount` after the last. Those in force are stored, since
+ * containers outlive the agent. `Remove` deletes nothing, or `podman volume prune` would destroy the copies on all machines.
+ */
+import { once } from 'node:events'
+import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import type { Socket } from 'node:net'
+import { json } from 'node:stream/consumers'
+import { z } from 'zod'
+import { name as volumeName } from '../../protocols/run/app.ts'
+import { COPIES_MAX } from '../../protocols/volume/volume.ts'
+import { SocketPlace } from '../api/socket-place.ts'
+import { readCount } from '../cli/measures.ts'
+import { size } from '../config/values.ts'
+import { BOOT } from '../content/store/late-sync.ts'
+import type { Context } from '../context.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
+import type { Part } from '../part.ts'
+import { type Database, durably, migrate } from '../state/database.ts'
+import type { Volumes } from './volumes.ts'
+
+/** A request holds a name and a few options. */
+const BODY_BYTES_MAX = 16 * 1024
+/** Each Podman command opens one. */
+const CONNECTIONS_MAX = 64
+const REQUEST_MS_MAX = 10_000
+const CONTENT_TYPE = 'application/vnd.docker.plugins.v1.2+json'
+const [SOL_SOCKET, SO_PEERCRED] = [1, 17]
+
+const STEPS = [
+  `CREATE TABLE volume_driver_mounts (
+    volume TEXT NOT NULL, uid INTEGER NOT NULL, boot TEXT NOT NULL, PRIMARY KEY (volume, uid)
+  ) STRICT;`,
+]
+
+const named = z.object({ Name: volumeName })
+const creation = named.extend({
+  Opts: z.strictObject({ size: z.string(), copies: z.string(), network: z.string() }).partial().nullish(),
+})
+
+type Deps = { isShared: boolean; of(network: ClosedNetwork): Volumes; siteOf(network?: string): Volumes }
+
+export function startDriver({ config, db, log }: Context<{ socket: string }>, deps: Deps): Part {
+  const driver = new Driver(db, deps)
+  const answer = async (request: IncomingMessage, response: ServerResponse) => {
+    const gone = new AbortController()
+    response.once('close', () => gone.abort(new AgentError('cancelled', 'Podman disconnected')))
+    let reply: object
+    try {
+      const uid = await userOf(request.socket)
+      reply = await driver.answer(request.url ?? '', await bodyOf(request), uid, gone.signal)
+    } catch (error) {
+      response.statusCode = 500
+      reply = { Err: errorText(error) }
+    }
+    response.setHeader('content-type', CONTENT_TYPE).end(JSON.stringify(reply))
+  }
+  return {
+    join(network, stack) {
+      if (network instanceof ClosedNetwork) stack.use(driver.serve(deps.of(network)))
+    },
+    async open(stack) {
+      try {
+        const place = stack.use(await SocketPlace.claim(driverSocket(config.socket)))
+        const server = createServer({ requestTimeout: REQUEST_MS_MAX }, (...args) => void answer(...args))
+        server.maxConnections = CONNECTIONS_MAX
+        await once(server.listen(place.temporaryPath), 'listening')
+        stack.defer(() => server.close().closeAllConnections())
+        place.publish(deps.isShared ? 0o660 : 0o600)
+      } catch (error) {
+        log.warn({ reason: reasonOf(error) }, 'volume_driver.listen_failed')
+      }
+    },
+  }
+}
+
+/** `/run/undernet/agent-volumes.sock` for the service. */
+export function driverSocket(apiSocket: string): string {
+  return `${apiSocket.replace(/\.sock$/, '')}-volumes.sock`
+}
+
+class Driver {
+  readonly #db: Database
+  readonly #deps: Deps
+  readonly #sites = new Set<Volumes>()
+
+  constructor(db: Database, deps: Deps) {
+    this.#db = db
+    this.#deps = deps
+    migrate(db, 'volume-driver', STEPS)
+    db.prepare('DELETE FROM volume_driver_mounts WHERE boot != ?').run(BOOT)
+  }
+
+  /** Offers a network's volumes until disposed. */
+  serve(site: Volumes): Disposable {
+    const mounts = this.#db.prepare('SELECT uid FROM volume_driver_mounts WHERE volume = ?')
+    const of = (name: string) =>
+      mounts.all(site.find(name)?.id ?? '').map(({ uid }) => `a Podman container of the user ${uid}`)
+    const stack = new DisposableStack()
+    stack.use(site.addUsers({ of }))
+    this.#sites.add(site)
+    stack.defer(() => void this.#sites.delete(site))
+    return stack
+  }
+
+  async answer(path: string, body: unknown, uid: number, signal: AbortSignal): Promise<object> {
+    const find = () => this.#find(named.parse(body).Name)
+    switch (path) {
+      case '/Plugin.Activate':
+        return { Implements: ['VolumeDriver'] }
+      case '/VolumeDriver.Capabilities':
+        return { Capabilities: { Scope: 'global' } }
+      case '/VolumeDriver.List':
+        return { Volumes: [...this.#sites].flatMap((site) => site.names().map((Name) => ({ Name }))) }
+      case '/VolumeDriver.Get': {
+        const { name, writer, summary } = find().volume
+        return { Volume: { Name: name, Status: { attached: writer?.node ?? 'nowhere', copies: summary } } }
+      }
+      case '/VolumeDriver.Create':
+        await this.#create(creation.parse(body))
+        return {}
+      case '/VolumeDriver.Mount':
+        return { Mountpoint: await this.#mount(find(), uid, signal) }
+      case '/VolumeDriver.Unmount':
+      case '/VolumeDriver.Remove':
+        for (const { volume } of this.#all(named.parse(body).Name)) this.#release(volume.id, uid)
+        return {}
+      // Podman remembers what `Mount` has said.
+      case '/VolumeDriver.Path':
+        return {}
+      default:
+        throw new AgentError('usage', `the volume driver has no ${path}`)
+    }
+  }
+
+  async #create({ Name: name, Opts }: z.infer<typeof creation>): Promise<void> {
+    if (this.#all(name).length > 0) return void this.#find(name)
+    if (Opts?.size === undefined)
+      throw new AgentError('usage', `there is no volume ${name} yet`, {
+        next: 'To create it, add `-o size=1GiB -o copies=2`.',
+      })
+    const sizeBytes = size(1).read(Opts.size, '')
+    const copies = readCount(Opts.copies ?? '0', 'copies', { min: 0, max: COPIES_MAX })
+    await this.#deps.siteOf(Opts.network).create({ name, sizeBytes, copies })
+  }
+
+  async #mount({ site, volume: { id, name } }: Found, uid: number, signal: AbortSignal): Promise<string> {
+    // First, so that the volume cannot move away in between.
+    const insert = this.#db.prepare('INSERT OR REPLACE INTO volume_driver_mounts VALUES (?, ?, ?)')
+    durably(this.#db, () => insert.run(id, uid, BOOT))
+    try {
+      const path = await site.mount(name, uid, signal)
+      signal.throwIfAborted()
+      return path
+    } catch (error) {
+      this.#release(id, uid)
+      throw error
+    }
+  }
+
+  #release(id: string, uid: number): void {
+    this.#db.prepare('DELETE FROM volume_driver_mounts WHERE volume = ? AND uid = ?').run(id, uid)
+  }
+
+  #all(name: string): Found[] {
+    return [...this.#sites].flatMap((site) => {
+      const volume = site.find(name)
+      return volume === undefined ? [] : [{ site, volume }]
+    })
+  }
+
+  /** @throws {AgentError} `not-found`, `usage` */
+  #find(name: string): Found {
+    const [found, other] = this.#all(name)
+    if (found === undefined)
+      throw new AgentError('not-found', `there is no volume ${name}`, { next: '`agent volume ls` lists them.' })
+    if (other === undefined) return found
+    const networks = `${found.site.network.name} and ${other.site.network.name}`
+    throw new AgentError('usage', `both ${networks} have a volume ${name}, and Podman cannot tell them apart`)
+  }
+}
+
+type Found = { site: Volumes; volume: NonNullable<ReturnType<Volumes['find']>> }
+
+async function bodyOf(request: IncomingMessage): Promise<unknown> {
+  const length = Number(request.headers['content-length'] ?? Number.NaN)
+  if (!(length <= BODY_BYTES_MAX))
+    throw new AgentError('usage', `a request needs a length of at most ${BODY_BYTES_MAX} bytes`)
+  return length === 0 ? undefined : await json(request)
+}
+
+/** Podman shows this word for word. */
+function errorText(error: unknown): string {
+  if (error instanceof z.ZodError)
+    return error.issues.map(({ path, message }) => `${path.join('.') || 'request'}: ${message}`).join('; ')
+  return error instanceof AgentError && error.next ? `${error.message}. ${error.next}` : reasonOf(error)
+}
+
+/** The user at the other end of a unix socket. Node has no call for it. */
+async function userOf(socket: Socket): Promise<number> {
+  const { default: koffi } = await import('koffi')
+  const get = koffi.load(null).func('int getsockopt(int fd, int level, int name, void *value, void *length)')
+  const { fd = -1 } = (socket as unknown as { _handle: { fd: number } | null })._handle ?? {}
+  // struct ucred: pid, uid, gid.
+  const credentials = new Uint32Array(3)
+  if (get(fd, SOL_SOCKET, SO_PEERCRED, credentials, Uint32Array.of(credentials.byteLength)) !== 0)
+    throw new AgentError('failed', `cannot tell who is asking (errno ${koffi.errno()})`)
+  return credentials[1] as number
+}

@@ -1,0 +1,61 @@
+/**
+ * Three members of `home` for tests of apps with replicated volumes. `nas` and `pi` have a root helper and a rootless Podman, with different
+ * subordinate ids. `laptop` has neither.
+ */
+import { chmodSync, linkSync, rmSync } from 'node:fs'
+import { driverSocket } from '../../agent/volumes/driver.ts'
+import { startHelper } from '../agent/volumes/helper.ts'
+import type { RealAgent } from '../agents.ts'
+import { allSee, invite, joinWith, Lab } from '../cluster/members.ts'
+import { TestPodman } from '../podman.ts'
+
+export type VolumeAppLab = Awaited<ReturnType<typeof openVolumeAppLab>>
+
+export async function openVolumeAppLab() {
+  await using stack = new AsyncDisposableStack()
+  const machine = async (firstId: number) => {
+    const podman = stack.use(TestPodman.create(undefined, firstId))
+    const helper = stack.use(await startHelper({ etc: podman.directory }))
+    await podman.powerOn()
+    stack.defer(() => podman.powerOff())
+    return { podman, helper }
+  }
+  const [nasParts, piParts] = await Promise.all([machine(2_000_000), machine(3_000_000)])
+  const lab = stack.use(await Lab.open())
+  const laptop = await lab.start({ name: 'laptop', flags: ['--no-open', '--podman', 'off'] })
+  const bootstrap = [await laptop.address()]
+
+  const start = async (name: string, { podman, helper }: typeof nasParts) => {
+    const flags = ['--no-open', ...podman.flags, '--volume-helper', helper.socket]
+    // Stands in for the group of the service's socket.
+    const share = (agent: RealAgent) => {
+      rmSync(podman.driverSocket, { force: true })
+      linkSync(driverSocket(agent.socket), podman.driverSocket)
+      chmodSync(podman.driverSocket, 0o666)
+      return agent
+    }
+    const host = {
+      podman,
+      agent: share(await lab.start({ name, bootstrap, flags })),
+      async restartAgent(env: Record<string, string> = {}) {
+        host.agent = share(await lab.restart(host.agent, { env }))
+      },
+      async powerOff() {
+        await Promise.all([host.agent.end('SIGKILL'), podman.powerOff(), helper.stop()])
+      },
+      async powerOn() {
+        await helper.restart({ reboot: true })
+        await podman.powerOn()
+        await host.restartAgent({ BOOT_ID: crypto.randomUUID() })
+      },
+    }
+    return host
+  }
+  const [nas, pi] = await Promise.all([start('nas', nasParts), start('pi', piParts)])
+  await laptop.json('network', 'create', 'home', '--as', 'laptop')
+  const token = await invite(laptop, '--uses', '2')
+  await Promise.all([joinWith(nas.agent, token, '--as', 'nas'), joinWith(pi.agent, token, '--as', 'pi')])
+  await allSee([laptop, nas.agent, pi.agent], ['laptop', 'nas', 'pi'])
+  const owned = stack.move()
+  return { lab, laptop, nas, pi, [Symbol.asyncDispose]: () => owned.disposeAsync() }
+}

@@ -1,0 +1,113 @@
+/** Replicated volumes under apps and under Podman's own commands, with real Podmans and root helpers. Failover is in bench/soak-moves.ts. */
+import { mkdirSync, writeFileSync } from 'node:fs'
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { until } from '../agents.ts'
+import { allSee, refuses, says } from '../cluster/members.ts'
+import { instancesOf, whenInstances } from '../cluster/run-lab.ts'
+import { needs } from '../needs.ts'
+import { pushBusybox } from '../podman.ts'
+import { openVolumeAppLab, type VolumeAppLab } from './volume-app-lab.ts'
+
+const APP = ['run', '--image', 'team/app:1']
+const WEB = [...APP, '--name', 'web', '-v', 'db:/www']
+const SIZE = ['--size', '128MiB']
+
+describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () => {
+  let net: VolumeAppLab
+  const inWeb = (script: string) => says(net.laptop, 'exec', 'web', '--', 'sh', '-c', script)
+  const nodesOf = async (name: string) => (await instancesOf(net.laptop, name)).map(({ node, state }) => [node, state])
+
+  beforeAll(async () => {
+    net = await openVolumeAppLab()
+    await pushBusybox(net.laptop, 'home/team/app:1')
+  })
+  afterAll(() => net?.[Symbol.asyncDispose]())
+
+  test('runs where the volume is attached, which gets the image’s files', async () => {
+    await says(net.nas.agent, 'volume', 'create', 'db', ...SIZE, '--copies', '1')
+    // The next start after `touch /www/fail` fails, and only that one.
+    const script = 'rm /www/fail && exit 1; trap exit TERM; sleep 999 & wait'
+    const { code, stderr } = await net.laptop.run(...WEB, '--', 'sh', '-c', script)
+    expect({ code, stderr }).toMatchObject({ code: 0, stderr: expect.stringContaining('nas: it has the volume db') })
+    expect(await inWeb('cat /www/index.html')).toBe('home/team/app:1')
+  })
+
+  test('refuses what would need two writers', async () => {
+    expect(await refuses(net.laptop, ...WEB, '--replicas', '2')).toContain('only one machine at a time')
+    expect(await refuses(net.laptop, ...APP, '-v', 'db:/d', '--node', 'pi')).toContain('in use on nas, by web')
+    expect(await refuses(net.laptop, 'volume', 'move', 'db', 'pi')).toMatch(/the app web.*agent move/s)
+  })
+
+  test('moves an app with its data and owners, and shows the gap', async () => {
+    await inWeb('echo one > /www/a; chown 70:71 /www /www/a; chmod 750 /www')
+    const { code, stdout, stderr } = await net.laptop.run('move', 'web', 'pi')
+    expect({ code, stdout, stderr }).toEqual({
+      code: 0,
+      stdout: 'web is running on pi.\n',
+      stderr: expect.stringMatching(/pi: up after a gap of \d/),
+    })
+    expect(await inWeb('cat /www/a; stat -c %u:%g:%a /www /www/a')).toBe('one\n70:71:750\n70:71:644')
+    expect(await nodesOf('web')).toEqual([['pi', 'running']])
+  })
+
+  test('runs it again where it was, with its data, if it does not come up on the other machine', async () => {
+    await inWeb('echo two >> /www/a; touch /www/fail')
+    expect(await refuses(net.laptop, 'move', 'web', 'nas')).toMatch(/runs on pi again.*exited with status 1/s)
+    expect(await inWeb('echo three >> /www/a; cat /www/a')).toBe('one\ntwo\nthree')
+  })
+
+  test('mounts the volume again after a reboot', async () => {
+    await inWeb('sync')
+    const [before] = await instancesOf(net.laptop, 'web')
+    await net.pi.powerOff()
+    await net.pi.powerOn()
+    await whenInstances(net.laptop, 'web', ([one]) => one?.online && one.state === 'running' && one.since !== before?.since)
+    expect(await inWeb('cat /www/a')).toBe('one\ntwo\nthree')
+  })
+
+  test('keeps the volume when its app or project goes, and brings it to the machine that is asked for', async () => {
+    expect(await says(net.laptop, 'rm', 'web', '--volumes')).toContain('The replicated volume db is kept')
+    const file = net.lab.path('blog/compose.yaml')
+    mkdirSync(net.lab.path('blog'))
+    const service = { image: 'team/app:1', volumes: ['db:/www'] }
+    writeFileSync(file, JSON.stringify({ services: { web: service }, volumes: { db: { external: true } } }))
+    await says(net.laptop, 'up', file, '--node', 'nas')
+    expect(await says(net.laptop, 'exec', 'blog-web', '--', 'cat', '/www/a')).toBe('one\ntwo\nthree')
+    expect(await says(net.laptop, 'down', file, '-v', '--yes')).toContain('The replicated volume db is kept')
+  })
+
+  test('neither moves nor hides a plain volume', async () => {
+    const plain = [...APP, '--name', 'old', '-v', 'notes:/notes']
+    await says(net.laptop, ...plain, '--node', 'nas')
+    expect(await refuses(net.laptop, 'move', 'old', 'pi')).toMatch(/only replicated volumes move.*--force/s)
+    await says(net.nas.agent, 'volume', 'create', 'notes', ...SIZE)
+    expect(await refuses(net.laptop, ...plain, '-e', 'A=1')).toContain('nas: it has a plain volume notes')
+  })
+
+  test('serves Podman’s own commands, remembers their mounts, and lets them delete nothing', async () => {
+    const { nas, pi } = net
+    const image = (await nas.podman.run('images', '-q')).stdout.slice(0, 12)
+    const create = ['volume', 'create', '--driver', 'undernet']
+    const run = ['run', '--network=none', '-v', 'own:/data']
+    const succeeds = async (host: typeof nas, ...args: string[]) => {
+      const { code, stdout, stderr } = await host.podman.run(...args)
+      expect(code, stderr).toBe(0)
+      return stdout
+    }
+    expect((await nas.podman.run(...create, 'own')).stderr).toContain('add `-o size=')
+    await succeeds(nas, ...create, '-o', 'size=128MiB', '-o', 'copies=1', 'own')
+    await succeeds(nas, ...run, '-d', '--name=one', image, 'sh', '-c', 'echo hello > /data/a; sleep 999')
+    await until(async () => (await pi.podman.run(...create, 'own')).code === 0, { what: 'pi knows it', everyMs: 200 })
+    const refused = await pi.podman.run(...run, '--rm', image, 'true')
+    expect(refused.code).not.toBe(0)
+    expect(refused.stderr).toMatch(/attached on nas.*agent volume move/)
+
+    await nas.restartAgent()
+    expect(await refuses(nas.agent, 'volume', 'rm', 'own', '--yes')).toContain('a Podman container')
+    await succeeds(nas, 'rm', '-f', '-t', '0', 'one')
+    await succeeds(nas, 'volume', 'rm', 'own')
+    await allSee([nas.agent, pi.agent], ['laptop', 'nas', 'pi'])
+    await says(pi.agent, 'volume', 'move', 'own', 'pi')
+    expect(await succeeds(pi, ...run, '--rm', image, 'cat', '/data/a')).toBe('hello\n')
+  })
+})
