@@ -78,7 +78,11 @@ async function soak(): Promise<void> {
 
   using writer = await writing('sqlite')
   await writer.more()
-  const move = laptop.client.events<DeployEvent>('instances/sqlite/move', { node: 'pi' }, AbortSignal.timeout(10 * WAIT_MS_MAX))
+  const move = laptop.client.events<DeployEvent>(
+    'instances/sqlite/move',
+    { node: 'pi' },
+    AbortSignal.timeout(10 * WAIT_MS_MAX),
+  )
   const cutShort = async () => {
     for await (const event of move) if (event.type === 'step' && event.text === 'starting') await pi.powerOff()
   }

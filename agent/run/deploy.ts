@@ -105,7 +105,8 @@ async function plan(job: Job): Promise<Step[]> {
     return { slot, peerId, node: hosts.nameOf(peerId), why, before, action: actionOf(before, peerId, cid) }
   })
   const leaving = steps.find(
-    ({ action, before }) => action === 'move' && before && plainVolumesOf(before).some((one) => volumes.has(one) || isImageVolume(one)),
+    ({ action, before }) =>
+      action === 'move' && before && plainVolumesOf(before).some((one) => volumes.has(one) || isImageVolume(one)),
   )
   if (leaving?.before !== undefined && !force)
     throw new AgentError(
@@ -205,7 +206,10 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       }
     }),
   )
-  return agreeing(candidates, replicatedOf(site, app).map((one) => one.name))
+  return agreeing(
+    candidates,
+    replicatedOf(site, app).map((one) => one.name),
+  )
 }
 
 async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]): Promise<Placed> {

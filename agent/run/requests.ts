@@ -97,9 +97,13 @@ export class RunRequests {
       })
     const bind = binds.find(({ readOnly }) => !readOnly)
     if (bind !== undefined && !force)
-      throw new AgentError('usage', `${name} writes to ${bind.source} on ${site.hosts.nameOf(peerId)}, which does not move`, {
-        next: `To use that path of ${node} instead, add --force.`,
-      })
+      throw new AgentError(
+        'usage',
+        `${name} writes to ${bind.source} on ${site.hosts.nameOf(peerId)}, which does not move`,
+        {
+          next: `To use that path of ${node} instead, add --force.`,
+        },
+      )
     const same = { name, slot, manifest, project, failover: failover !== undefined, isUnnamed: false }
     await deployAndReport(site, { ...same, nodes: [node], force }, emit, signal)
   }
@@ -324,7 +328,12 @@ export class RunRequests {
   }
 }
 
-async function deployAndReport(site: Site, wanted: Deployment, emit: (event: DeployEvent) => void, signal: AbortSignal) {
+async function deployAndReport(
+  site: Site,
+  wanted: Deployment,
+  emit: (event: DeployEvent) => void,
+  signal: AbortSignal,
+) {
   const { directory } = site
   const { name, manifest } = wanted
   const placed = await deploy({ site, wanted, emit, signal })

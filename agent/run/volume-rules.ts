@@ -45,9 +45,13 @@ export function expectAttachable(site: Site, app: string, manifest: App, targets
       )
     if (to === undefined || writer === undefined || writer.peerId === to.peerId) continue
     if (!writer.isOnline)
-      throw new AgentError('failed', `${app} needs the volume ${name}, which is attached on ${writer.node}, and that is offline`, {
-        next: `Wait for ${writer.node}, or run \`agent volume attach ${name}\` on ${to.node} to go on from the newest copy.`,
-      })
+      throw new AgentError(
+        'failed',
+        `${app} needs the volume ${name}, which is attached on ${writer.node}, and that is offline`,
+        {
+          next: `Wait for ${writer.node}, or run \`agent volume attach ${name}\` on ${to.node} to go on from the newest copy.`,
+        },
+      )
     const users = usersOf(site, name)
       .filter(({ peerId, state }) => peerId === writer.peerId && state !== 'stopped' && state !== 'exited')
       .filter((one) => one.name !== app || one.slot !== to.slot)

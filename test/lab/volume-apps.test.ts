@@ -61,7 +61,11 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     const [before] = await instancesOf(net.laptop, 'web')
     await net.pi.powerOff()
     await net.pi.powerOn()
-    await whenInstances(net.laptop, 'web', ([one]) => one?.online && one.state === 'running' && one.since !== before?.since)
+    await whenInstances(
+      net.laptop,
+      'web',
+      ([one]) => one?.online && one.state === 'running' && one.since !== before?.since,
+    )
     expect(await inWeb('cat /www/a')).toBe('one\ntwo\nthree')
   })
 

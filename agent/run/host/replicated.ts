@@ -135,9 +135,13 @@ export class Replicated implements Supply, Disposable {
   #find({ name: app, replicated }: Supplied, name: string) {
     const volume = this.#deps.volumes.find(name)
     if (volume !== undefined && volume.id === (replicated.get(name)?.id ?? volume.id)) return volume
-    throw new AgentError('not-found', `the replicated volume ${name} of ${app} has been deleted, or is hidden from this machine`, {
-      next: `\`agent volume ls\` lists the volumes. To start with other data, run \`agent rm ${app}\` and deploy it again.`,
-    })
+    throw new AgentError(
+      'not-found',
+      `the replicated volume ${name} of ${app} has been deleted, or is hidden from this machine`,
+      {
+        next: `\`agent volume ls\` lists the volumes. To start with other data, run \`agent rm ${app}\` and deploy it again.`,
+      },
+    )
   }
 
   /** @throws {AgentError} */
