@@ -46,7 +46,6 @@ async function soak(): Promise<void> {
   const { laptop, nas, pi } = net
   await pushBusybox(laptop, 'home/team/app:1')
   await says(laptop, 'allow', 'laptop', 'run:privileged *')
-  for (const { agent } of [nas, pi]) await says(agent, 'volume', 'offer', '2GiB')
   const deploy = (name: Name, ...flags: string[]) => {
     const app = ['--image', 'team/app:1', '--name', name, '--user', '70:70', '--offer', '5432', '-v', `${name}:/data`]
     return says(laptop, 'run', ...app, ...BORROWED, ...flags, '--', 'sh', '-c', DATABASES[name].server)

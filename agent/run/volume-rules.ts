@@ -2,15 +2,15 @@
 import type { App } from '../../protocols/run/app.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { AgentError } from '../error.ts'
+import type { VolumeView } from '../volumes/api.ts'
 import type { Volumes } from '../volumes/volumes.ts'
 import type { Directory, Placed } from './directory.ts'
 import type { Candidate } from './placement.ts'
 
 type Site = { directory: Pick<Directory, 'list'>; volumes: Pick<Volumes, 'find'> }
-type Volume = NonNullable<ReturnType<Volumes['find']>>
 type Target = { slot: number; peerId: string; node: string }
 
-export function replicatedOf({ volumes }: Site, app: App): Volume[] {
+export function replicatedOf({ volumes }: Site, app: App): VolumeView[] {
   return app.volumes?.flatMap(({ name }) => volumes.find(name) ?? []) ?? []
 }
 
@@ -27,7 +27,7 @@ export function agreeing(candidates: readonly Candidate[], known: readonly strin
     const unknown = room && names.find((name) => !room.replicated?.includes(name))
     if (unknown === undefined) return candidate
     const refusal = new AgentError('failed', `${member.name}: it does not know the replicated volume ${unknown}`, {
-      next: 'If the volume is new, try again. Otherwise that machine needs a newer agent, or the grant volume:read.',
+      next: 'If the volume is new, try again. Otherwise that machine needs a newer agent, or the grant volume:use.',
     })
     return { ...member, refusal }
   })
@@ -64,7 +64,7 @@ export function expectAttachable(site: Site, app: string, manifest: App, targets
 }
 
 /** @throws {AgentError} `usage` unless a standby could go on with these volumes, and no other group would take them from it */
-export function expectSurvivable(site: Site, app: string, volumes: readonly Volume[], replicas: number): void {
+export function expectSurvivable(site: Site, app: string, volumes: readonly VolumeView[], replicas: number): void {
   for (const { name, copies } of volumes) {
     if (copies === 0)
       throw new AgentError('usage', `${app} cannot fail over: the volume ${name} has no copies`, {

@@ -21,6 +21,8 @@ import { AgentError, reasonOf } from '../error.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Part } from '../part.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
+import type { VolumeView } from './api.ts'
+import type { VolumeSites } from './start.ts'
 import type { Volumes } from './volumes.ts'
 
 /** A request holds a name and a few options. */
@@ -33,7 +35,7 @@ const [SOL_SOCKET, SO_PEERCRED] = [1, 17]
 
 const STEPS = [
   `CREATE TABLE volume_driver_mounts (
-    volume TEXT NOT NULL, uid INTEGER NOT NULL, boot TEXT NOT NULL, PRIMARY KEY (volume, uid)
+    network TEXT NOT NULL, name TEXT NOT NULL, uid INTEGER NOT NULL, boot TEXT NOT NULL, PRIMARY KEY (network, name, uid)
   ) STRICT;`,
 ]
 
@@ -42,7 +44,8 @@ const creation = named.extend({
   Opts: z.strictObject({ size: z.string(), copies: z.string(), network: z.string() }).partial().nullish(),
 })
 
-type Deps = { isShared: boolean; of(network: ClosedNetwork): Volumes; siteOf(network?: string): Volumes }
+type Deps = VolumeSites & { isShared: boolean }
+type Found = { site: Volumes; volume: VolumeView }
 
 export function startDriver({ config, db, log }: Context<{ socket: string }>, deps: Deps): Part {
   const driver = new Driver(db, deps)
@@ -97,9 +100,9 @@ class Driver {
 
   /** Offers a network's volumes until disposed. */
   serve(site: Volumes): Disposable {
-    const mounts = this.#db.prepare('SELECT uid FROM volume_driver_mounts WHERE volume = ?')
+    const mounts = this.#db.prepare('SELECT uid FROM volume_driver_mounts WHERE network = ? AND name = ?')
     const of = (name: string) =>
-      mounts.all(site.find(name)?.id ?? '').map(({ uid }) => `a Podman container of the user ${uid}`)
+      mounts.all(site.network.id, name).map(({ uid }) => `a Podman container of the user ${uid}`)
     const stack = new DisposableStack()
     stack.use(site.addUsers({ of }))
     this.#sites.add(site)
@@ -127,7 +130,7 @@ class Driver {
         return { Mountpoint: await this.#mount(find(), uid, signal) }
       case '/VolumeDriver.Unmount':
       case '/VolumeDriver.Remove':
-        for (const { volume } of this.#all(named.parse(body).Name)) this.#release(volume.id, uid)
+        this.#release(named.parse(body).Name, uid)
         return {}
       // Podman remembers what `Mount` has said.
       case '/VolumeDriver.Path':
@@ -148,22 +151,22 @@ class Driver {
     await this.#deps.siteOf(Opts.network).create({ name, sizeBytes, copies })
   }
 
-  async #mount({ site, volume: { id, name } }: Found, uid: number, signal: AbortSignal): Promise<string> {
+  async #mount({ site, volume: { name } }: Found, uid: number, signal: AbortSignal): Promise<string> {
     // First, so that the volume cannot move away in between.
-    const insert = this.#db.prepare('INSERT OR REPLACE INTO volume_driver_mounts VALUES (?, ?, ?)')
-    durably(this.#db, () => insert.run(id, uid, BOOT))
+    const insert = this.#db.prepare('INSERT OR REPLACE INTO volume_driver_mounts VALUES (?, ?, ?, ?)')
+    durably(this.#db, () => insert.run(site.network.id, name, uid, BOOT))
     try {
       const path = await site.mount(name, uid, signal)
       signal.throwIfAborted()
       return path
     } catch (error) {
-      this.#release(id, uid)
+      this.#release(name, uid)
       throw error
     }
   }
 
-  #release(id: string, uid: number): void {
-    this.#db.prepare('DELETE FROM volume_driver_mounts WHERE volume = ? AND uid = ?').run(id, uid)
+  #release(name: string, uid: number): void {
+    this.#db.prepare('DELETE FROM volume_driver_mounts WHERE name = ? AND uid = ?').run(name, uid)
   }
 
   #all(name: string): Found[] {
@@ -183,8 +186,6 @@ class Driver {
     throw new AgentError('usage', `both ${networks} have a volume ${name}, and Podman cannot tell them apart`)
   }
 }
-
-type Found = { site: Volumes; volume: NonNullable<ReturnType<Volumes['find']>> }
 
 async function bodyOf(request: IncomingMessage): Promise<unknown> {
   const length = Number(request.headers['content-length'] ?? Number.NaN)

@@ -154,15 +154,19 @@ export class Seats implements Supply {
     seat.wake()
   }
 
+  /** The apps that this node may have to take over. */
+  standing(): Supplied[] {
+    return this.list().flatMap((seat) => seat.standing)
+  }
+
   /** The same supply, except that its sweep keeps what this node would need for a takeover. */
   keeping(supply: Supply): Supply {
-    const standing = () => this.list().flatMap((seat) => seat.standing)
     return {
       check: (...args) => supply.check?.(...args),
       prepare: (...args) => supply.prepare?.(...args),
       fill: async (...args) => await supply.fill?.(...args),
       beforeStart: async (...args) => await supply.beforeStart?.(...args),
-      sweep: async (instances, signal) => await supply.sweep?.(() => [...instances(), ...standing()], signal),
+      sweep: async (instances, signal) => await supply.sweep?.(() => [...instances(), ...this.standing()], signal),
     }
   }
 

@@ -20,7 +20,7 @@ export type ReplicatedDeps = {
   volumes: NetworkVolumes
   plain: Pick<Volumes, 'has'>
   podman: Podman
-  seats: Pick<Seats, 'beforeStart'>
+  seats: Pick<Seats, 'beforeStart' | 'standing'>
   /** Includes those that are being deployed. */
   instances: () => Instance[]
 }
@@ -37,6 +37,7 @@ export class Replicated implements Supply, Disposable {
     this.#deps = deps
     this.#users = deps.volumes.addUsers({
       of: (name) => [...new Set(this.#using(name).map(({ assignment }) => `the app ${assignment.name}`))],
+      keeps: (name) => deps.seats.standing().some(({ app }) => app.volumes?.some((one) => one.name === name)),
       stop: async (name) => void (await Promise.all(this.#using(name).map((one) => this.#stop(one)))),
     })
   }
@@ -49,9 +50,9 @@ export class Replicated implements Supply, Disposable {
     return this.#deps.volumes.find(name) !== undefined
   }
 
-  isHere(name: string): boolean {
+  isHere(ref: string): boolean {
     const { volumes } = this.#deps
-    return volumes.find(name)?.writer?.peerId === volumes.network.self
+    return volumes.find(ref)?.writer?.peerId === volumes.network.self
   }
 
   check: NonNullable<Supply['check']> = async ({ app }) => {
@@ -92,14 +93,14 @@ export class Replicated implements Supply, Disposable {
   claim: NonNullable<Supply['claim']> = async (instance, work, from) => {
     const { volumes } = this.#deps
     for (const name of instance.replicated.keys()) {
-      const { writer } = this.#find(instance, name)
-      if (this.isHere(name)) continue
+      const ref = this.#refOf(instance, name)
+      if (this.isHere(ref)) continue
       work.asker.expect(`volume:use ${name}`)
       using _waiting = this.#wait(instance)
-      await volumes.attach(name, 'move', work).catch(async (error: unknown) => {
+      await volumes.attach(ref, 'move', work).catch(async (error: unknown) => {
         const isRefused = error instanceof AgentError && error.code === 'taken'
-        if (isRefused || from === undefined || writer?.peerId !== from || work.signal.aborted) throw error
-        await volumes.attach(name, 'anyway', work)
+        if (isRefused || from === undefined || volumes.find(ref)?.writer?.peerId !== from || work.signal.aborted) throw error
+        await volumes.attach(ref, 'anyway', work)
       })
     }
   }
@@ -127,14 +128,18 @@ export class Replicated implements Supply, Disposable {
 
   async #mount(instance: Supplied, name: string, signal: AbortSignal): Promise<string> {
     const { uid } = await this.#deps.podman.engine()
-    this.#find(instance, name)
-    return await this.#deps.volumes.mount(name, uid, signal)
+    return await this.#deps.volumes.mount(this.#refOf(instance, name), uid, signal)
+  }
+
+  /** With the id, since two volumes can get the same name during a partition. */
+  #refOf(instance: Supplied, name: string): string {
+    return `${name}.${this.#find(instance, name).id}`
   }
 
   /** @throws {AgentError} `not-found` */
   #find({ name: app, replicated }: Supplied, name: string) {
-    const volume = this.#deps.volumes.find(name)
-    if (volume !== undefined && volume.id === (replicated.get(name)?.id ?? volume.id)) return volume
+    const volume = this.#deps.volumes.find(`${name}.${replicated.get(name)?.id ?? ''}`)
+    if (volume !== undefined) return volume
     throw new AgentError(
       'not-found',
       `the replicated volume ${name} of ${app} has been deleted, or is hidden from this machine`,
@@ -167,9 +172,10 @@ export class Replicated implements Supply, Disposable {
 
   #using(name: string): Instance[] {
     return this.#deps.instances().filter(({ assignment: { container, ended }, replicated, isDraining, status }) => {
-      if (!replicated.has(name) || this.#waiting.has(container)) return false
+      const id = replicated.get(name)?.id
+      if (id === undefined || this.#waiting.has(container)) return false
       // One that cannot start without the volume must not keep it from coming back.
-      return isDraining || (ended === undefined && (status.state !== 'failed' || this.isHere(name)))
+      return isDraining || (ended === undefined && (status.state !== 'failed' || this.isHere(`${name}.${id}`)))
     })
   }
 
