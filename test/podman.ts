@@ -55,7 +55,7 @@ export class TestPodman implements AsyncDisposable {
   }
 
   /** Switched off. Its directory has the `passwd`, `subuid` and `subgid` that it will see. */
-  static create(namespace?: string, firstId = 2_000_000): TestPodman {
+  static create(namespace?: string, firstId?: number): TestPodman {
     const podman = new TestPodman()
     podman.#namespace = namespace
     const { directory } = podman
@@ -63,11 +63,7 @@ export class TestPodman implements AsyncDisposable {
     chmodSync(directory, 0o755)
     for (const name of ['home', 'run', 'gateways']) mkdirSync(join(directory, name))
     for (const name of ['.', 'home']) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
-    write(
-      'passwd',
-      `${readFileSync('/etc/passwd', 'utf8')}tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`,
-    )
-    for (const name of ['subuid', 'subgid']) write(name, `tested:${firstId}:65536\n`)
+    writePodmanUser(directory, firstId)
     // crun refuses machines that mix cgroup v1 and v2.
     const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
     write('containers.conf', `${engine}[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
@@ -85,6 +81,7 @@ export class TestPodman implements AsyncDisposable {
 
   /** With an empty runtime directory, as after a reboot. */
   async powerOn(): Promise<void> {
+    // As a slave, it sees the volumes that are mounted later.
     const namespaces = ['unshare', '--mount', '--propagation=slave', '--pid', '--fork', '--kill-child', '--mount-proc']
     const args = [
       '--pdeathsig',
@@ -141,6 +138,18 @@ export class TestPodman implements AsyncDisposable {
     await this.powerOff()
     rmSync(this.directory, { recursive: true, force: true, maxRetries: 10 })
   }
+}
+
+/** Writes `passwd`, `subuid` and `subgid` with the user PODMAN_UID, to be mounted over those of the machine. */
+export function writePodmanUser(directory: string, firstId = 2_000_000): void {
+  const user = `tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`
+  const ids = `tested:${firstId}:65536\n`
+  for (const [name, text] of Object.entries({
+    passwd: readFileSync('/etc/passwd', 'utf8') + user,
+    subuid: ids,
+    subgid: ids,
+  }))
+    writeFileSync(join(directory, name), text, { mode: 0o644 })
 }
 
 /**
