@@ -47,15 +47,8 @@ export class TestPodman implements AsyncDisposable {
   #namespace: string | undefined
   #log = ''
 
-  /** `namespace` is the network namespace of its agent, if that has one. */
-  static async start(namespace?: string): Promise<TestPodman> {
-    const podman = TestPodman.create(namespace)
-    await podman.powerOn()
-    return podman
-  }
-
-  /** Switched off. Its directory has the `passwd`, `subuid` and `subgid` that it will see. */
-  static create(namespace?: string, firstId?: number): TestPodman {
+  /** `namespace` is the network namespace of its agent, if that has one. `firstId` is its user's first subordinate id. */
+  static async start(namespace?: string, firstId?: number): Promise<TestPodman> {
     const podman = new TestPodman()
     podman.#namespace = namespace
     const { directory } = podman
@@ -71,6 +64,7 @@ export class TestPodman implements AsyncDisposable {
       'storage.conf',
       `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,
     )
+    await podman.powerOn()
     return podman
   }
 

@@ -11,9 +11,9 @@ import type { Socket } from 'node:net'
 import { json } from 'node:stream/consumers'
 import { z } from 'zod'
 import { name as volumeName } from '../../protocols/run/app.ts'
-import { COPIES_MAX } from '../../protocols/volume/volume.ts'
+import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from '../../protocols/volume/limits.ts'
 import { SocketPlace } from '../api/socket-place.ts'
-import { readCount } from '../cli/measures.ts'
+import { readCount, showSize } from '../cli/measures.ts'
 import { size } from '../config/values.ts'
 import { BOOT } from '../content/store/late-sync.ts'
 import type { Context } from '../context.ts'
@@ -146,7 +146,7 @@ class Driver {
       throw new AgentError('usage', `there is no volume ${name} yet`, {
         next: 'To create it, add `-o size=1GiB -o copies=2`.',
       })
-    const sizeBytes = size(1).read(Opts.size, '')
+    const sizeBytes = sizeOf(Opts.size)
     const copies = readCount(Opts.copies ?? '0', 'copies', { min: 0, max: COPIES_MAX })
     await this.#deps.siteOf(Opts.network).create({ name, sizeBytes, copies })
   }
@@ -184,6 +184,17 @@ class Driver {
     if (other === undefined) return found
     const networks = `${found.site.network.name} and ${other.site.network.name}`
     throw new AgentError('usage', `both ${networks} have a volume ${name}, and Podman cannot tell them apart`)
+  }
+}
+
+/** @throws {AgentError} `usage` */
+function sizeOf(text: string): number {
+  try {
+    const bytes = size(SIZE_BYTES_MIN).read(text, '')
+    if (bytes > SIZE_BYTES_MAX) throw new Error(`must be at most ${showSize(SIZE_BYTES_MAX)}`)
+    return bytes
+  } catch (cause) {
+    throw new AgentError('usage', `size ${reasonOf(cause)}`, { cause })
   }
 }
 

@@ -14,11 +14,8 @@ export type VolumeAppLab = Awaited<ReturnType<typeof openVolumeAppLab>>
 export async function openVolumeAppLab() {
   await using stack = new AsyncDisposableStack()
   const machine = async (firstId: number) => {
-    const podman = stack.use(TestPodman.create(undefined, firstId))
-    const helper = stack.use(await startHelper({ etc: podman.directory }))
-    await podman.powerOn()
-    stack.defer(() => podman.powerOff())
-    return { podman, helper }
+    const helper = stack.use(await startHelper({ firstId }))
+    return { helper, podman: stack.use(await TestPodman.start(undefined, firstId)) }
   }
   const [nasParts, piParts] = await Promise.all([machine(2_000_000), machine(3_000_000)])
   const lab = stack.use(await Lab.open())

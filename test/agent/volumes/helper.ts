@@ -18,6 +18,8 @@ export type HelperOptions = {
   diskBytes?: number
   /** The user that may use the socket, besides root. */
   uid?: number
+  /** The first subordinate id of PODMAN_UID. */
+  firstId?: number
 }
 
 export type Helper = AsyncDisposable & {
@@ -31,7 +33,7 @@ export type Helper = AsyncDisposable & {
 }
 
 /** It knows the user PODMAN_UID. Start it before a TestPodman that is to see its mounts: the machine's own mounts may not be shared. */
-export async function startHelper({ diskBytes, uid = 0 }: HelperOptions = {}): Promise<Helper> {
+export async function startHelper({ diskBytes, uid = 0, firstId }: HelperOptions = {}): Promise<Helper> {
   await using stack = new AsyncDisposableStack()
   const directory = await mkdtemp(join(tmpdir(), 'volumes-'))
   stack.defer(() => rm(directory, { recursive: true }))
@@ -39,7 +41,7 @@ export async function startHelper({ diskBytes, uid = 0 }: HelperOptions = {}): P
   const [socket, disk, mountDirectory] = [join(directory, 'socket'), join(directory, 'disk'), join(directory, 'mounts')]
   const imageDirectory = join(disk, 'images')
   for (const path of [disk, mountDirectory]) await mkdir(path)
-  writePodmanUser(directory)
+  writePodmanUser(directory, firstId)
   if (diskBytes !== undefined) {
     const file = join(directory, 'disk.img')
     await writeFile(file, '')
