@@ -6,7 +6,7 @@ import { chmodSync, linkSync, rmSync } from 'node:fs'
 import { driverSocket } from '../../agent/volumes/driver.ts'
 import { startHelper } from '../agent/volumes/helper.ts'
 import type { RealAgent } from '../agents.ts'
-import { allSee, invite, joinWith, Lab } from '../cluster/members.ts'
+import { allSee, invite, joinWith, Lab, type MemberOptions } from '../cluster/members.ts'
 import { TestPodman } from '../podman.ts'
 
 export type VolumeAppLab = Awaited<ReturnType<typeof openVolumeAppLab>>
@@ -34,8 +34,8 @@ export async function openVolumeAppLab() {
     const host = {
       podman,
       agent: share(await lab.start({ name, bootstrap, flags })),
-      async restartAgent(env: Record<string, string> = {}) {
-        host.agent = share(await lab.restart(host.agent, { env }))
+      async restartAgent(options: Partial<MemberOptions> = {}) {
+        host.agent = share(await lab.restart(host.agent, options))
       },
       async powerOff() {
         await Promise.all([host.agent.end('SIGKILL'), podman.powerOff(), helper.stop()])
@@ -43,7 +43,7 @@ export async function openVolumeAppLab() {
       async powerOn() {
         await helper.restart({ reboot: true })
         await podman.powerOn()
-        await host.restartAgent({ BOOT_ID: crypto.randomUUID() })
+        await host.restartAgent({ env: { BOOT_ID: crypto.randomUUID() } })
       },
     }
     return host

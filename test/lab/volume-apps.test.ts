@@ -9,7 +9,7 @@ import { pushBusybox } from '../podman.ts'
 import { openVolumeAppLab, type VolumeAppLab } from './volume-app-lab.ts'
 
 const APP = ['run', '--image', 'team/app:1']
-const WEB = [...APP, '--name', 'web', '-v', 'db:/www']
+const WEB = [...APP, '--name', 'web', '--offer', '8080', '-v', 'db:/www']
 const SIZE = ['--size', '128MiB']
 
 describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () => {
@@ -26,7 +26,7 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
   test('runs where the volume is attached, which gets the image’s files', async () => {
     await says(net.nas.agent, 'volume', 'create', 'db', ...SIZE, '--copies', '1')
     // The next start after `touch /www/fail` fails, and only that one.
-    const script = 'rm /www/fail && exit 1; trap exit TERM; sleep 999 & wait'
+    const script = 'rm /www/fail && exit 1; trap exit TERM; httpd -f -p 8080 & wait'
     const { code, stderr } = await net.laptop.run(...WEB, '--', 'sh', '-c', script)
     expect({ code, stderr }).toMatchObject({ code: 0, stderr: expect.stringContaining('nas: it has the volume db') })
     expect(await inWeb('cat /www/index.html')).toBe('home/team/app:1')
@@ -43,11 +43,11 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     const { code, stdout, stderr } = await net.laptop.run('move', 'web', 'pi')
     expect({ code, stdout, stderr }).toEqual({
       code: 0,
-      stdout: 'web is running on pi.\n',
+      stdout: 'web is healthy on pi.\nOffered as web.home.internal:8080\n',
       stderr: expect.stringMatching(/pi: up after a gap of \d/),
     })
     expect(await inWeb('cat /www/a; stat -c %u:%g:%a /www /www/a')).toBe('one\n70:71:750\n70:71:644')
-    expect(await nodesOf('web')).toEqual([['pi', 'running']])
+    expect(await nodesOf('web')).toEqual([['pi', 'healthy']])
   })
 
   test('runs it again where it was, with its data, if it does not come up on the other machine', async () => {
@@ -64,7 +64,7 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     await whenInstances(
       net.laptop,
       'web',
-      ([one]) => one?.online && one.state === 'running' && one.since !== before?.since,
+      ([one]) => one?.online && one.state === 'healthy' && one.since !== before?.since,
     )
     expect(await inWeb('cat /www/a')).toBe('one\ntwo\nthree')
   })
