@@ -44,7 +44,7 @@ process.exit(0)
 async function soak(): Promise<void> {
   await using net = await openVolumeAppLab()
   const { laptop, nas, pi } = net
-  await pushBusybox(laptop, 'home/team/app:1')
+  await pushBusybox(laptop, 'home/team/app:1', { files: { '/etc/passwd': 'u:x:70:70::/tmp:/bin/sh\n' } })
   await says(laptop, 'allow', 'laptop', 'run:privileged *')
   const deploy = (name: Name, ...flags: string[]) => {
     const app = ['--image', 'team/app:1', '--name', name, '--user', '70:70', '--offer', '5432', '-v', `${name}:/data`]
