@@ -64,12 +64,13 @@ async function soak(): Promise<void> {
     await deploy(name)
     using writer = await writing(name)
     const gaps: string[] = []
-    for (let move = 0; move < MOVES; move++) {
-      await writer.more()
-      const { gapMs } = await laptop.json<{ gapMs: number }>('move', name, move % 2 === 0 ? 'pi' : 'nas')
-      gaps.push(`${gapMs} ms`)
-    }
     await writer.more()
+    for (let move = 0; move < MOVES; move++) {
+      writer.longestPauseMs()
+      const { gapMs } = await laptop.json<{ gapMs: number }>('move', name, move % 2 === 0 ? 'pi' : 'nas')
+      await writer.more()
+      gaps.push(`${gapMs} ms (${writer.longestPauseMs()} ms without a commit)`)
+    }
     console.log(`${name}: ${writer.acknowledged.length} commits, ${writer.lost()} lost; gaps of ${gaps.join(', ')}`)
     assert.equal(writer.lost(), 0)
     if (name === 'postgres') await says(laptop, 'rm', name)
@@ -118,6 +119,8 @@ async function soak(): Promise<void> {
 /** Commits until disposed, through a client that reads SQL and is started again whenever it ends. */
 function write([program = '', ...args]: string[], over: AbortController) {
   const acknowledged: number[] = []
+  const pausesMs: number[] = []
+  let lastMs = performance.now()
   const session = async () => {
     const client = spawn(program, args, { stdio: ['pipe', 'pipe', 'ignore'], signal: over.signal })
     client.stdin.on('error', () => undefined).write(TABLE + COMMIT)
@@ -127,8 +130,11 @@ function write([program = '', ...args]: string[], over: AbortController) {
       if (line !== '0') number = Number(line)
       else {
         acknowledged.push(number)
-        sentMs = Math.max(performance.now(), sentMs + EVERY_MS)
-        setTimeout(() => client.stdin.write(COMMIT), sentMs - performance.now())
+        const nowMs = performance.now()
+        pausesMs.push(Math.round(nowMs - lastMs))
+        lastMs = nowMs
+        sentMs = Math.max(nowMs, sentMs + EVERY_MS)
+        setTimeout(() => client.stdin.write(COMMIT), sentMs - nowMs)
       }
     })
     await once(client, 'close').catch(() => undefined)
@@ -138,6 +144,8 @@ function write([program = '', ...args]: string[], over: AbortController) {
   })()
   return {
     acknowledged,
+    /** Between two commits, since the last call. */
+    longestPauseMs: () => Math.max(...pausesMs.splice(0)),
     lost: () => acknowledged.length - new Set(acknowledged).size,
     async more() {
       const wanted = acknowledged.length + 60

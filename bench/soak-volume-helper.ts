@@ -1,6 +1,7 @@
 /**
  * `npm run soak -- volume-helper`: `agent install --volumes` on a machine that boots a real systemd, every kind of work under the helper's sandbox,
- * a shutdown with a volume in use, and uninstalling. Needs what soak-install.ts needs, and btrfs-progs on a host with Debian 12, which lends it.
+ * a shutdown with a volume in use, an app and a user's own Podman on a volume, and uninstalling.
+ * Needs what soak-install.ts needs, and btrfs-progs on a host with Debian 12, which lends it.
  */
 import assert from 'node:assert/strict'
 import { chmodSync, copyFileSync, globSync, mkdtempDisposableSync } from 'node:fs'
@@ -69,12 +70,30 @@ async function soak(machine: Machine): Promise<void> {
   assert.equal(await shell(`cat ${await ask({ verb: 'expose', id: A, uid: 0 })}/f`), 'hello\nlast')
   assert.match(await machine.does('journalctl', '-b', '-1', '-u', VOLUMES_MOUNT_UNIT), /Unmounted/)
 
+  await useFromContainers(machine)
+
   print(await machine.does('agent', 'uninstall', '--volumes'))
   assert.equal(await shell('grep -c undernet-volumes /proc/mounts || true; ls /srv/volumes'), `0\n${A}.img`)
   await machine.does('agent', 'install', '--volumes')
   assert.equal((await ask({ verb: 'mount', id: A, sizeBytes: undefined })).hasLive, true)
   await machine.does('agent', 'uninstall', '--purge')
   assert.equal(await shell('find /srv /var/lib /run /etc/systemd -maxdepth 3 -name "*volumes*"'), '')
+}
+
+/** What only the real units can show: mounts that reach each user's Podman, and the driver in the agent's sandbox. */
+async function useFromContainers(machine: Machine): Promise<void> {
+  const shell = (script: string) => machine.does('bash', '-eo', 'pipefail', '-c', script)
+  const alice = (words: string) => `runuser -l alice -c 'podman --storage-driver=vfs ${words}'`
+  const run = 'run --cgroups=disabled --network=none -v db:/data'
+  await shell(`agent install --run; agent network create home; useradd -m -G undernet alice
+    install -D /bin/busybox /tmp/image/bin/busybox; tar -C /tmp/image -cf /tmp/image.tar .
+    skopeo --insecure-policy copy --dest-tls-verify=false tarball:/tmp/image.tar docker://127.0.0.1:7478/home/app:1
+    ${alice('import /tmp/image.tar app')}; ${alice('volume create --driver undernet -o size=128MiB db')}
+    agent run --image app:1 -u 70 -v db:/data -- /bin/busybox touch /data/a`)
+  assert.equal(await shell(alice(`${run} --rm app /bin/busybox stat -c %u /data /data/a`)), '70\n70')
+  await shell(`${alice(`${run} -d app /bin/busybox sleep 999`)}; systemctl restart undernet`)
+  assert.match((await machine.run('agent', 'volume', 'rm', 'db', '--yes')).stderr, /in use by a Podman container/)
+  await shell(`${alice('rm -af -t 0')}; agent volume rm db --yes; agent uninstall --run --purge`)
 }
 
 {

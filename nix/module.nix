@@ -271,6 +271,7 @@ in
       "undernet/agent.toml".source = configFile;
     }
     // lib.optionalAttrs cfg.run.enable run.etc
+    // lib.optionalAttrs cfg.volumes.enable volumes.etc
     // lib.optionalAttrs cfg.containers.enable {
       "containers/registries.conf.d/undernet.conf".text = ''
         [[registry]]

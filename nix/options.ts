@@ -133,6 +133,7 @@ export function runJson(): string {
 export function volumesJson(): string {
   return json({
     directory: volumes.VOLUMES_IMAGES,
+    etc: { [volumes.DRIVER_CONF.path]: { text: volumes.DRIVER_CONF.text } },
     socket: unitOptions(volumes.volumesSocketUnit()),
     mount: unitOptions(volumes.volumesMountUnit('@images@')),
     service: unitOptions(volumes.volumesServiceUnit(PROGRAM, '@images@')),

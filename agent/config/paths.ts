@@ -75,3 +75,8 @@ function home(env: Environment): string {
 function first(list: string): string {
   return list.split(':')[0] as string
 }
+
+/** The socket of Podman's volume driver, beside that of the local API. */
+export function driverSocket(apiSocket: string): string {
+  return `${apiSocket.replace(/\.sock$/, '')}-volumes.sock`
+}

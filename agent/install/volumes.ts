@@ -1,5 +1,5 @@
 /**
- * The part `volumes` of an installation: the root helper's units, and the directory of its images. That directory is data, so it is not in the
+ * The part `volumes` of an installation: the root helper's units, Podman's driver, and the directory of its images. That directory is data, so it is not in the
  * manifest and only a purge removes it. If it is on another disk, a link in the default place remembers where.
  */
 import { existsSync, mkdirSync, readdirSync, readFileSync, rmdirSync, rmSync, symlinkSync } from 'node:fs'
@@ -8,6 +8,7 @@ import { join, resolve } from 'node:path'
 import { PACKAGE_LAUNCHER } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import {
+  DRIVER_CONF,
   PLAIN_PATH,
   VOLUMES_IMAGES,
   VOLUMES_MOUNT_UNIT,
@@ -111,6 +112,7 @@ export function volumesFiles(root: Root, directory: string): Wanted[] {
     file(VOLUMES_MOUNT_UNIT, volumesMountUnit(directory)),
     file(SOCKET, volumesSocketUnit()),
     { kind: 'link', part, path: `${UNITS}/sockets.target.wants/${SOCKET}`, target: `${UNITS}/${SOCKET}` },
+    { kind: 'file', part, path: `/etc/${DRIVER_CONF.path}`, text: DRIVER_CONF.text, mode: 0o644 },
   ]
 }
 

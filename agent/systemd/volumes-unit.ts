@@ -4,7 +4,7 @@
  * The helper's mounts must reach the host, which rules out every setting that gives a service its own mount namespace, such as ProtectSystem.
  * Imports nothing heavy.
  */
-import { VOLUMES_COMMAND } from '../config/paths.ts'
+import { driverSocket, SERVICE_SOCKET, VOLUMES_COMMAND } from '../config/paths.ts'
 
 /** The name of a socket unit and its service. */
 export const VOLUMES_UNIT = 'undernet-volumes'
@@ -15,6 +15,12 @@ export const VOLUMES_MOUNTS = `/run/${VOLUMES_UNIT}`
 export const VOLUMES_MOUNT_UNIT = 'run-undernet\\x2dvolumes.mount'
 /** Paths that a unit and a shell take without quotes. */
 export const PLAIN_PATH = /^(\/[\w@+][\w@+.-]*)+$/
+
+/** Tells every user's Podman about volumes/driver.ts. The path is below /etc. */
+export const DRIVER_CONF = {
+  path: 'containers/containers.conf.d/undernet.conf',
+  text: `[engine.volume_plugins]\nundernet = "${driverSocket(SERVICE_SOCKET)}"\n`,
+}
 
 export function volumesSocketUnit(): string[] {
   return [

@@ -14,6 +14,7 @@ import { name as volumeName } from '../../protocols/run/app.ts'
 import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from '../../protocols/volume/limits.ts'
 import { SocketPlace } from '../api/socket-place.ts'
 import { readCount, showSize } from '../cli/measures.ts'
+import { driverSocket } from '../config/paths.ts'
 import { size } from '../config/values.ts'
 import { BOOT } from '../content/store/late-sync.ts'
 import type { Context } from '../context.ts'
@@ -79,11 +80,6 @@ export function startDriver({ config, db, log }: Context<{ socket: string }>, de
       }
     },
   }
-}
-
-/** `/run/undernet/agent-volumes.sock` for the service. */
-export function driverSocket(apiSocket: string): string {
-  return `${apiSocket.replace(/\.sock$/, '')}-volumes.sock`
 }
 
 class Driver {

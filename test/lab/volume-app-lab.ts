@@ -3,7 +3,7 @@
  * subordinate ids. `laptop` has neither.
  */
 import { chmodSync, linkSync, rmSync } from 'node:fs'
-import { driverSocket } from '../../agent/volumes/driver.ts'
+import { driverSocket } from '../../agent/config/paths.ts'
 import { startHelper } from '../agent/volumes/helper.ts'
 import type { RealAgent } from '../agents.ts'
 import { allSee, invite, joinWith, Lab, type MemberOptions } from '../cluster/members.ts'
