@@ -88,7 +88,7 @@ async function useFromContainers(machine: Machine): Promise<void> {
   await shell(`agent install --run; agent network create home; useradd -m -G undernet alice
     install -D /bin/busybox /tmp/image/bin/busybox; tar -C /tmp/image -cf /tmp/image.tar .
     skopeo --insecure-policy copy --dest-tls-verify=false tarball:/tmp/image.tar docker://127.0.0.1:7478/home/app:1
-    ${alice('import /tmp/image.tar app')}; ${alice('volume create --driver undernet -o size=128MiB db')}
+    ${alice('import /tmp/image.tar app')}; ${alice('volume create --driver undernet -o size=256MiB db')}
     agent run --image app:1 -u 70 -v db:/data -- /bin/busybox touch /data/a`)
   assert.equal(await shell(alice(`${run} --rm app /bin/busybox stat -c %u /data /data/a`)), '70\n70')
   await shell(`${alice(`${run} -d app /bin/busybox sleep 999`)}; systemctl restart undernet`)
@@ -110,6 +110,7 @@ async function useFromContainers(machine: Machine): Promise<void> {
     root,
     namespace: hosts.namespace(0),
     shared: shared.path,
+    runsContainers: true,
   })
   await soak(machine).catch(async (error) => {
     print((await machine.run('journalctl', '-n', '30', '--no-pager')).stdout)

@@ -10,7 +10,7 @@ import { openVolumeAppLab, type VolumeAppLab } from './volume-app-lab.ts'
 
 const APP = ['run', '--image', 'team/app:1']
 const WEB = [...APP, '--name', 'web', '--offer', '8080', '-v', 'db:/www']
-const SIZE = ['--size', '128MiB']
+const SIZE = ['--size', '256MiB']
 
 describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () => {
   let net: VolumeAppLab
@@ -99,7 +99,7 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
       return stdout
     }
     expect((await nas.podman.run(...create, 'own')).stderr).toContain('add `-o size=')
-    await succeeds(nas, ...create, '-o', 'size=128MiB', '-o', 'copies=1', 'own')
+    await succeeds(nas, ...create, '-o', 'size=256MiB', '-o', 'copies=1', 'own')
     await succeeds(nas, ...run, '-d', '--name=one', image, 'sh', '-c', 'echo hello > /data/a; sleep 999')
     await until(async () => (await pi.podman.run(...create, 'own')).code === 0, { what: 'pi knows it', everyMs: 200 })
     const refused = await pi.podman.run(...run, '--rm', image, 'true')
