@@ -89,7 +89,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const fetchers = [seats.keeping(images)]
     const instances = (): Instance[] => host.listWithComing()
     const shared = deps.volumes.of(network)
-    const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, seats, instances }))
+    const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, owner, seats, instances }))
     const supplies: Supply[] = [...fetchers, environments, replicated, volumes, new Files(podman)]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     const directory = stack.use(new Directory(network))

@@ -413,7 +413,8 @@ export class Replica {
     const names = [...kept].flatMap((name) => name ?? [])
     await Promise.all([updating, surplus.length > 0 && this.store.prune(surplus, names)])
     const needsRoom = isCramped || this.#pulling !== undefined || (!this.isWriter && this.#isTight(writer))
-    if (state !== undefined && state.sizeBytes > sizeBytes && !needsRoom) await this.#image.shrink().catch(() => undefined)
+    if (state !== undefined && state.sizeBytes > sizeBytes && !needsRoom)
+      await this.#image.shrink().catch(() => undefined)
   }
 
   #isTight(usage: Pick<Entry, 'usedBytes'> | undefined): boolean {

@@ -56,6 +56,12 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     expect(await inWeb('echo three >> /www/a; cat /www/a')).toBe('one\ntwo\nthree')
   })
 
+  test('stops the app when its volume is taken over, and gets that back only when it is started by hand', async () => {
+    await says(net.nas.agent, 'volume', 'attach', 'db', '--anyway')
+    await whenInstances(net.laptop, 'web', ([one]) => one?.state === 'failed' && one.why?.includes('attached on nas'))
+    expect(await says(net.laptop, 'start', 'web')).toContain('web is healthy on pi')
+  })
+
   test('mounts the volume again after a reboot', async () => {
     await inWeb('sync')
     const [before] = await instancesOf(net.laptop, 'web')

@@ -4,6 +4,7 @@
  *
  * Only a request or a failover brings a volume here. A restart does not, so an app never takes back a volume that somebody has moved.
  */
+import { randomBytes } from 'node:crypto'
 import { AgentError } from '../../error.ts'
 import { type ContainerSpec, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
@@ -20,6 +21,7 @@ export type ReplicatedDeps = {
   volumes: NetworkVolumes
   plain: Pick<Volumes, 'has'>
   podman: Podman
+  owner: string
   seats: Pick<Seats, 'beforeStart' | 'standing'>
   /** Includes those that are being deployed. */
   instances: () => Instance[]
@@ -32,6 +34,8 @@ export class Replicated implements Supply, Disposable {
   readonly #prepared = new WeakMap<Preparation, { spec: ContainerSpec; mounts: Mount[] }>()
   /** Containers that wait for a lease or for their volumes, and so must not hold up a handover. */
   readonly #waiting = new Set<string>()
+  /** The names that `#seed` is using. */
+  readonly #seeding = new Set<string>()
 
   constructor(deps: ReplicatedDeps) {
     this.#deps = deps
@@ -99,7 +103,8 @@ export class Replicated implements Supply, Disposable {
       using _waiting = this.#wait(instance)
       await volumes.attach(ref, 'move', work).catch(async (error: unknown) => {
         const isRefused = error instanceof AgentError && error.code === 'taken'
-        if (isRefused || from === undefined || volumes.find(ref)?.writer?.peerId !== from || work.signal.aborted) throw error
+        if (isRefused || from === undefined || volumes.find(ref)?.writer?.peerId !== from || work.signal.aborted)
+          throw error
         await volumes.attach(ref, 'anyway', work)
       })
     }
@@ -109,6 +114,13 @@ export class Replicated implements Supply, Disposable {
     if (instance.replicated.size === 0) return
     await this.#lease(instance, signal)
     for (const name of instance.replicated.keys()) await this.#mount(instance, name, signal)
+  }
+
+  /** Removes what a crash has left of `#seed`. */
+  async sweep(): Promise<void> {
+    const { podman, owner } = this.#deps
+    for (const { Name } of await podman.call<{ Name: string }[]>('GET', '/volumes/json'))
+      if (Name.startsWith(`${owner}-seed-`) && !this.#seeding.has(Name)) await this.#removeSeed(Name)
   }
 
   async #bind(instance: Preparation, name: string, work: Pick<Work, 'step' | 'signal'>): Promise<void> {
@@ -196,20 +208,25 @@ export class Replicated implements Supply, Disposable {
    * Has Podman give an empty volume the image's files and owner, as a named volume of a container that never starts. The app itself cannot use a
    * named volume: Podman 4 would reset the owner of its top directory on each new machine.
    */
-  async #seed({ name: container, image, user }: ContainerSpec, { source, path }: Mount): Promise<void> {
-    const { podman } = this.#deps
-    const name = `${container}-seed`
-    const removeVolume = () => podman.find('DELETE', `/volumes/${name}`, { query: { force: true } })
+  async #seed({ image, user }: ContainerSpec, { source, path }: Mount): Promise<void> {
+    const { podman, owner } = this.#deps
+    const name = `${owner}-seed-${randomBytes(6).toString('hex')}`
     await using made = new AsyncDisposableStack()
-    await removeVolume()
+    this.#seeding.add(name)
+    made.defer(() => void this.#seeding.delete(name))
+    made.defer(() => this.#removeSeed(name))
     const Options = { type: 'bind', o: 'bind', device: source }
     await podman.call('POST', '/volumes/create', { json: { Name: name, Options } })
-    made.defer(async () => void (await removeVolume()))
-    made.defer(() => removeContainer(podman, name))
     const volumes = [{ Name: name, Dest: path }]
     const idle = { entrypoint: ['/proc/self/exe'], work_dir: '/', netns: { nsmode: 'none' } }
     const json = { name, image, user, volumes, image_volume_mode: 'ignore', ...idle }
     await podman.call('POST', '/containers/create', { json })
     await podman.call('POST', `/containers/${name}/init`)
+  }
+
+  /** Podman only unmounts such a volume, and leaves its files. */
+  async #removeSeed(name: string): Promise<void> {
+    await removeContainer(this.#deps.podman, name)
+    await this.#deps.podman.find('DELETE', `/volumes/${name}`)
   }
 }

@@ -2,6 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { type Candidate, place, type Wish } from '../../../agent/run/placement.ts'
+import { agreeing } from '../../../agent/run/volume-rules.ts'
 import type { Room } from '../../../protocols/run/exchange.ts'
 
 const GIB = 1024 ** 3
@@ -65,6 +66,12 @@ describe('placement', () => {
       [0, 'nas'],
       [2, 'pi'],
     ])
+  })
+
+  it('avoids a node that would create an empty namesake of a replicated volume', () => {
+    const [knowing, unaware] = [node('pi', 1, { replicated: ['db'] }), node('nas', 8)]
+    expect(nodesOf({}, ...agreeing([knowing, unaware], []))).toEqual(['pi'])
+    expect(() => choose({}, ...agreeing([unaware], ['db']))).toThrow('nas: it does not know the replicated volume db')
   })
 
   it('gives each node’s reason when none can run it', () => {
