@@ -26,7 +26,7 @@ async function answering(status: number, body: unknown): Promise<Podman> {
 
 const info = (Version: string, rootless: boolean) => ({
   version: { Version },
-  host: { security: { rootless } },
+  host: { security: { rootless }, idMappings: { uidmap: [{ host_id: 985 }] } },
   store: {},
 })
 
