@@ -87,14 +87,15 @@ describe('a volume with copies', needs('btrfs'), () => {
     for (const node of ['pi', 'box'] as const) await net.when(node, 'db', ({ branches }) => branches.length === 0)
   })
 
-  test('does what the README and --help say', async () => {
+  test('does what the README and --help say', needs('fuse'), async () => {
     const [, block = ''] =
       /<!-- run with volumes -->\n```sh\n(.*?)^```$/ms.exec(readFileSync('README.md', 'utf8')) ?? []
     const declared = await new CommandLine(commands).withAllCommands()
     const examples = [...declared.examples].flatMap(([one, all]) => (one.parent?.name() === 'volume' ? all : []))
     const typed = [...block.trim().split('\n'), ...examples.map(([line]) => `agent ${line}`)]
     await on('nas', 'rm', 'db')
-    for (const line of typed) await on('nas', ...line.replace(/ +#.*/, '').split(' ').slice(2))
+    for (const line of typed)
+      await on('nas', ...line.replace(/ +#.*/, '').replace('~', net.lab.path('home')).split(' ').slice(2))
   })
 
   test('is deleted everywhere, also on a member that was offline', async () => {
@@ -149,7 +150,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
     const path = await net.pathOf('nas', 'db')
     commit(path, 'one')
     // Space that is only reserved is not sent, which keeps this test fast.
-    await run('fallocate', ['--length', String(256 * MIB), join(path, 'big')])
+    await run('fallocate', ['--length', String(200 * MIB), join(path, 'big')])
     expect(() => writeFileSync(join(path, 'more'), Buffer.alloc(256 * MIB), { flush: true })).toThrow('ENOSPC')
     // Now snapshots hold on to the space, too.
     await on('nas', 'save', 'db', '--copies', '1')
