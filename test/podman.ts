@@ -19,7 +19,7 @@ import {
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Podman } from '../agent/podman/podman.ts'
-import { type RealAgent, run, until } from './agents.ts'
+import { type Outcome, type RealAgent, run, until } from './agents.ts'
 import { copy, imageAt } from './images.ts'
 
 export const PODMAN_UID = 41_999
@@ -40,13 +40,15 @@ done`
 export class TestPodman implements AsyncDisposable {
   readonly directory = mkdtempSync(join(tmpdir(), 'undernet-podman-'))
   readonly socket = join(this.directory, 'podman.sock')
+  /** Where it looks for the volume driver `undernet`. */
+  readonly driverSocket = join(this.directory, 'driver.sock')
   readonly api = new Podman(this.socket)
   #process: ChildProcess | undefined
   #namespace: string | undefined
   #log = ''
 
-  /** `namespace` is the network namespace of its agent, if that has one. */
-  static async start(namespace?: string): Promise<TestPodman> {
+  /** `namespace` is the network namespace of its agent, if that has one. `firstId` is its user's first subordinate id. */
+  static async start(namespace?: string, firstId?: number): Promise<TestPodman> {
     const podman = new TestPodman()
     podman.#namespace = namespace
     const { directory } = podman
@@ -54,9 +56,10 @@ export class TestPodman implements AsyncDisposable {
     chmodSync(directory, 0o755)
     for (const name of ['home', 'run', 'gateways']) mkdirSync(join(directory, name))
     for (const name of ['.', 'home']) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
-    writePodmanUser(directory)
+    writePodmanUser(directory, firstId)
     // crun refuses machines that mix cgroup v1 and v2.
-    write('containers.conf', '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n')
+    const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
+    write('containers.conf', `${engine}[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
     write(
       'storage.conf',
       `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,
@@ -115,6 +118,11 @@ export class TestPodman implements AsyncDisposable {
     }
   }
 
+  /** Runs the command `podman`. */
+  run(...args: string[]): Promise<Outcome> {
+    return run('podman', ['--url', `unix://${this.socket}`, ...args])
+  }
+
   /** All containers. `Pid` counts within the engine's PID namespace. */
   containers(): Promise<{ Names: string[]; State: string; Pid: number }[]> {
     return this.api.call('GET', '/containers/json', { query: { all: true } })
@@ -127,9 +135,9 @@ export class TestPodman implements AsyncDisposable {
 }
 
 /** Writes `passwd`, `subuid` and `subgid` with the user PODMAN_UID, to be mounted over those of the machine. */
-export function writePodmanUser(directory: string): void {
+export function writePodmanUser(directory: string, firstId = 2_000_000): void {
   const user = `tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`
-  const ids = 'tested:2000000:65536\n'
+  const ids = `tested:${firstId}:65536\n`
   for (const [name, text] of Object.entries({
     passwd: readFileSync('/etc/passwd', 'utf8') + user,
     subuid: ids,

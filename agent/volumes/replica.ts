@@ -28,6 +28,8 @@ const PROGRESS_MS = 5_000
 export type Users = {
   /** For people: "the app web". */
   of(name: string): string[]
+  /** Whether this node must keep a copy even if that is surplus, as a standby does. */
+  keeps?(name: string): boolean
   /** Another node has taken the volume over. */
   stop?(name: string): Promise<void>
 }

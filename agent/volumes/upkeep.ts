@@ -160,10 +160,10 @@ export class Upkeep implements AsyncDisposable {
   }
 
   async #fetch(signal: AbortSignal): Promise<void> {
-    const { peers, drop } = this.#deps
+    const { peers, users, drop } = this.#deps
     const replica = this.#replica
     const mayLeave = this.#staying.count === 0 && performance.now() > this.#staying.untilMs
-    if (mayLeave && (await this.copies.isSurplus(signal))) return await drop()
+    if (mayLeave && !users.keeps(nameOf(replica.key)) && (await this.copies.isSurplus(signal))) return await drop()
     if (performance.now() < this.#pausedUntilMs) return
     const { history, entries } = replica.volume
     const online = entries.filter(({ peerId }) => peers.isOnline(peerId))

@@ -50,6 +50,7 @@ export class Volumes implements AsyncDisposable {
     const peers = new Peers(network, catalog)
     const users = {
       of: (name: string) => [...this.#users].flatMap((one) => one.of(name)),
+      keeps: (name: string) => [...this.#users].some((one) => one.keeps?.(name)),
       stop: async (name: string) => void (await Promise.all([...this.#users].map(async (one) => one.stop?.(name)))),
     }
     this.network = network

@@ -59,7 +59,7 @@ export class Seat {
     this.fields = fields
     this.manifests = new Map(manifests.map((one) => [manifestCid(one).toString(), one]))
     const { name, slot, askedBy, group } = fields
-    const common = { name, slot, askedBy, container: group.id, earlier: undefined }
+    const common = { name, slot, askedBy, container: group.id, earlier: undefined, replicated: new Map() }
     this.standing = manifests.map((one) => ({ ...common, app: decodeApp(one) }))
     this.#save = save
     this.election = new Election({
@@ -154,15 +154,19 @@ export class Seats implements Supply {
     seat.wake()
   }
 
+  /** The apps that this node may have to take over. */
+  standing(): Supplied[] {
+    return this.list().flatMap((seat) => seat.standing)
+  }
+
   /** The same supply, except that its sweep keeps what this node would need for a takeover. */
   keeping(supply: Supply): Supply {
-    const standing = () => this.list().flatMap((seat) => seat.standing)
     return {
       check: (...args) => supply.check?.(...args),
       prepare: (...args) => supply.prepare?.(...args),
       fill: async (...args) => await supply.fill?.(...args),
       beforeStart: async (...args) => await supply.beforeStart?.(...args),
-      sweep: async (instances, signal) => await supply.sweep?.(() => [...instances(), ...standing()], signal),
+      sweep: async (instances, signal) => await supply.sweep?.(() => [...instances(), ...this.standing()], signal),
     }
   }
 
