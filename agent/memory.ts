@@ -21,6 +21,9 @@ const IDLE_SHARE_MAX = 0.1
 /** Idle polls until the second collection: the deadlines of finished requests hold memory for up to 30 s. */
 const SETTLED_LOOKS = 7
 
+/** Node ships these precompiled, but V8 rejects that code once a flag has changed. Compiling them again took a tenth of the daemon's start. */
+const DAEMON_BUILTINS = ['child_process', 'crypto', 'dgram', 'dns', 'http2', 'https', 'worker_threads', 'zlib']
+
 type Trim = () => Promise<void>
 
 export type FreedMemoryInit = {
@@ -42,6 +45,7 @@ export type Heap = {
 
 /** Call before the daemon's code is loaded. */
 export function tuneHeap(): void {
+  for (const name of DAEMON_BUILTINS) process.getBuiltinModule(name)
   const { setFlagsFromString } = process.getBuiltinModule('node:v8')
   // V8 counts buffers as heap growth, and allows only a third of growth after a few idle seconds. Each burst then started with ten full collections,
   // which cost more CPU than the traffic (bench/forward.ts). Letting the heap triple costs an idle agent 3 MB.

@@ -1,10 +1,12 @@
 /** Sends WebSocket handshakes through the router like any other request, so that they are checked and refused in the same way. */
-import { type IncomingMessage, ServerResponse } from 'node:http'
+import type { IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply } from 'fastify'
 import type { WebSocket } from 'ws'
 import { AgentError } from '../error.ts'
 import { CHANNEL_OPTIONS } from './channel.ts'
+
+const { ServerResponse } = process.getBuiltinModule('node:http')
 
 /** Time for a refused client to read the reason. */
 const REFUSED_MS_MAX = 5_000

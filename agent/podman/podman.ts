@@ -3,12 +3,14 @@
  *
  * Only a rootless Podman is accepted, because access to a rootful one is access to root.
  */
-import { type IncomingMessage, request } from 'node:http'
+import type { IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
+
+const { request } = process.getBuiltinModule('node:http')
 
 const PREFIX = '/v4.0.0/libpod'
 /** Debian 12's. */
