@@ -13,11 +13,10 @@ import { fileURLToPath } from 'node:url'
 import { Client } from '../agent/api/client.ts'
 import { YOUNG_HEAP_FLAG } from '../agent/memory.ts'
 import type { Status } from '../agent/status/api.ts'
+import { SOON_MS_MAX, stopwatch } from './waiting.ts'
 
 /** The agent as it runs in development. */
 export const SOURCES = fileURLToPath(new URL('../agent/main.ts', import.meta.url))
-/** A start takes 0.3 to 1.5 s of CPU; thirty at once share two cores. */
-const START_MS_MAX = 60_000
 /** An interrupted test leaves no agent running: the kernel ends it with its parent. */
 const SETPRIV = '/usr/bin/setpriv'
 const DIES_WITH_US = existsSync(SETPRIV) ? [SETPRIV, '--pdeathsig', 'KILL'] : []
@@ -28,6 +27,9 @@ export const IS_FULL_SIZE = process.env.TEST_SIZE === 'full'
 /** Kept of each agent's log, for the message of a failure. */
 const LOG_LINES_MAX = 200
 const POLL_MS = 25
+/** A look costs CPU time on both sides, so the pause between two grows by this share of the wait, up to POLL_MS_MAX. */
+const POLL_SHARE = 0.04
+const POLL_MS_MAX = 500
 /** Ports of its own; ways in to services only for tests of them. */
 const LOOPBACK = { http: '127.0.0.1:0', proxy: 'off', dns: 'off' }
 
@@ -105,7 +107,6 @@ export class RealAgent implements AsyncDisposable {
   async answers(): Promise<void> {
     const ready = until(() => this.status().catch(() => undefined), {
       what: () => `agent ${this.name} answers:\n${this.log.join('\n')}`,
-      ms: START_MS_MAX,
       unless: () => this.isGone && `agent ${this.name} ended while starting:\n${this.log.join('\n')}`,
     })
     await ready
@@ -226,10 +227,11 @@ export function run(file: string, args: string[], env: Record<string, string> = 
 type Waiting = {
   /** Said when it was in vain. */
   what: string | (() => string)
+  /** Only where it is a promise. */
   ms?: number
-  /** Between two looks, where one is not for free. */
+  /** A fixed pause between two looks. */
   everyMs?: number
-  /** Milliseconds since whenever: see fairClock. */
+  /** Milliseconds since whenever: see stopwatch and fairClock. */
   clock?: () => number
   /** Says why waiting is of no use any more. */
   unless?: () => string | false
@@ -238,9 +240,10 @@ type Waiting = {
 /** Polls until `condition` gives something other than undefined, false or null, and returns it; throws what it waited for otherwise. */
 export async function until<T>(
   condition: () => T | Promise<T>,
-  { ms = 30_000, everyMs = POLL_MS, clock = () => performance.now(), what, unless }: Waiting,
+  { ms = SOON_MS_MAX, everyMs, clock = stopwatch(), what, unless }: Waiting,
 ): Promise<NonNullable<Exclude<T, false>>> {
   const deadline = clock() + ms
+  const startMs = performance.now()
   for (;;) {
     const value = await condition()
     if (value !== undefined && value !== false && value !== null) return value as NonNullable<Exclude<T, false>>
@@ -249,7 +252,7 @@ export async function until<T>(
     if (clock() > deadline) {
       throw new Error(`waited ${ms} ms in vain: ${typeof what === 'string' ? what : what()}`)
     }
-    await delay(everyMs)
+    await delay(everyMs ?? Math.min(POLL_MS + (performance.now() - startMs) * POLL_SHARE, POLL_MS_MAX))
   }
 }
 

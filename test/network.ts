@@ -5,8 +5,6 @@ import type { ArtifactDetail, SearchResult } from '../agent/artifacts/api.ts'
 import type { NixConfView } from '../agent/nix/api.ts'
 import { type AgentOptions, RealAgent, until } from './agents.ts'
 
-const MEET_MS_MAX = 30_000
-
 export class Network implements AsyncDisposable {
   readonly agents: readonly RealAgent[]
   readonly #stack: AsyncDisposableStack
@@ -29,7 +27,6 @@ export class Network implements AsyncDisposable {
     const agents = [hub, ...started.flatMap((one) => (one.status === 'fulfilled' ? one.value : []))]
     await until(async () => (await hub.status()).peers.length === others.length, {
       what: 'all agents are connected to the first',
-      ms: MEET_MS_MAX,
     })
     return new Network(agents, stack.move())
   }
@@ -68,6 +65,6 @@ export async function arePublishing(who: RealAgent, name: string, count: number)
       )
       return new Set(all).size === count
     },
-    { what: `${count} publish ${name}`, ms: MEET_MS_MAX },
+    { what: `${count} publish ${name}` },
   )
 }

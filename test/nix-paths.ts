@@ -9,6 +9,7 @@ import { copyFile, mkdir, mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
+import { stopwatch } from './waiting.ts'
 
 const run = promisify(execFile)
 
@@ -86,7 +87,7 @@ export class SecondStore implements AsyncDisposable {
 
   /** Runs `nix-store --realise` in this store, with nothing to take from but `substituters`, trusting `keys` alone. */
   async realise(path: string, { substituters, keys, maxJobs = 1, namespace }: Substituters): Promise<Realised> {
-    const started = performance.now()
+    const elapsedMs = stopwatch()
     const options = {
       substituters: substituters.join(' '),
       'trusted-public-keys': keys.join(' '),
@@ -102,7 +103,7 @@ export class SecondStore implements AsyncDisposable {
       ({ stderr }) => ({ ok: true, stderr }),
       (error: { stderr?: string }) => ({ ok: false, stderr: error.stderr ?? 'it did not run' }),
     )
-    return { ...result, ms: performance.now() - started }
+    return { ...result, ms: elapsedMs() }
   }
 
   /** Where the files of a store path are in this store. */

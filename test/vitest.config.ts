@@ -13,6 +13,7 @@ import { availableParallelism } from 'node:os'
 import { resolve } from 'node:path'
 import { defineConfig } from 'vitest/config'
 import { needsReporter } from './needs-reporter.ts'
+import { SOON_MS_MAX } from './waiting.ts'
 
 // Debian keeps servers such as dnsmasq off the PATH of ordinary users.
 process.env.PATH += ':/usr/sbin:/sbin'
@@ -40,25 +41,27 @@ const HEAVY = [
 ]
 /** A test that takes longer hangs. The longest need two minutes on a 2 GHz core. */
 const HANGS_MS = 300_000
-/** One file per core. With more, a slow machine starves the tests that measure time. */
-const maxWorkers = availableParallelism()
+/** One file more than there are cores, to use the time in which a file waits. With more, the agents' own timeouts begin to expire. */
+const maxWorkers = availableParallelism() + 1
 const LEFT_OUT: Record<string, string[]> = { standard: LONG, quick: [...HEAVY, 'test/{cluster,lab}/**'] }
 
 export default defineConfig(({ mode }) => {
   const files = (name: string, include: string[], exclude: string[] = []) => ({
     name,
     root: '.',
+    testTimeout: HANGS_MS,
+    hookTimeout: HANGS_MS,
+    expect: { poll: { timeout: SOON_MS_MAX } },
     include,
     exclude: [...exclude, ...(LEFT_OUT[mode] ?? [])],
   })
   const unit = {
-    testTimeout: HANGS_MS,
     maxWorkers,
     sequence: { groupOrder: 0 },
     // Otherwise every process that a test starts strips types and compiles the same modules again.
     env: { NODE_COMPILE_CACHE: resolve('node_modules/.cache/compiled') },
   }
-  const agents = { testTimeout: HANGS_MS, hookTimeout: HANGS_MS, globalSetup: 'test/shared-bundle.ts' }
+  const agents = { globalSetup: 'test/shared-bundle.ts' }
   const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 2 } }
   return {
     test: {

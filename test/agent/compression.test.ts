@@ -8,7 +8,7 @@ import { type Compression, decompressed } from '../../agent/compression.ts'
 import { AgentError } from '../../agent/error.ts'
 import { has, needs } from '../needs.ts'
 
-const signal = AbortSignal.timeout(60_000)
+const { signal } = new AbortController()
 const text = Buffer.concat([Buffer.alloc(200_000, 'a'), randomBytes(100_000)])
 const xz = has('xz') ? execFileSync('xz', ['-c'], { input: text }) : Buffer.alloc(0)
 beforeAll(() => {

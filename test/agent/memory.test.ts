@@ -2,6 +2,7 @@
 import { execFileSync } from 'node:child_process'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { FreedMemory, giveBack, IdleCollector } from '../../agent/memory.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 import { memoryLog } from './nix/peers.ts'
 
 const MIB = 2 ** 20
@@ -25,7 +26,7 @@ function grown(by: number, freed: number) {
 it('is searched for when the process has grown, and not any more when it has shrunk', async () => {
   const { memory, trims, rss } = grown(60 * MIB, 50 * MIB)
   using _memory = memory
-  await vi.waitFor(() => expect(rss()).toBe(110 * MIB))
+  await vi.waitFor(() => expect(rss()).toBe(110 * MIB), SOON_MS_MAX)
   await new Promise((resolve) => setTimeout(resolve, 20))
   expect(trims()).toBe(1)
 })
@@ -42,7 +43,7 @@ it('is searched for ever less often when there is none', async () => {
   using _memory = memory
   let looks = 0
   const counter = setInterval(() => looks++, 1)
-  await vi.waitFor(() => expect(trims()).toBeGreaterThanOrEqual(4))
+  await vi.waitFor(() => expect(trims()).toBeGreaterThanOrEqual(4), SOON_MS_MAX)
   clearInterval(counter)
   expect(looks).toBeGreaterThan(10)
 })
@@ -60,7 +61,7 @@ it('is left alone where the C library cannot say', async () => {
     lookMs: 1,
   })
   rss = 200 * MIB
-  await vi.waitFor(() => expect(loads).toBe(1))
+  await vi.waitFor(() => expect(loads).toBe(1), SOON_MS_MAX)
   await new Promise((resolve) => setTimeout(resolve, 20))
   expect(loads).toBe(1)
 })

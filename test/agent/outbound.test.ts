@@ -4,10 +4,10 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import { expect, it, vi } from 'vitest'
 import { LOOP_ID, type OutboundRequest, send } from '../../agent/outbound.ts'
 import { rawResponse, rawServer, SHAPES } from '../raw-http.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 
 const { signal } = new AbortController()
 const OK = 'HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok'
-const PATIENT = { timeout: 20_000 }
 const redirect = (to: string) => `HTTP/1.1 302 Found\r\nlocation: ${to}\r\ncontent-length: 0\r\n\r\n`
 
 async function get(url: URL, request: Partial<OutboundRequest> = {}): Promise<string | undefined> {
@@ -47,7 +47,7 @@ it.each([
 ])('fails and closes the connection after %j', async (text) => {
   using server = await rawServer((socket) => socket.write(text))
   await expect(get(server.url, { quietMs: 100 })).rejects.toThrow()
-  await vi.waitFor(() => expect(server.sockets.size).toBe(0), PATIENT)
+  await vi.waitFor(() => expect(server.sockets.size).toBe(0), SOON_MS_MAX)
 })
 
 it('does not mistake an aborted body for a complete one', async () => {

@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { describe, expect, onTestFinished, test } from 'vitest'
 import { type AgentOptions, freePort, RealAgent, until } from '../agents.ts'
+import { stopwatch } from '../waiting.ts'
 
 /** As by default, on ports of their own. */
 const EVERYWHERE = ['/ip4/0.0.0.0/tcp/0', '/ip6/::/tcp/0']
@@ -112,6 +113,7 @@ async function meet(a: RealAgent, b: RealAgent, withinMs: number): Promise<void>
   await until(async () => (await sees(a, idOfB)) && (await sees(b, idOfA)), {
     what: () => `${a.name} and ${b.name} meet:\n${[...a.log, ...b.log].join('\n')}`,
     ms: withinMs,
+    clock: stopwatch(a, b),
   })
 }
 

@@ -179,7 +179,7 @@ describe('files and folders', () => {
         const outcome = await b.run('get', cid, '--to', to, '--json')
         return outcome.code === 0 && { to, result: JSON.parse(outcome.stdout) as FetchResult }
       },
-      { what: 'the DHT knows who has it', ms: 30_000 },
+      { what: 'the DHT knows who has it' },
     )
     expect(readFileSync(join(got.to, cid))).toEqual(bytes)
     expect(got.result.artifact).toEqual({

@@ -67,7 +67,7 @@ function background(agent: RealAgent, ...args: string[]) {
     child.kill('SIGKILL')
     await ended
   }
-  const prints = (text: string) => expect.poll(() => output, { timeout: 60_000 }).toContain(text)
+  const prints = (text: string) => expect.poll(() => output).toContain(text)
   return { child, ended, prints, kill, [Symbol.asyncDispose]: kill }
 }
 

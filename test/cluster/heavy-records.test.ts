@@ -9,6 +9,7 @@ import { RECORDS_PROTOCOL, RecordsAsker } from '../../protocols/records/exchange
 import { OPEN_NETWORK } from '../../protocols/records/record.ts'
 import { RealAgent, until } from '../agents.ts'
 import { EvilPeer } from '../evil-peer.ts'
+import { soon } from '../waiting.ts'
 
 const PADDING_BYTES = 60_000
 /** A megabyte a second: twice what once stopped an agent. */
@@ -55,7 +56,7 @@ async function offer(from: EvilPeer, peerId: string, records: Uint8Array[]): Pro
   let accepted = 0
   for (const record of records) {
     const paced = delay(OFFER_MS)
-    const signal = AbortSignal.timeout(30_000)
+    const signal = soon()
     try {
       const frames = new Frames(await from.host.openStream(peerId, RECORDS_PROTOCOL, signal))
       accepted += (await new RecordsAsker(frames).offer([record], signal)).accepted
@@ -106,7 +107,6 @@ it('the median time for `agent status` is at most twice that with harmless recor
       known += accepted
       await until(async () => (await far.status()).artifacts.known === known, {
         what: 'they are forwarded',
-        ms: 60_000,
       })
     }
   for (const { agent, timesMs } of watched) {

@@ -77,7 +77,6 @@ async function expectServed(from: RealAgent, to: RealAgent): Promise<void> {
   await from.json<PublishResult>('publish', file)
   await until(async () => (await to.json<SearchResult>('search', name)).artifacts.length > 0, {
     what: 'the other knows it',
-    ms: 40_000,
   })
   await to.json('get', name, '--to', join(to.state, 'got'))
   expect((await run('cmp', [file, join(to.state, 'got', name)])).code).toBe(0)
@@ -240,7 +239,7 @@ describe('garbage on a port', () => {
     await throwGarbage(b, 'the libp2p port', { host, port: Number(port) })
     expect((await c.status()).peers.length).toBe(1)
     await using d = await start('d', [await b.address()])
-    await until(async () => (await d.status()).peers.length > 0, { what: 'a new peer comes in', ms: 30_000 })
+    await until(async () => (await d.status()).peers.length > 0, { what: 'a new peer comes in' })
     await expectServed(b, d)
   })
 

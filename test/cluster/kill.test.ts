@@ -21,6 +21,7 @@ import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import { fileCid } from '../../protocols/artifact/artifact.ts'
 import { Bundle, freePort, IS_FULL_SIZE, RealAgent, until } from '../agents.ts'
 import { randomFrom } from '../random.ts'
+import { soon } from '../waiting.ts'
 
 const KILLS = IS_FULL_SIZE ? 50 : 12
 /** After the work of a round began; enough for several operations. */
@@ -32,8 +33,6 @@ const NAMES_MAX = 16
 const BYTES_MAX = 10 * 1024 * 1024
 /** Several times what is published, so that fetched blobs are evicted, too. */
 const QUOTA = '400MiB'
-/** A comparison on connecting, and time for a busy machine. */
-const AGREE_MS_MAX = 30_000
 const CHUNK_BYTES = 64 * 1024
 
 /** A file that may be published: `cid` follows from the bytes, which follow from the rest. */
@@ -142,7 +141,7 @@ async function workUntilKilled(nodes: Nodes, victims: Node[], random: Random, co
 async function publishUntil(node: Node, random: Random, counts: Counts, over: AbortSignal): Promise<void> {
   const { client } = node.agent
   // Requests are not aborted with the signal: only the kill may cut them, so that the agent that stays gets them whole.
-  const signal = AbortSignal.timeout(60_000)
+  const signal = soon()
   try {
     while (!over.aborted) {
       const kept = [...node.published.keys()].filter((name) => name.startsWith('kept'))
@@ -221,7 +220,7 @@ async function expectTruth(node: Node, random: Random, counts: Counts): Promise<
   expect(own, `what ${node.name} publishes`).toEqual(expected)
   const newest = [...published.values()].slice(-3)
   for (const file of [...newest, pick(published, random)].filter((one) => one !== undefined)) {
-    const digest = await digestOf(agent.client.download(`blobs/${file.digest}`, AbortSignal.timeout(30_000)))
+    const digest = await digestOf(agent.client.download(`blobs/${file.digest}`, soon()))
     expect(digest, `${file.name} on ${node.name}`).toBe(file.digest)
   }
   const incoming = join(node.state, 'blobs', 'incoming')
@@ -238,7 +237,7 @@ async function expectAgreement(nodes: Nodes): Promise<void> {
     return a.join('\n') === b.join('\n')
   }
   const said = () => nodes.map(({ name, agent }) => `${name}:\n${agent.log.slice(-20).join('\n')}`).join('\n')
-  await until(agree, { what: () => `both know the same records\n${said()}`, ms: AGREE_MS_MAX })
+  await until(agree, { what: () => `both know the same records\n${said()}` })
 }
 
 /** Everything that each publishes, from the other. */
@@ -249,7 +248,7 @@ async function expectAllServed(nodes: Nodes): Promise<void> {
 }
 
 async function expectFetched(agent: RealAgent, file: File): Promise<void> {
-  const signal = AbortSignal.timeout(60_000)
+  const signal = soon()
   expect(await fetchFile(agent, file, signal)).toBe(true)
   expect(await digestOf(agent.client.download(`blobs/${file.digest}`, signal)), file.name).toBe(file.digest)
 }

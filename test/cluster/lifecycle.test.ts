@@ -12,8 +12,9 @@ import { createInterface } from 'node:readline'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { FetchEvent, PublishResult } from '../../agent/artifacts/api.ts'
 import type { ConfigView } from '../../agent/daemon/api.ts'
-import { type AgentOptions, Bundle, freePort, RealAgent, until } from '../agents.ts'
+import { type AgentOptions, Bundle, endedChildrenSeconds, fairClock, freePort, RealAgent, until } from '../agents.ts'
 import { needs } from '../needs.ts'
+import { soon } from '../waiting.ts'
 
 /** What the contract promises of SIGTERM. */
 const STOP_MS_MAX = 5_000
@@ -61,7 +62,7 @@ describe('SIGTERM', () => {
     await stops(a, 'serving')
     expect(await resumed.outcome).toMatch(/large|not-found|reach|nobody|no peer|source/i)
     const source = await start({ name: 'a', state: a.state, bootstrap: [await again.address()] })
-    await until(async () => (await again.status()).peers.length === 1, { what: 'they meet again', ms: 30_000 })
+    await until(async () => (await again.status()).peers.length === 1, { what: 'they meet again' })
 
     const before = (await again.status()).content.fetchedBytes
     expect(await fetchFrom(again, artifact.cid).outcome).toBe('done')
@@ -194,7 +195,7 @@ describe('the service manager is told', () => {
     console.log(`ready ${Math.round(performance.now() - startedMs)} ms after it was spawned`)
     expect(ready).toMatch(/^STATUS=\d+ peers? in \d+ networks?, \d+ artifacts? known$/m)
 
-    await until(() => manager.heard('WATCHDOG=1').length >= 3, { what: 'three signs of life', ms: 3_000 })
+    await until(() => manager.heard('WATCHDOG=1').length >= 3, { what: 'three signs of life' })
 
     const beforeUsec = process.hrtime.bigint() / 1_000n
     a.signal('SIGHUP')
@@ -245,13 +246,13 @@ async function pair(): Promise<[RealAgent, RealAgent]> {
 
 /** What an agent said that could not start. */
 async function refused(options: AgentOptions): Promise<string> {
-  const startedMs = performance.now()
+  const elapsedMs = fairClock(endedChildrenSeconds)
   const agent = RealAgent.launch({ entry: bundle.entry, ...options, env: bundle.env })
   onTestFinished(() => agent[Symbol.asyncDispose]())
   const { code, signal } = await agent.ended
   const said = agent.log.join('\n')
   expect([code, signal], said).toEqual([1, null])
-  expect(performance.now() - startedMs).toBeLessThan(REFUSAL_MS_MAX)
+  expect(elapsedMs()).toBeLessThan(REFUSAL_MS_MAX)
   expect(said).not.toMatch(/^\s+at |Error:|node:internal/m)
   if (!options.flags?.includes('--socket')) expect(existsSync(agent.socket)).toBe(false)
   return said
@@ -278,19 +279,14 @@ async function upload(agent: RealAgent, name: string, sizeBytes: number): Promis
     for (let at = 0; at < sizeBytes; at += CHUNK.byteLength)
       yield Buffer.concat([Buffer.from([at >> 20]), CHUNK.subarray(1)])
   }
-  return await agent.client.upload<PublishResult>(
-    'upload',
-    { type: 'file', name, network: 'open' },
-    bytes(),
-    AbortSignal.timeout(60_000),
-  )
+  return await agent.client.upload<PublishResult>('upload', { type: 'file', name, network: 'open' }, bytes(), soon())
 }
 
 /** A fetch under way: how far it is, and `done` or why not. */
 function fetchFrom(agent: RealAgent, ref: string) {
   const fetching = { doneBytes: 0, isDone: false, outcome: Promise.resolve('') }
   const run = async () => {
-    for await (const event of agent.client.events<FetchEvent>('fetch', { ref }, AbortSignal.timeout(60_000))) {
+    for await (const event of agent.client.events<FetchEvent>('fetch', { ref }, soon())) {
       if (event.type === 'progress') fetching.doneBytes = event.doneBytes
       fetching.isDone = event.type === 'done'
     }
@@ -301,7 +297,7 @@ function fetchFrom(agent: RealAgent, ref: string) {
 }
 
 async function partOf(agent: RealAgent, ref: string): Promise<{ digest: string }> {
-  const events = await Array.fromAsync(agent.client.events<FetchEvent>('fetch', { ref }, AbortSignal.timeout(10_000)))
+  const events = await Array.fromAsync(agent.client.events<FetchEvent>('fetch', { ref }, soon()))
   const last = events.at(-1) as Extract<FetchEvent, { type: 'done' }>
   return last.result.parts[0] ?? expect.fail('an artifact without parts')
 }

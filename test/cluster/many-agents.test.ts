@@ -8,6 +8,7 @@ import { loadavg } from 'node:os'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
 import { type AgentOptions, Bundle, fairClock, freePort, IS_FULL_SIZE, RealAgent, until } from '../agents.ts'
+import { soon } from '../waiting.ts'
 
 const AGENTS = IS_FULL_SIZE ? 30 : 9
 const KILLED = AGENTS / 3
@@ -138,12 +139,7 @@ async function publish(agent: RealAgent): Promise<void> {
   async function* chunks() {
     yield bytes
   }
-  await agent.client.upload(
-    'upload',
-    { type: 'file', name: agent.name, network: 'open' },
-    chunks(),
-    AbortSignal.timeout(60_000),
-  )
+  await agent.client.upload('upload', { type: 'file', name: agent.name, network: 'open' }, chunks(), soon())
 }
 
 /** Waits until each of them knows that many present nodes, and everybody's artifact; says how long that took. */

@@ -10,9 +10,10 @@ import { expect } from 'vitest'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import type { MemberList, MemberView, NetworkDetail } from '../../agent/members/api.ts'
 import { type AgentOptions, Bundle, freePort, type Outcome, RealAgent, run, until } from '../agents.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 
-/** For what takes a second on a machine that one has for oneself. */
-export const SOON_MS_MAX = 60_000
+export { SOON_MS_MAX }
+
 const POLL_MS = 100
 const SHIFT_CLOCK = new URL('../shift-clock.ts', import.meta.url).href
 

@@ -297,7 +297,6 @@ describe('a full disk', needs('mounts'), () => {
     })
     await until(async () => (await b.json<SearchResult>('search', 'two')).artifacts.length >= 20, {
       what: 'b has what it missed',
-      ms: 60_000,
     })
     expect(await b.end()).toBe(0)
   })

@@ -48,7 +48,6 @@ async function done(agent: RealAgent, ...args: string[]): Promise<string> {
 async function sees(agent: RealAgent, name: string): Promise<void> {
   await until(async () => (await agent.json<SearchResult>('search', name)).artifacts.some((one) => one.name === name), {
     what: () => `${agent.name} sees ${name}`,
-    ms: 60_000,
   })
 }
 

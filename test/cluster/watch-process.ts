@@ -5,6 +5,7 @@
 import { readFileSync } from 'node:fs'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Client } from '../../agent/api/client.ts'
+import { stopwatch } from '../waiting.ts'
 
 const EVERY_MS = 50
 
@@ -16,9 +17,9 @@ process.stdin.resume().once('end', () => {
 })
 process.stdout.write('watching\n')
 while (!isOver) {
-  const startMs = performance.now()
+  const elapsedMs = stopwatch({ pid: Number(pid) })
   await client.get('status')
-  slowestMs = Math.max(slowestMs, performance.now() - startMs)
+  slowestMs = Math.max(slowestMs, elapsedMs())
   const [, kib] = /^VmRSS:\s+(\d+) kB$/m.exec(readFileSync(`/proc/${pid}/status`, 'utf8')) ?? []
   mostBytes = Math.max(mostBytes, Number(kib) * 1024)
   await delay(EVERY_MS)

@@ -7,6 +7,7 @@ import type { SearchResult } from '../../agent/artifacts/api.ts'
 import { type AgentOptions, Bundle, RealAgent, until } from '../agents.ts'
 import { makeLan } from '../lan.ts'
 import { needs } from '../needs.ts'
+import { stopwatch } from '../waiting.ts'
 
 const FOUND_MS_MAX = 3_000
 const NOTICED_MS_MAX = 15_000
@@ -39,6 +40,7 @@ describe('agents on two hosts of a LAN', needs('namespaces'), () => {
     await until(async () => (await peersOf(a)).includes('b') && (await peersOf(b)).includes('a'), {
       what: 'both name each other',
       ms: FOUND_MS_MAX,
+      clock: stopwatch(a, b),
     })
     console.log(`found each other ${Math.round(performance.now() - startMs)} ms after the second was spawned`)
     expect((await b.status()).listen[0]).toMatch(/^\/ip4\/10\.77\.0\.2\/tcp\/7477\/p2p\//)
@@ -55,7 +57,7 @@ describe('agents on two hosts of a LAN', needs('namespaces'), () => {
       start({ name: 'a', namespace: lan.hosts[0] }),
       start({ name: 'b', namespace: lan.hosts[1] }),
     ])
-    const meet = { what: 'both are connected', ms: 60_000 }
+    const meet = { what: 'both are connected' }
     const both = async () => (await peersOf(a)).length === 1 && (await peersOf(b)).length === 1
     await until(both, meet)
     const mend = lan.drop()
@@ -63,11 +65,11 @@ describe('agents on two hosts of a LAN', needs('namespaces'), () => {
     await until(async () => (await peersOf(a)).length === 0 && (await peersOf(b)).length === 0, {
       what: 'both have noticed',
       ms: NOTICED_MS_MAX,
+      clock: stopwatch(a, b),
     })
     console.log(`noticed after ${Math.round(performance.now() - cutMs)} ms`)
     await until(async () => (await a.status()).warnings.some(({ code }) => code === 'peers.none'), {
       what: 'a says that it sees nobody',
-      ms: 60_000,
     })
     mend()
     await until(both, meet)
@@ -85,7 +87,6 @@ describe('agents on two hosts of a LAN', needs('namespaces'), () => {
     })
     const warning = await until(async () => (await b.status()).warnings.find(({ code }) => code === 'clock.off'), {
       what: 'b knows that its clock is off',
-      ms: 60_000,
     })
     expect(warning.message).toMatch(/the system clock is (29\d|30\d) s ahead of/)
     expect((await a.status()).peers.length).toBe(1)

@@ -15,7 +15,6 @@ import { type Bundle, type Outcome, until } from '../agents.ts'
 import type { NixClosure } from '../nix-paths.ts'
 import { type Hosts, makeHosts } from './three-hosts.ts'
 
-const START_MS_MAX = 30_000
 /** A line that somebody types ends within this, on a busy machine. */
 const LINE_MS_MAX = 60_000
 
@@ -158,7 +157,7 @@ export class Box implements AsyncDisposable {
       stdio: ['ignore', 'ignore', 'inherit'],
     })
     const holder = this.#holder.pid
-    await until(() => isThere(join(this.#directory, 'ready')), { what: `${this.name} is there`, ms: START_MS_MAX })
+    await until(() => isThere(join(this.#directory, 'ready')), { what: `${this.name} is there` })
     this.#inside = Number(readFileSync(`/proc/${holder}/task/${holder}/children`, 'utf8').trim().split(' ')[0])
   }
 
@@ -228,7 +227,6 @@ export class Box implements AsyncDisposable {
     for (const stream of [child.stdout, child.stderr]) stream.on('data', (bytes: Buffer) => (said += bytes))
     await until(() => pattern.test(said), {
       what: () => `${line} on ${this.name} goes on: ${said}`,
-      ms: START_MS_MAX,
       unless: () => child.exitCode !== null && `${line} on ${this.name} ended with ${child.exitCode}: ${said}`,
     })
     return async () => {

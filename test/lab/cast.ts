@@ -80,7 +80,6 @@ export class Cast implements AsyncDisposable {
     const { version } = await closed.client.put<{ version: number }>('policy', { text: POLICY })
     await until(async () => (await open.client.get<NetworkDetail>('networks/home')).policyVersion === version, {
       what: 'the other agent knows who is revoked, and the policy',
-      ms: 30_000,
     })
     const issuer = keyOf(await open.address())
     const parts = {

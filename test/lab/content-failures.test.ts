@@ -23,7 +23,6 @@ const ROOT_BYTES = 16 * MIB
 const RATE = 4 * MIB
 /** What was under way when something broke: a window of the slow source, and what the other was asked for meanwhile. */
 const AGAIN_BYTES = 4 * MIB
-const CASE_MS_MAX = 120_000
 const SPOILT_EVERY = 50
 
 describe('while a store path is on its way to Nix', needs('nix'), () => {
@@ -43,7 +42,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     ;[one, two] = await Promise.all([start('one'), start('two')])
     await trust(here, one)
     await trust(here, two)
-  }, CASE_MS_MAX)
+  })
   afterAll(() => lab?.[Symbol.asyncDispose]())
 
   const content = async (agent: RealAgent): Promise<Status['content']> => (await agent.status()).content
@@ -61,7 +60,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     const realised = store.realise(closure.root, await takeFrom(here))
     const fetched = async () => (await content(here)).fetchedBytes - before
     const isUnderWay = async (bytes = ROOT_BYTES / 4) => {
-      await until(async () => (await fetched()) > bytes, { what: 'a part of it is here', ms: CASE_MS_MAX, everyMs: 10 })
+      await until(async () => (await fetched()) > bytes, { what: 'a part of it is here', everyMs: 10 })
       expect(await fetched()).toBeLessThan(ROOT_BYTES)
     }
     const succeeds = async () => {
@@ -75,7 +74,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     return { closure, fetched, isUnderWay, succeeds, [Symbol.asyncDispose]: () => stack.disposeAsync() }
   }
 
-  it('one of two sources may be killed', { timeout: CASE_MS_MAX }, async () => {
+  it('one of two sources may be killed', async () => {
     await using nix = await begun([one, two])
     await nix.isUnderWay()
     const gave = (await content(two)).servedBytes
@@ -86,7 +85,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     one = await lab.restart(one)
   })
 
-  it('the only source may be killed and come back', { timeout: CASE_MS_MAX }, async () => {
+  it('the only source may be killed and come back', async () => {
     await using nix = await begun([one])
     await nix.isUnderWay()
     await one.end('SIGKILL')
@@ -96,7 +95,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     expect((await content(one)).servedBytes).toBeLessThan(ROOT_BYTES)
   })
 
-  it('the agent that fetches may be killed and started again', { timeout: CASE_MS_MAX }, async () => {
+  it('the agent that fetches may be killed and started again', async () => {
     await using nix = await begun([one, two])
     await nix.isUnderWay(ROOT_BYTES / 2)
     const before = await nix.fetched()
@@ -127,7 +126,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     return warnings.filter((one) => one.code === code && one.message.includes(peerId)).map(({ message }) => message)
   }
 
-  it('a source may spoil one piece in fifty: it is named and not asked again', { timeout: CASE_MS_MAX }, async () => {
+  it('a source may spoil one piece in fifty: it is named and not asked again', async () => {
     let evil: Awaited<ReturnType<typeof beside>> | undefined
     await using nix = await begun([one], async (closure, name) => {
       evil = await beside(closure, name, spoiling)
@@ -142,7 +141,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     expect((await content(one)).servedBytes).toBeGreaterThan(0)
   })
 
-  it('a source may stop in the middle and say nothing', { timeout: CASE_MS_MAX }, async () => {
+  it('a source may stop in the middle and say nothing', async () => {
     let evil: Awaited<ReturnType<typeof beside>> | undefined
     await using nix = await begun([one], async (closure, name) => {
       evil = await beside(closure, name, (bytes) => stalling(holderOfBytes(bytes), 3))
@@ -152,7 +151,7 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     expect(await nix.fetched()).toBeLessThan(ROOT_BYTES + AGAIN_BYTES)
   })
 
-  it('a source may sign a false piece list: what it signed is kept', { timeout: CASE_MS_MAX }, async () => {
+  it('a source may sign a false piece list: what it signed is kept', async () => {
     let evil: Awaited<ReturnType<typeof beside>> | undefined
     await using nix = await begun([one], async (closure, name) => {
       evil = await beside(closure, name, (bytes, digest, { key }) => {

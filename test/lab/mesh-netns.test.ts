@@ -16,7 +16,7 @@ describe('nodes in two network namespaces on a bridge', needs('namespaces'), () 
     const b = startNode(['--mdns'], lan.hosts[1])
     await until('b has started', () => b.of('started') !== undefined)
     const startedMs = performance.now()
-    await until('connected', () => a.of('peer') !== undefined && b.of('peer') !== undefined, 3_000)
+    await until('connected', () => a.of('peer') !== undefined && b.of('peer') !== undefined, 3_000, a, b)
     console.log(`found and connected ${Math.round(performance.now() - startedMs)} ms after listening`)
     expect(a.of('peer')?.peerId).toBe(b.of('started')?.peerId)
   })
@@ -25,7 +25,7 @@ describe('nodes in two network namespaces on a bridge', needs('namespaces'), () 
     const lan = makeLan()
     const [a, b] = [startNode(['--mdns'], lan.hosts[0]), startNode(['--mdns'], lan.hosts[1])]
     await until('both have started', () => a.of('started') !== undefined && b.of('started') !== undefined)
-    await until('connected', () => a.of('peer') !== undefined && b.of('peer') !== undefined, 3_000)
+    await until('connected', () => a.of('peer') !== undefined && b.of('peer') !== undefined, 3_000, a, b)
     expect(a.all('gone').length + b.all('gone').length).toBeLessThanOrEqual(1)
   })
 
@@ -43,23 +43,19 @@ describe('nodes in two network namespaces on a bridge', needs('namespaces'), () 
     ['packets are dropped', (lan: Lan) => lan.drop(), [], 15_000],
     // 4.1 s, on a machine that one has for oneself.
     ['the cable is pulled while something passes', (lan: Lan) => lan.pull(), ['--chat'], 8_000],
-  ])(
-    'notice soon that the link is dead when %s, and meet again when it is back',
-    { timeout: 90_000 },
-    async (_, cut, args, noticedMs) => {
-      const lan = makeLan()
-      const a = startNode(args, lan.hosts[0])
-      await until('a has started', () => a.of('started') !== undefined)
-      const b = startNode(['--bootstrap', a.of('started')?.addresses?.[0] ?? ''], lan.hosts[1])
-      await until('connected', () => a.of('peer') !== undefined && b.of('peer') !== undefined)
-      const mend = cut(lan)
-      const cutMs = performance.now()
-      await until('both have noticed', () => a.of('gone') !== undefined && b.of('gone') !== undefined, noticedMs)
-      console.log(`noticed after ${Math.round(performance.now() - cutMs)} ms`)
-      mend()
-      await until('connected again', () => b.all('peer').length === 2, 45_000)
-    },
-  )
+  ])('notice soon that the link is dead when %s, and meet again when it is back', async (_, cut, args, noticedMs) => {
+    const lan = makeLan()
+    const a = startNode(args, lan.hosts[0])
+    await until('a has started', () => a.of('started') !== undefined)
+    const b = startNode(['--bootstrap', a.of('started')?.addresses?.[0] ?? ''], lan.hosts[1])
+    await until('connected', () => a.of('peer') !== undefined && b.of('peer') !== undefined)
+    const mend = cut(lan)
+    const cutMs = performance.now()
+    await until('both have noticed', () => a.of('gone') !== undefined && b.of('gone') !== undefined, noticedMs, a, b)
+    console.log(`noticed after ${Math.round(performance.now() - cutMs)} ms`)
+    mend()
+    await until('connected again', () => b.all('peer').length === 2)
+  })
 })
 
 test('two processes on one machine find each other by mDNS within 3 s', async () => {
@@ -67,11 +63,11 @@ test('two processes on one machine find each other by mDNS within 3 s', async ()
   await until('both have started', () => nodes.every((node) => node.of('started') !== undefined))
   const [a, b] = nodes as [Node, Node]
   const meets = (one: Node, other: Node) => one.all('peer').some(({ peerId }) => peerId === other.of('started')?.peerId)
-  await until('connected', () => meets(a, b) && meets(b, a), 3_000)
+  await until('connected', () => meets(a, b) && meets(b, a), 3_000, a, b)
 })
 
 type Event = { event: string; peerId: string; addresses?: string[] }
-type Node = { of(event: string): Event | undefined; all(event: string): Event[] }
+type Node = { pid: number | undefined; of(event: string): Event | undefined; all(event: string): Event[] }
 
 function startNode(args: string[], namespace?: string): Node {
   const program = [process.execPath, new URL('mesh-process.ts', import.meta.url).pathname, ...args]
@@ -82,5 +78,5 @@ function startNode(args: string[], namespace?: string): Node {
   if (child.stdout === null) throw new Error('no standard output')
   createInterface(child.stdout).on('line', (line) => events.push(JSON.parse(line) as Event))
   const all = (name: string) => events.filter(({ event }) => event === name)
-  return { all, of: (name) => all(name)[0] }
+  return { pid: child.pid, all, of: (name) => all(name)[0] }
 }

@@ -19,9 +19,9 @@ test('thirty nodes around one bootstrap become one mesh, with a bounded number o
     nodes.push(await startNode({ maxPeers: MAX_PEERS, bootstrap: hub.host.addresses() }))
   }
   const counts = () => nodes.map(({ connectionManager }) => connectionManager.peers().length)
-  await until('everybody has peers besides the hub', () => Math.min(...counts()) >= 3, 20_000)
+  await until('everybody has peers besides the hub', () => Math.min(...counts()) >= 3)
   expect(reach(nodes)).toBe(NODES)
-  await until('nobody is over the limit, the hub included', () => Math.max(...counts()) <= MAX_PEERS, 60_000)
+  await until('nobody is over the limit, the hub included', () => Math.max(...counts()) <= MAX_PEERS)
   expect(reach(nodes)).toBe(NODES)
   console.log(
     `connections per node: ${counts()
@@ -32,11 +32,11 @@ test('thirty nodes around one bootstrap become one mesh, with a bounded number o
   const [first, last] = [nodes[1], nodes[NODES - 1]].map((node) => providersOf(node?.host))
   first?.provide(cid)
   const startedMs = performance.now()
-  await until('the last node finds what the second provides', () => finds(last, cid, nodes[1]), 30_000)
+  await until('the last node finds what the second provides', () => finds(last, cid, nodes[1]))
   console.log(`provided and found in ${Math.round(performance.now() - startedMs)} ms`)
   // Two who dial each other at once, and who is told to go, have one too many or too few for a moment.
   const isSingle = ({ host }: Node) => host.links().length === new Set(host.connected()).size
-  await until('every peer has one connection', () => nodes.every(isSingle), 30_000)
+  await until('every peer has one connection', () => nodes.every(isSingle))
 })
 
 async function finds(providers: Providers | undefined, cid: string, holder: Node | undefined): Promise<boolean> {

@@ -8,6 +8,7 @@ import { Bundle, endedChildrenSeconds, fairClock, RealAgent, run, until } from '
 import { needs } from '../needs.ts'
 import { Network, takeFrom, trust } from '../network.ts'
 import { NixClosure, SecondStore } from '../nix-paths.ts'
+import { stopwatch } from '../waiting.ts'
 
 /** What a user may have to wait from the end of `agent publish` on one node to an installed closure on another, on a machine without other work. */
 const SHARED_MS_MAX = 2_000
@@ -84,7 +85,7 @@ describe('real agents and the real Nix', needs('nix'), () => {
     await until(async () => (await b.json<SearchResult>('search', 'app')).artifacts.length === 0, {
       what: 'b knows that it was withdrawn',
     })
-    const { status, tookMs } = await timed(url, after.root)
+    const { status, tookMs } = await timed(url, after.root, b)
     expect(status).toBe(404)
     expect(tookMs).toBeLessThan(100)
     expect((await a.run('show', 'app')).code).toBe(5)
@@ -128,7 +129,7 @@ describe('real agents and the real Nix', needs('nix'), () => {
 
     await a.end('SIGKILL')
     // c never fetched any of it: the record outlives its publisher, so it has to find out that nobody answers.
-    const absent = await timed(takeC.substituters[0] ?? '', closure.root)
+    const absent = await timed(takeC.substituters[0] ?? '', closure.root, c)
     expect(absent.status).toBe(404)
     expect(absent.tookMs).toBeLessThan(2_000)
     const second = stores.use(await SecondStore.make())
@@ -195,7 +196,7 @@ describe('real agents and the real Nix', needs('nix'), () => {
     await timed(url, absentPath())
     const took: number[] = []
     for (let nth = 0; nth < ABSENT_ASKED; nth++) {
-      const { status, tookMs } = await timed(url, absentPath())
+      const { status, tookMs } = await timed(url, absentPath(), b)
       expect(status).toBe(404)
       took.push(tookMs)
     }
@@ -240,11 +241,15 @@ async function statusOf(url: string, storePath: string): Promise<number> {
   return (await timed(url, storePath)).status
 }
 
-async function timed(url: string, storePath: string): Promise<{ status: number; tookMs: number }> {
-  const startMs = performance.now()
+async function timed(
+  url: string,
+  storePath: string,
+  ...agents: RealAgent[]
+): Promise<{ status: number; tookMs: number }> {
+  const elapsedMs = stopwatch(...agents)
   const response = await fetch(narinfoOf(url, storePath))
   await response.text()
-  return { status: response.status, tookMs: performance.now() - startMs }
+  return { status: response.status, tookMs: elapsedMs() }
 }
 
 function ms(value: number): string {

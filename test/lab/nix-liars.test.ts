@@ -10,6 +10,7 @@ import { altered, EvilPeer, hanging, holderOfBytes } from '../evil-peer.ts'
 import { needs } from '../needs.ts'
 import { arePublishing, Network, takeFrom, trust } from '../network.ts'
 import { NixClosure, SecondStore } from '../nix-paths.ts'
+import { stopwatch } from '../waiting.ts'
 
 /** A narinfo that takes longer makes Nix fail whole commands. */
 const NARINFO_MS_MAX = 2_000
@@ -171,9 +172,9 @@ describe('a peer that lies to the real Nix', needs('nix'), () => {
     await evil.publish(closure.root, 'app')
     await arePublishing(b, 'app', 1)
     const [url = ''] = (await takeFrom(b)).substituters
-    const startMs = performance.now()
+    const elapsedMs = stopwatch(b)
     const { status } = await fetch(`${url}/${closure.root.slice('/nix/store/'.length).slice(0, 32)}.narinfo`)
-    const tookMs = performance.now() - startMs
+    const tookMs = elapsedMs()
     console.log(`narinfo of a peer that hangs: 404 after ${tookMs.toFixed(0)} ms`)
     expect(status).toBe(404)
     expect(tookMs).toBeLessThan(NARINFO_MS_MAX)

@@ -71,7 +71,7 @@ describe('signatures in a network', needs('nix'), () => {
   it('are as many as the configuration requires', async () => {
     await says(ci, 'policy', 'set', lab.file('again.toml', SIGNING))
     laptop = await lab.restart(laptop, { flags: ['--no-open', '--require-signatures', '2'] })
-    await until(async () => (await shown().catch(() => undefined))?.refused, { what: 'it is refused', ms: 30_000 })
+    await until(async () => (await shown().catch(() => undefined))?.refused, { what: 'it is refused' })
     expect((await shown()).refused).toContain('which this agent trusts; it needs signatures by 2 different keys')
     expect(await installs()).toBe(false)
   })

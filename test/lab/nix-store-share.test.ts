@@ -10,6 +10,7 @@ import { invite, joinWith, Lab, refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { takeFrom, trust } from '../network.ts'
 import { NixClosure, SecondStore } from '../nix-paths.ts'
+import { stopwatch } from '../waiting.ts'
 
 const POLICY = `
 [[grants]]
@@ -68,6 +69,7 @@ describe('a Nix store that is given out', needs('nix'), () => {
     await until(async () => (await narinfo(who, path)).status === status, {
       what: () => `${who.name} answers ${status} for ${path}: ${who.log.slice(-5).join('\n')}`,
       ms: FOUND_MS_MAX,
+      clock: stopwatch(who),
       everyMs: 50,
     })
 

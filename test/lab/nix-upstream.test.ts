@@ -12,6 +12,7 @@ import { invite, joinWith, Lab, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { takeFrom } from '../network.ts'
 import { NixClosure, SecondStore } from '../nix-paths.ts'
+import { stopwatch } from '../waiting.ts'
 
 const NGINX = '/usr/sbin/nginx'
 const PATHS = 20
@@ -90,7 +91,6 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
       async () => (await Promise.all(agents.map((one) => one.status()))).every((one) => one.peers.length === 3),
       {
         what: 'all members are connected',
-        ms: 30_000,
       },
     ).catch(() => undefined)
   })
@@ -152,13 +152,13 @@ describe('a cache upstream', needs('nix', 'nginx'), () => {
       flags: ['--no-open', '--upstreams', `http://127.0.0.1:${port}`],
     })
     const url = (await takeFrom(alone)).substituters[0]
-    const startMs = performance.now()
+    const elapsedMs = stopwatch(alone)
     await Promise.all(
       Array.from({ length: 200 }, (_, nth) =>
         fetch(`${url}/${`${nth}`.padStart(32, '0')}.narinfo`).then((one) => one.text()),
       ),
     )
-    const tookMs = performance.now() - startMs
+    const tookMs = elapsedMs()
     console.log(`200 misses with a cache that hangs: ${tookMs.toFixed(0)} ms`)
     // Twenty-five at a time would wait twelve seconds.
     expect(tookMs).toBeLessThan(5_000)

@@ -10,7 +10,7 @@ import { type Outcome, type RealAgent, run, until } from '../agents.ts'
 import { invite, joinWith, Lab, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 
-const SOON = { ms: 60_000, everyMs: 50 }
+const SOON = { everyMs: 50 }
 const BUSYBOX = '/bin/busybox'
 
 describe('clients', needs('mounts', 'podman', 'containerd'), () => {

@@ -18,7 +18,7 @@ import { needs } from '../needs.ts'
 import { pattern } from '../protocols/pieces/pattern.ts'
 
 const MIB = 2 ** 20
-const SOON = { ms: 30_000, everyMs: 50 }
+const SOON = { everyMs: 50 }
 /** Long enough that no test asks twice by itself. */
 const FRESH = '1h'
 

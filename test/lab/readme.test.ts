@@ -23,7 +23,6 @@ import { type Box, Boxes } from './boxes.ts'
 
 /** As the command line says that something is not there: what was done a moment ago on the other machine may not have arrived. */
 const EXIT_NOT_FOUND = 5
-const ARRIVES_MS_MAX = 30_000
 const SHELLS = ['sh', 'console', 'bash']
 /** As one reads them. */
 const PATH_OF_HELLO = '/nix/store/…-hello'
@@ -116,7 +115,7 @@ describe('README.md', needs('namespaces', 'nix', 'curl', 'jq', 'python3', 'podma
         outcome = await box.type(line, input)
         return outcome.code !== EXIT_NOT_FOUND
       },
-      { what: () => `${line} on ${box.name}: ${outcome?.stderr}`, ms: ARRIVES_MS_MAX },
+      { what: () => `${line} on ${box.name}: ${outcome?.stderr}` },
     )
     if (outcome?.code !== 0) throw new Error(`${line}\non ${box.name} ended with ${outcome?.code}: ${outcome?.stderr}`)
     return outcome

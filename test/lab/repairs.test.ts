@@ -30,5 +30,5 @@ it('sets up other programs by following doctor', needs('namespaces', 'nix', 'pod
   for (const { next = '' } of found) await does(/`(.+?)`/.exec(next)?.[1] ?? next)
   // Its names must work without another repair.
   await does('agent network create lab')
-  await until(async () => (await offers()).length === 0, { what: 'nothing is left to set up', ms: 60_000 })
+  await until(async () => (await offers()).length === 0, { what: 'nothing is left to set up' })
 })

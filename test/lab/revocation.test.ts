@@ -20,6 +20,7 @@ import { decodeToken } from '../../protocols/membership/token.ts'
 import { type RealAgent, until } from '../agents.ts'
 import { Lab } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 import { Attacker } from './attacker.ts'
 import { invite, rootKeyOf } from './cast.ts'
 import { PULLED_BYTES, Puller } from './puller.ts'
@@ -29,8 +30,6 @@ import { makeHosts } from './three-hosts.ts'
 /** What is promised. */
 const CUT_MS_MAX = 5_000
 const CLOCK_OFF_MS = 10 * 60_000
-/** For what takes a second on a machine that one has for oneself. */
-const SOON_MS_MAX = 60_000
 /** Between tries of somebody who is not let in. */
 const TRY_MS = 100
 const DAY_MS = 24 * 3_600_000

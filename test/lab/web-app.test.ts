@@ -5,7 +5,6 @@ import { Bundle } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { type Box, Boxes } from './boxes.ts'
 
-const SOON = { timeout: 30_000 }
 const URL = 'http://web.home.internal/'
 const PAGE = 'the family wiki'
 
@@ -34,14 +33,14 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
   afterAll(() => stack.disposeAsync())
 
   it('is added with one command, which prints its URL', async () => {
-    await expect.poll(() => agent(nas, 'service add web 8080'), SOON).toContain(`${URL}\n  Available to every member`)
-    await expect.poll(() => agent(laptop, 'service list'), SOON).toMatch(/web.home.internal +http +1 of 1/)
+    await expect.poll(() => agent(nas, 'service add web 8080')).toContain(`${URL}\n  Available to every member`)
+    await expect.poll(() => agent(laptop, 'service list')).toMatch(/web.home.internal +http +1 of 1/)
   })
 
   it('opens through a forward where names are not set up', async () => {
     laptop.file('/root/xdg-open', '#!/bin/sh\ncurl -so opened "$1"\n')
     await laptop.goOn('chmod +x xdg-open; PATH=/root:$PATH DISPLAY=:0 agent open web', /http:\/\/127.0.0.1:8080\//)
-    await expect.poll(async () => (await laptop.type('cat opened')).stdout, SOON).toBe(PAGE)
+    await expect.poll(async () => (await laptop.type('cat opened')).stdout).toBe(PAGE)
   })
 
   it('opens at port 80 once names are set up, also on its own machine', async () => {
@@ -62,9 +61,9 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
 
   it('is reported while its application is down, and is recognised when it starts', async () => {
     expect(await agent(nas, 'service add late localhost:8081')).toContain('nothing is listening on 127.0.0.1:8081')
-    await expect.poll(() => agent(nas, 'status --json'), SOON).toContain('service.unhealthy')
+    await expect.poll(() => agent(nas, 'status --json')).toContain('service.unhealthy')
     await nas.goOn('python3 -u -m http.server 8081 --bind 127.0.0.1', /Serving/)
-    await expect.poll(() => agent(laptop, 'service list'), SOON).toMatch(/late.home.internal +http +1 of 1/)
+    await expect.poll(() => agent(laptop, 'service list')).toMatch(/late.home.internal +http +1 of 1/)
     expect(await agent(nas, 'status --json')).not.toContain('service.unhealthy')
   })
 
@@ -75,16 +74,16 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
     const added = await agent(nas, 'service add web 8080')
     const [, command = ''] = /No other member is allowed.*`agent (.*?)`/s.exec(added) ?? []
     expect(command).toContain('allow laptop web')
-    await expect.poll(() => agent(laptop, 'trace web'), SOON).toContain('no grant')
+    await expect.poll(() => agent(laptop, 'trace web')).toContain('no grant')
     for (const line of ['forward web 8000', 'open web']) expect(await agent(laptop, line)).toContain(command)
     expect((await laptop.type(`curl -s ${URL}`)).stdout).toContain('not allowed to use this service')
     await agent(nas, command)
-    await expect.poll(async () => (await laptop.type(`curl -s ${URL}`)).stdout, SOON).toBe(PAGE)
+    await expect.poll(async () => (await laptop.type(`curl -s ${URL}`)).stdout).toBe(PAGE)
   })
 
   it('is listed as offline when its machine is gone', async () => {
     await stopNas()
-    await expect.poll(() => agent(laptop, 'service list'), SOON).toMatch(/web.home.internal on nas: offline, last seen/)
+    await expect.poll(() => agent(laptop, 'service list')).toMatch(/web.home.internal on nas: offline, last seen/)
     expect(await agent(laptop, 'open web')).toContain('web runs on nas, which is offline')
   })
 })

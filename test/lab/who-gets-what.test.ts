@@ -21,6 +21,7 @@ import { NETWORK_PROTOCOL } from '../../protocols/membership/streams.ts'
 import { PIECES_PROTOCOL } from '../../protocols/pieces/exchange.ts'
 import { RECORDS_PROTOCOL } from '../../protocols/records/exchange.ts'
 import { Bundle, type RealAgent, until } from '../agents.ts'
+import { stopwatch } from '../waiting.ts'
 import type { Attacker } from './attacker.ts'
 import { ATTEMPTS, type Got, LEVELS, type Target, tryAll, tryPlain } from './attempts.ts'
 import { Cast } from './cast.ts'
@@ -256,9 +257,9 @@ function watching(agent: RealAgent): Watch {
   const watch: Watch = { grownBytes: 0, slowestMs: 0, [Symbol.asyncDispose]: stop }
   const work = (async () => {
     while (!stopping.signal.aborted) {
-      const startMs = performance.now()
+      const elapsedMs = stopwatch(agent)
       await agent.status()
-      watch.slowestMs = Math.max(watch.slowestMs, performance.now() - startMs)
+      watch.slowestMs = Math.max(watch.slowestMs, elapsedMs())
       watch.grownBytes = Math.max(watch.grownBytes, agent.rssBytes - before)
       await delay(WATCH_MS)
     }

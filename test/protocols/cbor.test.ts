@@ -11,6 +11,7 @@ import { decodeCbor, encodeCbor, VALUES_MAX } from '../../protocols/cbor.ts'
 import { WireError } from '../../protocols/error.ts'
 import { encodeFrame, FRAME_BYTES_MAX, Frames } from '../../protocols/frame.ts'
 import { streamPair } from '../stream-pair.ts'
+import { stopwatch } from '../waiting.ts'
 
 type Refused = { why: string; bytes: string; code?: string }
 const vectors = JSON.parse(readFileSync('protocols/vectors.json', 'utf8')) as {
@@ -83,10 +84,10 @@ describe('frames', () => {
     const [ours, theirs] = streamPair()
     const frames = new Frames(theirs)
     const payload = new Uint8Array(500_000).fill(7)
-    const started = performance.now()
+    const elapsedMs = stopwatch()
     for (const byte of encodeFrame(payload)) ours.send(Uint8Array.of(byte))
     expect(Buffer.compare((await frames.read(never)) ?? new Uint8Array(), payload)).toBe(0)
-    expect(performance.now() - started).toBeLessThan(5_000)
+    expect(elapsedMs()).toBeLessThan(5_000)
   })
 })
 

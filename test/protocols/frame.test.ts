@@ -8,6 +8,7 @@ import fc from 'fast-check'
 import { createLibp2p, type Libp2p } from 'libp2p'
 import { afterAll, beforeAll, describe, expect, test, vi } from 'vitest'
 import { encodeFrame, Frames } from '../../protocols/frame.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 
 const PROTOCOL = '/test/frames/1'
 const never = new AbortController().signal
@@ -59,7 +60,7 @@ describe('frames over a libp2p stream', () => {
     theirs.pause()
     const bytes = new Uint8Array(2 * 1024 * 1024).fill(7)
     const writing = new Frames(ours).writeBytes(bytes, never)
-    await vi.waitFor(() => expect(ours.writeBufferLength).toBeGreaterThan(0))
+    await vi.waitFor(() => expect(ours.writeBufferLength).toBeGreaterThan(0), SOON_MS_MAX)
     const queuedBytes = ours.writeBufferLength
     for (let nth = 0; nth < 50; nth++) {
       ours.dispatchEvent(new Event('drain'))

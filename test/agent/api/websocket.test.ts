@@ -5,6 +5,7 @@ import { WebSocket } from 'ws'
 import { z } from 'zod'
 import { route } from '../../../agent/api/route.ts'
 import { AgentError } from '../../../agent/error.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { clientOf, collect, failure, never } from './asking.ts'
 import { serveRoutes } from './serve.ts'
 
@@ -96,7 +97,7 @@ describe('a WebSocket route', () => {
       const isStuck = before === sent
       before = sent
       return isStuck
-    })
+    }, SOON_MS_MAX)
     expect(sent).toBeLessThan(CHUNKS / 2)
     expect(await collect(talk)).toHaveLength(CHUNKS)
     await sending
@@ -105,7 +106,7 @@ describe('a WebSocket route', () => {
   it('aborts the handler when the client hangs up, and tells the client when the agent stops', async () => {
     const agent = await serve()
     ;(await agent.open())[Symbol.dispose]()
-    await vi.waitUntil(() => agent.seen.signals[0]?.aborted)
+    await vi.waitUntil(() => agent.seen.signals[0]?.aborted, SOON_MS_MAX)
     using talk = await agent.open()
     await agent[Symbol.asyncDispose]()
     expect((await failure(collect(talk))).message).toBe('the agent is stopping')

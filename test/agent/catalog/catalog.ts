@@ -11,6 +11,7 @@ import type { Log } from '../../../agent/log.ts'
 import { type Database, openDatabase } from '../../../agent/state/database.ts'
 import { encodeRecord, OPEN_NETWORK, type SignedRecord } from '../../../protocols/records/record.ts'
 import { streamPair } from '../../stream-pair.ts'
+import { stopwatch } from '../../waiting.ts'
 
 export const START_MS = Date.parse('2026-01-01T00:00:00Z')
 export const MINUTE_MS = 60_000
@@ -193,11 +194,11 @@ export class FakeMesh {
   }
 }
 
-/** Waits until it holds. */
-export async function until(holds: () => boolean, waitMs = 10_000): Promise<void> {
-  const deadline = performance.now() + waitMs
+/** Waits until it holds; by default not as long as the replicator's periodic sync, which would hide a fault. */
+export async function until(holds: () => boolean, waitMs = 25_000): Promise<void> {
+  const elapsedMs = stopwatch()
   while (!holds()) {
-    if (performance.now() > deadline) throw new Error(`still not so after ${waitMs} ms`)
+    if (elapsedMs() > waitMs) throw new Error(`still not so after ${waitMs} ms`)
     await new Promise((resolve) => setTimeout(resolve, 5))
   }
 }

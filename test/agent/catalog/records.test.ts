@@ -176,7 +176,7 @@ describe('expiry', () => {
     })
     store.records.accept(recordBy(alice, { leaseMs: DAY_MS }).bytes)
     store.clock.at += DAY_MS
-    await until(() => isGone, 5_000)
+    await until(() => isGone)
   })
 
   it('leaves in place what was said here, but nobody sees it', () => {

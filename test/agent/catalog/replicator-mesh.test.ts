@@ -5,6 +5,7 @@ import { Topic } from '../../../agent/mesh/gossip.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { RECORDS_PROTOCOL, RecordsAsker } from '../../../protocols/records/exchange.ts'
+import { soon } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost } from '../mesh/nodes.ts'
 import { clockAt, DAY_MS, makeStore, recordBy, type Store, stateOf, until } from './catalog.ts'
 
@@ -47,7 +48,7 @@ describe('replication over libp2p', () => {
   it('ends with a peer that sends a gigabyte for a record, or garbage, and stays up for others', async () => {
     const [node, stranger] = [await startNode(), await startHost()]
     await join(stranger, node.host)
-    const signal = AbortSignal.timeout(10_000)
+    const signal = soon()
     const open = async () => new Frames(await stranger.openStream(node.host.peerId, RECORDS_PROTOCOL, signal))
     const large = await open()
     await large.writeBytes(Uint8Array.of(0xff, 0xff, 0xff, 0x7f), signal)

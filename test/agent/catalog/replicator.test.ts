@@ -85,7 +85,7 @@ describe('replication', () => {
     await until(() => agree(left) && agree(right))
     expect(agree(nodes)).toBe(false)
     mesh.connect(left[3] as FakeNode, right[0] as FakeNode)
-    await until(() => agree(nodes), 8_000)
+    await until(() => agree(nodes))
   })
 
   it('does not let silent strangers hold up the sync with another peer', async () => {
@@ -161,7 +161,7 @@ describe('replication', () => {
     mesh.connect(a, b)
     await until(() => agree([a, b]))
     const before = mesh.streamedBytes
-    await until(() => mesh.opened.length >= 2, 4_000)
+    await until(() => mesh.opened.length >= 2)
     await until(() => mesh.streamedBytes > before)
     expect(mesh.streamedBytes - before).toBeLessThan(4_500)
   })
@@ -176,7 +176,7 @@ describe('replication', () => {
     for (const { clock } of [b, c]) clock.at += MINUTE_MS
     let expired = 0
     for (const { records } of [b, c]) records.onChange((changes) => (expired += changes.length))
-    await until(() => expired === 2, 5_000)
+    await until(() => expired === 2)
     expect([names(b), names(c)]).toEqual([[], []])
   })
 })
@@ -248,7 +248,7 @@ describe('a closed network', () => {
     const fields = { network: network.id, key: alice.publicKey, scope: 'member' as const, issued: START_MS }
     one.membership.learn(issueRevocation(fields, revoker, endorsed(revoker)).bytes)
     mesh.connect(node, other)
-    await until(() => mesh.opened.length >= 2 && one.members.list().length === 2, 6_000)
+    await until(() => mesh.opened.length >= 2 && one.members.list().length === 2)
     expect(names(node)).toEqual([])
     one.membership.learn(revocationOf(network, revoker.publicKey, 'issuer'))
     await until(() => names(node).includes('a'), 6_000)

@@ -10,6 +10,7 @@ import { answerRecords, type RecordHoldings, RecordsAsker } from '../../../proto
 import { ISSUED_AHEAD_MS_MAX, PUBLISHER_RECORDS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
 import { streamPair } from '../../stream-pair.ts'
+import { soon } from '../../waiting.ts'
 import { clockAt, DAY_MS, MINUTE_MS, makeStore, recordBy, START_MS, type Store, stateOf, until } from './catalog.ts'
 import { type ClosedStore, lasting, makeClosedStore, memberRecord, revocationOf } from './closed.ts'
 
@@ -42,7 +43,7 @@ async function sync(
     }
   }
   const frames = new Frames(ours)
-  const signal = AbortSignal.timeout(30_000)
+  const signal = soon()
   const answering = answerRecords(
     new Frames(theirs),
     { ...holdingsOf(to.records), ...options.over },

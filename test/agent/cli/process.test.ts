@@ -5,6 +5,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { needs } from '../../needs.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import type { AgentApi } from '../api/fake-agent.ts'
 import { artifact, serve } from '../api/fake-agent.ts'
 
@@ -121,8 +122,9 @@ describe('a process', () => {
       err += chunk
     })
     await began.promise
-    await vi.waitUntil(() =>
-      readdirSync(directory, { recursive: true }).some((name) => String(name).endsWith('.partial')),
+    await vi.waitUntil(
+      () => readdirSync(directory, { recursive: true }).some((name) => String(name).endsWith('.partial')),
+      SOON_MS_MAX,
     )
     child.kill('SIGINT')
     const status = await new Promise((resolve) => child.once('close', resolve))

@@ -1,6 +1,6 @@
 /** Large blobs over bulk connections, between real nodes of libp2p: that they are used, and that whatever goes wrong on one costs nothing but time. */
 import { openSync, writeSync } from 'node:fs'
-import { describe, expect, onTestFinished, test, vi } from 'vitest'
+import { describe, expect, onTestFinished, test } from 'vitest'
 import type { BulkFrames } from '../../../agent/content/bulk/frames.ts'
 import type { BulkServer } from '../../../agent/content/bulk/server.ts'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
@@ -18,9 +18,6 @@ import { ContentNode, digestOf, type NodeOptions, never, until } from './peers.t
 
 /** Bulk connections are for what has 64 pieces at least. */
 const COUNT = 72
-/** Of a machine with much else to do. */
-const TEST_MS_MAX = 60_000
-vi.setConfig({ testTimeout: TEST_MS_MAX })
 
 const BLOB = pattern(COUNT * PIECE_BYTES - 777)
 const { digest: DIGEST } = digestOf(BLOB)

@@ -9,6 +9,7 @@ import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { answerPieces } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { altered, until as honestUntil, liar, serve, serveGetRaw, serveRaw } from './hostile.ts'
 import { ContentNode, digestOf, never, Peer, type StoreOptions, until } from './peers.ts'
 
@@ -79,7 +80,8 @@ describe('from an honest peer', () => {
   })
 
   test('many blobs at once arrive, over few streams', async () => {
-    const node = await fetching()
+    // Both ends share this thread, and sixty requests can keep it busy for longer than SLOW allows.
+    const node = await fetching({ limits: { ...SLOW, pieceMs: SOON_MS_MAX, openMs: SOON_MS_MAX } } as StoreOptions)
     const bytes = Array.from({ length: 60 }, (_, seed) => pattern(1_000 + seed * 7_000, seed))
     const written = await Promise.all(bytes.map((one) => honest.store.publish(one)))
     await Promise.all(

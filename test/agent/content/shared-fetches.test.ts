@@ -9,10 +9,11 @@ import { SharedFetches } from '../../../agent/content/fetch/shared-fetches.ts'
 import { AgentError } from '../../../agent/error.ts'
 import type { StreamHandler, Streams } from '../../../agent/mesh/streams.ts'
 import { streamPair } from '../../stream-pair.ts'
+import { stopwatch } from '../../waiting.ts'
 import { memoryLog } from '../nix/peers.ts'
 
 const HOME = 'ab'.repeat(32)
-const signal = AbortSignal.timeout(30_000)
+const { signal } = new AbortController()
 const digestOf = (nth: number) => createHash('sha256').update(`${nth}`).digest('hex')
 
 /** Members that are all connected, with links that take a moment. */
@@ -145,9 +146,9 @@ describe('a blob from upstream', () => {
   it('waits once for a member that is silent, and not long', async () => {
     const [a, b] = (await town.join(2)) as [Member, Member]
     b.isSilent = true
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     for (let nth = 0; nth < 5; nth++) await a.want(digestOf(nth))
-    expect(performance.now() - startMs).toBeLessThan(3 * 150 + 5 * 60 + 300)
+    expect(elapsedMs()).toBeLessThan(3 * 150 + 5 * 60 + 300)
     expect(a.fetched).toHaveLength(5)
   })
 

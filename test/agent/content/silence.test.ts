@@ -5,12 +5,12 @@ import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
+import { stopwatch } from '../../waiting.ts'
 import { liar, serve } from './hostile.ts'
 import { ContentNode, digestOf, never, Peer, until } from './peers.ts'
 
 /** An honest peer answers well within the first also where the machine has much else to do. */
 const LIMITS = { hasteMs: 1_500, pieceMs: 40_000, openMs: 40_000, listMsPerGib: 0 }
-const CASE_MS_MAX = 90_000
 const BLOBS = [1, 2, 3].map((seed) => pattern(3 * PIECE_BYTES, seed))
 const DIGESTS = BLOBS.map((bytes) => digestOf(bytes).digest)
 
@@ -26,9 +26,7 @@ async function network(limits = LIMITS) {
   return { node, honest, peer }
 }
 
-test('who says nothing gives way to the next soon, and is not asked first again', {
-  timeout: CASE_MS_MAX,
-}, async () => {
+test('who says nothing gives way to the next soon, and is not asked first again', async () => {
   const { node, honest, peer } = await network()
   let asked = 0
   const wait = () => {
@@ -36,15 +34,15 @@ test('who says nothing gives way to the next soon, and is not asked first again'
     return new Promise<never>(() => undefined)
   }
   await serve(peer, { have: wait, hashes: wait, get: wait })
-  const startMs = performance.now()
+  const elapsedMs = stopwatch()
   for (const digest of DIGESTS)
     await node.fetcher.fetch(digest, { network: OPEN_NETWORK_ID, sources: [peer.peerId, honest.peerId], signal: never })
-  expect(performance.now() - startMs).toBeLessThan(LIMITS.pieceMs)
+  expect(elapsedMs()).toBeLessThan(LIMITS.pieceMs)
   expect(asked).toBe(1)
   expect(node.faults).toEqual([])
 })
 
-test('who is slow, and the only one, is waited for', { timeout: CASE_MS_MAX }, async () => {
+test('who is slow, and the only one, is waited for', async () => {
   const { node, peer } = await network()
   const [bytes = new Uint8Array(), digest = ''] = [BLOBS[0], DIGESTS[0]]
   const honest = liar(bytes)
@@ -65,7 +63,7 @@ test.each([
   ['after a while, in vain', 200],
 ])(
   'who is waited for gives way to a source that comes up meanwhile, where the search for others ended %s',
-  { timeout: CASE_MS_MAX },
+
   async (_when, searchMs) => {
     const { node, honest, peer } = await network()
     const [digest = ''] = DIGESTS
@@ -84,14 +82,14 @@ test.each([
     const first = node.fetcher.fetch(digest, { network: OPEN_NETWORK_ID, sources: sources(), signal: never })
     // The second time is the patient one.
     await until(() => asked === 2 && isSearched)
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     await node.fetcher.fetch(digest, { network: OPEN_NETWORK_ID, sources: [peer.peerId, honest.peerId], signal: never })
     await first
-    expect(performance.now() - startMs).toBeLessThan(LIMITS.pieceMs / 2)
+    expect(elapsedMs()).toBeLessThan(LIMITS.pieceMs / 2)
   },
 )
 
-test('who is slow is not kept waiting for a search that takes long', { timeout: CASE_MS_MAX }, async () => {
+test('who is slow is not kept waiting for a search that takes long', async () => {
   const { node, peer } = await network()
   const [bytes = new Uint8Array(), digest = ''] = [BLOBS[0], DIGESTS[0]]
   const honest = liar(bytes)
@@ -114,7 +112,7 @@ test('who is slow is not kept waiting for a search that takes long', { timeout: 
   searching.resolve()
 })
 
-test('the only source gets much longer to list a blob of known size', { timeout: CASE_MS_MAX }, async () => {
+test('the only source gets much longer to list a blob of known size', async () => {
   const [bytes = new Uint8Array(), digest = ''] = [BLOBS[0], DIGESTS[0]]
   const listMs = 1_000
   const listMsPerGib = (listMs * 2 ** 30) / bytes.byteLength

@@ -4,6 +4,7 @@ import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
+import { soon } from '../../waiting.ts'
 import { serveRaw } from './hostile.ts'
 import { ContentNode, digestOf, type NodeOptions, never, Peer, Store, until } from './peers.ts'
 
@@ -32,7 +33,7 @@ async function silent() {
 async function fromMember() {
   const member = await node()
   await member.store.publish(BLOB, HOME)
-  return { network: HOME, sources: [member.peerId], signal: AbortSignal.timeout(10_000) }
+  return { network: HOME, sources: [member.peerId], signal: soon() }
 }
 
 function fromStranger({ peerId }: { peerId: string }) {

@@ -7,6 +7,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { answerPieces, GET_PIECES_MAX, type PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { merkleRoot, PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
+import { stopwatch } from '../../waiting.ts'
 import { altered, liar, serve, serveRaw } from './hostile.ts'
 import { ContentNode, digestOf, never, Peer, type StoreOptions, until } from './peers.ts'
 
@@ -209,9 +210,9 @@ describe('of several sources', () => {
       get: (...request) => (given.length >= 8 ? new Promise(() => undefined) : holder.get(...request)),
     })
     const node = await net.node({ limits: { ...LIMITS, pieceMs: 60_000 } } as StoreOptions)
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     await node.fetcher.fetch(DIGEST, from(stalling.peerId, source.peerId))
-    expect(performance.now() - startMs).toBeLessThan(10_000)
+    expect(elapsedMs()).toBeLessThan(10_000)
     await expectBlob(node)
     expect(node.faults).toEqual([])
   })
@@ -228,9 +229,9 @@ describe('of several sources', () => {
       }),
     } as PieceHolder)
     const node = await net.node()
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     await node.fetcher.fetch(DIGEST, from(source.peerId, leecher.peerId))
-    expect(performance.now() - startMs).toBeLessThan(10_000)
+    expect(elapsedMs()).toBeLessThan(10_000)
     await expectBlob(node)
   })
 

@@ -2,19 +2,19 @@
 import { readdirSync, rmSync } from 'node:fs'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
-import { describe, expect, onTestFinished, test, vi } from 'vitest'
+import { describe, expect, onTestFinished, test } from 'vitest'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
+import { stopwatch } from '../../waiting.ts'
 import { bulkNode, bulkPeer, NEVER_OPEN } from './bulk-peer.ts'
 import { BulkProxy, ELSEWHERE } from './bulk-proxy.ts'
 import { altered, liar } from './hostile.ts'
 import { type ContentNode, digestOf, type NodeOptions, never, type Store, until } from './peers.ts'
 
 /** Of a machine with much else to do. */
-vi.setConfig({ testTimeout: 60_000 })
 
 /** Enough for bulk connections to be opened. */
 const LARGE = pattern(72 * PIECE_BYTES, 3)
@@ -95,22 +95,22 @@ describe('a blob of a few pieces', () => {
       bulk: NEVER_OPEN,
       log: store.log,
     })
-    const began = performance.now()
+    const elapsedMs = stopwatch()
     for (const bytes of blobs)
       await fetcher.fetch(digestOf(bytes).digest, { ...from(source), sizeBytes: bytes.byteLength, moreBytes: 2 ** 30 })
     // A quarter of a second for each would be six.
-    expect(performance.now() - began).toBeLessThan(5_500)
+    expect(elapsedMs()).toBeLessThan(5_500)
   })
 
   test('does not wait long for bulk connections that a firewall is in the way of', async () => {
     const [source, getter] = [await seed(), await node({ bulk: { hostOf: () => ELSEWHERE } })]
     await using firewall = await BulkProxy.start(source.bulkServer?.port ?? 0, () => Buffer.of())
-    const began = performance.now()
+    const elapsedMs = stopwatch()
     await getter.fetcher.fetch(DIGEST, { ...from(source), moreBytes: 64 * 2 ** 20 })
     await expectBlob(getter)
     expect(getter.fetcher.bulkBytes).toBe(0)
     // Less than the 5 s that a bulk connection may take to be opened.
-    expect(performance.now() - began).toBeLessThan(4_800)
+    expect(elapsedMs()).toBeLessThan(4_800)
     await until(() => firewall.connections > 0)
   })
 

@@ -63,6 +63,6 @@ describe.each([
     services.set()
     await until(async () => (await ask()).startsWith('failed UNAVAILABLE'), { what: 'still nobody', everyMs: 10 })
     services.set(on('pear'))
-    await until(async () => (await ask()) === 'pear', { what: 'it is back', everyMs: 50, ms: 30_000 })
+    await until(async () => (await ask()) === 'pear', { what: 'it is back', everyMs: 50 })
   })
 })

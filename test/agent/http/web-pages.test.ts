@@ -98,7 +98,7 @@ it('refuses every request of a web page', needs('chromium'), async () => {
     await ended
   })
   await Promise.race([done.promise, ended.then(() => Promise.reject(new Error('the browser ended')))])
-  await expect.poll(() => came.join(), { timeout: 20_000 }).toContain('/prefetch')
+  await expect.poll(() => came.join()).toContain('/prefetch')
   // Browsers ask a second time after a 421.
   expect([...new Set(came)]).toEqual([
     'GET /fetch 403',

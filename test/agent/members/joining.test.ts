@@ -12,6 +12,7 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { Joining, type JoiningDeps } from '../../../agent/members/joining.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { encodeToken, type Token } from '../../../protocols/membership/token.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 
 const issuer = ephemeralNodeKey()
 const self = ephemeralNodeKey()
@@ -102,8 +103,9 @@ describe('a token that somebody hands in', () => {
     gate.join.mockImplementation(async () => enter(1))
     gate.refresh.mockRejectedValueOnce(new Error('gone'))
     await joining.join(token(1), undefined, signal)
-    await vi.waitFor(() =>
-      expect(new Set(gate.refresh.mock.calls.map(([peerId]) => peerId))).toEqual(new Set(['one', 'two'])),
+    await vi.waitFor(
+      () => expect(new Set(gate.refresh.mock.calls.map(([peerId]) => peerId))).toEqual(new Set(['one', 'two'])),
+      SOON_MS_MAX,
     )
   })
 })
@@ -114,7 +116,7 @@ describe('a file of tokens', () => {
     const answers = [enter.bind(undefined, 1), enter.bind(undefined, 2)]
     gate.join.mockImplementation(async () => answers.shift()?.())
     joining.useFile(file(`# ours\n\n${token(1)}\n  ${token(2)}  \n`))
-    await vi.waitFor(() => expect(members.size).toBe(2))
+    await vi.waitFor(() => expect(members.size).toBe(2), SOON_MS_MAX)
     expect(gate.join.mock.calls.map((call) => call[4])).toEqual(['node', 'node'])
     expect(joining.warnings()).toEqual([])
   })
@@ -133,8 +135,8 @@ describe('a file of tokens', () => {
     enter(2, { fault: 'expired', why: 'it ended' })
     gate.join.mockImplementation(async () => enter(2))
     joining.useFile(file(`${token(1)}\n${token(2)}\n`))
-    await vi.waitFor(() => expect(gate.join).toHaveBeenCalledTimes(1))
-    await vi.waitFor(() => expect(members.get(idOf(2))?.fault()).toBeUndefined())
+    await vi.waitFor(() => expect(gate.join).toHaveBeenCalledTimes(1), SOON_MS_MAX)
+    await vi.waitFor(() => expect(members.get(idOf(2))?.fault()).toBeUndefined(), SOON_MS_MAX)
     expect(gate.join).toHaveBeenCalledTimes(1)
   })
 
@@ -142,7 +144,7 @@ describe('a file of tokens', () => {
     const { joining, gate, enter, rests } = parts()
     gate.join.mockRejectedValue(new Error('ECONNREFUSED'))
     joining.useFile(file(token(1)))
-    await vi.waitFor(() => expect(joining.warnings()).toHaveLength(1))
+    await vi.waitFor(() => expect(joining.warnings()).toHaveLength(1), SOON_MS_MAX)
     enter(1)
     expect(joining.warnings()).toEqual([])
     rests[0]?.resolve()
@@ -156,7 +158,7 @@ describe('a file of tokens', () => {
       .mockImplementationOnce(async () => enter(1))
     const path = file(token(1))
     joining.useFile(path)
-    await vi.waitFor(() => expect(rests).toHaveLength(1))
+    await vi.waitFor(() => expect(rests).toHaveLength(1), SOON_MS_MAX)
     expect(rests[0]?.ms).toBeLessThan(2_000)
     expect(joining.warnings()).toMatchObject([
       {
@@ -165,12 +167,12 @@ describe('a file of tokens', () => {
       },
     ])
     rests[0]?.resolve()
-    await vi.waitFor(() => expect(rests).toHaveLength(2))
+    await vi.waitFor(() => expect(rests).toHaveLength(2), SOON_MS_MAX)
     // Not as often as one that was not answered.
     expect(rests[1]?.ms).toBeGreaterThan(20_000)
     expect(joining.warnings()).toMatchObject([{ message: expect.stringContaining('cannot issue certificates now') }])
     rests[1]?.resolve()
-    await vi.waitFor(() => expect(joining.warnings()).toEqual([]))
+    await vi.waitFor(() => expect(joining.warnings()).toEqual([]), SOON_MS_MAX)
     expect(gate.join).toHaveBeenCalledTimes(3)
   })
 
@@ -181,7 +183,7 @@ describe('a file of tokens', () => {
         new Promise((_resolve, reject) => within.addEventListener('abort', () => reject(within.reason as Error))),
     )
     joining.useFile(file(token(1)))
-    await vi.waitFor(() => expect(gate.join).toHaveBeenCalled())
+    await vi.waitFor(() => expect(gate.join).toHaveBeenCalled(), SOON_MS_MAX)
     await joining[Symbol.asyncDispose]()
     expect(joining.warnings()).toEqual([])
   })

@@ -8,7 +8,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { answerStatements, IDS_PAGE_MAX, StatementsAsker } from '../../../protocols/membership/exchange.ts'
 import { streamPair } from '../../stream-pair.ts'
 
-const signal = AbortSignal.timeout(20_000)
+const { signal } = new AbortController()
 
 type Side = Compared & { names(): string[]; asked: { statements: number } }
 

@@ -5,11 +5,10 @@ import { Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { type CertificateFields, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { answerRenewal, askRenewal, handOver, RENEWAL_PROTOCOL } from '../../../protocols/membership/renewal.ts'
+import { soon } from '../../waiting.ts'
 import { DAY } from '../identity/homes.ts'
 import { quiet, until } from '../mesh/nodes.ts'
 import { type MemberNode, meet, startNetwork } from './nodes.ts'
-
-const soon = () => AbortSignal.timeout(10_000)
 
 type Started = { renewal: Renewal; asked: string[] }
 

@@ -11,10 +11,9 @@ import { answerStatements, IDS_PAGE_MAX, STATEMENTS_PROTOCOL } from '../../../pr
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
 import { decodeRevocation, issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { HOUR, makeKey } from '../../protocols/membership/people.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { join, until } from '../mesh/nodes.ts'
 import { enter, inNetwork, type MemberNode, meet, startNetwork, startNode, startStatements } from './nodes.ts'
-
-const soon = () => AbortSignal.timeout(10_000)
 
 /** Signs a revocation as the network's root, and does nothing with it. */
 function revocationOf({ net }: MemberNode, key: Uint8Array): Uint8Array {
@@ -258,10 +257,10 @@ describe('what is new', () => {
     const all = await Promise.all([a, b, c, out].map((node) => startStatements(node)))
     await Promise.all([meet(b, a), meet(c, b), meet(out, c)])
     await until('all compared', () => all.map(({ compared }) => compared.length).join() === '1,2,2,1')
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     a.net.takeRevocation(revocationOf(a, out.key.publicKey))
     await until('it is cut', () => !c.host.isConnected(out.peerId))
-    expect(performance.now() - startMs).toBeLessThan(1_000)
+    expect(elapsedMs()).toBeLessThan(1_000)
     expect(c.cuts).toMatchObject([{ peerId: out.peerId, why: 'the key of "out" was revoked' }])
     expect([b, c].map((node) => revoked(node))).toEqual([revoked(a), revoked(a)])
     expect(revoked(out)).toEqual([])

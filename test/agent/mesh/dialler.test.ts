@@ -4,6 +4,7 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { expect, it, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { Dialler } from '../../../agent/mesh/transports/dialler.ts'
+import { soon } from '../../waiting.ts'
 import { quiet } from './nodes.ts'
 
 const remotePeer = peerIdFromString(ephemeralNodeKey().peerId)
@@ -18,7 +19,7 @@ it('prefers QUIC after two new TCP connections have stalled, and still falls bac
     dialler.noteStalled({ remotePeer, remoteAddr: TCP, timeline: { open: Date.now() - ageMs } })
   const tried = async () => {
     dial.mockClear()
-    await dialler.dial([TCP, QUIC], AbortSignal.timeout(5_000))
+    await dialler.dial([TCP, QUIC], soon())
     return dial.mock.calls.flat(2).filter((one) => one === TCP || one === QUIC)
   }
   stall(3_600_000)

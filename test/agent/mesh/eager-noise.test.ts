@@ -12,6 +12,7 @@ import { createLibp2p } from 'libp2p'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { eager } from '../../../agent/mesh/transports/eager-noise.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
+import { soon } from '../../waiting.ts'
 import { LOOPBACK } from './nodes.ts'
 
 type Node = Libp2p<{ ping: ReturnType<ReturnType<typeof ping>> }>
@@ -47,7 +48,7 @@ async function serve(answer: (socket: Socket) => void): Promise<number> {
 }
 
 function dial(node: Node, port: number): Promise<unknown> {
-  return node.dial(multiaddr(`/ip4/127.0.0.1/tcp/${port}`), { signal: AbortSignal.timeout(5_000) })
+  return node.dial(multiaddr(`/ip4/127.0.0.1/tcp/${port}`), { signal: soon() })
 }
 
 async function received(socket: Socket, count: number): Promise<Buffer> {
@@ -116,9 +117,7 @@ describe('a dialler', () => {
       }
     })
     await dial(dialler, port)
-    expect(
-      await dialler.services.ping.ping(listener.peerId, { signal: AbortSignal.timeout(5_000) }),
-    ).toBeGreaterThanOrEqual(0)
+    expect(await dialler.services.ping.ping(listener.peerId, { signal: soon() })).toBeGreaterThanOrEqual(0)
   })
 })
 

@@ -3,6 +3,7 @@ import { Cipheriv, createCipheriv, Decipheriv } from 'node:crypto'
 import fc from 'fast-check'
 import { beforeAll, describe, expect, test, vi } from 'vitest'
 import { type EvpCipher, loadEvpCipher } from '../../../agent/mesh/transports/evp-cipher.ts'
+import { soon } from '../../waiting.ts'
 import { join, startHost } from './nodes.ts'
 
 const bytes = (length: number) => fc.uint8Array({ minLength: length, maxLength: length })
@@ -74,16 +75,16 @@ test('real connections stop using node:crypto once there is bulk traffic', async
   const [near, far] = [await startHost(), await startHost()]
   await join(near, far)
   await far.handle('/test/1', (stream) => stream.addEventListener('message', () => undefined), { maxInboundStreams: 1 })
-  const stream = await near.openStream(far.peerId, '/test/1', AbortSignal.timeout(10_000))
+  const stream = await near.openStream(far.peerId, '/test/1', soon())
   using encrypt = vi.spyOn(Cipheriv.prototype, 'final')
   using decrypt = vi.spyOn(Decipheriv.prototype, 'final')
   const callsPerPing = async () => {
     vi.clearAllMocks()
-    await near.ping(far.peerId, AbortSignal.timeout(10_000))
+    await near.ping(far.peerId, soon())
     return encrypt.mock.calls.length + decrypt.mock.calls.length
   }
   sealedByNode(Buffer.alloc(32), Buffer.alloc(12), Buffer.alloc(1))
   expect(encrypt, 'the spy sees node:crypto').toHaveBeenCalled()
   stream.send(Buffer.alloc(1024 * 1024))
-  await expect.poll(callsPerPing, { timeout: 10_000 }).toBe(0)
+  await expect.poll(callsPerPing).toBe(0)
 })

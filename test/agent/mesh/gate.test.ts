@@ -28,6 +28,7 @@ import type { Grant, TokenDesk, TokenFault } from '../../../protocols/hello/hell
 import { Revocations } from '../../../protocols/membership/revocation.ts'
 import { type Token, tokenId } from '../../../protocols/membership/token.ts'
 import { HOUR, hex, makeKey, NOW, TestNetwork, TestParty } from '../../protocols/membership/people.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { LOOPBACK, quiet, until } from './nodes.ts'
 
 const OWN_PROTOCOL = '/undernet/test/1'
@@ -115,7 +116,7 @@ type Registrar = { getHandler(protocol: string): unknown }
 
 async function dial(from: Node, to: Node): Promise<Error | undefined> {
   try {
-    await from.node.dial(to.node.getMultiaddrs(), { signal: AbortSignal.timeout(5_000) })
+    await from.node.dial(to.node.getMultiaddrs(), { signal: soon() })
     return undefined
   } catch (error) {
     return error as Error
@@ -137,8 +138,8 @@ async function tryAll(from: Node, to: Node): Promise<string[]> {
 /** False where it is refused, by the connection or by what is on it. */
 async function canSpeak(from: Node, to: Node, protocol: string): Promise<boolean> {
   try {
-    const connection = await from.node.dial(to.node.getMultiaddrs(), { signal: AbortSignal.timeout(2_000) })
-    const stream = await connection.newStream(protocol, { signal: AbortSignal.timeout(2_000) })
+    const connection = await from.node.dial(to.node.getMultiaddrs(), { signal: soon() })
+    const stream = await connection.newStream(protocol, { signal: soon() })
     stream.abort(new Error('seen'))
     return true
   } catch {
@@ -299,7 +300,7 @@ describe('a connection', () => {
     const [connection] = a.node.getConnections()
     expect(a.gate?.memberOf(home.id, b.peerId)).toBeUndefined()
     a.party.join(home, home.certify(a.party.key.publicKey, { name: 'a' }))
-    expect((await a.gate?.refresh(b.peerId, AbortSignal.timeout(5_000)))?.members).toMatchObject([{ name: 'b' }])
+    expect((await a.gate?.refresh(b.peerId, soon()))?.members).toMatchObject([{ name: 'b' }])
     await until('b knows', () => b.gate?.memberOf(home.id, a.peerId)?.name === 'a')
     expect(connection?.status).toBe('open')
     expect(a.node.getConnections()).toHaveLength(1)
@@ -333,7 +334,7 @@ describe('a token', () => {
 
   it('lets its holder in with one dial, and nobody else', async () => {
     const { issuer, token, own } = await gateway()
-    const signal = AbortSignal.timeout(5_000)
+    const signal = soon()
     const newcomer = await start(new TestParty(makeKey(), Date.now()))
     newcomer.party.known.set(hex(home.id), home.revocations)
     expect(await dial(newcomer, issuer)).toBeInstanceOf(Error)
@@ -370,7 +371,7 @@ describe('a token', () => {
       duplicate.abort(new Error('a duplicate'))
       await until('one is left', () => issuer.gate?.isMember(newcomer.peerId) === false)
     }
-    await newcomer.gate?.join(token, issuer.peerId, bothDial, AbortSignal.timeout(20_000))
+    await newcomer.gate?.join(token, issuer.peerId, bothDial, soon())
     await until('the newcomer knows', () => newcomer.gate?.isMember(issuer.peerId) === true)
     await until('the issuer knows', () => issuer.gate?.isMember(newcomer.peerId) === true)
   })
@@ -388,7 +389,7 @@ describe('a token', () => {
     await begun.promise
     // libp2p makes one dial of the two.
     const again = () => newcomer.node.dial(issuer.node.getMultiaddrs())
-    const joined = newcomer.gate?.join(token, issuer.peerId, again, AbortSignal.timeout(5_000))
+    const joined = newcomer.gate?.join(token, issuer.peerId, again, soon())
     expect(await other).toBeInstanceOf(Error)
     await expect(joined).resolves.toMatchObject({ name: 'home' })
     expect(own.used).toHaveLength(1)
@@ -397,7 +398,7 @@ describe('a token', () => {
   it('brings what it brings, and its own reason, whatever becomes of the dial that was waited for', async () => {
     const { issuer, token } = await gateway()
     const late = new WireError('refused', 'the peer shares no network with this node')
-    const signal = AbortSignal.timeout(5_000)
+    const signal = soon()
     const join = async () => {
       const newcomer = await start(new TestParty(makeKey(), Date.now()))
       newcomer.party.known.set(hex(home.id), home.revocations)
@@ -421,7 +422,7 @@ describe('a token', () => {
     issuer.party.open = true
     await dial(newcomer, issuer)
     const never = () => Promise.reject(new Error('dialled'))
-    await newcomer.gate?.join(token, issuer.peerId, never, AbortSignal.timeout(5_000))
+    await newcomer.gate?.join(token, issuer.peerId, never, soon())
     await until('it is a member there', () => issuer.gate?.memberOf(home.id, newcomer.peerId)?.name === 'new1')
     expect(own.used).toHaveLength(1)
   })
@@ -449,7 +450,7 @@ describe('a peer that has not said hello', () => {
       connectionGater: { denyDialMultiaddr: () => false },
     })
     onTestFinished(async () => stranger.stop())
-    await stranger.dial(member.node.getMultiaddrs(), { signal: AbortSignal.timeout(5_000) })
+    await stranger.dial(member.node.getMultiaddrs(), { signal: soon() })
     return channel.promise
   }
 
@@ -463,10 +464,10 @@ describe('a peer that has not said hello', () => {
   ])('and says %s is gone at once', async (_what, bytes) => {
     const member = await start(home.member())
     const channel = await raw(member)
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     channel.send(bytes)
     await until('it is gone', () => channel.status !== 'open')
-    expect(performance.now() - startMs).toBeLessThan(1_500)
+    expect(elapsedMs()).toBeLessThan(1_500)
     expect(member.opened).toBe(0)
   })
 

@@ -8,6 +8,7 @@ import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { Turns } from '../../../agent/mesh/limits/gossip-intake.ts'
+import { soon } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const MESSAGES = 3_000
@@ -32,7 +33,7 @@ test('a flood of messages is worked on, and the event loop has its turns', async
   const loop = monitorEventLoopDelay({ resolution: 5 })
   await Promise.all(Array.from({ length: MESSAGES }, () => from.publish(randomBytes(200))))
   loop.enable()
-  await until('all have come', () => taken === MESSAGES, 30_000)
+  await until('all have come', () => taken === MESSAGES)
   loop.disable()
   expect(loop.max / 1e6).toBeLessThan(MESSAGES * WORK_MS * 0.5)
 })
@@ -66,10 +67,10 @@ test.each([
   const topics = [Topic.join(pubsubOf(a), 't', quiet), Topic.join(pubsubOf(b), 't', quiet)]
   await join(a, b)
   await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
-  const stream = await a.openStream(b.peerId, '/meshsub/1.2.0', AbortSignal.timeout(5_000))
+  const stream = await a.openStream(b.peerId, '/meshsub/1.2.0', soon())
   stream.send(Uint8Array.from(bytes))
   await until('it is reset', () => stream.status !== 'open')
-  expect((await a.ping(b.peerId, AbortSignal.timeout(5_000))).rttMs).toBeGreaterThan(0)
+  expect((await a.ping(b.peerId, soon())).rttMs).toBeGreaterThan(0)
 })
 
 test('a sender cannot get far ahead of the RPCs that have been processed', async () => {

@@ -6,10 +6,9 @@ import { Relays } from '../../../agent/mesh/relay/relays.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { encodePass } from '../../../protocols/membership/pass.ts'
 import type { TestNetwork } from '../../protocols/membership/people.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, quiet, until } from './nodes.ts'
-
-const soon = () => AbortSignal.timeout(10_000)
 
 type Station = MemberHost & { relays: Relays; guests: Guests }
 

@@ -10,13 +10,12 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
+import { soon } from '../../waiting.ts'
 import { addressesOf, join, LOOPBACK, lay, startHost, until } from './nodes.ts'
 
 function portOf(host: Host): number {
   return Number(addressesOf(host)[0]?.toString().split('/')[4])
 }
-
-const soon = () => AbortSignal.timeout(5_000)
 
 describe('Host', () => {
   test('two hosts report each other once, with the direction, and who went', async () => {

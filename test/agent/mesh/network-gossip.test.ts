@@ -6,10 +6,9 @@ import type { NetworkScope } from '../../../agent/mesh/network-streams.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
 import { encodeHeader, NETWORK_PROTOCOL } from '../../../protocols/membership/streams.ts'
 import type { TestNetwork } from '../../protocols/membership/people.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, pubsubOf, quiet, until } from './nodes.ts'
-
-const soon = () => AbortSignal.timeout(5_000)
 
 async function gossip(member: MemberHost, network: TestNetwork, scope: NetworkScope = member.streams.of(network.id)) {
   const gossip = await NetworkGossip.start(member.key, scope)

@@ -13,13 +13,13 @@ import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { encodeHeader, NETWORK_PROTOCOL } from '../../../protocols/membership/streams.ts'
 import { TUNNEL_PROTOCOL } from '../../../protocols/tunnel/tunnel.ts'
 import { openGate } from '../../open-gate.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { addressesOf, join, quiet, until } from './nodes.ts'
 
 const ECHO = '/test/echo/1'
 /** More than libp2p lets be opened at once. */
 const AT_ONCE = 150
-const soon = () => AbortSignal.timeout(20_000)
 
 /** Answers each frame with itself, and tells who asked. */
 async function echo(scope: NetworkScope, options = { maxInboundStreams: 4 }, protocol = ECHO): Promise<string[]> {

@@ -15,6 +15,7 @@ import { ConnectionManager } from '../../../agent/mesh/peering/connection-manage
 import { PeerBook } from '../../../agent/mesh/peering/peer-book.ts'
 import type { Database } from '../../../agent/state/database.ts'
 import { openGate } from '../../open-gate.ts'
+import { type Process, SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 
 export const quiet = pino({ level: 'silent' })
 export const LOOPBACK = '/ip4/127.0.0.1/tcp/0'
@@ -75,14 +76,19 @@ export function addressesOf(host: Host): Multiaddr[] {
 
 /** Dials `to` from `from`. */
 export async function join(from: Host, to: Host): Promise<void> {
-  await from.dial(addressesOf(to), AbortSignal.timeout(5_000))
+  await from.dial(addressesOf(to), soon())
 }
 
-/** Waits until the condition holds; fails with what was seen last. */
-export async function until(what: string, condition: () => boolean | Promise<boolean>, ms = 30_000): Promise<void> {
-  const endMs = performance.now() + ms
+/** Waits until the condition holds. Give `ms` only where it is a promise, and the other processes that have to keep it. */
+export async function until(
+  what: string,
+  condition: () => boolean | Promise<boolean>,
+  ms = SOON_MS_MAX,
+  ...others: Process[]
+): Promise<void> {
+  const elapsedMs = stopwatch(...others)
   while (!(await condition())) {
-    if (performance.now() > endMs) throw new Error(`not within ${ms} ms: ${what}`)
+    if (elapsedMs() > ms) throw new Error(`not within ${ms} ms: ${what}`)
     await delay(20)
   }
 }

@@ -15,7 +15,7 @@ import { quiet } from './nodes.ts'
 
 const SERVICE = 'urn:schemas-upnp-org:service:WANIPConnection:1'
 const LOCATION = new URL('http://192.168.1.1:5000/rootDesc.xml')
-const signal = AbortSignal.timeout(60_000)
+const { signal } = new AbortController()
 
 const described = (controlUrl: string, type = SERVICE) =>
   `<root><service><serviceType>urn:x</serviceType><controlURL>/no</controlURL></service><service><serviceType>${type}</serviceType><controlURL>${controlUrl}</controlURL></service></root>`

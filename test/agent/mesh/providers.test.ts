@@ -11,6 +11,7 @@ import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import { Providers } from '../../../agent/mesh/peering/providers.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, type Node, quiet, startHost, startNode, until } from './nodes.ts'
 
@@ -26,13 +27,13 @@ function providersOf({ host }: Node): Providers {
 
 async function found(providers: Providers, cid: string): Promise<string[]> {
   const peers: string[] = []
-  for await (const peer of providers.find(cid, AbortSignal.timeout(5_000))) peers.push(peer)
+  for await (const peer of providers.find(cid, soon())) peers.push(peer)
   return peers
 }
 
 /** A message of the DHT and its answer, in hexadecimal; nothing when there is none. */
 async function ask(from: MemberHost, to: MemberHost, message: Uint8Array): Promise<string> {
-  const signal = AbortSignal.timeout(5_000)
+  const signal = soon()
   const frames = new Frames(await from.host.openStream(to.peerId, '/undernet/kad/1', signal))
   await frames.write(message, signal)
   const answer = await frames.read(signal)
@@ -59,7 +60,7 @@ describe('The DHT', () => {
     const { peerId } = ephemeralNodeKey()
     const good = '/ip4/127.0.0.1/tcp/1'
     const closer = peerField(8, peerId, ['/unix/%2Fx', '/ip4/0.0.0.0/tcp/1', '/dns4/localhost/tcp/1', good])
-    const signal = AbortSignal.timeout(20_000)
+    const signal = soon()
     await liar.handle(
       KAD_PROTOCOL,
       async (stream) => {
@@ -89,7 +90,7 @@ describe('The DHT', () => {
     ])
     await odd.host.unhandle(KAD_PROTOCOL)
     const key = field(2, Buffer.of(0x12, 32), Buffer.alloc(32, 7))
-    const signal = AbortSignal.timeout(20_000)
+    const signal = soon()
     for (const { host, peerId } of [honest, odd]) {
       const stored = async () => (await server.host.addressesOf(peerId)).map((one) => `${one.toString()}/p2p/${peerId}`)
       await join(host, server.host)

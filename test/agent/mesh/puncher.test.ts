@@ -19,11 +19,11 @@ import {
   PUNCH_PROTOCOL,
   type PunchRefusal,
 } from '../../../protocols/punch/punch.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, quiet, until } from './nodes.ts'
 
 const HASH = '/test/hash/1'
-const soon = () => AbortSignal.timeout(15_000)
 
 type Station = {
   member: MemberHost
@@ -85,7 +85,7 @@ async function punches(station: Station, options: Partial<PuncherOptions> = {}):
 const pathOf = (from: Station, to: Station) =>
   from.member.host.links().find(({ peerId }) => peerId === to.member.peerId)?.path
 const arePunched = (a: Station, b: Station) =>
-  until('both are on a way of their own', () => pathOf(a, b) === 'punched' && pathOf(b, a) === 'punched', 15_000)
+  until('both are on a way of their own', () => pathOf(a, b) === 'punched' && pathOf(b, a) === 'punched')
 
 /** Says that its router is symmetric. */
 function symmetric({ stun }: Station): Station['stun'] {

@@ -16,12 +16,12 @@ import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { HELLO_PROTOCOL } from '../../../protocols/hello/hello.ts'
 import { type Key, type TestNetwork, TestParty } from '../../protocols/membership/people.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { makeNetwork } from './member-hosts.ts'
 import { addressesOf, LOOPBACK, quiet, startHost, until } from './nodes.ts'
 
 const QUIC = '/ip4/127.0.0.1/udp/0/quic-v1'
 const ECHO = '/test/echo/1'
-const soon = () => AbortSignal.timeout(15_000)
 
 const quicOf = (host: Host) => addressesOf(host).filter((address) => address.toString().includes('/quic-v1'))
 const pathOf = (host: Host, peer: Host) => host.links().find(({ peerId }) => peerId === peer.peerId)
@@ -230,11 +230,11 @@ describe('the hello on QUIC', () => {
     const stranger = await stock()
     const { connection, streams } = await bareStreams(stranger, quicOf(host)[0] as Multiaddr)
     const closed = new Promise((resolve) => connection.addEventListener('close', resolve, { once: true }))
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     for (const stream of streams) stream.send(new Uint8Array(1024 * 1024))
     await closed
     // The hello alone would be waited for three seconds.
-    expect(performance.now() - startMs).toBeLessThan(2_500)
+    expect(elapsedMs()).toBeLessThan(2_500)
     expect(host.connected()).toEqual([])
   })
 

@@ -13,13 +13,13 @@ import {
   RELAY_PROTOCOL,
   type RelayAnswer,
 } from '../../../protocols/relay/exchange.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, quiet, until } from './nodes.ts'
 
 const SWALLOW = '/test/swallow/1'
 /** A stream must not be ended before the other side has said something: libp2p may lose what came before. */
 const READY = Uint8Array.of(1)
-const soon = () => AbortSignal.timeout(10_000)
 
 type Station = { member: MemberHost; scope: NetworkScope; relays: Relays }
 

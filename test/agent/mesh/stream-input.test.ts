@@ -7,6 +7,7 @@ import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { inputGuards, KAD_PROTOCOL as KAD } from '../../../agent/mesh/limits/stream-input.ts'
 import { withBufferLimits } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
+import { soon } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const IDENTIFY = '/ipfs/id/1.0.0'
@@ -68,10 +69,10 @@ test('ids, keys and addresses in gossip are limited', () => {
 test('a flooded ping stream is reset, and later pings work', async () => {
   const [a, b] = [await startHost(), await startHost()]
   await join(a, b)
-  const stream = await a.openStream(b.peerId, '/ipfs/ping/1.0.0', AbortSignal.timeout(5_000))
+  const stream = await a.openStream(b.peerId, '/ipfs/ping/1.0.0', soon())
   stream.send(Buffer.alloc(100_000))
   await until('it is reset', () => stream.status === 'reset', 5_000)
-  expect((await a.ping(b.peerId, AbortSignal.timeout(5_000))).rttMs).toBeGreaterThan(0)
+  expect((await a.ping(b.peerId, soon())).rttMs).toBeGreaterThan(0)
 })
 
 test.each([

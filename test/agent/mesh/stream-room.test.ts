@@ -6,6 +6,7 @@ import { tcp } from '@libp2p/tcp'
 import { createLibp2p, type Libp2p } from 'libp2p'
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { roomed } from '../../../agent/mesh/limits/stream-room.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 
 const TUNNEL = '/undernet/network/1/undernet/tunnel/1'
 const OTHERS_MAX = 256
@@ -53,7 +54,7 @@ it('is there for all that is opened before the connection is made on the other s
     Array.from({ length: EARLY }, () => connection.newStream('/echo/1', { maxOutboundStreams: EARLY })),
   )
   opening.catch(() => undefined)
-  await vi.waitFor(() => expect(listener.muxers[0]?.streams).toHaveLength(EARLY), { timeout: 10_000 })
+  await vi.waitFor(() => expect(listener.muxers[0]?.streams).toHaveLength(EARLY), SOON_MS_MAX)
   made.resolve(false)
   await expect(opening).resolves.toHaveLength(EARLY)
 })

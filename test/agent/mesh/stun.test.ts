@@ -16,10 +16,10 @@ import {
   type ReflectOffer,
   readReflection,
 } from '../../../protocols/reflect/reflect.ts'
+import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, quiet, until } from './nodes.ts'
 
-const soon = () => AbortSignal.timeout(10_000)
 const HOST = '127.0.0.1'
 
 /** A requester and a server that are members, and what the server is told of who is one. */

@@ -401,7 +401,7 @@ describe('a plain request', () => {
     let text = ''
     client.on('data', (chunk: Buffer) => (text += chunk.toString())).write(request)
     stack.defer(() => void client.on('error', () => undefined).destroy())
-    return { client, receives: (part: string) => expect.poll(() => text, { timeout: 20_000 }).toContain(part) }
+    return { client, receives: (part: string) => expect.poll(() => text).toContain(part) }
   }
 
   it('gets the head before the body, with a file name in UTF-8', async () => {

@@ -11,10 +11,8 @@ import type { AuditEntry } from '../../../agent/members/api.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { AdmissionControl } from '../../../agent/networks/admission-control.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { SOON_MS_MAX, soon } from '../../waiting.ts'
 import { quiet, startHost } from '../mesh/nodes.ts'
-
-const MS_MAX = 10_000
-const signal = () => AbortSignal.timeout(MS_MAX)
 
 async function start({ open = false } = {}) {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-admission-'))
@@ -38,13 +36,13 @@ type Node = Awaited<ReturnType<typeof start>>
 async function admit(issuer: Node, membership: Membership, guest: Node): Promise<void> {
   const { token } = issuer.admission.invitations.create({ membership, addresses: [], expires: Date.now() + 60_000 })
   const dial = () => dialled(guest.host, issuer)
-  await guest.admission.gate.join(token, issuer.peerId, dial, signal(), 'guest')
+  await guest.admission.gate.join(token, issuer.peerId, dial, soon(), 'guest')
 }
 
 function dialled(host: Host, { host: other }: Node): Promise<unknown> {
   return host.dial(
     other.addresses().map((address) => multiaddr(address)),
-    signal(),
+    soon(),
   )
 }
 
@@ -69,7 +67,7 @@ describe('admission control', () => {
         { event: 'network.joined', network: 'home', name: 'guest' },
         { event: 'peer.admitted', network: 'home', peerId: founder.peerId, name: 'founder', rule: 'member' },
       ])
-    })
+    }, SOON_MS_MAX)
     expect(founder.admission.sharedWith(guest.peerId)).toEqual(['home'])
     expect(guest.admission.sharedWith(founder.peerId)).toEqual(['home'])
   })
@@ -84,7 +82,7 @@ describe('admission control', () => {
       expect(await open.audited()).toMatchObject([
         { event: 'peer.admitted', peerId: stranger.peerId, network: 'open', rule: 'open network' },
       ])
-    })
+    }, SOON_MS_MAX)
     expect(open.admission.sharedWith(stranger.peerId)).toEqual(['open'])
     expect(closed.admission.sharedWith(stranger.peerId)).toEqual([])
   })
@@ -125,12 +123,14 @@ describe('admission control', () => {
     admission.issuer.revoke(home, { key: member?.member.key ?? new Uint8Array(), scope: 'member' })
     expect(admission.gate.recheck()).toBe(1)
     expect(admission.mayFetch(guest.peerId, home.id)).toBe(false)
-    await vi.waitFor(async () =>
-      expect((await audited()).at(-1)).toMatchObject({
-        event: 'peer.cut',
-        peerId: guest.peerId,
-        why: 'the key of "guest" was revoked',
-      }),
+    await vi.waitFor(
+      async () =>
+        expect((await audited()).at(-1)).toMatchObject({
+          event: 'peer.cut',
+          peerId: guest.peerId,
+          why: 'the key of "guest" was revoked',
+        }),
+      SOON_MS_MAX,
     )
   })
 

@@ -8,6 +8,7 @@ import {
   manifestCid,
   type NixArtifactBody,
 } from '../../../protocols/artifact/artifact.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { MemoryBlobs, MemoryPeers } from './peers.ts'
 
 const never = new AbortController().signal
@@ -101,7 +102,7 @@ it('go on loading when who asked has no more time, for whoever asks next', async
   now = 5_000
   expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(5_000)
   release()
-  await vi.waitFor(() => expect(closures.peek(body)).toBeDefined())
+  await vi.waitFor(() => expect(closures.peek(body)).toBeDefined(), SOON_MS_MAX)
 })
 
 it('make room for each other, those unused for longest first', async () => {

@@ -2,6 +2,7 @@
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { expect, it, vi } from 'vitest'
 import { Prefetch } from '../../../agent/nix/prefetch.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 
 const MIB = 1024 * 1024
 
@@ -33,9 +34,9 @@ it('fetches a few at a time, in the order in which they will be asked for, each 
   for (const digest of ['a', 'b', 'c', 'd', 'e', 'f', 'a']) prefetch.want(nar(digest, MIB))
   expect(begun).toEqual(['a', 'b', 'c', 'd'])
   finish.get('b')?.()
-  await vi.waitFor(() => expect(begun).toEqual(['a', 'b', 'c', 'd', 'e']))
+  await vi.waitFor(() => expect(begun).toEqual(['a', 'b', 'c', 'd', 'e']), SOON_MS_MAX)
   finish.get('c')?.()
-  await vi.waitFor(() => expect(begun).toEqual(['a', 'b', 'c', 'd', 'e', 'f']))
+  await vi.waitFor(() => expect(begun).toEqual(['a', 'b', 'c', 'd', 'e', 'f']), SOON_MS_MAX)
 })
 
 it('fetches many small ones beside the large ones', async () => {
@@ -58,11 +59,11 @@ it('stops when too much is ahead that nobody asked for, until it is asked for or
   await vi.waitFor(() => {
     prefetch.claim('a', 0)
     expect(begun).toEqual(['a', 'b', 'c'])
-  })
+  }, SOON_MS_MAX)
   finish.get('c')?.()
   now = 200_000
   prefetch.want(nar('z', MIB))
-  await vi.waitFor(() => expect(begun).toEqual(['a', 'b', 'c', 'd', 'z']))
+  await vi.waitFor(() => expect(begun).toEqual(['a', 'b', 'c', 'd', 'z']), SOON_MS_MAX)
 })
 
 it('fetches little ahead as long as Nix may only look, and more as it takes', async () => {
@@ -130,7 +131,7 @@ it('says how much waits behind each', async () => {
   await using prefetch = new Prefetch(fetch)
   for (const digest of ['a', 'b', 'c', 'd', 'e', 'f', 'g']) prefetch.want(nar(digest, MIB))
   done.resolve()
-  await vi.waitFor(() => expect(told.size).toBe(7))
+  await vi.waitFor(() => expect(told.size).toBe(7), SOON_MS_MAX)
   expect([...told.values()]).toEqual([0, 0, 0, 0, 2 * MIB, MIB, 0])
 })
 

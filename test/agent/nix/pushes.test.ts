@@ -9,6 +9,7 @@ import { NarSource } from '../../../agent/nix/store/nar-source.ts'
 import type { PathInfo } from '../../../agent/nix/store/nix-store.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { needs } from '../../needs.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
 import { readAll, sha256 } from './peers.ts'
 import { HOME, narinfoOf, nix32Of, PushedTo } from './push.ts'
@@ -112,7 +113,7 @@ describe('a push', () => {
     for (const count of [1, 2]) {
       const { info, nar } = await elsewhere('x', `${count}`)
       await here.push(info, nar)
-      await vi.waitFor(() => expect(here.published.size).toBe(count), { timeout: 20_000 })
+      await vi.waitFor(() => expect(here.published.size).toBe(count), SOON_MS_MAX)
     }
   })
 

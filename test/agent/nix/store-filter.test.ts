@@ -107,7 +107,7 @@ it('says what comes and goes as changes, and the parts anew when they are many',
   // More than changes can say: that does not wait.
   const many = Array.from({ length: 9_000 }, someHashPart)
   index.change(many)
-  await until(() => many.every(has), { what: 'all are seen', ms: 30_000 })
+  await until(() => many.every(has), { what: 'all are seen' })
   expect(said).toEqual(['part-0', 'part-1'])
 })
 

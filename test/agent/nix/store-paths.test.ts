@@ -15,10 +15,11 @@ import { Frames } from '../../../protocols/frame.ts'
 import { decodePathsRequest, encodePathsAnswer } from '../../../protocols/paths/exchange.ts'
 import { until } from '../../agents.ts'
 import { streamPair } from '../../stream-pair.ts'
+import { stopwatch } from '../../waiting.ts'
 import { memoryLog } from './peers.ts'
 
 const HOME = 'ab'.repeat(32)
-const signal = AbortSignal.timeout(30_000)
+const { signal } = new AbortController()
 const directory = mkdtempSync(join(tmpdir(), 'store-paths-'))
 const key = CacheKey.loadOrMake(join(directory, 'cache.key'), 'builder')
 afterAll(() => rmSync(directory, { recursive: true, force: true }))
@@ -155,9 +156,9 @@ describe('asked of a peer', () => {
     const mute = town.scopeOf('mute')
     await mute.handle('', () => delay(60_000, undefined, { ref: false }), { maxInboundStreams: 1 })
     const requester = await joins('requester', new Map(), 60)
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     await expect(requester.ask('mute', HOME, hashPart(1), signal)).rejects.toThrow()
-    expect(performance.now() - startMs).toBeLessThan(2_000)
+    expect(elapsedMs()).toBeLessThan(2_000)
     expect([requester.isShunned('mute', HOME), requester.isShunned('builder', HOME)]).toEqual([true, false])
     await expect(requester.ask('nobody', HOME, hashPart(1), signal)).rejects.toThrow('cannot be reached')
     await expect(requester.ask('mute', 'cd'.repeat(32), hashPart(1), signal)).rejects.toThrow(

@@ -13,7 +13,7 @@ import { FakeNix, hashPartOf } from './nix-database.ts'
 import { memoryLog } from './peers.ts'
 
 const HOME = 'ab'.repeat(32)
-const signal = AbortSignal.timeout(20_000)
+const { signal } = new AbortController()
 let nix: FakeNix
 let db: Database
 let index: StoreIndex

@@ -3,6 +3,7 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import type { Holder } from '../../../agent/nix/store/filters.ts'
 import type { StorePath } from '../../../agent/nix/store/store-paths.ts'
+import { stopwatch } from '../../waiting.ts'
 import { publisher, Receiver } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
 import { sha256 } from './peers.ts'
@@ -96,8 +97,8 @@ describe('a path in the stores of peers', () => {
     await using _here = here
     here.askStore = (_peerId, _network, _hashPart, signal) =>
       new Promise((_resolve, reject) => signal.addEventListener('abort', () => reject(new Error('late'))))
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     expect((await here.server.inject(url)).statusCode).toBe(404)
-    expect(performance.now() - startMs).toBeLessThan(3_000)
+    expect(elapsedMs()).toBeLessThan(3_000)
   })
 })

@@ -6,6 +6,7 @@ import { AgentError } from '../../../agent/error.ts'
 import { encodeNix32 } from '../../../agent/nix/nix32.ts'
 import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import type { PathInfo } from '../../../agent/nix/store/nix-store.ts'
+import { SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 import { publisher, Receiver, restate } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
 import { sha256 } from './peers.ts'
@@ -65,7 +66,7 @@ it('answers for a path of a peer whose key is trusted, under the own signature, 
     const info = nix.store.info(path)
     expect(isSignedBy(here.key.publicKey, info as never, field(body, 'Sig'))).toBe(true)
     expect(body).toContain(`Sig: ${other.key.publicKey.name}:`)
-    await vi.waitFor(() => expect(here.blobs.has(info?.narHash ?? '')).toBe(true))
+    await vi.waitFor(() => expect(here.blobs.has(info?.narHash ?? '')).toBe(true), SOON_MS_MAX)
     const nar = await here.server.inject(narUrl(body))
     expect(sha256(nar.rawPayload)).toBe(info?.narHash)
   }
@@ -270,12 +271,12 @@ it('answers within two seconds when a peer hangs, and at once the second time', 
   const { root, leaf } = await closureOn(nix)
   await using here = new Receiver(nix.store)
   here.meet(await publisher('peer-hung', nix.store, root), { hangs: true })
-  const started = performance.now()
+  const elapsedMs = stopwatch()
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
-  expect(performance.now() - started).toBeLessThan(2_000)
-  const again = performance.now()
+  expect(elapsedMs()).toBeLessThan(2_000)
+  const againMs = stopwatch()
   for (const path of [leaf, root]) expect((await here.server.inject(narinfoUrl(path))).statusCode).toBe(404)
-  expect(performance.now() - again).toBeLessThan(500)
+  expect(againMs()).toBeLessThan(500)
 })
 
 it('does not wait for a hung peer when another answers', async () => {
@@ -287,16 +288,16 @@ it('does not wait for a hung peer when another answers', async () => {
   const honest = await publisher('peer-honest', nix.store, larger)
   here.meet(honest)
   here.trust.add(honest.key.publicKey.text)
-  const started = performance.now()
+  const elapsedMs = stopwatch()
   expect((await here.server.inject(narinfoUrl(leaf))).statusCode).toBe(200)
-  expect(performance.now() - started).toBeLessThan(1_000)
+  expect(elapsedMs()).toBeLessThan(1_000)
 })
 
 it('vouches for a whole closure, or says of each publisher why not', async () => {
   using nix = new FakeNix()
   const { root } = await closureOn(nix)
   await using here = new Receiver(nix.store)
-  const signal = AbortSignal.timeout(10_000)
+  const signal = soon()
   const stranger = await publisher('peer-stranger', nix.store, root)
   const { body } = stranger.candidate
   await expect(here.substituter.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({ code: 'not-found' })
@@ -376,7 +377,7 @@ describe('in several networks', () => {
     using nix = new FakeNix()
     const { root } = await closureOn(nix)
     await using here = new Receiver(nix.store)
-    const signal = AbortSignal.timeout(10_000)
+    const signal = soon()
     const friend = await publisher('peer-friend', nix.store, root, undefined, CLOSED)
     const stranger = await publisher('peer-stranger', nix.store, root)
     here.meet(friend)
@@ -442,7 +443,7 @@ it('drops a blob that rotted on disk instead of handing it out whole, and fetche
   here.trust.add(other.key.publicKey.text)
   const digest = nix.store.info(leaf)?.narHash ?? ''
   const url = narUrl((await here.server.inject(narinfoUrl(leaf))).body)
-  await vi.waitFor(() => expect(here.blobs.has(digest)).toBe(true))
+  await vi.waitFor(() => expect(here.blobs.has(digest)).toBe(true), SOON_MS_MAX)
   const rotten = Buffer.from(here.blobs.blobs.get(digest) as Buffer)
   rotten[1000] = 0xff
   here.blobs.blobs.set(digest, rotten)
@@ -490,28 +491,28 @@ it('stops fetching when nobody waits any more', async () => {
   here.trust.add(other.key.publicKey.text)
   const base = await here.listen()
   const narinfo = await (await fetch(`${base}/${hashPartOf(leaf)}.narinfo`)).text()
-  await vi.waitFor(() => expect(here.blobs.has(nix.store.info(leaf)?.narHash ?? '')).toBe(true))
+  await vi.waitFor(() => expect(here.blobs.has(nix.store.info(leaf)?.narHash ?? '')).toBe(true), SOON_MS_MAX)
   here.blobs.blobs.delete(nix.store.info(leaf)?.narHash ?? '')
   here.peers.peers.set('peer-a', { holds: other.holds, hangs: true })
   const hangUp = new AbortController()
   const asked = here.peers.asked.length
   const waiting = fetch(`${base}/${field(narinfo, 'URL')}`, { signal: hangUp.signal }).catch(() => 'gone')
-  await vi.waitFor(() => expect(here.peers.asked.length).toBeGreaterThan(asked))
+  await vi.waitFor(() => expect(here.peers.asked.length).toBeGreaterThan(asked), SOON_MS_MAX)
   hangUp.abort()
   expect(await waiting).toBe('gone')
-  await vi.waitFor(() => expect(here.peers.cancelled).toBe(1))
+  await vi.waitFor(() => expect(here.peers.cancelled).toBe(1), SOON_MS_MAX)
 })
 
 it('answers for what is known to be absent in well under ten milliseconds, among many artifacts', async () => {
   using nix = new FakeNix()
   await using here = new Receiver(nix.store)
   await here.server.inject(`/nix/${'a'.repeat(32)}.narinfo`)
-  const started = performance.now()
+  const elapsedMs = stopwatch()
   for (let nth = 0; nth < 100; nth++) {
     const hash = nth.toString().padStart(32, 'z')
     expect((await here.server.inject(`/nix/${hash}.narinfo`)).statusCode).toBe(404)
   }
-  expect((performance.now() - started) / 100).toBeLessThan(10)
+  expect(elapsedMs() / 100).toBeLessThan(10)
 })
 
 it('hands on what there is no room to keep, manifests included, and nothing that failed otherwise', async () => {

@@ -3,6 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
+import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 import { publisher, Receiver } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
 import { memoryLog, sha256 } from './peers.ts'
@@ -101,7 +102,7 @@ describe('a cache upstream', () => {
     here.trust.add(other.key.publicKey.text)
     here.meet(other)
     const { body } = await here.server.inject(narinfoUrl(root))
-    await vi.waitFor(() => expect(here.blobs.has(narHash)).toBe(true))
+    await vi.waitFor(() => expect(here.blobs.has(narHash)).toBe(true), SOON_MS_MAX)
     here.blobs.blobs.delete(narHash)
     here.peers.peers.delete('peer-a')
     expect(sha256((await narOf(here, body)).rawPayload)).toBe(narHash)
@@ -251,12 +252,12 @@ describe('a cache upstream that misbehaves', () => {
     await upstream.add(nix.store, root)
     upstream.misbehaves = 'hangs'
     const here = receiver()
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     const ask = (nth: number) =>
       here.server.inject(`/nix/${`${nth}`.padStart(32, '0')}.narinfo`).then(({ statusCode }) => statusCode)
     const all = await Promise.all(Array.from({ length: 25 }, (_, nth) => ask(nth)))
     for (let nth = 25; nth < 200; nth++) all.push(await ask(nth))
-    const tookMs = performance.now() - startMs
+    const tookMs = elapsedMs()
     expect(new Set(all)).toEqual(new Set([404]))
     expect(tookMs).toBeLessThan(10 * SOON_MS)
     expect(here.upstreams.unavailable()).toMatchObject([{ reason: expect.stringContaining('did not answer') }])
@@ -274,7 +275,7 @@ describe('a cache upstream that misbehaves', () => {
     upstream.misbehaves = undefined
     now += 60_000
     expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
-    await vi.waitFor(() => expect(here.upstreams.unavailable()).toEqual([]))
+    await vi.waitFor(() => expect(here.upstreams.unavailable()).toEqual([]), SOON_MS_MAX)
     expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
   })
 

@@ -4,6 +4,7 @@ import { readdirSync, symlinkSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { expect, it, vi } from 'vitest'
 import type { RepositoryPath } from '../../../agent/oci/names.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { digestOf, Registry } from './registry.ts'
 
 const MIB = 1024 * 1024
@@ -49,7 +50,7 @@ it('say how much of them a kill would leave, while a request sends to one', asyn
   const chunk = { bytes: sent(), range: undefined, lengthBytes: undefined }
   const name = { text: 'home/uploads/a', space: 'a'.repeat(64), path: 'uploads/a' as RepositoryPath }
   const sending = registry.uploads.append(name, place.split('/').at(-1) ?? '', chunk, new AbortController().signal)
-  await vi.waitUntil(() => registry.uploads.stats.bytes === 1_000)
+  await vi.waitUntil(() => registry.uploads.stats.bytes === 1_000, SOON_MS_MAX)
   // Received, and too little to be written yet.
   expect((await registry.ask('GET', place)).headers.range).toBe('0-0')
   end()

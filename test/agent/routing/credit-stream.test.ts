@@ -6,11 +6,11 @@ import { expect, it } from 'vitest'
 import { CreditStream } from '../../../agent/routing/credit-stream.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { encodeData, FIRST_CREDIT_BYTES } from '../../../protocols/tunnel/credit.ts'
+import { soon } from '../../waiting.ts'
 import { addressesOf, startHost, until } from '../mesh/nodes.ts'
 
 const PROTOCOL = '/test/credit/1'
 const MIB = 2 ** 20
-const soon = () => AbortSignal.timeout(15_000)
 
 /** Returns a function that opens both ends of a tunnel, always on the same connection. */
 async function connect(): Promise<() => Promise<[TunnelStream, CreditStream]>> {

@@ -10,7 +10,7 @@ import { until } from '../../agents.ts'
 import { streamPair } from '../../stream-pair.ts'
 import { instanceOf } from './instance.ts'
 
-const soon = (what: string, look: () => boolean) => until(async () => look(), { what, ms: 5_000 })
+const soon = (what: string, look: () => boolean) => until(async () => look(), { what })
 
 function pair() {
   const [stream, far] = streamPair()

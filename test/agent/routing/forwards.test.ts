@@ -49,7 +49,7 @@ describe('a forward', () => {
     expect(targets).toEqual([{ network: 'home', service: 'web', sticky: 'me' }])
     const open = connect({ host, port })
     open.on('error', () => undefined)
-    await until(async () => targets.length === 2, { what: 'it is taken', ms: 5_000 })
+    await until(async () => targets.length === 2, { what: 'it is taken' })
     const closed = once(open, 'close')
     await forward[Symbol.asyncDispose]()
     await closed

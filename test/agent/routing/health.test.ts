@@ -6,7 +6,7 @@ import { describe, expect, it, onTestFinished } from 'vitest'
 import { type Check, checkIn, checkText, type Health, HealthCheck } from '../../../agent/routing/health.ts'
 import { freePort, until } from '../../agents.ts'
 
-const soon = (what: string, look: () => boolean) => until(async () => look(), { what, ms: 15_000 })
+const soon = (what: string, look: () => boolean) => until(async () => look(), { what })
 
 async function listening(server: Server, port = 0): Promise<number> {
   server.listen(port, '127.0.0.1')

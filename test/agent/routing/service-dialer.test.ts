@@ -14,8 +14,8 @@ import { instanceOf } from './instance.ts'
 import { FakeMesh } from './mesh.ts'
 
 const WEB = { network: 'home', service: 'web' }
-const signal = AbortSignal.timeout(20_000)
-const wait = (what: string, look: () => boolean) => until(async () => look(), { what, ms: 10_000 })
+const { signal } = new AbortController()
+const wait = (what: string, look: () => boolean) => until(async () => look(), { what })
 
 /** An application that greets, and sends back what comes. */
 async function application(greeting = ''): Promise<{ port: number; sockets: Socket[] }> {

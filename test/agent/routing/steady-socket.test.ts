@@ -14,6 +14,7 @@ import { noiseCrypto } from '../../../agent/mesh/transports/noise-cipher.ts'
 import { quick, thrifty } from '../../../agent/mesh/transports/quick-channel.ts'
 import { steadySocket } from '../../../agent/routing/steady-socket.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
+import { soon } from '../../waiting.ts'
 import { join, LOOPBACK, startHost as startAgentHost, until } from '../mesh/nodes.ts'
 
 const KIB = 1024
@@ -173,8 +174,7 @@ describe('buffer reuse on real hosts', () => {
       maxInboundStreams: count,
     })
     const tunnels: TunnelStream[] = []
-    while (tunnels.length < count)
-      tunnels.push(begin(await near.openStream(far.peerId, '/test/1', AbortSignal.timeout(10_000))))
+    while (tunnels.length < count) tunnels.push(begin(await near.openStream(far.peerId, '/test/1', soon())))
     await until('all streams are open', () => digests.length === count)
     return { tunnels, digests }
   }

@@ -8,8 +8,8 @@ import { encodeFrame } from '../../../protocols/frame.ts'
 import { until } from '../../agents.ts'
 import { streamPair } from '../../stream-pair.ts'
 
-const signal = AbortSignal.timeout(10_000)
-const soon = (what: string, look: () => boolean) => until(async () => look(), { what, ms: 5_000 })
+const { signal } = new AbortController()
+const soon = (what: string, look: () => boolean) => until(async () => look(), { what })
 
 function pair(): { near: TunnelStream; far: Stream; stream: Stream } {
   const [stream, far] = streamPair()

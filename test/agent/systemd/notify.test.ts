@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { Notifier } from '../../../agent/systemd/notify.ts'
 import { needs } from '../../needs.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 
 let directory: string
 let receiver: ChildProcess | undefined
@@ -35,7 +36,7 @@ while True: print(repr(s.recv(4096).decode()), flush=True)
     text += chunk
     messages.splice(0, messages.length, ...text.split('\n').slice(0, -1))
   })
-  await vi.waitUntil(() => messages[0] === 'bound', { timeout: 10_000 })
+  await vi.waitUntil(() => messages[0] === 'bound', SOON_MS_MAX)
   return messages
 }
 
@@ -67,7 +68,7 @@ describe('messages', needs('python3'), () => {
     notifier?.status('3 peers')
     notifier?.reloading()
     notifier?.stopping('bye')
-    await vi.waitUntil(() => messages.length >= 5)
+    await vi.waitUntil(() => messages.length >= 5, SOON_MS_MAX)
     expect(messages.slice(1, 3)).toEqual(["'READY=1\\nSTATUS=2 peers READY=0\\n'", "'STATUS=3 peers\\n'"])
     expect(messages[3]).toMatch(/^'RELOADING=1\\nMONOTONIC_USEC=\d+\\n'$/)
     expect(messages[4]).toBe("'STOPPING=1\\nSTATUS=bye\\n'")
@@ -84,12 +85,12 @@ describe('messages', needs('python3'), () => {
     let isAlive = true
     const asked = vi.fn(() => isAlive)
     notifier?.watch(asked)
-    await vi.waitUntil(() => messages.filter((one) => one === "'WATCHDOG=1\\n'").length >= 3)
+    await vi.waitUntil(() => messages.filter((one) => one === "'WATCHDOG=1\\n'").length >= 3, SOON_MS_MAX)
     isAlive = false
     const calls = asked.mock.calls.length
-    await vi.waitUntil(() => asked.mock.calls.length >= calls + 3)
+    await vi.waitUntil(() => asked.mock.calls.length >= calls + 3, SOON_MS_MAX)
     const count = messages.length
-    await vi.waitUntil(() => asked.mock.calls.length >= calls + 6)
+    await vi.waitUntil(() => asked.mock.calls.length >= calls + 6, SOON_MS_MAX)
     expect(messages.length).toBe(count)
   })
 
@@ -104,7 +105,7 @@ describe('messages', needs('python3'), () => {
     const asked = vi.fn(() => true)
     notifier?.watch(asked)
     notifier?.ready('up')
-    await vi.waitUntil(() => messages.length === 2)
+    await vi.waitUntil(() => messages.length === 2, SOON_MS_MAX)
     expect(asked).not.toHaveBeenCalled()
   })
 })

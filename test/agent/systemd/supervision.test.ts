@@ -1,6 +1,7 @@
 /** What the service manager is told, by one that listens here. */
 import { afterEach, describe, expect, it, vi } from 'vitest'
 import { Supervision, summaryOf } from '../../../agent/systemd/supervision.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 
 const log = { debug: vi.fn(), info: vi.fn(), warn: vi.fn(), error: vi.fn() }
 
@@ -66,7 +67,10 @@ describe('Supervision', () => {
     expect(isAlive()).toBe(true)
     await answer.catch(() => undefined)
     expect(isAlive()).toBe(false)
-    await vi.waitFor(() => expect(log.warn).toHaveBeenCalledWith({ reason: 'no socket' }, 'agent.probe_failed'))
+    await vi.waitFor(
+      () => expect(log.warn).toHaveBeenCalledWith({ reason: 'no socket' }, 'agent.probe_failed'),
+      SOON_MS_MAX,
+    )
   })
 })
 

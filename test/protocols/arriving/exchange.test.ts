@@ -22,7 +22,7 @@ const vectors = JSON.parse(readFileSync('protocols/arriving/vectors.json', 'utf8
 }
 const bytes = (text: string) => Uint8Array.from(Buffer.from(text, 'hex'))
 const hex = (value: Uint8Array) => Buffer.from(value).toString('hex')
-const signal = AbortSignal.timeout(10_000)
+const { signal } = new AbortController()
 const digest = new Uint8Array(32)
 
 describe('a request', () => {

@@ -4,6 +4,7 @@ import { describe, expect, it } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { MESSAGE_BYTES_MAX, OPENING_BYTES_MAX } from '../../../protocols/hello/messages.ts'
+import { stopwatch } from '../../waiting.ts'
 import { makeKey, TestNetwork, TestParty } from '../membership/people.ts'
 import { converse, type Said, view } from './conversation.ts'
 
@@ -132,12 +133,12 @@ describe('an attacker', () => {
   })
 
   it('who says nothing is waited for no longer than the signal allows', async () => {
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     const { dialler } = await converse(alice, bob, {
       msMax: 100,
       between: ({ by, bytes }) => (by === 'dialler' ? new Uint8Array(0) : bytes),
     })
     expect(dialler).toBeInstanceOf(Error)
-    expect(performance.now() - startMs).toBeLessThan(2_000)
+    expect(elapsedMs()).toBeLessThan(2_000)
   })
 })

@@ -36,7 +36,7 @@ const vectors = JSON.parse(readFileSync('protocols/membership/vectors.json', 'ut
   refusedRequests: { protocol: string; why: string; request: string }[]
 }
 const bytes = (text = '') => Uint8Array.from(Buffer.from(text, 'hex'))
-const signal = AbortSignal.timeout(20_000)
+const { signal } = new AbortController()
 const limits = { requestsMax: 50, signal: () => signal }
 const network = bytes(vectors.network.id)
 const revocation = bytes(vectors.revocations.find(({ code }) => code === null)?.revocation)

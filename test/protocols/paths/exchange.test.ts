@@ -29,7 +29,7 @@ const vectors = JSON.parse(readFileSync('protocols/paths/vectors.json', 'utf8'))
 }
 const bytes = (text: string) => Uint8Array.from(Buffer.from(text, 'hex'))
 const hex = (value: Uint8Array) => Buffer.from(value).toString('hex')
-const signal = AbortSignal.timeout(20_000)
+const { signal } = new AbortController()
 const refused = expect.objectContaining({ code: 'malformed' })
 
 const hashPart = (nth: number) => String(nth).padStart(32, '0')

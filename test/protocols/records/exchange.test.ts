@@ -35,7 +35,7 @@ const vectors = JSON.parse(readFileSync('protocols/records/vectors.json', 'utf8'
 }
 const hex = (text: string) => Uint8Array.from(Buffer.from(text, 'hex'))
 const text = (bytes: Uint8Array) => Buffer.from(bytes).toString('hex')
-const signal = AbortSignal.timeout(20_000)
+const { signal } = new AbortController()
 const limits = { requestsMax: 100, signal: () => signal }
 const network = hex(vectors.openNetwork)
 const publisher = hex(vectors.publicKey)

@@ -23,7 +23,7 @@ const vectors = JSON.parse(readFileSync('protocols/upstream/vectors.json', 'utf8
 }
 const bytes = (text: string) => Uint8Array.from(Buffer.from(text, 'hex'))
 const hex = (value: Uint8Array) => Buffer.from(value).toString('hex')
-const signal = AbortSignal.timeout(10_000)
+const { signal } = new AbortController()
 
 describe('a request', () => {
   it.each(vectors.requests)('$ask is read, and written in the same bytes', ({ ask, digest, bytes: encoded }) => {
