@@ -288,13 +288,15 @@ function sample(peers: PeerId[], count: number): PeerId[] {
 
 /**
  * The DHT pings each discovered peer before adding it to its table, which would connect every node to every other. Here only connected peers pass;
- * others enter the table when a query connects to them.
+ * others enter the table when a query connects to them. A direct connection needs no ping, since liveness.ts watches it: the DHT tries once, and would
+ * never ask a peer that was busy at that moment.
  */
 function connectedOnly(components: DhtComponents): DhtComponents {
   const quietPing: Pick<Ping, 'ping'> = {
     ping: async (peer, options) => {
-      if (components.connectionManager.getConnections(peer as PeerId).length === 0) throw new Error('not connected')
-      return components.ping.ping(peer, options)
+      const connections = components.connectionManager.getConnections(peer as PeerId)
+      if (connections.length === 0) throw new Error('not connected')
+      return connections.some(({ direct }) => direct) ? 0 : components.ping.ping(peer, options)
     },
   }
   return withThese(components, { ping: quietPing, peerStore: participantsOf(components.peerStore) })

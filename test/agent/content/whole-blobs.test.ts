@@ -14,8 +14,6 @@ import { BulkProxy, ELSEWHERE } from './bulk-proxy.ts'
 import { altered, liar } from './hostile.ts'
 import { type ContentNode, digestOf, type NodeOptions, never, type Store, until } from './peers.ts'
 
-/** Of a machine with much else to do. */
-
 /** Enough for bulk connections to be opened. */
 const LARGE = pattern(72 * PIECE_BYTES, 3)
 const { digest: LARGE_DIGEST } = digestOf(LARGE)

@@ -157,6 +157,19 @@ describe('Providers', () => {
     expect(await found(pb, late)).toEqual([])
   })
 
+  test('a peer that is too busy to answer a ping is asked all the same', async () => {
+    const [a, b] = [await startNode(), await startNode()]
+    for (const { host } of [a, b]) {
+      await host.unhandle('/ipfs/ping/1.0.0')
+      await host.handle('/ipfs/ping/1.0.0', () => new Promise(() => undefined), { maxInboundStreams: 8 })
+    }
+    const [pa, pb] = [providersOf(a), providersOf(b)]
+    const cid = await cidOf('busy')
+    pa.provide(cid)
+    await join(b.host, a.host)
+    await until('b finds it', async () => (await found(pb, cid)).includes(a.host.peerId))
+  })
+
   test('nobody has what nobody announced; a withdrawn one is not announced by this node any more', async () => {
     const a = await startNode()
     const b = await startNode({ bootstrap: a.host.addresses() })
