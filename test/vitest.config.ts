@@ -40,9 +40,9 @@ const HEAVY = [
   'test/protocols/soak.test.ts',
 ]
 /** A test that takes longer hangs. The longest need two minutes on a 2 GHz core. */
-const HANGS_MS = 300_000
-/** One file more than there are cores, to use the time in which a file waits. With more, the agents' own timeouts begin to expire. */
-const maxWorkers = availableParallelism() + 1
+const HANGS_MS = 600_000
+/** One file per core, which keeps the cores four fifths busy. With more, the agents' own timeouts come nearer. */
+const maxWorkers = availableParallelism()
 const LEFT_OUT: Record<string, string[]> = { standard: LONG, quick: [...HEAVY, 'test/{cluster,lab}/**'] }
 
 export default defineConfig(({ mode }) => {

@@ -14,9 +14,7 @@ import { pattern } from '../protocols/pieces/pattern.ts'
 const KILLS = IS_FULL_SIZE ? 20 : 8
 const BLOB = pattern(160 * PIECE_BYTES + 7)
 
-test(`killed ${KILLS} times at random, a fetch ends with the right bytes each time it ends`, {
-  timeout: 300_000,
-}, async () => {
+test(`killed ${KILLS} times at random, a fetch ends with the right bytes each time it ends`, async () => {
   await using honest = await ContentNode.start(new Map())
   const { digest } = await honest.store.publish(BLOB)
   const address = String(honest.peer.node.getMultiaddrs()[0])

@@ -14,7 +14,7 @@ import type { FetchEvent, PublishResult } from '../../agent/artifacts/api.ts'
 import type { ConfigView } from '../../agent/daemon/api.ts'
 import { type AgentOptions, Bundle, endedChildrenSeconds, fairClock, freePort, RealAgent, until } from '../agents.ts'
 import { needs } from '../needs.ts'
-import { soon } from '../waiting.ts'
+import { soon, stopwatch } from '../waiting.ts'
 
 /** What the contract promises of SIGTERM. */
 const STOP_MS_MAX = 5_000
@@ -259,9 +259,11 @@ async function refused(options: AgentOptions): Promise<string> {
 }
 
 async function stops(agent: RealAgent, how: string, signal: NodeJS.Signals = 'SIGTERM'): Promise<void> {
-  const askedMs = performance.now()
-  const code = await agent.end(signal)
-  const tookMs = performance.now() - askedMs
+  const clock = stopwatch(agent)
+  agent.signal(signal)
+  await until(() => agent.isGone, { what: 'it ends', clock })
+  const tookMs = clock()
+  const { code } = await agent.ended
   console.log(`stopped (${how}) in ${Math.round(tookMs)} ms`)
   expect(code, agent.log.slice(-20).join('\n')).toBe(0)
   expect(tookMs).toBeLessThan(STOP_MS_MAX)

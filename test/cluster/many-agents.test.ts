@@ -24,7 +24,7 @@ const GONE_MS_MAX = LEASE_MS + 5_000
 /** A look is a request to each agent. */
 const POLL_MS = 200
 
-describe(`${AGENTS} agents`, { timeout: 600_000 }, () => {
+describe(`${AGENTS} agents`, () => {
   const agents: RealAgent[] = []
   let bundle: Bundle
   /** Of the bootstrap, which has to be found again after a restart. */

@@ -56,9 +56,7 @@ class Truth {
   }
 }
 
-test(`killed ${KILLS} times at random, an agent loses nothing of its networks that it acknowledged`, {
-  timeout: 600_000,
-}, async () => {
+test(`killed ${KILLS} times at random, an agent loses nothing of its networks that it acknowledged`, async () => {
   const seed = Number(process.env.KILL_SEED ?? Math.floor(Math.random() * 2 ** 32))
   console.log(`KILL_SEED=${seed}`)
   const random = randomFrom(seed)

@@ -11,6 +11,7 @@ import type { ConnectionList, ForwardEvent, ServiceDetail, TraceResult } from '.
 import type { Status } from '../../agent/status/api.ts'
 import { freePort, type RealAgent, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
+import { stopwatch } from '../waiting.ts'
 import { Applications, exchange } from './applications.ts'
 import { allSee, invite, joinWith, Lab, refuses, SOON_MS_MAX, says } from './members.ts'
 
@@ -250,13 +251,13 @@ describe('a service of a network', needs('curl'), () => {
     await offer(first, 'moving', await apps.http('here again'), '--weight', '0')
     await sees(client, 'moving', ['first healthy', 'second healthy'])
     expect(await textAt(port)).toBe('there')
-    const killedMs = performance.now()
+    const elapsedMs = stopwatch(client)
     await second.end('SIGKILL')
     expect(await textAt(port)).toBe('here again')
-    expect(performance.now() - killedMs).toBeLessThan(RECOVERY_MS_MAX)
+    expect(elapsedMs()).toBeLessThan(RECOVERY_MS_MAX)
     const isGone = async () => (await instancesOf(client, 'moving')).join() === 'first healthy'
     await until(isGone, { what: 'second is gone', ms: SOON_MS_MAX, everyMs: 100 })
-    expect(performance.now() - killedMs).toBeLessThan(LEASE_MS + RECOVERY_MS_MAX)
+    expect(elapsedMs()).toBeLessThan(LEASE_MS + RECOVERY_MS_MAX)
   })
 
   test('is cut when the grant is taken, and when the member is revoked', async () => {
@@ -280,9 +281,9 @@ describe('a service of a network', needs('curl'), () => {
     const again = failureOf(await hold())
     await says(first, 'member', 'revoke', 'client', '--yes')
     expect(await again).toBe('ECONNRESET')
-    const askedMs = performance.now()
+    const elapsedMs = stopwatch(client)
     expect(await failureOf(connect(port, '127.0.0.1'))).toBe('ECONNRESET')
-    expect(performance.now() - askedMs, 'it does not wait as for a restart').toBeLessThan(RECOVERY_MS_MAX)
+    expect(elapsedMs(), 'it does not wait as for a restart').toBeLessThan(RECOVERY_MS_MAX)
   })
 })
 

@@ -1,6 +1,5 @@
 /** A peer that gossips more than we can work on is slowed down, and one that breaks gossipsub's rules is cut off; nobody else notices. */
 import { randomBytes } from 'node:crypto'
-import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
 import fc from 'fast-check'
@@ -8,7 +7,7 @@ import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { Turns } from '../../../agent/mesh/limits/gossip-intake.ts'
-import { soon } from '../../waiting.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const MESSAGES = 3_000
@@ -30,12 +29,12 @@ test('a flood of messages is worked on, and the event loop has its turns', async
   })
   await join(b, a)
   await until('they gossip', () => from.subscribers().length === 1)
-  const loop = monitorEventLoopDelay({ resolution: 5 })
   await Promise.all(Array.from({ length: MESSAGES }, () => from.publish(randomBytes(200))))
-  loop.enable()
-  await until('all have come', () => taken === MESSAGES)
-  loop.disable()
-  expect(loop.max / 1e6).toBeLessThan(MESSAGES * WORK_MS * 0.5)
+  while (taken < MESSAGES) {
+    const elapsedMs = stopwatch()
+    await delay(5)
+    expect(elapsedMs()).toBeLessThan(MESSAGES * WORK_MS * 0.5)
+  }
 })
 
 const varint = (value: number): number[] => (value < 0x80 ? [value] : [(value & 0x7f) | 0x80, ...varint(value >> 7)])

@@ -257,7 +257,9 @@ describe('the hello on QUIC', () => {
     for (let nth = 0; nth < 150; nth++) transportManager.dial(address, { signal: soon() }).catch(() => undefined)
     await until('they have begun', () => arrived.size >= 100)
     const late = await startHost()
-    expect(await late.dial(quicOf(host), AbortSignal.timeout(3_000))).toBe(host.peerId)
+    const elapsedMs = stopwatch()
+    expect(await late.dial(quicOf(host), soon())).toBe(host.peerId)
+    expect(elapsedMs()).toBeLessThan(3_000)
   })
 
   it('keeps strangers out, of another network and of the open one only', async () => {

@@ -16,7 +16,7 @@ import {
   type ReflectOffer,
   readReflection,
 } from '../../../protocols/reflect/reflect.ts'
-import { soon } from '../../waiting.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, quiet, until } from './nodes.ts'
 
@@ -61,9 +61,9 @@ async function answersTo(socket: Socket, offer: ReflectOffer, count: number): Pr
   }
   socket.on('message', onMessage)
   for (const one of questions) await new Promise((sent) => socket.send(one, offer.ports[0] ?? 0, HOST, sent))
-  const endMs = performance.now() + 300
+  const elapsedMs = stopwatch()
   // Silence can only be waited for.
-  while (answers < count && performance.now() < endMs) await delay(10)
+  while (answers < count && elapsedMs() < 300) await delay(10)
   socket.off('message', onMessage)
   return answers
 }

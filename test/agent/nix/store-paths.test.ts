@@ -15,7 +15,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { decodePathsRequest, encodePathsAnswer } from '../../../protocols/paths/exchange.ts'
 import { until } from '../../agents.ts'
 import { streamPair } from '../../stream-pair.ts'
-import { stopwatch } from '../../waiting.ts'
+import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 import { memoryLog } from './peers.ts'
 
 const HOME = 'ab'.repeat(32)
@@ -76,7 +76,7 @@ beforeEach(() => {
 })
 afterEach(() => stack.disposeAsync())
 
-async function joins(self: string, store: ReadonlyMap<string, PathInfo> = new Map(), answerMs = 2_000) {
+async function joins(self: string, store: ReadonlyMap<string, PathInfo> = new Map(), answerMs = SOON_MS_MAX) {
   const node = stack.use(
     new StorePaths({
       index: { byHashPart: (one) => store.get(one) },

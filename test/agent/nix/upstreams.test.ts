@@ -251,6 +251,8 @@ describe('a cache upstream that misbehaves', () => {
     const root = await path('root')
     await upstream.add(nix.store, root)
     upstream.misbehaves = 'hangs'
+    // An agent that is busy itself does not blame the cache.
+    using _idle = vi.spyOn(performance, 'eventLoopUtilization').mockReturnValue({ idle: 1, active: 0, utilization: 0 })
     const here = receiver()
     const elapsedMs = stopwatch()
     const ask = (nth: number) =>
