@@ -16,10 +16,10 @@ import {
   type ReflectOffer,
   readReflection,
 } from '../../../protocols/reflect/reflect.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
 import { join, quiet, until } from './nodes.ts'
 
-const soon = () => AbortSignal.timeout(10_000)
 const HOST = '127.0.0.1'
 
 /** A requester and a server that are members, and what the server is told of who is one. */
@@ -61,9 +61,9 @@ async function answersTo(socket: Socket, offer: ReflectOffer, count: number): Pr
   }
   socket.on('message', onMessage)
   for (const one of questions) await new Promise((sent) => socket.send(one, offer.ports[0] ?? 0, HOST, sent))
-  const endMs = performance.now() + 300
+  const elapsedMs = stopwatch()
   // Silence can only be waited for.
-  while (answers < count && performance.now() < endMs) await delay(10)
+  while (answers < count && elapsedMs() < 300) await delay(10)
   socket.off('message', onMessage)
   return answers
 }

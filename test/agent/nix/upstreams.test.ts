@@ -4,6 +4,7 @@ import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
+import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 import { publisher, Receiver } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
 import { memoryLog, sha256 } from './peers.ts'
@@ -133,7 +134,7 @@ describe('a cache upstream', () => {
     here.trust.add(other.key.publicKey.text)
     here.meet(other)
     const { body } = await here.server.inject(narinfoUrl(root))
-    await vi.waitFor(() => expect(here.blobs.has(narHash)).toBe(true))
+    await vi.waitFor(() => expect(here.blobs.has(narHash)).toBe(true), SOON_MS_MAX)
     here.blobs.blobs.delete(narHash)
     here.peers.peers.delete('peer-a')
     expect(sha256((await narOf(here, body)).rawPayload)).toBe(narHash)
@@ -282,13 +283,15 @@ describe('a cache upstream that misbehaves', () => {
     const root = await path('root')
     await upstream.add(nix.store, root)
     upstream.misbehaves = 'hangs'
+    // An agent that is busy itself does not blame the cache.
+    using _idle = vi.spyOn(performance, 'eventLoopUtilization').mockReturnValue({ idle: 1, active: 0, utilization: 0 })
     const here = receiver()
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     const ask = (nth: number) =>
       here.server.inject(`/nix/${`${nth}`.padStart(32, '0')}.narinfo`).then(({ statusCode }) => statusCode)
     const all = await Promise.all(Array.from({ length: 25 }, (_, nth) => ask(nth)))
     for (let nth = 25; nth < 200; nth++) all.push(await ask(nth))
-    const tookMs = performance.now() - startMs
+    const tookMs = elapsedMs()
     expect(new Set(all)).toEqual(new Set([404]))
     expect(tookMs).toBeLessThan(10 * SOON_MS)
     expect(here.upstreams.unavailable()).toMatchObject([{ reason: expect.stringContaining('did not answer') }])
@@ -306,7 +309,7 @@ describe('a cache upstream that misbehaves', () => {
     upstream.misbehaves = undefined
     now += 60_000
     expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
-    await vi.waitFor(() => expect(here.upstreams.unavailable()).toEqual([]))
+    await vi.waitFor(() => expect(here.upstreams.unavailable()).toEqual([]), SOON_MS_MAX)
     expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
   })
 
