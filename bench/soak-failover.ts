@@ -4,7 +4,6 @@
  * what runs. At the end, an agent restarts, and the app is moved by hand, and removed while its standby is off.
  * First it prints the figures of the simulation. Needs root, iproute2, nftables and Podman.
  */
-import { execFileSync } from 'node:child_process'
 import { setTimeout as delay } from 'node:timers/promises'
 import { LEASE_MS, SILENCE_MS } from '../protocols/run/failover.ts'
 import { type Fault, Simulation } from '../test/agent/run/failover-simulation.ts'
@@ -12,13 +11,13 @@ import { until } from '../test/agents.ts'
 import { allSee, invite, joinWith, Lab, says } from '../test/cluster/members.ts'
 import { whenInstances } from '../test/cluster/run-lab.ts'
 import { pushBusybox, TestPodman } from '../test/podman.ts'
+import { Bridge } from './bridge.ts'
 
 const CUT_MS = 5 * 60_000
 const SIMULATED_MS = 40 * 3_600_000
 const WEB = ['run', '--image', 'team/app:1', '--name', 'web', '--offer', '8080', '--failover']
 const NODES = ['laptop', 'nas', 'pi'] as const
 const HOSTS = ['nas', 'pi'] as const
-type Node = (typeof NODES)[number]
 type Host = (typeof HOSTS)[number]
 
 let hasFailed = false
@@ -40,19 +39,23 @@ function simulate(): void {
 
 async function withMachines(): Promise<void> {
   await using stack = new AsyncDisposableStack()
-  wire(stack)
+  const bridge = stack.use(new Bridge('failover', NODES))
   const engines = {
-    nas: stack.use(await TestPodman.start(namespaceOf('nas'))),
-    pi: stack.use(await TestPodman.start(namespaceOf('pi'))),
+    nas: stack.use(await TestPodman.start(bridge.placeOf('nas').namespace)),
+    pi: stack.use(await TestPodman.start(bridge.placeOf('pi').namespace)),
   }
   const lab = stack.use(await Lab.open())
-  const placeOf = (name: Node) => ({ namespace: namespaceOf(name), listen: `/ip4/${addressOf(name)}/tcp/4001` })
-  const start = (name: Host) => lab.start({ name, ...placeOf(name), flags: ['--no-open', ...engines[name].flags] })
+  const start = (name: Host) =>
+    lab.start({ name, ...bridge.placeOf(name), flags: ['--no-open', ...engines[name].flags] })
   // The laptop gets the image where this process can reach its registry.
   const outside = await lab.start({ name: 'laptop', flags: ['--no-open', '--podman', 'off'] })
   await outside.json('network', 'create', 'home', '--as', 'laptop')
   await pushBusybox(outside, 'home/team/app:1')
-  const [laptop, nas, pi] = await Promise.all([lab.restart(outside, placeOf('laptop')), start('nas'), start('pi')])
+  const [laptop, nas, pi] = await Promise.all([
+    lab.restart(outside, bridge.placeOf('laptop')),
+    start('nas'),
+    start('pi'),
+  ])
   const token = await invite(laptop, '--uses', '2')
   await Promise.all([joinWith(nas, token, '--as', 'nas'), joinWith(pi, token, '--as', 'pi')])
   await allSee([laptop, nas, pi], [...NODES])
@@ -79,16 +82,14 @@ async function withMachines(): Promise<void> {
   await takes('power on: nas has removed its container', 10, async () => (await containersOn('nas')).length === 0)
   await whenInstances(laptop, 'web', ([one]) => one?.failover?.standbys.includes('nas'))
 
-  const chain = (hook: string, side: string) =>
-    `chain ${hook} { type filter hook ${hook} priority 0; ${side} eth0 drop; }`
-  nft('pi', `table inet cut {\n${chain('input', 'iifname')}\n${chain('output', 'oifname')}\n}`)
+  bridge.cut('pi')
   await Promise.all([
     takes('cut: pi has stopped its copy', 25, async () => !(await runs('pi'))),
     takes('cut: it runs on nas', 45, () => runs('nas')),
     delay(CUT_MS),
   ])
   print(`On pi:\n${await says(pi, 'ps')}`)
-  nft('pi', 'delete table inet cut')
+  bridge.heal('pi')
   await takes('mended: pi has removed its container', 10, async () => (await containersOn('pi')).length === 0)
   print(await says(laptop, 'ps'))
   holds(`two copies in ${looks.double} of ${looks.all} looks`, looks.double === 0 && (await runs('nas')))
@@ -120,36 +121,6 @@ async function takes(what: string, secondsMax: number, condition: () => Promise<
   await until(condition, { what, ms: CUT_MS, everyMs: 500 })
   const seconds = (performance.now() - startMs) / 1_000
   holds(`${what} after ${seconds.toFixed(1)} s (goal: ${secondsMax})`, seconds <= secondsMax)
-}
-
-/** Three namespaces on a bridge in a fourth. */
-function wire(stack: AsyncDisposableStack): void {
-  const ip = (words: string) => void execFileSync('ip', words.split(' '))
-  const hub = namespaceOf('hub')
-  for (const namespace of [hub, ...NODES.map(namespaceOf)]) {
-    ip(`netns add ${namespace}`)
-    stack.defer(() => ip(`netns del ${namespace}`))
-  }
-  ip(`-n ${hub} link add br0 up type bridge`)
-  for (const node of NODES) {
-    const within = `-n ${namespaceOf(node)}`
-    ip(`${within} link add eth0 type veth peer name ${node} netns ${hub}`)
-    ip(`-n ${hub} link set ${node} master br0 up`)
-    ip(`${within} addr add ${addressOf(node)}/24 dev eth0`)
-    for (const link of ['eth0', 'lo']) ip(`${within} link set ${link} up`)
-  }
-}
-
-function nft(node: Node, rules: string): void {
-  execFileSync('ip', ['netns', 'exec', namespaceOf(node), 'nft', rules])
-}
-
-function namespaceOf(node: string): string {
-  return `failover${process.pid}${node}`
-}
-
-function addressOf(node: Node): string {
-  return `10.78.0.${NODES.indexOf(node) + 1}`
 }
 
 function print(line: string): void {

@@ -157,7 +157,7 @@ export class VolumeServer implements AsyncDisposable {
     const writePiece = (piece: Uint8Array) => write(piece).then(() => void silence.refresh())
     try {
       return {
-        digest: await push(replica.store.send(increment, abort.signal), request.resume?.offset ?? 0, writePiece),
+        checksum: await push(replica.store.send(increment, abort.signal), request.resume?.offset ?? 0, writePiece),
       }
     } catch (error) {
       if (!abort.signal.aborted) replica.doubt()

@@ -33,11 +33,7 @@ export class Stores {
 
   /** @throws {AgentError} `failed` without the root helper, `limit` if its disk is too full */
   async expectImage(id: string, sizeBytes: number): Promise<void> {
-    const { freeBytes, images } = await this.disks.room().catch((error: unknown) => {
-      // That code means the agent itself to the command line.
-      if (!(error instanceof AgentError && error.code === 'not-running')) throw error
-      throw new AgentError('failed', error.message, { cause: error, ...(error.next && { next: error.next }) })
-    })
+    const { freeBytes, images } = await this.disks.room()
     if (sizeBytes <= freeBytes || images.some((one) => one.id === id)) return
     throw new AgentError('limit', `no room: ${showSize(sizeBytes)} needed, ${showSize(freeBytes)} free`, {
       next: 'A volume takes its whole size at once. Free some space, or choose a smaller size.',

@@ -1,10 +1,10 @@
 /**
  * Both ends of the transfer of one snapshot. It flows from `btrfs send` into `btrfs receive` and is never stored in between, so it needs no quota
- * and leaves no private data in a cache. If the connection breaks, the source makes the stream again and skips what has arrived; the digest of
+ * and leaves no private data in a cache. If the connection breaks, the source makes the stream again and skips what has arrived; the checksum of
  * the whole shows that the parts belong together.
  */
-import { createHash } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
+import { crc32 } from 'node:zlib'
 import { type Pull, VOLUME_FRAME_BYTES_MAX } from '../../protocols/volume/exchange.ts'
 import { AgentError } from '../error.ts'
 import type { Conversation, Peers } from './peers.ts'
@@ -39,8 +39,7 @@ export async function pull(
     throw new AgentError('failed', `${peers.nameOf(peerId)} sent no snapshot`)
   }
   async function* streamOf({ snapshot, parent }: Increment): AsyncGenerator<Uint8Array> {
-    const hash = createHash('sha256')
-    let [offset, failures] = [0, 0]
+    let [offset, failures, checksum] = [0, 0, 0]
     const next = async (): Promise<Uint8Array | undefined> => {
       try {
         if (failures > 0) {
@@ -57,12 +56,12 @@ export async function pull(
     }
     for (let piece = await next(); piece?.byteLength; piece = await next()) {
       silence.refresh()
-      hash.update(piece)
+      checksum = crc32(piece, checksum)
       offset += piece.byteLength
       yield piece
     }
     const last = await conversation?.reply(signal)
-    if (last?.type !== 'done' || last.outcome.digest !== hash.digest('hex'))
+    if (last?.type !== 'done' || last.outcome.checksum !== checksum)
       throw new AgentError('corrupt', `the snapshot from ${peers.nameOf(peerId)} did not arrive intact`)
   }
   try {
@@ -75,17 +74,16 @@ export async function pull(
   }
 }
 
-/** Writes a stream from `offset` on as pieces, and then the empty piece, even if the stream fails. Resolves with the digest of the whole. */
+/** Writes a stream from `offset` on as pieces, and then the empty piece, even if the stream fails. Resolves with the checksum of the whole. */
 export async function push(
   stream: AsyncIterable<Uint8Array>,
   offset: number,
   write: (piece: Uint8Array) => Promise<void>,
-): Promise<string> {
-  const hash = createHash('sha256')
-  let readBytes = 0
+): Promise<number> {
+  let [readBytes, checksum] = [0, 0]
   try {
     for await (const chunk of stream) {
-      hash.update(chunk)
+      checksum = crc32(chunk, checksum)
       for (let at = Math.max(0, offset - readBytes); at < chunk.byteLength; at += VOLUME_FRAME_BYTES_MAX)
         await write(chunk.subarray(at, at + VOLUME_FRAME_BYTES_MAX))
       readBytes += chunk.byteLength
@@ -93,5 +91,5 @@ export async function push(
   } finally {
     await write(new Uint8Array())
   }
-  return hash.digest('hex')
+  return checksum
 }

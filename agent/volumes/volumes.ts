@@ -8,12 +8,12 @@ import { allowHint } from '../routing/services.ts'
 import type { VolumeView } from './api.ts'
 import { attach, attachedElsewhere } from './attaching.ts'
 import { type Volume, VolumeCatalog } from './catalog.ts'
-import { Turns } from './disk/turns.ts'
 import type { Inventory } from './inventory.ts'
 import { Peers, type Work } from './peers.ts'
 import type { Users } from './replica.ts'
 import { type Kept, Replicas } from './replicas.ts'
 import type { Stores } from './stores.ts'
+import { Turns } from './turns.ts'
 import { viewOf } from './views.ts'
 
 /** How long a copy that was made ahead of a move waits for it. */

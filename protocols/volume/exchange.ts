@@ -57,8 +57,8 @@ const outcome = z.object({
   isLeaving: z.boolean().optional(),
   /** After `state`: the node is connected to the writer. */
   seesWriter: z.boolean().optional(),
-  /** After `pull`: SHA-256 of the whole stream, in hexadecimal. */
-  digest: z.string().max(64).optional(),
+  /** After `pull`: CRC-32 of the whole stream. The connection already guards against tampering. */
+  checksum: z.int().optional(),
 })
 
 /** Any number of `step`, or one `stream`; then `done` or `error`. After `stream` come its pieces as raw frames, up to an empty one. */

@@ -211,7 +211,7 @@ describe('the helper for volumes', needs('btrfs'), () => {
 
     const killed = await stall(never)
     await helper.stop()
-    expect(await killed.code).toBe('not-running')
+    expect(await killed.code).toBe('failed')
     await expect(disks.room()).rejects.toMatchObject({ next: expect.stringContaining('sudo agent install --volumes') })
     fs.appendFileSync(join(path, 'note'), ' and more')
     await helper.restart()

@@ -6,7 +6,7 @@ import { connectDisks } from '../../agent/volumes/disk/client.ts'
 import { imageIdOf } from '../../agent/volumes/stores.ts'
 import { type Helper, type HelperOptions, startHelper } from '../agent/volumes/helper.ts'
 import { type RealAgent, until } from '../agents.ts'
-import { allSee, invite, joinWith, Lab, type MemberOptions, SOON_MS_MAX } from '../cluster/members.ts'
+import { allSee, invite, joinWith, Lab, type MemberOptions } from '../cluster/members.ts'
 
 /** With `helper: false`, the member has no btrfs. */
 type Machine = Partial<MemberOptions> & { helper?: HelperOptions | false }
@@ -46,7 +46,7 @@ export async function openVolumeLab<Name extends string>(machines: Record<Name, 
       return seen !== undefined && Boolean(condition(seen)) && seen
     }
     const what = () => `${on}: ${String(condition)}: ${JSON.stringify(seen)}\n${agents[on].log.slice(-10).join('\n')}`
-    return (await until(found, { what, ms: SOON_MS_MAX, everyMs: 100 })) as VolumeView
+    return (await until(found, { what })) as VolumeView
   }
 
   return {

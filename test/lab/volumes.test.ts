@@ -5,14 +5,14 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import { run, until } from '../agents.ts'
-import { refuses, SOON_MS_MAX, says } from '../cluster/members.ts'
+import { refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
 
 const MIB = 1024 * 1024
 const SMALL = ['--size', '256MiB']
 const GRACE = ['--volume-grace', '2s']
-const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
+const soon = (what: string) => ({ what })
 
 describe('a volume with copies', needs('btrfs'), () => {
   let net: VolumeLab<'nas' | 'pi' | 'box' | 'laptop'>

@@ -55,10 +55,8 @@ async function* exchange(
     broken = { error }
     outgoing.destroy()
   })
-  let hasReplied = false
   try {
     const reply = await replied
-    hasReplied = true
     if (reply.statusCode === 200) return yield* reply
     const { code, message, next }: Failure = JSON.parse(Buffer.concat(await reply.toArray()).toString())
     throw new AgentError(code, message, next === undefined ? {} : { next })
@@ -67,14 +65,10 @@ async function* exchange(
     if (cause instanceof AgentError) throw cause
     if (signal?.aborted) throw new AgentError('cancelled', 'the transfer of the snapshot was cancelled', { cause })
     if ((cause as NodeJS.ErrnoException).syscall === 'connect') throw notInstalled(cause)
-    throw new AgentError(
-      hasReplied ? 'failed' : 'not-running',
-      `the helper for volumes broke off: ${reasonOf(cause)}`,
-      {
-        cause,
-        next: '`journalctl -u undernet-volumes` may show why.',
-      },
-    )
+    throw new AgentError('failed', `the helper for volumes broke off: ${reasonOf(cause)}`, {
+      cause,
+      next: '`journalctl -u undernet-volumes` may show why.',
+    })
   } finally {
     outgoing.destroy()
   }
@@ -91,7 +85,7 @@ async function upload(body: AsyncIterable<Uint8Array> | Iterable<Uint8Array>, ou
 }
 
 function notInstalled(cause?: unknown): AgentError {
-  return new AgentError('not-running', 'this machine has no helper for volumes', {
+  return new AgentError('failed', 'this machine has no helper for volumes', {
     cause,
     next: 'Install it with `sudo agent install --volumes`.',
   })

@@ -2,7 +2,7 @@
  * What the agent needs from the root helper: one btrfs image per volume, with read-only snapshots and at most one writable tree, `live`.
  *
  * `id` is 32 hex digits and a snapshot's name is `[0-9a-f]{16}-[1-9][0-9]{0,14}`. Every change is on disk when its call resolves. All methods throw
- * AgentErrors: `not-running` if there is no usable helper, `limit` if the disk or the image is full, `not-found`, `taken`, `corrupt`.
+ * AgentErrors: `failed` if there is no usable helper, `limit` if the disk or the image is full, `not-found`, `taken`, `corrupt`.
  */
 
 export const IMAGE_BYTES_MIN = 128 * 1024 * 1024

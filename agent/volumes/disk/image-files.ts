@@ -5,10 +5,10 @@
 import { chmod, open, readdir, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
 import { join } from 'node:path'
 import { AgentError } from '../../error.ts'
+import { Turns } from '../turns.ts'
 import type { Disks } from './disks.ts'
 import { allocate, avoidCopyOnWrite, ignoring } from './kernel.ts'
 import { run } from './programs.ts'
-import { Turns } from './turns.ts'
 
 const MIB = 1024 * 1024
 /** Each takes a loop device and kernel threads. */

@@ -15,13 +15,13 @@ import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { untilAborted } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
+import { Turns } from '../turns.ts'
 import type { ImageState } from './disks.ts'
 import type { ImageFiles } from './image-files.ts'
 import * as kernel from './kernel.ts'
 import { codeOf, ignoring, type Subvolume } from './kernel.ts'
 import { launch, run } from './programs.ts'
 import { checkSendStream } from './send-stream.ts'
-import { Turns } from './turns.ts'
 import { openUserNamespace } from './user-ids.ts'
 
 /** `nosymfollow` keeps `btrfs receive` and files.ts inside a snapshot. With `discard`, btrfs would give the allocated room back. */
@@ -255,7 +255,7 @@ export class Image {
     const lines = (await readFile('/proc/self/mountinfo', 'utf8')).split('\n')
     const line = lines.findLast((each) => each.split(' ')[4] === this.#top) ?? ''
     const device = /,nosymfollow\b.* - btrfs (\/dev\/loop\d+) /.exec(line)?.[1]
-    if (device === undefined) throw new AgentError('not-running', 'volumes need Linux 5.15 or later')
+    if (device === undefined) throw new AgentError('failed', 'volumes need Linux 5.15 or later')
     return device
   }
 

@@ -23,7 +23,7 @@ export function launch(program: string, words: readonly string[], signal?: Abort
     child.on('close', (status) => {
       if (status === 0) return resolve(undefined)
       const next = '`sudo agent install --volumes` says what to install.'
-      if (isMissing) return resolve(new AgentError('not-running', `volumes need the program ${program}`, { next }))
+      if (isMissing) return resolve(new AgentError('failed', `volumes need the program ${program}`, { next }))
       const reason = complaint.replace(/[^ -~]+/g, ' ').trim() || 'it was stopped'
       const code = /No space left on device$/m.test(complaint) ? 'limit' : 'failed'
       resolve(new AgentError(code, `${program} failed: ${reason}`))

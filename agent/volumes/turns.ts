@@ -1,4 +1,4 @@
-/** Runs tasks one after another. The helper's limit on calls bounds the queue. */
+/** Runs tasks one after another. Callers bound the queue. */
 export class Turns {
   #last: Promise<unknown> = Promise.resolve()
 
