@@ -12,7 +12,7 @@ export class Bridge<Node extends string> implements Disposable {
     const hub = `${this.#prefix}hub`
     for (const namespace of [hub, ...nodes.map((node) => this.placeOf(node).namespace)]) {
       ip(`netns add ${namespace}`)
-      this.#stack.defer(() => void ip(`netns del ${namespace}`))
+      this.#stack.defer(() => ip(`netns del ${namespace}`))
     }
     ip(`-n ${hub} link add br0 up type bridge`)
     for (const node of nodes) {
