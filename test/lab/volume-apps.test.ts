@@ -57,6 +57,7 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
   })
 
   test('stops the app when its volume is taken over, and gets that back only when it is started by hand', async () => {
+    await says(net.pi.agent, 'volume', 'save', 'db')
     await says(net.nas.agent, 'volume', 'attach', 'db', '--anyway')
     await whenInstances(net.laptop, 'web', ([one]) => one?.state === 'failed' && one.why?.includes('attached on nas'))
     expect(await says(net.laptop, 'start', 'web')).toContain('web is healthy on pi')

@@ -134,7 +134,7 @@ export function addMove(line: CommandLine): void {
       summary: 'move an app to another machine, with its replicated volumes',
       details:
         'The app runs on while its image and volumes are copied. Then it stops, the last changes go over, and it starts there. If that fails, it runs again where it was. NAME.1 means one replica.',
-      examples: [['move web pi', 'move it, and show how long it was down']],
+      examples: [['move web.0 pi', 'move its first replica, and show how long that was down']],
     })
     .option('--force', 'leave its plain volumes and the paths of its machine behind')
     .option(...IN_NETWORK)
