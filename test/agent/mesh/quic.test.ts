@@ -16,12 +16,12 @@ import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { HELLO_PROTOCOL } from '../../../protocols/hello/hello.ts'
 import { type Key, type TestNetwork, TestParty } from '../../protocols/membership/people.ts'
+import { soon, stopwatch } from '../../waiting.ts'
 import { makeNetwork } from './member-hosts.ts'
 import { addressesOf, LOOPBACK, quiet, startHost, until } from './nodes.ts'
 
 const QUIC = '/ip4/127.0.0.1/udp/0/quic-v1'
 const ECHO = '/test/echo/1'
-const soon = () => AbortSignal.timeout(15_000)
 
 const quicOf = (host: Host) => addressesOf(host).filter((address) => address.toString().includes('/quic-v1'))
 const pathOf = (host: Host, peer: Host) => host.links().find(({ peerId }) => peerId === peer.peerId)
@@ -230,11 +230,11 @@ describe('the hello on QUIC', () => {
     const stranger = await stock()
     const { connection, streams } = await bareStreams(stranger, quicOf(host)[0] as Multiaddr)
     const closed = new Promise((resolve) => connection.addEventListener('close', resolve, { once: true }))
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     for (const stream of streams) stream.send(new Uint8Array(1024 * 1024))
     await closed
     // The hello alone would be waited for three seconds.
-    expect(performance.now() - startMs).toBeLessThan(2_500)
+    expect(elapsedMs()).toBeLessThan(2_500)
     expect(host.connected()).toEqual([])
   })
 
@@ -257,7 +257,9 @@ describe('the hello on QUIC', () => {
     for (let nth = 0; nth < 150; nth++) transportManager.dial(address, { signal: soon() }).catch(() => undefined)
     await until('they have begun', () => arrived.size >= 100)
     const late = await startHost()
-    expect(await late.dial(quicOf(host), AbortSignal.timeout(3_000))).toBe(host.peerId)
+    const elapsedMs = stopwatch()
+    expect(await late.dial(quicOf(host), soon())).toBe(host.peerId)
+    expect(elapsedMs()).toBeLessThan(3_000)
   })
 
   it('keeps strangers out, of another network and of the open one only', async () => {

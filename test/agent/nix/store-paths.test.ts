@@ -15,10 +15,11 @@ import { Frames } from '../../../protocols/frame.ts'
 import { decodePathsRequest, encodePathsAnswer } from '../../../protocols/paths/exchange.ts'
 import { until } from '../../agents.ts'
 import { streamPair } from '../../stream-pair.ts'
+import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 import { memoryLog } from './peers.ts'
 
 const HOME = 'ab'.repeat(32)
-const signal = AbortSignal.timeout(30_000)
+const { signal } = new AbortController()
 const directory = mkdtempSync(join(tmpdir(), 'store-paths-'))
 const key = CacheKey.loadOrMake(join(directory, 'cache.key'), 'builder')
 afterAll(() => rmSync(directory, { recursive: true, force: true }))
@@ -75,7 +76,7 @@ beforeEach(() => {
 })
 afterEach(() => stack.disposeAsync())
 
-async function joins(self: string, store: ReadonlyMap<string, PathInfo> = new Map(), answerMs = 2_000) {
+async function joins(self: string, store: ReadonlyMap<string, PathInfo> = new Map(), answerMs = SOON_MS_MAX) {
   const node = stack.use(
     new StorePaths({
       index: { byHashPart: (one) => store.get(one) },
@@ -155,9 +156,9 @@ describe('asked of a peer', () => {
     const mute = town.scopeOf('mute')
     await mute.handle('', () => delay(60_000, undefined, { ref: false }), { maxInboundStreams: 1 })
     const requester = await joins('requester', new Map(), 60)
-    const startMs = performance.now()
+    const elapsedMs = stopwatch()
     await expect(requester.ask('mute', HOME, hashPart(1), signal)).rejects.toThrow()
-    expect(performance.now() - startMs).toBeLessThan(2_000)
+    expect(elapsedMs()).toBeLessThan(2_000)
     expect([requester.isShunned('mute', HOME), requester.isShunned('builder', HOME)]).toEqual([true, false])
     await expect(requester.ask('nobody', HOME, hashPart(1), signal)).rejects.toThrow('cannot be reached')
     await expect(requester.ask('mute', 'cd'.repeat(32), hashPart(1), signal)).rejects.toThrow(
@@ -231,17 +232,13 @@ describe('found among peers', () => {
     expect(peers.holders(hashPart(1)).map(({ peerId }) => peerId)).toEqual(order)
   })
 
-  it('is requested from strangers only if no member has it, however many claim to', async () => {
+  it('is looked for at a member first, however many strangers claim to have it', () => {
     const strangers = Array.from({ length: 100 }, (_, nth) => ({
       ...holder(`near-${nth}`, 'trusted'),
       network: OPEN_NETWORK_ID,
     }))
     const all = [...strangers, holder('member')]
-    const giver = ({ peerId }: { peerId: string }) => peerId
-    const { peers, asked } = peersOf(all, { member: info(1), 'near-0': info(1) })
-    expect(await peers.find(hashPart(1), giver, signal)).toBe('member')
-    expect(asked).toEqual(['member'])
-    expect(await peersOf(all, { 'near-0': info(1) }).peers.find(hashPart(1), giver, signal)).toBe('near-0')
+    expect(peersOf(all, {}).peers.holders(hashPart(1))[0]?.peerId).toBe('member')
   })
 
   it('is taken of the first whose word is believed, whoever else has nothing, is silent or is not', async () => {
@@ -250,9 +247,9 @@ describe('found among peers', () => {
     const { peers, asked } = peersOf(all, said)
     const judge = ({ peerId }: { peerId: string }, facts: { narSize: number }) =>
       peerId === 'a' ? undefined : facts.narSize
-    expect(await peers.find(hashPart(1), judge, signal)).toBe(1_002)
+    expect(await peers.find(all, hashPart(1), judge, signal)).toBe(1_002)
     expect(asked.slice(0, 2)).toEqual(['near-1', 'near-2'])
-    await expect(peersOf(all, {}).peers.find(hashPart(1), judge, signal)).rejects.toThrow()
-    await expect(peersOf([], {}).peers.find(hashPart(1), judge, signal)).rejects.toThrow()
+    await expect(peersOf(all, {}).peers.find(all, hashPart(1), judge, signal)).rejects.toThrow()
+    await expect(peersOf([], {}).peers.find([], hashPart(1), judge, signal)).rejects.toThrow()
   })
 })
