@@ -18,8 +18,8 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
   const online = catalog.expect(key).entries.flatMap(({ peerId }) => (peers.isOnline(peerId) ? [peerId] : []))
   const replies = await peers.refresh(catalog.expect(key), online, work.signal)
   const volume = catalog.expect(key)
-  const { name, writer, history } = volume
-  if (writer?.peerId === network.self) return { snapshot: history.heads([writer])[0], isComplete: true }
+  const { name, writer } = volume
+  if (writer?.peerId === network.self) return { snapshot: volume.history.heads([writer])[0], isComplete: true }
   if (writer !== undefined && replies.has(writer.peerId)) {
     if (how === 'takeover') throw attachedElsewhere(deps, volume)
     try {
@@ -29,9 +29,12 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
       work.step(`taking it over, since it cannot be moved: ${reasonOf(error)}`)
     }
   } else if (writer !== undefined && how !== 'anyway') expectLost(deps, volume, writer, replies, how)
-  const reachable = catalog.expect(key).entries.filter(({ peerId }) => peerId === network.self || replies.has(peerId))
-  const [[head], [newest]] = [history.heads(reachable), history.heads(volume.entries)]
-  const offline = volume.entries.filter((one) => newest !== undefined && history.covers(one, newest.name))
+  // They may have the last snapshots, which nobody else has heard of.
+  using _believing = how === 'move' ? undefined : catalog.believeHolders(key)
+  const { history, entries } = catalog.expect(key)
+  const reachable = entries.filter(({ peerId }) => peerId === network.self || replies.has(peerId))
+  const [[head], [newest]] = [history.heads(reachable), history.heads(entries)]
+  const offline = entries.filter((one) => newest !== undefined && history.covers(one, newest.name))
   const where = offline.map(({ peerId }) => peers.nameOf(peerId)).join(' and ')
   if (head === undefined)
     throw new AgentError('not-found', `no machine that is online has a copy of ${name}`, {

@@ -1,6 +1,6 @@
 /**
  * The volumes of one network: a view of the `volume` records, and this node's own. A record
- * counts if its publisher has `volume:use` on this node; with `volume:hold` it can only say what it holds. Rules: protocols/volume/spec.md.
+ * counts if its publisher has `volume:use` on this node; with `volume:hold` it can only say which of their snapshots it holds. Rules: protocols/volume/spec.md.
  */
 import { isDeepStrictEqual } from 'node:util'
 import { LEASE_MS_MAX } from '../../protocols/records/record.ts'
@@ -44,6 +44,7 @@ export class VolumeCatalog implements Disposable {
   /** The keys in `#said`, by peer id. */
   readonly #keysOf = new Map<string, Set<string>>()
   readonly #volumes = new Map<string, Volume | undefined>()
+  readonly #believed = new Set<string>()
   readonly #listeners = new Set<(key: string) => void>()
   /** Own entries that are not in a record: the disk was full, or they come from the inventory. */
   readonly #unsaved = new Set<string>()
@@ -144,6 +145,18 @@ export class VolumeCatalog implements Disposable {
     else this.#set(peerId, key, news && entry && { seq: news.seq, entry })
   }
 
+  /** Until disposed, what members with only `volume:hold` say counts even if nobody vouches for it. That lets them choose the volume's state. */
+  believeHolders(key: string): Disposable {
+    this.#believed.add(key)
+    this.#volumes.delete(key)
+    return {
+      [Symbol.dispose]: () => {
+        this.#believed.delete(key)
+        this.#changed(key)
+      },
+    }
+  }
+
   /** Whether a member may do this with the volume on this node. `use` includes `hold`. */
   allows(peerId: string, verb: 'use' | 'hold', key: string): boolean {
     const { self, members, membership } = this.#network
@@ -182,15 +195,34 @@ export class VolumeCatalog implements Disposable {
   }
 
   #assemble(key: string): Volume | undefined {
-    const said = [...(this.#said.get(key) ?? [])].flatMap(([peerId, { entry }]): Holder[] => {
-      if (this.allows(peerId, 'use', key)) return [{ ...entry, peerId, mayUse: true }]
-      const muted = { writing: undefined, removed: undefined, dropped: [], unlabeled: [] }
-      return this.allows(peerId, 'hold', key) ? [{ ...entry, ...muted, peerId, mayUse: false }] : []
+    const said = [...(this.#said.get(key) ?? [])].sort(([a], [b]) => (a < b ? -1 : 1))
+    const users = said.flatMap(([peerId, { entry }]) =>
+      this.allows(peerId, 'use', key) ? [{ ...entry, peerId, mayUse: true }] : [],
+    )
+    const latest = users
+      .flatMap(({ writers }) => writers)
+      .sort(compareWriters)
+      .at(-1)
+    const vouched = new History(users)
+    const heads = { holds: vouched.heads(users) }
+    const isBelieved = latest === undefined || this.#believed.has(key)
+    const holders = said.flatMap(([peerId, { entry }]): Holder[] => {
+      if (this.allows(peerId, 'use', key) || !this.allows(peerId, 'hold', key)) return []
+      const holder = {
+        ...entry,
+        peerId,
+        mayUse: false,
+        writing: undefined,
+        removed: undefined,
+        dropped: [],
+        unlabeled: [],
+      }
+      if (isBelieved) return [holder]
+      const holds = entry.holds.flatMap(({ name, takenMs }) => (vouched.covers(heads, name) ? [{ name, takenMs }] : []))
+      return [{ ...holder, writers: [], holds }]
     })
-    // Where records disagree about a writer, the first one counts.
-    const entries = said.sort((a, b) => Number(b.mayUse) - Number(a.mayUse) || (a.peerId < b.peerId ? -1 : 1))
-    const vouched = entries.flatMap(({ mayUse, writers }) => (mayUse ? writers : []))
-    const latest = vouched.sort(compareWriters).at(-1)
+    // Where records disagree about a writer or a label, the first one counts.
+    const entries = [...users, ...holders]
     const writer = latest && entries.find(({ writing, peerId }) => writing === latest.id && peerId === latest.node)
     const first = writer ?? entries[0]
     if (first === undefined) return undefined

@@ -13,14 +13,15 @@ import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Volume, VolumeCatalog } from './catalog.ts'
+import { MemberSlots } from './member-slots.ts'
 
 /** Includes dialling through a relay. */
 const OPEN_MS_MAX = 15_000
 /** A dead connection is noticed within five seconds. */
 const STATE_MS_MAX = 8_000
 
-/** Something that somebody waits for. */
-export type Work = { step: (text: string) => void; signal: AbortSignal }
+/** Something that somebody waits for. `isRemote` if that is another member. */
+export type Work = { step: (text: string) => void; signal: AbortSignal; isRemote?: true }
 
 /** A request that has been sent. Its methods throw AgentErrors. */
 export type Conversation = Disposable & {
@@ -30,6 +31,7 @@ export type Conversation = Disposable & {
 }
 
 export class Peers {
+  readonly pulls = new MemberSlots()
   readonly #network: ClosedNetwork
   readonly #catalog: VolumeCatalog
 

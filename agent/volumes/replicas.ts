@@ -67,15 +67,17 @@ export class Replicas implements AsyncDisposable {
     })
   }
 
-  /** The replica, in an image. A copy in stream files is converted. @throws {AgentError} `failed`, `limit` */
+  /** The replica, in an image. A copy in stream files is converted. Other members get no more than `volume_room`. @throws {AgentError} `failed`, `limit` */
   image(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, work: Work): Promise<Kept> {
     const { catalog, stores } = this.#deps
     const { key, sizeBytes } = volume
     return this.#turns.take(async () => {
       await stores.expectImage(this.idOf(key), sizeBytes)
       const kept = this.#staying(key)
+      const isThere = kept !== undefined && catalog.own(key)?.store === 'image'
+      if (work.isRemote && !isThere) await stores.kindForCopy(this.idOf(key), sizeBytes, 0)
       if (kept === undefined) return await this.#add(volume, 'image')
-      return catalog.own(key)?.store === 'image' ? kept : await this.#convert(kept, work)
+      return isThere ? kept : await this.#convert(kept, work)
     })
   }
 

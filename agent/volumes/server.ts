@@ -24,13 +24,12 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import { allowHint } from '../routing/services.ts'
+import { MemberSlots } from './member-slots.ts'
 import { push, SILENCE_MS_MAX } from './transfer.ts'
 import type { Volumes } from './volumes.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
 const FRAME_MS_MAX = 30_000
-/** Each is a process of the root helper. */
-const SENDS_PER_MEMBER_MAX = 4
 const AUDITED = new Set<VolumeRequest['op']>(['hold', 'attach', 'restore', 'release', 'remove'])
 
 export type VolumeServerDeps = { volumes: Volumes; gate: Pick<Gate, 'onProven'>; audit: Pick<Audit, 'append'> }
@@ -41,8 +40,7 @@ type Exchange = { peerId: string; key: string; write: (frame: Uint8Array) => Pro
 export class VolumeServer implements AsyncDisposable {
   readonly #deps: VolumeServerDeps
   readonly #running = new Set<AbortController>()
-  /** By peer id: its sends, and a promise for each that resolves when it is over. */
-  readonly #sends = new Map<string, Set<Promise<void>>>()
+  readonly #sends = new MemberSlots()
 
   private constructor(deps: VolumeServerDeps) {
     this.#deps = deps
@@ -123,29 +121,15 @@ export class VolumeServer implements AsyncDisposable {
 
   async #answer(request: VolumeRequest, exchange: Exchange): Promise<Outcome> {
     const { key, write, abort } = exchange
-    if (request.op === 'pull') return await this.#inTurn(exchange, () => this.#send(request, exchange))
+    if (request.op === 'pull') return await this.#send(request, exchange)
     // Progress is not worth waiting for, and an asker that has gone aborts the signal.
     const step = (text: string) =>
       void write(encodeCbor({ type: 'step', text: text.slice(0, MESSAGE_LENGTH_MAX) })).catch(() => undefined)
-    return await this.#deps.volumes.perform(key, request, { step, signal: abort.signal })
-  }
-
-  async #inTurn({ peerId, abort }: Exchange, send: () => Promise<Outcome>): Promise<Outcome> {
-    const sendsOf = () => this.#sends.get(peerId) ?? new Set<Promise<void>>()
-    while (sendsOf().size >= SENDS_PER_MEMBER_MAX) await untilAborted(Promise.race(sendsOf()), abort.signal)
-    const over = Promise.withResolvers<void>()
-    const sends = sendsOf().add(over.promise)
-    this.#sends.set(peerId, sends)
-    try {
-      return await send()
-    } finally {
-      sends.delete(over.promise)
-      if (sends.size === 0) this.#sends.delete(peerId)
-      over.resolve()
-    }
+    return await this.#deps.volumes.perform(key, request, { step, signal: abort.signal, isRemote: true })
   }
 
   async #send(request: Pull, { peerId, key, write, abort }: Exchange): Promise<Outcome> {
+    using _slot = await this.#sends.take(peerId, abort.signal)
     const { replica } = this.#deps.volumes.keptOf(key)
     await replica.open()
     const increment = replica.offer(peerId, request)

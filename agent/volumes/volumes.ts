@@ -273,7 +273,14 @@ export class Volumes implements AsyncDisposable {
     // A refusal by the writer must not pass for its silence.
     this.#expectGrant(nameOf(key), this.catalog.expect(key).writer?.peerId)
     while (this.#attaching.has(key)) await this.#attaching.get(key)
-    const attaching = attach(this, key, how, work).finally(() => this.#attaching.delete(key))
+    const isNew = this.replicas.get(key) === undefined
+    const attaching = attach(this, key, how, work)
+      .catch(async (error: unknown) => {
+        const own = this.catalog.own(key)
+        if (isNew && own?.holds.length === 0 && own.writing === undefined) await this.replicas.drop(key, {})
+        throw error
+      })
+      .finally(() => this.#attaching.delete(key))
     this.#attaching.set(
       key,
       attaching.catch(() => undefined),

@@ -170,6 +170,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
     for (const file of readdirSync(state)) if (/^[0-9a-f]{64}\.db/.test(file)) rmSync(join(state, file))
     await net.restart('nas')
     await on('nas', 'restore', 'solo@first')
+    expect(await refuses(net.agents.nas, 'volume', 'move', 'solo', 'small')).toContain('small: no room')
     expect(committed(await net.pathOf('nas', 'solo'))).toEqual(['one'])
     await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
   })
