@@ -98,7 +98,7 @@ class Driver {
   serve(site: Volumes): Disposable {
     const mounts = this.#db.prepare('SELECT uid FROM volume_driver_mounts WHERE network = ? AND name = ?')
     const of = (name: string) =>
-      mounts.all(site.network.id, name).map(({ uid }) => `a Podman container of the user ${uid}`)
+      mounts.all(site.network.id, name).map(({ uid }) => `a Podman container of the user ${Number(uid)}`)
     const stack = new DisposableStack()
     stack.use(site.addUsers({ of }))
     this.#sites.add(site)
