@@ -103,7 +103,10 @@ async function soak(): Promise<void> {
   await whenInstances(laptop, 'sqlite', ([one]) => one?.node === 'pi' && one.state === 'healthy')
   const seconds = Math.round((performance.now() - cutMs) / 1_000)
   const shown = await says(laptop, 'ps')
-  assert.match(shown, /pi took over because nas fell silent; it went on with a copy of sqlite that was \d+ s old/)
+  assert.match(
+    shown,
+    /pi took over because nas fell silent; it continued with the last snapshot of sqlite, taken \d+ s earlier/,
+  )
   nas.agent.signal('SIGCONT')
   await until(async () => (await nas.podman.containers()).length === 0, { what: 'nas removes its copy', everyMs: 500 })
   await writer.more()

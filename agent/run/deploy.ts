@@ -294,10 +294,11 @@ function takenBy({ name, project }: Placed): AgentError {
 }
 
 function unreachable({ site, wanted }: Job, away: Placed, used: ReadonlySet<string>): AgentError {
-  const { name, peerId, replicated = [] } = away
+  const { name, peerId } = away
   const node = site.hosts.nameOf(peerId)
   const flags = wanted.nodes?.length ? '--force' : '`--force --node MACHINE`'
-  const attach = replicated.map((one) => `run \`agent volume attach ${one.name}\` on another machine and `).join('')
+  const stranded = replicatedOf(site, decodeApp(wanted.manifest)).filter(({ writer }) => !writer?.isOnline)
+  const attach = stranded.map((one) => `run \`agent volume attach ${one.name}\` on another machine and `).join('')
   const how = plainVolumesOf(away).some((one) => used.has(one))
     ? `${flags} to start another copy without the data that is on ${node}`
     : '--force to start another copy elsewhere'

@@ -457,9 +457,13 @@ function base64Of(bytes: Uint8Array): string {
   return Buffer.from(bytes).toString('base64')
 }
 
-function offline({ hosts }: Site, { name, peerId }: Placed): AgentError {
+function offline({ hosts }: Site, { name, peerId, replicated = [] }: Placed): AgentError {
   const node = hosts.nameOf(peerId)
+  const elsewhere =
+    replicated.length > 0
+      ? ' To run it elsewhere, attach its volumes there, and repeat its `agent run` with --force.'
+      : ''
   return new AgentError('failed', `${name} is on ${node}, which is offline`, {
-    next: `Try again when it is back. If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
+    next: `Try again when it is back.${elsewhere} If it is gone for good, \`agent member revoke ${node}\` forgets it and its apps.`,
   })
 }

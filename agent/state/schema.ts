@@ -42,6 +42,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'store-shares': 1,
   trust: 1,
   'used-publishers': 1,
-  volumes: 1,
+  'volume-driver': 1,
   'volume-leases': 1,
+  volumes: 1,
 }

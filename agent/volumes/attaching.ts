@@ -42,7 +42,7 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
     })
   if (how === 'move' && head.name !== newest?.name)
     throw new AgentError('failed', `the newest state of ${name} is on ${where}, which cannot be reached`, {
-      next: `To go on from an older copy, run \`agent volume attach ${name}\`.`,
+      next: `To continue from an older copy, run \`agent volume attach ${name}\`.`,
     })
   return { snapshot: await goOnFrom(deps, volume, head.name, work), isComplete: false }
 }
@@ -52,7 +52,7 @@ export function attachedElsewhere(
   { network, peers }: Pick<AttachDeps, 'network' | 'peers'>,
   { name, writer }: Volume,
 ): AgentError {
-  const takeOver = `Run \`agent volume attach ${name}\` to go on here from its newest copy.`
+  const takeOver = `Run \`agent volume attach ${name}\` to continue on this machine from its newest copy.`
   if (writer === undefined) return new AgentError('taken', `${name} is not attached on any machine`, { next: takeOver })
   const node = peers.nameOf(writer.peerId)
   if (!peers.isOnline(writer.peerId))
@@ -106,7 +106,7 @@ function expectLost(deps: AttachDeps, volume: Volume, writer: Holder, replies: M
   const node = peers.nameOf(writer.peerId)
   if (how === 'move')
     throw new AgentError('failed', `${name} is attached on ${node}, which cannot be reached`, {
-      next: `If that machine is lost, run \`agent volume attach ${name}\` to go on from the newest copy.`,
+      next: `If that machine is lost, run \`agent volume attach ${name}\` to continue from the newest copy.`,
     })
   const [witness] = [...replies].flatMap(([peerId, { seesWriter }]) => (seesWriter ? [peers.nameOf(peerId)] : []))
   const nodes = new Set([network.self, ...volume.entries.map(({ peerId }) => peerId)])
@@ -114,6 +114,6 @@ function expectLost(deps: AttachDeps, volume: Volume, writer: Holder, replies: M
   if (witness === undefined && (isMajority || network.nodes.get(writer.peerId) === undefined)) return
   const why = witness === undefined ? 'it was online a moment ago' : `${witness} is connected to it`
   throw new AgentError('taken', `${node} may still be writing to ${name}: ${why}`, {
-    next: `Run \`agent volume attach ${name} --anyway\` to go on here. What ${node} writes from now on is kept as a branch.`,
+    next: `${witness === undefined ? 'Try again in a minute, or run' : 'Run'} \`agent volume attach ${name} --anyway\` to continue here now. What ${node} writes from now on is kept as a branch.`,
   })
 }

@@ -357,7 +357,7 @@ export class Replica {
     const users = this.#deps.users.of(name)
     if (users.length > 0)
       throw new AgentError('taken', `the volume ${name} is in use by ${users.join(' and ')}`, {
-        next: 'Stop that first. `agent move APP NODE` moves an app together with its volumes.',
+        next: 'Stop it first, with `agent stop APP` or `podman stop`. To move an app with its volumes, run `agent move APP NODE`.',
       })
     await this.#image.disks.hide(this.#image.id).catch((cause: unknown) => {
       if (!(cause instanceof AgentError && cause.code === 'taken')) throw cause

@@ -85,11 +85,8 @@ export function startVolumes(
     })
   }
 
-  const viewsWhere = (isWanted: (view: VolumeView, self: string) => boolean) =>
-    sitesOf().flatMap((site) => site.list().filter((view) => isWanted(view, site.network.self)))
-  const isAttached = (view: VolumeView, self: string) => view.writer?.peerId === self
-  const isKept = (view: VolumeView, self: string) =>
-    isAttached(view, self) || view.holders.some(({ peerId }) => peerId === self)
+  const attached = () =>
+    sitesOf().flatMap((site) => site.list().filter(({ writer }) => writer?.peerId === site.network.self))
 
   return {
     of,
@@ -98,8 +95,8 @@ export function startVolumes(
       ...volumeRoutes({ siteOf, sitesOf }),
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
-    metrics: meter(METRICS, () => viewsWhere(isAttached)),
-    warnings: () => viewsWhere(isKept).flatMap(warningsAbout),
+    metrics: meter(METRICS, attached),
+    warnings: () => sitesOf().flatMap((site) => site.list().flatMap((view) => warningsAbout(view, site.network.self))),
     probes: () =>
       leftBehind(
         inventory.list().filter(({ network }) => !sites.has(network)),

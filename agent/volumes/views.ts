@@ -8,6 +8,8 @@ import type { Peers } from './peers.ts'
 
 /** Of the id, in the name of a volume that has a namesake. */
 const SHORT_ID_LENGTH = 8
+/** btrfs keeps about a tenth for itself. */
+const NEARLY_FULL = 0.8
 
 type Surroundings = { peers: Pick<Peers, 'nameOf' | 'isOnline'>; network: string; hasNamesake: boolean }
 
@@ -67,11 +69,37 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surround
   }
 }
 
-export function warningsAbout(view: VolumeView): Warning[] {
-  const { name, ref, writer, copies, goodCopies, summary, branches, snapshots, holders } = view
+/** A node that has nothing of the volume is only told that it is out of reach. */
+export function warningsAbout(view: VolumeView, self: string): Warning[] {
+  const {
+    name,
+    ref,
+    writer,
+    copies,
+    goodCopies,
+    summary,
+    branches,
+    snapshots,
+    holders,
+    sizeBytes,
+    usedBytes = 0,
+  } = view
   const show = `\`agent volume show ${ref}\` shows the details.`
   const warnings: Warning[] = []
   const warn = (code: string, message: string, next: string) => warnings.push({ code: `volume.${code}`, message, next })
+  if (writer?.isOnline === false && goodCopies > 0)
+    warn(
+      'offline',
+      `the volume ${ref} is attached on ${writer.node}, which is offline`,
+      `If that machine is lost, run \`agent volume attach ${ref}\` on another.`,
+    )
+  if (![writer, ...holders].some((one) => one?.peerId === self)) return warnings
+  if (usedBytes > sizeBytes * NEARLY_FULL)
+    warn(
+      'full',
+      `the volume ${ref} is nearly full`,
+      'Delete files or named snapshots, or copy its data into a larger volume.',
+    )
   const isCopying = holders.filter((one) => one.isOnline && !one.trouble).length >= copies
   if (goodCopies < copies && !isCopying) warn('copies_missing', `the volume ${ref} lacks copies (${summary})`, show)
   if (writer?.trouble) warn('failing', `the volume ${ref} gets no snapshots on ${writer.node}: ${writer.trouble}`, show)

@@ -2,6 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import type { How, Outcome, Pull, VolumeRequest } from '../../protocols/volume/exchange.ts'
 import { DROPPED_MAX, type Entry, emptyEntry, LABELS_MAX, nameOf } from '../../protocols/volume/volume.ts'
+import { untilAborted, withTimeout } from '../abort.ts'
 import { AgentError } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { allowHint } from '../routing/services.ts'
@@ -18,6 +19,7 @@ import { viewOf } from './views.ts'
 
 /** How long a copy that was made ahead of a move waits for it. */
 const COPY_STAYS_MS = 10 * 60_000
+const PLACING_MS_MAX = 10_000
 
 export type Attached = {
   /** When the snapshot that the node goes on from was taken. */
@@ -135,7 +137,8 @@ export class Volumes implements AsyncDisposable {
         throw error
       }
       this.#checked.set(key, Promise.resolve())
-      upkeep.round()
+      // So that the reply can tell of missing copies. A slow member is not worth waiting for.
+      await untilAborted(upkeep.copies.keep(this.#stopping.signal), withTimeout(PLACING_MS_MAX)).catch(() => undefined)
       return this.view(key)
     })
   }

@@ -26,8 +26,8 @@ describe('a volume with copies', needs('btrfs'), () => {
 
   test('gets its copies by itself, and every member shows them', async () => {
     expect(await fails('laptop', 'create', 'db')).toContain('sudo agent install --volumes')
-    expect(await on('nas', 'create', 'db', ...SMALL, '--copies', '2')).toBe(
-      'Created the volume db (256 MiB) on nas, with 2 copies.',
+    expect(await on('nas', 'create', 'db', ...SMALL, '--copies', '2')).toContain(
+      'Created the volume db (256 MiB) on nas',
     )
     commit(await net.pathOf('nas', 'db'), 'one')
     await net.when('laptop', 'db', ({ snapshots }) => snapshots.length > 1 && snapshots[0]?.holders.length === 3)
@@ -51,7 +51,7 @@ describe('a volume with copies', needs('btrfs'), () => {
   test('returns to a named snapshot, and keeps the state that it replaces', async () => {
     await on('box', 'snapshot', 'db', 'good')
     commit(await net.pathOf('pi', 'db'), 'mistake')
-    expect(await on('box', 'restore', 'db@good')).toContain('kept as db@before-restore.')
+    expect(await on('box', 'restore', 'db@good')).toContain('saved as db@before-restore.')
     expect(committed(await net.pathOf('pi', 'db'))).toEqual(['one', 'two'])
     expect(await on('box', 'show', 'db')).toMatch(/db@before-restore .*db@good /s)
     await on('laptop', 'rm', 'db@before-restore')
@@ -101,7 +101,7 @@ describe('a volume with copies', needs('btrfs'), () => {
   test('is deleted everywhere, also on a member that was offline', async () => {
     await net.when('laptop', 'db', ({ goodCopies }) => goodCopies === 2)
     await net.agents.box.end('SIGKILL')
-    expect(await on('laptop', 'rm', 'db')).toBe('Deleted the volume db and its 2 copies.')
+    expect(await on('laptop', 'rm', 'db')).toMatch(/^Deleted the volume db and its 2 copies/)
     await net.restart('box')
     for (const node of ['nas', 'pi', 'box'] as const)
       await until(async () => (await net.imagesOn(node)).length === 0, soon(`${node} deletes its image`))
@@ -120,7 +120,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
   afterAll(() => net?.[Symbol.asyncDispose]())
 
   test('say who has no room, and are also kept without btrfs', async () => {
-    await on('nas', 'create', 'db', ...SMALL, '--copies', '3')
+    expect(await on('nas', 'create', 'db', ...SMALL, '--copies', '3')).toMatch(/with \d of 3 copies/)
     await net.when('pi', 'db', ({ summary }) => summary.startsWith('2 of 3: old, pi; small: no room'))
     expect(await on('pi', 'show', 'db')).toMatch(/^old .*kept, cannot attach/m)
     expect(await refuses(net.agents.nas, 'volume', 'save', 'db')).toContain(

@@ -125,9 +125,9 @@ function remarksOn({ why, failover, replaced, online, state, node, replicated }:
   if (failover === null || replaced) return remarks
   const { from, standbys } = failover
   const data = replicated.map(({ name, ageSeconds }) =>
-    ageSeconds === null ? `all of ${name}` : `a copy of ${name} that was ${showDuration(ageSeconds)} old`,
+    ageSeconds === null ? `all of ${name}` : `the last snapshot of ${name}, taken ${showDuration(ageSeconds)} earlier`,
   )
-  const how = data.length === 0 ? 'started afresh from its image' : `went on with ${data.join(' and ')}`
+  const how = data.length === 0 ? 'started afresh from its image' : `continued with ${data.join(' and ')}`
   if (from !== null) remarks.push(`${node} took over because ${from} fell silent; it ${how}`)
   if (!online || ['waiting', 'stopped', 'exited'].includes(state)) return remarks
   if (standbys.length === 0) return [...remarks, 'failover is on, but no standby is ready']

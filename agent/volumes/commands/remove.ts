@@ -11,8 +11,14 @@ import { snapshotNamed, splitRef } from './moment.ts'
 import { noteSkipped, volumePath } from './show.ts'
 
 type Options = { network?: string; node?: string; yes?: boolean; anyway?: boolean }
-/** Without `path`, there is nothing of that name, and `text` says so. */
-type Target = { name: string; text: string; path?: string; query?: Record<string, string | undefined> }
+/** If it `isMissing`, `text` says so. */
+type Target = {
+  name: string
+  text: string
+  isMissing?: true
+  path?: string
+  query?: Record<string, string | undefined>
+}
 
 export function addRemove(line: CommandLine, parent: Command): void {
   const command = line
@@ -33,46 +39,62 @@ export function addRemove(line: CommandLine, parent: Command): void {
     const { network, node, yes = false, anyway } = options
     const volumes =
       node === undefined ? (await client.get<{ volumes: VolumeView[] }>('volumes', { network })).volumes : []
-    const found = [...new Set(names)].map((name) => ({ name, target: volumeTarget(name, volumes, anyway) }))
-    const plain: VolumeList = found.every(({ target }) => target)
-      ? { volumes: [], skipped: [] }
-      : await client.get<VolumeList>('plain-volumes', { network, node })
-    const targets = found.map(({ name, target }) => target ?? plainTarget(name, plain, options))
-    const existing = targets.filter(({ path }) => path !== undefined)
+    const plain = await client.get<VolumeList>('plain-volumes', { network, node })
+    const targets = [...new Set(names)].map(
+      (name) => volumeTarget(name, volumes, plain, anyway) ?? plainTarget(name, plain, options),
+    )
+    const existing = targets.filter(({ isMissing }) => !isMissing)
     await agreed(
       session,
       yes || existing.length === 0,
       printable(`Permanently delete ${existing.map(({ text }) => text).join(', ')}?`),
     )
     const signal = session.interrupted()
-    for (const { path, query, text } of targets) {
+    for (const { path, query, text, isMissing } of targets) {
       if (path !== undefined) await client.delete(path, { network, ...query }, signal)
-      if (!isJson) terminal.print(printable(path === undefined ? text : `Deleted ${text}.`))
+      if (!isJson) terminal.print(printable(isMissing ? text : `Deleted ${text}.`))
     }
     if (isJson) terminal.json({ deleted: existing.map(({ name }) => name), skipped: plain.skipped })
-    else noteSkipped(terminal, plain.skipped)
+    else if (!targets.every(({ path }) => path?.startsWith('volumes/'))) noteSkipped(terminal, plain.skipped)
   })
 }
 
 /** @throws {AgentError} `usage` if the name means several */
-function volumeTarget(name: string, volumes: readonly VolumeView[], anyway: boolean | undefined): Target | undefined {
+function volumeTarget(
+  name: string,
+  volumes: readonly VolumeView[],
+  plain: VolumeList,
+  anyway: boolean | undefined,
+): Target | undefined {
   const { ref, what } = splitRef(name)
   const all = volumes.filter((one) => `${one.name}.${one.id}`.startsWith(ref.includes('.') ? ref : `${ref}.`))
   const [volume] = all
-  if (volume === undefined) return what === undefined ? undefined : { name, text: `There is no volume ${ref}.` }
+  if (volume === undefined)
+    return what === undefined ? undefined : { name, isMissing: true, text: `There is no volume ${ref}.` }
   if (all.length > 1) {
     const choices = all.map((one) => (one.ref === one.name ? `--network ${one.network}` : one.ref))
     throw new AgentError('usage', `${all.length} volumes are called ${ref}`, {
       next: `Choose one: ${choices.join(' or ')}.`,
     })
   }
+  const namesake = plain.volumes.find((one) => one.name === name)
+  if (namesake !== undefined)
+    throw new AgentError('usage', `${name} means both a volume with snapshots and a plain one on ${namesake.node}`, {
+      next: `Give ${name}.${volume.id} for the first, or add --node ${namesake.node} for the second.`,
+    })
   const [path, { network }] = [volumePath(`${volume.name}.${volume.id}`), volume]
   if (what === undefined) {
     const copies = volume.holders.length > 0 ? ` and its ${count(volume.holders.length, 'copy', 'copies')}` : ''
-    return { name, text: `the volume ${ref}${copies}`, path, query: { network, anyway: anyway ? 'true' : undefined } }
+    const away = volume.holders.flatMap(({ isOnline, node }) => (isOnline ? [] : [node])).join(' and ')
+    return {
+      name,
+      text: `the volume ${ref}${copies}${away && ` (on ${away}: when it is back)`}`,
+      path,
+      query: { network, anyway: anyway ? 'true' : undefined },
+    }
   }
   const snapshot = snapshotNamed(volume, what)
-  if (snapshot === undefined) return { name, text: `${ref} has no branch or named snapshot ${what}.` }
+  if (snapshot === undefined) return { name, isMissing: true, text: `${ref} has no branch or named snapshot ${what}.` }
   const isBranch = volume.branches.some((one) => one.snapshot === snapshot.name)
   return {
     name,
@@ -96,11 +118,13 @@ function plainTarget(name: string, { volumes, skipped }: VolumeList, { node }: O
   const path = `plain-volumes/${encodeURIComponent(name)}`
   if (holder !== undefined)
     return { name, text: `the volume ${name} on ${holder.node}`, path, query: { node: holder.peerId } }
-  if (skipped.length > 0)
+  if (skipped.length > 0 && node === undefined)
     throw new AgentError('failed', `the volume ${name} was not found, but a machine did not answer: ${skipped[0]}`, {
       next: 'Try again when it does, or name the machine with --node.',
     })
   const near = volumes.find((other) => other.name.endsWith(`--${name}`))
   const where = node === undefined ? ' that you may use' : ` on ${node}`
-  return { name, text: `There is no volume ${name}${where}.${near ? ` Did you mean ${near.name}?` : ''}` }
+  const text = `There is no volume ${name}${where}.${near ? ` Did you mean ${near.name}?` : ''}`
+  // A member that is named is still asked, so that it can say that a grant is missing.
+  return { name, text, isMissing: true, ...(node !== undefined && { path, query: { node } }) }
 }

@@ -115,10 +115,8 @@ function linesOf(volume: VolumeView, width: number | undefined): string[] {
   return [
     `Volume:       ${ref}`,
     `Size:         ${showSize(sizeBytes)}${usedBytes === undefined ? '' : `, ${showSize(usedBytes)} used, including snapshots`}`,
-    printable(
-      `Attached on:  ${whereOf(volume)}${writer?.trouble ? `, which cannot take snapshots: ${writer.trouble}` : ''}`,
-    ),
-    printable(`Copies:       ${summary}`),
+    `Attached on:  ${printable(`${whereOf(volume)}${writer?.trouble ? `, which cannot take snapshots: ${writer.trouble}` : ''}`)}`,
+    `Copies:       ${printable(summary)}`,
     ...(copies.length > 0 ? ['', ...table(columnsOf('COPY ON', 'STATE', 'NOTES'), copies, width)] : []),
     '',
     ...table(

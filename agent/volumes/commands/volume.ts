@@ -7,6 +7,7 @@ import { count, readCount, showSize } from '../../cli/measures.ts'
 import { size } from '../../config/values.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
+import type { VolumeList } from '../../run/volumes/api.ts'
 import type { VolumeDone, VolumeEvent, VolumeView } from '../api.ts'
 import { addClose, addOpen } from '../open/command.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from './moment.ts'
@@ -56,10 +57,25 @@ function addCreate(line: CommandLine, parent: Command): void {
     const { client, terminal, isJson } = session
     const copies = readCopies(options.copies)
     const request = { name, network: options.network, copies, sizeBytes: readSize(options.size) }
+    const plain = await client.get<VolumeList>('plain-volumes', { network: options.network })
+    const namesake = plain.volumes.find((one) => one.name === name)
+    if (namesake !== undefined)
+      throw new AgentError('taken', `${namesake.node} has a plain volume ${name}, which this would hide`, {
+        next: `Choose another name. To copy the data, run \`agent run --image IMAGE --node ${namesake.node} -v ${name}:/from -v NEW:/to -- cp -a /from/. /to/\`.`,
+      })
     const volume = await client.post<VolumeView>('volumes', request)
     if (isJson) return terminal.json(volume)
-    const kept = copies === 0 ? 'without copies' : `with ${count(copies, 'copy', 'copies')}`
+    const placed = Math.min(copies, volume.holders.length)
+    const kept =
+      copies === 0
+        ? 'without copies'
+        : `with ${placed < copies ? `${placed} of ` : ''}${count(copies, 'copy', 'copies')}`
     terminal.print(`Created the volume ${name} (${showSize(volume.sizeBytes)}) on ${volume.writer?.node}, ${kept}.`)
+    if (placed < copies)
+      terminal.note(
+        printable(`Warning: copies: ${volume.summary}.`),
+        'Each needs another member with `sudo agent install --volumes`, or with `volume_room` set. They are made as soon as there is one.',
+      )
     terminal.note(
       `Use it with \`agent run --volume ${name}:/data IMAGE\`.${copies > 0 ? ' `agent volume ls` shows who has the copies.' : ''}`,
     )
@@ -107,9 +123,10 @@ function addAttach(line: CommandLine, parent: Command): void {
     .command({
       parent,
       usage: 'attach <name>',
-      summary: 'go on here from the newest copy, when the volume’s machine is lost',
-      details: 'If that machine returns, it stops writing, and what the copy lacked is kept as a branch.',
-      examples: [['volume attach db', 'say how old the copy is, and go on from it']],
+      summary: 'continue on this machine from the newest copy, when the volume’s machine is lost',
+      details:
+        'If that machine returns, it stops writing, and what the copy lacked is kept as a branch. To start its app here too, repeat the app’s `agent run` with --force.',
+      examples: [['volume attach db', 'say how old the copy is, and continue from it']],
     })
     .option('--anyway', 'even if that machine may still be writing')
     .option(...IN_NETWORK)
@@ -125,7 +142,7 @@ function addSnapshot(line: CommandLine, parent: Command): void {
       usage: 'snapshot <name> [label]',
       summary: 'take a snapshot that is kept until you delete it',
       details:
-        'Without a label, it is named after the time. The automatic snapshots get fewer as they age, and go when space is short.',
+        'Without a label, it is named after the time. Automatic snapshots are thinned out as they age, and deleted when space is short.',
       examples: [['volume snapshot db before-upgrade', 'keep this state as db@before-upgrade']],
     })
     .option(...IN_NETWORK)
@@ -166,7 +183,7 @@ function addRestore(line: CommandLine, parent: Command): void {
         ref,
         'restore',
         { network, snapshot },
-        ({ label }) => `Returned ${ref} to ${state}. What it held is kept as ${ref}@${label}.`,
+        ({ label }) => `Returned ${ref} to ${state}. The previous state is saved as ${ref}@${label}.`,
       )
     },
   )
