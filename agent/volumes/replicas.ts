@@ -110,14 +110,16 @@ export class Replicas implements AsyncDisposable {
     const { catalog } = this.#deps
     const { key } = volume
     const before = catalog.own(key)
+    const replica = this.#replicaOf(key, store, volume.sizeBytes)
     try {
       // The record comes first, so that a crash leaves no image that nothing knows of.
       catalog.put(key, { ...(before ?? emptyEntry(volume)), store })
-      const replica = this.#replicaOf(key, store, volume.sizeBytes)
       await replica.open()
       return this.#keep(replica)
     } catch (error) {
-      catalog.put(key, before)
+      // If the helper broke off, the image may exist.
+      if (error instanceof AgentError && error.code === 'failed') this.#keep(replica)
+      else catalog.put(key, before)
       throw error
     }
   }

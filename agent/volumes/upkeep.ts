@@ -69,6 +69,7 @@ export class Upkeep implements AsyncDisposable {
   stay(lingerMs = 0): Disposable {
     const staying = this.#staying
     staying.count++
+    this.#replica.isLeaving = false
     return {
       [Symbol.dispose]: () => {
         staying.count--

@@ -94,6 +94,8 @@ export function warningsAbout(view: VolumeView, self: string): Warning[] {
       `If that machine is lost, run \`agent volume attach ${ref}\` on another.`,
     )
   if (![writer, ...holders].some((one) => one?.peerId === self)) return warnings
+  if (writer === undefined)
+    warn('detached', `the volume ${ref} is not attached on any machine`, `Unless it is being moved, run \`agent volume attach ${ref}\` where it belongs.`)
   if (usedBytes > sizeBytes * NEARLY_FULL)
     warn(
       'full',

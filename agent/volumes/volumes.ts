@@ -129,13 +129,15 @@ export class Volumes implements AsyncDisposable {
         })
       if (copies > 0) this.#expectGrant(name)
       const key = `${name}.${randomBytes(8).toString('hex')}`
-      const { replica, upkeep } = await this.replicas.image({ key, sizeBytes, copies }, this.#quietly())
       try {
+        const { replica } = await this.replicas.image({ key, sizeBytes, copies }, this.#quietly())
         await replica.attach(undefined)
       } catch (error) {
-        await this.replicas.drop(key, { removed: true })
+        // If this fails too, it is tried again later.
+        await this.replicas.drop(key, { removed: true }).catch(() => undefined)
         throw error
       }
+      const { upkeep } = this.keptOf(key)
       this.#checked.set(key, Promise.resolve())
       // So that the reply can tell of missing copies. A slow member is not worth waiting for.
       await untilAborted(upkeep.copies.keep(this.#stopping.signal), withTimeout(PLACING_MS_MAX)).catch(() => undefined)

@@ -91,7 +91,9 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     const plain = [...APP, '--name', 'old', '-v', 'notes:/notes']
     await says(net.laptop, ...plain, '--node', 'nas')
     expect(await refuses(net.laptop, 'move', 'old', 'pi')).toMatch(/only replicated volumes move.*--force/s)
-    await says(net.nas.agent, 'volume', 'create', 'notes', ...SIZE)
+    expect(await refuses(net.nas.agent, 'volume', 'create', 'notes', ...SIZE)).toContain('nas has a plain volume notes')
+    await net.nas.agent.client.post('volumes', { name: 'notes', sizeBytes: 2 ** 28, copies: 0 })
+    expect(await refuses(net.laptop, 'volume', 'rm', 'notes')).toContain('means both')
     expect(await refuses(net.laptop, ...plain, '-e', 'A=1')).toContain('nas: it has a plain volume notes')
   })
 

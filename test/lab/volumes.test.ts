@@ -1,5 +1,5 @@
 /** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
-import { closeSync, openSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { closeSync, openSync, readdirSync, readFileSync, rmdirSync, rmSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
@@ -41,6 +41,9 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await fails('laptop', 'move', 'db', 'pi')).toContain('in use')
     expect(await fails('laptop', 'rm', 'db')).toContain('in use')
     closeSync(file)
+    await run('btrfs', ['subvolume', 'create', join(path, 'inner')])
+    expect(await fails('laptop', 'move', 'db', 'pi')).toContain('contains a btrfs subvolume')
+    rmdirSync(join(path, 'inner'))
     commit(await net.pathOf('nas', 'db'), 'two')
     expect(await fails('pi', 'attach', 'db')).toContain('agent volume move db pi')
     expect(await on('laptop', 'move', 'db', 'pi')).toBe('Moved db from nas to pi.')
@@ -161,7 +164,7 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await on('nas', 'save', 'db')
   })
 
-  test('are found again after the records of their machine are lost', async () => {
+  test('are found again after the records of their machine are lost, and move to a member without a copy', async () => {
     await on('nas', 'create', 'solo', ...SMALL)
     commit(await net.pathOf('nas', 'solo'), 'one')
     await on('nas', 'snapshot', 'solo', 'first')
@@ -171,7 +174,10 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await net.restart('nas')
     await on('nas', 'restore', 'solo@first')
     expect(await refuses(net.agents.nas, 'volume', 'move', 'solo', 'small')).toContain('small: no room')
-    expect(committed(await net.pathOf('nas', 'solo'))).toEqual(['one'])
+    await on('nas', 'move', 'solo', 'pi')
+    expect(committed(await net.pathOf('pi', 'solo'))).toEqual(['one'])
+    await net.when('nas', 'solo', ({ holders }) => holders.length === 0)
+    await on('nas', 'rm', 'solo')
     await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
   })
 
