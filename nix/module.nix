@@ -318,6 +318,9 @@ in
     systemd.sockets.undernet-volumes = mkIf cfg.volumes.enable (
       volumes.socket // { wantedBy = [ "sockets.target" ]; }
     );
+    systemd.sockets.undernet-volumes-driver = mkIf cfg.volumes.enable (
+      volumes.driver // { wantedBy = [ "sockets.target" ]; }
+    );
     systemd.mounts = mkIf cfg.volumes.enable [
       {
         what = volumes.mount.mountConfig.What;

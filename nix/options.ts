@@ -135,6 +135,7 @@ export function volumesJson(): string {
     directory: volumes.VOLUMES_IMAGES,
     etc: { [volumes.DRIVER_CONF.path]: { text: volumes.DRIVER_CONF.text } },
     socket: unitOptions(volumes.volumesSocketUnit()),
+    driver: unitOptions(volumes.driverSocketUnit()),
     mount: unitOptions(volumes.volumesMountUnit('@images@')),
     service: unitOptions(volumes.volumesServiceUnit(PROGRAM, '@images@')),
   })

@@ -9,6 +9,8 @@ import { PACKAGE_LAUNCHER } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import {
   DRIVER_CONF,
+  DRIVER_UNIT,
+  driverSocketUnit,
   PLAIN_PATH,
   VOLUMES_IMAGES,
   VOLUMES_MOUNT_UNIT,
@@ -26,7 +28,7 @@ import { packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
 
 const UNITS = '/etc/systemd/system'
-const [SOCKET, SERVICE] = [`${VOLUMES_UNIT}.socket`, `${VOLUMES_UNIT}.service`]
+const [SOCKET, DRIVER, SERVICE] = [`${VOLUMES_UNIT}.socket`, `${DRIVER_UNIT}.socket`, `${VOLUMES_UNIT}.service`]
 /** Written first and removed last, so it marks the part as installed. */
 export const VOLUMES_SERVICE_FILE = `${UNITS}/${SERVICE}`
 /** For id-mapped mounts of btrfs. */
@@ -37,11 +39,15 @@ const WITHOUT_HELPER =
 
 /** Mounted volumes stay mounted. */
 export const RESTART_HELPER: Command = ['systemctl', 'try-restart', SERVICE]
-export const START_VOLUMES: Command[] = [['systemctl', 'daemon-reload'], RESTART_HELPER, ['systemctl', 'start', SOCKET]]
+export const START_VOLUMES: Command[] = [
+  ['systemctl', 'daemon-reload'],
+  RESTART_HELPER,
+  ['systemctl', 'start', SOCKET, DRIVER],
+]
 export const IS_LISTENING: Command = ['systemctl', 'is-active', SOCKET]
 /** Also unmounts the volumes. */
 export const STOP_VOLUMES: Command[] = [
-  ['systemctl', 'stop', SOCKET, SERVICE, VOLUMES_MOUNT_UNIT],
+  ['systemctl', 'stop', SOCKET, DRIVER, SERVICE, VOLUMES_MOUNT_UNIT],
   ['rm', '-df', VOLUMES_MOUNTS],
 ]
 
@@ -115,7 +121,10 @@ export function volumesFiles(root: Root, directory: string): Wanted[] {
     file(SERVICE, volumesServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER, directory)),
     file(VOLUMES_MOUNT_UNIT, volumesMountUnit(directory)),
     file(SOCKET, volumesSocketUnit()),
-    { kind: 'link', part, path: `${UNITS}/sockets.target.wants/${SOCKET}`, target: `${UNITS}/${SOCKET}` },
+    file(DRIVER, driverSocketUnit()),
+    ...[SOCKET, DRIVER].map((name): Wanted => {
+      return { kind: 'link', part, path: `${UNITS}/sockets.target.wants/${name}`, target: `${UNITS}/${name}` }
+    }),
     { kind: 'file', part, path: `/etc/${DRIVER_CONF.path}`, text: DRIVER_CONF.text, mode: 0o644 },
   ]
 }

@@ -4,11 +4,14 @@
  * The helper's mounts must reach the host, which rules out every setting that gives a service its own mount namespace, such as ProtectSystem.
  * Imports nothing heavy.
  */
-import { driverSocket, SERVICE_SOCKET, VOLUMES_COMMAND } from '../config/paths.ts'
+import { VOLUMES_COMMAND } from '../config/paths.ts'
 
 /** The name of a socket unit and its service. */
 export const VOLUMES_UNIT = 'undernet-volumes'
 export const VOLUMES_SOCKET = `/run/${VOLUMES_UNIT}.sock`
+/** A second socket unit of that service, for Podman. */
+export const DRIVER_UNIT = `${VOLUMES_UNIT}-driver`
+const DRIVER_SOCKET = `/run/${DRIVER_UNIT}.sock`
 /** The directory of the images, or a link to it. */
 export const VOLUMES_IMAGES = `/var/lib/${VOLUMES_UNIT}`
 export const VOLUMES_MOUNTS = `/run/${VOLUMES_UNIT}`
@@ -16,21 +19,36 @@ export const VOLUMES_MOUNT_UNIT = 'run-undernet\\x2dvolumes.mount'
 /** Paths that a unit and a shell take without quotes. */
 export const PLAIN_PATH = /^(\/[\w@+][\w@+.-]*)+$/
 
-/** Tells every user's Podman about volumes/driver.ts. The path is below /etc. */
+/** Tells every user's Podman about the driver. Podman trusts it, so it is the helper's socket and never the agent's. The path is below /etc. */
 export const DRIVER_CONF = {
   path: 'containers/containers.conf.d/undernet.conf',
-  text: `[engine.volume_plugins]\nundernet = "${driverSocket(SERVICE_SOCKET)}"\n`,
+  text: `[engine.volume_plugins]\nundernet = "${DRIVER_SOCKET}"\n`,
 }
 
 export function volumesSocketUnit(): string[] {
-  return [
-    '[Unit]',
-    'Description=undernet agent: requests for volumes',
-    '',
-    '[Socket]',
+  return socketUnit('requests for volumes', [
     `ListenStream=${VOLUMES_SOCKET}`,
     'SocketUser=undernet',
     'SocketMode=0600',
+  ])
+}
+
+export function driverSocketUnit(): string[] {
+  const access = ['SocketGroup=undernet', 'SocketMode=0660']
+  return socketUnit('volume driver for Podman', [
+    `ListenStream=${DRIVER_SOCKET}`,
+    ...access,
+    `Service=${VOLUMES_UNIT}.service`,
+  ])
+}
+
+function socketUnit(description: string, settings: readonly string[]): string[] {
+  return [
+    '[Unit]',
+    `Description=undernet agent: ${description}`,
+    '',
+    '[Socket]',
+    ...settings,
     'RemoveOnStop=yes',
     '# If the helper cannot start, the call fails, and the next one tries again.',
     'FlushPending=yes',
@@ -59,6 +77,7 @@ export function volumesServiceUnit(agent: string, images: string): string[] {
     '[Unit]',
     'Description=undernet agent: mount and copy volumes',
     `RequiresMountsFor=${VOLUMES_MOUNTS}`,
+    `Requires=${VOLUMES_UNIT}.socket ${DRIVER_UNIT}.socket`,
     'Wants=modprobe@loop.service',
     'After=modprobe@loop.service',
     'Before=undernet.service',

@@ -1,13 +1,12 @@
 /**
- * Podman's volume driver `undernet`: https://docs.docker.com/engine/extend/plugins_volume/. Its socket is beside that of the local API and has
- * the same permissions. A mount is for the user who connected, as the kernel tells.
+ * Podman's volume driver `undernet`: https://docs.docker.com/engine/extend/plugins_volume/. Its socket is beside that of the local API. The
+ * service's Podmans reach it through the root helper (disk/driver-relay.ts). A mount is for the user who connected, or whom root names.
  *
  * Podman counts its containers itself: it sends one `Mount` for the first and one `Unmount` after the last. Those in force are stored, since
  * containers outlive the agent. `Remove` deletes nothing, or `podman volume prune` would destroy the copies on all machines.
  */
 import { once } from 'node:events'
 import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
-import type { Socket } from 'node:net'
 import { json } from 'node:stream/consumers'
 import { z } from 'zod'
 import { name as volumeName } from '../../protocols/run/app.ts'
@@ -23,6 +22,7 @@ import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Part } from '../part.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import type { VolumeView } from './api.ts'
+import { USER_HEADER, userOf } from './disk/peer-user.ts'
 import type { VolumeSites } from './start.ts'
 import type { Volumes } from './volumes.ts'
 
@@ -32,7 +32,6 @@ const BODY_BYTES_MAX = 16 * 1024
 const CONNECTIONS_MAX = 64
 const REQUEST_MS_MAX = 10_000
 const CONTENT_TYPE = 'application/vnd.docker.plugins.v1.2+json'
-const [SOL_SOCKET, SO_PEERCRED] = [1, 17]
 
 const STEPS = [
   `CREATE TABLE volume_driver_mounts (
@@ -45,17 +44,17 @@ const creation = named.extend({
   Opts: z.strictObject({ size: z.string(), copies: z.string(), network: z.string() }).partial().nullish(),
 })
 
-type Deps = VolumeSites & { isShared: boolean }
 type Found = { site: Volumes; volume: VolumeView }
 
-export function startDriver({ config, db, log }: Context<{ socket: string }>, deps: Deps): Part {
+export function startDriver({ config, db, log }: Context<{ socket: string }>, deps: VolumeSites): Part {
   const driver = new Driver(db, deps)
   const answer = async (request: IncomingMessage, response: ServerResponse) => {
     const gone = new AbortController()
     response.once('close', () => gone.abort(new AgentError('cancelled', 'Podman disconnected')))
     let reply: object
     try {
-      const uid = await userOf(request.socket)
+      const peer = await userOf(request.socket)
+      const uid = peer === 0 ? Number(request.headers[USER_HEADER] ?? 0) : peer
       reply = await driver.answer(request.url ?? '', await bodyOf(request), uid, gone.signal)
     } catch (error) {
       response.statusCode = 500
@@ -74,7 +73,7 @@ export function startDriver({ config, db, log }: Context<{ socket: string }>, de
         server.maxConnections = CONNECTIONS_MAX
         await once(server.listen(place.temporaryPath), 'listening')
         stack.defer(() => server.close().closeAllConnections())
-        place.publish(deps.isShared ? 0o660 : 0o600)
+        place.publish(0o600)
       } catch (error) {
         log.warn({ reason: reasonOf(error) }, 'volume_driver.listen_failed')
       }
@@ -84,10 +83,10 @@ export function startDriver({ config, db, log }: Context<{ socket: string }>, de
 
 class Driver {
   readonly #db: Database
-  readonly #deps: Deps
+  readonly #deps: VolumeSites
   readonly #sites = new Set<Volumes>()
 
-  constructor(db: Database, deps: Deps) {
+  constructor(db: Database, deps: VolumeSites) {
     this.#db = db
     this.#deps = deps
     migrate(db, 'volume-driver', STEPS)
@@ -206,16 +205,4 @@ function errorText(error: unknown): string {
   if (error instanceof z.ZodError)
     return error.issues.map(({ path, message }) => `${path.join('.') || 'request'}: ${message}`).join('; ')
   return error instanceof AgentError && error.next ? `${error.message}. ${error.next}` : reasonOf(error)
-}
-
-/** The user at the other end of a unix socket. Node has no call for it. */
-async function userOf(socket: Socket): Promise<number> {
-  const { default: koffi } = await import('koffi')
-  const get = koffi.load(null).func('int getsockopt(int fd, int level, int name, void *value, void *length)')
-  const { fd = -1 } = (socket as unknown as { _handle: { fd: number } | null })._handle ?? {}
-  // struct ucred: pid, uid, gid.
-  const credentials = new Uint32Array(3)
-  if (get(fd, SOL_SOCKET, SO_PEERCRED, credentials, Uint32Array.of(credentials.byteLength)) !== 0)
-    throw new AgentError('failed', `cannot tell who is asking (errno ${koffi.errno()})`)
-  return credentials[1] as number
 }

@@ -2,7 +2,7 @@
  * Three members of `home` for tests of apps with replicated volumes. `nas` and `pi` have a root helper and a rootless Podman, with different
  * subordinate ids. `laptop` has neither.
  */
-import { chmodSync, linkSync, rmSync } from 'node:fs'
+import { linkSync, rmSync, symlinkSync } from 'node:fs'
 import { driverSocket } from '../../agent/config/paths.ts'
 import { startHelper } from '../agent/volumes/helper.ts'
 import type { RealAgent } from '../agents.ts'
@@ -24,11 +24,11 @@ export async function openVolumeAppLab() {
 
   const start = async (name: string, { podman, helper }: typeof nasParts) => {
     const flags = ['--no-open', ...podman.flags, '--volume-helper', helper.socket]
-    // Stands in for the group of the service's socket.
+    symlinkSync(helper.driverSocket, podman.driverSocket)
+    // Stands in for the service's fixed path.
     const share = (agent: RealAgent) => {
-      rmSync(podman.driverSocket, { force: true })
-      linkSync(driverSocket(agent.socket), podman.driverSocket)
-      chmodSync(podman.driverSocket, 0o666)
+      rmSync(helper.agentSocket, { force: true })
+      linkSync(driverSocket(agent.socket), helper.agentSocket)
       return agent
     }
     const host = {

@@ -187,7 +187,10 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     expect(systemd).toMatchObject({
       tmpfiles: { rules: ['d /srv/v 0700 root root'] },
       mounts: [{ where: '/run/undernet-volumes', unitConfig: { RequiresMountsFor: '/srv/v' } }],
-      sockets: { 'undernet-volumes': { socketConfig: { SocketUser: 'undernet', SocketMode: '0600' } } },
+      sockets: {
+        'undernet-volumes': { socketConfig: { SocketUser: 'undernet', SocketMode: '0600' } },
+        'undernet-volumes-driver': { socketConfig: { SocketGroup: 'undernet', SocketMode: '0660' } },
+      },
       services: { 'undernet-volumes': { serviceConfig: { ExecStart, RestrictAddressFamilies: 'AF_UNIX' } } },
     })
   })

@@ -1,14 +1,18 @@
 /**
- * The root helper for volumes: `agent serve-volumes IMAGES MOUNTS [SOCKET]`. Without SOCKET, it takes the socket that systemd passes.
+ * The root helper for volumes: `agent serve-volumes IMAGES MOUNTS [SOCKET DRIVER AGENT]`. The agent calls on SOCKET, and Podman on DRIVER, whose
+ * requests go on to AGENT (driver-relay.ts). Without these, it takes the sockets that systemd passes.
  *
  * It does not trust the agent, which can only name volumes and snapshots (calls.ts), never a path of the host. Stopping it unmounts nothing.
  */
 import { once } from 'node:events'
 import { mkdir, realpath, rm } from 'node:fs/promises'
-import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import { createServer, type IncomingMessage, type Server, type ServerResponse } from 'node:http'
 import { join } from 'node:path'
+import { driverSocket, SERVICE_SOCKET } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { DRIVER_UNIT, VOLUMES_UNIT } from '../../systemd/volumes-unit.ts'
 import { CALL_BYTES_MAX, type Call, type Failure, parseCall } from './calls.ts'
+import { createDriverRelay } from './driver-relay.ts'
 import { listFiles, readBytes, statFile } from './files.ts'
 import { Image } from './image.ts'
 import { ImageFiles } from './image-files.ts'
@@ -21,10 +25,10 @@ const CALLS_MAX = 256
 const TRANSFERS_MAX = 32
 /** A connection on which nothing moves for this long is closed, which ends its transfer. */
 const STALL_MS_MAX = 300_000
-const SYSTEMD_SOCKET_FD = 3
+const SYSTEMD_FIRST_FD = 3
 
 /** Resolves only if the helper cannot start. */
-export async function serveVolumes([images, mounts, socket]: readonly string[]): Promise<void> {
+export async function serveVolumes([images, mounts, socket, driver, agent]: readonly string[]): Promise<void> {
   try {
     if (images === undefined || mounts === undefined) throw new Error('name the directories for images and for mounts')
     process.umask(0o077)
@@ -37,11 +41,20 @@ export async function serveVolumes([images, mounts, socket]: readonly string[]):
     })
     server.maxConnections = CALLS_MAX
     server.timeout = STALL_MS_MAX
-    if (socket !== undefined) await rm(socket, { force: true })
-    await once(server.listen(socket ?? { fd: SYSTEMD_SOCKET_FD }), 'close')
+    const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts))
+    await listen(relay, driver, DRIVER_UNIT)
+    await listen(server, socket, VOLUMES_UNIT)
+    await once(server, 'close')
   } catch (error) {
     process.stderr.write(`The helper for volumes cannot run: ${reasonOf(error)}\n`)
   }
+}
+
+async function listen(server: Server, path: string | undefined, unit: string): Promise<void> {
+  const index = process.env.LISTEN_FDNAMES?.split(':').indexOf(`${unit}.socket`) ?? -1
+  if (path !== undefined) await rm(path, { force: true })
+  else if (index < 0) throw new Error(`${unit}.socket is not listening`)
+  await once(server.listen(path ?? { fd: SYSTEMD_FIRST_FD + index }), 'listening')
 }
 
 class Helper {

@@ -385,7 +385,7 @@ async function exists(path: string): Promise<boolean> {
   return (await lstat(path).catch(ignoring('ENOENT'))) !== undefined
 }
 
-async function isMounted(path: string): Promise<boolean> {
+export async function isMounted(path: string): Promise<boolean> {
   const stats = await lstat(path).catch(ignoring('ENOENT'))
   return stats !== undefined && stats.dev !== (await lstat(dirname(path))).dev
 }

@@ -24,6 +24,10 @@ export type HelperOptions = {
 
 export type Helper = AsyncDisposable & {
   socket: string
+  /** For any user's Podman. */
+  driverSocket: string
+  /** Where it looks for the agent's driver. */
+  agentSocket: string
   imageDirectory: string
   mountDirectory: string
   /** kill -9. The mounts stay. */
@@ -39,6 +43,7 @@ export async function startHelper({ diskBytes, uid = 0, firstId }: HelperOptions
   stack.defer(() => rm(directory, { recursive: true }))
   await chmod(directory, 0o755)
   const [socket, disk, mountDirectory] = [join(directory, 'socket'), join(directory, 'disk'), join(directory, 'mounts')]
+  const [driverSocket, agentSocket] = [join(directory, 'driver'), join(directory, 'agent')]
   const imageDirectory = join(disk, 'images')
   for (const path of [disk, mountDirectory]) await mkdir(path)
   writePodmanUser(directory, firstId)
@@ -60,7 +65,16 @@ export async function startHelper({ diskBytes, uid = 0, firstId }: HelperOptions
   let stop = async () => {}
   stack.defer(() => stop())
   const start = async () => {
-    const command = [process.execPath, MAIN, VOLUMES_COMMAND, imageDirectory, mountDirectory, socket]
+    const command = [
+      process.execPath,
+      MAIN,
+      VOLUMES_COMMAND,
+      imageDirectory,
+      mountDirectory,
+      socket,
+      driverSocket,
+      agentSocket,
+    ]
     const words = ['--pdeathsig', 'KILL', ...withPodmanUser(directory), ...command]
     const child = spawn('setpriv', words, { stdio: ['ignore', 'inherit', 'inherit'] })
     const exited = once(child, 'exit')
@@ -77,11 +91,14 @@ export async function startHelper({ diskBytes, uid = 0, firstId }: HelperOptions
       await delay(20)
     }
     await chown(socket, uid, 0)
+    await chmod(driverSocket, 0o666)
   }
   await start()
   const owned = stack.move()
   return {
     socket,
+    driverSocket,
+    agentSocket,
     imageDirectory,
     mountDirectory,
     stop: () => stop(),

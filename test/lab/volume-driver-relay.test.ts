@@ -1,0 +1,58 @@
+/** The root helper between Podman and an agent that has been taken over. */
+import { once } from 'node:events'
+import { chownSync, mkdirSync, renameSync, symlinkSync } from 'node:fs'
+import { createServer, type IncomingMessage, request } from 'node:http'
+import { json } from 'node:stream/consumers'
+import { expect, it } from 'vitest'
+import { connectDisks } from '../../agent/volumes/disk/client.ts'
+import { IMAGE_BYTES_MIN } from '../../agent/volumes/disk/disks.ts'
+import { USER_HEADER } from '../../agent/volumes/disk/peer-user.ts'
+import { startHelper } from '../agent/volumes/helper.ts'
+import { needs } from '../needs.ts'
+import { PODMAN_UID } from '../podman.ts'
+import { NOBODY } from '../users.ts'
+
+it('lets the agent name only the caller’s own mounts, and no other socket', needs('btrfs'), async () => {
+  await using helper = await startHelper()
+  const [disks, id] = [connectDisks(helper.socket), 'a'.repeat(32)]
+  await disks.mount(id, IMAGE_BYTES_MIN)
+  await disks.checkOut(id, undefined)
+  const [own, others] = [await disks.expose(id, 0), await disks.expose(id, PODMAN_UID)]
+  const unmounted = own.replace(id, 'b'.repeat(32))
+  mkdirSync(unmounted)
+
+  let says: unknown
+  const users: unknown[] = []
+  await using agent = createServer((incoming, response) => {
+    users.push(incoming.headers[USER_HEADER])
+    response.end(JSON.stringify(says))
+  })
+  await once(agent.listen(helper.agentSocket), 'listening')
+  const ask = async (verb: string, reply: unknown) => {
+    says = reply
+    const [socketPath, headers] = [helper.driverSocket, { [USER_HEADER]: PODMAN_UID }]
+    const outgoing = request({ socketPath, method: 'POST', path: `/VolumeDriver.${verb}`, headers, agent: false })
+    return json(((await once(outgoing.end('{}'), 'response')) as [IncomingMessage])[0])
+  }
+  const refusal = (text: string) => ({ Err: expect.stringContaining(text) })
+
+  expect(await ask('Mount', { Mountpoint: own, mountpoint: '/etc' })).toEqual({ Mountpoint: own })
+  expect(users).toEqual(['0'])
+  for (const Mountpoint of ['/etc', others, unmounted, `${own}/link`, `${own}/link/../../${id}`, [own], undefined])
+    expect(await ask('Mount', { Mountpoint })).toEqual(refusal('not a volume mounted for this user'))
+  const Volume = { Name: 'db', Mountpoint: '/etc', Status: { attached: 'a\x1bb', more: 1 } }
+  expect(await ask('Path', Volume)).toEqual({})
+  expect(await ask('Get', { Volume })).toEqual({ Volume: { Name: 'db', Status: { attached: 'a b', copies: '' } } })
+  expect(await ask('List', { Volumes: [Volume] })).toEqual({ Volumes: [{ Name: 'db' }] })
+  expect(await ask('List', { Volumes: [{ Name: '../x' }] })).toEqual(refusal('invalid name'))
+  expect(await ask('Path', 'x'.repeat(2 ** 20))).toEqual(refusal('longer than'))
+
+  users.length = 0
+  chownSync(helper.agentSocket, NOBODY, NOBODY)
+  expect(await ask('Path', {})).toEqual(refusal('own socket'))
+  chownSync(helper.agentSocket, 0, 0)
+  renameSync(helper.agentSocket, `${helper.agentSocket}.other`)
+  symlinkSync(`${helper.agentSocket}.other`, helper.agentSocket)
+  expect(await ask('Path', {})).toEqual(refusal('own socket'))
+  expect(users).toEqual([])
+})
