@@ -106,6 +106,29 @@ describe('the helper for volumes', needs('btrfs'), () => {
     expect([fs.existsSync(path), (await disks.mount(id)).hasLive]).toEqual([false, false])
   })
 
+  it('deletes subvolumes below the longest path, and works beside leftovers that it cannot delete', async () => {
+    const id = await image()
+    const top = join(helper.mountDirectory, 'images', id)
+    const leftovers = () => fs.readdirSync(top).filter((name) => name.startsWith('next'))
+    const path = await attach(id)
+    await disks.snapshot(id, nth(1))
+    // The btrfs command needs whole paths, so the subvolumes are made first and buried afterwards.
+    const nest = `mkdir d; btrfs sub create d/a; btrfs sub create d/a/b; btrfs property set d/a ro true
+      for n in $(seq 18); do mkdir up; mv d up/${'d'.repeat(250)}; mv up d; done`
+    execFileSync('sh', ['-ec', nest], { cwd: path })
+    await attach(id, 1)
+    expect(leftovers()).toEqual([])
+
+    const stick = `mkdir d; btrfs sub create d/a; chattr +i d; mkdir ${incomingOf(id)}/x; chattr +i ${incomingOf(id)}/x`
+    execFileSync('sh', ['-ec', stick], { cwd: path })
+    await attach(id, 1)
+    await helper.restart({ reboot: true })
+    await attach(id, 1)
+    const stream = Readable.from([MAGIC, commands.subvolume(nth(2), uuidOf(2)), END])
+    await disks.receive(id, nth(2), undefined, stream, never)
+    expect([leftovers().length, await namesIn(id)]).toEqual([1, [nth(1), nth(2)]])
+  })
+
   it(
     "gives a running rootless Podman the container's ids, and no other user access",
     needs('rootless podman'),

@@ -4,7 +4,7 @@
  *
  *     live              the writable tree
  *     snapshots/NAME    read-only, and complete
- *     next, incoming/   being made; leftovers are deleted
+ *     next-*, incoming/ being made; leftovers are deleted, and are in nobody's way if that fails
  *
  * The image is mounted at MOUNTS/images/ID for root alone, and `live` at MOUNTS/UID/ID for each user.
  */
@@ -14,7 +14,7 @@ import { dirname, join } from 'node:path'
 import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { untilAborted } from '../../abort.ts'
-import { AgentError } from '../../error.ts'
+import { AgentError, reasonOf } from '../../error.ts'
 import { Turns } from '../turns.ts'
 import type { ImageState } from './disks.ts'
 import type { ImageFiles } from './image-files.ts'
@@ -81,14 +81,14 @@ export class Image {
     return this.#change(async () => {
       if (from !== undefined) this.#snapshot(from)
       await this.#hide()
-      const next = join(this.#top, 'next')
-      await deleteIfThere(next)
+      await this.#clearNext()
+      const next = join(this.#top, `next-${randomUUID()}`)
       if (from === undefined) {
         await kernel.createSubvolume(next)
         await chmod(next, 0o755)
       } else await kernel.snapshotSubvolume(this.#pathOf(from), next, 'writable')
       await ((await exists(this.#live)) ? kernel.exchange(next, this.#live) : rename(next, this.#live))
-      await deleteIfThere(next)
+      await this.#clearNext()
       await kernel.commit(this.#top)
     })
   }
@@ -241,7 +241,7 @@ export class Image {
     // mkfs sets aside 8 MiB for metadata. If files took all the rest, that would not do for a snapshot.
     if (!(await exists(join(this.#top, 'snapshots')))) await kernel.moveMetadata(this.#top)
     for (const name of ['snapshots', 'incoming']) await mkdir(join(this.#top, name), { recursive: true })
-    await deleteIfThere(join(this.#top, 'next'))
+    await this.#clearNext()
     await this.#clearIncoming()
     const snapshots = new Map<string, Subvolume>()
     for (const name of await readdir(join(this.#top, 'snapshots')))
@@ -352,12 +352,18 @@ export class Image {
     if (failure) throw failure.code === 'failed' ? new AgentError('corrupt', failure.message) : failure
   }
 
+  async #clearNext(): Promise<void> {
+    for (const name of await readdir(this.#top))
+      if (name.startsWith('next')) await kernel.deleteSubvolume(join(this.#top, name)).catch(reportLeftover)
+  }
+
   async #clearIncoming(): Promise<void> {
     const incoming = join(this.#top, 'incoming')
-    for (const directory of (await readdir(incoming)).map((name) => join(incoming, name))) {
+    const clear = async (directory: string) => {
       for (const name of await readdir(directory)) await kernel.deleteSubvolume(join(directory, name))
       await rmdir(directory)
     }
+    for (const name of await readdir(incoming)) await clear(join(incoming, name)).catch(reportLeftover)
   }
 
   #pathOf(snapshot: string): string {
@@ -388,6 +394,10 @@ async function exists(path: string): Promise<boolean> {
 export async function isMounted(path: string): Promise<boolean> {
   const stats = await lstat(path).catch(ignoring('ENOENT'))
   return stats !== undefined && stats.dev !== (await lstat(dirname(path))).dev
+}
+
+function reportLeftover(error: unknown): void {
+  process.stderr.write(`A leftover in a volume cannot be deleted yet: ${reasonOf(error)}\n`)
 }
 
 async function deleteIfThere(subvolume: string): Promise<void> {

@@ -4,7 +4,7 @@
  * Numbers and structures are from linux/btrfs.h, mount.h and loop.h, for 64-bit little-endian machines. Failures have a `code`, as Node's do.
  */
 import { closeSync, constants } from 'node:fs'
-import { open } from 'node:fs/promises'
+import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname } from 'node:path'
 import { getSystemErrorName } from 'node:util'
 import koffi from 'koffi'
@@ -13,7 +13,6 @@ const BTRFS = {
   resize: 0x50009403,
   sync: 0x9408,
   search: 0xd0009411,
-  lookUp: 0xd0009412,
   snapshot: 0x50009417,
   create: 0x50009418,
   setFlags: 0x4008941a,
@@ -21,10 +20,10 @@ const BTRFS = {
   info: 0x81f8943c,
   destroy: 0x5000943f,
 }
-const SUBVOLUME = { readOnly: 2n, byId: 16n }
+const SUBVOLUME = { readOnly: 2n }
 const BALANCE_METADATA = 4n
 const [ARGUMENT_BYTES, INFO_BYTES] = [4096, 504]
-const [ROOT_TREE, ROOT_REF] = [1n, 156]
+const [ROOT_TREE, TOP_INODE, INODE_REF, ROOT_REF] = [1n, 256n, 12, 156]
 const LOOP = { setCapacity: 0x4c07, setDirectIo: 0x4c08 }
 const FILE_FLAGS = { get: 0x80086601, set: 0x40086602, noCopyOnWrite: 0x800000 }
 const SYSCALL = { openTree: 428, moveMount: 429, mountSetattr: 442 }
@@ -46,7 +45,6 @@ const mountSetattr = bind('syscall', 'long', 'long', 'str', 'long', 'void *', 'l
 const moveMount = bind('syscall', 'long', 'long', 'str', 'long', 'str', 'long')
 
 export type Subvolume = {
-  id: bigint
   uuid: string
   /** Of the subvolume that this is a snapshot of. */
   parentUuid: string
@@ -57,12 +55,11 @@ export type Subvolume = {
   createdMs: number
 }
 
-export async function subvolumeAt(path: string | Buffer): Promise<Subvolume> {
+export async function subvolumeAt(path: string): Promise<Subvolume> {
   const info = Buffer.alloc(INFO_BYTES)
   await control(path, BTRFS.info, info)
   const uuidAt = (offset: number) => info.toString('hex', offset, offset + 16)
   return {
-    id: info.readBigUInt64LE(0),
     uuid: uuidAt(296),
     parentUuid: uuidAt(312),
     streamUuid: /^0+$/.test(uuidAt(328)) ? uuidAt(296) : uuidAt(328),
@@ -85,18 +82,9 @@ export async function snapshotSubvolume(from: string, to: string, access: 'read-
 }
 
 /** Also deletes the subvolumes inside it, which any user can create. */
-export async function deleteSubvolume(path: string | Buffer): Promise<void> {
-  const { id } = await subvolumeAt(path)
-  const inside = (name: Uint8Array) => Buffer.concat([Buffer.from(path), Buffer.from('/'), name])
-  await using parent = await open(inside(Buffer.from('..')))
-  for (let child = await firstChild(parent.fd, id); child !== undefined; child = await firstChild(parent.fd, id)) {
-    await control(path, BTRFS.setFlags, BigUint64Array.of(0n))
-    await deleteSubvolume(inside(child))
-  }
-  const argument = Buffer.alloc(ARGUMENT_BYTES)
-  argument.writeBigUInt64LE(SUBVOLUME.byId, 16)
-  argument.writeBigUInt64LE(id, 56)
-  await ioctl(parent.fd, BTRFS.destroy, argument)
+export async function deleteSubvolume(path: string): Promise<void> {
+  await using parent = await open(dirname(path))
+  await deleteIn(parent, Buffer.from(basename(path)))
 }
 
 export async function makeReadOnly(subvolume: string): Promise<void> {
@@ -187,23 +175,58 @@ export function ignoring(...codes: string[]): (error: unknown) => undefined {
   }
 }
 
-/** The path of a subvolume directly inside the given one, relative to that. */
-async function firstChild(fd: number, id: bigint): Promise<Buffer | undefined> {
+/** A subvolume can lie deeper than the longest path. Deleting by id fails there too, because the kernel builds the path for that. */
+async function deleteIn(parent: FileHandle, name: Buffer): Promise<void> {
+  await using top = await openIn(parent, name)
+  const info = Buffer.alloc(INFO_BYTES)
+  await ioctl(top.fd, BTRFS.info, info)
+  const id = info.readBigUInt64LE(0)
+  const firstChild = () => firstItem(top.fd, ROOT_TREE, id, ROOT_REF)
+  // Any other directory would report the subvolume that it is in.
+  if ((await top.stat({ bigint: true })).ino !== TOP_INODE)
+    throw new Error('a subvolume moved while it was being deleted')
+  for (let child = await firstChild(); child !== undefined; child = await firstChild()) {
+    await ioctl(top.fd, BTRFS.setFlags, BigUint64Array.of(0n))
+    await using directory = await openInode(top, id, child.data.readBigUInt64LE(0))
+    await deleteIn(directory, child.data.subarray(18))
+  }
+  const argument = Buffer.alloc(ARGUMENT_BYTES)
+  name.copy(argument, 56)
+  await ioctl(parent.fd, BTRFS.destroy, argument)
+}
+
+/** Opens a directory of the subvolume `id`, one step at a time from its top. */
+async function openInode(top: FileHandle, id: bigint, directory: bigint): Promise<FileHandle> {
+  const names: string[] = []
+  for (let inode = directory; inode !== TOP_INODE; ) {
+    const link = await firstItem(top.fd, id, inode, INODE_REF)
+    if (link === undefined) throw new Error('a directory went while its subvolume was being deleted')
+    names.push(link.data.toString('latin1', 10))
+    inode = link.offset
+  }
+  let here = await openIn(top, Buffer.from('.'))
+  for (const name of names.reverse()) {
+    await using passed = here
+    here = await openIn(passed, Buffer.from(name, 'latin1'))
+  }
+  return here
+}
+
+/** A container can put a link or a FIFO in the place of a directory. */
+function openIn(directory: FileHandle, name: Buffer): Promise<FileHandle> {
+  const path = Buffer.concat([Buffer.from(`/proc/self/fd/${directory.fd}/`), name])
+  return open(path, constants.O_DIRECTORY | constants.O_NOFOLLOW)
+}
+
+/** The first item of an object and type in one of btrfs's trees. */
+async function firstItem(fd: number, tree: bigint, object: bigint, type: number) {
   const search = Buffer.alloc(ARGUMENT_BYTES)
   const any = 2n ** 64n - 1n
-  search.set(new Uint8Array(BigUint64Array.of(ROOT_TREE, id, id, 0n, any, 0n, any).buffer))
-  search.set(new Uint8Array(Uint32Array.of(ROOT_REF, ROOT_REF, 1).buffer), 56)
+  search.set(new Uint8Array(BigUint64Array.of(tree, object, object, 0n, any, 0n, any).buffer))
+  search.set(new Uint8Array(Uint32Array.of(type, type, 1).buffer), 56)
   await ioctl(fd, BTRFS.search, search)
   if (search.readUInt32LE(64) === 0) return undefined
-  const reference = search.subarray(136)
-  const lookup = Buffer.alloc(ARGUMENT_BYTES)
-  lookup.writeBigUInt64LE(id)
-  reference.copy(lookup, 8, 0, 8)
-  await ioctl(fd, BTRFS.lookUp, lookup)
-  return Buffer.concat([
-    lookup.subarray(16, lookup.indexOf(0, 16)),
-    reference.subarray(18, 18 + reference.readUInt16LE(16)),
-  ])
+  return { offset: search.readBigUInt64LE(120), data: search.subarray(136, 136 + search.readUInt32LE(132)) }
 }
 
 function named(path: string): Buffer {
@@ -212,9 +235,8 @@ function named(path: string): Buffer {
   return argument
 }
 
-async function control(path: string | Buffer, request: number, argument: ArrayBufferView | null): Promise<void> {
-  // A container can put a FIFO in the place of a subvolume of its own.
-  await using file = await open(path, constants.O_RDONLY | constants.O_NONBLOCK)
+async function control(path: string, request: number, argument: ArrayBufferView | null): Promise<void> {
+  await using file = await open(path)
   await ioctl(file.fd, request, argument)
 }
 
