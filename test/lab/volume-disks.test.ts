@@ -244,6 +244,20 @@ describe('the helper for volumes', needs('btrfs'), () => {
     expect(fs.readFileSync(join(path, 'note'), 'utf8')).toBe('kept and more')
   })
 
+  it('sends, reads and takes snapshots while it has no room for another receive', async () => {
+    const [a, b] = [await image(), await image()]
+    await attach(b)
+    const cancel = new AbortController()
+    const receives = Array.from({ length: 33 }, () =>
+      disks.receive(a, nth(1), undefined, new PassThrough(), cancel.signal).catch((error) => error.code),
+    )
+    expect(await Promise.race(receives)).toBe('taken')
+    await disks.snapshot(b, nth(1))
+    expect(await Array.fromAsync(disks.send(b, nth(1), undefined, never))).not.toEqual([])
+    expect(await disks.list({ id: b, snapshot: nth(1), path: [] })).toEqual([])
+    cancel.abort()
+  })
+
   it('recovers from a full volume on a full disk, and changes its size', async () => {
     await using small = await startHelper({ diskBytes: 460 * MIB })
     const disks = connectDisks(small.socket)

@@ -19,10 +19,13 @@ import { ImageFiles } from './image-files.ts'
 import { codeOf } from './kernel.ts'
 import { requireRootOnly } from './root-directory.ts'
 
-/** Also the limit on connections. A call counts until its work ends, even if the agent has left. */
-const CALLS_MAX = 256
-/** Each runs a program. */
-const TRANSFERS_MAX = 32
+/**
+ * Calls at once, by kind, so that no kind can crowd out another. A call counts until its work ends, even if the agent has left. Each send and
+ * receive runs a program.
+ */
+const CALLS_MAX = { send: 32, receive: 32, read: 128, other: 128 }
+/** More than all calls together, so that there is room to refuse one. */
+const CONNECTIONS_MAX = 512
 /** A connection on which nothing moves for this long is closed, which ends its transfer. */
 const STALL_MS_MAX = 300_000
 const SYSTEMD_FIRST_FD = 3
@@ -39,7 +42,7 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     const server = createServer({ maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }, (request, response) => {
       void helper.answer(request, response)
     })
-    server.maxConnections = CALLS_MAX
+    server.maxConnections = CONNECTIONS_MAX
     server.timeout = STALL_MS_MAX
     const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts))
     await listen(relay, driver, DRIVER_UNIT)
@@ -62,8 +65,7 @@ class Helper {
   readonly #mounts: string
   /** Those that are open or in a call. */
   readonly #images = new Map<string, { image: Image; calls: number }>()
-  #calls = 0
-  #transfers = 0
+  readonly #calls = { send: 0, receive: 0, read: 0, other: 0 }
 
   constructor(files: ImageFiles, mounts: string) {
     this.#files = files
@@ -86,15 +88,13 @@ class Helper {
   }
 
   async #admit(call: Call, request: IncomingMessage, response: ServerResponse, signal: AbortSignal): Promise<unknown> {
-    const transfers = call.verb === 'send' || call.verb === 'receive' ? 1 : 0
-    if (this.#calls >= CALLS_MAX || this.#transfers + transfers > TRANSFERS_MAX)
+    const kind = kindOf(call)
+    if (this.#calls[kind] >= CALLS_MAX[kind])
       throw new AgentError('taken', 'the helper for volumes is busy', { next: 'Try again.' })
     using counted = new DisposableStack()
-    this.#calls += 1
-    this.#transfers += transfers
+    this.#calls[kind] += 1
     counted.defer(() => {
-      this.#calls -= 1
-      this.#transfers -= transfers
+      this.#calls[kind] -= 1
     })
     if (call.verb === 'room') return await this.#files.room()
     const entry = this.#images.get(call.id) ?? { image: new Image(call.id, this.#files, this.#mounts), calls: 0 }
@@ -106,6 +106,11 @@ class Helper {
     })
     return await perform(entry.image, call, request, response, signal)
   }
+}
+
+function kindOf(call: Call): keyof typeof CALLS_MAX {
+  if (call.verb === 'send' || call.verb === 'receive') return call.verb
+  return 'path' in call ? 'read' : 'other'
 }
 
 async function perform(

@@ -35,6 +35,8 @@ export class FileServer implements AsyncDisposable {
   readonly #volumes: Volumes
   readonly #audit: Pick<Audit, 'append'>
   readonly #leases: Leases
+  /** Requests at the helper, by member. Resetting a stream frees the stream's slot, but does not end the work. */
+  readonly #reads = new Map<string, number>()
 
   private constructor(volumes: Volumes, audit: Pick<Audit, 'append'>) {
     this.#volumes = volumes
@@ -70,6 +72,9 @@ export class FileServer implements AsyncDisposable {
       this.#leases.renew({ peer: peerId, volume, snapshot })
       return NOTHING
     }
+    const reads = this.#reads.get(peerId) ?? 0
+    if (reads >= FILES_STREAMS_MAX) return 'busy'
+    this.#reads.set(peerId, reads + 1)
     try {
       using _pin = replica.pin(snapshot)
       return await readFrom(replica.store, request)
@@ -77,6 +82,10 @@ export class FileServer implements AsyncDisposable {
       if (error instanceof AgentError && error.code === 'not-found') return 'absent'
       network.log.debug({ volume, reason: reasonOf(error) }, 'volume.read_failed')
       return 'busy'
+    } finally {
+      const left = (this.#reads.get(peerId) ?? 1) - 1
+      if (left === 0) this.#reads.delete(peerId)
+      else this.#reads.set(peerId, left)
     }
   }
 
