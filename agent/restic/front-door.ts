@@ -2,7 +2,7 @@
  * `/restic/MEMBER/NAME/` on the loopback server: passes each of restic's requests to the member that keeps the repository. It acts with this
  * node's key, so only users who may control the agent may use it. The member's response is untrusted.
  */
-import { type IncomingHttpHeaders, type IncomingMessage, request as send } from 'node:http'
+import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import { pipeline } from 'node:stream/promises'
 import type { FastifyInstance } from 'fastify'
@@ -14,6 +14,8 @@ import { refuseNavigation } from '../http/server.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { type Exchange, type ResticServer, reasonPhrase, refuse, watchedConnection } from './server.ts'
+
+const { request: send } = process.getBuiltinModule('node:http')
 
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000

@@ -1,5 +1,5 @@
 /** Answers restic's requests, from members and from this node's own clients, as far as the policy allows. Wire format: protocols/restic/spec.md. */
-import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import type { IncomingMessage, ServerResponse } from 'node:http'
 import { pipeline } from 'node:stream/promises'
 import type { Stream } from '@libp2p/interface'
 import {
@@ -19,6 +19,8 @@ import { connectionOn } from '../remote/member-access.ts'
 import type { CreditStream } from '../routing/credit-stream.ts'
 import { allowHint } from '../routing/services.ts'
 import type { Repositories } from './repositories.ts'
+
+const { createServer } = process.getBuiltinModule('node:http')
 
 /** How often an open stream is checked for its grant and for silence. */
 const WATCH_EVERY_MS = 1_000

@@ -6,7 +6,7 @@
  * containers outlive the agent. `Remove` deletes nothing, or `podman volume prune` would destroy the copies on all machines.
  */
 import { once } from 'node:events'
-import { createServer, type IncomingMessage, type ServerResponse } from 'node:http'
+import type { IncomingMessage, ServerResponse } from 'node:http'
 import { json } from 'node:stream/consumers'
 import { z } from 'zod'
 import { name as volumeName } from '../../protocols/run/app.ts'
@@ -25,6 +25,8 @@ import type { VolumeView } from './api.ts'
 import { USER_HEADER, userOf } from './disk/peer-user.ts'
 import type { VolumeSites } from './start.ts'
 import type { Volumes } from './volumes.ts'
+
+const { createServer } = process.getBuiltinModule('node:http')
 
 /** A request holds a name and a few options. */
 const BODY_BYTES_MAX = 16 * 1024

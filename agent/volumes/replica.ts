@@ -108,6 +108,14 @@ export class Replica {
     })
   }
 
+  /** @throws {AgentError} `taken` if the tree has files that no snapshot has */
+  async expectCopyable(): Promise<void> {
+    if (!(await this.#image.state()).hasSubvolumes) return
+    throw new AgentError('taken', `${nameOf(this.key)} contains a btrfs subvolume, whose files are not copied`, {
+      next: 'Replace it with an ordinary directory. In the volume, `find . -mindepth 1 -inum 256` shows it.',
+    })
+  }
+
   /** The path of the tree, for this user's containers. */
   expose(uid: number): Promise<string> {
     return this.#change(() => {
@@ -125,6 +133,7 @@ export class Replica {
   release(): Promise<Snapshot> {
     return this.#change(async () => {
       this.#expectWriter()
+      await this.expectCopyable()
       await this.#close()
       // First, because a tree that is sealed cannot be made writable again without a snapshot.
       await this.#snapshot()
@@ -138,6 +147,7 @@ export class Replica {
       this.#expectWriter()
       const label = this.#freeLabel('before-restore')
       this.#expectNewLabel(label)
+      await this.expectCopyable()
       await this.#close()
       const replaced = await this.#snapshot(label)
       await this.#attach(replaced.name, content)
@@ -164,6 +174,7 @@ export class Replica {
       )
       await this.#snapshot()
       if (!isUnused) return
+      await this.expectCopyable()
       await disks.discard(id)
       this.update({ sealed: undefined })
     })

@@ -152,6 +152,7 @@ export class Upkeep implements AsyncDisposable {
         await replica.stepDown()
       }
       await replica.retire()
+      if (replica.isWriter) await replica.expectCopyable()
     } finally {
       if (replica.entry.sealed !== undefined && users.of(name).length > 0) await users.stop(name)
       // Also when the snapshot failed: it may need the room.

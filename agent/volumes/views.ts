@@ -95,7 +95,11 @@ export function warningsAbout(view: VolumeView, self: string): Warning[] {
     )
   if (![writer, ...holders].some((one) => one?.peerId === self)) return warnings
   if (writer === undefined)
-    warn('detached', `the volume ${ref} is not attached on any machine`, `Unless it is being moved, run \`agent volume attach ${ref}\` where it belongs.`)
+    warn(
+      'detached',
+      `the volume ${ref} is not attached on any machine`,
+      `Unless it is being moved, run \`agent volume attach ${ref}\` where it belongs.`,
+    )
   if (usedBytes > sizeBytes * NEARLY_FULL)
     warn(
       'full',
@@ -104,7 +108,7 @@ export function warningsAbout(view: VolumeView, self: string): Warning[] {
     )
   const isCopying = holders.filter((one) => one.isOnline && !one.trouble).length >= copies
   if (goodCopies < copies && !isCopying) warn('copies_missing', `the volume ${ref} lacks copies (${summary})`, show)
-  if (writer?.trouble) warn('failing', `the volume ${ref} gets no snapshots on ${writer.node}: ${writer.trouble}`, show)
+  if (writer?.trouble) warn('failing', `the volume ${ref} has a problem on ${writer.node}: ${writer.trouble}`, show)
   if (ref !== name)
     warn('namesake', `two volumes are called ${name}`, `Delete one, such as with \`agent volume rm ${ref}\`.`)
   for (const branch of branches) {

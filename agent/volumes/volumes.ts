@@ -304,6 +304,7 @@ export class Volumes implements AsyncDisposable {
     const { replica, upkeep } = this.keptOf(key)
     const snapshot = await replica.snapshot()
     await upkeep.copies.spread(snapshot.name, copies, work)
+    await replica.expectCopyable()
     // The holders' replies would have told of a takeover.
     if (!replica.isWriter) throw attachedElsewhere(this, replica.volume)
     return { snapshot }

@@ -115,7 +115,7 @@ function linesOf(volume: VolumeView, width: number | undefined): string[] {
   return [
     `Volume:       ${ref}`,
     `Size:         ${showSize(sizeBytes)}${usedBytes === undefined ? '' : `, ${showSize(usedBytes)} used, including snapshots`}`,
-    `Attached on:  ${printable(`${whereOf(volume)}${writer?.trouble ? `, which cannot take snapshots: ${writer.trouble}` : ''}`)}`,
+    `Attached on:  ${printable(`${whereOf(volume)}${writer?.trouble ? `, where it has a problem: ${writer.trouble}` : ''}`)}`,
     `Copies:       ${printable(summary)}`,
     ...(copies.length > 0 ? ['', ...table(columnsOf('COPY ON', 'STATE', 'NOTES'), copies, width)] : []),
     '',

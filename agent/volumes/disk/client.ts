@@ -1,9 +1,11 @@
 /** The agent's side of the root helper for volumes. It holds no connection between calls, so either side can restart. */
-import { type ClientRequest, type IncomingMessage, request } from 'node:http'
+import type { ClientRequest, IncomingMessage } from 'node:http'
 import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { type Call, type Failure, formatCall, READ_BYTES_MAX } from './calls.ts'
 import { type Disks, IMAGE_BYTES_MIN, type Place } from './disks.ts'
+
+const { request } = process.getBuiltinModule('node:http')
 
 export function connectDisks(socket: string | undefined): Disks {
   const bytes = async (call: Call) => Buffer.concat(await Array.fromAsync(exchange(socket, call)))

@@ -13,6 +13,8 @@ export type ImageState = {
   usedBytes: number
   freeBytes: number
   hasLive: boolean
+  /** A program has created some inside `live`. No snapshot has their files, and they are deleted with it. */
+  hasSubvolumes: boolean
   /** Only complete ones. */
   snapshots: { name: string; createdMs: number }[]
 }

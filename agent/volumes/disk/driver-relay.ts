@@ -5,11 +5,13 @@
 import { once } from 'node:events'
 import { constants } from 'node:fs'
 import { type FileHandle, open, stat } from 'node:fs/promises'
-import { createServer, type IncomingMessage, request, type Server } from 'node:http'
+import type { IncomingMessage, Server } from 'node:http'
 import { basename, dirname, join } from 'node:path'
 import { AgentError, reasonOf } from '../../error.ts'
 import { isMounted } from './image.ts'
 import { USER_HEADER, userOf } from './peer-user.ts'
+
+const { createServer, request } = process.getBuiltinModule('node:http')
 
 /** A request holds a name and a few options. */
 const REQUEST_BYTES_MAX = 16 * 1024

@@ -6,7 +6,7 @@
  */
 import { once } from 'node:events'
 import { mkdir, realpath, rm } from 'node:fs/promises'
-import { createServer, type IncomingMessage, type Server, type ServerResponse } from 'node:http'
+import type { IncomingMessage, Server, ServerResponse } from 'node:http'
 import { join } from 'node:path'
 import { driverSocket, SERVICE_SOCKET } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -18,6 +18,8 @@ import { Image } from './image.ts'
 import { ImageFiles } from './image-files.ts'
 import { codeOf } from './kernel.ts'
 import { requireRootOnly } from './root-directory.ts'
+
+const { createServer } = process.getBuiltinModule('node:http')
 
 /**
  * Calls at once, by kind, so that no kind can crowd out another. A call counts until its work ends, even if the agent has left. Each send and

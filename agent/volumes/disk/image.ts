@@ -73,6 +73,7 @@ export class Image {
       usedBytes: (blocks - bfree) * bsize,
       freeBytes: bavail * bsize,
       hasLive: await exists(this.#live),
+      hasSubvolumes: (await kernel.hasSubvolumes(this.#live).catch(ignoring('ENOENT'))) ?? false,
       snapshots: [...snapshots].map(([name, { createdMs }]) => ({ name, createdMs })),
     }
   }

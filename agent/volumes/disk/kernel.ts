@@ -87,6 +87,13 @@ export async function deleteSubvolume(path: string): Promise<void> {
   await deleteIn(parent, Buffer.from(basename(path)))
 }
 
+export async function hasSubvolumes(subvolume: string): Promise<boolean> {
+  await using top = await open(subvolume)
+  const info = Buffer.alloc(INFO_BYTES)
+  await ioctl(top.fd, BTRFS.info, info)
+  return (await firstItem(top.fd, ROOT_TREE, info.readBigUInt64LE(0), ROOT_REF)) !== undefined
+}
+
 export async function makeReadOnly(subvolume: string): Promise<void> {
   await control(subvolume, BTRFS.setFlags, BigUint64Array.of(SUBVOLUME.readOnly))
 }
