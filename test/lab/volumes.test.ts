@@ -159,6 +159,8 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await on('nas', 'save', 'db', '--copies', '1')
     await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes > 128 * MIB)
     rmSync(join(path, 'big'))
+    // Otherwise the copy without btrfs would hold on to the old state for half a minute.
+    await on('nas', 'save', 'db')
     await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes < 128 * MIB)
     commit(path, 'two')
     await on('nas', 'save', 'db')

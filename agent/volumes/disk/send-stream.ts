@@ -104,7 +104,8 @@ function checkChange(command: number, fields: Fields, sources: readonly (string 
   for (const field of others) if (fields.has(field)) checkPath(fields.get(field))
   if (command === COMMAND.clone && !sources.includes(fields.get(FIELD.sourceUuid)?.toString('hex') ?? ''))
     throw refusal('copies from another snapshot')
-  if (command === COMMAND.mknod && !isWhiteout(fields)) throw refusal('holds a device node (`find DIR -type b -o -type c` in the volume shows it)')
+  if (command === COMMAND.mknod && !isWhiteout(fields))
+    throw refusal('holds a device node (`find DIR -type b -o -type c` in the volume shows it)')
 }
 
 /** Overlayfs marks a deleted file with this node. It is no device, and any user can create it. */

@@ -115,5 +115,9 @@ describe('parseCall', () => {
   })
 
   it('refuses anything else', () =>
-    fc.assert(fc.property(fc.jsonValue(), (value) => expect(parse(value)).toThrow('refused a call'))))
+    fc.assert(
+      fc.property(fc.jsonValue(), (value) => {
+        expect(parse(value)).toThrow('refused a call')
+      }),
+    ))
 })
