@@ -321,6 +321,11 @@ export class Replica {
 
   async #open(): Promise<void> {
     const listed = this.entry.holds
+    const others = this.volume.entries.filter(({ peerId }) => peerId !== this.#deps.self)
+    const isOnlyCopy =
+      (listed.length > 0 || this.entry.writing !== undefined) && others.every((one) => one.holds.length === 0)
+    // Its disk may just not be mounted. An empty image would make the record forget what is on it.
+    if (isOnlyCopy && this.store instanceof Image) await this.store.state()
     const found = await this.store.open()
     const hasTree = this.store instanceof Image && (await this.store.state()).hasLive
     const { history } = this.volume

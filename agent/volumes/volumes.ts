@@ -20,6 +20,8 @@ import { viewOf } from './views.ts'
 /** How long a copy that was made ahead of a move waits for it. */
 const COPY_STAYS_MS = 10 * 60_000
 const PLACING_MS_MAX = 10_000
+/** A slow snapshot must not make this node seem lost. */
+const VERIFY_MS_MAX = 3_000
 
 export type Attached = {
   /** When the snapshot that the node goes on from was taken. */
@@ -250,12 +252,12 @@ export class Volumes implements AsyncDisposable {
   async #state(key: string): Promise<Outcome> {
     const replica = this.replicas.get(key)?.replica
     const { writer, isRemoved } = this.catalog.get(key) ?? {}
-    const isSound =
-      isRemoved ||
-      (await replica?.verify().then(
-        () => true,
-        () => false,
-      ))
+    const verifying =
+      isRemoved || replica === undefined ? undefined : untilAborted(replica.verify(), withTimeout(VERIFY_MS_MAX))
+    const isSound = await verifying?.then(
+      () => true,
+      () => false,
+    )
     return {
       isLeaving: !isSound || replica?.isLeaving === true,
       seesWriter: writer !== undefined && this.peers.isConnected(writer.peerId),

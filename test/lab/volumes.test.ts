@@ -1,5 +1,15 @@
 /** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
-import { closeSync, openSync, readdirSync, readFileSync, rmdirSync, rmSync, writeFileSync } from 'node:fs'
+import {
+  closeSync,
+  openSync,
+  readdirSync,
+  readFileSync,
+  renameSync,
+  rmdirSync,
+  rmSync,
+  statSync,
+  writeFileSync,
+} from 'node:fs'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
@@ -173,7 +183,16 @@ describe('the copies of a volume', needs('btrfs'), () => {
     await net.agents.nas.end('SIGKILL')
     const { state } = net.agents.nas
     for (const file of readdirSync(state)) if (/^[0-9a-f]{64}\.db/.test(file)) rmSync(join(state, file))
+    // At first, the disk with the images is missing too.
+    const { imageDirectory: images = '' } = net.helpers.nas ?? {}
+    const [image] = readdirSync(images).sort(
+      (a, b) => statSync(join(images, b)).birthtimeMs - statSync(join(images, a)).birthtimeMs,
+    )
+    await net.helpers.nas?.restart({ reboot: true })
+    renameSync(join(images, image ?? ''), join(images, '../away'))
     await net.restart('nas')
+    await net.when('nas', 'solo', ({ writer }) => writer?.trouble?.includes('no image'))
+    renameSync(join(images, '../away'), join(images, image ?? ''))
     await on('nas', 'restore', 'solo@first')
     expect(await refuses(net.agents.nas, 'volume', 'move', 'solo', 'small')).toContain('small: no room')
     await on('nas', 'move', 'solo', 'pi')
