@@ -21,7 +21,7 @@ export function addVolume(line: CommandLine): void {
     usage: 'volume',
     summary: 'keep data with snapshots, and with copies on other members',
     details:
-      'A volume is attached on one machine at a time, where it is as fast as the disk. An app that names a volume which does not exist gets a plain one, without snapshots or copies. You see the volumes for which you have the grant volume:use.',
+      'A volume is attached on one machine at a time, and lives on that machine’s disk. An app that names a volume which does not exist gets a plain one, without snapshots or copies. You see the volumes for which you have the grant volume:use.',
     examples: [['volume ls', 'list the volumes on all your machines']],
   })
   for (const add of [
