@@ -9,6 +9,7 @@ import { basename, dirname, join } from 'node:path'
 import { DIGEST_PATTERN, type Listing, OBJECT_BYTES_MAX, type StoredObject } from '../../protocols/restic/restic.ts'
 import { AgentError } from '../error.ts'
 import { freeBytesOf, sizeText, syncPath } from '../state/disk.ts'
+import { Turns } from '../turns.ts'
 
 /** Per network. Their directories are not counted against the quota. */
 const REPOSITORIES_MAX = 256
@@ -32,7 +33,8 @@ export class Repositories {
   #usedBytes: number | undefined
   #arrivingBytes = 0
   #isPrepared = false
-  #turn: Promise<unknown> = Promise.resolve()
+  /** Counting and changing never overlap, so the count is exact. */
+  readonly #turns = new Turns()
 
   constructor(root: string) {
     this.#root = root
@@ -45,7 +47,7 @@ export class Repositories {
 
   /** Counts again, in case a person has added or deleted repositories. */
   recount(): Promise<number> {
-    return this.#inTurn(() => {
+    return this.#turns.take(() => {
       this.#usedBytes = undefined
       return this.#count()
     })
@@ -65,12 +67,12 @@ export class Repositories {
   async put(network: string, object: StoredObject, upload: Upload): Promise<void> {
     const path = this.#pathOf(network, object)
     const arriving = join(this.#root, ARRIVING, randomUUID())
-    await this.#inTurn(() => this.#reserve(network, object, upload))
+    await this.#turns.take(() => this.#reserve(network, object, upload))
     try {
       const digest = await writeSynced(arriving, upload.body)
       if (object.is === 'object' && digest !== object.digest)
         throw new AgentError('corrupt', 'the upload does not match its name')
-      await this.#inTurn(async () => {
+      await this.#turns.take(async () => {
         const before = await lstat(path).catch(unlessMissing)
         if (object.is === 'config' && before !== undefined && (await digestOf(path)) !== digest)
           throw new AgentError('not-allowed', `the repository ${object.repository} exists already`)
@@ -88,7 +90,7 @@ export class Repositories {
 
   async delete(network: string, object: StoredObject): Promise<void> {
     const path = this.#pathOf(network, object)
-    await this.#inTurn(async () => {
+    await this.#turns.take(async () => {
       const before = await lstat(path).catch(unlessMissing)
       if (before === undefined) return
       await rm(path)
@@ -139,13 +141,6 @@ export class Repositories {
 
   #add(bytes: number): void {
     if (this.#usedBytes !== undefined) this.#usedBytes += bytes
-  }
-
-  /** Counting and changing never overlap, so the count is exact. */
-  #inTurn<T>(work: () => Promise<T>): Promise<T> {
-    const done = this.#turn.then(work)
-    this.#turn = done.catch(() => {})
-    return done
   }
 
   #pathOf(network: string, object: StoredObject): string {

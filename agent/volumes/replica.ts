@@ -9,12 +9,12 @@ import { type Entry, HOLDS_MAX, LABELS_MAX, nameOf, type Snapshot, writerOf } fr
 import { untilAborted } from '../abort.ts'
 import { showSize } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
+import { Turns } from '../turns.ts'
 import type { Volume, VolumeCatalog } from './catalog.ts'
 import type { Peers, Work } from './peers.ts'
 import { worthKeeping } from './retention.ts'
 import { Image, type Increment, type Store } from './store.ts'
 import { pull } from './transfer.ts'
-import { Turns } from './turns.ts'
 
 /** With less than this share of the volume free, old snapshots make room for the user's data. */
 const FREE_SHARE_MIN = 0.25

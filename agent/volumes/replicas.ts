@@ -2,12 +2,12 @@
 import { isIn } from '../../protocols/volume/history.ts'
 import { type Entry, emptyEntry } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { Turns } from '../turns.ts'
 import type { Volume } from './catalog.ts'
 import type { Work } from './peers.ts'
 import { Replica } from './replica.ts'
 import type { Store } from './store.ts'
 import { imageIdOf, type StoreKind, type Stores } from './stores.ts'
-import { Turns } from './turns.ts'
 import { Upkeep, type UpkeepDeps } from './upkeep.ts'
 
 /** How often records that only cancel others are checked for being obsolete. */

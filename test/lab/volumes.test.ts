@@ -120,6 +120,14 @@ describe('a volume with copies', needs('btrfs'), () => {
       await until(async () => (await net.imagesOn(node)).length === 0, soon(`${node} deletes its image`))
     expect(await on('nas', 'rm', 'db')).toContain('There is no volume db')
   })
+
+  test('is not moved to a member that offers no room', async () => {
+    await net.restart('box', { env: { UNDERNET_VOLUME_ROOM: '0' } })
+    await on('nas', 'create', 'unwanted', ...SMALL)
+    await net.when('box', 'unwanted', ({ writer }) => writer?.isOnline)
+    expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: it keeps no copies')
+    expect(await net.imagesOn('box')).toEqual([])
+  })
 })
 
 describe('the copies of a volume', needs('btrfs'), () => {

@@ -5,7 +5,7 @@
 import { chmod, open, readdir, rename, rm, stat, statfs, truncate } from 'node:fs/promises'
 import { join } from 'node:path'
 import { AgentError } from '../../error.ts'
-import { Turns } from '../turns.ts'
+import { Turns } from '../../turns.ts'
 import type { Disks } from './disks.ts'
 import { allocate, avoidCopyOnWrite, ignoring } from './kernel.ts'
 import { run } from './programs.ts'

@@ -8,10 +8,13 @@ const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
 /** The directory need not exist yet. @throws {AgentError} `not-allowed` */
 export function requireRootOnly(directory: string): void {
   const existing = ancestry(resolve(directory)).filter((path) => existsSync(path))
+  const own = existsSync(directory) ? realpathSync(directory) : undefined
   for (const path of existing.flatMap((each) => [each, ...ancestry(realpathSync(each))])) {
     // The owner of a link counts, but not its mode.
     const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
-    if (uid === 0 && ((mode & WRITABLE_BY_OTHERS) === 0 || (mode & STICKY) !== 0)) continue
+    // The sticky bit protects what root has made in a directory, but anybody could still plant an image there.
+    const isProtected = (mode & STICKY) !== 0 && realpathSync(path) !== own
+    if (uid === 0 && ((mode & WRITABLE_BY_OTHERS) === 0 || isProtected)) continue
     throw new AgentError('not-allowed', `volumes cannot use ${directory}: users other than root can change ${path}`, {
       next: 'Choose a directory that belongs to root, as do all above it.',
     })
