@@ -87,9 +87,13 @@ export class Upkeep implements AsyncDisposable {
   /** A record has changed. */
   changed(): void {
     const { catalog } = this.#deps
-    const { key, isWriter } = this.#replica
-    if (catalog.get(key)?.isRemoved || (catalog.own(key)?.writing !== undefined && !isWriter)) this.#start('tree')
+    if (catalog.get(this.#replica.key)?.isRemoved || this.#isTakenOver) this.#start('tree')
     this.#start('fetch')
+  }
+
+  get #isTakenOver(): boolean {
+    const { key, isWriter } = this.#replica
+    return this.#deps.catalog.own(key)?.writing !== undefined && !isWriter
   }
 
   #start(name: TaskName): void {
@@ -98,7 +102,7 @@ export class Upkeep implements AsyncDisposable {
     task.isDue = task.running !== undefined
     task.running ??= this.#run(name).then(() => {
       task.running = undefined
-      if (task.isDue && name === 'fetch') this.#start(name)
+      if (task.isDue && (name === 'fetch' || (name === 'tree' && this.#isTakenOver))) this.#start(name)
     })
   }
 
@@ -147,7 +151,7 @@ export class Upkeep implements AsyncDisposable {
         await replica.snapshot().catch((error: unknown) => {
           if (replica.isWriter) throw error
         })
-      if (replica.entry.writing !== undefined && !replica.isWriter) {
+      if (this.#isTakenOver) {
         network.log.warn({ volume: name }, 'volume.taken_over')
         await replica.stepDown()
       }

@@ -1,6 +1,8 @@
 /** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
 import {
+  accessSync,
   closeSync,
+  constants,
   openSync,
   readdirSync,
   readFileSync,
@@ -11,12 +13,13 @@ import {
   writeFileSync,
 } from 'node:fs'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, test, vi } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import { run, until } from '../agents.ts'
 import { refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
 
 const MIB = 1024 * 1024
@@ -91,6 +94,8 @@ describe('a volume with copies', needs('btrfs'), () => {
         const holders = snapshots.find(({ name }) => name === branch?.snapshot)?.holders
         return writer?.node === 'nas' && branch?.name === 'pi' && holders?.length === 2
       })
+    // The branch can reach the others before its tree is sealed. A write would change the branch.
+    await vi.waitFor(() => expect(() => accessSync(path, constants.W_OK)).toThrow(), SOON_MS_MAX)
     expect(() => commit(path, 'too late')).toThrow()
     expect(await says(net.agents.nas, 'status')).toContain('that is kept as db@pi')
     expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'new'])
