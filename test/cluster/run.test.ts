@@ -116,7 +116,9 @@ describe('apps', needs('rootless podman'), () => {
       const child = spawn(node, [...entry, 'logs', '-f', 'loud', ...flags, '--socket', net.laptop.socket])
       const exited = once(child, 'exit')
       await once(child.stdout, 'readable')
-      return async () => ({ text: (await Array.fromAsync(child.stdout)).join(''), code: (await exited)[0] as unknown })
+      // At once, since Node discards the unread output of a child that has exited.
+      const chunks = Array.fromAsync(child.stdout)
+      return async () => ({ text: (await chunks).join(''), code: (await exited)[0] as unknown })
     }
     const [whole, tail] = await Promise.all([follow(), follow('--tail', '1')])
     await net.laptop.run('exec', 'loud', 'touch', '/tmp/go')

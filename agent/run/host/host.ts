@@ -244,6 +244,7 @@ export class Host implements AsyncDisposable {
       if (instance === undefined) return
       await podman.engine()
       await this.#halt(instance)
+      await instance.logRead()
       // This frees disk space, which the database may need.
       await removeContainer(podman, instance.assignment.container)
       assignments.delete(network.id, slot)

@@ -15,6 +15,8 @@ import type { Binding, Preparation, Supplied, Supply } from './supply.ts'
 
 /** For Podman to clean up, after the time that the application has to stop. */
 const STOPPED_MS_MAX = 60_000
+/** For those who follow the log to read its end, before the container is removed. */
+const FOLLOWERS_MS_MAX = 10_000
 /** Docker's, for what an image's health check leaves open. */
 const IMAGE_HEALTH = { intervalMs: 30_000, timeoutMs: 30_000, retries: 3 }
 
@@ -37,6 +39,7 @@ export class Instance implements AsyncDisposable {
   supervisor: Supervisor | undefined
   readonly #earlier: App | undefined
   readonly #deps: InstanceDeps
+  readonly #followers = new Set<Promise<void>>()
 
   constructor(assignment: Assignment, deps: InstanceDeps) {
     this.assignment = assignment
@@ -142,6 +145,18 @@ export class Instance implements AsyncDisposable {
     await this[Symbol.asyncDispose]()
     const signal = withTimeout((this.app.stopSeconds ?? STOP_SECONDS) * 1_000 + STOPPED_MS_MAX)
     await this.#deps.podman.find('POST', `/containers/${this.assignment.container}/stop`, { signal })
+  }
+
+  /** Delays `logRead` until disposed. */
+  following(): Disposable {
+    const { promise, resolve } = Promise.withResolvers<void>()
+    this.#followers.add(promise)
+    return { [Symbol.dispose]: () => void (this.#followers.delete(promise) && resolve()) }
+  }
+
+  /** Podman can drop the last lines of a followed log, and followers can only read them again while the container exists. */
+  async logRead(): Promise<void> {
+    await untilAborted(Promise.all(this.#followers), withTimeout(FOLLOWERS_MS_MAX)).catch(() => undefined)
   }
 
   /** Leaves the container as it is. */

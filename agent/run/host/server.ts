@@ -206,7 +206,10 @@ export class RunServer implements AsyncDisposable {
     const log = request.follow
       ? followLog(podman, container, { tail, isJob }, exchange.signal)
       : logOf(podman, container, { tail }, exchange.signal)
-    for await (const output of log) await sendOutput(output, exchange)
+    {
+      using _following = instance.following()
+      for await (const output of log) await sendOutput(output, exchange)
+    }
     if (request.follow && isJob) await jobEnded(instance, exchange.signal)
     const { state, exitCode } = instance.status
     return { type: 'ended', ...(state === 'exited' && exitCode !== undefined && { exitCode }) }
