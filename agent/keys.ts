@@ -13,6 +13,7 @@ import { ROUTING_KEYS } from './routing/keys.ts'
 import { RUN_KEYS } from './run/keys.ts'
 import { STORAGE_KEYS } from './storage/keys.ts'
 import { VOLUME_KEYS } from './volumes/keys.ts'
+import { VPN_KEYS } from './vpn/keys.ts'
 
 const TABLE = {
   ...DAEMON_KEYS,
@@ -25,6 +26,7 @@ const TABLE = {
   ...NAMES_KEYS,
   ...RUN_KEYS,
   ...VOLUME_KEYS,
+  ...VPN_KEYS,
   ...MEMBERS_KEYS,
   ...REMOTE_KEYS,
 }

@@ -13,3 +13,6 @@ export const DNS_LINK_ADDRESS = '192.0.0.8'
 
 /** Where systemd-resolved asks the service: see systemd/low-ports-unit.ts. Below 512, where RPC programs pick no ports. */
 export const RESOLVER_PLACE = { host: '127.0.0.1', port: 453 }
+
+/** The VPN's device. The mesh ignores its addresses, since the VPN depends on the mesh. */
+export const VPN_DEVICE = 'undernet0'

@@ -21,6 +21,8 @@ export const LOW_PORTS_SOCKET = '/run/undernet-low-ports.sock'
 export const LOW_PORTS_COMMAND = 'bind-low-ports'
 /** The word that starts the root helper for volumes: see volumes/disk/helper.ts. */
 export const VOLUMES_COMMAND = 'serve-volumes'
+/** The word that starts the helper for the VPN: see vpn/net/helper.ts. */
+export const VPN_COMMAND = 'serve-vpn'
 
 /** Where distribution packages install the unit. */
 export const PACKAGE_UNITS = ['/usr/lib/systemd/system/undernet.service', '/lib/systemd/system/undernet.service']

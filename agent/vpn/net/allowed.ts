@@ -1,0 +1,50 @@
+/**
+ * The agent cannot decide where this machine's traffic goes, or what others reach through it. Root does, in a file with lines such as
+ * `use 192.168.0.0/16`, `offer 192.168.7.0/24`, `use exit` and `offer exit`.
+ */
+import { readFile } from 'node:fs/promises'
+import { isIPv4 } from 'node:net'
+import { contains, IPV4_RANGE, prefixOf } from '../../../protocols/vpn/addresses.ts'
+import type { Wanted } from './wanted.ts'
+
+const LINE = /^(use|offer) (exit|[\d.]{7,15}\/\d{1,2})$/
+
+/** A missing file allows nothing. */
+export async function readAllowed(path: string): Promise<string[]> {
+  const lines = (await readFile(path, 'utf8').catch(() => '')).split('\n')
+  return lines.map((line) => line.replace(/#.*/, '').trim().replace(/\s+/, ' ')).filter((line) => LINE.test(line))
+}
+
+/** `to` is a subnet, or `exit`. */
+export function allows(allowed: readonly string[], verb: 'use' | 'offer', to: string): boolean {
+  return allowed.some((line) => {
+    const [word, what = ''] = line.split(' ')
+    return word === verb && (what === to || contains(what, to))
+  })
+}
+
+/** Leaves out what is not allowed, instead of refusing the whole: a revoked grant in it must still take effect. */
+export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: number): Wanted {
+  const prefixes = wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex')).replace('::/48', ':'))
+  const isInside = (address: string) =>
+    isIPv4(address) ? contains(IPV4_RANGE, `${address}/32`) : prefixes.some((prefix) => address.startsWith(prefix))
+  const uses = new Set(wanted.uses.filter((to) => allows(allowed, 'use', to)))
+  const offers = wanted.offers.filter(
+    ({ to, as = to }) => allows(allowed, 'offer', to) && as.split('/')[1] === to.split('/')[1],
+  )
+  const offered = new Set(offers.map(({ to, as = to }) => as))
+  return {
+    ...wanted,
+    uses: [...uses],
+    offers,
+    peers: wanted.peers
+      .filter(({ untilMs }) => untilMs > nowMs)
+      .map((peer) => ({
+        ...peer,
+        addresses: peer.addresses.filter(isInside),
+        routes: peer.routes.filter((to) => uses.has(to)),
+      })),
+    forward: wanted.forward.filter(({ to }) => offered.has(to)),
+    guests: wanted.guests.map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
+  }
+}

@@ -1,0 +1,189 @@
+/**
+ * Brings this machine's network in line with what the agent wants, as far as root allows. The wanted state is kept on disk and checked
+ * regularly, so it holds without the agent: after a reboot, after another program has flushed the rules, and when a certificate ends.
+ */
+import { readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
+import { AgentError, reasonOf } from '../../error.ts'
+import { VPN_DEVICE } from '../../loopback-names.ts'
+import { permitted, readAllowed } from './allowed.ts'
+import { TABLE } from './names.ts'
+import { run } from './programs.ts'
+import { devicesFor, setAddresses, setRoutes, waysTo } from './routing.ts'
+import { NO_RULES, rulesetOf } from './ruleset.ts'
+import { type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
+import * as wireguard from './wireguard.ts'
+
+const IPV4 = '/proc/sys/net/ipv4'
+/** Without our rules, every member reaches every port. */
+const FIREWALL_CHAIN = 'incoming'
+
+type Chain = { family: string; table: string; name: string; hook?: string; policy?: string }
+/** `state` lasts, and `scratch` is in memory. Only the helper can read either. */
+export type Places = { state: string; scratch: string; allowFile: string }
+
+export class Machine {
+  readonly #places: Places
+  /** The agent's user. */
+  readonly #uid: number
+  #wanted: Wanted | undefined
+  /** Devices whose forwarding we have switched on. */
+  #forwarding: string[] = []
+  #applied = { ruleset: '', configuration: '', saved: '', keys: new Set<string>() }
+  #seen: Pick<NetStatus, 'engine' | 'firewalls'> = { engine: undefined, firewalls: [] }
+
+  private constructor(places: Places, uid: number) {
+    this.#places = places
+    this.#uid = uid
+  }
+
+  static async open(places: Places, uid: number): Promise<Machine> {
+    const machine = new Machine(places, uid)
+    try {
+      const saved = JSON.parse(await readFile(machine.#file, 'utf8')) as { wanted: unknown; forwarding: string[] }
+      machine.#forwarding = saved.forwarding
+      machine.#wanted = wantedSchema.parse(saved.wanted)
+    } catch {
+      // Nothing was wanted, or the agent will say it again.
+    }
+    return machine
+  }
+
+  async want(wanted: Wanted): Promise<void> {
+    this.#wanted = wanted
+    try {
+      await this.check()
+    } finally {
+      await this.#save()
+    }
+  }
+
+  /** Leaves the machine as it was. The device goes before its firewall. */
+  async clear(): Promise<void> {
+    this.#wanted = undefined
+    await wireguard.deleteDevice()
+    await setRoutes(undefined, this.#uid)
+    await this.#stopForwarding(this.#forwarding)
+    await run('nft', ['-f', '-'], NO_RULES)
+    await rm(this.#file, { force: true })
+    this.#forwarding = []
+    this.#applied = { ruleset: '', configuration: '', saved: '', keys: new Set() }
+    this.#seen = { engine: undefined, firewalls: [] }
+  }
+
+  /** Repairs whatever differs. The firewall comes before the peers that it holds back. */
+  async check(): Promise<void> {
+    if (this.#wanted === undefined) return
+    const wanted = permitted(this.#wanted, await readAllowed(this.#places.allowFile), Date.now())
+    const forwarding = await this.#forwardingFor(wanted)
+    await this.#stopForwarding(this.#forwarding.filter((device) => !forwarding.includes(device)))
+    await this.#setRules(wanted, forwarding)
+    this.#forwarding = forwarding
+    await this.#setDevice(wanted)
+    await setRoutes(wanted, this.#uid)
+    for (const device of forwarding) await writeFile(forwardingFile(device), '1')
+  }
+
+  /** `wg` would create a peer that it does not know. */
+  async setEndpoints(endpoints: Endpoints): Promise<void> {
+    await wireguard.setEndpoints(endpoints.filter(({ key }) => this.#applied.keys.has(key)))
+  }
+
+  async status(): Promise<NetStatus> {
+    const { allowFile } = this.#places
+    const peers = this.#wanted && (await wireguard.peerStatus())
+    const engine = peers && this.#seen.engine
+    return { ...this.#seen, engine, peers: peers ?? [], allowed: await readAllowed(allowFile), allowFile }
+  }
+
+  get #file(): string {
+    return join(this.#places.state, 'wanted.json')
+  }
+
+  async #setRules(wanted: Wanted, forwarding: readonly string[]): Promise<void> {
+    const ways = await waysTo(wanted.circuits.flat().map(({ address }) => address))
+    const ruleset = rulesetOf(wanted, { ways, forwarding })
+    const { nftables } = JSON.parse(await run('nft', ['-j', 'list', 'chains'])) as { nftables: { chain?: Chain }[] }
+    const chains = nftables.flatMap(({ chain }) => chain ?? [])
+    this.#seen.firewalls = chains.flatMap(({ family, table, hook = '', policy }) =>
+      (policy === 'drop' || table === 'firewalld') && ['input', 'forward'].includes(hook)
+        ? [{ table: `${family} ${table}`, hook }]
+        : [],
+    )
+    const isPresent = chains.some(({ table, name }) => table === TABLE && name === FIREWALL_CHAIN)
+    if (isPresent && ruleset === this.#applied.ruleset) return
+    this.#applied.ruleset = ''
+    await run('nft', ['-f', '-'], ruleset).catch(async (error: unknown) => {
+      // The earlier rules may allow what has been revoked.
+      await wireguard.deleteDevice()
+      throw error
+    })
+    this.#applied.ruleset = ruleset
+  }
+
+  async #setDevice(wanted: Wanted): Promise<void> {
+    this.#seen.engine = await wireguard.engine()
+    if (this.#seen.engine === undefined) {
+      this.#applied.configuration = ''
+      await wireguard.createDevice()
+      this.#seen.engine = await wireguard.engine()
+    }
+    try {
+      await setAddresses(wanted)
+      const configuration = wireguard.configurationOf(wanted)
+      if (configuration === this.#applied.configuration) return
+      await wireguard.configure(configuration, join(this.#places.scratch, `${VPN_DEVICE}.conf`))
+      Object.assign(this.#applied, { configuration, keys: new Set(wanted.peers.map(({ key }) => key)) })
+    } catch (cause) {
+      if (/Address already in use/i.test(reasonOf(cause)))
+        throw new AgentError('taken', `another program uses the UDP port ${VPN_PORT}`, {
+          cause,
+          next: `\`sudo ss -ulpn sport = ${VPN_PORT}\` shows which.`,
+        })
+      if (/IPv6 is disabled|Permission denied/i.test(reasonOf(cause)))
+        throw new AgentError('failed', 'the VPN needs IPv6 on its own device, but IPv6 is disabled', {
+          cause,
+          next: 'Run `sudo sysctl net.ipv6.conf.default.disable_ipv6=0`. Your network does not need IPv6.',
+        })
+      throw cause
+    }
+  }
+
+  /** Forwarding is switched on per device, so that a machine that was no router does not become one for its LAN. */
+  async #forwardingFor({ offers, guests }: Wanted): Promise<string[]> {
+    if (offers.length + guests.length === 0 || (await isOn(`${IPV4}/ip_forward`))) return []
+    const devices = [VPN_DEVICE]
+    for (const device of await devicesFor(offers.map(({ to }) => to)))
+      if (this.#forwarding.includes(device) || !(await isOn(forwardingFile(device)))) devices.push(device)
+    return devices
+  }
+
+  /** Unless another program has made this machine a router meanwhile. */
+  async #stopForwarding(devices: readonly string[]): Promise<void> {
+    if (devices.length === 0 || (await isOn(`${IPV4}/ip_forward`))) return
+    for (const device of devices) await writeFile(forwardingFile(device), '0').catch(() => undefined)
+  }
+
+  /** On a full disk the state is removed, since an outdated one could bring back a revoked grant. */
+  async #save(): Promise<void> {
+    const saved = JSON.stringify({ wanted: this.#wanted, forwarding: this.#forwarding })
+    if (saved === this.#applied.saved) return
+    try {
+      await writeFile(`${this.#file}.new`, saved, { mode: 0o600, flush: true })
+      await rename(`${this.#file}.new`, this.#file)
+      this.#applied.saved = saved
+    } catch (error) {
+      process.stderr.write(`The state of the VPN cannot be saved: ${reasonOf(error)}\n`)
+      await rm(this.#file, { force: true })
+    }
+  }
+}
+
+function forwardingFile(device: string): string {
+  return `${IPV4}/conf/${device}/forwarding`
+}
+
+async function isOn(path: string): Promise<boolean> {
+  return (await readFile(path, 'utf8').catch(() => '')).trim() === '1'
+}

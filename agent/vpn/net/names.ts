@@ -1,0 +1,13 @@
+/** What the helper for the VPN creates on a machine, and where it is found. Imports nothing. */
+
+export const NET_UNIT = 'undernet-net'
+export const NET_SOCKET = `/run/${NET_UNIT}.sock`
+/** Only root may write it: see allowed.ts. */
+export const ALLOW_FILE = '/etc/undernet/vpn.allow'
+/** The name of the nftables tables. */
+export const TABLE = 'undernet'
+export const ROUTE_TABLE = 30_062
+/** Marks WireGuard's own packets, so that they never enter the tunnel. */
+export const MARK = 30_062
+/** The agent's socket for probes. nftables makes it share WireGuard's port, so no other machine sees this number. */
+export const PROBE_PORT = 7481

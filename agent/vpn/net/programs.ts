@@ -1,0 +1,38 @@
+/** Runs `ip`, `nft`, `wg` and `wireguard-go` for the helper. */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
+import { AgentError } from '../../error.ts'
+
+const RUN_MS_MAX = 60_000
+const COMPLAINT_LENGTH_MAX = 300
+const PACKAGES: Record<string, string> = { ip: 'iproute2', nft: 'nftables', wg: 'wireguard-tools' }
+
+export type Result = { output: string; complaint: string | undefined }
+
+/** `complaint` is set if the program fails. @throws {AgentError} `not-found` if it is not installed */
+export async function attempt(program: string, words: readonly string[], input = ''): Promise<Result> {
+  const env = { PATH: process.env.PATH, LC_ALL: 'C' }
+  const child = spawn(program, words, { env, cwd: '/', timeout: RUN_MS_MAX, killSignal: 'SIGKILL' })
+  child.stdin.on('error', () => {}).end(input)
+  const texts = Promise.all([child.stdout, child.stderr].map(async (one) => Buffer.concat(await one.toArray())))
+  const [[status], [output, errors]] = await Promise.all([once(child, 'close'), texts]).catch((cause: unknown) => {
+    if ((cause as NodeJS.ErrnoException).code !== 'ENOENT') throw cause
+    const next = `Install the package ${PACKAGES[program] ?? program}.`
+    throw new AgentError('not-found', `the VPN needs the program ${program}`, { cause, next })
+  })
+  const complaint = String(errors).trim().split('\n')[0]?.slice(0, COMPLAINT_LENGTH_MAX) || 'it was stopped'
+  return { output: String(output), complaint: status === 0 ? undefined : complaint }
+}
+
+/** Returns the output. @throws {AgentError} */
+export async function run(program: string, words: readonly string[], input?: string): Promise<string> {
+  const { output, complaint } = await attempt(program, words, input)
+  if (complaint !== undefined) throw new AgentError('failed', `${program} failed: ${complaint}`)
+  return output
+}
+
+/** What `ip` lists; nothing if the device or the table does not exist. */
+export async function listed<T>(...words: string[]): Promise<T[]> {
+  const { output, complaint } = await attempt('ip', ['-json', ...words])
+  return complaint === undefined && output.trim() !== '' ? (JSON.parse(output) as T[]) : []
+}

@@ -1,0 +1,124 @@
+/** The tunnel's addresses, our route table, and the rules that lead to it. Each function compares with the kernel, and changes only what differs. */
+import { isIPv4 } from 'node:net'
+import { IPV4_RANGE, ipv4Of } from '../../../protocols/vpn/addresses.ts'
+import { VPN_DEVICE } from '../../loopback-names.ts'
+import { MARK, ROUTE_TABLE } from './names.ts'
+import { attempt, listed, run } from './programs.ts'
+import { ownAddresses, type Way } from './ruleset.ts'
+import type { Wanted } from './wanted.ts'
+
+/** After Tailscale's (5210 to 5270), before the main table. */
+const PRIORITY = { local: 5_300, own: 5_301, tunnel: 5_302, end: 5_303 }
+/** Marks our rules, so that those of another program at the same priority are left alone. */
+const PROTOCOL = '162'
+/** A route of last resort, which stays when the device goes. Without it, an exit would leak. */
+const UNREACHABLE_METRIC = 9_999
+const MTU = { min: 1_280, max: 1_420, overhead: 80 }
+const DEVICE_NAME = /^[\w.@-]{1,15}$/
+
+type Family = '-4' | '-6'
+type Route = { dst: string; type?: string; dev?: string; gateway?: string; prefsrc?: string }
+
+export async function setAddresses(wanted: Wanted): Promise<void> {
+  type Link = { mtu: number; flags: string[]; addr_info: { local: string; prefixlen: number; scope: string }[] }
+  const [link] = await listed<Link>('address', 'show', 'dev', VPN_DEVICE)
+  const present = link?.addr_info.flatMap((one) => (one.scope === 'link' ? [] : `${one.local}/${one.prefixlen}`)) ?? []
+  const own = ownAddresses(wanted).map((address) => `${address}/${isIPv4(address) ? 32 : 48}`)
+  const mtu = await tunnelMtu()
+  await batch([
+    ...(link?.mtu === mtu && link.flags.includes('UP') ? [] : [`link set ${VPN_DEVICE} mtu ${mtu} up`]),
+    ...differences(
+      present,
+      own,
+      (verb, one) => `address ${verb} ${one} dev ${VPN_DEVICE}${verb === 'add' && one.includes(':') ? ' nodad' : ''}`,
+    ),
+  ])
+}
+
+/**
+ * Specific routes of the main table win over ours, so the LAN is never diverted. Neither is the traffic of WireGuard itself, nor that of `uid`,
+ * the agent's user: it finds the paths that the tunnel depends on. An exit carries only IPv4, and blocks IPv6.
+ */
+export async function setRoutes(wanted: Wanted | undefined, uid: number): Promise<void> {
+  const uses = wanted?.uses ?? []
+  const source = wanted && ipv4Of(Buffer.from(wanted.node, 'hex'))
+  const targets = wanted ? [IPV4_RANGE, ...uses.map((to) => (to === 'exit' ? 'default' : to.replace('/32', '')))] : []
+  const blocked = uses.includes('exit') ? ['unreachable default'] : []
+  for (const [family, routes] of [
+    ['-4', [...blocked, ...targets]],
+    ['-6', blocked],
+  ] as const) {
+    const present = await listed<Route>(family, 'route', 'show', 'table', String(ROUTE_TABLE))
+    const texts = present.map(({ type, dst }) => (type === 'unreachable' ? `unreachable ${dst}` : dst))
+    const command = (verb: string, route: string) => {
+      const way = route.startsWith('unreachable') ? `metric ${UNREACHABLE_METRIC}` : `dev ${VPN_DEVICE}`
+      const from = verb === 'add' && way.startsWith('dev') ? ` src ${source}` : ''
+      return `route ${verb} ${route} ${way}${from} table ${ROUTE_TABLE}`
+    }
+    const rules = await ruleChanges(family, routes.length > 0, uid)
+    await batch([...rules, ...differences(texts, routes, command)], family)
+  }
+}
+
+/** How the kernel reaches each address outside the tunnel. Those of this machine, and those without a route, are left out. */
+export async function waysTo(addresses: readonly string[]): Promise<Map<string, Way>> {
+  if (addresses.length === 0) return new Map()
+  const asked = [...new Set(addresses)].map((address) => `route get ${address} mark ${MARK}\n`).join('')
+  const { output } = await attempt('ip', ['-json', '-force', '-batch', '-'], asked)
+  const routes = output.split('\n').flatMap((line) => (line === '' ? [] : (JSON.parse(line) as Route[])))
+  return new Map(
+    routes.flatMap(({ dst, type = 'unicast', dev = '', gateway = dst, prefsrc }) =>
+      type === 'unicast' && prefsrc !== undefined && DEVICE_NAME.test(dev) && dev !== VPN_DEVICE
+        ? [[dst, { device: dev, source: prefsrc, nextHop: gateway }] as const]
+        : [],
+    ),
+  )
+}
+
+/** The devices on which replies from these subnets, or from the internet, can arrive. */
+export async function devicesFor(targets: readonly string[]): Promise<string[]> {
+  const show = (...selector: string[]) => listed<Route>('-4', 'route', 'show', ...selector)
+  const routes: Route[] = []
+  for (const to of targets)
+    routes.push(...(to === 'exit' ? await show('default') : [...(await show('match', to)), ...(await show('root', to))]))
+  return [...new Set(routes.flatMap(({ dev = '' }) => (DEVICE_NAME.test(dev) ? [dev] : [])))]
+}
+
+async function ruleChanges(family: Family, isWanted: boolean, uid: number): Promise<string[]> {
+  const rules = new Map([
+    [PRIORITY.local, 'lookup main suppress_prefixlength 0'],
+    [PRIORITY.tunnel, `not fwmark ${MARK} lookup ${ROUTE_TABLE}`],
+  ])
+  // Packets that the kernel itself sends count as root's.
+  if (uid !== 0) rules.set(PRIORITY.own, `iif lo uidrange ${uid}-${uid} lookup main`)
+  const all = await listed<{ priority: number; protocol?: string }>(family, '-details', '-Numeric', 'rule', 'show')
+  const present = all.flatMap(({ priority, protocol }) => (protocol === PROTOCOL ? [priority] : []))
+  return differences(
+    present.filter((priority) => priority >= PRIORITY.local && priority < PRIORITY.end),
+    isWanted ? [...rules.keys()] : [],
+    (verb, priority) =>
+      `rule ${verb} priority ${priority} protocol ${PROTOCOL} ${verb === 'add' ? rules.get(priority) : ''}`,
+  )
+}
+
+async function tunnelMtu(): Promise<number> {
+  const [route] = await listed<Route>('-4', 'route', 'show', 'default')
+  const [uplink] = route?.dev === undefined ? [] : await listed<{ mtu: number }>('link', 'show', 'dev', route.dev)
+  return Math.max(MTU.min, Math.min(MTU.max, (uplink?.mtu ?? Number.POSITIVE_INFINITY) - MTU.overhead))
+}
+
+function differences<T>(
+  present: readonly T[],
+  wanted: readonly T[],
+  command: (verb: 'add' | 'del', item: T) => string,
+): string[] {
+  const [have, want] = [new Set(present), new Set(wanted)]
+  return [
+    ...[...want.difference(have)].map((item) => command('add', item)),
+    ...[...have.difference(want)].map((item) => command('del', item)),
+  ]
+}
+
+async function batch(commands: readonly string[], family?: Family): Promise<void> {
+  if (commands.length > 0) await run('ip', [...(family ? [family] : []), '-batch', '-'], `${commands.join('\n')}\n`)
+}

@@ -1,0 +1,199 @@
+/** The nftables rules of the VPN, as text that replaces our two tables in one transaction. They drop only what concerns the tunnel. */
+import { isIPv4 } from 'node:net'
+import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
+import { VPN_DEVICE } from '../../loopback-names.ts'
+import { MARK, PROBE_PORT, TABLE } from './names.ts'
+import type { Ports, Wanted } from './wanted.ts'
+
+/** An exit leads to the internet, not to the networks that its machine is in. */
+const NOT_INTERNET = [
+  '0.0.0.0/8',
+  '10.0.0.0/8',
+  '100.64.0.0/10',
+  '127.0.0.0/8',
+  '169.254.0.0/16',
+  '172.16.0.0/12',
+  '192.168.0.0/16',
+  '224.0.0.0/3',
+]
+/** The first four bytes of WireGuard's messages. */
+const WIREGUARD = '{ 0x01000000, 0x02000000, 0x03000000, 0x04000000 }'
+const TUNNEL = `"${VPN_DEVICE}"`
+/** Only replies pass by state, so that a revoked grant also cuts the connections that are open. */
+const REPLIES = 'ct direction reply ct state established,related accept'
+/** Errors about a connection, such as a packet that was too large. */
+const ERRORS = 'meta l4proto { icmp, ipv6-icmp } ct state related accept'
+const REFUSE = 'reject with icmpx type admin-prohibited'
+
+/** How the kernel reaches an address. */
+export type Way = { device: string; source: string; nextHop: string }
+
+export type Machine = {
+  /** To the sides of circuits, by address. */
+  ways: ReadonlyMap<string, Way>
+  /** Devices that forward only because of us, and so must forward nothing else. */
+  forwarding: readonly string[]
+}
+
+export const NO_RULES = ['inet', 'netdev'].map((it) => `table ${it} ${TABLE}\ndelete table ${it} ${TABLE}\n`).join('')
+
+export function ownAddresses({ node, networks }: Wanted): string[] {
+  const key = Buffer.from(node, 'hex')
+  return [ipv4Of(key), ...networks.map((id) => ipv6Of(Buffer.from(id, 'hex'), key))]
+}
+
+export function rulesetOf(wanted: Wanted, { ways, forwarding }: Machine): string {
+  const tunnel = [...sharedPort(wanted), ...firewall(wanted), ...router(wanted, forwarding)]
+  const relay = circuits(wanted, ways)
+  return `${NO_RULES}${block(`table inet ${TABLE}`, tunnel)}\n${block(`table netdev ${TABLE}`, relay)}\n`
+}
+
+/**
+ * Lets the agent's probes use WireGuard's port, and WireGuard use punched holes. Ports are rewritten without state, outside of what connection
+ * tracking and other firewalls see: for them there is one flow, which the probes have opened.
+ */
+function sharedPort({ holes }: Wanted): string[] {
+  const leaving = holes.map(
+    ({ address, port, localPort }) =>
+      `udp sport ${VPN_PORT} ip daddr ${address} udp dport ${port} udp sport set ${localPort}`,
+  )
+  const arriving = holes.map(
+    ({ address, port, localPort }) =>
+      `udp dport ${localPort} ip saddr ${address} udp sport ${port} udp dport set ${VPN_PORT}`,
+  )
+  return [
+    chain('leaving', 'filter hook output priority -310', [
+      `udp sport ${PROBE_PORT} oifname != "lo" udp sport set ${VPN_PORT}`,
+      ...leaving,
+    ]),
+    chain('arriving', 'filter hook input priority 310', [
+      ...arriving,
+      `udp dport ${VPN_PORT} iifname != ${TUNNEL} @th,64,32 != ${WIREGUARD} udp dport set ${PROBE_PORT}`,
+    ]),
+  ]
+}
+
+function firewall(wanted: Wanted): string[] {
+  const [ipv4 = '', ...ipv6] = ownAddresses(wanted)
+  const prefixes = set(wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex'))))
+  const elsewhere = `iifname != { ${TUNNEL}, "lo" }`
+  const subnets = wanted.offers.flatMap(({ to }) => (to === 'exit' ? [] : [to]))
+  return [
+    // Linux accepts a packet for any of its addresses on any device.
+    chain('spoofed', 'filter hook prerouting priority -310', [
+      `ip6 daddr ${prefixes} ${elsewhere} drop`,
+      `ip6 saddr ${prefixes} ${elsewhere} drop`,
+      `ip daddr ${ipv4} ${elsewhere} drop`,
+    ]),
+    chain('incoming', 'filter hook input priority 0', [
+      `iifname != ${TUNNEL} accept`,
+      REPLIES,
+      ERRORS,
+      `ip6 daddr ${set(ipv6)} jump granted`,
+      ...[ipv4, ...subnets].map((to) => `ip daddr ${to} jump granted`),
+      REFUSE,
+    ]),
+    block(
+      'chain granted',
+      wanted.input.flatMap(({ from, ports }) => sources(from).flatMap((source) => accepting(source, ports))),
+    ),
+  ]
+}
+
+function router({ offers, forward, guests }: Wanted, forwarding: readonly string[]): string[] {
+  const real = new Map(offers.map(({ to, as = to }) => [as, to]))
+  const granted = forward.flatMap(({ from, to }) => {
+    const source = from.filter((one) => isIPv4(one))
+    const target =
+      to === 'exit'
+        ? `ip daddr != ${set(NOT_INTERNET)}`
+        : `ct original ip daddr ${to} ip daddr ${real.get(to) as string}`
+    return source.length === 0 ? [] : [`ip saddr ${set(source)} ${target} oifname != ${TUNNEL} accept`]
+  })
+  const visiting = guests.flatMap(({ from, to, ports }) =>
+    to.length === 0 ? [] : accepting(`ip saddr ${from} ip daddr ${set(to)} oifname ${TUNNEL}`, ports),
+  )
+  const mapped = offers.flatMap(({ to, as }) =>
+    as === undefined ? [] : [`iifname ${TUNNEL} dnat ip prefix to ip daddr map { ${as} : ${to} }`],
+  )
+  return [
+    chain('forwarded', 'filter hook forward priority 0', [
+      `iifname != ${TUNNEL} oifname != ${TUNNEL} goto unrelated`,
+      'tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu',
+      REPLIES,
+      ERRORS,
+      `iifname != ${TUNNEL} drop`,
+      ...granted,
+      ...visiting,
+      REFUSE,
+    ]),
+    block(
+      'chain unrelated',
+      forwarding.map((device) => `iifname "${device}" meta nfproto ipv4 drop`),
+    ),
+    ...(mapped.length === 0 ? [] : [chain('mapped', 'nat hook prerouting priority -110', mapped)]),
+    ...(offers.length + guests.length === 0
+      ? []
+      : [
+          chain('masqueraded', 'nat hook postrouting priority 90', [
+            `iifname ${TUNNEL} ip saddr ${IPV4_RANGE} masquerade`,
+          ]),
+        ]),
+  ]
+}
+
+/** At ingress, where neither `ip_forward` nor another firewall has a say. `fwd` counts down the TTL. */
+function circuits({ circuits: all }: Wanted, ways: Machine['ways']): string[] {
+  const turns = all.flatMap(([a, b]) =>
+    (
+      [
+        [a, b],
+        [b, a],
+      ] as const
+    ).flatMap(([from, to]) => {
+      const [arrival, way] = [ways.get(from.address), ways.get(to.address)]
+      if (arrival === undefined || way === undefined) return []
+      const rule = [
+        `ip saddr ${from.address} udp sport ${from.port}`,
+        `ip saddr set ${way.source} ip daddr set ${to.address} udp sport set ${to.localPort} udp dport set ${to.port}`,
+        `meta mark set ${MARK} fwd ip to ${way.nextHop} device "${way.device}"`,
+      ].join(' ')
+      return [[from.localPort, { device: arrival.device, port: from.localPort, rule }] as const]
+    }),
+  )
+  const byPort = [...new Map(turns).values()]
+  return [
+    ...byPort.map(({ port, rule }) => block(`chain port${port}`, [rule])),
+    ...[...Map.groupBy(byPort, ({ device }) => device)].map(([device, own], index) =>
+      chain(`device${index}`, `filter hook ingress device "${device}" priority 0`, [
+        `udp dport vmap ${set(own.map(({ port }) => `${port} : goto port${port}`))}`,
+      ]),
+    ),
+  ]
+}
+
+function sources(addresses: readonly string[]): string[] {
+  const families = Map.groupBy(addresses, (address) => (isIPv4(address) ? 'ip' : 'ip6'))
+  return [...families].map(([family, all]) => `${family} saddr ${set(all)}`)
+}
+
+function accepting(match: string, { ping, tcp, udp }: Ports): string[] {
+  const echo = `${match.startsWith('ip6') ? 'icmpv6' : 'icmp'} type echo-request`
+  const ports = Object.entries({ tcp, udp }).flatMap(([protocol, ranges]) => {
+    const texts = ranges.map(([first, last]) => (first === last ? String(first) : `${first}-${last}`))
+    return texts.length === 0 ? [] : [`${protocol} dport ${set(texts)}`]
+  })
+  return [...(ping ? [echo] : []), ...ports].map((what) => `${match} ${what} accept`)
+}
+
+function set(items: readonly string[]): string {
+  return `{ ${[...new Set(items)].join(', ')} }`
+}
+
+function chain(name: string, type: string, rules: readonly string[]): string {
+  return block(`chain ${name}`, [`type ${type};`, ...rules])
+}
+
+function block(head: string, lines: readonly string[]): string {
+  return [`${head} {`, ...lines, '}'].join('\n')
+}

@@ -1,0 +1,91 @@
+/**
+ * What the agent may say to the helper. Every value ends up in a command or a ruleset, so each has a strict form. The helper derives this
+ * machine's addresses itself, and allowed.ts removes what root has not allowed.
+ */
+import { z } from 'zod'
+import { CIRCUIT_PORTS } from '../../../protocols/vpn/addresses.ts'
+import { port, subnet } from '../../../protocols/vpn/records.ts'
+
+export const WANTED_BYTES_MAX = 4 * 1024 * 1024
+export const PEERS_MAX = 2_048
+export const HOLES_MAX = 256
+export const CIRCUITS_MAX = 256
+/** All routes in use, and all rules of either kind. */
+export const ITEMS_MAX = 4_096
+/** The lowest port that Linux picks by itself. A hole below it could divert the datagrams of a server. */
+const HOLE_PORT_MIN = 32_768
+
+const hex32 = z.string().regex(/^[0-9a-f]{64}$/)
+const key = z.string().regex(/^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$/)
+const address = z.union([z.ipv4(), z.ipv6()])
+const addresses = z.array(address).max(2 * PEERS_MAX)
+const place = z.strictObject({ address, port })
+const place4 = z.strictObject({ address: z.ipv4(), port })
+const ranges = z.array(z.tuple([port, port]).refine(([first, last]) => first <= last)).max(ITEMS_MAX)
+const ports = z.strictObject({ ping: z.boolean(), tcp: ranges, udp: ranges })
+/** `exit` stands for the internet. */
+const destination = z.union([subnet, z.literal('exit')])
+const side = place4.extend({ localPort: z.int().min(CIRCUIT_PORTS.first).max(CIRCUIT_PORTS.last) })
+
+export const wanted = z.strictObject({
+  privateKey: key,
+  /** This node's key, and the ids of its networks. */
+  node: hex32,
+  networks: z.array(hex32).min(1).max(64),
+  peers: z
+    .array(
+      z.strictObject({
+        key,
+        addresses: z.array(address).max(256),
+        routes: z.array(destination).max(ITEMS_MAX),
+        /** The end of its certificate, in milliseconds since 1970. */
+        untilMs: z.number(),
+      }),
+    )
+    .max(PEERS_MAX),
+  /** What is sent into the tunnel, whether or not a peer takes it. */
+  uses: z.array(destination).max(ITEMS_MAX),
+  /** What this machine routes for others. Members know a subnet as `as`. */
+  offers: z.array(z.strictObject({ to: destination, as: subnet.exactOptional() })).max(ITEMS_MAX),
+  /** Who may reach this machine. */
+  input: z.array(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
+  /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. */
+  forward: z.array(z.strictObject({ from: addresses, to: destination })).max(ITEMS_MAX),
+  guests: z.array(z.strictObject({ from: z.ipv4(), to: z.array(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
+  /** Datagrams between WireGuard's port and this place use `localPort`. */
+  holes: z.array(place4.extend({ localPort: port.min(HOLE_PORT_MIN) })).max(HOLES_MAX),
+  /** What arrives from one side at its port goes to the other side. */
+  circuits: z.array(z.tuple([side, side])).max(CIRCUITS_MAX),
+})
+
+export const endpoints = z.array(z.strictObject({ key, place })).max(PEERS_MAX)
+
+export type Wanted = z.infer<typeof wanted>
+export type Ports = z.infer<typeof ports>
+export type Endpoints = z.infer<typeof endpoints>
+export type Place = z.infer<typeof place>
+
+export type PeerStatus = {
+  key: string
+  endpoint: Place | undefined
+  /** Milliseconds since 1970; 0 before the first. */
+  handshakeMs: number
+  receivedBytes: number
+  sentBytes: number
+}
+
+export type NetStatus = {
+  /** Undefined while there is no device. */
+  engine: 'kernel' | 'wireguard-go' | undefined
+  peers: PeerStatus[]
+  /** The valid lines of the allow file, and its path. */
+  allowed: string[]
+  allowFile: string
+  /** Other nftables tables that drop incoming or forwarded packets by default. Our rules cannot overrule them. */
+  firewalls: { table: string; hook: string }[]
+}
+
+/** `192.0.2.1:7480` or `[2001:db8::1]:7480`. */
+export function placeText({ address, port }: Place): string {
+  return address.includes(':') ? `[${address}]:${port}` : `${address}:${port}`
+}
