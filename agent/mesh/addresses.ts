@@ -9,7 +9,7 @@ import { networkInterfaces } from 'node:os'
 import type { Address } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { AgentError, reasonOf } from '../error.ts'
-import { DNS_LINK_ADDRESS } from '../loopback-names.ts'
+import { DNS_LINK_ADDRESS, VPN_DEVICE } from '../loopback-names.ts'
 
 /** Multiaddr protocol codes: https://github.com/multiformats/multiaddr/blob/master/protocols.csv */
 const CODE_IP4 = 4
@@ -86,13 +86,21 @@ export function fromStranger(addresses: Claimed, peerId: string, own: () => Mult
 
 /** The listen addresses to announce. */
 export function announced(addresses: Multiaddr[]): Multiaddr[] {
-  const routable = addresses.filter((address) => !isIn(linkLocal, address) && hostIn(address) !== DNS_LINK_ADDRESS)
+  const mayBeVpn = addresses.some((address) => /^(fd|2[45]\d\.)/.test(hostIn(address) ?? ''))
+  const vpn = mayBeVpn ? (networkInterfaces()[VPN_DEVICE] ?? []) : []
+  const hidden = new Set<string | undefined>([DNS_LINK_ADDRESS, ...vpn.map(({ address }) => address)])
+  const routable = addresses.filter((address) => !isIn(linkLocal, address) && !hidden.has(hostIn(address)))
   const remote = routable.filter((address) => !isLoopback(address))
   return remote.length > 0 ? remote : routable
 }
 
 export function isLoopback(address: Multiaddr): boolean {
   return isIn(loopback, address)
+}
+
+/** Whether datagrams to an IP address stay on this machine, or go to many. */
+export function isUndialable(host: string): boolean {
+  return [loopback, undialable].some((list) => list.check(host, isIP(host) === 4 ? 'ipv4' : 'ipv6'))
 }
 
 /** Whether an IP address is publicly routable. */

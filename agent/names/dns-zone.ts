@@ -1,6 +1,7 @@
 /**
  * The DNS records of this node's networks. `web.home.internal` has an address (A), instances (SRV) and metadata (TXT), and `web.nas.home.internal` is
  * one member's instance. `_web._tcp.home.internal` serves SRV clients (RFC 2782) such as HAProxy's `server-template`. Addresses have PTR records.
+ * `nas.home.internal` is a member in the VPN (AAAA, and A on request).
  * Each zone has an SOA and an NS record that name the zone itself, as RFC 6303 recommends for local zones.
  *
  * Unhealthy and draining instances are never listed. All other names are refused: this is not a resolver.
@@ -28,6 +29,8 @@ const WEIGHT_MAX = 0xffff
 export type Zones = {
   networks: () => readonly string[]
   services: Pick<ServiceNames, 'resolve' | 'list'>
+  /** The addresses of a member in the VPN. */
+  machine?: ((name: string, network: string) => { ipv6: string; ipv4: string | undefined } | undefined) | undefined
   /** Returns a name's address and starts listening on it. */
   hold: (name: string) => Promise<Held | undefined>
   nameAt: (address: string) => string | undefined
@@ -45,6 +48,13 @@ export async function answer({ name, type }: Pick<Query, 'name' | 'type'>, zones
   if (network === undefined || !zones.networks().includes(network)) return empty(RCODE.refused)
   const zone = domainOf(network)
   if (qname === zone) return apex(name, zone, type)
+  // Before services, since any member could offer one under the name of another.
+  const machine = zones.machine?.(qname.slice(0, -zone.length - 1), network)
+  if (machine !== undefined) {
+    const data = type === 'A' ? machine.ipv4 : machine.ipv6
+    if (data === undefined || !['A', 'AAAA', 'ANY'].includes(type)) return negative(RCODE.ok, zone)
+    return positive([{ name, type: type === 'A' ? 'A' : 'AAAA', class: 'IN', ttl: TTL_SECONDS, data }])
+  }
   const [, service, proto, rest] = /^_([0-9a-z-]+)\._(tcp|udp)\.(.+)$/.exec(qname) ?? []
   if (service !== undefined && rest !== undefined) {
     const resolved = zones.services.resolve(`${service}.${rest}`)

@@ -10,6 +10,7 @@ import type { DnsConfView } from './api.ts'
 import { nameRoutes } from './api.ts'
 import { dnsConf } from './client-conf.ts'
 import { DnsServer } from './dns-server.ts'
+import type { Zones } from './dns-zone.ts'
 import type { NamesConfig } from './keys.ts'
 import { LoopbackNames } from './names.ts'
 import { ServiceProxy } from './proxy.ts'
@@ -17,7 +18,7 @@ import { ServiceProxy } from './proxy.ts'
 /** `resolver` is a second address for the DNS server. */
 export function startNames(
   { config, db, key, log }: Context<NamesConfig>,
-  router: Router,
+  { router, machine }: { router: Router; machine: Zones['machine'] },
   resolver: HttpAddress | undefined,
 ) {
   const names = new LoopbackNames({ db, router, config, self: key.peerId, log })
@@ -45,6 +46,7 @@ export function startNames(
       const zones = {
         networks,
         services,
+        machine,
         hold: (name: string) => names.hold(name),
         nameAt,
         get reverseZone() {

@@ -33,7 +33,6 @@ import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import { type Offer, type Offers, placeOf } from './offers.ts'
 import { ownPortReason, type Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
-import type { Instance } from './services.ts'
 import { splice } from './splice.ts'
 import { steadySocket } from './steady-socket.ts'
 import { TunnelStream } from './tunnel-stream.ts'
@@ -162,7 +161,7 @@ export class Acceptor implements AsyncDisposable {
       if (request.carrier === 'udp') {
         const socket = await this.#connectDatagrams(offer)
         this.#open(tunnel)
-        joinDatagrams(socket, new Datagrams(tunnel, { instance: NO_INSTANCE, path: link.path }))
+        joinDatagrams(socket, new Datagrams(tunnel))
       } else {
         const gone = new AbortController()
         tunnel.once('close', () => gone.abort(new Error('the caller disconnected')))
@@ -279,20 +278,6 @@ export class Acceptor implements AsyncDisposable {
     const count = flows.cut((flow) => isOwn(flow) && matches(flow), why)
     if (count > 0) log.info({ count, why }, 'tunnels.reset')
   }
-}
-
-/** A placeholder: the serving side of a datagram tunnel never reads its instance. */
-const NO_INSTANCE: Instance = {
-  id: '',
-  network: '',
-  service: '',
-  peerId: '',
-  node: '',
-  proto: 'udp',
-  port: 0,
-  labels: {},
-  weight: 0,
-  state: 'unknown',
 }
 
 /** Sends the refusal and gives the caller time to read it. */

@@ -9,7 +9,6 @@ import { varint } from 'multiformats'
 import { encodeFrame } from '../../protocols/frame.ts'
 import { DATAGRAM_BYTES_MAX } from '../../protocols/tunnel/tunnel.ts'
 import type { DatagramTunnel } from './dialer.ts'
-import type { Instance } from './services.ts'
 import type { TunnelStream } from './tunnel-stream.ts'
 
 /** The send queue in each direction: about 40 ms on a fast link. Dropping a datagram is better than delaying it further. */
@@ -23,18 +22,14 @@ const NOTHING = Buffer.alloc(0)
 /** Paused flows resume one per event loop turn, however many there are. */
 let lastInQueue: Promise<unknown> = Promise.resolve()
 
-export class Datagrams implements DatagramTunnel {
-  readonly instance: Instance
-  readonly path: string
+export class Datagrams {
   readonly #stream: TunnelStream
   #listener: ((bytes: Uint8Array) => void) | undefined
   #rest: Uint8Array = NOTHING
   #count = 0
 
   /** Takes over the stream after its response frame. */
-  constructor(stream: TunnelStream, route: { instance: Instance; path: string }) {
-    this.instance = route.instance
-    this.path = route.path
+  constructor(stream: TunnelStream) {
     this.#stream = stream
     stream.on('data', (chunk: Uint8Array) => this.#arrived(chunk))
     // Datagram flows have no half-close.

@@ -243,7 +243,7 @@ export class ServiceDialer implements TunnelDialer, Disposable {
       return { tunnel: near, stream }
     }
     const { stream, path } = await this.#openRemote(network, instance, 'udp', signal)
-    return { tunnel: new Datagrams(stream, { instance, path }), stream }
+    return { tunnel: Object.assign(new Datagrams(stream), { instance, path }), stream }
   }
 
   /** Opens a stream to a remote application. @throws {AgentError} `not-allowed` with the missing grant; other errors pass through */

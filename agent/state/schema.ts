@@ -45,4 +45,5 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'volume-driver': 1,
   'volume-leases': 1,
   volumes: 1,
+  vpn: 1,
 }

@@ -6,6 +6,7 @@
  */
 import { z } from 'zod'
 import { WireError } from '../error.ts'
+import { subnetFault } from '../vpn/addresses.ts'
 import {
   type Delegation,
   decodeEndorsed,
@@ -33,7 +34,16 @@ export const VERBS_PER_GRANT_MAX = 32
 const POLICY_VALUES_MAX = 16 * GRANTS_MAX
 
 /** Verbs that stand alone, those that name a service, app, volume or VPC, and those that name a repository of images, or several by how they begin. */
-const VERBS = ['content:fetch', 'content:publish', 'content:sign', 'relay:use', 'api:read', 'api:admin'] as const
+const VERBS = [
+  'content:fetch',
+  'content:publish',
+  'content:sign',
+  'relay:use',
+  'api:read',
+  'api:admin',
+  'net:ping',
+  'exit:use',
+] as const
 /** What it takes to run and manage apps inside their containers. `run:privileged` goes beyond that. */
 export const RUN_VERBS = [
   'run:start',
@@ -54,7 +64,8 @@ const NAMED_VERBS = [
   'restic:use',
 ] as const
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
-export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS]
+const ROUTE_VERBS: readonly string[] = ['route:offer', 'route:use']
+export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS, 'net:connect', ...ROUTE_VERBS]
 /** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */
 const DENY = 'deny'
 const GUARDED = 'guarded'
@@ -96,12 +107,16 @@ const POLICY: Form<PolicyFields> = {
   valuesMax: POLICY_VALUES_MAX,
 }
 
-/** The initial policy, for machines that trust each other: everything except private images, privileged containers, backups and the remote API. */
+/**
+ * The initial policy, for machines that trust each other: everything except private images, privileged containers, backups, the remote API,
+ * and the ports, routes and exits of the VPN.
+ */
 export const DEFAULT_GRANTS: readonly Grant[] = [
   { from: '*', to: '*', allow: ['content:fetch', 'content:publish', 'relay:use', 'image:pull *', 'image:push *'] },
   { from: '*', to: '*', allow: ['content:sign'] },
   { from: '*', to: '*', allow: ['service:offer *', 'service:connect *'] },
   { from: '*', to: '*', allow: RUN_VERBS.map((one) => `${one} *`) },
+  { from: '*', to: '*', allow: ['net:ping'] },
 ]
 
 /** Checks a policy against known revocations; see Revocations. */
@@ -266,6 +281,16 @@ export function verbFault(verb: string): string | undefined {
     if (name === undefined || rest.length > 0) return `${word} takes the name of one repository, PREFIX/* or *`
     return isRepositories(name) ? undefined : `"${name}" is not a valid repository name`
   }
+  if (word === 'net:connect') {
+    const [isMatch, port = 1] = /^(?:\*|(?:tcp|udp)\/(?:\*|([1-9]\d{0,4})))$/.exec(name ?? '') ?? []
+    const isValid = isMatch !== undefined && Number(port) <= 65_535 && rest.length === 0
+    return isValid ? undefined : 'net:connect takes one port, such as tcp/22 or udp/53, or tcp/*, udp/* or *'
+  }
+  if (ROUTE_VERBS.includes(word)) {
+    if (name === undefined || rest.length > 0) return `${word} takes one subnet, or *`
+    const fault = name === '*' ? undefined : subnetFault(name)
+    return fault && `the subnet of ${word} ${fault}`
+  }
   if (!(NAMED_VERBS as readonly string[]).includes(word)) return `"${verb}" is not a verb; the verbs are ${verbsText()}`
   if (name === undefined || rest.length > 0) return `${word} takes the name of one ${nounOf(word)}, or *`
   return name === '*' || NAME_PATTERN.test(name) ? undefined : `"${name}" is not a valid ${nounOf(word)} name`
@@ -274,7 +299,10 @@ export function verbFault(verb: string): string | undefined {
 /** What a verb's argument names. */
 function nounOf(verb: string): string {
   const [family = ''] = verb.split(':')
-  return { image: 'repository', restic: 'repository', run: 'app', vpc: 'VPC' }[family] ?? family
+  return (
+    { image: 'repository', restic: 'repository', run: 'app', vpc: 'VPC', net: 'port', route: 'subnet' }[family] ??
+    family
+  )
 }
 
 /** Returns an error message for an invalid selector. */
@@ -292,7 +320,8 @@ export function selectorFault(selector: string): string | undefined {
 
 function verbsText(): string {
   const named = NAMED_VERBS.map((one) => `${one} NAME`)
-  return [...VERBS, ...named, ...IMAGE_VERBS.map((one) => `${one} REPOSITORY`)].join(', ')
+  const vpn = ['net:connect PORT', ...ROUTE_VERBS.map((one) => `${one} SUBNET`)]
+  return [...VERBS, ...named, ...vpn, ...IMAGE_VERBS.map((one) => `${one} REPOSITORY`)].join(', ')
 }
 
 /** Accepts a repository name or a prefix with `*`. The name pattern is slow on long invalid input. */

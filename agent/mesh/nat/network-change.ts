@@ -8,6 +8,7 @@ import { readFileSync } from 'node:fs'
 import { networkInterfaces } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Log } from '../../log.ts'
+import { VPN_DEVICE } from '../../loopback-names.ts'
 import { gatewayIn } from './gateway.ts'
 
 const LOOK_MS = 500
@@ -83,10 +84,12 @@ export class NetworkChange implements AsyncDisposable {
   }
 }
 
-/** All addresses but loopback, and the default routes. */
+/** All addresses but those of loopback and the VPN, and the default routes. */
 function here(): string {
   const all = Object.entries(networkInterfaces()).flatMap(([name, addresses]) =>
-    (addresses ?? []).filter(({ internal }) => !internal).map(({ address }) => `${name} ${address}`),
+    (name === VPN_DEVICE ? [] : (addresses ?? []))
+      .filter(({ internal }) => !internal)
+      .map(({ address }) => `${name} ${address}`),
   )
   const gateways = [...read(ROUTES_V6).matchAll(ANYWHERE_V6)].map(([, gateway]) => gateway)
   return `${all.toSorted().join('\n')}\n${[gatewayIn(read(ROUTES_V4)), ...gateways.toSorted((a = '', b = '') => a.localeCompare(b))].join(' ')}`

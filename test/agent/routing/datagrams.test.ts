@@ -8,7 +8,6 @@ import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { encodeFrame } from '../../../protocols/frame.ts'
 import { until } from '../../agents.ts'
 import { streamPair } from '../../stream-pair.ts'
-import { instanceOf } from './instance.ts'
 
 const soon = (what: string, look: () => boolean) => until(async () => look(), { what })
 
@@ -16,7 +15,7 @@ function pair() {
   const [stream, far] = streamPair()
   const near = new TunnelStream(stream)
   near.begin()
-  return { near, far, stream, datagrams: new Datagrams(near, { instance: instanceOf(), path: 'direct' }) }
+  return { near, far, stream, datagrams: new Datagrams(near) }
 }
 
 describe('datagrams', () => {
@@ -66,7 +65,7 @@ describe('datagrams', () => {
 
 it('delivers a flood of empty datagrams a few at a time, and all before the end', async () => {
   const stream = new PassThrough()
-  const flow = new Datagrams(stream as never, {} as never)
+  const flow = new Datagrams(stream as never)
   let count = 0
   flow.onDatagram(() => count++)
   stream.end(Buffer.alloc(10_000))

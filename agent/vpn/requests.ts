@@ -1,0 +1,79 @@
+/** Carries out what the local API is asked about the VPN. */
+import { AgentError } from '../error.ts'
+import type { Changed, GuestRequest, GuestView, Removed, VpnStatus } from './api.ts'
+import type { Offer } from './settings.ts'
+import type { Site } from './site.ts'
+import { guestConfiguration, guestEndpoint, statusOf } from './views.ts'
+import type { Vpn } from './vpn.ts'
+
+type Network = string | undefined
+
+export class VpnRequests {
+  readonly #vpn: Vpn
+
+  constructor(vpn: Vpn) {
+    this.#vpn = vpn
+  }
+
+  async status(): Promise<VpnStatus> {
+    await this.#vpn.tunnel?.look()
+    return statusOf(this.#vpn)
+  }
+
+  async up(network: Network, ipv4: boolean): Promise<Changed> {
+    const site = this.#vpn.siteOf(network, { isUp: false })
+    await this.#vpn.up(site, ipv4)
+    return changedIn(site)
+  }
+
+  async down(network: Network): Promise<Removed> {
+    const up = Object.keys(this.#vpn.choices.networks)
+    const named = network === undefined ? undefined : this.#vpn.siteOf(network, { isUp: false }).network.id
+    const ids = up.filter((id) => id === (named ?? id))
+    for (const id of ids) await this.#vpn.down(id)
+    return { removed: ids.length > 0 }
+  }
+
+  async addRoute(network: Network, offer: Offer): Promise<Changed> {
+    const site = this.#siteOf(network)
+    await this.#vpn.addRoute(site, offer)
+    return changedIn(site)
+  }
+
+  async removeRoute(network: Network, subnet: string): Promise<Removed> {
+    return { removed: await this.#vpn.removeRoute(this.#siteOf(network), subnet) }
+  }
+
+  async setExit(network: Network, member: string | undefined): Promise<Changed> {
+    const site = this.#siteOf(network)
+    await (member === undefined ? this.#vpn.offerExit(site) : this.#vpn.useExit(site, member))
+    return changedIn(site)
+  }
+
+  async exitOff(): Promise<Removed> {
+    const { exit, networks } = this.#vpn.choices
+    await this.#vpn.exitOff()
+    return { removed: exit !== undefined || Object.values(networks).some(({ isExit }) => isExit) }
+  }
+
+  async addGuest({ network, name, exit, endpoint: requested }: GuestRequest): Promise<GuestView> {
+    const site = this.#siteOf(network)
+    if (exit && !this.#vpn.choices.networks[site.network.id]?.isExit)
+      throw new AgentError('usage', 'this machine offers no exit', { next: 'Run `agent exit offer` first.' })
+    const endpoint = guestEndpoint(this.#vpn, requested)
+    const guest = await this.#vpn.addGuest(site, name)
+    return { name, endpoint, configuration: guestConfiguration(this.#vpn, site, guest, { endpoint, exit }) }
+  }
+
+  async removeGuest(network: Network, name: string): Promise<Removed> {
+    return { removed: await this.#vpn.removeGuest(this.#siteOf(network), name) }
+  }
+
+  #siteOf(network: Network): Site {
+    return this.#vpn.siteOf(network, { isUp: true })
+  }
+}
+
+function changedIn(site: Site): Changed {
+  return { network: site.network.name, member: site.nameOf(site.network.self) }
+}

@@ -1,0 +1,70 @@
+/** A VPN among the members of a network: WireGuard carries the packets, and the mesh finds its paths. */
+import { VPN_PORT } from '../../protocols/vpn/addresses.ts'
+import { VPN_PROTOCOL } from '../../protocols/vpn/exchange.ts'
+import type { Context } from '../context.ts'
+import type { MeshConfig } from '../mesh/keys.ts'
+import type { Reach } from '../mesh/nat/reach.ts'
+import type { Traversal } from '../mesh/nat/traversal.ts'
+import type { Zones } from '../names/dns-zone.ts'
+import { ClosedNetwork } from '../networks/closed-network.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import type { Part } from '../part.ts'
+import { TunnelStream } from '../routing/tunnel-stream.ts'
+import { vpnRoutes } from './api.ts'
+import type { VpnConfig } from './keys.ts'
+import { PROBE_PORT } from './net/names.ts'
+import { VpnRequests } from './requests.ts'
+import { Settings } from './settings.ts'
+import { Site } from './site.ts'
+import { checksOf, machineNamed, warningsOf } from './views.ts'
+import { Vpn } from './vpn.ts'
+
+/** Per member, one for packets and some for circuits that are being built; and for all members of a network together. */
+const STREAMS = { maxInboundStreams: 16, maxStreams: 1_024 }
+
+type Deps = { networks: RunningNetworks; traversal: Pick<Traversal, 'stun'>; reach: Pick<Reach, 'onAddresses'> }
+
+export function startVpn(
+  { config, db, key, log }: Context<VpnConfig & Pick<MeshConfig, 'relay' | 'punch'>>,
+  { networks, traversal: { stun }, reach }: Deps,
+): { part: Part; machine: Zones['machine'] } {
+  const sites = new Map<string, Site>()
+  const vpn = new Vpn({ key, settings: new Settings(db), sites, config, stun, networks, log })
+  const stored = () => Object.keys({ ...vpn.choices.networks, ...vpn.choices.earlier })
+  const part: Part = {
+    routes: vpnRoutes(new VpnRequests(vpn)),
+    async join(network, stack) {
+      if (!(network instanceof ClosedNetwork)) return
+      const site = stack.use(new Site(network, () => void vpn.tunnel?.apply()))
+      sites.set(network.id, site)
+      stack.defer(() => void sites.delete(network.id))
+      stack.defer(network.scope.onPeer(() => vpn.tunnel?.memberArrived()))
+      await network.scope.handle(
+        VPN_PROTOCOL,
+        async (stream, peerId) => {
+          const tunnel = vpn.choices.networks[network.id] && vpn.tunnel
+          if (tunnel === undefined) stream.abort(new Error('the VPN is down'))
+          else await tunnel.accept(site, peerId, new TunnelStream(stream))
+        },
+        STREAMS,
+      )
+      stack.defer(() => network.scope.unhandle(VPN_PROTOCOL))
+    },
+    withdraw: ({ id }) => sites.get(id)?.withdraw() ?? 0,
+    // A failure shows as a warning, and is retried.
+    forget: (id) => (stored().includes(id) ? vpn.down(id, { forget: true }).catch(() => undefined) : undefined),
+    storedFor: stored,
+    open(stack) {
+      stack.use(vpn).open()
+      stack.defer(reach.onAddresses(() => vpn.tunnel?.networkChanged()))
+    },
+    udpPorts: () => (vpn.tunnel ? [VPN_PORT, PROBE_PORT] : []),
+    warnings: () => warningsOf(vpn),
+    checks: () => checksOf(vpn),
+  }
+  const machine: Zones['machine'] = (name, network) => {
+    const site = sites.values().find((one) => one.network.name === network)
+    return site && machineNamed(vpn, site, name)
+  }
+  return { part, machine }
+}

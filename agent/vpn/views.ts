@@ -1,0 +1,214 @@
+/** What the VPN shows: its status, routes, names, warnings and checks, and a guest's configuration. */
+import { isIPv4 } from 'node:net'
+import { fromHex } from '../../protocols/hex.ts'
+import { CIRCUIT_PORTS, IPV4_RANGE, ipv4Of, ipv6Of, VPN_PORT } from '../../protocols/vpn/addresses.ts'
+import type { Check, Warning } from '../api/schemas.ts'
+import { AgentError } from '../error.ts'
+import { VPN_DEVICE } from '../loopback-names.ts'
+import { isPublicHost } from '../mesh/addresses.ts'
+import type { GuestRequest, RouteView, VpnStatus } from './api.ts'
+import { allows } from './net/allowed.ts'
+import type { PeerStatus } from './net/wanted.ts'
+import type { Peer } from './peer.ts'
+import { contestedAddresses, guestOf, routesOf } from './plan.ts'
+import type { Guest } from './settings.ts'
+import { interfaceAddresses } from './shared-port.ts'
+import type { Site } from './site.ts'
+import type { Tunnel } from './tunnel.ts'
+import { allowCommand, type Vpn } from './vpn.ts'
+
+/** WireGuard renews a session in use every two minutes. */
+const GUEST_ACTIVE_MS = 180_000
+
+export function statusOf(vpn: Vpn): VpnStatus {
+  const { tunnel } = vpn
+  const networks = (tunnel?.joined() ?? []).map(({ site, choice, devices }) => {
+    const { name, membership } = site.network
+    const members = devices.map(({ member }) => {
+      const peer = tunnel?.peers.get(member.peerId) as Peer
+      const traffic = trafficOf(peer.status)
+      return { name: site.nameOf(member.peerId), ...addressesOf(site, member.key), ...pathOf(peer, tunnel), ...traffic }
+    })
+    const guests = choice.guests.map((guest) => {
+      const status = tunnel?.status?.peers.find(({ key }) => key === guest.key)
+      const path = Date.now() - (status?.handshakeMs ?? 0) < GUEST_ACTIVE_MS ? ('direct' as const) : ('idle' as const)
+      return {
+        name: guest.name,
+        ...addressesOf(site, guestOf(guest).key),
+        path,
+        via: [],
+        rttMs: null,
+        ...trafficOf(status),
+      }
+    })
+    const peers = members.sort((a, b) => a.name.localeCompare(b.name))
+    return { network: name, ...addressesOf(site, membership.self.key), hasIpv4Names: choice.ipv4, peers, guests }
+  })
+  const relayed = tunnel?.relayedCount ?? 0
+  return {
+    engine: tunnel?.status?.engine ?? null,
+    networks,
+    routes: routeViews(vpn),
+    relayed,
+    warnings: warningsOf(vpn),
+  }
+}
+
+/** The addresses of a member in the VPN, or of this machine. `ipv4` is set only if the user has asked for such names. */
+export function machineNamed({ tunnel, choices }: Vpn, site: Site, name: string) {
+  const { members, self, id } = site.network
+  const [member] = members.byName(name)
+  const choice = choices.networks[id]
+  if (tunnel === undefined || choice === undefined || member === undefined) return undefined
+  if (site.nameOf(member.peerId) !== name || !(member.peerId === self || site.deviceOf(member.peerId))) return undefined
+  const { address, ipv4 } = addressesOf(site, member.key)
+  return { ipv6: address, ipv4: choice.ipv4 && !contestedAddresses(tunnel.joined()).has(ipv4) ? ipv4 : undefined }
+}
+
+export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[] {
+  const warnings: Warning[] = []
+  if (fault !== undefined)
+    warnings.push({
+      code: 'vpn.failed',
+      message: `the VPN cannot be changed: ${fault.message}`,
+      next: fault.next ?? 'The agent keeps trying.',
+    })
+  if (tunnel?.status === undefined) return warnings
+  if (exit !== undefined) {
+    const peer = tunnel.peers.get(exit.peerId)
+    const name = peer?.site.nameOf(exit.peerId) ?? 'the member'
+    const next = 'Run `agent exit off` to use this machine’s own connection.'
+    if (!allows(tunnel.status.allowed, 'use', 'exit'))
+      warnings.push({
+        code: 'vpn.exit_refused',
+        message: 'the exit is not in use, because root no longer allows it',
+        next: `Run \`${allowCommand(tunnel.status, 'use', 'exit')}\`, or \`agent exit off\`.`,
+      })
+    else if (!peer?.device.exit || peer.link.best === undefined)
+      warnings.push({
+        code: 'vpn.exit_down',
+        message: `the internet is blocked, because ${name} is not available as an exit`,
+        next,
+      })
+  }
+  for (const address of contestedAddresses(tunnel.joined()))
+    warnings.push({
+      code: 'vpn.address_contested',
+      message: `two machines derive the IPv4 address ${address}, so neither can use routes or exits`,
+      next: '`agent vpn status --json` shows which. One of them needs to join again with a new key.',
+    })
+  return warnings
+}
+
+export function checksOf({ tunnel }: Vpn): Check[] {
+  if (tunnel?.status?.engine === undefined) return []
+  const { engine, firewalls } = tunnel.status
+  const slow =
+    'the VPN is up, with wireguard-go; the kernel’s WireGuard is faster, and so is a wireguard-go from 2023 or later'
+  const checks: Check[] = [
+    { id: 'vpn', name: 'VPN', state: 'ok', message: engine === 'kernel' ? 'the VPN is up' : slow },
+  ]
+  const routes = tunnel.joined().some(({ choice }) => choice.isExit || choice.offers.length + choice.guests.length > 0)
+  const ports = `${VPN_PORT} and ${CIRCUIT_PORTS.first}-${CIRCUIT_PORTS.last}`
+  const advice = new Map(
+    firewalls.flatMap(({ table, hook }) => {
+      if (hook === 'forward' && !routes) return []
+      const next = table.endsWith(' firewalld')
+        ? `Run \`sudo firewall-cmd --permanent --zone=trusted --add-interface=${VPN_DEVICE} && sudo firewall-cmd --reload\`.`
+        : hook === 'input'
+          ? `Let it accept the device ${VPN_DEVICE}, and the UDP ports ${ports}. With ufw: \`sudo ufw allow in on ${VPN_DEVICE} && sudo ufw allow ${VPN_PORT}/udp\`.`
+          : `Let it forward from and to ${VPN_DEVICE}. With ufw: \`sudo ufw route allow in on ${VPN_DEVICE}\`. With Docker: \`sudo iptables -I DOCKER-USER -i ${VPN_DEVICE} -j ACCEPT && sudo iptables -I DOCKER-USER -o ${VPN_DEVICE} -j ACCEPT\`.`
+      return [[next, table] as const]
+    }),
+  )
+  for (const [next, table] of advice) {
+    const message = `the nftables table ${table} refuses what it has no rule for, even if a grant allows it`
+    checks.push({ id: 'vpn.firewall', name: 'VPN', state: 'optional', message, next })
+  }
+  return checks
+}
+
+/** The address at which a guest finds this machine, with its port. @throws {AgentError} `usage` */
+export function guestEndpoint({ tunnel }: Vpn, requested: string | undefined): string {
+  const own = interfaceAddresses().filter((address) => isIPv4(address))
+  const host = requested ?? own.find(isPublicHost) ?? tunnel?.outside?.address ?? own[0]
+  if (host !== undefined) return /:\d+$/.test(host) ? host : `${host}:${VPN_PORT}`
+  throw new AgentError('usage', 'this machine has no IPv4 address for a guest to connect to', {
+    next: 'Name one with --endpoint.',
+  })
+}
+
+/** In the format of wg-quick, which the WireGuard apps import. */
+export function guestConfiguration(
+  { tunnel, choices }: Vpn,
+  site: Site,
+  guest: Guest & { privateKey: string },
+  { endpoint, exit }: Pick<GuestRequest, 'exit'> & { endpoint: string },
+): string {
+  const { address, ipv4 } = addressesOf(site, guestOf(guest).key)
+  const host = addressesOf(site, site.network.membership.self.key)
+  const subnets = choices.networks[site.network.id]?.offers.map(({ subnet, as }) => as ?? subnet) ?? []
+  const allowed = exit ? ['0.0.0.0/0', '::/0'] : [`${host.address}/128`, IPV4_RANGE, ...subnets]
+  return [
+    '[Interface]',
+    `PrivateKey = ${guest.privateKey}`,
+    `Address = ${ipv4}/32, ${address}/128`,
+    '',
+    '[Peer]',
+    `PublicKey = ${Buffer.from(tunnel?.publicKey ?? []).toString('base64')}`,
+    `Endpoint = ${endpoint}`,
+    `AllowedIPs = ${allowed.join(', ')}`,
+    'PersistentKeepalive = 25',
+    '',
+  ].join('\n')
+}
+
+function routeViews({ tunnel, choices }: Vpn): RouteView[] {
+  if (tunnel?.status === undefined) return []
+  const { status } = tunnel
+  const joined = tunnel.joined()
+  const view = (site: Site, peerId: string, to: string, state: RouteView['state'], next?: string): RouteView => {
+    return { network: site.network.name, to, via: site.nameOf(peerId), state, next: next ?? null }
+  }
+  const grant = (site: Site, peerId: string, verb: string) => `agent allow ${site.nameOf(peerId)} ${verb}`
+  const own = joined.flatMap(({ site, choice }) =>
+    [...choice.offers, ...(choice.isExit ? [{ subnet: 'exit', as: undefined }] : [])].map(({ subnet, as = subnet }) =>
+      allows(status.allowed, 'offer', subnet)
+        ? view(site, site.network.self, as, 'offered')
+        : view(site, site.network.self, as, 'not allowed', allowCommand(status, 'offer', subnet)),
+    ),
+  )
+  const subnets = routesOf(joined).map(({ site, peerId, subnet, why }) => {
+    const lacking = why === 'route:offer' ? peerId : site.network.self
+    if (why !== undefined) return view(site, peerId, subnet, 'not allowed', grant(site, lacking, `${why} ${subnet}`))
+    if (!allows(status.allowed, 'use', subnet))
+      return view(site, peerId, subnet, 'not allowed', allowCommand(status, 'use', subnet))
+    return view(site, peerId, subnet, tunnel.routers.get(subnet) === peerId ? 'in use' : 'available')
+  })
+  const exits = joined.flatMap(({ site, devices }) =>
+    devices.flatMap(({ member: { peerId }, exit }) =>
+      exit ? [view(site, peerId, 'exit', choices.exit?.peerId === peerId ? 'in use' : 'available')] : [],
+    ),
+  )
+  return [...own, ...subnets, ...exits]
+}
+
+function addressesOf(site: Site, key: Uint8Array): { address: string; ipv4: string } {
+  return { address: ipv6Of(fromHex(site.network.id), key), ipv4: ipv4Of(key) }
+}
+
+function pathOf({ link, site }: Peer, tunnel: Tunnel | undefined) {
+  const { best } = link
+  if (best === undefined)
+    return { path: link.awakeMs === undefined ? ('idle' as const) : ('none' as const), via: [], rttMs: null }
+  const relays = best.circuit?.route.slice(1, -1) ?? []
+  if (best.circuit?.route[0] !== site.network.self) relays.reverse()
+  // Without a NAT on this side, nothing had to be punched.
+  const isOpen = best.kind === 'punched' && interfaceAddresses().includes(tunnel?.outside?.address ?? '')
+  const via = relays.map((peerId) => site.nameOf(peerId))
+  return { path: isOpen ? ('direct' as const) : best.kind, via, rttMs: best.rttMs ?? null }
+}
+
+function trafficOf(status: PeerStatus | undefined): { receivedBytes: number; sentBytes: number } {
+  return { receivedBytes: status?.receivedBytes ?? 0, sentBytes: status?.sentBytes ?? 0 }
+}
