@@ -43,6 +43,8 @@ export type AgentOptions = {
   mdns?: boolean
   /** Network namespace that it runs in. */
   namespace?: string
+  /** Its user, instead of root. It can still read every file. Requires root, and a state directory that this user owns. */
+  uid?: number
   listen?: string | string[]
   /** In place of LOOPBACK. */
   loopback?: Partial<typeof LOOPBACK>
@@ -198,8 +200,10 @@ export class RealAgent implements AsyncDisposable {
       ...(options.flags ?? []),
     ]
     const within = this.#namespace === undefined ? [] : ['ip', 'netns', 'exec', this.#namespace]
+    const caps = ['--inh-caps=+dac_override', '--ambient-caps=+dac_override', '--pdeathsig', 'KILL']
+    const user = options.uid === undefined ? [] : [SETPRIV, `--reuid=${options.uid}`, ...caps]
     // As the service's unit starts it.
-    const command = [...DIES_WITH_US, ...within, process.execPath, YOUNG_HEAP_FLAG]
+    const command = [...DIES_WITH_US, ...within, ...user, process.execPath, YOUNG_HEAP_FLAG]
     const child = spawn(command[0] ?? '', [...command.slice(1), ...args], {
       // Nobody's own configuration.
       env: { ...process.env, XDG_CONFIG_HOME: this.state, ...Bundle.shared?.env, ...options.env },

@@ -109,6 +109,11 @@ const NEEDS = {
   skopeo: programs('skopeo', 'skopeo'),
   ssh: programs('openssh-client openssh-server', 'ssh', 'ssh-keygen', '/usr/sbin/sshd'),
   systemd: programs('systemd', 'systemd-analyze', 'systemd-sysusers', 'userdel'),
+  wireguard: {
+    isMet: () => ['wg', 'wireguard-go', 'ping', '/dev/net/tun'].every(isInstalled),
+    packages: 'wireguard-tools wireguard-go iputils-ping',
+    note: 'also requires /dev/net/tun',
+  },
   xz: programs('xz-utils', 'xz'),
   zsh: programs('zsh', 'zsh'),
 } satisfies Record<string, Requirement>

@@ -78,3 +78,8 @@ export function interfaceAddresses(): string[] {
     .map(({ address }) => address)
     .slice(0, ADDRESSES_MAX)
 }
+
+/** Whether a machine with these addresses is behind no NAT. */
+export function hasPublicIpv4(addresses: readonly string[]): boolean {
+  return addresses.some((address) => isIPv4(address) && isPublicHost(address))
+}

@@ -23,7 +23,7 @@ import { type Endpoints, HOLES_MAX, ITEMS_MAX, type NetStatus, placeText, type W
 import { Peer, SETTLED_MS } from './peer.ts'
 import { type Joined, planOf, routesOf } from './plan.ts'
 import type { Paths, Settings } from './settings.ts'
-import { interfaceAddresses, SharedPort } from './shared-port.ts'
+import { hasPublicIpv4, interfaceAddresses, SharedPort } from './shared-port.ts'
 import type { Site } from './site.ts'
 import { writeReply } from './streams.ts'
 
@@ -313,9 +313,8 @@ export class Tunnel implements AsyncDisposable {
 
   /** Members without a NAT come first, since they are the likely relays. */
   #warm(needed: ReadonlySet<string | undefined>): void {
-    const isPublic = ({ device }: Peer) => device.addresses.includes(device.outside?.address ?? '')
     const isHere = ({ site, peerId }: Peer) => site.network.nodes.get(peerId) !== undefined
-    const rank = (peer: Peer) => 2 * +isHere(peer) + +isPublic(peer)
+    const rank = (peer: Peer) => 2 * +isHere(peer) + +hasPublicIpv4(peer.device.addresses)
     for (const [at, peer] of [...this.peers.values()].sort((a, b) => rank(b) - rank(a)).entries())
       peer.link.isWarm = at < WARM_MAX || needed.has(peer.peerId)
   }

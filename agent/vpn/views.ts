@@ -12,9 +12,8 @@ import type { PeerStatus } from './net/wanted.ts'
 import type { Peer } from './peer.ts'
 import { contestedAddresses, guestOf, routesOf } from './plan.ts'
 import type { Guest } from './settings.ts'
-import { interfaceAddresses } from './shared-port.ts'
+import { hasPublicIpv4, interfaceAddresses } from './shared-port.ts'
 import type { Site } from './site.ts'
-import type { Tunnel } from './tunnel.ts'
 import { allowCommand, type Vpn } from './vpn.ts'
 
 /** WireGuard renews a session in use every two minutes. */
@@ -27,7 +26,7 @@ export function statusOf(vpn: Vpn): VpnStatus {
     const members = devices.map(({ member }) => {
       const peer = tunnel?.peers.get(member.peerId) as Peer
       const traffic = trafficOf(peer.status)
-      return { name: site.nameOf(member.peerId), ...addressesOf(site, member.key), ...pathOf(peer, tunnel), ...traffic }
+      return { name: site.nameOf(member.peerId), ...addressesOf(site, member.key), ...pathOf(peer), ...traffic }
     })
     const guests = choice.guests.map((guest) => {
       const status = tunnel?.status?.peers.find(({ key }) => key === guest.key)
@@ -197,14 +196,14 @@ function addressesOf(site: Site, key: Uint8Array): { address: string; ipv4: stri
   return { address: ipv6Of(fromHex(site.network.id), key), ipv4: ipv4Of(key) }
 }
 
-function pathOf({ link, site }: Peer, tunnel: Tunnel | undefined) {
+function pathOf({ link, site }: Peer) {
   const { best } = link
   if (best === undefined)
     return { path: link.awakeMs === undefined ? ('idle' as const) : ('none' as const), via: [], rttMs: null }
   const relays = best.circuit?.route.slice(1, -1) ?? []
   if (best.circuit?.route[0] !== site.network.self) relays.reverse()
   // Without a NAT on this side, nothing had to be punched.
-  const isOpen = best.kind === 'punched' && interfaceAddresses().includes(tunnel?.outside?.address ?? '')
+  const isOpen = best.kind === 'punched' && hasPublicIpv4(interfaceAddresses())
   const via = relays.map((peerId) => site.nameOf(peerId))
   return { path: isOpen ? ('direct' as const) : best.kind, via, rttMs: best.rttMs ?? null }
 }

@@ -81,6 +81,21 @@ export class NatLab implements Disposable {
     return `${this.#net(lan)}.11`
   }
 
+  /** Another host: in public, in a LAN, or in a LAN of its own whose gateway is the given namespace. `address` is in a /24. Returns its namespace. */
+  addHost(name: string, place: 'public' | LanNumber | { behind: string }, address: string): string {
+    const host = this.#add(this.#name(name))
+    const gateway = address.replace(/\d+$/, '1')
+    if (place === 'public') this.#plug(host, this.#name('pub'), 'br0', `${address}/24`)
+    else if (typeof place === 'number') this.#plug(host, this.#router(place), 'lan', `${address}/24`)
+    else {
+      this.#bridge(place.behind, 'lan')
+      this.#ip('-n', place.behind, 'addr', 'add', `${gateway}/24`, 'dev', 'lan')
+      this.#plug(host, place.behind, 'lan', `${address}/24`)
+    }
+    if (place !== 'public') this.#ip('-n', host, 'route', 'add', 'default', 'via', gateway)
+    return host
+  }
+
   /** From now on the router shows a socket at another port to each destination. */
   makeSymmetric(lan: LanNumber): void {
     this.#nat(lan, 'symmetric')
@@ -177,11 +192,7 @@ export class NatLab implements Disposable {
     const hosts = LANS.map((lan) => this.host(lan))
     const routers = LANS.map((lan) => this.#router(lan))
     const inner = LANS.filter((lan) => this.#kinds[lan] === 'LAN in LAN').map((lan) => this.#name(`in${lan}`))
-    for (const name of [this.#name('pub'), this.relay, ...routers, ...inner, ...hosts]) {
-      this.#ip('netns', 'add', name)
-      this.#made.push(name)
-      this.#ip('-n', name, 'link', 'set', 'lo', 'up')
-    }
+    for (const name of [this.#name('pub'), this.relay, ...routers, ...inner, ...hosts]) this.#add(name)
     const pub = this.#name('pub')
     this.#bridge(pub, 'br0')
     this.#plug(this.relay, pub, 'br0', `${this.relayAddress}/24`)
@@ -203,6 +214,13 @@ export class NatLab implements Disposable {
     for (const lan of LANS.filter((one) => isRouted(this.#kinds[one])))
       for (const name of [this.relay, ...routers.filter((one) => one !== this.#router(lan))])
         this.#ip('-n', name, 'route', 'add', `${this.#net(lan)}.0/24`, 'via', `45.10.0.${lan}`)
+  }
+
+  #add(name: string): string {
+    this.#ip('netns', 'add', name)
+    this.#made.push(name)
+    this.#ip('-n', name, 'link', 'set', 'lo', 'up')
+    return name
   }
 
   #route(name: string, net: string): void {

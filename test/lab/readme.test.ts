@@ -8,6 +8,7 @@
  *   <!-- run on nas, where BECAUSE: COMMAND -->          another command in place of the block
  *   <!-- run with Podman -->                  by test/cluster/run-examples.test.ts, since a box cannot run a rootless one
  *   <!-- run with volumes -->                 by volumes.test.ts, which has root helpers
+ *   <!-- run with the VPN -->                 by vpn.test.ts, which has its helpers
  *   <!-- not run: BECAUSE -->
  *
  * A block without such a comment fails, and so does one that nobody can run.

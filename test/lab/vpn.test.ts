@@ -1,0 +1,249 @@
+/** The VPN between real agents behind NAT routers, by the commands that people type. bench/soak-vpn.ts has the other kinds of routers. */
+import { once } from 'node:events'
+import { readFileSync } from 'node:fs'
+import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { CommandLine } from '../../agent/cli/command-line.ts'
+import { commands } from '../../agent/commands.ts'
+import type { GuestView } from '../../agent/vpn/api.ts'
+import { until } from '../agents.ts'
+import { refuses, says } from '../cluster/members.ts'
+import { needs } from '../needs.ts'
+import { NatLab } from './nat-lab.ts'
+import { openVpnLab, type VpnLab } from './vpn-lab.ts'
+
+const NEEDS = needs('namespaces', 'wireguard', 'dig')
+const WEB = '45.10.0.80'
+/** The error for ICMP's "administratively prohibited". */
+const REFUSED = { ipv6: 'Permission denied', ipv4: 'No route to host' }
+
+describe('a VPN of two members behind routers and one in public', NEEDS, () => {
+  type Name = 'gate' | 'laptop' | 'nas'
+  let nat: NatLab
+  let net: VpnLab<Name>
+  let nas: { address: string; ipv4: string }
+  let laptop: typeof nas
+  const before = new Map<Name, string>()
+  const on = (name: Name, line: string) => says(net.agents[name], ...line.split(' '))
+  const fails = (name: Name, line: string) => refuses(net.agents[name], ...line.split(' '))
+  const hears = (from: string, address: string, port: number, expected: string) =>
+    expect.poll(() => net.greeting(from, address, port)).toBe(expected)
+  const reaches = (from: string, address: string) => expect.poll(() => net.pings(from, address)).toBe(true)
+
+  beforeAll(async () => {
+    nat = NatLab.make()
+    net = await openVpnLab({ gate: nat.relay, laptop: nat.host(1), nas: nat.host(2) })
+    await net.serve('nas', 'nas', 22, 80)
+  })
+  afterAll(async () => {
+    await net?.[Symbol.asyncDispose]()
+    nat?.[Symbol.dispose]()
+  })
+
+  test('gives members names and addresses, and a path through both routers', async () => {
+    before.set('laptop', await net.networkOf('laptop'))
+    expect(await on('laptop', 'vpn up')).toMatch(/^The VPN is up. This machine is laptop\.home\.internal \(fd/)
+    await net.up('gate', 'nas')
+    ;[nas, laptop] = await Promise.all([net.addressOf('nas'), net.addressOf('laptop')])
+    await net.whenPath('laptop', 'nas', 'punched')
+    await net.whenPath('laptop', 'gate', 'direct')
+    expect(await net.resolve('laptop', 'nas.home.internal', 'AAAA')).toBe(nas.address)
+    expect(await net.resolve('laptop', 'nas.home.internal', 'A')).toBe('')
+    await reaches('laptop', nas.address)
+    expect(await net.pings('laptop', nas.address, '-M do -s 1372 -W 20')).toBe(true)
+    expect(await on('laptop', 'vpn status')).toMatch(/^nas +fd\S+ +punched +\S+ m?s /m)
+    await on('laptop', 'vpn up --ipv4')
+    expect(await net.resolve('laptop', 'nas.home.internal', 'A')).toBe(nas.ipv4)
+    await reaches('laptop', nas.ipv4)
+    expect((await net.agents.nas.status()).listen.join()).not.toContain(nas.ipv4)
+  })
+
+  test('opens a port by a grant, says so to those without one, and cuts the connection when it is taken back', async () => {
+    await hears('laptop', nas.address, 22, REFUSED.ipv6)
+    await on('gate', 'allow laptop net:connect tcp/22')
+    await hears('laptop', nas.address, 22, `nas ${laptop.address}`)
+    await hears('laptop', nas.address, 80, REFUSED.ipv6)
+    await hears('gate', nas.address, 22, REFUSED.ipv6)
+    using watching = net.watch('laptop', nas.address, 22)
+    await watching.goesOn()
+    await on('gate', 'policy undo --yes')
+    await until(() => performance.now() - watching.lastMs > 2_000, { what: 'the connection is cut' })
+    await hears('laptop', nas.address, 22, REFUSED.ipv6)
+    await on('gate', 'allow laptop net:connect tcp/22')
+  })
+
+  test('takes nothing from a member with another’s address, or from a stranger on the LAN', async () => {
+    await reaches('gate', nas.address)
+    const received = async () => (await net.shell('nas', 'grep Icmp6InEchos /proc/net/snmp6')).stdout
+    const count = await received()
+    await net.shell('gate', `ip address add ${laptop.address}/128 dev lo nodad`)
+    expect(await net.pings('gate', nas.address, `-I ${laptop.address}`)).toBe(false)
+    await net.shell('gate', `ip address del ${laptop.address}/128 dev lo`)
+    expect(await received()).toBe(count)
+
+    const stranger = nat.addHost('stranger', 2, '192.168.2.66')
+    await net.shell(stranger, `ip route add ${nas.ipv4} via ${nat.hostAddress(2)}`)
+    await hears(stranger, nat.hostAddress(2), 22, 'nas 192.168.2.66')
+    expect(await net.greeting(stranger, nas.ipv4, 22)).toBe('timeout')
+  })
+
+  test('goes on through the mesh while UDP is blocked, and without the agents', async () => {
+    await hears('laptop', nas.address, 22, `nas ${laptop.address}`)
+    using watching = net.watch('laptop', nas.address, 22)
+    await watching.goesOn()
+    const mend = nat.drop(1, 'udp')
+    await net.whenPath('laptop', 'nas', 'mesh')
+    await watching.goesOn()
+    mend()
+    await net.whenPath('laptop', 'nas', 'punched')
+    await watching.goesOn()
+    await net.agents.nas.end('SIGKILL')
+    await expect.poll(async () => (await net.status('laptop')).networks[0]?.peers.at(-1)?.path).toBe('none')
+    await watching.goesOn()
+    net.agents.nas = await net.lab.restart(net.agents.nas)
+    await net.whenPath('laptop', 'nas', 'punched')
+    await watching.goesOn()
+  })
+
+  test('reaches the same subnet at two sites, once the policy and root allow it', async () => {
+    await net.serve(nat.addHost('printer1', { behind: nat.relay }, '192.168.7.20'), 'one', 631)
+    await net.serve(nat.addHost('printer2', { behind: nat.host(2) }, '192.168.7.20'), 'two', 631)
+    expect(await fails('nas', 'route add 192.168.7.0/24')).toMatch(/echo 'offer 192.168.7.0\/24' \| sudo tee -a /)
+    for (const name of ['gate', 'nas'] as const) net.allow(name, 'offer 192.168.0.0/16')
+    await on('gate', 'route add 192.168.7.0/24')
+    await on('nas', 'route add 192.168.7.0/24 --as 10.72.0.0/24')
+    const missing = async () => (await net.status('laptop')).routes.find(({ via }) => via === 'nas')?.next
+    await expect.poll(missing).toBe('agent allow nas route:offer 10.72.0.0/24')
+    await on('gate', 'allow everyone route:offer *')
+    await expect.poll(missing).toBe('agent allow laptop route:use 10.72.0.0/24')
+    await on('gate', 'allow laptop route:use *')
+    await expect.poll(missing).toContain("echo 'use 10.72.0.0/24'")
+    net.allow('laptop', 'use 10.0.0.0/8\nuse 192.168.7.0/24')
+    await hears('laptop', '192.168.7.20', 631, 'one 192.168.7.1')
+    await hears('laptop', '10.72.0.20', 631, 'two 192.168.7.1')
+    expect(await on('laptop', 'route ls')).toMatch(/^10\.72\.0\.0\/24 +nas +in use$/m)
+  })
+
+  test('refuses a member that routes to a subnet without the grant, and does not route for the LAN', async () => {
+    const peers = await output('gate', 'wg show undernet0 allowed-ips')
+    const [key, ...own] =
+      peers
+        .split('\n')
+        .find((line) => line.includes(nas.ipv4))
+        ?.split(/\s/) ?? []
+    await output('gate', `wg set undernet0 peer ${key} allowed-ips ${[...own, '10.72.0.0/24'].join()}`)
+    await net.shell('gate', 'ip route add 10.72.0.0/24 dev undernet0')
+    await hears('gate', '10.72.0.20', 631, REFUSED.ipv4)
+
+    const neighbour = nat.addHost('neighbour', 2, '192.168.2.67')
+    await net.shell(neighbour, `ip route add 192.168.7.0/24 via ${nat.hostAddress(2)}`)
+    expect(await net.greeting(neighbour, '192.168.7.20', 631)).toBe('timeout')
+  })
+
+  test('sends the internet through an exit, keeps the LAN, and leaks nothing when the exit or the device goes', async () => {
+    await net.serve(nat.addHost('web', 'public', WEB), 'web', 80)
+    await hears('laptop', WEB, 80, 'web 45.10.0.1')
+    net.allow('nas', 'offer exit')
+    await on('nas', 'exit offer')
+    await expect.poll(async () => (await net.status('laptop')).routes.some(({ to }) => to === 'exit')).toBe(true)
+    expect(await fails('laptop', 'exit use nas')).toContain('agent allow laptop exit:use')
+    await on('gate', 'allow laptop exit:use')
+    await expect.poll(() => fails('laptop', 'exit use nas')).toContain("echo 'use exit'")
+    net.allow('laptop', 'use exit')
+    await on('laptop', 'exit use nas')
+    await hears('laptop', WEB, 80, 'web 45.10.0.2')
+    await reaches('laptop', '192.168.1.1')
+    expect(await net.pings('laptop', '192.168.2.1')).toBe(false)
+
+    await on('nas', 'exit off')
+    expect(await net.greeting('laptop', WEB, 80)).not.toContain('web')
+    await expect.poll(async () => (await net.status('laptop')).warnings[0]?.code).toBe('vpn.exit_down')
+    net.helpers.laptop.kill('SIGKILL')
+    await once(net.helpers.laptop, 'exit')
+    await net.shell('laptop', 'ip link del undernet0')
+    expect(await net.greeting('laptop', WEB, 80)).not.toContain('web')
+    await net.startHelper('laptop')
+    await reaches('laptop', nas.address)
+    await on('laptop', 'exit off')
+    await hears('laptop', WEB, 80, 'web 45.10.0.1')
+  })
+
+  test('lets a stock client in, as far as both it and its host are granted', async () => {
+    const phone = nat.addHost('phone', 1, '192.168.1.50')
+    const { configuration } = await net.agents.gate.json<GuestView>('vpn', 'guest', 'phone')
+    const file = net.lab.file('phone.conf', configuration)
+    await output(phone, `LOG_LEVEL=silent wg-quick up ${file} >/dev/null 2>&1`)
+    const gate = await net.addressOf('gate')
+    await net.serve('gate', 'gate', 443, 22)
+    await reaches(phone, gate.address)
+    await on('gate', 'allow name:phone net:connect tcp/443 --yes')
+    await on('gate', 'allow name:phone net:connect tcp/80 --yes')
+    await expect.poll(() => net.greeting(phone, gate.ipv4, 443)).toMatch(/^gate 2[45]\d\./)
+    await hears(phone, gate.address, 22, REFUSED.ipv6)
+    await hears(phone, nas.ipv4, 80, REFUSED.ipv4)
+    await on('gate', 'allow gate net:connect tcp/*')
+    await hears(phone, nas.ipv4, 80, `nas ${gate.ipv4}`)
+    await hears(phone, nas.ipv4, 22, REFUSED.ipv4)
+    await on('gate', 'vpn guest phone --rm')
+    expect(await net.pings(phone, gate.address)).toBe(false)
+  })
+
+  test('does what the README and --help say', async () => {
+    const [, block = ''] =
+      /<!-- run with the VPN -->\n```sh\n(.*?)^```$/ms.exec(readFileSync('README.md', 'utf8')) ?? []
+    const declared = await new CommandLine(commands).withAllCommands()
+    const examples = [...declared.examples.values()].flat().map(([line]) => line)
+    const typed = block.split('\n').flatMap((line) => /^agent (.*?)(?: +#.*)?$/.exec(line)?.[1] ?? [])
+    const own = examples.filter((line) => /^(vpn|route|exit) /.test(line) && !/^(vpn down|exit use)/.test(line))
+    net.allow('gate', 'offer exit')
+    for (const line of [...typed, ...own]) await on('gate', line)
+  })
+
+  test('drops a revoked member, and leaves the machine as it was', async () => {
+    await reaches('nas', laptop.address)
+    await on('gate', 'member revoke nas --yes')
+    await expect.poll(() => output('laptop', 'wg show undernet0 allowed-ips')).not.toContain(nas.address)
+    expect(await net.pings('nas', laptop.address)).toBe(false)
+    expect(await on('laptop', 'vpn down')).toBe('The VPN is down.')
+    expect(await net.networkOf('laptop')).toBe(before.get('laptop'))
+    await expect.poll(async () => (await net.status('gate')).networks[0]?.peers).toEqual([])
+  })
+
+  /** For programs that need wireguard-go's socket. */
+  async function output(where: string, script: string): Promise<string> {
+    const child = net.start(where, 'bash', '-c', script)
+    const [chunks] = await Promise.all([child.stdout?.toArray(), once(child, 'exit')])
+    return Buffer.concat(chunks ?? []).toString()
+  }
+})
+
+describe('a VPN behind symmetric NAT', NEEDS, () => {
+  let nat: NatLab
+  let net: VpnLab<'gate' | 'attic' | 'laptop' | 'nas'>
+
+  beforeAll(async () => {
+    nat = NatLab.make({ 1: 'symmetric', 2: 'symmetric' })
+    const attic = nat.addHost('attic', 'public', '45.10.0.11')
+    net = await openVpnLab({ gate: nat.relay, attic, laptop: nat.host(1), nas: nat.host(2) })
+    await says(net.agents.gate, 'allow', 'everyone', 'net:connect', '*')
+    await Promise.all([net.up(), net.serve('nas', 'nas', 22)])
+  })
+  afterAll(async () => {
+    await net?.[Symbol.asyncDispose]()
+    nat?.[Symbol.dispose]()
+  })
+
+  test('is carried in a relay’s kernel, and by another when that one dies', async () => {
+    const { address } = await net.addressOf('nas')
+    await net.whenPath('laptop', 'nas', 'carried')
+    await expect.poll(() => net.greeting('laptop', address, 22)).toContain('nas ')
+    using watching = net.watch('laptop', address, 22)
+    await watching.goesOn()
+    const [relay] = (await net.whenPath('laptop', 'nas', 'carried')).via as ['gate' | 'attic']
+    await net.agents[relay].end('SIGKILL')
+    await watching.goesOn()
+    await net.shell(relay, 'ip link set eth0 down')
+    await net.whenPath('laptop', 'nas', ({ path, via }) => path === 'carried' && !via.includes(relay))
+    await watching.goesOn()
+    console.log(`the longest silence was ${Math.round(watching.longestGapMs)} ms`)
+  })
+})
