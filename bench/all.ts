@@ -19,6 +19,7 @@ const NAMES = [
   'folders',
   'volumes',
   'forward',
+  'vpn',
   'tricks',
   'recovery',
 

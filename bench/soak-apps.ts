@@ -1,4 +1,4 @@
-/** The parsers that members reach when they run apps. */
+/** The parsers that members reach when they run apps or the VPN. */
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../protocols/cbor.ts'
 import { decodeApp } from '../protocols/run/app.ts'
@@ -7,6 +7,9 @@ import { instanceIn } from '../protocols/run/instance.ts'
 import vectors from '../protocols/run/vectors.json' with { type: 'json' }
 import vpcVectors from '../protocols/vpc/vectors.json' with { type: 'json' }
 import { decodePortRequest, vpcIn } from '../protocols/vpc/vpc.ts'
+import { decodeVpnReply, decodeVpnRequest } from '../protocols/vpn/exchange.ts'
+import { deviceIn, linksIn } from '../protocols/vpn/records.ts'
+import vpnVectors from '../protocols/vpn/vectors.json' with { type: 'json' }
 import type { Parser } from './soak-run.ts'
 
 export function appParsers(): Parser[] {
@@ -44,6 +47,16 @@ export function appParsers(): Parser[] {
       name: 'VPCs: records',
       seeds: seedsOf(vpcVectors.bodies),
       parse: (input) => vpcIn({ name: 'lab', body: decodeCbor(input, z.unknown()) }),
+    },
+    { name: 'VPN: requests', seeds: seedsOf(vpnVectors.requests), parse: (input) => decodeVpnRequest(input) },
+    { name: 'VPN: replies', seeds: seedsOf(vpnVectors.replies), parse: (input) => decodeVpnReply(input) },
+    {
+      name: 'VPN: records',
+      seeds: seedsOf([...vpnVectors.devices, ...vpnVectors.links]),
+      parse(input) {
+        const record = { name: 'vpn', body: decodeCbor(input, z.unknown()) }
+        return deviceIn(record) ?? linksIn(record)
+      },
     },
   ]
 }

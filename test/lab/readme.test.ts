@@ -42,7 +42,7 @@ const shellBlocks = blocks.filter(({ language }) => SHELLS.includes(language))
 
 /** What a comment says. */
 function wayOf(comment = ''): { machines: string[]; how: string; command?: string | undefined } | 'not run' {
-  if (/^(not run: .{10,}|run with (Podman|volumes)$)/.test(comment)) return 'not run'
+  if (/^(not run: .{10,}|run with (Podman|volumes|the VPN)$)/.test(comment)) return 'not run'
   const [, machines, how = '', command] =
     /^run on ([a-z]+(?: and [a-z]+)*)(?:, ([^:]+))?(?:: (.+))?$/.exec(comment) ?? []
   if (machines === undefined) throw new Error(`a block of README.md says "${comment}", which nobody understands`)

@@ -101,7 +101,35 @@ export async function openVpnLab<Name extends string>(namespaces: Record<Name, s
     startHelper,
     shell,
     status,
-    start: (where: string, ...command: string[]) => start(namespaceOf(where), ...command),
+    /** Like `shell`, for programs that need wireguard-go's socket. */
+    async output(where: string, script: string): Promise<string> {
+      const child = start(namespaceOf(where), 'bash', '-c', script)
+      const [chunks] = await Promise.all([child.stdout?.toArray(), once(child, 'exit')])
+      return Buffer.concat(chunks ?? []).toString()
+    },
+    /** From now on, a member's WireGuard exchanges nothing with this address. It also forwards nothing, as with Docker. */
+    async block(name: Name, address: string): Promise<void> {
+      const rules = `table ip blocked {
+        chain arriving { type filter hook input priority 0; ip saddr ${address} udp dport 7480 drop; }
+        chain leaving { type filter hook output priority 0; ip daddr ${address} udp sport 7480 drop; }
+        chain forwarded { type filter hook forward priority 0; policy drop; }
+      }`
+      await shell(name, `echo '${rules}' | nft -f -`)
+    },
+    /** Of TCP, in Mbit/s, by iperf3. */
+    async throughput(from: Name, to: Name, address: string, seconds = 2): Promise<number> {
+      const server = start(namespaces[to], 'iperf3', '--server', '--one-off', '--forceflush')
+      const ended = once(server, 'exit')
+      await once(server.stdout as NonNullable<typeof server.stdout>, 'data')
+      const { stdout } = await shell(from, `iperf3 --client ${address} --time ${seconds} --json`)
+      const { error, end } = JSON.parse(stdout) as {
+        error?: string
+        end: { sum_received: { bits_per_second: number } }
+      }
+      if (error !== undefined) throw new Error(`iperf3: ${error}`)
+      await ended
+      return end.sum_received.bits_per_second / 1e6
+    },
     socketOf: (name: Name) => pathOf(name, 'net.sock'),
     up: (...some: Name[]) =>
       Promise.all((some.length > 0 ? some : names).map((one) => agents[one].client.post('vpn', {}))),

@@ -124,13 +124,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
   })
 
   test('refuses a member that routes to a subnet without the grant, and does not route for the LAN', async () => {
-    const peers = await output('gate', 'wg show undernet0 allowed-ips')
+    const peers = await net.output('gate', 'wg show undernet0 allowed-ips')
     const [key, ...own] =
       peers
         .split('\n')
         .find((line) => line.includes(nas.ipv4))
         ?.split(/\s/) ?? []
-    await output('gate', `wg set undernet0 peer ${key} allowed-ips ${[...own, '10.72.0.0/24'].join()}`)
+    await net.output('gate', `wg set undernet0 peer ${key} allowed-ips ${[...own, '10.72.0.0/24'].join()}`)
     await net.shell('gate', 'ip route add 10.72.0.0/24 dev undernet0')
     await hears('gate', '10.72.0.20', 631, REFUSED.ipv4)
 
@@ -171,7 +171,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const phone = nat.addHost('phone', 1, '192.168.1.50')
     const { configuration } = await net.agents.gate.json<GuestView>('vpn', 'guest', 'phone')
     const file = net.lab.file('phone.conf', configuration)
-    await output(phone, `LOG_LEVEL=silent wg-quick up ${file} >/dev/null 2>&1`)
+    await net.output(phone, `LOG_LEVEL=silent wg-quick up ${file} >/dev/null 2>&1`)
     const gate = await net.addressOf('gate')
     await net.serve('gate', 'gate', 443, 22)
     await reaches(phone, gate.address)
@@ -201,19 +201,12 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
   test('drops a revoked member, and leaves the machine as it was', async () => {
     await reaches('nas', laptop.address)
     await on('gate', 'member revoke nas --yes')
-    await expect.poll(() => output('laptop', 'wg show undernet0 allowed-ips')).not.toContain(nas.address)
+    await expect.poll(() => net.output('laptop', 'wg show undernet0 allowed-ips')).not.toContain(nas.address)
     expect(await net.pings('nas', laptop.address)).toBe(false)
     expect(await on('laptop', 'vpn down')).toBe('The VPN is down.')
     expect(await net.networkOf('laptop')).toBe(before.get('laptop'))
     await expect.poll(async () => (await net.status('gate')).networks[0]?.peers).toEqual([])
   })
-
-  /** For programs that need wireguard-go's socket. */
-  async function output(where: string, script: string): Promise<string> {
-    const child = net.start(where, 'bash', '-c', script)
-    const [chunks] = await Promise.all([child.stdout?.toArray(), once(child, 'exit')])
-    return Buffer.concat(chunks ?? []).toString()
-  }
 })
 
 describe('a VPN behind symmetric NAT', NEEDS, () => {

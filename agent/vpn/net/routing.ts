@@ -80,7 +80,9 @@ export async function devicesFor(targets: readonly string[]): Promise<string[]> 
   const show = (...selector: string[]) => listed<Route>('-4', 'route', 'show', ...selector)
   const routes: Route[] = []
   for (const to of targets)
-    routes.push(...(to === 'exit' ? await show('default') : [...(await show('match', to)), ...(await show('root', to))]))
+    routes.push(
+      ...(to === 'exit' ? await show('default') : [...(await show('match', to)), ...(await show('root', to))]),
+    )
   return [...new Set(routes.flatMap(({ dev = '' }) => (DEVICE_NAME.test(dev) ? [dev] : [])))]
 }
 

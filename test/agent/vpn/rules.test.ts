@@ -1,0 +1,73 @@
+/** From grants to ports, and what the helper takes from an agent that it does not trust. */
+import fc from 'fast-check'
+import { describe, expect, it } from 'vitest'
+import { permitted } from '../../../agent/vpn/net/allowed.ts'
+import { type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
+import { portsOf } from '../../../agent/vpn/plan.ts'
+import { fromHex } from '../../../protocols/hex.ts'
+import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
+import { ipv6Of } from '../../../protocols/vpn/addresses.ts'
+
+it('opens exactly the ports that the policy allows', () => {
+  const named = [1, 2, 22, 65_535]
+  const targets = ['*', ...['tcp', 'udp'].flatMap((protocol) => ['*', ...named].map((port) => `${protocol}/${port}`))]
+  const verbs = fc.subarray(targets.map((target) => `net:connect ${target}`))
+  const member = { name: 'a', labels: {} }
+  fc.assert(
+    fc.property(verbs, verbs, (allow, deny) => {
+      const grants = grantsOf([{ from: '*', to: '*', allow, deny }])
+      const allows = (verb: string) => decide({ grants }, member, member, verb).allowed
+      const ports = portsOf(named, allows)
+      for (const protocol of ['tcp', 'udp'] as const)
+        for (const port of [...named, 3, 21, 23, 65_534]) {
+          const isOpen = ports[protocol].some(([first, last]) => first <= port && port <= last)
+          expect(isOpen).toBe(allows(`net:connect ${protocol}/${port}`))
+        }
+    }),
+  )
+})
+
+describe('the helper', () => {
+  const [id, key] = ['11'.repeat(32), Buffer.alloc(32).toString('base64')]
+  const inside = ipv6Of(fromHex(id), fromHex(id))
+  const greedy: Wanted = {
+    privateKey: key,
+    node: id,
+    networks: [id],
+    peers: [
+      { key, addresses: [inside, '240.1.2.3', '8.8.8.8', 'fd00::1'], routes: ['exit', '10.1.0.0/16'], untilMs: 2 },
+      { key, addresses: [], routes: [], untilMs: 1 },
+    ],
+    uses: ['exit', '10.1.0.0/16', '10.0.0.0/7', '8.8.8.0/24'],
+    offers: [{ to: 'exit' }, { to: '10.1.0.0/16' }, { to: '192.168.7.0/24', as: '10.71.0.0/24' }],
+    input: [],
+    forward: ['exit', '10.1.0.0/16', '10.71.0.0/24'].map((to) => ({ from: ['240.1.2.3'], to })),
+    guests: [],
+    holes: [],
+    circuits: [],
+  }
+
+  it('leaves out what root has not allowed, foreign addresses, and expired peers', () => {
+    expect(permitted(wanted.parse(greedy), ['use 10.0.0.0/8', 'offer 192.168.0.0/16'], 1)).toEqual({
+      ...greedy,
+      peers: [{ key, addresses: [inside, '240.1.2.3'], routes: ['10.1.0.0/16'], untilMs: 2 }],
+      uses: ['10.1.0.0/16'],
+      offers: [{ to: '192.168.7.0/24', as: '10.71.0.0/24' }],
+      forward: [{ from: ['240.1.2.3'], to: '10.71.0.0/24' }],
+    })
+  })
+
+  const side = { address: '192.0.2.1', port: 53, localPort: 53 }
+  it.each<[string, object]>([
+    [
+      'a command in an address',
+      { input: [{ from: ['::1 } accept; flush ruleset'], ports: { ping: true, tcp: [], udp: [] } }] },
+    ],
+    ['a second line in a key', { privateKey: `${key}\nPostUp = id` }],
+    ['a route to loopback', { uses: ['127.0.0.0/8'] }],
+    ['a hole on a server’s port', { holes: [side] }],
+    ['a circuit on a server’s port', { circuits: [[side, side]] }],
+  ])('refuses %s', (_, change) => {
+    expect(wanted.safeParse({ ...greedy, ...change }).success).toBe(false)
+  })
+})
