@@ -24,8 +24,9 @@ import type { SharedPort } from './shared-port.ts'
 import type { Site } from './site.ts'
 import { openRequest, readReply, writeReply } from './streams.ts'
 
-/** To build a whole circuit. A dead relay on the route costs this much. */
-const BUILD_MS_MAX = 4_000
+/** To build a whole circuit, and for two neighbours to meet. A dead relay on the route costs the second. */
+const BUILD_MS_MAX = 15_000
+const MEET_MS_MAX = 3_000
 const KNOCK_MS = 100
 /** Circuits that one neighbour can have this node relay. */
 const CIRCUITS_PER_MEMBER_MAX = 32
@@ -107,7 +108,12 @@ export class Circuits {
     const meetFrom = (socket: Socket, port: number) => {
       const guess = this.#guess(from, request.port)
       writeReply(stream, { port })
-      return meet(socket, guess, { own: request.tags.responder, peers: request.tags.opener }, signal)
+      return meet(
+        socket,
+        guess,
+        { own: request.tags.responder, peers: request.tags.opener },
+        withTimeout(MEET_MS_MAX, signal),
+      )
     }
     if (route.at(-1) === self) {
       const source = site.deviceOf(route[0] ?? '') && this.#deps.peers.get(route[0] ?? '')
@@ -184,10 +190,11 @@ export class Circuits {
   async #extend(site: Site, route: string[], socket: Socket, port: number, signal: AbortSignal): Promise<Place> {
     const next = route[route.indexOf(this.#deps.self) + 1] as string
     const tags = newTags()
-    const { stream, reply } = await openRequest(site, next, { op: 'carry', path: keysOf(route), port, tags }, signal)
+    const soon = withTimeout(MEET_MS_MAX, signal)
+    const { stream, reply } = await openRequest(site, next, { op: 'carry', path: keysOf(route), port, tags }, soon)
     try {
       const guess = this.#guess(next, reply.port ?? VPN_PORT)
-      const meeting = meet(socket, guess, { own: tags.opener, peers: tags.responder }, signal)
+      const meeting = meet(socket, guess, { own: tags.opener, peers: tags.responder }, soon)
       const [place] = await Promise.all([meeting, readReply(stream, signal)])
       return place
     } finally {

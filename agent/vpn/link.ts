@@ -4,7 +4,10 @@
  */
 import { randomBytes } from 'node:crypto'
 import { sameBytes } from '../../protocols/membership/statement.ts'
+import { CIRCUIT_PORTS, VPN_PORT } from '../../protocols/vpn/addresses.ts'
 import { decodeProbe, encodeProbe, NONCE_BYTES, type ProbeKey } from '../../protocols/vpn/probe.ts'
+import type { DeviceBody } from '../../protocols/vpn/records.ts'
+import { isUndialable } from '../mesh/addresses.ts'
 import { type Place, placeText } from './net/wanted.ts'
 import type { Circuit } from './settings.ts'
 
@@ -56,6 +59,7 @@ export class Link {
   endpoint: Place | undefined
   readonly #init: LinkInit
   readonly #paths = new Map<string, Path>()
+  #addresses: readonly string[] = []
   #trafficMs = Number.NEGATIVE_INFINITY
   #calledMs = Number.NEGATIVE_INFINITY
   #awakeSinceMs: number | undefined
@@ -105,7 +109,12 @@ export class Link {
   }
 
   /** Replaces the places from the peer's record. One that still works stays. */
-  offer(places: readonly { place: Place; kind: PathKind }[]): void {
+  offer({ addresses, outside }: Pick<DeviceBody, 'addresses' | 'outside'>): void {
+    this.#addresses = [...addresses, ...(outside ? [outside.address] : [])]
+    const places = [
+      ...addresses.map((address) => ({ place: { address, port: VPN_PORT }, kind: 'direct' as const })),
+      ...(outside?.port === undefined ? [] : [{ place: outside as Place, kind: 'punched' as const }]),
+    ].filter(({ place }) => !isUndialable(place.address))
     const offered = new Set(places.map(({ place }) => placeText(place)))
     for (const [text, path] of this.#paths) {
       if (path.origin !== 'record' || offered.has(text)) continue
@@ -145,8 +154,8 @@ export class Link {
   /** Sends the probes that are due. */
   tick(): void {
     const nowMs = this.#init.now()
-    if (!this.#isWanted && nowMs - this.#calledMs >= AWAKE_MS) {
-      if (this.#awakeSinceMs !== undefined) for (const path of this.paths) this.markDead(path)
+    if (!this.#isAwake) {
+      for (const path of this.#paths.values()) this.markDead(path)
       this.#awakeSinceMs = undefined
       return
     }
@@ -184,11 +193,23 @@ export class Link {
       return
     }
     if (probe.type === 'call') this.wake()
-    const path = this.add(from, { kind: 'punched', origin: 'learned' })
+    const path = this.#mayBeCircuit(from)
+      ? this.#paths.get(placeText(from))
+      : this.add(from, { kind: 'punched', origin: 'learned' })
     if (path === undefined) return
     send(encodeProbe(keys.sending, { type: 'pong', nonce: probe.nonce }), path)
     // The peer has just opened the way.
-    if (!isAlive(path) && now() - path.askedMs >= RETRY_MS.first) this.probe(path)
+    if (this.#isAwake && !isAlive(path) && now() - path.askedMs >= RETRY_MS.first) this.probe(path)
+  }
+
+  get #isAwake(): boolean {
+    return this.#isWanted || this.#init.now() - this.#calledMs < AWAKE_MS
+  }
+
+  /** A circuit whose setup was given up may still deliver, and must not pass for a path without a relay. */
+  #mayBeCircuit({ address, port }: Place): boolean {
+    const isPeers = this.#addresses.includes(address)
+    return port >= CIRCUIT_PORTS.first && port <= CIRCUIT_PORTS.last && !isPeers
   }
 
   get #isWanted(): boolean {

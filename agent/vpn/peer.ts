@@ -10,7 +10,6 @@ import { VPN_PORT } from '../../protocols/vpn/addresses.ts'
 import { isWireGuard } from '../../protocols/vpn/probe.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
-import { isUndialable } from '../mesh/addresses.ts'
 import { Datagrams } from '../routing/datagrams.ts'
 import type { TunnelStream } from '../routing/tunnel-stream.ts'
 import { sendTo } from '../udp.ts'
@@ -106,14 +105,9 @@ export class Peer implements Disposable {
   }
 
   update(site: Site, device: Device): void {
-    const { addresses, outside } = device
     this.site = site
     this.device = device
-    const places = [
-      ...addresses.map((address) => ({ place: { address, port: VPN_PORT }, kind: 'direct' as const })),
-      ...(outside?.port === undefined ? [] : [{ place: outside as Place, kind: 'punched' as const }]),
-    ]
-    this.link.offer(places.filter(({ place }) => !isUndialable(place.address)))
+    this.link.offer(device)
   }
 
   /** Takes WireGuard's view of the peer. */

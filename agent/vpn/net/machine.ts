@@ -30,7 +30,7 @@ export class Machine {
   #wanted: Wanted | undefined
   /** Devices whose forwarding we have switched on. */
   #forwarding: string[] = []
-  #applied = { ruleset: '', configuration: '', saved: '', keys: new Set<string>() }
+  #applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set<string>() }
   #seen: Pick<NetStatus, 'engine' | 'firewalls'> = { engine: undefined, firewalls: [] }
 
   private constructor(places: Places, uid: number) {
@@ -53,7 +53,7 @@ export class Machine {
   async want(wanted: Wanted): Promise<void> {
     this.#wanted = wanted
     try {
-      await this.check()
+      await this.#apply({ isChecking: false })
     } finally {
       await this.#save()
     }
@@ -68,20 +68,28 @@ export class Machine {
     await run('nft', ['-f', '-'], NO_RULES)
     await rm(this.#file, { force: true })
     this.#forwarding = []
-    this.#applied = { ruleset: '', configuration: '', saved: '', keys: new Set() }
+    this.#applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set() }
     this.#seen = { engine: undefined, firewalls: [] }
   }
 
-  /** Repairs whatever differs. The firewall comes before the peers that it holds back. */
-  async check(): Promise<void> {
+  /** Repairs whatever differs. */
+  check(): Promise<void> {
+    return this.#apply({ isChecking: true })
+  }
+
+  /** The firewall comes before the peers that it holds back. Addresses and routes take most of the time, and rarely change. */
+  async #apply({ isChecking }: { isChecking: boolean }): Promise<void> {
     if (this.#wanted === undefined) return
     const wanted = permitted(this.#wanted, await readAllowed(this.#places.allowFile), Date.now())
     const forwarding = await this.#forwardingFor(wanted)
     await this.#stopForwarding(this.#forwarding.filter((device) => !forwarding.includes(device)))
     await this.#setRules(wanted, forwarding)
     this.#forwarding = forwarding
+    const routing = JSON.stringify([wanted.node, wanted.networks, wanted.uses])
+    if (isChecking || routing !== this.#applied.routing) this.#applied.routing = ''
     await this.#setDevice(wanted)
-    await setRoutes(wanted, this.#uid)
+    if (this.#applied.routing === '') await setRoutes(wanted, this.#uid)
+    this.#applied.routing = routing
     for (const device of forwarding) await writeFile(forwardingFile(device), '1')
   }
 
@@ -125,12 +133,12 @@ export class Machine {
   async #setDevice(wanted: Wanted): Promise<void> {
     this.#seen.engine = await wireguard.engine()
     if (this.#seen.engine === undefined) {
-      this.#applied.configuration = ''
+      Object.assign(this.#applied, { configuration: '', routing: '' })
       await wireguard.createDevice()
       this.#seen.engine = await wireguard.engine()
     }
     try {
-      await setAddresses(wanted)
+      if (this.#applied.routing === '') await setAddresses(wanted)
       const configuration = wireguard.configurationOf(wanted)
       if (configuration === this.#applied.configuration) return
       await wireguard.configure(configuration, join(this.#places.scratch, `${VPN_DEVICE}.conf`))

@@ -19,7 +19,7 @@ function pair() {
     }
     const keys = { sending: keyOf(side), receiving: keyOf(1 - side) }
     const link = new Link({ keys, send, onChange: () => undefined, now: () => world.nowMs })
-    link.offer([{ place: placeOf(1), kind: 'direct' }])
+    link.add(placeOf(1), { kind: 'direct', origin: 'record' })
     link.add(placeOf(2), { kind: 'carried', origin: 'circuit' })
     return link
   })
@@ -66,6 +66,12 @@ describe('a link', () => {
     world.nowMs += 30_000
     pass(250, { isBusy: true })
     expect(near.best?.kind).toBe('direct')
+  })
+
+  it('does not take an unknown circuit for a path without a relay', () => {
+    const { near } = pair()
+    near.receive(encodeProbe(keyOf(1), { type: 'call', nonce: new Uint8Array(12) }), placeOf(61_000))
+    expect(near.paths.length).toBe(2)
   })
 
   it('keeps few paths, and those that work, when a ping is replayed from a thousand places', () => {
