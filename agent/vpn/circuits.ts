@@ -79,18 +79,19 @@ export class Circuits {
     const own = peer.link.paths.filter(({ circuit }) => circuit?.route[0] === this.#deps.self)
     const settledMs = performance.now() - (best?.aliveSinceMs ?? Infinity)
     if (best?.kind !== 'mesh' && settledMs > SETTLED_MS) peer.circuits.succeeded()
+    const isAsleep = peer.status !== undefined && peer.link.awakeMs === undefined
     for (const path of own) {
       const isSurplus = path !== best && best?.kind !== 'mesh' && settledMs > SETTLED_MS
       const isLost = !isAlive(path) && (path.rttMs !== undefined || path.misses > UNPROVEN_MISSES_MAX)
       // Without any other path, the peer's agent is probably down, and its tunnel goes on.
-      if (isSurplus || (isLost && best !== undefined)) {
+      if (isSurplus || isAsleep || (isLost && best !== undefined)) {
         peer.link.remove(path)
         this.#tell('release', path.circuit as Circuit)
       } else if (performance.now() - (this.#renewedMs.get(path) ?? -Infinity) > RENEW_MS) {
         this.#renewedMs.set(path, performance.now())
         this.#tell('renew', path.circuit as Circuit)
       }
-      if (isLost) this.#noteFailure(path.circuit as Circuit)
+      if (isLost && !isAsleep) this.#noteFailure(path.circuit as Circuit)
     }
     const isPending = own.some((path) => path.rttMs === undefined && path.misses <= UNPROVEN_MISSES_MAX)
     if (isNeeded && !isPending && this.#deps.self < peer.peerId) peer.circuits.start(() => this.#build(peer))

@@ -217,18 +217,19 @@ export class Tunnel implements AsyncDisposable {
     let status = await this.#net.status()
     if (status.engine === undefined) this.#told = ''
     const isDue = performance.now() - this.#plannedMs > PLAN_MS || status.allowed.join() !== this.status?.allowed.join()
-    if (isDue || this.#told === '') {
+    const isPlanning = isDue || this.#told === ''
+    if (isPlanning) {
       this.#plannedMs = performance.now()
       await this.#matchPeers()
       const wanted = this.#wanted(status.allowed)
       const text = JSON.stringify(wanted)
       if (text !== this.#told) status = await this.#net.want(wanted)
       this.#told = text
-      this.#observe(status)
-      this.#record(status.allowed)
-    } else this.#observe(status)
+    }
+    this.#observe(status)
     const endpoints = this.#endpoints()
     if (endpoints.length > 0) this.#observe(await this.#net.setEndpoints(endpoints))
+    if (isPlanning) this.#record(status.allowed)
   }
 
   #observe(status: NetStatus): void {
