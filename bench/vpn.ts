@@ -5,6 +5,7 @@
 import { randomBytes } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { connectNet } from '../agent/vpn/net/client.ts'
+import { AGENT_PORTS } from '../agent/vpn/net/names.ts'
 import { hexOf } from '../protocols/hex.ts'
 import { ipv4Of, ipv6Of } from '../protocols/vpn/addresses.ts'
 import { publicKeyOf } from '../protocols/vpn/probe.ts'
@@ -112,7 +113,7 @@ async function thousandPeers(report: Report, net: Net): Promise<void> {
   }))
   const input = [{ from: peers.flatMap(({ addresses }) => addresses), ports: { ping: true, tcp: [], udp: [] } }]
   const own = { privateKey: randomBytes(32).toString('base64'), node: hexOf(network), networks: [hexOf(network)] }
-  const rest = { uses: [], offers: [], forward: [], guests: [], holes: [], circuits: [] }
+  const rest = { probePort: AGENT_PORTS.first, uses: [], offers: [], forward: [], guests: [], holes: [], circuits: [] }
   const before = await resident()
   const tookMs = await timed(async () => {
     await helper.want({ ...own, peers, input, ...rest })

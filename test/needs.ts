@@ -110,8 +110,8 @@ const NEEDS = {
   ssh: programs('openssh-client openssh-server', 'ssh', 'ssh-keygen', '/usr/sbin/sshd'),
   systemd: programs('systemd', 'systemd-analyze', 'systemd-sysusers', 'userdel'),
   wireguard: {
-    isMet: () => ['wg', 'wireguard-go', 'ping', '/dev/net/tun'].every(isInstalled),
-    packages: 'wireguard-tools wireguard-go iputils-ping',
+    isMet: () => ['wg', 'wireguard-go', 'ping', 'conntrack', '/dev/net/tun'].every(isInstalled),
+    packages: 'wireguard-tools wireguard-go iputils-ping conntrack',
     note: 'also requires /dev/net/tun',
   },
   xz: programs('xz-utils', 'xz'),

@@ -269,7 +269,7 @@ async function meet(
 ): Promise<Place> {
   const met = Promise.withResolvers<Place>()
   const onMessage = (bytes: Uint8Array, { address, port }: RemoteInfo) => {
-    if (address === guess.address && sameBytes(bytes, tags.peers)) met.resolve({ address, port })
+    if (address === guess.address && port !== 0 && sameBytes(bytes, tags.peers)) met.resolve({ address, port })
   }
   const knock = () => sendTo(socket, tags.own, guess)
   const timer = setInterval(knock, KNOCK_MS)

@@ -10,7 +10,7 @@ import { reasonOf } from '../error.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
 import { ManySockets, probe } from '../mesh/nat/punch-sockets.ts'
 import type { Peer } from './peer.ts'
-import type { SharedPort } from './shared-port.ts'
+import { agentPort, type SharedPort } from './shared-port.ts'
 import { openRequest } from './streams.ts'
 
 const ATTEMPT_MS_MAX = 15_000
@@ -64,7 +64,7 @@ export class Holes {
 
   async #punch(peer: Peer, place: { address: string; port: number }, signal: AbortSignal): Promise<void> {
     const tags = newTags()
-    await using sockets = await ManySockets.open({ own: tags.opener, peers: tags.responder }, place)
+    await using sockets = await ManySockets.open({ own: tags.opener, peers: tags.responder }, place, agentPort)
     using stack = new DisposableStack()
     void sockets.met.then((socket) => (stack.disposed ? socket.close() : void stack.defer(() => socket.close())))
     const { stream } = await openRequest(peer.site, peer.peerId, { op: 'punch', tags }, signal)

@@ -1,17 +1,19 @@
 /** The agent's sockets on WireGuard's port. They are bound to another number, which nftables rewrites (net/ruleset.ts). */
+import { randomInt } from 'node:crypto'
 import { createSocket, type Socket } from 'node:dgram'
 import { once } from 'node:events'
 import { isIPv4 } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import { ADDRESSES_MAX, type DeviceBody } from '../../protocols/vpn/records.ts'
-import { AgentError } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { DNS_LINK_ADDRESS, VPN_DEVICE } from '../loopback-names.ts'
 import { isPublicHost, isUndialable } from '../mesh/addresses.ts'
 import type { StunClient } from '../mesh/nat/stun-client.ts'
 import { sendTo } from '../udp.ts'
-import { PROBE_PORT } from './net/names.ts'
+import { AGENT_PORTS } from './net/names.ts'
 import type { Place } from './net/wanted.ts'
 
+const PORT_TRIES_MAX = 32
 /** Bridges of containers and virtual machines, which lead nowhere else. */
 const LOCAL_BRIDGE = /^(docker|podman|virbr|veth|cni|br-)/
 
@@ -24,29 +26,35 @@ export class SharedPort implements Disposable {
     this.#ipv6 = ipv6
   }
 
-  /** @throws {AgentError} `taken` */
+  /** The number is random, so that no other user can take it first. @throws {AgentError} */
   static async open(onDatagram: (bytes: Uint8Array, from: Place) => void): Promise<SharedPort> {
-    const port = new SharedPort(createSocket('udp4'), createSocket({ type: 'udp6', ipv6Only: true }))
-    try {
-      for (const socket of [port.ipv4, port.#ipv6]) {
-        await once(socket.bind({ port: PROBE_PORT, exclusive: true }), 'listening')
-        // Each hole and circuit that is being set up listens here as well.
-        socket.setMaxListeners(0).on('error', () => undefined)
-        socket.on(
-          'message',
-          (bytes, { address, port }) => isUndialable(address) || onDatagram(bytes, { address, port }),
-        )
+    for (let tries = 1; ; tries++) {
+      const shared = new SharedPort(createSocket('udp4'), createSocket({ type: 'udp6', ipv6Only: true }))
+      const number = agentPort()
+      try {
+        for (const socket of [shared.ipv4, shared.#ipv6]) {
+          await once(socket.bind({ port: number, exclusive: true }), 'listening')
+          // Each hole and circuit that is being set up listens here as well.
+          socket.setMaxListeners(0).on('error', () => undefined)
+          socket.on('message', (bytes, { address, port }) => {
+            if (port !== 0 && !address.includes('%') && !isUndialable(address)) onDatagram(bytes, { address, port })
+          })
+        }
+        return shared
+      } catch (cause) {
+        shared[Symbol.dispose]()
+        if ((cause as NodeJS.ErrnoException).code !== 'EADDRINUSE')
+          throw new AgentError('failed', `the VPN cannot open an IPv6 socket: ${reasonOf(cause)}`, { cause })
+        if (tries < PORT_TRIES_MAX) continue
+        throw new AgentError('taken', `no UDP port from ${AGENT_PORTS.first} to ${AGENT_PORTS.last} is free`, {
+          next: '`sudo ss -ulpn` shows which program uses them.',
+        })
       }
-      return port
-    } catch (cause) {
-      port[Symbol.dispose]()
-      if ((cause as NodeJS.ErrnoException).code !== 'EADDRINUSE')
-        throw new AgentError('failed', 'the VPN needs a kernel with IPv6', { cause })
-      throw new AgentError('taken', `the VPN needs the UDP port ${PROBE_PORT}, which another program uses`, {
-        cause,
-        next: `\`sudo ss -ulpn sport = ${PROBE_PORT}\` shows which. Only one agent on a machine can be in a VPN.`,
-      })
     }
+  }
+
+  get number(): number {
+    return this.ipv4.address().port
   }
 
   [Symbol.dispose](): void {
@@ -65,6 +73,10 @@ export class SharedPort implements Disposable {
     const address = all.find(isPublicHost) ?? all[0]
     return seen ?? (address === undefined ? undefined : { address })
   }
+}
+
+export function agentPort(): number {
+  return randomInt(AGENT_PORTS.first, AGENT_PORTS.last + 1)
 }
 
 /** The addresses at which peers may reach this machine: IPv4 first, since a machine can have many temporary IPv6 addresses. */

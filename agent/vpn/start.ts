@@ -12,7 +12,6 @@ import type { Part } from '../part.ts'
 import { TunnelStream } from '../routing/tunnel-stream.ts'
 import { vpnRoutes } from './api.ts'
 import type { VpnConfig } from './keys.ts'
-import { PROBE_PORT } from './net/names.ts'
 import { VpnRequests } from './requests.ts'
 import { Settings } from './settings.ts'
 import { Site } from './site.ts'
@@ -58,7 +57,7 @@ export function startVpn(
       stack.use(vpn).open()
       stack.defer(reach.onAddresses(() => vpn.tunnel?.networkChanged()))
     },
-    udpPorts: () => (vpn.tunnel ? [VPN_PORT, PROBE_PORT] : []),
+    udpPorts: () => (vpn.tunnel ? [VPN_PORT] : []),
     warnings: () => warningsOf(vpn),
     checks: () => checksOf(vpn),
   }

@@ -220,16 +220,27 @@ export class Tunnel implements AsyncDisposable {
     const isPlanning = isDue || this.#told === ''
     if (isPlanning) {
       this.#plannedMs = performance.now()
-      await this.#matchPeers()
-      const wanted = this.#wanted(status.allowed)
-      const text = JSON.stringify(wanted)
-      if (text !== this.#told) status = await this.#net.want(wanted)
-      this.#told = text
+      status = (await this.#tell(status.allowed)) ?? status
     }
     this.#observe(status)
     const endpoints = this.#endpoints()
     if (endpoints.length > 0) this.#observe(await this.#net.setEndpoints(endpoints))
     if (isPlanning) this.#record(status.allowed)
+  }
+
+  /** Undefined if the helper knows it already. A state that cannot be applied closes the VPN, since it may hold a revocation. */
+  async #tell(allowed: readonly string[]): Promise<NetStatus | undefined> {
+    try {
+      await this.#matchPeers()
+      const wanted = this.#wanted(allowed)
+      const text = JSON.stringify(wanted)
+      const status = text === this.#told ? undefined : await this.#net.want(wanted)
+      this.#told = text
+      return status
+    } catch (error) {
+      await this.#net.close().catch(() => undefined)
+      throw error
+    }
   }
 
   #observe(status: NetStatus): void {
@@ -304,6 +315,7 @@ export class Tunnel implements AsyncDisposable {
     this.#warm(new Set([...routes.map(({ peerId }) => peerId), choices.exit?.peerId]))
     return {
       privateKey: settings.privateKey(),
+      probePort: this.#port.number,
       node: hexOf(key.publicKey),
       networks: Object.keys(choices.networks),
       ...planOf(joined, choices, this.routers),

@@ -222,7 +222,10 @@ export class Vpn implements AsyncDisposable {
     try {
       if (Object.keys(this.choices.networks).length > 0) {
         settings.set('isApplied', true)
-        this.tunnel ??= await Tunnel.start(this.#deps)
+        this.tunnel ??= await Tunnel.start(this.#deps).catch(async (error: unknown) => {
+          await this.#net.close().catch(() => undefined)
+          throw error
+        })
         await this.tunnel.apply()
       } else await this.#stopTunnel()
       for (const [id, site] of sites) if (this.choices.networks[id] === undefined) site.withdraw()

@@ -1,7 +1,7 @@
 /** Members of `home` in network namespaces, each with an agent that has no privileges and a real helper for the VPN. */
 import { type ChildProcess, execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
-import { appendFileSync, chownSync, mkdirSync, writeFileSync } from 'node:fs'
+import { appendFileSync, chmodSync, chownSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
 import type { PeerView, VpnStatus } from '../../agent/vpn/api.ts'
 import { connectNet } from '../../agent/vpn/net/client.ts'
@@ -24,6 +24,8 @@ export async function openVpnLab<Name extends string>(namespaces: Record<Name, s
   await using stack = new AsyncDisposableStack()
   const names = Object.keys(namespaces) as Name[]
   const lab = stack.use(await Lab.open())
+  // access(2) ignores the capability that lets the agents in.
+  chmodSync(lab.path('.'), 0o711)
   const used = new Set<string>(Object.values(namespaces))
   // wireguard-go outlives its helper.
   stack.defer(() => used.forEach(killAllIn))

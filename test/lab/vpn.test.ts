@@ -67,6 +67,12 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await watching.goesOn()
     await on('gate', 'policy undo --yes')
     await until(() => performance.now() - watching.lastMs > 2_000, { what: 'the connection is cut' })
+    // As the peer can, with a reset and a new SYN. The server's retransmissions must not make the peer the replying side.
+    await net.shell('nas', 'conntrack --flush --family ipv6')
+    const sent = async () => (await net.shell('nas', 'ss -Hti state established sport 22 | grep -o "backoff:[0-9]*"')).stdout
+    const backoff = await sent()
+    await expect.poll(sent).not.toBe(backoff)
+    expect((await net.shell('nas', 'conntrack --dump --family ipv6 --proto tcp --orig-port-src 22')).stdout).toBe('')
     await hears('laptop', nas.address, 22, REFUSED.ipv6)
     await on('gate', 'allow laptop net:connect tcp/22')
   })
@@ -84,6 +90,11 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await net.shell(stranger, `ip route add ${nas.ipv4} via ${nat.hostAddress(2)}`)
     await hears(stranger, nat.hostAddress(2), 22, 'nas 192.168.2.66')
     expect(await net.greeting(stranger, nas.ipv4, 22)).toBe('timeout')
+    await net.shell(stranger, `ip address add ${laptop.ipv4}/32 dev lo`)
+    const echoes = async () => (await net.shell('nas', 'grep ^Icmp: /proc/net/snmp')).stdout
+    const earlier = await echoes()
+    await net.pings(stranger, nat.hostAddress(2), `-I ${laptop.ipv4}`)
+    expect(await echoes()).toBe(earlier)
   })
 
   test('goes on through the mesh while UDP is blocked, and without the agents', async () => {

@@ -87,8 +87,8 @@ export class ManySockets implements AsyncDisposable {
     this.#timer = setInterval(knock, AGAIN_MS).unref()
   }
 
-  static async open(tags: Tags, place: Place): Promise<ManySockets> {
-    const opened = await Promise.allSettled(Array.from({ length: PUNCH_SOCKETS_MAX }, () => openSocket()))
+  static async open(tags: Tags, place: Place, localPort = () => 0): Promise<ManySockets> {
+    const opened = await Promise.allSettled(Array.from({ length: PUNCH_SOCKETS_MAX }, () => openSocket(localPort())))
     // A low file limit may leave fewer sockets, which only lowers the odds.
     const sockets = opened.flatMap((one) => (one.status === 'fulfilled' ? [one.value] : []))
     return new ManySockets(sockets, tags, place)

@@ -195,7 +195,10 @@ export async function openSocket(port = 0): Promise<Socket> {
   // A socket that fails gets no answers.
   socket.on('error', () => undefined)
   socket.bind({ port, exclusive: true })
-  await once(socket, 'listening')
+  await once(socket, 'listening').catch((error: unknown) => {
+    socket.close()
+    throw error
+  })
   return socket
 }
 

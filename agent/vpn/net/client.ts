@@ -13,6 +13,8 @@ export type Net = {
   status(): Promise<NetStatus>
   want(wanted: Wanted): Promise<NetStatus>
   setEndpoints(endpoints: Endpoints): Promise<NetStatus>
+  /** Removes all peers, and keeps the rest. */
+  close(): Promise<NetStatus>
   clear(): Promise<NetStatus>
 }
 
@@ -21,6 +23,7 @@ export function connectNet(socket: string | undefined, signal: AbortSignal): Net
     status: () => call(socket, '/status', null, signal),
     want: (wanted) => call(socket, '/want', wanted, signal),
     setEndpoints: (endpoints) => call(socket, '/endpoints', endpoints, signal),
+    close: () => call(socket, '/close', null, signal),
     clear: () => call(socket, '/clear', null, signal),
   }
 }

@@ -56,6 +56,7 @@ function serverFor(machine: Machine, turns: Turns) {
     const body = await bodyOf(request)
     if (request.url === '/want') await turns.take(() => machine.want(wanted.parse(body)))
     else if (request.url === '/endpoints') await turns.take(() => machine.setEndpoints(endpoints.parse(body)))
+    else if (request.url === '/close') await turns.take(() => machine.close())
     else if (request.url === '/clear') await turns.take(() => machine.clear())
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')
   }

@@ -59,6 +59,12 @@ export class Machine {
     }
   }
 
+  /** For when the agent cannot say what it wants: the earlier state may allow what has been revoked. An exit keeps blocking. */
+  async close(): Promise<void> {
+    if (this.#wanted !== undefined)
+      await this.want({ ...this.#wanted, peers: [], input: [], forward: [], guests: [], circuits: [] })
+  }
+
   /** Leaves the machine as it was. The device goes before its firewall. */
   async clear(): Promise<void> {
     this.#wanted = undefined

@@ -9,5 +9,8 @@ export const TABLE = 'undernet'
 export const ROUTE_TABLE = 30_062
 /** Marks WireGuard's own packets, so that they never enter the tunnel. */
 export const MARK = 30_062
-/** The agent's socket for probes. nftables makes it share WireGuard's port, so no other machine sees this number. */
-export const PROBE_PORT = 7481
+/**
+ * For the agent's probes and holes, whose datagrams nftables rewrites. Neither servers nor Linux pick these, so a compromised agent cannot divert
+ * another program's.
+ */
+export const AGENT_PORTS = { first: 62_000, last: 64_999 }

@@ -2,7 +2,7 @@
 import { isIPv4 } from 'node:net'
 import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
-import { MARK, PROBE_PORT, TABLE } from './names.ts'
+import { MARK, TABLE } from './names.ts'
 import type { Ports, Wanted } from './wanted.ts'
 
 /** An exit leads to the internet, not to the networks that its machine is in. */
@@ -52,7 +52,7 @@ export function rulesetOf(wanted: Wanted, { ways, forwarding }: Machine): string
  * Lets the agent's probes use WireGuard's port, and WireGuard use punched holes. Ports are rewritten without state, outside of what connection
  * tracking and other firewalls see: for them there is one flow, which the probes have opened.
  */
-function sharedPort({ holes }: Wanted): string[] {
+function sharedPort({ holes, probePort }: Wanted): string[] {
   const leaving = holes.map(
     ({ address, port, localPort }) =>
       `udp sport ${VPN_PORT} ip daddr ${address} udp dport ${port} udp sport set ${localPort}`,
@@ -63,12 +63,13 @@ function sharedPort({ holes }: Wanted): string[] {
   )
   return [
     chain('leaving', 'filter hook output priority -310', [
-      `udp sport ${PROBE_PORT} oifname != "lo" udp sport set ${VPN_PORT}`,
+      `udp sport ${probePort} oifname != "lo" udp sport set ${VPN_PORT}`,
       ...leaving,
     ]),
     chain('arriving', 'filter hook input priority 310', [
+      'iifname "lo" accept',
       ...arriving,
-      `udp dport ${VPN_PORT} iifname != ${TUNNEL} @th,64,32 != ${WIREGUARD} udp dport set ${PROBE_PORT}`,
+      `udp dport ${VPN_PORT} iifname != ${TUNNEL} @th,64,32 != ${WIREGUARD} udp dport set ${probePort}`,
     ]),
   ]
 }
@@ -77,6 +78,7 @@ function firewall(wanted: Wanted): string[] {
   const [ipv4 = '', ...ipv6] = ownAddresses(wanted)
   const prefixes = set(wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex'))))
   const elsewhere = `iifname != { ${TUNNEL}, "lo" }`
+  const peers = wanted.peers.flatMap(({ addresses }) => addresses.filter((address) => isIPv4(address)))
   const subnets = wanted.offers.flatMap(({ to }) => (to === 'exit' ? [] : [to]))
   return [
     // Linux accepts a packet for any of its addresses on any device.
@@ -84,6 +86,11 @@ function firewall(wanted: Wanted): string[] {
       `ip6 daddr ${prefixes} ${elsewhere} drop`,
       `ip6 saddr ${prefixes} ${elsewhere} drop`,
       `ip daddr ${ipv4} ${elsewhere} drop`,
+      `ip saddr ${set([ipv4, ...peers])} ${elsewhere} drop`,
+    ]),
+    // A peer can make the kernel forget a connection. If the next packet of our server began a new one, the peer's would pass as replies.
+    chain('outgoing', 'filter hook postrouting priority 0', [
+      `oifname ${TUNNEL} ct state new tcp flags & (syn | ack) != syn drop`,
     ]),
     chain('incoming', 'filter hook input priority 0', [
       `iifname != ${TUNNEL} accept`,
@@ -154,7 +161,7 @@ function circuits({ circuits: all }: Wanted, ways: Machine['ways']): string[] {
       const [arrival, way] = [ways.get(from.address), ways.get(to.address)]
       if (arrival === undefined || way === undefined) return []
       const rule = [
-        `ip saddr ${from.address} udp sport ${from.port}`,
+        `ip saddr ${from.address} ip daddr ${arrival.source} udp sport ${from.port}`,
         `ip saddr set ${way.source} ip daddr set ${to.address} udp sport set ${to.localPort} udp dport set ${to.port}`,
         `meta mark set ${MARK} fwd ip to ${way.nextHop} device "${way.device}"`,
       ].join(' ')

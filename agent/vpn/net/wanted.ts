@@ -5,6 +5,7 @@
 import { z } from 'zod'
 import { CIRCUIT_PORTS } from '../../../protocols/vpn/addresses.ts'
 import { port, subnet } from '../../../protocols/vpn/records.ts'
+import { AGENT_PORTS } from './names.ts'
 
 export const WANTED_BYTES_MAX = 4 * 1024 * 1024
 export const PEERS_MAX = 2_048
@@ -12,23 +13,24 @@ export const HOLES_MAX = 256
 export const CIRCUITS_MAX = 256
 /** All routes in use, and all rules of either kind. */
 export const ITEMS_MAX = 4_096
-/** The lowest port that Linux picks by itself. A hole below it could divert the datagrams of a server. */
-const HOLE_PORT_MIN = 32_768
 
 const hex32 = z.string().regex(/^[0-9a-f]{64}$/)
 const key = z.string().regex(/^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$/)
 const address = z.union([z.ipv4(), z.ipv6()])
-const addresses = z.array(address).max(2 * PEERS_MAX)
+const addresses = z.array(address).max(4 * PEERS_MAX)
 const place = z.strictObject({ address, port })
 const place4 = z.strictObject({ address: z.ipv4(), port })
 const ranges = z.array(z.tuple([port, port]).refine(([first, last]) => first <= last)).max(ITEMS_MAX)
 const ports = z.strictObject({ ping: z.boolean(), tcp: ranges, udp: ranges })
 /** `exit` stands for the internet. */
 const destination = z.union([subnet, z.literal('exit')])
+const agentPort = z.int().min(AGENT_PORTS.first).max(AGENT_PORTS.last)
 const side = place4.extend({ localPort: z.int().min(CIRCUIT_PORTS.first).max(CIRCUIT_PORTS.last) })
 
 export const wanted = z.strictObject({
   privateKey: key,
+  /** The agent's socket that shares WireGuard's port. No other machine sees this number. */
+  probePort: agentPort,
   /** This node's key, and the ids of its networks. */
   node: hex32,
   networks: z.array(hex32).min(1).max(64),
@@ -36,7 +38,7 @@ export const wanted = z.strictObject({
     .array(
       z.strictObject({
         key,
-        addresses: z.array(address).max(256),
+        addresses,
         routes: z.array(destination).max(ITEMS_MAX),
         /** The end of its certificate, in milliseconds since 1970. */
         untilMs: z.number(),
@@ -53,7 +55,7 @@ export const wanted = z.strictObject({
   forward: z.array(z.strictObject({ from: addresses, to: destination })).max(ITEMS_MAX),
   guests: z.array(z.strictObject({ from: z.ipv4(), to: z.array(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
   /** Datagrams between WireGuard's port and this place use `localPort`. */
-  holes: z.array(place4.extend({ localPort: port.min(HOLE_PORT_MIN) })).max(HOLES_MAX),
+  holes: z.array(place4.extend({ localPort: agentPort })).max(HOLES_MAX),
   /** What arrives from one side at its port goes to the other side. */
   circuits: z.array(z.tuple([side, side])).max(CIRCUITS_MAX),
 })

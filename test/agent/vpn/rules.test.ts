@@ -32,6 +32,7 @@ describe('the helper', () => {
   const inside = ipv6Of(fromHex(id), fromHex(id))
   const greedy: Wanted = {
     privateKey: key,
+    probePort: 62_000,
     node: id,
     networks: [id],
     peers: [
@@ -65,7 +66,8 @@ describe('the helper', () => {
     ],
     ['a second line in a key', { privateKey: `${key}\nPostUp = id` }],
     ['a route to loopback', { uses: ['127.0.0.0/8'] }],
-    ['a hole on a server’s port', { holes: [side] }],
+    ['a hole on a server’s port', { holes: [{ ...side, localPort: 51_820 }] }],
+    ['probes on a server’s port', { probePort: 51_820 }],
     ['a circuit on a server’s port', { circuits: [[side, side]] }],
   ])('refuses %s', (_, change) => {
     expect(wanted.safeParse({ ...greedy, ...change }).success).toBe(false)
