@@ -10,7 +10,8 @@
  * `-- moves` moves databases with their volumes while they commit (soak-moves.ts).
  * `-- volumes` kills and cuts off the machines of a volume under SQLite and PostgreSQL (soak-volumes.ts).
  * `-- limits` checks --memory and --cpu on Debian's kernel (soak-limits.ts), and `-- nat` runs a compose file behind two NAT routers (soak-nat.ts).
- * `-- volume-helper` installs the root helper for volumes on a machine that boots (soak-volume-helper.ts).
+ * `-- volume-helper` installs the root helper for volumes on a machine that boots (soak-volume-helper.ts), and `-- vpn-install` the one for the VPN
+ * (soak-vpn-install.ts).
  */
 import { spawnSync } from 'node:child_process'
 import { styleText } from 'node:util'
@@ -44,6 +45,7 @@ if (process.argv[2] === 'volumes') await import('./soak-volumes.ts')
 if (process.argv[2] === 'limits') await import('./soak-limits.ts')
 if (process.argv[2] === 'nat') await import('./soak-nat.ts')
 if (process.argv[2] === 'volume-helper') await import('./soak-volume-helper.ts')
+if (process.argv[2] === 'vpn-install') await import('./soak-vpn-install.ts')
 if (process.argv[2] === 'nix') await import('./soak-nix.ts')
 if (process.argv[2] === 'install') await import('./soak-install.ts')
 if (process.argv[2] === 'versions') {

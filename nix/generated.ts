@@ -4,7 +4,7 @@
 import { commandsPage } from './commands-page.ts'
 import { configurationPage } from './configuration-page.ts'
 import { metricsPage } from './metrics-page.ts'
-import { optionsJson, runJson, unitJson, volumesJson } from './options.ts'
+import { optionsJson, runJson, unitJson, volumesJson, vpnJson } from './options.ts'
 
 export const generated: ReadonlyMap<string, () => string> = new Map([
   ['agent/reference/commands.md', commandsPage],
@@ -13,5 +13,6 @@ export const generated: ReadonlyMap<string, () => string> = new Map([
   ['nix/options.json', optionsJson],
   ['nix/run.json', runJson],
   ['nix/volumes.json', volumesJson],
+  ['nix/vpn.json', vpnJson],
   ['nix/unit.json', unitJson],
 ])

@@ -1,7 +1,7 @@
 # services.undernet on NixOS: the agent as a systemd service, and its integration with Nix, containers and DNS.
 #
-# The `settings` options come from options.json, the unit from unit.json, Podman's setup from run.json, and the helper for volumes from
-# volumes.json. All are generated from the agent's code (`npm run reference`), so unknown keys and invalid values fail at evaluation time.
+# The `settings` options come from options.json, the unit from unit.json, Podman's setup from run.json, and the helpers from
+# volumes.json and vpn.json. All are generated from the agent's code (`npm run reference`), so unknown keys and invalid values fail at evaluation time.
 {
   config,
   lib,
@@ -14,6 +14,7 @@ let
   unit = builtins.fromJSON (builtins.readFile ./unit.json);
   run = builtins.fromJSON (builtins.readFile ./run.json);
   volumes = builtins.fromJSON (builtins.readFile ./volumes.json);
+  vpn = builtins.fromJSON (builtins.readFile ./vpn.json);
   inherit (lib) mkIf mkOption types;
 
   # Secrets are given as strings, because a Nix path would be copied to the world-readable store.
@@ -154,7 +155,7 @@ in
     openFirewall = mkOption {
       type = types.bool;
       default = false;
-      description = "Whether to open the firewall for the `listen`, `lanes` and `reflect` ports, and for mDNS.";
+      description = "Whether to open the firewall for the `listen`, `lanes` and `reflect` ports, for mDNS, and for the VPN if it is enabled.";
     };
 
     joinFile = mkOption {
@@ -199,6 +200,23 @@ in
         type = types.strMatching "(/[A-Za-z0-9_@+][A-Za-z0-9_@+.-]*)+";
         default = volumes.directory;
         description = "The directory for the images of volumes, on any disk. Only root can read it.";
+      };
+    };
+
+    vpn = {
+      enable = mkOption {
+        type = types.bool;
+        default = false;
+        description = "Whether the agent can set up a VPN, with a helper that has CAP_NET_ADMIN. Run `agent vpn down` before you disable it, or the tunnel stays until the next reboot.";
+      };
+      allow = mkOption {
+        type = types.listOf (types.strMatching "(use|offer) (exit|[0-9.]+/[0-9]+)");
+        default = [ ];
+        example = [
+          "use exit"
+          "offer 192.168.7.0/24"
+        ];
+        description = "The subnets and exits that this machine may use or offer: the lines of /etc/undernet/vpn.allow.";
       };
     };
 
@@ -272,6 +290,9 @@ in
     }
     // lib.optionalAttrs cfg.run.enable run.etc
     // lib.optionalAttrs cfg.volumes.enable volumes.etc
+    // lib.optionalAttrs cfg.vpn.enable {
+      "undernet/vpn.allow".text = lib.concatMapStrings (line: "${line}\n") cfg.vpn.allow;
+    }
     // lib.optionalAttrs cfg.containers.enable {
       "containers/registries.conf.d/undernet.conf".text = ''
         [[registry]]
@@ -347,6 +368,22 @@ in
       ];
     };
 
+    # Explained in agent/systemd/vpn-unit.ts. NixOS kernels have WireGuard.
+    systemd.sockets.undernet-net = mkIf cfg.vpn.enable vpn.socket;
+    systemd.services.undernet-net = mkIf cfg.vpn.enable {
+      inherit (vpn.service) unitConfig;
+      wantedBy = [ "multi-user.target" ];
+      serviceConfig = vpn.service.serviceConfig // {
+        ExecStart = map (builtins.replaceStrings [ "@agent@" ] [ agent ]) vpn.service.serviceConfig.ExecStart;
+      };
+      path = [
+        pkgs.iproute2
+        pkgs.nftables
+        pkgs.wireguard-tools
+      ];
+    };
+    networking.networkmanager.unmanaged = mkIf cfg.vpn.enable [ "interface-name:${vpn.device}" ];
+
     # Explained in agent/systemd/dns-unit.ts.
     systemd.services.undernet-dns = mkIf cfg.dns.enable {
       description = "undernet agent: service names for systemd-resolved";
@@ -373,7 +410,9 @@ in
       ];
       postStop = "ip link delete undernet-dns || true";
     };
-    networking.dhcpcd.denyInterfaces = mkIf cfg.dns.enable [ "undernet-dns" ];
+    networking.dhcpcd.denyInterfaces = mkIf (cfg.dns.enable || cfg.vpn.enable) (
+      lib.optional cfg.dns.enable "undernet-dns" ++ lib.optional cfg.vpn.enable vpn.device
+    );
 
     # Explained in agent/systemd/low-ports-unit.ts.
     systemd.sockets.undernet-resolver = mkIf cfg.dns.enable {
@@ -485,7 +524,12 @@ in
 
     networking.firewall = mkIf cfg.openFirewall {
       allowedTCPPorts = lib.unique (portsOf "tcp" ++ lib.optional (lanes != "off" && lanes != 0) lanes);
-      allowedUDPPorts = lib.unique (portsOf "udp" ++ stunPorts ++ lib.optional (valueOf "mdns") 5353);
+      allowedUDPPorts = lib.unique (
+        portsOf "udp" ++ stunPorts ++ lib.optional (valueOf "mdns") 5353 ++ lib.optional cfg.vpn.enable vpn.port
+      );
+      allowedUDPPortRanges = mkIf cfg.vpn.enable [ vpn.circuitPorts ];
+      # The helper's own rules decide what members reach.
+      trustedInterfaces = mkIf cfg.vpn.enable [ vpn.device ];
     };
   };
 }

@@ -6,10 +6,13 @@
 import type { Environment } from '../agent/config/paths.ts'
 import type { Form } from '../agent/config/values.ts'
 import { KEYS } from '../agent/keys.ts'
+import { VPN_DEVICE } from '../agent/loopback-names.ts'
 import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
 import * as volumes from '../agent/systemd/volumes-unit.ts'
+import { netServiceUnit, netSocketUnit } from '../agent/systemd/vpn-unit.ts'
+import { CIRCUIT_PORTS, VPN_PORT } from '../protocols/vpn/addresses.ts'
 
 /** As systemd gives it to the service. */
 const SERVICE_STATE = '/var/lib/undernet'
@@ -138,6 +141,17 @@ export function volumesJson(): string {
     driver: unitOptions(volumes.driverSocketUnit()),
     mount: unitOptions(volumes.volumesMountUnit('@images@')),
     service: unitOptions(volumes.volumesServiceUnit(PROGRAM, '@images@')),
+  })
+}
+
+/** What `agent install --vpn` writes, in the form of NixOS options. */
+export function vpnJson(): string {
+  return json({
+    device: VPN_DEVICE,
+    port: VPN_PORT,
+    circuitPorts: { from: CIRCUIT_PORTS.first, to: CIRCUIT_PORTS.last },
+    socket: unitOptions(netSocketUnit()),
+    service: unitOptions(netServiceUnit(PROGRAM)),
   })
 }
 

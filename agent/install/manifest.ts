@@ -15,8 +15,8 @@ const FORMAT = 1
 /** Room for a dozen files, their directories, and a few files per registry. */
 const ENTRIES_MAX = 1_000
 
-/** What a change configures: the agent itself, one of its clients, the Podman that runs its containers, or the helper for volumes. */
-export const PARTS = ['agent', 'nix', 'containers', 'dns', 'run', 'volumes'] as const
+/** What a change configures: the agent itself, one of its clients, the Podman that runs its containers, or the helper for volumes or the VPN. */
+export const PARTS = ['agent', 'nix', 'containers', 'dns', 'run', 'volumes', 'vpn'] as const
 export type Part = (typeof PARTS)[number]
 
 /** An original file. Its saved copy is named after its hash. */

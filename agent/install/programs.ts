@@ -33,6 +33,7 @@ import { GATEWAY_ACCESS_FILE } from './podman.ts'
 import type { Root } from './root.ts'
 import { type Asking, checkDnsIsOn, nixConfOf, ociConfOf, serviceConfig } from './said.ts'
 import { VOLUMES_SERVICE_FILE } from './volumes.ts'
+import { VPN_SERVICE_FILE } from './vpn.ts'
 
 const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
@@ -49,7 +50,7 @@ const LOW_PORTS_FILES = [LOW_PORTS_CONF, LOW_PORTS_SOCKET_FILE, LOW_PORTS_UNIT_F
 /** The plugins that hold the registry settings in containerd 1 and 2. */
 const CRI_PLUGINS = ['io.containerd.grpc.v1.cri', 'io.containerd.cri.v1.images']
 
-export type OtherPart = Exclude<Part, 'agent' | 'run' | 'volumes'>
+export type OtherPart = Exclude<Part, 'agent' | 'run' | 'volumes' | 'vpn'>
 export const OTHER_PARTS: readonly OtherPart[] = ['nix', 'containers', 'dns']
 
 /** The commands that each file needs to take effect, in order. */
@@ -68,6 +69,7 @@ const RESTARTS: readonly (readonly [paths: readonly string[], command: Command])
       ...LOW_PORTS_FILES,
       GATEWAY_ACCESS_FILE,
       VOLUMES_SERVICE_FILE,
+      VPN_SERVICE_FILE,
     ],
     ['systemctl', 'daemon-reload'],
   ],

@@ -63,7 +63,7 @@ function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boo
     const savedAs = `${entry.path}.undernet-saved`
     return { ...revert(), savedAs, note: `your changes are saved in ${savedAs}` }
   }
-  if (isPurge && entry.before === null && entry.part === 'agent')
+  if (isPurge && entry.before === null && (entry.part === 'agent' || entry.part === 'vpn'))
     return { entry, action: 'remove', note: 'modified since installation' }
   return { entry, action: 'keep', note: 'modified since installation' }
 }

@@ -7,6 +7,7 @@ import { LOW_PORTS_CONF } from '../../agent/config/paths.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/systemd/volumes-unit.ts'
+import { ALLOW_FILE, NET_UNIT } from '../../agent/vpn/net/names.ts'
 
 const UNIT = `${SERVICE_NAME}.service`
 /** The loopback ports are held by the first. */
@@ -30,7 +31,7 @@ Maintainer: ${maintainer}
 Installed-Size: ${installedKiB}
 Depends: ${depends.join(', ')}
 Recommends: btrfs-progs
-Suggests: fuse3, nix-bin, podman, systemd-resolved
+Suggests: fuse3, nftables, nix-bin, podman, systemd-resolved, wireguard-tools
 Section: net
 Priority: optional
 Description: peer-to-peer agent that shares Nix paths, images and services
@@ -76,7 +77,9 @@ case "$1" in
     done
     if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
       systemctl --system daemon-reload >/dev/null || true
-      systemctl try-restart ${VOLUMES_UNIT}.service >/dev/null 2>&1 || true
+      for helper in ${VOLUMES_UNIT} ${NET_UNIT}; do
+        systemctl try-restart $helper.service >/dev/null 2>&1 || true
+      done
       if [ -n "$2" ]; then action=restart; else action=start; fi
       deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
       # Earlier versions gave the agent a capability when they set up names.
@@ -100,7 +103,7 @@ set -e
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
   if [ -d /var/lib/${SERVICE_NAME}-install ]; then
-    agent uninstall --nix --containers --dns --run --volumes ||
+    agent uninstall --nix --containers --dns --run --volumes --vpn ||
       echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can now take the ports that they name." >&2
   fi
   deb-systemd-invoke stop ${UNITS} >/dev/null || true
@@ -132,6 +135,11 @@ if [ "$1" = purge ]; then
   if [ -d "$images" ] && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
     rm -f "$images"/*.img
     rm -rf --one-file-system "$images"
+  fi
+  # And the edited file that 'agent uninstall --vpn' kept.
+  if [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
+    rm -f "\${DPKG_ROOT:-}${ALLOW_FILE}"
+    if grep -qs '"${ALLOW_FILE}"' "$record/manifest.json"; then rm -rf "$record"; fi
   fi
   # The users and groups own no more files. Exit status 6 means not found: userdel may already have removed the group.
   for user in $users; do

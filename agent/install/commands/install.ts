@@ -44,6 +44,7 @@ import {
   VOLUMES_SERVICE_FILE,
   volumesFiles,
 } from '../volumes.ts'
+import { checkAllowFile, checkVpn, IS_VPN_RUNNING, RESTART_VPN, START_VPN, VPN_SERVICE_FILE, vpnFiles } from '../vpn.ts'
 import { doneLine, planLines, shownSteps, summarized } from './changes.ts'
 import { rerunAsRoot, rerunFromBundle } from './rerun.ts'
 
@@ -54,6 +55,7 @@ type Options = {
   verbose?: boolean
   run?: boolean
   volumes?: true | string
+  vpn?: boolean
 } & {
   [part in OtherPart]?: boolean
 }
@@ -82,6 +84,7 @@ export function addInstall(line: CommandLine): void {
       ['install --nix --containers --dns', 'the same, without prompts'],
       ['install --run --dry-run', 'preview the setup for running containers'],
       ['install --volumes /srv/volumes --dry-run', 'preview the setup for volumes on another disk'],
+      ['install --vpn --dry-run', 'preview the setup for the VPN'],
       ['install --root /mnt', 'install into a system image mounted at /mnt'],
     ],
   })
@@ -97,6 +100,7 @@ export function addInstall(line: CommandLine): void {
       '--volumes [directory]',
       'let the agent mount volumes, with a root helper that keeps them in this directory',
     )
+    .option('--vpn', 'let the agent set up a VPN, with a helper that may only change network settings')
     .option('--force', 'replace conflicting files, keeping backups')
     .option('--root <directory>', 'install into this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => install(line, session, options))
@@ -124,6 +128,8 @@ async function install(line: CommandLine, session: Session, options: Options): P
   checkMachine(root, isDryRun)
   if (options.run) await checkPodman(root, runCommand)
   if (options.volumes) await checkVolumes(runCommand)
+  if (options.vpn) await checkVpn(runCommand)
+  if (options.vpn) checkAllowFile(root)
   const images = options.volumes && chooseDirectory(root, options.volumes === true ? undefined : options.volumes)
   using _lock = isDryRun ? undefined : await lockInstallation(root)
   const manifest = Manifest.load(root)
@@ -132,12 +138,13 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const wasInterrupted = manifest.isUnfinished
   const isUpgrade = manifest.get(UNIT_FILE) !== undefined && !manifest.isUnfinished
   if (!isPackaged(root)) await installAgent(line, version, work)
-  else if (asked.length === 0 && !options.run && !images && !session.isJson)
+  else if (asked.length === 0 && !options.run && !images && !options.vpn && !session.isJson)
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
   if (root.isMachine) await installParts(asked, isUpgrade, work)
   if (root.isMachine && (options.run || manifest.file(SYSUSERS_FILE))) await installPodman(wasInterrupted, work)
   if (root.isMachine && (images || manifest.file(VOLUMES_SERVICE_FILE)))
     await installVolumes(images || imageDirectory(root), wasInterrupted, work)
+  if (root.isMachine && (options.vpn || manifest.file(VPN_SERVICE_FILE))) await installVpn(wasInterrupted, work)
   if (!isDryRun && manifest.isUnfinished) manifest.finish()
   await conclude(work)
 }
@@ -180,7 +187,7 @@ async function installAgent(line: CommandLine, version: number, work: Work): Pro
 /** The parts requested by flags. They need a running machine. */
 function askedParts(options: Options, root: Root): OtherPart[] {
   const asked = OTHER_PARTS.filter((part) => options[part])
-  const flag = (['run', 'volumes'] as const).find((part) => options[part])
+  const flag = (['run', 'volumes', 'vpn'] as const).find((part) => options[part])
   if (flag !== undefined && !root.isMachine)
     throw new AgentError('usage', `--${flag} needs a running machine`, {
       next: `Install with --root alone, then run this on the target machine: sudo agent install --${flag}`,
@@ -200,7 +207,7 @@ function askedParts(options: Options, root: Root): OtherPart[] {
 async function installParts(asked: readonly OtherPart[], isUpgrade: boolean, work: Work): Promise<void> {
   const { session, options, root, manifest } = work
   const chosen = new Set<Part>([...asked, ...manifest.entries.map(({ part }) => part)])
-  const isPlain = asked.length === 0 && !options.run && !options.volumes
+  const isPlain = asked.length === 0 && !options.run && !options.volumes && !options.vpn
   const canAsk = isPlain && !options.dryRun && !session.isJson && session.terminal.canAsk
   // Names are the default, but an upgrade must not give the agent more rights than it had.
   const wantsNames = isPlain && !isUpgrade && options.dns !== false
@@ -271,12 +278,26 @@ async function installPodman(isUnfinished: boolean, work: Work): Promise<void> {
 
 /** Sets up the root helper for volumes. Without --volumes, only updates it. */
 async function installVolumes(directory: string, isUnfinished: boolean, work: Work): Promise<void> {
-  const { options, root, manifest } = work
-  const planned = planChanges(volumesFiles(root, directory), root, manifest, options.force)
-  const steps = options.volumes ? planned : withoutTakenOut(planned, manifest)
-  const isChanged = isUnfinished || shownSteps(steps).some(({ action }) => action !== 'keep')
+  const { options, root } = work
+  const { steps, isChanged } = beginHelper('volumes', volumesFiles(root, directory), isUnfinished, work)
   const isDown = options.volumes && (await runCommand(IS_LISTENING)).status !== 0
-  const isNewProgram = work.steps.some(({ wanted, action }) => wanted.kind === 'tree' && action !== 'same')
+  if (!options.dryRun && options.volumes) makeDirectory(root, directory)
+  await apply(steps, isChanged || isDown ? START_VOLUMES : isNewProgram(work) ? [RESTART_HELPER] : [], work)
+}
+
+/** Sets up the helper for the VPN. Without --vpn, only updates it. */
+async function installVpn(isUnfinished: boolean, work: Work): Promise<void> {
+  const { steps, isChanged } = beginHelper('vpn', vpnFiles(work.root), isUnfinished, work)
+  const isDown = work.options.vpn && (await runCommand(IS_VPN_RUNNING)).status !== 0
+  await apply(steps, isChanged || isDown ? START_VPN : isNewProgram(work) ? [RESTART_VPN] : [], work)
+}
+
+/** Plans a helper's files, and marks the installation as unfinished if any of them changes. */
+function beginHelper(part: 'volumes' | 'vpn', files: readonly Wanted[], isUnfinished: boolean, work: Work) {
+  const { options, root, manifest } = work
+  const planned = planChanges(files, root, manifest, options.force)
+  const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
+  const isChanged = isUnfinished || shownSteps(steps).some(({ action }) => action !== 'keep')
   if (!options.dryRun && isChanged) {
     checkWritable(
       root,
@@ -284,8 +305,11 @@ async function installVolumes(directory: string, isUnfinished: boolean, work: Wo
     )
     manifest.begin()
   }
-  if (!options.dryRun && options.volumes) makeDirectory(root, directory)
-  await apply(steps, isChanged || isDown ? START_VOLUMES : isNewProgram ? [RESTART_HELPER] : [], work)
+  return { steps, isChanged }
+}
+
+function isNewProgram({ steps }: Work): boolean {
+  return steps.some(({ wanted, action }) => wanted.kind === 'tree' && action !== 'same')
 }
 
 /** Shows the changes, and makes them unless this is a dry run. */

@@ -23,6 +23,7 @@ import { Root } from '../root.ts'
 import { forgetService, removeUser, stateDirectories, stopService } from '../service.ts'
 import { applyUndo, planUndo, removeDirectories, removeLastDirectories, type Undoing } from '../undo.ts'
 import { hasImages, imageDirectory, removeImages, STOP_VOLUMES, VOLUMES_SERVICE_FILE } from '../volumes.ts'
+import { STOP_VPN, stopVpn, VPN_SERVICE_FILE } from '../vpn.ts'
 import { doneLine, planLines, shownUndoing } from './changes.ts'
 import { rerunAsRoot } from './rerun.ts'
 
@@ -51,6 +52,7 @@ export function addUninstall(line: CommandLine): void {
     .option('--dns', 'remove only the systemd-resolved settings')
     .option('--run', 'stop all containers, and remove only the setup for running them')
     .option('--volumes', 'unmount all volumes, and remove only their root helper')
+    .option('--vpn', 'take this machine off the VPN, and remove only its helper')
     .option(
       '--purge',
       'also remove the agent’s state, configuration, users and volumes; with --run or --volumes, only those volumes',
@@ -85,8 +87,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const hasUser = manifest.entries.some(({ kind, part }) => kind === 'user' && parts.includes(part))
   const stops = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : []
   const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
-  if (root.isMachine && undoing.some(({ entry, action }) => entry.path === VOLUMES_SERVICE_FILE && action !== 'gone'))
-    stops.push(...STOP_VOLUMES)
+  const hasUnit = (path: string) =>
+    root.isMachine && undoing.some(({ entry, action }) => entry.path === path && action !== 'gone')
+  if (hasUnit(VOLUMES_SERVICE_FILE)) stops.push(...STOP_VOLUMES)
+  const hasVpn = hasUnit(VPN_SERVICE_FILE)
+  const allStops = [...stops, ...(hasVpn ? STOP_VPN : [])]
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
@@ -107,10 +112,11 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     ]
     await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
     for (const command of stops) await must(runCommand, command)
+    if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
     await takeAway({ session, root, manifest, undoing, commands, parts, isPurge, isWhole, state })
   } else if (!session.isJson)
-    session.terminal.print(...planLines([], stops), ...planLines(shownUndoing(undoing), commands))
-  tell(session, { undoing, commands: [...stops, ...commands], state, isPurge, isWhole, isDryRun, hasVolumes, images })
+    session.terminal.print(...planLines([], allStops), ...planLines(shownUndoing(undoing), commands))
+  tell(session, { undoing, commands: [...allStops, ...commands], state, isPurge, isWhole, isDryRun, hasVolumes, images })
 }
 
 type Work = {

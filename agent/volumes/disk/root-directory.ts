@@ -7,6 +7,15 @@ const [WRITABLE_BY_OTHERS, STICKY] = [0o022, 0o1000]
 
 /** The directory need not exist yet. @throws {AgentError} `not-allowed` */
 export function requireRootOnly(directory: string): void {
+  const path = changeableByOthers(directory)
+  if (path !== undefined)
+    throw new AgentError('not-allowed', `volumes cannot use ${directory}: users other than root can change ${path}`, {
+      next: 'Choose a directory that belongs to root, as do all above it.',
+    })
+}
+
+/** The first path, from this one upwards, that a user other than root can change. It also works for a file. */
+export function changeableByOthers(directory: string): string | undefined {
   const existing = ancestry(resolve(directory)).filter((path) => existsSync(path))
   const own = existsSync(directory) ? realpathSync(directory) : undefined
   for (const path of existing.flatMap((each) => [each, ...ancestry(realpathSync(each))])) {
@@ -14,11 +23,9 @@ export function requireRootOnly(directory: string): void {
     const [{ uid }, { mode }] = [lstatSync(path), statSync(path)]
     // The sticky bit protects what root has made in a directory, but anybody could still plant an image there.
     const isProtected = (mode & STICKY) !== 0 && realpathSync(path) !== own
-    if (uid === 0 && ((mode & WRITABLE_BY_OTHERS) === 0 || isProtected)) continue
-    throw new AgentError('not-allowed', `volumes cannot use ${directory}: users other than root can change ${path}`, {
-      next: 'Choose a directory that belongs to root, as do all above it.',
-    })
+    if (uid !== 0 || ((mode & WRITABLE_BY_OTHERS) !== 0 && !isProtected)) return path
   }
+  return undefined
 }
 
 function ancestry(path: string): string[] {

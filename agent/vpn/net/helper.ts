@@ -10,6 +10,7 @@ import type { IncomingMessage } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'
 import { ZodError } from 'zod'
 import { AgentError, reasonOf } from '../../error.ts'
+import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
 import { Machine } from './machine.ts'
 import { endpoints, WANTED_BYTES_MAX, wanted } from './wanted.ts'
@@ -40,10 +41,13 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
     const turns = new Turns()
     if (!isPassed) await rm(socket, { force: true })
     await once(serverFor(machine, turns).listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
+    const notifier = await Notifier.fromEnvironment()
     for (let told = ''; ; await delay(CHECK_MS)) {
       const fault = await turns.take(() => machine.check()).then(() => '', reasonOf)
       if (fault !== '' && fault !== told) process.stderr.write(`The VPN cannot be set up: ${fault}\n`)
       told = fault
+      // While the machine boots, its network waits for the first of these.
+      notifier?.ready(fault)
     }
   } catch (error) {
     process.stderr.write(`The helper for the VPN cannot run: ${reasonOf(error)}\n`)

@@ -1,0 +1,148 @@
+/**
+ * `npm run soak -- vpn-install [12|13]`: `agent install --vpn` on a machine that boots a real systemd, with a stock WireGuard peer beside it: the
+ * helper's work under its sandbox, restarts and an upgrade under traffic, a reboot with an exit, and uninstalling.
+ * Needs what soak-install.ts needs, and wireguard-tools and wireguard-go on the host, which lends them.
+ */
+import assert from 'node:assert/strict'
+import { appendFileSync, chmodSync, copyFileSync, mkdtempDisposableSync, writeFileSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { copyProgram, runningProgram } from '../agent/install/program.ts'
+import { Root } from '../agent/install/root.ts'
+import { ALLOW_FILE, NET_SOCKET, PROBE_PORT } from '../agent/vpn/net/names.ts'
+import type { Wanted } from '../agent/vpn/net/wanted.ts'
+import { bundle } from '../nix/build.ts'
+import { CIRCUIT_PORTS, IPV4_RANGE, ipv4Of, VPN_PORT } from '../protocols/vpn/addresses.ts'
+import { until } from '../test/agents.ts'
+import { makeHosts } from '../test/lab/three-hosts.ts'
+import { Machine } from '../test/machines/machine.ts'
+import { machineRoot } from '../test/machines/root.ts'
+
+const LENT = ['wg', 'wireguard-go']
+const NODE = 'a'.repeat(64)
+const [OWN, PEER] = [ipv4Of(Buffer.from(NODE, 'hex')), '240.0.0.2']
+const NETWORK_STATE = 'ip -br link; ip rule; ip -6 rule; ip route show table all; nft list ruleset; cat /proc/sys/net/ipv4/conf/*/forwarding'
+const CAP_NET_ADMIN = '0000000000001000'
+const print = (line: string) => process.stdout.write(`${line}\n`)
+const brought = (name: string) => `/mnt/${name}/bin/node /mnt/${name}/dist/main.js`
+
+/** A stock peer in a namespace inside the machine, which it reaches at 10.9.0.2. */
+const MAKE_PEER = `umask 077; cd /root; wg genkey >own; wg genkey >peer
+  ip netns add peer; ip link add wire type veth peer name wire netns peer
+  ip address add 10.9.0.1/24 dev wire; ip link set wire up
+  ip -n peer address add 10.9.0.2/24 dev wire; ip -n peer link set wire up
+  ip netns exec peer wireguard-go stock >/dev/null 2>&1
+  wg set stock private-key peer listen-port ${VPN_PORT} peer $(wg pubkey <own) allowed-ips ${OWN}
+  ip -n peer address add ${PEER} dev stock; ip -n peer link set stock up; ip -n peer route add ${IPV4_RANGE} dev stock
+  cat own; wg pubkey <peer`
+
+async function soak(machine: Machine): Promise<void> {
+  const shell = (script: string) => machine.does('bash', '-eo', 'pipefail', '-c', script)
+  const curl = (path: string, body: unknown) =>
+    `curl -sS --fail-with-body --unix-socket ${NET_SOCKET} http://helper/${path} -d '${JSON.stringify(body)}'`
+  const ask = (path: string, body: unknown) => shell(`runuser -u undernet -- ${curl(path, body)}`)
+  const helperPid = () => shell('systemctl show -P MainPID undernet-net')
+  const before = await shell(NETWORK_STATE)
+
+  await assert.rejects(shell(`${brought('old')} install --vpn`), /apt install .*wireguard-tools/)
+  await shell(`cd /mnt; cp ${LENT.join(' ')} /usr/local/bin`)
+  print(await shell(`${brought('old')} install --vpn --no-dns`))
+  assert.match(await shell('agent install --vpn'), /Nothing to change/)
+  assert.equal(await shell(NETWORK_STATE), before)
+  await assert.rejects(shell(`runuser -u nobody -- ${curl('status', null)}`), /connect/)
+  await assert.rejects(shell(`runuser -u undernet -- touch ${ALLOW_FILE}`), /Permission denied/)
+  assert.equal(await shell(`ps -o user:20= ${await helperPid()}`), 'undernet-net')
+  assert.equal(await shell(`awk '/^Cap/ { print $2 }' /proc/${await helperPid()}/status | uniq`), CAP_NET_ADMIN)
+  print(await shell('systemd-analyze security --no-pager undernet-net.service | tail -1'))
+  await useFromAgentSandbox(machine)
+
+  const [privateKey = '', key = ''] = (await shell(MAKE_PEER)).split('\n')
+  const wanted: Wanted = {
+    ...{ privateKey, node: NODE, networks: [NODE], input: [], forward: [], guests: [], holes: [], circuits: [] },
+    peers: [{ key, addresses: [PEER], routes: ['exit'], untilMs: Number.MAX_SAFE_INTEGER }],
+    uses: ['exit'],
+    offers: [{ to: '10.78.0.0/24' }],
+  }
+  await shell(`printf 'use exit\\noffer 10.78.0.0/24\\n' | tee -a ${ALLOW_FILE}`)
+  await ask('want', wanted)
+  await ask('endpoints', [{ key, place: { address: '10.9.0.2', port: VPN_PORT } }])
+  assert.equal(await shell('cat /proc/sys/net/ipv4/conf/eth0/forwarding'), '1')
+
+  await shell(`busybox ping -c 1 ${PEER}; systemd-run -u ping -p KillSignal=INT busybox ping -q -i 0.05 ${PEER}`)
+  const upgrade = `${brought('new')} install`
+  for (const command of ['systemctl restart undernet undernet-net', 'kill -9 $pid', upgrade]) {
+    const pid = await helperPid()
+    await shell(`pid=${pid}; ${command}`)
+    await until(async () => ![pid, '0'].includes(await helperPid()), { what: 'a new helper', ms: 30_000, everyMs: 200 })
+    assert.match(await ask('want', wanted), /"address":"10.9.0.2"/)
+  }
+  const pings = await shell('systemctl stop ping; journalctl --sync; journalctl -u ping -o cat | grep transmitted')
+  print(`Two restarts and an upgrade: ${pings}`)
+  const [sent = 0, received = 0] = pings.match(/\d+/g)?.map(Number) ?? []
+  assert.ok(sent - received <= 1, 'only the last ping may be unanswered')
+  await shell('ip -n peer link del stock; ip link del wire; ip netns del peer')
+
+  // The machine's network namespace outlives it, so it is emptied as a reboot would empty it.
+  await shell(`systemctl disable undernet; systemctl stop undernet.socket undernet undernet-net.socket
+    cp /var/lib/undernet-net/wanted.json /root; systemctl start undernet-net-clear; cp /root/wanted.json /var/lib/undernet-net
+    chown --reference=/var/lib/undernet-net/ /var/lib/undernet-net/wanted.json
+    printf '[Unit]\\nAfter=network-pre.target\\n[Service]\\nStandardOutput=file:/root/first\\nExecStart=ip route get 192.0.2.1\\n' >/etc/systemd/system/first.service
+    systemctl add-wants multi-user.target first.service`)
+  assert.equal(await shell(NETWORK_STATE), before)
+  await machine.powerOff()
+  await machine.boot()
+  assert.match(await shell('cat /root/first'), /dev undernet0/)
+  assert.doesNotMatch(await shell('journalctl -b'), /ordering cycle/)
+  print(await shell('systemd-analyze blame | grep undernet-net'))
+
+  print(await shell('agent install >/dev/null; agent uninstall --vpn 2>&1'))
+  assert.equal(await shell(NETWORK_STATE), before)
+  assert.equal(await shell('pgrep -a wireguard-go || true'), '')
+  await shell('agent install --vpn')
+  assert.match(await shell(`cat ${ALLOW_FILE}`), /^use exit$/m)
+  await ask('want', wanted)
+  await shell('agent uninstall --purge')
+  assert.equal(await shell(NETWORK_STATE), before)
+  const left = 'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -name wireguard'
+  assert.equal(await shell(left), '')
+}
+
+/** Runs a probe as part of the agent's own unit. */
+async function useFromAgentSandbox(machine: Machine): Promise<void> {
+  const probe = `import socket
+for port in ${PROBE_PORT}, ${CIRCUIT_PORTS.first}, ${CIRCUIT_PORTS.last}: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM).bind(('::', port))
+socket.socket(socket.AF_UNIX).connect('${NET_SOCKET}')`
+  writeFileSync(machine.path('/opt/probe.py'), probe)
+  const directory = '/run/systemd/system/undernet.service.d'
+  const script = `mkdir -p ${directory}; printf '[Service]\\nExecStartPre=python3 /opt/probe.py\\n' >${directory}/probe.conf
+    systemctl daemon-reload; systemctl restart undernet; rm -r ${directory}; systemctl daemon-reload`
+  await machine.does('sh', '-ec', script)
+}
+
+{
+  using shared = mkdtempDisposableSync(join(tmpdir(), 'undernet-install-'))
+  using built = mkdtempDisposableSync(join(import.meta.dirname, '../node_modules/.undernet-'))
+  await bundle(built.path)
+  for (const name of ['old', 'new']) {
+    appendFileSync(join(built.path, 'main.js'), `// ${name}\n`)
+    copyProgram(runningProgram(join(built.path, 'main.js')), new Root(shared.path), `/${name}`)
+  }
+  for (const name of LENT) copyFileSync(`/usr/bin/${name}`, join(shared.path, name))
+  chmodSync(shared.path, 0o755)
+  using hosts = makeHosts(1)
+  const root = await machineRoot(print, process.argv[3] === '13' ? 13 : 12)
+  await using machine = await Machine.start({
+    name: 'vpn',
+    root,
+    namespace: hosts.namespace(0),
+    shared: shared.path,
+    // For its writable /proc/sys/net, and /dev/net/tun.
+    runsContainers: true,
+  })
+  await soak(machine).catch(async (error) => {
+    print((await machine.run('journalctl', '-n', '40', '--no-pager')).stdout)
+    throw error
+  })
+}
+print('ok')
+process.exit()
