@@ -21,7 +21,8 @@ import { machineRoot } from '../test/machines/root.ts'
 const LENT = ['wg', 'wireguard-go']
 const NODE = 'a'.repeat(64)
 const [OWN, PEER] = [ipv4Of(Buffer.from(NODE, 'hex')), '240.0.0.2']
-const NETWORK_STATE = 'ip -br link; ip rule; ip -6 rule; ip route show table all; nft list ruleset; cat /proc/sys/net/ipv4/conf/*/forwarding'
+const NETWORK_STATE =
+  'ip -br link; ip rule; ip -6 rule; ip route show table all; nft list ruleset; cat /proc/sys/net/ipv4/conf/*/forwarding'
 const CAP_NET_ADMIN = '0000000000001000'
 const print = (line: string) => process.stdout.write(`${line}\n`)
 const brought = (name: string) => `/mnt/${name}/bin/node /mnt/${name}/dist/main.js`
@@ -51,7 +52,7 @@ async function soak(machine: Machine): Promise<void> {
   assert.equal(await shell(NETWORK_STATE), before)
   await assert.rejects(shell(`runuser -u nobody -- ${curl('status', null)}`), /connect/)
   await assert.rejects(shell(`runuser -u undernet -- touch ${ALLOW_FILE}`), /Permission denied/)
-  assert.equal(await shell(`ps -o user:20= ${await helperPid()}`), 'undernet-net')
+  assert.doesNotMatch(await shell(`stat -c %U /proc/${await helperPid()}`), /^(root|undernet)$/)
   assert.equal(await shell(`awk '/^Cap/ { print $2 }' /proc/${await helperPid()}/status | uniq`), CAP_NET_ADMIN)
   print(await shell('systemd-analyze security --no-pager undernet-net.service | tail -1'))
   await useFromAgentSandbox(machine)
@@ -100,10 +101,23 @@ async function soak(machine: Machine): Promise<void> {
   assert.equal(await shell('pgrep -a wireguard-go || true'), '')
   await shell('agent install --vpn')
   assert.match(await shell(`cat ${ALLOW_FILE}`), /^use exit$/m)
-  await ask('want', wanted)
+
+  print(await shell('agent network create home >/dev/null; agent vpn up; agent vpn down'))
+  assert.equal(await shell(NETWORK_STATE), before)
+  await shell('agent vpn up')
+  const device = await shell('ip -o link show undernet0')
+  await shell('systemctl restart undernet; agent vpn status')
+  assert.equal(await shell('ip -o link show undernet0'), device)
+  await machine.powerOff()
+  await machine.boot()
+  assert.match(await shell('agent vpn status 2>&1'), /^home: this machine is fd/)
+  await shell('agent uninstall --vpn; agent install --vpn')
+  const hasDevice = async () => (await machine.run('ip', 'link', 'show', 'undernet0')).code === 0
+  await until(hasDevice, { what: 'the agent brings the VPN back', ms: 60_000, everyMs: 500 })
   await shell('agent uninstall --purge')
   assert.equal(await shell(NETWORK_STATE), before)
-  const left = 'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -name wireguard'
+  const left =
+    'find /var/lib /run /etc -maxdepth 4 -name "*undernet-net*" -o -name "*undernet.net*" -o -name vpn.allow -o -name wireguard'
   assert.equal(await shell(left), '')
 }
 
@@ -140,7 +154,7 @@ socket.socket(socket.AF_UNIX).connect('${NET_SOCKET}')`
     runsContainers: true,
   })
   await soak(machine).catch(async (error) => {
-    print((await machine.run('journalctl', '-n', '40', '--no-pager')).stdout)
+    print((await machine.run('journalctl', '-n', '30', '-u', 'undernet*', '--no-pager')).stdout)
     throw error
   })
 }

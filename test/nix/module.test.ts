@@ -195,6 +195,19 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     })
   })
 
+  it('starts the helper for the VPN at boot, with the routes that root allows', async () => {
+    const system = await systemWith(lib, { openFirewall: true, vpn: { enable: true, allow: ['use exit'] } })
+    const ExecStart = [expect.stringMatching(/^\/nix\/store\/.*\/agent serve-vpn /)]
+    expect(system).toMatchObject({
+      environment: { etc: { 'undernet/vpn.allow': { text: 'use exit\n' } } },
+      networking: { firewall: { allowedUDPPorts: expect.arrayContaining([7480]), trustedInterfaces: ['undernet0'] } },
+      systemd: {
+        sockets: { 'undernet-net': { socketConfig: { SocketUser: 'undernet', SocketMode: '0600' } } },
+        services: { 'undernet-net': { wantedBy: ['multi-user.target'], serviceConfig: { ExecStart } } },
+      },
+    })
+  })
+
   it('has systemd hold the loopback ports of the configuration', async () => {
     const held = async (settings: object) =>
       (await systemWith(lib, { settings })).systemd.sockets?.undernet?.socketConfig
@@ -224,7 +237,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
 
   it('opens the firewall, and leads Nix, containers and names to the agent, when it is told to, and not else', async () => {
     const shut = await systemWith(lib, {})
-    expect(shut.networking.firewall).toEqual({ allowedTCPPorts: [], allowedUDPPorts: [] })
+    expect(shut.networking.firewall).toMatchObject({ allowedTCPPorts: [], allowedUDPPorts: [] })
     expect([shut.nix.extraOptions, shut.systemd.services['undernet-nix-conf']]).toEqual(['', undefined])
 
     const {
@@ -245,7 +258,12 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
         registries: ['https://registry.example?prefix=docker.io', 'https://other.example:5000/?network=home'],
       },
     })
-    expect(networking.firewall).toEqual({ allowedTCPPorts: [7577, 7476], allowedUDPPorts: [7578, 7476, 7475, 5353] })
+    expect(networking.firewall).toEqual({
+      allowedTCPPorts: [7577, 7476],
+      allowedUDPPorts: [7578, 7476, 7475, 5353],
+      allowedUDPPortRanges: [],
+      trustedInterfaces: [],
+    })
     expect(users.users.alice).toEqual({ extraGroups: ['undernet'] })
     expect(ofNix.extraOptions).toBe('!include /run/undernet-nix.conf')
     expect(systemd.services['undernet-nix-conf']?.script).toContain('extra-substituters = http://127.0.0.1:7578/nix')

@@ -116,7 +116,16 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     await takeAway({ session, root, manifest, undoing, commands, parts, isPurge, isWhole, state })
   } else if (!session.isJson)
     session.terminal.print(...planLines([], allStops), ...planLines(shownUndoing(undoing), commands))
-  tell(session, { undoing, commands: [...allStops, ...commands], state, isPurge, isWhole, isDryRun, hasVolumes, images })
+  tell(session, {
+    undoing,
+    commands: [...allStops, ...commands],
+    state,
+    isPurge,
+    isWhole,
+    isDryRun,
+    hasVolumes,
+    images,
+  })
 }
 
 type Work = {

@@ -19,6 +19,9 @@ let
     networking.dhcpcd.denyInterfaces = anything [ ];
     networking.firewall.allowedTCPPorts = anything [ ];
     networking.firewall.allowedUDPPorts = anything [ ];
+    networking.firewall.allowedUDPPortRanges = anything [ ];
+    networking.firewall.trustedInterfaces = anything [ ];
+    networking.networkmanager.unmanaged = anything [ ];
     nix.extraOptions = anything "";
     services.resolved.enable = anything false;
     systemd.mounts = anything [ ];

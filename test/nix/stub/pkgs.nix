@@ -107,6 +107,7 @@ let
     "redis"
     "skopeo"
     "util-linux"
+    "wireguard-tools"
     "xz"
   ] named;
 in
