@@ -368,7 +368,7 @@ in
       ];
     };
 
-    # Explained in agent/systemd/vpn-unit.ts. NixOS kernels have WireGuard.
+    # Explained in agent/install/vpn-units.ts. NixOS kernels have WireGuard.
     systemd.sockets.undernet-net = mkIf cfg.vpn.enable vpn.socket;
     systemd.services.undernet-net = mkIf cfg.vpn.enable {
       inherit (vpn.service) unitConfig;

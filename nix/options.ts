@@ -5,13 +5,13 @@
 
 import type { Environment } from '../agent/config/paths.ts'
 import type { Form } from '../agent/config/values.ts'
+import { netServiceUnit, netSocketUnit } from '../agent/install/vpn-units.ts'
 import { KEYS } from '../agent/keys.ts'
 import { VPN_DEVICE } from '../agent/loopback-names.ts'
 import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
 import * as volumes from '../agent/systemd/volumes-unit.ts'
-import { netServiceUnit, netSocketUnit } from '../agent/systemd/vpn-unit.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../protocols/vpn/addresses.ts'
 
 /** As systemd gives it to the service. */

@@ -5,8 +5,8 @@
  * would form a cycle with cloud-init.
  */
 import { VPN_COMMAND } from '../config/paths.ts'
+import { confinement, SERVICE_NAME } from '../systemd/unit.ts'
 import { ALLOW_FILE, NET_SOCKET, NET_UNIT } from '../vpn/net/names.ts'
-import { confinement, SERVICE_NAME } from './unit.ts'
 
 export const CLEAR_UNIT = `${NET_UNIT}-clear`
 const STATE = `/var/lib/${NET_UNIT}`
