@@ -14,7 +14,7 @@ import { statusScreen } from '../../status/command.ts'
 import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
 import { RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
-import { applyChange, planChanges, type Step, withoutTakenOut } from '../change.ts'
+import { applyChange, planChanges, type Step, type Wanted, withoutTakenOut } from '../change.ts'
 import { agentFiles, type SHELLS } from '../layout.ts'
 import {
   type Command,
