@@ -9,7 +9,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { copyProgram, runningProgram } from '../agent/install/program.ts'
 import { Root } from '../agent/install/root.ts'
-import { ALLOW_FILE, NET_SOCKET, PROBE_PORT } from '../agent/vpn/net/names.ts'
+import { AGENT_PORTS, ALLOW_FILE, NET_SOCKET } from '../agent/vpn/net/names.ts'
 import type { Wanted } from '../agent/vpn/net/wanted.ts'
 import { bundle } from '../nix/build.ts'
 import { CIRCUIT_PORTS, IPV4_RANGE, ipv4Of, VPN_PORT } from '../protocols/vpn/addresses.ts'
@@ -61,6 +61,7 @@ async function soak(machine: Machine): Promise<void> {
   const wanted: Wanted = {
     ...{ privateKey, node: NODE, networks: [NODE], input: [], forward: [], guests: [], holes: [], circuits: [] },
     peers: [{ key, addresses: [PEER], routes: ['exit'], untilMs: Number.MAX_SAFE_INTEGER }],
+    probePort: AGENT_PORTS.first,
     uses: ['exit'],
     offers: [{ to: '10.78.0.0/24' }],
   }
@@ -124,7 +125,7 @@ async function soak(machine: Machine): Promise<void> {
 /** Runs a probe as part of the agent's own unit. */
 async function useFromAgentSandbox(machine: Machine): Promise<void> {
   const probe = `import socket
-for port in ${PROBE_PORT}, ${CIRCUIT_PORTS.first}, ${CIRCUIT_PORTS.last}: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM).bind(('::', port))
+for port in ${AGENT_PORTS.last}, ${CIRCUIT_PORTS.first}, ${CIRCUIT_PORTS.last}: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM).bind(('::', port))
 socket.socket(socket.AF_UNIX).connect('${NET_SOCKET}')`
   writeFileSync(machine.path('/opt/probe.py'), probe)
   const directory = '/run/systemd/system/undernet.service.d'

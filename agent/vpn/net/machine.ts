@@ -87,6 +87,9 @@ export class Machine {
   async #apply({ isChecking }: { isChecking: boolean }): Promise<void> {
     if (this.#wanted === undefined) return
     const wanted = permitted(this.#wanted, await readAllowed(this.#places.allowFile), Date.now())
+    // An exit blocks the internet even if the rest fails.
+    if (this.#seen.engine === undefined && (await wireguard.engine()) === undefined)
+      await setRoutes(wanted, this.#uid, { hasDevice: false })
     const forwarding = await this.#forwardingFor(wanted)
     await this.#stopForwarding(this.#forwarding.filter((device) => !forwarding.includes(device)))
     await this.#setRules(wanted, forwarding)

@@ -9,8 +9,8 @@ import type { Wanted } from './wanted.ts'
 
 /** After Tailscale's (5210 to 5270), before the main table. */
 const PRIORITY = { local: 5_300, own: 5_301, tunnel: 5_302, end: 5_303 }
-/** Marks our rules, so that those of another program at the same priority are left alone. */
-const PROTOCOL = '162'
+/** `kernel`, the only kind of rule that systemd-networkd does not delete. Other programs' rules at our priorities have another, and are left alone. */
+const PROTOCOL = '2'
 /** A route of last resort, which stays when the device goes. Without it, an exit would leak. */
 const UNREACHABLE_METRIC = 9_999
 const MTU = { min: 1_280, max: 1_420, overhead: 80 }
@@ -39,19 +39,19 @@ export async function setAddresses(wanted: Wanted): Promise<void> {
  * Specific routes of the main table win over ours, so the LAN is never diverted. Neither is the traffic of WireGuard itself, nor that of `uid`,
  * the agent's user: it finds the paths that the tunnel depends on. An exit carries only IPv4, and blocks IPv6.
  */
-export async function setRoutes(wanted: Wanted | undefined, uid: number): Promise<void> {
+export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDevice = true } = {}): Promise<void> {
   const uses = wanted?.uses ?? []
   const source = wanted && ipv4Of(Buffer.from(wanted.node, 'hex'))
   const targets = wanted ? [IPV4_RANGE, ...uses.map((to) => (to === 'exit' ? 'default' : to.replace('/32', '')))] : []
   const blocked = uses.includes('exit') ? ['unreachable default'] : []
   for (const [family, routes] of [
-    ['-4', [...blocked, ...targets]],
+    ['-4', [...blocked, ...(hasDevice ? targets : [])]],
     ['-6', blocked],
   ] as const) {
     const present = await listed<Route>(family, 'route', 'show', 'table', String(ROUTE_TABLE))
     const texts = present.map(({ type, dst }) => (type === 'unreachable' ? `unreachable ${dst}` : dst))
     const command = (verb: string, route: string) => {
-      const way = route.startsWith('unreachable') ? `metric ${UNREACHABLE_METRIC}` : `dev ${VPN_DEVICE}`
+      const way = route.startsWith('unreachable') ? `metric ${UNREACHABLE_METRIC} protocol ${PROTOCOL}` : `dev ${VPN_DEVICE}`
       const from = verb === 'add' && way.startsWith('dev') ? ` src ${source}` : ''
       return `route ${verb} ${route} ${way}${from} table ${ROUTE_TABLE}`
     }
