@@ -8,7 +8,9 @@ import type { VpnRequests } from './requests.ts'
 
 const inNetwork = z.strictObject({ network: z.string().max(128).optional() })
 const subnet = z.string().max(64)
-const guestName = inNetwork.extend({ name: z.string().regex(NAME_PATTERN, 'not a valid name') })
+const guestName = inNetwork.extend({
+  name: z.string().regex(NAME_PATTERN, 'use lowercase letters, digits and hyphens'),
+})
 const guestRequest = guestName.extend({
   /** Where the guest finds this machine: a host, with or without a port. */
   endpoint: z

@@ -8,13 +8,13 @@ import { VPN_DEVICE } from '../loopback-names.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
 import type { GuestRequest, RouteView, VpnStatus } from './api.ts'
 import { allows } from './net/allowed.ts'
-import type { PeerStatus } from './net/wanted.ts'
+import type { NetStatus, PeerStatus } from './net/wanted.ts'
 import type { Peer } from './peer.ts'
 import { contestedAddresses, guestOf, routesOf } from './plan.ts'
 import type { Guest } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses } from './shared-port.ts'
 import type { Site } from './site.ts'
-import { allowCommand, type Vpn } from './vpn.ts'
+import { allowCommand, STRICT_FILTER, type Vpn } from './vpn.ts'
 
 /** WireGuard renews a session in use every two minutes. */
 const GUEST_ACTIVE_MS = 180_000
@@ -83,6 +83,7 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         message: 'the exit is not in use, because root no longer allows it',
         next: `Run \`${allowCommand(tunnel.status, 'use', 'exit')}\`, or \`agent exit off\`.`,
       })
+    else if (tunnel.status.isFilterStrict) warnings.push(STRICT_FILTER)
     else if (!peer?.device.exit || peer.link.best === undefined)
       warnings.push({
         code: 'vpn.exit_down',
@@ -108,23 +109,25 @@ export function checksOf({ tunnel }: Vpn): Check[] {
     { id: 'vpn', name: 'VPN', state: 'ok', message: engine === 'kernel' ? 'the VPN is up' : slow },
   ]
   const routes = tunnel.joined().some(({ choice }) => choice.isExit || choice.offers.length + choice.guests.length > 0)
-  const ports = `${VPN_PORT} and ${CIRCUIT_PORTS.first}-${CIRCUIT_PORTS.last}`
-  const advice = new Map(
-    firewalls.flatMap(({ table, hook }) => {
-      if (hook === 'forward' && !routes) return []
-      const next = table.endsWith(' firewalld')
-        ? `Run \`sudo firewall-cmd --permanent --zone=trusted --add-interface=${VPN_DEVICE} && sudo firewall-cmd --reload\`.`
-        : hook === 'input'
-          ? `Let it accept the device ${VPN_DEVICE}, and the UDP ports ${ports}. With ufw: \`sudo ufw allow in on ${VPN_DEVICE} && sudo ufw allow ${VPN_PORT}/udp\`.`
-          : `Let it forward from and to ${VPN_DEVICE}. With ufw: \`sudo ufw route allow in on ${VPN_DEVICE}\`. With Docker: \`sudo iptables -I DOCKER-USER -i ${VPN_DEVICE} -j ACCEPT && sudo iptables -I DOCKER-USER -o ${VPN_DEVICE} -j ACCEPT\`.`
-      return [[next, table] as const]
-    }),
-  )
-  for (const [next, table] of advice) {
-    const message = `the nftables table ${table} refuses what it has no rule for, even if a grant allows it`
-    checks.push({ id: 'vpn.firewall', name: 'VPN', state: 'optional', message, next })
+  for (const [next, all] of Map.groupBy(
+    firewalls.filter(({ hook }) => routes || hook === 'input'),
+    firewallAdvice,
+  )) {
+    const tables = [...new Set(all.map(({ table }) => table))].join(', ')
+    const message = `another firewall (nftables: ${tables}) refuses traffic of the VPN, even if a grant allows it`
+    checks.push({ id: 'vpn.firewall', name: 'VPN', state: 'warning', message, next })
   }
   return checks
+}
+
+function firewallAdvice({ table, hook }: NetStatus['firewalls'][number]): string {
+  const device = VPN_DEVICE
+  if (table.endsWith(' firewalld'))
+    return `Run \`sudo firewall-cmd --permanent --zone=trusted --add-interface=${device} && sudo firewall-cmd --reload\`.`
+  if (hook === 'forward')
+    return `Let it forward from and to ${device}. With ufw: \`sudo ufw route allow in on ${device}\`. With Docker: \`sudo iptables -I DOCKER-USER -i ${device} -j ACCEPT && sudo iptables -I DOCKER-USER -o ${device} -j ACCEPT\`.`
+  const ports = `${VPN_PORT},${CIRCUIT_PORTS.first}:${CIRCUIT_PORTS.last}`
+  return `Let it accept the device ${device}, and the VPN’s UDP ports. With ufw: \`sudo ufw allow in on ${device} && sudo ufw allow ${ports}/udp\`.`
 }
 
 /** The address at which a guest finds this machine, with its port. @throws {AgentError} `usage` */
@@ -171,11 +174,14 @@ function routeViews({ tunnel, choices }: Vpn): RouteView[] {
   }
   const grant = (site: Site, peerId: string, verb: string) => `agent allow ${site.nameOf(peerId)} ${verb}`
   const own = joined.flatMap(({ site, choice }) =>
-    [...choice.offers, ...(choice.isExit ? [{ subnet: 'exit', as: undefined }] : [])].map(({ subnet, as = subnet }) =>
-      allows(status.allowed, 'offer', subnet)
-        ? view(site, site.network.self, as, 'offered')
-        : view(site, site.network.self, as, 'not allowed', allowCommand(status, 'offer', subnet)),
-    ),
+    [...choice.offers, ...(choice.isExit ? [{ subnet: 'exit', as: undefined }] : [])].map(({ subnet, as = subnet }) => {
+      const [{ self }, verb] = [site.network, `route:offer ${as}`]
+      if (!allows(status.allowed, 'offer', subnet))
+        return view(site, self, as, 'not allowed', allowCommand(status, 'offer', subnet))
+      if (as !== 'exit' && site.network.refusal(verb))
+        return view(site, self, as, 'not allowed', grant(site, self, verb))
+      return view(site, self, as, 'offered')
+    }),
   )
   const subnets = routesOf(joined).map(({ site, peerId, subnet, why }) => {
     const lacking = why === 'route:offer' ? peerId : site.network.self
@@ -185,9 +191,15 @@ function routeViews({ tunnel, choices }: Vpn): RouteView[] {
     return view(site, peerId, subnet, tunnel.routers.get(subnet) === peerId ? 'in use' : 'available')
   })
   const exits = joined.flatMap(({ site, devices }) =>
-    devices.flatMap(({ member: { peerId }, exit }) =>
-      exit ? [view(site, peerId, 'exit', choices.exit?.peerId === peerId ? 'in use' : 'available')] : [],
-    ),
+    devices.flatMap(({ member, exit }) => {
+      const [{ membership, self }, { peerId }] = [site.network, member]
+      if (!exit) return []
+      if (!membership.decide(membership.self, member, 'exit:use').allowed)
+        return view(site, peerId, 'exit', 'not allowed', grant(site, self, 'exit:use'))
+      if (!allows(status.allowed, 'use', 'exit'))
+        return view(site, peerId, 'exit', 'not allowed', allowCommand(status, 'use', 'exit'))
+      return view(site, peerId, 'exit', choices.exit?.peerId === peerId ? 'in use' : 'available')
+    }),
   )
   return [...own, ...subnets, ...exits]
 }

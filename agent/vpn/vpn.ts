@@ -18,6 +18,12 @@ const GUESTS_MAX = 32
 /** After the tunnel could not be started or removed. */
 const RETRY_MS = 10_000
 
+export const STRICT_FILTER = {
+  code: 'vpn.strict_filter',
+  message: 'an exit cannot work with strict reverse-path filtering',
+  next: 'Run `echo net.ipv4.conf.all.rp_filter=2 | sudo tee /etc/sysctl.d/90-undernet.conf && sudo sysctl --system`.',
+}
+
 export type VpnDeps = TunnelDeps & { networks: Pick<RunningNetworks, 'find'> }
 
 export class Vpn implements AsyncDisposable {
@@ -142,6 +148,8 @@ export class Vpn implements AsyncDisposable {
       })
     if (Object.values(this.choices.networks).some(({ isExit }) => isExit)) throw bothExits()
     await this.#expectAllowed('use', 'exit')
+    if ((await this.#net.status()).isFilterStrict)
+      throw new AgentError('failed', STRICT_FILTER.message, { next: STRICT_FILTER.next })
     await this.#choose((choices) => {
       choices.exit = { network: id, peerId: device.member.peerId }
     })

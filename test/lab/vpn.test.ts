@@ -63,13 +63,16 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await hears('laptop', nas.address, 22, `nas ${laptop.address}`)
     await hears('laptop', nas.address, 80, REFUSED.ipv6)
     await hears('gate', nas.address, 22, REFUSED.ipv6)
+    await net.shell('nas', 'nft flush ruleset')
+    await hears('laptop', nas.address, 80, REFUSED.ipv6)
     using watching = net.watch('laptop', nas.address, 22)
     await watching.goesOn()
     await on('gate', 'policy undo --yes')
     await until(() => performance.now() - watching.lastMs > 2_000, { what: 'the connection is cut' })
     // As the peer can, with a reset and a new SYN. The server's retransmissions must not make the peer the replying side.
     await net.shell('nas', 'conntrack --flush --family ipv6')
-    const sent = async () => (await net.shell('nas', 'ss -Hti state established sport 22 | grep -o "backoff:[0-9]*"')).stdout
+    const sent = async () =>
+      (await net.shell('nas', 'ss -Hti state established sport 22 | grep -o "backoff:[0-9]*"')).stdout
     const backoff = await sent()
     await expect.poll(sent).not.toBe(backoff)
     expect((await net.shell('nas', 'conntrack --dump --family ipv6 --proto tcp --orig-port-src 22')).stdout).toBe('')
@@ -160,6 +163,9 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await on('gate', 'allow laptop exit:use')
     await expect.poll(() => fails('laptop', 'exit use nas')).toContain("echo 'use exit'")
     net.allow('laptop', 'use exit')
+    await net.shell('laptop', 'sysctl net.ipv4.conf.all.rp_filter=1')
+    expect(await fails('laptop', 'exit use nas')).toContain('rp_filter=2')
+    await net.shell('laptop', 'sysctl net.ipv4.conf.all.rp_filter=2; ip route add 0.0.0.0/1 via 192.168.1.1')
     await on('laptop', 'exit use nas')
     await hears('laptop', WEB, 80, 'web 45.10.0.2')
     await reaches('laptop', '192.168.1.1')
@@ -196,6 +202,17 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await hears(phone, nas.ipv4, 22, REFUSED.ipv4)
     await on('gate', 'vpn guest phone --rm')
     expect(await net.pings(phone, gate.address)).toBe(false)
+  })
+
+  test('names another firewall that is in the way, until that has a rule for the VPN', async () => {
+    const complaints = async () => (await net.agents.gate.run('doctor')).stdout.includes('ip other')
+    await net.shell(
+      'gate',
+      `nft 'table ip other { chain input { type filter hook input priority 0; policy drop; iifname { eth0, lo } accept; }; }'`,
+    )
+    await expect.poll(complaints, { interval: 2_000 }).toBe(true)
+    await net.shell('gate', 'nft add rule ip other input iifname undernet0 accept')
+    await expect.poll(complaints, { interval: 2_000 }).toBe(false)
   })
 
   test('does what the README and --help say', async () => {

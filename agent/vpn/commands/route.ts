@@ -33,8 +33,12 @@ export function addRoute(line: CommandLine): void {
     async ({ client, terminal, isJson }, { network, as }, subnet) => {
       const changed = await client.post<Changed>('vpn/routes', { network, subnet, as })
       if (isJson) return terminal.json(changed)
-      terminal.print(`This machine offers ${subnet}${as === undefined ? '' : ` as ${as}`}.`)
-      terminal.note('`agent route ls` on another member shows what it still needs to use the route.')
+      const { routes } = await client.get<VpnStatus>('vpn')
+      const { next } = routes.find(({ to, via }) => to === (as ?? subnet) && via === changed.member) ?? {}
+      terminal.print(`Added the route to ${subnet}${as === undefined ? '' : `, as ${as}`}.`)
+      if (next)
+        terminal.note(printable(`No member accepts it yet. On the machine that manages the network, run \`${next}\`.`))
+      else terminal.note('`agent route ls` on another member shows what it still needs to use the route.')
     },
   )
 
@@ -53,7 +57,9 @@ export function addRoute(line: CommandLine): void {
       [to === 'exit' ? 'the internet' : to, networks.length > 1 ? `${via} (${network})` : via, state].map(printable),
     )
     terminal.print(...table([{ title: 'TO' }, { title: 'VIA' }, { title: 'STATE' }], rows, terminal.columns))
-    for (const { to, next } of routes) if (next !== null) terminal.note(printable(`To allow ${to}: ${next}`))
+    const missing = new Set(routes.flatMap(({ next }) => next ?? []))
+    if (missing.size > 0) terminal.note('To allow them, run:')
+    for (const next of missing) terminal.note(printable(`  ${next}`))
   })
 
   const remove = line
@@ -120,6 +126,6 @@ export function addExit(line: CommandLine): void {
   line.asks(off, async ({ client, terminal, isJson }) => {
     const result = await client.delete<Removed>('vpn/exit')
     if (isJson) return terminal.json(result)
-    terminal.print('This machine neither uses nor offers an exit.')
+    terminal.print(result.removed ? 'The exit is off.' : 'This machine neither uses nor offers an exit.')
   })
 }

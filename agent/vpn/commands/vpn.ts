@@ -62,8 +62,15 @@ function addDown(line: CommandLine, parent: Command): void {
     .option(...IN_NETWORK)
   line.asks<[string | undefined], InNetwork>(command, async ({ client, terminal, isJson }, options, named) => {
     const network = named ?? options.network
+    const exits = async () =>
+      (await client.get<VpnStatus>('vpn')).routes.filter(
+        ({ to, state }) => to === 'exit' && ['in use', 'offered'].includes(state),
+      )
+    const before = await exits()
     const result = await client.delete<Removed>('vpn', { network })
     if (isJson) return terminal.json(result)
+    if ((await exits()).length < before.length)
+      terminal.note('The exit is off now, and `agent vpn up` does not turn it on again.')
     terminal.print(
       `The VPN ${result.removed ? 'is' : 'was already'} down${network ? ` in ${printable(network)}` : ''}.`,
     )

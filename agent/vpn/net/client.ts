@@ -54,6 +54,6 @@ async function call(socketPath: string | undefined, path: string, body: unknown,
 function notInstalled(cause?: unknown): AgentError {
   return new AgentError('failed', 'this machine has no helper for the VPN', {
     cause,
-    next: 'Install it with `sudo agent install --vpn`.',
+    next: '`sudo agent install --vpn` installs or repairs it.',
   })
 }

@@ -12,12 +12,13 @@ import { ZodError } from 'zod'
 import { AgentError, reasonOf } from '../../error.ts'
 import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
+import { onTableDeleted } from './firewalls.ts'
 import { Machine } from './machine.ts'
 import { endpoints, WANTED_BYTES_MAX, wanted } from './wanted.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
 
-/** How long flushed rules or an expired peer can go unnoticed. */
+/** How long a deleted device or an expired peer can go unnoticed. */
 const CHECK_MS = 10_000
 /** The agent makes a few calls at a time. This also bounds the queue, since a call keeps its connection's place. */
 const CALLS_MAX = 8
@@ -42,6 +43,7 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
     if (!isPassed) await rm(socket, { force: true })
     await once(serverFor(machine, turns).listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
     const notifier = await Notifier.fromEnvironment()
+    onTableDeleted(() => turns.take(() => machine.restoreRules()))
     for (let told = ''; ; await delay(CHECK_MS)) {
       const fault = await turns.take(() => machine.check()).then(() => '', reasonOf)
       if (fault !== '' && fault !== told) process.stderr.write(`The VPN cannot be set up: ${fault}\n`)

@@ -8,6 +8,7 @@ import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { permitted, readAllowed } from './allowed.ts'
+import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { TABLE } from './names.ts'
 import { run } from './programs.ts'
 import { devicesFor, setAddresses, setRoutes, waysTo } from './routing.ts'
@@ -19,7 +20,6 @@ const IPV4 = '/proc/sys/net/ipv4'
 /** Without our rules, every member reaches every port. */
 const FIREWALL_CHAIN = 'incoming'
 
-type Chain = { family: string; table: string; name: string; hook?: string; policy?: string }
 /** `state` lasts, and `scratch` is in memory. Only the helper can read either. */
 export type Places = { state: string; scratch: string; allowFile: string }
 
@@ -78,6 +78,11 @@ export class Machine {
     this.#seen = { engine: undefined, firewalls: [] }
   }
 
+  /** Puts the rules back, if they are gone. */
+  restoreRules(): Promise<void> {
+    return this.#apply({ isChecking: false })
+  }
+
   /** Repairs whatever differs. */
   check(): Promise<void> {
     return this.#apply({ isChecking: true })
@@ -92,7 +97,7 @@ export class Machine {
       await setRoutes(wanted, this.#uid, { hasDevice: false })
     const forwarding = await this.#forwardingFor(wanted)
     await this.#stopForwarding(this.#forwarding.filter((device) => !forwarding.includes(device)))
-    await this.#setRules(wanted, forwarding)
+    await this.#setRules(wanted, forwarding, isChecking)
     this.#forwarding = forwarding
     const routing = JSON.stringify([wanted.node, wanted.networks, wanted.uses])
     if (isChecking || routing !== this.#applied.routing) this.#applied.routing = ''
@@ -111,23 +116,25 @@ export class Machine {
     const { allowFile } = this.#places
     const peers = this.#wanted && (await wireguard.peerStatus())
     const engine = peers && this.#seen.engine
-    return { ...this.#seen, engine, peers: peers ?? [], allowed: await readAllowed(allowFile), allowFile }
+    return {
+      ...this.#seen,
+      engine,
+      peers: peers ?? [],
+      allowed: await readAllowed(allowFile),
+      allowFile,
+      isFilterStrict: await isFilterStrict(),
+    }
   }
 
   get #file(): string {
     return join(this.#places.state, 'wanted.json')
   }
 
-  async #setRules(wanted: Wanted, forwarding: readonly string[]): Promise<void> {
+  async #setRules(wanted: Wanted, forwarding: readonly string[], isChecking: boolean): Promise<void> {
     const ways = await waysTo(wanted.circuits.flat().map(({ address }) => address))
     const ruleset = rulesetOf(wanted, { ways, forwarding })
-    const { nftables } = JSON.parse(await run('nft', ['-j', 'list', 'chains'])) as { nftables: { chain?: Chain }[] }
-    const chains = nftables.flatMap(({ chain }) => chain ?? [])
-    this.#seen.firewalls = chains.flatMap(({ family, table, hook = '', policy }) =>
-      (policy === 'drop' || table === 'firewalld') && ['input', 'forward'].includes(hook)
-        ? [{ table: `${family} ${table}`, hook }]
-        : [],
-    )
+    const chains = await listChains()
+    if (isChecking || this.#applied.ruleset === '') this.#seen.firewalls = await firewallsAmong(chains)
     const isPresent = chains.some(({ table, name }) => table === TABLE && name === FIREWALL_CHAIN)
     if (isPresent && ruleset === this.#applied.ruleset) return
     this.#applied.ruleset = ''

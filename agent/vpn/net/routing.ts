@@ -13,6 +13,8 @@ const PRIORITY = { local: 5_300, own: 5_301, tunnel: 5_302, end: 5_303 }
 const PROTOCOL = '2'
 /** A route of last resort, which stays when the device goes. Without it, an exit would leak. */
 const UNREACHABLE_METRIC = 9_999
+/** Routes this wide stand for the default route, as OpenVPN's 0.0.0.0/1 does, and are no LAN. */
+const WIDE_PREFIX = 7
 const MTU = { min: 1_280, max: 1_420, overhead: 80 }
 const DEVICE_NAME = /^[\w.@-]{1,15}$/
 
@@ -51,7 +53,9 @@ export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDe
     const present = await listed<Route>(family, 'route', 'show', 'table', String(ROUTE_TABLE))
     const texts = present.map(({ type, dst }) => (type === 'unreachable' ? `unreachable ${dst}` : dst))
     const command = (verb: string, route: string) => {
-      const way = route.startsWith('unreachable') ? `metric ${UNREACHABLE_METRIC} protocol ${PROTOCOL}` : `dev ${VPN_DEVICE}`
+      const way = route.startsWith('unreachable')
+        ? `metric ${UNREACHABLE_METRIC} protocol ${PROTOCOL}`
+        : `dev ${VPN_DEVICE}`
       const from = verb === 'add' && way.startsWith('dev') ? ` src ${source}` : ''
       return `route ${verb} ${route} ${way}${from} table ${ROUTE_TABLE}`
     }
@@ -88,7 +92,7 @@ export async function devicesFor(targets: readonly string[]): Promise<string[]> 
 
 async function ruleChanges(family: Family, isWanted: boolean, uid: number): Promise<string[]> {
   const rules = new Map([
-    [PRIORITY.local, 'lookup main suppress_prefixlength 0'],
+    [PRIORITY.local, `lookup main suppress_prefixlength ${WIDE_PREFIX}`],
     [PRIORITY.tunnel, `not fwmark ${MARK} lookup ${ROUTE_TABLE}`],
   ])
   // Packets that the kernel itself sends count as root's.

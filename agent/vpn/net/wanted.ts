@@ -83,7 +83,9 @@ export type NetStatus = {
   /** The valid lines of the allow file, and its path. */
   allowed: string[]
   allowFile: string
-  /** Other nftables tables that drop incoming or forwarded packets by default. Our rules cannot overrule them. */
+  /** Strict reverse-path filtering would drop the packets of WireGuard itself while an exit is in use. */
+  isFilterStrict: boolean
+  /** Other nftables tables that drop packets by default, and have no rule for our device. Ours cannot overrule them. */
   firewalls: { table: string; hook: string }[]
 }
 

@@ -1,0 +1,55 @@
+/** What else filters packets on this machine, and programs that delete our rules along with theirs. */
+import { spawn } from 'node:child_process'
+import { readdir, readFile } from 'node:fs/promises'
+import { createInterface } from 'node:readline'
+import { VPN_DEVICE } from '../../loopback-names.ts'
+import { TABLE } from './names.ts'
+import { attempt, run } from './programs.ts'
+import type { NetStatus } from './wanted.ts'
+
+const DEVICES = '/proc/sys/net/ipv4/conf'
+/** The chains in which ufw, firewalld and Docker keep the user's rules, by hook. */
+const CHAIN_NAMES: Record<string, RegExp> = { input: /^\S*input/i, forward: /^(\S*forward|DOCKER-USER)/i }
+
+type Chain = { family: string; table: string; name: string; hook?: string; policy?: string }
+
+export async function listChains(): Promise<Chain[]> {
+  const { nftables } = JSON.parse(await run('nft', ['-j', 'list', 'chains'])) as { nftables: { chain?: Chain }[] }
+  return nftables.flatMap(({ chain }) => chain ?? [])
+}
+
+export async function firewallsAmong(chains: readonly Chain[]): Promise<NetStatus['firewalls']> {
+  const found: NetStatus['firewalls'] = []
+  for (const { family, table, name, hook = '', policy } of chains) {
+    const names = CHAIN_NAMES[hook]
+    if (names === undefined || (policy !== 'drop' && table !== 'firewalld')) continue
+    const { output } = await attempt('nft', ['--terse', 'list', 'table', family, table])
+    const own = output.split('\tchain ').filter((text) => text.startsWith(`${name} `) || names.test(text))
+    if (!own.some((text) => text.includes(VPN_DEVICE))) found.push({ table: `${family} ${table}`, hook })
+  }
+  return found
+}
+
+/** A device's mode is the larger of its own and that of `all`: 1 is strict, 2 loose. */
+export async function isFilterStrict(): Promise<boolean> {
+  const modeOf = (name: string) => readFile(`${DEVICES}/${name}/rp_filter`, 'utf8').then(Number, () => 0)
+  const all = await modeOf('all')
+  if (all !== 0) return all === 1
+  for (const name of await readdir(DEVICES))
+    if (!['lo', 'default', VPN_DEVICE].includes(name) && (await modeOf(name)) === 1) return true
+  return false
+}
+
+/** `nft flush ruleset` opens every port to the members, so it cannot wait for the next check. Our own changes are reported too. */
+export function onTableDeleted(listener: () => Promise<void>): void {
+  const env = { PATH: process.env.PATH }
+  const monitor = spawn('setpriv', ['--pdeathsig', 'KILL', 'nft', 'monitor', 'destroy', 'tables'], {
+    env,
+    stdio: ['ignore', 'pipe', 'ignore'],
+  })
+  // The regular check remains, and reports what fails.
+  monitor.on('error', () => undefined)
+  createInterface({ input: monitor.stdout }).on('line', (line) => {
+    if (line.startsWith(`delete table inet ${TABLE}`)) listener().catch(() => undefined)
+  })
+}
