@@ -61,7 +61,7 @@ const PING_PROTOCOL = '/ipfs/ping/1.0.0'
 const PING_BYTES = 32
 
 export type HostOptions = {
-  key: Pick<NodeKey, 'libp2pKey' | 'peerId'>
+  key: Pick<NodeKey, 'libp2pKey' | 'peerId' | 'sign'>
   /** Multiaddrs to listen on; none makes a node that only dials. */
   listen: readonly string[]
   mdns: boolean
@@ -174,7 +174,7 @@ export class Host implements Streams, AsyncDisposable {
     }
     if (options.mdns) {
       host.#lan = Lan.start({
-        peerId: host.peerId,
+        key,
         addresses: () => host.addresses(),
         heard: (sighting) => host.#reportFound({ ...sighting, by: 'lan' }),
         log,
@@ -388,7 +388,10 @@ export class Host implements Streams, AsyncDisposable {
   }
 
   #listenTo(node: Libp2p<Services>): void {
+    // The gate may have forgotten a peer by the time its connection is reported closed.
+    const ofMembers = new WeakSet<Connection>()
     node.addEventListener('connection:open', ({ detail }) => {
+      if (this.isMember(detail.remotePeer.toString())) ofMembers.add(detail)
       this.#liveness.watch(detail)
       this.#identifying.watch(detail)
       this.#latest.set(detail.remotePeer.toString(), detail)
@@ -405,7 +408,7 @@ export class Host implements Streams, AsyncDisposable {
       for (const listener of this.#onGone) listener(peerId, connection !== undefined && closedGracefully(connection))
     })
     node.addEventListener('connection:close', ({ detail }) => {
-      if (this.#liveness.isDead(detail)) this.#dialler.noteStalled(detail)
+      if (this.#liveness.isDead(detail)) this.#dialler.noteStalled(detail, ofMembers.has(detail))
       this.#moveOn(detail)
     })
     node.addEventListener('peer:discovery', ({ detail }) => {

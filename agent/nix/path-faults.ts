@@ -5,6 +5,7 @@
 
 import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { Sides } from '../content/sides.ts'
 import type { Log } from '../log.ts'
 import { shellWord } from '../printable.ts'
 import type { PublishedPath } from './closures.ts'
@@ -50,7 +51,7 @@ export class PathFaults {
   readonly #now: () => number
   readonly #log: Log
   /** When each fault was last reported. */
-  readonly #reportedMs = new Map<string, number>()
+  readonly #reportedMs = new Sides(() => new Map<string, number>())
 
   constructor(onFault: (fault: PathFault) => void, now: () => number, log: Log) {
     this.#onFault = onFault
@@ -59,18 +60,20 @@ export class PathFaults {
   }
 
   /** Whether this offer was refused before. */
-  has({ peerId, about }: Provider): boolean {
-    return ['untrusted', 'forged', 'malformed'].some((code) => this.#reportedMs.has(`${peerId} ${about} ${code}`))
+  has({ peerId, network, about }: Provider): boolean {
+    const reported = this.#reportedMs.of(network)
+    return ['untrusted', 'forged', 'malformed'].some((code) => reported.has(`${peerId} ${about} ${code}`))
   }
 
   /** Appends the fault to `refusals`, and reports it unless it was reported recently. */
-  report({ peerId, about }: Provider, fault: Fault, refusals: string[]): void {
+  report({ peerId, network, about }: Provider, fault: Fault, refusals: string[]): void {
     refusals.push(`${peerId}: ${fault.path}: ${fault.reason}`)
     const key = `${peerId} ${about} ${fault.code}`
-    const reportedMs = this.#reportedMs.get(key)
+    const reported = this.#reportedMs.of(network)
+    const reportedMs = reported.get(key)
     if (reportedMs !== undefined && this.#now() - reportedMs < FAULT_MS) return
-    if (this.#reportedMs.size >= FAULTS_MAX) this.#reportedMs.clear()
-    this.#reportedMs.set(key, this.#now())
+    if (reported.size >= FAULTS_MAX) reported.clear()
+    reported.set(key, this.#now())
     this.#log.warn({ peerId, ...fault }, 'nix.refused')
     this.#onFault({ peerId, ...fault })
   }

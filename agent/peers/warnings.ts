@@ -14,7 +14,7 @@ const SETTLED_SECONDS = 120
 export type Condition = {
   uptimeSeconds: number
   peerCount: number
-  /** Another machine that announces this node's peer id. */
+  /** Another machine that proved that it has this node's key. */
   copyAddress?: string | undefined
   mdns: boolean
   /** Whether this node takes part in the open network. */

@@ -36,7 +36,7 @@ const ASK_MS_MAX = 5_000
 const REST_MS = 5 * 60_000
 /** Backoff after a connection broke or the peer was at its limit. */
 const SHORT_REST_MS = 30_000
-/** Peers remembered. */
+/** Peers remembered, for the open network and again for closed ones. */
 const BACKOFFS_MAX = 1_000
 
 /** `bytes` is the amount to fetch now; `moreBytes` is the amount expected from the peer soon. */
@@ -87,8 +87,8 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   readonly #idle = new Map<BulkConnection, NodeJS.Timeout>()
   readonly #opening = new Map<string, Promise<void>>()
   /** Recent demand per peer, from blobs too small to justify a connection alone. */
-  readonly #wanted = new Map<string, { bytes: number; sinceMs: number }>()
-  readonly #backoffs = new Map<string, number>()
+  readonly #wanted = new Sides(() => new Map<string, { bytes: number; sinceMs: number }>())
+  readonly #backoffs = new Sides(() => new Map<string, number>())
   readonly #stopping = new AbortController()
   /** Connections that are open or requested. */
   readonly #used = new Sides(() => ({ count: 0 }))
@@ -163,12 +163,13 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
   }
 
   /** Whether this and other recent demand justify opening connections. */
-  #isWorth({ peerId, bytes, moreBytes = 0 }: BulkWant): boolean {
-    if (this.#wanted.size >= WANTED_MAX) this.#wanted.clear()
-    const before = this.#wanted.get(peerId)
+  #isWorth({ peerId, network, bytes, moreBytes = 0 }: BulkWant): boolean {
+    const demand = this.#wanted.of(network)
+    if (demand.size >= WANTED_MAX) demand.clear()
+    const before = demand.get(peerId)
     const isLate = before === undefined || this.#now() - before.sinceMs > WANTED_MS
     const wanted = isLate ? { bytes, sinceMs: this.#now() } : { ...before, bytes: before.bytes + bytes }
-    this.#wanted.set(peerId, wanted)
+    demand.set(peerId, wanted)
     return wanted.bytes + moreBytes >= OPEN_BYTES_MIN
   }
 
@@ -182,7 +183,7 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
       this.#workers.start()
       await this.#open(want, host)
     } catch (error) {
-      if (!this.#stopping.signal.aborted) this.#failed(want.peerId, error)
+      if (!this.#stopping.signal.aborted) this.#failed(want, error)
     } finally {
       used.count -= CONNECTIONS_PER_PEER
     }
@@ -201,7 +202,7 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
       this.#used.of(network).count++
       void connection.ended.then((end) => {
         this.#used.of(network).count--
-        this.#ended(control, connection, end)
+        this.#ended(control, network, connection, end)
       })
       return connection
     })
@@ -265,34 +266,33 @@ export class BulkConnections implements BulkSource, AsyncDisposable {
     control.stream.abort(new WireError('closed', 'bulk connections are no longer needed'))
   }
 
-  #ended(control: ControlStream, connection: BulkConnection, end: BulkEnd): void {
+  #ended(control: ControlStream, network: string, connection: BulkConnection, end: BulkEnd): void {
     control.connections.delete(connection)
     clearTimeout(this.#idle.get(connection))
     this.#idle.delete(connection)
     this.#taken.delete(connection)
     const { peerId, isOver } = control
     const isFault = end.why === 'lost' || end.why === 'wrong'
-    if (isFault && !isOver) this.#rest(peerId, connection.wasOpen && end.why === 'lost' ? SHORT_REST_MS : REST_MS)
+    if (isFault && !isOver)
+      this.#rest(peerId, network, connection.wasOpen && end.why === 'lost' ? SHORT_REST_MS : REST_MS)
     this.#init.log.debug({ peerId, why: end.why, reason: end.reason }, 'bulk.closed')
     if (control.connections.size === 0 && !isOver) this.#end(control)
   }
 
-  #failed(peerId: string, error: unknown): void {
+  #failed({ peerId, network }: BulkWant, error: unknown): void {
     this.#init.log.debug({ peerId, reason: reasonOf(error) }, 'bulk.refused')
     if (error instanceof WireError && error.code === 'absent') return
     const isForGood = error instanceof Error && error.name === 'UnsupportedProtocolError'
-    this.#rest(peerId, isForGood ? REST_MS : SHORT_REST_MS)
+    this.#rest(peerId, network, isForGood ? REST_MS : SHORT_REST_MS)
   }
 
-  #rest(peerId: string, ms: number): void {
-    if (this.#backoffs.size >= BACKOFFS_MAX) this.#backoffs.clear()
-    this.#backoffs.set(peerId, Math.max(this.#backoffs.get(peerId) ?? 0, this.#now() + ms))
+  #rest(peerId: string, network: string, ms: number): void {
+    const backoffs = this.#backoffs.of(network)
+    if (backoffs.size >= BACKOFFS_MAX) backoffs.clear()
+    backoffs.set(peerId, Math.max(backoffs.get(peerId) ?? 0, this.#now() + ms))
   }
 
   #rests(peerId: string): boolean {
-    const untilMs = this.#backoffs.get(peerId) ?? 0
-    if (untilMs > this.#now()) return true
-    this.#backoffs.delete(peerId)
-    return false
+    return this.#backoffs.both.some((backoffs) => (backoffs.get(peerId) ?? 0) > this.#now())
   }
 }

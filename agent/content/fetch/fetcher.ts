@@ -77,9 +77,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #jobs = new Map<Digest, FetchJob>()
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   /** `peerId digest` -> the reason and end of the ban. */
-  readonly #shunned = new Map<string, { reason: string; untilMs: number }>()
+  readonly #shunned = new Sides(() => new Map<string, { reason: string; untilMs: number }>())
   /** Peer id -> when its last timeout is forgotten. */
-  readonly #silent = new Map<string, number>()
+  readonly #silent = new Sides(() => new Map<string, number>())
   readonly #now: () => number
   readonly #startedMs = performance.now()
   readonly #sessions: PieceSessions
@@ -221,6 +221,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     const { network } = terms
     const { blobs, self, mayAsk, log } = this.#init
     const guard = terms.guard?.()
+    const silent = this.#silent.of(network)
     const job = new FetchJob({
       digest,
       terms,
@@ -233,10 +234,10 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#shunnedFor(peerId, digest),
-      isSilent: (peerId) => (this.#silent.get(peerId) ?? 0) > this.#now(),
-      onSilence: (peerId) => this.#noteSilence(peerId),
-      onAnswer: (peerId) => void this.#silent.delete(peerId),
-      onFault: (peerId, reason) => this.#blame({ peerId, digest, reason }),
+      isSilent: (peerId) => (silent.get(peerId) ?? 0) > this.#now(),
+      onSilence: (peerId) => this.#noteSilence(peerId, network),
+      onAnswer: (peerId) => void silent.delete(peerId),
+      onFault: (peerId, reason) => this.#blame({ peerId, digest, reason }, network),
       onLie: (proof) => this.#init.onLie?.({ ...proof, digest, network }),
       onBytes: (bytes, isBulk) => {
         this.#fetchedBytes += bytes
@@ -252,30 +253,34 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     return job
   }
 
-  #blame(fault: Fault): void {
-    this.#shunned.set(`${fault.peerId} ${fault.digest}`, {
+  #blame(fault: Fault, network: string): void {
+    const shunned = this.#shunned.of(network)
+    shunned.set(`${fault.peerId} ${fault.digest}`, {
       reason: fault.reason,
       untilMs: this.#now() + SHUNNED_MS,
     })
-    for (const key of this.#shunned.keys()) {
-      if (this.#shunned.size <= SHUNNED_MAX) break
-      this.#shunned.delete(key)
+    for (const key of shunned.keys()) {
+      if (shunned.size <= SHUNNED_MAX) break
+      shunned.delete(key)
     }
     this.#init.log.warn({ ...fault }, 'blob.fault')
     this.#init.onFault?.(fault)
   }
 
-  #noteSilence(peerId: string): void {
-    if (this.#silent.size >= SILENT_MAX) this.#silent.clear()
-    this.#silent.set(peerId, this.#now() + SILENT_MS)
+  #noteSilence(peerId: string, network: string): void {
+    const silent = this.#silent.of(network)
+    if (silent.size >= SILENT_MAX) silent.clear()
+    silent.set(peerId, this.#now() + SILENT_MS)
   }
 
+  /** A ban applies in every network, wherever the peer lied. */
   #shunnedFor(peerId: string, digest: Digest): string | undefined {
     const key = `${peerId} ${digest}`
-    const entry = this.#shunned.get(key)
-    if (!entry) return undefined
-    if (entry.untilMs > this.#now()) return entry.reason
-    this.#shunned.delete(key)
+    for (const shunned of this.#shunned.both) {
+      const entry = shunned.get(key)
+      if (entry && entry.untilMs > this.#now()) return entry.reason
+      shunned.delete(key)
+    }
     return undefined
   }
 }

@@ -1,14 +1,15 @@
 /** Tracks recent requesters per blob and network, so that concurrent leechers can be introduced to each other. In memory and bounded. */
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { ASKERS_MAX } from '../../../protocols/pieces/exchange.ts'
+import { Sides } from '../sides.ts'
 
 /** An active leecher asks again well within this time. */
 const ASKED_MS_MAX = 30_000
-/** The least recently requested blob is forgotten first. */
+/** For the open network, and again for closed ones. The least recently requested blob is forgotten first. */
 const BLOBS_MAX = 1_000
 
 export class Requesters {
-  readonly #of = new Map<string, Map<string, number>>()
+  readonly #byBlob = new Sides(() => new Map<string, Map<string, number>>())
   readonly #now: () => number
 
   constructor(now: () => number = () => performance.now()) {
@@ -19,12 +20,13 @@ export class Requesters {
   add(peerId: string, digest: Digest, network: string): string[] {
     const key = `${digest} ${network}`
     const now = this.#now()
-    const all = this.#of.get(key) ?? new Map<string, number>()
-    this.#of.delete(key)
-    this.#of.set(key, all)
-    for (const oldest of this.#of.keys()) {
-      if (this.#of.size <= BLOBS_MAX) break
-      this.#of.delete(oldest)
+    const blobs = this.#byBlob.of(network)
+    const all = blobs.get(key) ?? new Map<string, number>()
+    blobs.delete(key)
+    blobs.set(key, all)
+    for (const oldest of blobs.keys()) {
+      if (blobs.size <= BLOBS_MAX) break
+      blobs.delete(oldest)
     }
     all.delete(peerId)
     const others = [...all].filter(([, askedMs]) => now - askedMs < ASKED_MS_MAX)

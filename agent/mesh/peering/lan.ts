@@ -8,13 +8,18 @@
  *
  * Unlike libp2p's module, this sends on every interface in both families and also announces public addresses. A query is answered in its own family.
  * Responses are untrusted: they are bounded here and verified when the peer is dialled.
+ *
+ * Anyone can announce this node's peer id, so a copy of its key must prove itself. A node that hears its own peer id under another name adds the TXT
+ * string `copy=<base64url>` to its responses: its signature over COPY_DOMAIN, the name that it heard, a zero byte and its own name. Names are random
+ * for each start, so an old proof is useless.
  */
 
-import { randomBytes } from 'node:crypto'
+import { hash, randomBytes } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'
 import { peerIdFromString } from '@libp2p/peer-id'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { type Answer, AUTHORITATIVE_ANSWER, decode, encode, type Packet } from 'dns-packet'
+import type { NodeKey } from '../../identity/node-key.ts'
 import type { Log } from '../../log.ts'
 import { hostIn, isLoopback, isOurs, peerIdIn } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
@@ -42,7 +47,7 @@ const QUESTION_BYTES = 4
 const RECORD_BYTES = 10
 const TYPE_PTR = 12
 const TYPE_TXT = 16
-/** Questions and records in one packet, and also its TXT strings. An agent's has up to 21. */
+/** Questions and records in one packet, and also its TXT strings. An agent's has up to 22. */
 const ENTRIES_MAX = 64
 /** Of the CPU time, for one sender and for all. Packets over budget are dropped. */
 const SENDER_SHARE = 0.05
@@ -50,10 +55,11 @@ const SHARE = 0.15
 const SENDERS_MAX = 1_024
 /** A copy that misses two queries is gone. */
 const COPY_MS = 2.5 * ASK_EVERY_MS
+const COPY_DOMAIN = 'undernet/lan/1/copy\0'
 
 export type Sighting = { peerId: string; addresses: Multiaddr[] }
 export type LanOptions = {
-  peerId: string
+  key: Pick<NodeKey, 'peerId' | 'sign'>
   /** The addresses to announce, each with our peer id. */
   addresses: () => string[]
   /** Called for each response, including repeats. */
@@ -73,6 +79,8 @@ export class Lan implements AsyncDisposable {
   readonly #budgets = new Map<string, CpuBudget>()
   #timers: NodeJS.Timeout[] = []
   #copy: { address: string; ms: number } | undefined
+  /** For the last machine that announced our peer id. */
+  #proof: string | undefined
 
   private constructor(options: LanOptions) {
     this.#options = options
@@ -86,7 +94,7 @@ export class Lan implements AsyncDisposable {
     return lan
   }
 
-  /** The address of another machine that recently announced our peer id. This is only a hint, since anybody on the LAN can claim that. */
+  /** The address of another machine that recently proved that it has our key. */
   get copyAddress(): string | undefined {
     return this.#copy !== undefined && performance.now() - this.#copy.ms < COPY_MS ? this.#copy.address : undefined
   }
@@ -135,17 +143,32 @@ export class Lan implements AsyncDisposable {
       this.#answerSoon(end)
     }
     const sighting = packet?.type === 'response' ? readAnswer(packet, this.#name) : undefined
-    if (sighting === undefined) return
-    if (sighting.peerId === this.#options.peerId) {
+    if (packet === undefined || sighting === undefined) return
+    if (sighting.peerId === this.#options.key.peerId) {
       // A router that repeats our earlier responses does not name its own address in them.
       const isCopy = !isOurs(from.address) && sighting.addresses.some((one) => hostIn(one) === from.address)
-      if (isCopy) this.#copy = { address: from.address, ms: performance.now() }
+      if (isCopy) this.#hearCopy(packet, from.address)
       return
     }
     // Only an agent on this machine can mean our loopback.
     const near = isOurs(from.address)
     const addresses = sighting.addresses.filter((address) => near || !isLoopback(address))
     if (addresses.length > 0) this.#options.heard({ peerId: sighting.peerId, addresses })
+  }
+
+  #hearCopy(packet: Packet, address: string): void {
+    const { name = '', texts } = announcementIn(packet)
+    // A zero byte in the name would move the separator, so that a proof for one pair of names fits another.
+    if (name.includes('\0')) return
+    this.#proof = this.#proofFor(name, this.#name)
+    // Ed25519 is deterministic, so a copy signs exactly as we would.
+    const expected = hash('sha256', this.#proofFor(this.#name, name))
+    if (texts.some((text) => hash('sha256', text) === expected)) this.#copy = { address, ms: performance.now() }
+  }
+
+  #proofFor(receiver: string, sender: string): string {
+    const signature = this.#options.key.sign(Buffer.from(`${COPY_DOMAIN}${receiver}\0${sender}`))
+    return `copy=${Buffer.from(signature).toString('base64url')}`
   }
 
   #answerSoon(end: End): void {
@@ -165,6 +188,7 @@ export class Lan implements AsyncDisposable {
       .filter((text) => Buffer.byteLength(text) <= TEXT_BYTES_MAX)
       .slice(0, ADDRESSES_MAX)
     if (texts.length === 0) return
+    if (this.#proof !== undefined) texts.push(this.#proof)
     const answers: Answer[] = [{ name: SERVICE, type: 'PTR', class: 'IN', ttl: TTL_SECONDS, data: this.#name }]
     const additionals = texts.map(
       (data): Answer => ({ name: this.#name, type: 'TXT', class: 'IN', ttl: TTL_SECONDS, data }),
@@ -222,20 +246,21 @@ function endOfName(packet: Buffer, start: number): number {
 
 /** The peer announced in a response; undefined for other services, our own responses and malformed ones. */
 export function readAnswer(packet: Packet, ownName: string): Sighting | undefined {
-  const records = [...(packet.answers ?? []), ...(packet.additionals ?? [])]
-  const pointer = records.find((record) => record.type === 'PTR' && record.name === SERVICE)
-  if (pointer?.type !== 'PTR' || pointer.data === ownName) return undefined
-  const addresses: Multiaddr[] = []
-  for (const record of records) {
-    if (record.type !== 'TXT' || record.name !== pointer.data) continue
-    for (const text of [record.data].flat()) {
-      const address = parseText(text.toString())
-      if (address !== undefined && addresses.length < ADDRESSES_MAX) addresses.push(address)
-    }
-  }
+  const { name, texts } = announcementIn(packet)
+  if (name === ownName) return undefined
+  const addresses = texts.flatMap((text) => parseText(text) ?? []).slice(0, ADDRESSES_MAX)
   const peerId = addresses[0] === undefined ? undefined : peerIdIn(addresses[0])
   if (peerId === undefined) return undefined
   return { peerId, addresses: addresses.filter((address) => peerIdIn(address) === peerId) }
+}
+
+/** The name under which a response announces an agent, and that name's TXT strings. */
+function announcementIn(packet: Packet): { name: string | undefined; texts: string[] } {
+  const records = [...(packet.answers ?? []), ...(packet.additionals ?? [])]
+  const pointer = records.find((record) => record.type === 'PTR' && record.name === SERVICE)
+  const name = pointer?.type === 'PTR' ? pointer.data : undefined
+  const texts = records.flatMap((record) => (record.type === 'TXT' && record.name === name ? [record.data].flat() : []))
+  return { name, texts: texts.map(String) }
 }
 
 function parseText(text: string): Multiaddr | undefined {

@@ -30,7 +30,7 @@ const YOUNG_MS = 60_000
 const STALLS_MIN = 2
 /** Paths change, so TCP gets another chance after this long. */
 const STALLED_MS = 60 * 60_000
-/** Peers whose stalls are remembered; the oldest is evicted. */
+/** Peers whose stalls are remembered; the oldest stranger is evicted, or else the oldest member. */
 const STALLED_MAX = 1_024
 /** How long QUIC is tried alone for such a peer. */
 const QUIC_FIRST_MS = 2_000
@@ -46,7 +46,7 @@ export type DiallerOptions = {
 export class Dialler {
   readonly #options: DiallerOptions
   /** By peer id, with the performance.now() time of the last one. */
-  readonly #stalls = new Map<string, { count: number; ms: number }>()
+  readonly #stalls = new Map<string, { count: number; ms: number; isMember: boolean }>()
 
   constructor(options: DiallerOptions) {
     this.#options = options
@@ -71,13 +71,19 @@ export class Dialler {
   }
 
   /** Reports a connection that was aborted because it went silent. */
-  noteStalled({ remotePeer, remoteAddr, timeline }: Pick<Connection, 'remotePeer' | 'remoteAddr' | 'timeline'>): void {
+  noteStalled(
+    { remotePeer, remoteAddr, timeline }: Pick<Connection, 'remotePeer' | 'remoteAddr' | 'timeline'>,
+    isMember: boolean,
+  ): void {
     if (isQuic(remoteAddr) || isRelayed(remoteAddr) || Date.now() - timeline.open > YOUNG_MS) return
     const peerId = remotePeer.toString()
     const count = this.#stallsOf(peerId) + 1
     this.#stalls.delete(peerId)
-    if (this.#stalls.size >= STALLED_MAX) this.#stalls.delete(this.#stalls.keys().next().value ?? '')
-    this.#stalls.set(peerId, { count, ms: performance.now() })
+    this.#stalls.set(peerId, { count, ms: performance.now(), isMember })
+    if (this.#stalls.size > STALLED_MAX) {
+      const all = [...this.#stalls.keys()]
+      this.#stalls.delete(all.find((one) => !this.#stalls.get(one)?.isMember) ?? all[0] ?? '')
+    }
     if (count === STALLS_MIN)
       this.#options.log.info({ peerId, hint: 'the path may drop large packets' }, 'tcp.stalling')
   }
@@ -116,9 +122,12 @@ export class Dialler {
     }
   }
 
-  /** The peers that are dialled by QUIC first. */
+  /** The peers that are dialled by QUIC first, members before strangers. */
   stalledPeers(): string[] {
-    return [...this.#stalls.keys()].filter((peerId) => this.#stallsOf(peerId) >= STALLS_MIN)
+    return [...this.#stalls]
+      .sort(([, one], [, other]) => Number(other.isMember) - Number(one.isMember))
+      .map(([peerId]) => peerId)
+      .filter((peerId) => this.#stallsOf(peerId) >= STALLS_MIN)
   }
 
   #stallsOf(peerId = ''): number {

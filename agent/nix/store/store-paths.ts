@@ -19,6 +19,7 @@ import {
   type PathFacts,
 } from '../../../protocols/paths/exchange.ts'
 import { onAbort, withTimeout } from '../../abort.ts'
+import { Sides } from '../../content/sides.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { Streams } from '../../mesh/streams.ts'
@@ -92,7 +93,7 @@ export class StorePaths implements AsyncDisposable {
   readonly #scopes = new Map<string, PathsScope>()
   /** Both maps are keyed by network and peer. */
   readonly #lines = new Map<string, Line>()
-  readonly #backoffs = new Map<string, { untilMs: number; times: number }>()
+  readonly #backoffs = new Sides(() => new Map<string, { untilMs: number; times: number }>())
   readonly #stopping = new AbortController()
   #workedMs = 0
   #pause: Promise<void> = Promise.resolve()
@@ -123,7 +124,7 @@ export class StorePaths implements AsyncDisposable {
     const key = `${network} ${peerId}`
     const { openingMs = Number.POSITIVE_INFINITY } = this.#lines.get(key) ?? {}
     const isSlow = performance.now() - openingMs > this.#answerMs
-    return isSlow || (this.#backoffs.get(key)?.untilMs ?? 0) > performance.now()
+    return isSlow || (this.#backoffs.of(network).get(key)?.untilMs ?? 0) > performance.now()
   }
 
   /** Queries a peer; undefined if it does not share the path. Rejects if the peer is unreachable or times out. */
@@ -132,10 +133,10 @@ export class StorePaths implements AsyncDisposable {
     const limited = withTimeout(this.#answerMs, signal)
     try {
       const facts = await this.#queue(key, peerId, network, hashPart, limited)
-      this.#backoffs.delete(key)
+      this.#backoffs.of(network).delete(key)
       return facts === null ? undefined : storePathOf(facts)
     } catch (error) {
-      if (!signal.aborted && this.#lines.get(key)?.openingMs === undefined) this.#backOff(key)
+      if (!signal.aborted && this.#lines.get(key)?.openingMs === undefined) this.#backOff(key, network)
       this.#init.log.debug({ peerId, hashPart, reason: reasonOf(error) }, 'store.query_failed')
       throw error
     }
@@ -205,7 +206,7 @@ export class StorePaths implements AsyncDisposable {
         line.frames?.abort(failure)
         line.frames = undefined
         // The callers may have timed out long ago.
-        if (line.openingMs !== undefined && !this.#stopping.signal.aborted) this.#backOff(key)
+        if (line.openingMs !== undefined && !this.#stopping.signal.aborted) this.#backOff(key, of.network)
         line.openingMs = undefined
         for (const { reject } of [...asked, ...line.waiting.splice(0)]) reject(failure)
       }
@@ -227,14 +228,15 @@ export class StorePaths implements AsyncDisposable {
     line.frames?.close(AbortSignal.timeout(OPEN_MS_MAX)).catch(() => undefined)
   }
 
-  #backOff(key: string): void {
-    if (this.#backoffs.size >= BACKOFFS_MAX) this.#backoffs.clear()
+  #backOff(key: string, network: string): void {
+    const backoffs = this.#backoffs.of(network)
+    if (backoffs.size >= BACKOFFS_MAX) backoffs.clear()
     const now = performance.now()
-    const before = this.#backoffs.get(key)
+    const before = backoffs.get(key)
     // Several queries may fail together.
     if (before !== undefined && before.untilMs > now) return
     const times = before?.times ?? 0
-    this.#backoffs.set(key, { untilMs: now + Math.min(BACKOFF_MS_MAX, BACKOFF_MS * 2 ** times), times: times + 1 })
+    backoffs.set(key, { untilMs: now + Math.min(BACKOFF_MS_MAX, BACKOFF_MS * 2 ** times), times: times + 1 })
   }
 
   async #answer(stream: Stream, peerId: string, network: string, cached?: CachedPaths): Promise<void> {

@@ -1,5 +1,6 @@
 /** Who is told of whom: those who asked for the same blob in the same network a short while ago, and nobody else. */
 import { expect, test } from 'vitest'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { Requesters } from '../../../agent/content/serve/requesters.ts'
 
 test('who asks is told who asked before, the latest first, and not of himself', () => {
@@ -33,4 +34,11 @@ test('only so many blobs are remembered', () => {
   for (let at = 0; at < 1_000; at++) requesters.add('a', `blob-${at}`, 'net')
   expect(requesters.add('b', 'first', 'net')).toEqual([])
   expect(requesters.add('b', 'blob-999', 'net')).toEqual(['a'])
+})
+
+test("strangers' requests do not displace those of members", () => {
+  const requesters = new Requesters(() => 0)
+  requesters.add('a', 'first', 'net')
+  for (let at = 0; at < 1_000; at++) requesters.add('stranger', `blob-${at}`, OPEN_NETWORK_ID)
+  expect(requesters.add('b', 'first', 'net')).toEqual(['a'])
 })

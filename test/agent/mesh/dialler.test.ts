@@ -16,7 +16,7 @@ it('prefers QUIC after two new TCP connections have stalled, and still falls bac
   const node = { dial, components: { transportManager: { dial } }, peerStore: { merge: async () => undefined } }
   const dialler = new Dialler({ node: node as never, hasQuic: true, isDirect: () => false, log: quiet })
   const stall = (ageMs: number) =>
-    dialler.noteStalled({ remotePeer, remoteAddr: TCP, timeline: { open: Date.now() - ageMs } })
+    dialler.noteStalled({ remotePeer, remoteAddr: TCP, timeline: { open: Date.now() - ageMs } }, false)
   const tried = async () => {
     dial.mockClear()
     await dialler.dial([TCP, QUIC], soon())
@@ -31,4 +31,15 @@ it('prefers QUIC after two new TCP connections have stalled, and still falls bac
   expect(await tried()).toEqual([QUIC])
   dial.mockRejectedValueOnce(new Error('UDP is blocked'))
   expect((await tried()).slice(0, 2)).toEqual([QUIC, TCP])
+})
+
+it("remembers a member's stalls, and lists them first, however many strangers stall", () => {
+  const dialler = new Dialler({ node: {} as never, hasQuic: true, isDirect: () => false, log: quiet })
+  const stall = (peerId: string, isMember: boolean) => {
+    const connection = { remotePeer: peerId as never, remoteAddr: TCP, timeline: { open: Date.now() } }
+    for (const _ of [1, 2]) dialler.noteStalled(connection, isMember)
+  }
+  stall('member', true)
+  for (let nth = 0; nth < 1_024; nth++) stall(`stranger-${nth}`, false)
+  expect(dialler.stalledPeers()[0]).toBe('member')
 })

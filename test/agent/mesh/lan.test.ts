@@ -3,14 +3,17 @@ import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type Answer, decode, encode, type Packet } from 'dns-packet'
 import fc from 'fast-check'
-import { describe, expect, onTestFinished, test } from 'vitest'
+import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Log } from '../../../agent/log.ts'
 import { Lan, readAnswer, readPacket, type Sighting } from '../../../agent/mesh/peering/lan.ts'
+import { LanSocket } from '../../../agent/mesh/peering/lan-socket.ts'
 import { quiet, until } from './nodes.ts'
 
 const SERVICE = '_undernet._udp.local'
-const PEER = ephemeralNodeKey().peerId
+const KEY = ephemeralNodeKey()
+const PEER = KEY.peerId
+const [HERE, COPY] = ['198.51.100.8', '198.51.100.9']
 const OTHER = ephemeralNodeKey().peerId
 
 function answer(name: string, texts: string[]): Packet {
@@ -24,7 +27,12 @@ const read = (packet: Packet) => readAnswer(decode(encode(packet)), `own.${SERVI
 
 async function startLan(peerId: string, addresses: string[]) {
   const heard: Sighting[] = []
-  const lan = Lan.start({ peerId, addresses: () => addresses, heard: (sighting) => heard.push(sighting), log: quiet })
+  const lan = Lan.start({
+    key: { ...KEY, peerId },
+    addresses: () => addresses,
+    heard: (sighting) => heard.push(sighting),
+    log: quiet,
+  })
   onTestFinished(() => lan[Symbol.asyncDispose]())
   return heard
 }
@@ -41,18 +49,40 @@ describe('Lan', () => {
     ])
   })
 
-  test('notices another machine with the same peer id, but not a repeater or this machine', async () => {
-    const socket = createSocket({ type: 'udp4', reuseAddr: true })
-    await using lan = Lan.start({ peerId: PEER, addresses: () => [], heard: () => undefined, log: quiet }, socket)
-    await once(socket, 'listening')
-    const hear = (announced: string, address: string) => {
-      const packet = answer(`copy.${SERVICE}`, [`dnsaddr=/ip4/${announced}/tcp/7477/p2p/${PEER}`])
-      socket.emit('message', encode(packet), { address, family: 'IPv4', port: 5353, size: 0 })
-      return lan.copyAddress
+  test('notices another machine that proves it has the same key, but no impostor, repeater or replay', async () => {
+    using sent = vi.spyOn(LanSocket.prototype, 'send').mockImplementation(() => undefined)
+    const machine = async (host: string) => {
+      const socket = createSocket({ type: 'udp4', reuseAddr: true })
+      const text = `/ip4/${host}/tcp/7477/p2p/${PEER}`
+      const lan = Lan.start({ key: KEY, addresses: () => [text], heard: () => undefined, log: quiet }, socket)
+      onTestFinished(() => lan[Symbol.asyncDispose]())
+      await once(socket, 'listening')
+      const hear = (bytes: Uint8Array, address: string) => {
+        socket.emit('message', bytes, { address, family: 'IPv4', port: 5353, size: 0 })
+        return lan.copyAddress
+      }
+      const respond = async () => {
+        sent.mockClear()
+        hear(encode({ type: 'query', questions: [{ name: SERVICE, type: 'PTR' }] }), '198.51.100.1')
+        const own = () => sent.mock.calls.map(([bytes]) => Buffer.from(bytes)).find((bytes) => bytes.includes(text))
+        await until('it responds', () => own() !== undefined)
+        return own() ?? Buffer.of()
+      }
+      return { hear, respond }
     }
-    expect(hear('127.0.0.1', '127.0.0.1')).toBeUndefined()
-    expect(hear('198.51.100.9', '198.51.100.1')).toBeUndefined()
-    expect(hear('198.51.100.9', '198.51.100.9')).toBe('198.51.100.9')
+    const [here, copy, restarted] = [await machine(HERE), await machine(COPY), await machine('198.51.100.7')]
+    const claim = (...more: string[]) =>
+      encode(answer(`copy.${SERVICE}`, [`dnsaddr=/ip4/${COPY}/tcp/7477/p2p/${PEER}`, ...more]))
+    expect(here.hear(claim(), COPY)).toBeUndefined()
+    const response = await here.respond()
+    const [reflected = ''] = /copy=[\w-]{86}/.exec(response.toString('latin1')) ?? []
+    expect([reflected.length, here.hear(claim(reflected), COPY)]).toEqual([91, undefined])
+
+    copy.hear(response, HERE)
+    const proof = await copy.respond()
+    expect(restarted.hear(proof, COPY)).toBeUndefined()
+    expect(here.hear(proof, '198.51.100.1')).toBeUndefined()
+    expect(here.hear(proof, COPY)).toBe(COPY)
   })
 
   test('a LAN that cannot be listened on is logged, and no reason to fail', async () => {
@@ -63,7 +93,7 @@ describe('Lan', () => {
       socket.emit('error', new Error('EADDRINUSE'))
       return socket
     }
-    const lan = Lan.start({ peerId: PEER, addresses: () => [], heard: () => undefined, log }, socket)
+    const lan = Lan.start({ key: KEY, addresses: () => [], heard: () => undefined, log }, socket)
     lan.ask()
     await new Promise((resolve) => setTimeout(resolve, 50))
     await lan[Symbol.asyncDispose]()

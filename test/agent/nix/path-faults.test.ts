@@ -1,7 +1,9 @@
-/** The advice about a key whose name a peer chose. */
+/** The advice about a key whose name a peer chose, and which refusals are remembered. */
 import { expect, it } from 'vitest'
-import { faultOf } from '../../../agent/nix/path-faults.ts'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { type Fault, faultOf, PathFaults } from '../../../agent/nix/path-faults.ts'
 import { CacheKey } from '../../../agent/nix/signing.ts'
+import { memoryLog } from './peers.ts'
 
 it.each([
   ['nas-1', true],
@@ -14,4 +16,18 @@ it.each([
   const provider = { peerId: 'peer', network: 'home', about: 'store', signer: renamed(key.publicKey.text) }
   const entry = { ...facts, signatures: [renamed(key.sign(facts))] }
   expect(faultOf(provider, entry, { ok: false, fault: 'untrusted', reason: '' }).next !== undefined).toBe(isSuggested)
+})
+
+it("remembers a member's refused offer, however many of strangers are refused", () => {
+  const faults = new PathFaults(
+    () => undefined,
+    () => 0,
+    memoryLog(),
+  )
+  const fault: Fault = { path: '/nix/store/x', code: 'forged', reason: '', next: undefined }
+  const member = { peerId: 'member', network: 'home', about: 'store', signer: '' }
+  faults.report(member, fault, [])
+  for (let nth = 0; nth < 1_000; nth++)
+    faults.report({ ...member, peerId: `${nth}`, network: OPEN_NETWORK_ID }, fault, [])
+  expect(faults.has(member)).toBe(true)
 })

@@ -94,6 +94,15 @@ async function joins(self: string, store: ReadonlyMap<string, PathInfo> = new Ma
 }
 
 describe('asked of a peer', () => {
+  it('skips a member that failed, however many strangers fail after it', async () => {
+    const laptop = await joins('laptop')
+    const fail = (peerId: string, network: string) =>
+      laptop.ask(peerId, network, hashPart(1), signal).catch(() => undefined)
+    await fail('gone', HOME)
+    await Promise.all(Array.from({ length: 1_001 }, (_, nth) => fail(`stranger-${nth}`, OPEN_NETWORK_ID)))
+    expect(laptop.isShunned('gone', HOME)).toBe(true)
+  })
+
   it('is answered by a member while as many strangers are being asked as may be', async () => {
     paths.set(hashPart(1), info(1))
     await joins('builder', paths)
