@@ -204,7 +204,8 @@ export class Prefixes {
   readonly #bytes: Buffer
 
   constructor(bytes: Uint8Array) {
-    this.#bytes = Buffer.from(bytes)
+    // Not from Buffer's pool, where a short list would keep a whole slab alive.
+    this.#bytes = Buffer.from(Uint8Array.from(bytes).buffer)
   }
 
   get memoryBytes(): number {

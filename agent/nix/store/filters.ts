@@ -13,7 +13,7 @@ import {
   type FilterPart,
   filterKey,
   PARTS_MAX,
-  type Prefixes,
+  Prefixes,
   partName,
   prefixOfKey,
   readChanges,
@@ -24,8 +24,12 @@ import type { Nodes } from '../../catalog/nodes.ts'
 import type { Change, Records } from '../../catalog/records.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 
-/** Per network: enough for 100 stores of 300,000 paths. Further parts are ignored. */
+/** Per network: enough for 100 stores of 300,000 paths. Further parts and changes are ignored. */
 const MEMORY_BYTES_MAX = 64 * 1024 * 1024
+/** What the objects of a part, and a store's `slots`, take beside the filter's bytes. Otherwise tiny parts would be free. */
+const PART_OVERHEAD_BYTES = 1_024
+const SLOTS_BYTES = 12 * 1024
+const NO_PREFIXES = new Prefixes(new Uint8Array())
 
 /** A peer that may have a path. */
 export type Holder = {
@@ -118,14 +122,18 @@ export class Filters implements Disposable {
     }
     this.#memoryBytes -= memoryOf(store)
     const body = record?.deleted === false ? record.body : undefined
-    if (name === CHANGES_NAME) store.changes = body === undefined ? undefined : readOrNone(() => readChanges(body))
-    else {
+    const isOverLimit = () => this.#memoryBytes + memoryOf(store) > this.#memoryBytesMax
+    if (name === CHANGES_NAME) {
+      store.changes = body === undefined ? undefined : readOrNone(() => readChanges(body))
+      // The signer stays, because trust in a member's paths depends on it.
+      if (store.changes && isOverLimit()) store.changes = { ...store.changes, added: NO_PREFIXES, gone: NO_PREFIXES }
+    } else {
       const part = body === undefined ? undefined : readOrNone(() => readPart(body))
       store.parts.delete(name)
       // The name must match the part number, which limits a store to 64 parts.
-      const isFull = this.#memoryBytes + memoryOf(store) + (part?.memoryBytes ?? 0) > this.#memoryBytesMax
-      if (part && name === partName(part.part) && !isFull) store.parts.set(name, part)
-      store.slots = slotsOf(store.parts)
+      if (part && name === partName(part.part)) store.parts.set(name, part)
+      if (isOverLimit()) store.parts.delete(name)
+      store.slots = store.parts.size === 0 ? [] : slotsOf(store.parts)
     }
     this.#memoryBytes += memoryOf(store)
     if (store.parts.size === 0 && store.changes === undefined) this.#stores.delete(peerId)
@@ -155,8 +163,13 @@ function slotsOf(parts: ReadonlyMap<string, FilterPart>): (readonly FilterPart[]
 }
 
 function memoryOf({ parts, changes }: StoreOf): number {
-  const ofParts = parts.values().reduce((sum, { memoryBytes }) => sum + memoryBytes, 0)
-  return ofParts + (changes?.added.memoryBytes ?? 0) + (changes?.gone.memoryBytes ?? 0)
+  const ofParts = parts.values().reduce((sum, { memoryBytes }) => sum + memoryBytes + PART_OVERHEAD_BYTES, 0)
+  return (
+    (parts.size === 0 ? 0 : SLOTS_BYTES) +
+    ofParts +
+    (changes?.added.memoryBytes ?? 0) +
+    (changes?.gone.memoryBytes ?? 0)
+  )
 }
 
 /** Records from peers may be malformed. */

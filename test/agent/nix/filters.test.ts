@@ -116,13 +116,22 @@ it('makes nothing of what it cannot read, and drops what that replaced', () => {
 })
 
 it('takes so much memory and no more', () => {
-  using small = new Filters({ ...options(), memoryBytesMax: 100 })
+  using small = new Filters({ ...options(), memoryBytesMax: 20_000 })
   const [a, b] = [node(), node()]
   says(a.key, partName(0), part(0, 1, hashParts))
   says(b.key, partName(0), part(0, 1, hashParts))
   expect(holders(one, small)).toEqual([a.peerId])
-  expect(small.memoryBytes).toBeLessThanOrEqual(100)
+  expect(small.memoryBytes).toBeLessThanOrEqual(20_000)
   says(a.key, partName(0), undefined)
   says(b.key, partName(0), part(0, 1, hashParts))
   expect(holders(one, small)).toEqual([b.peerId])
+})
+
+it('keeps changes within the limit too, and still knows their signers', () => {
+  using small = new Filters({ ...options(), memoryBytesMax: 200 })
+  const [a, b] = [node(), node()]
+  for (const { key } of [a, b]) says(key, CHANGES_NAME, encodeChanges('x-1:AA', prefixes(...hashParts), []))
+  expect(small.memoryBytes).toBeLessThanOrEqual(200)
+  expect(holders(one, small)).toEqual([a.peerId])
+  expect(small.signers()).toHaveLength(2)
 })
