@@ -64,6 +64,8 @@ type Entry = {
   readonly address: string
   listeners: Map<string, Listener>
   faults: Fault[]
+  /** The running attempt to bind the ports that failed. All lookups share it, so that a burst cannot fill the queue. */
+  retry?: Promise<void> | undefined
   usedMs: number
   /** The value of `usedMs` on disk. */
   notedMs: number
@@ -146,7 +148,12 @@ export class NameListeners implements AsyncDisposable {
       return { fault: `more than ${LISTENERS_MAX} names are in use; use the proxy to reach this one` }
     this.#use(entry)
     // The conflict may have been resolved since.
-    if (known !== undefined && entry.faults.length > 0) await this.#enqueue(() => this.#listen(entry, resolved))
+    if (known !== undefined && entry.faults.length > 0) {
+      entry.retry ??= this.#enqueue(() => this.#listen(entry, resolved)).finally(() => {
+        entry.retry = undefined
+      })
+      await entry.retry
+    }
     // If another program holds the port, the address would lead to that program.
     const fault = entry.faults.find(({ code }) => code === 'used' || entry.listeners.size === 0)
     return fault === undefined ? { address: entry.address } : { fault: fault.reason }
@@ -295,7 +302,7 @@ export class NameListeners implements AsyncDisposable {
   }
 
   /** The listeners that a name needs. Adds a fault for each port that is refused. */
-  #wanted(entry: Entry, resolved: Resolved) {
+  #wanted(entry: Entry, resolved: Resolved, faults: Fault[]) {
     const wanted = new Map<string, { port: number; isUdp: boolean; isExtra: boolean }>()
     if (isListed(entry.name))
       return wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false })
@@ -306,7 +313,7 @@ export class NameListeners implements AsyncDisposable {
       const isUdp = proto === 'udp'
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`
       if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
-      else entry.faults.push(movedFault(entry.name, port, node))
+      else faults.push(movedFault(entry.name, port, node))
     }
     if (isWeb(resolved) && !wanted.has(HTTP_KEY)) wanted.set(HTTP_KEY, { port: HTTP_PORT, isUdp: false, isExtra: true })
     // An app that listens on all addresses holds its port here itself.
@@ -316,8 +323,9 @@ export class NameListeners implements AsyncDisposable {
   }
 
   async #listen(entry: Entry, resolved: Resolved): Promise<void> {
-    entry.faults = []
-    const wanted = this.#wanted(entry, resolved)
+    // The old faults stay until the end, or a lookup meanwhile would get an address at which another program listens.
+    const faults: Fault[] = []
+    const wanted = this.#wanted(entry, resolved, faults)
     for (const [key, listener] of entry.listeners) {
       if (wanted.has(key)) continue
       entry.listeners.delete(key)
@@ -330,14 +338,15 @@ export class NameListeners implements AsyncDisposable {
       try {
         entry.listeners.set(key, isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port))
       } catch (error) {
-        if (!isExtra) entry.faults.push(faultOf(entry.name, port, isUdp, error))
+        if (!isExtra) faults.push(faultOf(entry.name, port, isUdp, error))
         // Many machines run a web server, so the name keeps its address; but port 80 leads to that server, and the owner should know.
         else if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') {
           const reason = `http://${entry.name}/ leads to another program, which listens on port ${port} of all addresses`
-          entry.faults.push({ port, code: 'failed', reason })
+          faults.push({ port, code: 'failed', reason })
         }
       }
     }
+    entry.faults = faults
   }
 
   async #closeAll({ listeners }: Entry): Promise<void> {

@@ -2,7 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { connect } from 'node:net'
+import { connect, Server } from 'node:net'
 import { pino } from 'pino'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { ClaimedRange } from '../../../agent/names/address-range.ts'
@@ -81,6 +81,28 @@ describe('a name', () => {
     await stranger[Symbol.asyncDispose]()
     expect(await knock(await addressOf(listeners)), 'as soon as he is gone').toBe('echo')
     expect(listeners.faults()).toEqual([])
+  })
+
+  it('whose port is taken is tried once for a whole burst of lookups', async () => {
+    const listeners = start()
+    await using _squatter = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
+    await listeners.hold('web.home.internal')
+    using listen = vi.spyOn(Server.prototype, 'listen')
+    const held = await Promise.all(Array.from({ length: 100 }, () => listeners.hold('web.home.internal')))
+    expect(held.filter((one) => one && 'fault' in one)).toHaveLength(100)
+    expect(listen).toHaveBeenCalledTimes(1)
+  })
+
+  it('whose port is taken is not given out while that port is being tried again', async () => {
+    const listeners = start()
+    await using _squatter = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
+    const held = [listeners.hold('web.home.internal')]
+    await held[0]
+    for (let turn = 0; turn < 20; turn++) {
+      held.push(listeners.hold('web.home.internal'))
+      await Promise.resolve()
+    }
+    expect((await Promise.all(held)).filter((one) => one && 'address' in one)).toEqual([])
   })
 
   it('that is only listed leaves the port of its service free, and answers again after a restart', async () => {
