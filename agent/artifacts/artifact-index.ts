@@ -158,12 +158,12 @@ export class ArtifactIndex {
   }
 
   /** The newest Nix artifacts that list a path prefix, in order of arrival. */
-  withPath(prefix: Uint8Array, now: number): PathRow[] {
+  withPath(prefix: Uint8Array, now: number, rowsMax = PATH_ROWS_MAX): PathRow[] {
     this.#verdicts.clear()
     const rows = this.#statement(
       `SELECT lower(hex(publisher)) || '/' || name AS key, cid, signer FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
-         WHERE artifact_paths MATCH $word AND ${this.#isFound} ORDER BY artifact_paths.rowid DESC LIMIT ${PATH_ROWS_MAX}`,
-    ).all({ word: hexOf(prefix), now }) as PathRow[]
+         WHERE artifact_paths MATCH $word AND ${this.#isFound} ORDER BY artifact_paths.rowid DESC LIMIT $rowsMax`,
+    ).all({ word: hexOf(prefix), now, rowsMax }) as PathRow[]
     return rows.reverse()
   }
 

@@ -230,10 +230,10 @@ export class Artifacts implements Disposable {
   }
 
   /** Nix artifacts that may have the path with this hash part (the 32 characters before its name). */
-  candidates(hashPart: string, isMeant: (claim: Claim) => boolean = () => true): Candidate[] {
+  candidates(hashPart: string, isMeant: (claim: Claim) => boolean = () => true, rowsMax?: number): Candidate[] {
     const { network } = this
     const rows = this.#index
-      .withPath(pathPrefix(hashPart), this.#records.now())
+      .withPath(pathPrefix(hashPart), this.#records.now(), rowsMax)
       .filter(({ cid, signer }) => isMeant({ network, cid, signer }))
     const read = network === OPEN_NETWORK_ID ? inTurns(rows).slice(0, STRANGERS_CANDIDATES_MAX) : rows
     return read.flatMap(({ key }) => this.#candidate(key) ?? [])

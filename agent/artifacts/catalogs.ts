@@ -106,10 +106,10 @@ export class Catalogs {
   }
 
   /** Nix artifacts of members, or of the open network, that may contain the path with this hash part. */
-  candidates(hashPart: string, side: Side, isMeant?: (claim: Claim) => boolean): Candidate[] {
+  candidates(hashPart: string, side: Side, isMeant?: (claim: Claim) => boolean, rowsMax?: number): Candidate[] {
     return this.#of(undefined)
       .filter(({ artifacts }) => sideOf(artifacts.network) === side)
-      .flatMap(({ artifacts }) => artifacts.candidates(hashPart, isMeant))
+      .flatMap(({ artifacts }) => artifacts.candidates(hashPart, isMeant, rowsMax))
   }
 
   /** Counts live artifact records, once per network. */

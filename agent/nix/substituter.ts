@@ -39,6 +39,7 @@ import {
   providerOf,
 } from './path-faults.ts'
 import { Prefetch } from './prefetch.ts'
+import { SearchLimit } from './search-limit.ts'
 import { SignaturePool } from './signature-pool.ts'
 import type { CacheKey, PublicKey, SignedFacts } from './signing.ts'
 import type { Holder } from './store/filters.ts'
@@ -76,7 +77,7 @@ type Deps = {
   /** Labels a blob that is about to be fetched. */
   named?(digest: Digest, path: string): void
   /** Artifacts of other nodes whose prefixes have this hash part. In memory: called for every path that Nix asks for. */
-  candidates(hashPart: string, side: Side, isMeant: (claim: Claim) => boolean): readonly Candidate[]
+  candidates(hashPart: string, side: Side, isMeant: (claim: Claim) => boolean, rowsMax?: number): readonly Candidate[]
   /** Whether lookups may turn to a peer that claims this signing key in this network. A request tells it what Nix is looking for. */
   mayAsk(claim: { network: string; signer: string }): boolean
   /** Peers that share their Nix stores. */
@@ -105,6 +106,7 @@ type Sources = (
 
 /** `moreBytes` is the total size queued behind this NAR. */
 type Wanted = Answered & { moreBytes?: number }
+type Search = { isMeant?: (claim: Claim) => boolean; rowsMax?: number | undefined }
 /** The peers of a network that offer a path. */
 type Place = { network: string; candidates: readonly Candidate[]; holders: readonly Holder[] }
 
@@ -128,6 +130,7 @@ export class Substituter implements AsyncDisposable {
   readonly #answered: AnsweredNars
   readonly #faults: PathFaults
   readonly #pool: SignaturePool
+  readonly #searches = new SearchLimit()
   #hits = 0
   #misses = 0
 
@@ -255,11 +258,8 @@ export class Substituter implements AsyncDisposable {
    */
   async vouch(body: Pick<NixArtifactBody, 'cid' | 'root'>, network: string, signal: AbortSignal): Promise<void> {
     const cid = body.cid.toString()
-    const all = this.#ranked(
-      hashPartOf(body.root),
-      sideOf(network),
-      (claim) => claim.network === network && claim.cid === cid,
-    )
+    const isMeant = (claim: Claim) => claim.network === network && claim.cid === cid
+    const all = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant })
     const refusals: string[] = []
     const faults: Fault[] = []
     for (const candidate of all) {
@@ -340,7 +340,8 @@ export class Substituter implements AsyncDisposable {
   /** Tries the closures that are in memory, and then asks peers. */
   async #findAtPeers(side: Side, hashPart: string, lookup: Lookup, signal: AbortSignal): Promise<Narinfo | undefined> {
     const candidates: Candidate[] = []
-    for (const candidate of this.#ranked(hashPart, side)) {
+    const search = (rowsMax?: number) => this.#ranked(hashPart, side, { rowsMax })
+    for (const candidate of side === 'open' ? this.#searches.read(search) : search()) {
       const closure = this.#deps.closures.peek(candidate.body)
       if (!closure) {
         candidates.push(candidate)
@@ -353,14 +354,14 @@ export class Substituter implements AsyncDisposable {
     const holders = side === 'open' && hasMemberOffer(lookup) ? [] : this.#holders(hashPart, side)
     if (candidates.length + holders.length === 0) return undefined
     const startedMs = performance.now()
-    const narinfo = await this.#findSlowly({ candidates, holders }, hashPart, lookup, signal)
+    const narinfo = await this.#findSlowly({ side, candidates, holders }, hashPart, lookup, signal)
     lookup.leftMs = Math.max(0, Math.ceil(lookup.leftMs - (performance.now() - startedMs)))
     return narinfo
   }
 
   /** Queries all responsive candidates in parallel and takes the first acceptable answer. */
   async #findSlowly(
-    { candidates, holders }: Omit<Place, 'network'>,
+    { side, candidates, holders }: Omit<Place, 'network'> & { side: Side },
     hashPart: string,
     lookup: Lookup,
     signal: AbortSignal,
@@ -373,7 +374,9 @@ export class Substituter implements AsyncDisposable {
       if (!narinfo) throw new AgentError('not-found', 'not from this one')
       return narinfo
     }
-    const worthIt = candidates.filter((candidate) => this.#deps.closures.delayMs(candidate) < ANSWER_MS_MAX)
+    const { closures } = this.#deps
+    const responsive = candidates.filter((candidate) => closures.delayMs(candidate) < ANSWER_MS_MAX)
+    const worthIt = side === 'open' ? this.#searches.take(responsive, (one) => closures.delayMs(one) > 0) : responsive
     const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, hashPart, lookup)
     const { stores } = this.#deps
     const asked = [...worthIt.map(ask), ...(stores ? [stores.find(holders, hashPart, judge, deadline)] : [])]
@@ -434,11 +437,24 @@ export class Substituter implements AsyncDisposable {
     if (verdict.by === 'content') {
       const { network } = provider
       if (!lookup.unsigned || (network !== OPEN_NETWORK_ID && !hasMemberOffer(lookup)))
-        lookup.unsigned = { entry, network }
+        lookup.unsigned = { entry: this.#passedOn(entry, network), network }
       return undefined
     }
     this.#remember(entry, hashPart, provider.network)
-    return { ...entry, signatures: this.#signaturesOf(entry, verdict.signatures), ca: verdict.ca }
+    const passed = this.#passedOn({ ...entry, signatures: verdict.signatures }, provider.network)
+    return { ...passed, signatures: this.#signaturesOf(entry, passed.signatures), ca: verdict.ca }
+  }
+
+  /** Nix records a narinfo's deriver and signatures for good, so a stranger's offer keeps only what trusted keys have signed. */
+  #passedOn(entry: PublishedPath, network: string): PublishedPath {
+    if (network !== OPEN_NETWORK_ID) return entry
+    const { path, narHash, narSize, references, ca } = entry
+    const facts = { path, narHash, narSize, references }
+    const signatures = entry.signatures.filter((signature) => {
+      const verdict = this.#deps.trust.judge(facts, [signature])
+      return verdict.ok || verdict.counted !== undefined
+    })
+    return { ...facts, ca, signatures }
   }
 
   /** The first reason to distrust a closure. */
@@ -473,11 +489,15 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** The most promising candidates first: already decoded, or built with a trusted key. Decoys claim that too, so publishers take turns and refused offers come last. */
-  #ranked(hashPart: string, side: Side, isMeant = (claim: Claim) => this.#deps.mayAsk(claim)): Candidate[] {
+  #ranked(
+    hashPart: string,
+    side: Side,
+    { isMeant = (claim) => this.#deps.mayAsk(claim), rowsMax }: Search = {},
+  ): Candidate[] {
     const rank = ({ body }: Candidate) =>
       this.#deps.closures.peek(body) ? 0 : this.#deps.trust.has(body.signer) ? 1 : 2
     const counts = new Map<string, number>()
-    const meant = this.#deps.candidates(hashPart, side, isMeant)
+    const meant = this.#deps.candidates(hashPart, side, isMeant, rowsMax)
     return [...Map.groupBy(meant, ({ peerId }) => peerId).values()]
       .flatMap((offers) =>
         offers

@@ -24,8 +24,13 @@ export class CpuBudget {
     try {
       return work()
     } finally {
-      this.#paidMs = Math.max(this.#paidMs, performance.now()) + (cpuMs() - startedMs) / this.#share
+      this.charge(cpuMs() - startedMs)
     }
+  }
+
+  /** Charges CPU time, such as an estimate for asynchronous work. */
+  charge(ms: number): void {
+    this.#paidMs = Math.max(this.#paidMs, performance.now()) + ms / this.#share
   }
 }
 

@@ -1,5 +1,6 @@
 /** What the local Nix is answered of paths that are in peers' stores and were published by nobody. */
 import { beforeEach, describe, expect, it } from 'vitest'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import type { Holder } from '../../../agent/nix/store/filters.ts'
 import type { StorePath } from '../../../agent/nix/store/store-paths.ts'
@@ -51,6 +52,21 @@ describe('a path in the stores of peers', () => {
     expect(here.peers.asked.every(({ network }) => network === HOME)).toBe(true)
     // By now the first has been asked too, for what it does not have: that is no fault.
     expect(here.faults).toEqual([])
+  })
+
+  it("has only what trusted keys signed when the store is a stranger's", async () => {
+    using nix = new FakeNix()
+    const other = CacheKey.ephemeral('other')
+    const { here, url, info } = await made(nix, ['stranger'], (path) => ({
+      ...path,
+      signatures: [other.sign({ ...path, narSize: 1 }), CacheKey.ephemeral('unknown').sign(path), ...path.signatures],
+      ca: `fixed:r:sha256:${'0'.repeat(52)}`,
+    }))
+    await using _here = here
+    for (const { publicKey } of [builder, other]) here.trust.add(publicKey.text)
+    here.storesOf = () => [{ peerId: 'stranger', signer: '', network: OPEN_NETWORK_ID }]
+    const { body } = await here.server.inject(url)
+    expect(body.match(/^(Deriver|Sig|CA): .*/gm)).toEqual([here.key, builder].map((key) => `Sig: ${key.sign(info)}`))
   })
 
   it('is refused, and told of, when nobody who is trusted signed it', async () => {

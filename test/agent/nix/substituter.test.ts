@@ -6,6 +6,7 @@ import { AgentError } from '../../../agent/error.ts'
 import { encodeNix32 } from '../../../agent/nix/nix32.ts'
 import { CacheKey, isSignedBy } from '../../../agent/nix/signing.ts'
 import type { PathInfo } from '../../../agent/nix/store/nix-store.ts'
+import { manifestCid } from '../../../protocols/artifact/artifact.ts'
 import { SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 import { publisher, Receiver, restate } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
@@ -583,6 +584,29 @@ it.each([1, 20])('finds a trusted path behind twenty decoys of %i publishers', a
   // Decoys under different keys are known only once they have been refused.
   if (publishers > 1) await here.server.inject(narinfoUrl(root))
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
+})
+
+it("fetches few manifests per lookup once strangers' decoys have used up their share, and still finds an honest path", async () => {
+  using nix = new FakeNix()
+  await using here = new Receiver(nix.store)
+  const load = vi.spyOn(here.closures, 'load')
+  const offer = async (name: string) => {
+    const path = await nix.add(name, name)
+    return { path, honest: await publisher('honest', nix.store, path) }
+  }
+  for (let round = 0; round < 20; round++) {
+    const { path, honest } = await offer(`path-${round}`)
+    for (let nth = 0; nth < 16; nth++) {
+      const body = { ...honest.candidate.body, cid: manifestCid(Uint8Array.of(round, nth)) }
+      here.candidates.push({ ...honest.candidate, peerId: `decoy-${round}-${nth}`, body })
+    }
+    expect((await here.substituter.narinfo(hashPartOf(path), never)).narinfo).toBeUndefined()
+  }
+  expect(load.mock.calls.length).toBeLessThan(20 * 16)
+  const { path, honest } = await offer('real')
+  here.trust.add(honest.key.publicKey.text)
+  here.meet(honest)
+  expect((await here.substituter.narinfo(hashPartOf(path), never)).narinfo?.path).toBe(path)
 })
 
 it('checks few signatures over few references, whatever strangers offer, and still finds the honest one', async () => {
