@@ -94,7 +94,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await hears(stranger, nat.hostAddress(2), 22, 'nas 192.168.2.66')
     expect(await net.greeting(stranger, nas.ipv4, 22)).toBe('timeout')
     await net.shell(stranger, `ip address add ${laptop.ipv4}/32 dev lo`)
-    const echoes = async () => (await net.shell('nas', 'grep ^Icmp: /proc/net/snmp')).stdout
+    const echoes = async () => (await net.shell('nas', 'nstat -asz IcmpInEchos')).stdout
     const earlier = await echoes()
     await net.pings(stranger, nat.hostAddress(2), `-I ${laptop.ipv4}`)
     expect(await echoes()).toBe(earlier)
