@@ -59,7 +59,14 @@ async function soak(machine: Machine): Promise<void> {
 
   const [privateKey = '', key = ''] = (await shell(MAKE_PEER)).split('\n')
   const wanted: Wanted = {
-    ...{ privateKey, node: NODE, networks: [NODE], input: [], forward: [], guests: [], holes: [], circuits: [] },
+    privateKey,
+    node: NODE,
+    networks: [NODE],
+    input: [],
+    forward: [],
+    guests: [],
+    holes: [],
+    circuits: [],
     peers: [{ key, addresses: [PEER], routes: ['exit'], untilMs: Number.MAX_SAFE_INTEGER }],
     probePort: AGENT_PORTS.first,
     uses: ['exit'],

@@ -66,7 +66,7 @@ export class Holes {
     const tags = newTags()
     await using sockets = await ManySockets.open({ own: tags.opener, peers: tags.responder }, place, agentPort)
     using stack = new DisposableStack()
-    void sockets.met.then((socket) => (stack.disposed ? socket.close() : void stack.defer(() => socket.close())))
+    void sockets.met.then((socket) => (stack.disposed ? socket.close() : stack.adopt(socket, () => socket.close())))
     const { stream } = await openRequest(peer.site, peer.peerId, { op: 'punch', tags }, signal)
     stream.destroy()
     const socket = await untilAborted(sockets.met, signal)

@@ -27,7 +27,7 @@ const AWAKE_MS = 120_000
 /** Of each origin other than the peer's record. */
 const EXTRA_PATHS_MAX = 3
 
-export type PathKind = (typeof PATH_KINDS)[number]
+type PathKind = (typeof PATH_KINDS)[number]
 
 export type Path = {
   kind: PathKind

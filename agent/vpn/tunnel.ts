@@ -194,7 +194,9 @@ export class Tunnel implements AsyncDisposable {
       isBusy ||= peer.link.isBusy
       const isDirect = best !== undefined && isUnrelayed(best)
       if (isDirect && performance.now() - (best.aliveSinceMs ?? 0) > SETTLED_MS) peer.punches.succeeded()
-      const lacksDirect = !isDirect && awakeMs > DIRECT_MS && peer.site.network.stateOf(peer.peerId) === 'here'
+      // A dead relay may have taken the mesh's connection with it, so traffic counts as well.
+      const isThere = peer.link.isBusy || peer.site.network.stateOf(peer.peerId) === 'here'
+      const lacksDirect = !isDirect && awakeMs > DIRECT_MS && isThere
       const isSymmetric = this.outside !== undefined && this.outside.port === undefined
       if (lacksDirect && isSymmetric && this.#deps.config.punch) this.#holes.punch(peer)
       this.#circuits.keep(peer, lacksDirect && best?.kind !== 'carried')

@@ -8,7 +8,7 @@ import { port, subnet } from '../../../protocols/vpn/records.ts'
 import { AGENT_PORTS } from './names.ts'
 
 export const WANTED_BYTES_MAX = 4 * 1024 * 1024
-export const PEERS_MAX = 2_048
+const PEERS_MAX = 2_048
 export const HOLES_MAX = 256
 export const CIRCUITS_MAX = 256
 /** All routes in use, and all rules of either kind. */
