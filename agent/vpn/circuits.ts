@@ -81,8 +81,8 @@ export class Circuits {
     if (best?.kind !== 'mesh' && settledMs > SETTLED_MS) peer.circuits.succeeded()
     const isAsleep = peer.status !== undefined && peer.link.awakeMs === undefined
     for (const path of own) {
-      const isSurplus = path !== best && best?.kind !== 'mesh' && settledMs > SETTLED_MS
-      const isLost = !isAlive(path) && (path.rttMs !== undefined || path.misses > UNPROVEN_MISSES_MAX)
+      const isSurplus = path !== best && !isUnproven(path) && best?.kind !== 'mesh' && settledMs > SETTLED_MS
+      const isLost = !isAlive(path) && !isUnproven(path)
       // Without any other path, the peer's agent is probably down, and its tunnel goes on.
       if (isSurplus || isAsleep || (isLost && best !== undefined)) {
         peer.link.remove(path)
@@ -93,8 +93,10 @@ export class Circuits {
       }
       if (isLost && !isAsleep) this.#noteFailure(path.circuit as Circuit)
     }
-    const isPending = own.some((path) => path.rttMs === undefined && path.misses <= UNPROVEN_MISSES_MAX)
-    if (isNeeded && !isPending && this.#deps.self < peer.peerId) peer.circuits.start(() => this.#build(peer))
+    if (own.some(isUnproven) || this.#deps.self > peer.peerId) return
+    const length = best?.circuit?.route.length ?? 0
+    if (isNeeded) peer.circuits.start(() => this.#build(peer, Number.POSITIVE_INFINITY))
+    else if (length > 3) peer.shortcuts.start(() => this.#build(peer, length - 1))
   }
 
   /** Serves a request of the previous node on the route. */
@@ -145,10 +147,10 @@ export class Circuits {
     writeReply(stream)
   }
 
-  async #build(peer: Peer): Promise<void> {
+  async #build(peer: Peer, lengthMax: number): Promise<void> {
     const { site, peerId, link } = peer
     const route = this.#routeTo(peer)
-    if (route === undefined) return
+    if (route === undefined || route.length > lengthMax) return
     const circuit = { network: site.network.id, route }
     try {
       const signal = withTimeout(BUILD_MS_MAX, this.#deps.signal)
@@ -283,6 +285,10 @@ async function meet(
     clearInterval(timer)
     socket.off('message', onMessage)
   }
+}
+
+function isUnproven({ rttMs, misses }: Path): boolean {
+  return rttMs === undefined && misses <= UNPROVEN_MISSES_MAX
 }
 
 function keyOf({ network, route }: Circuit): string {

@@ -234,6 +234,7 @@ export function isUnrelayed({ kind }: Path): boolean {
   return kind === 'direct' || kind === 'punched'
 }
 
-function rankOf({ kind }: Path): number {
-  return PATH_KINDS.indexOf(kind)
+/** Of two circuits, the shorter is better. */
+function rankOf({ kind, circuit }: Path): number {
+  return PATH_KINDS.indexOf(kind) + (circuit?.route.length ?? 0) / 10
 }

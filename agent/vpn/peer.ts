@@ -46,6 +46,7 @@ export class Peer implements Disposable {
   readonly link: Link
   readonly punches = new Attempts({ firstMs: 10_000, longestMs: 1_800_000 })
   readonly circuits = new Attempts({ firstMs: 500, longestMs: 30_000 })
+  readonly shortcuts = new Attempts({ firstMs: 5_000, longestMs: 60_000 })
   /** One of the networks that it shares with this node, and its record there. */
   site: Site
   device: Device

@@ -3,7 +3,7 @@ import { RELAYS_MAX } from '../../protocols/vpn/exchange.ts'
 import type { Neighbour } from './site.ts'
 
 /** What a relay costs beyond its round-trip times, so that a shorter route wins a near tie. */
-const HOP_MS = 20
+const HOP_MS = 50
 
 export type Search = {
   source: string

@@ -17,6 +17,8 @@ import type { ClosedNetwork } from '../networks/closed-network.ts'
 /** A device stays known while its agent is down, since the tunnel goes on. Links go stale. */
 const LEASES_MS = { [DEVICE_KIND]: LEASE_MS_MAX, [LINKS_KIND]: 3_600_000 }
 
+const RTT_SLACK_MS = 20
+
 /** A member that is in the VPN. */
 export type Device = DeviceBody & { member: MemberView }
 export type Neighbour = { peerId: string; rttMs: number }
@@ -77,11 +79,12 @@ export class Site implements Disposable {
     if (!isDeepStrictEqual(plain(own && deviceIn(own)), plain(body))) this.#put(DEVICE_KIND, body)
   }
 
-  /** Only a change of neighbours is worth a record, not one of their round-trip times. */
+  /** A slight change of a round-trip time is not worth a record. */
   publishLinks(body: LinksBody): void {
-    const before = this.#links.get(this.network.self)?.map(({ peerId }) => peerId) ?? []
-    const now = body.links.map(({ to }) => peerIdOf(to))
-    if (!isDeepStrictEqual(new Set(before), new Set(now))) this.#put(LINKS_KIND, body)
+    const before = new Map(this.#links.get(this.network.self)?.map(({ peerId, rttMs }) => [peerId, rttMs]))
+    const isKnown = ({ to, rttMs }: LinksBody['links'][number]) =>
+      Math.abs(rttMs - (before.get(peerIdOf(to)) ?? Number.NaN)) <= RTT_SLACK_MS + rttMs / 2
+    if (before.size !== body.links.length || !body.links.every(isKnown)) this.#put(LINKS_KIND, body)
   }
 
   /** Returns how many records there were. */
