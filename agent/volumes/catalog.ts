@@ -116,12 +116,15 @@ export class VolumeCatalog implements Disposable {
   put(key: string, wanted: Entry | undefined): void {
     const { records, self } = this.#network
     const entry = wanted && this.#withLineage(key, wanted)
-    if (isDeepStrictEqual(entry, this.own(key)) && !this.#unsaved.has(key)) return
+    const isSame = isDeepStrictEqual(entry, this.own(key))
+    if (isSame && !this.#unsaved.has(key)) return
     if (this.own(key) === undefined && this.ownKeys().length >= VOLUMES_PER_NODE_MAX)
       throw new AgentError('limit', `a machine has at most ${VOLUMES_PER_NODE_MAX} volumes and copies in a network`)
-    const said = entry && { seq: this.#said.get(key)?.get(self)?.seq ?? 0, entry }
+    const before = this.#said.get(key)?.get(self)
+    const said = isSame ? before : entry && { seq: before?.seq ?? 0, entry }
     this.#unsaved.add(key)
-    this.#set(self, key, said)
+    // Listeners write too, so on a full disk, telling them of each further attempt would never end.
+    if (!isSame) this.#set(self, key, said)
     this.#inventory.note(this.#network.id, key, entry)
     if (said === undefined) records.remove(VOLUME_KIND, key)
     else said.seq = records.put({ kind: VOLUME_KIND, name: key, body: bodyOf(said.entry), leaseMs: LEASE_MS_MAX }).seq

@@ -1,5 +1,5 @@
 /** Whose records about a volume count, and how far. */
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { VolumeCatalog } from '../../../agent/volumes/catalog.ts'
@@ -21,12 +21,12 @@ const LIES: Entry = {
 }
 
 /** This node is the writer, and has heard LIES from a member with one grant. */
-function catalogWith(grant: string): VolumeCatalog {
+function catalogWith(grant: string, put = () => ({ seq: 1 })): VolumeCatalog {
   const onChange = () => () => undefined
   const network = {
     id: 'home',
     self: SELF,
-    records: { own: () => [], list: () => [], put: () => ({ seq: 1 }), onChange },
+    records: { own: () => [], list: () => [], put, onChange },
     membership: { allows: (_: unknown, verb: string) => verb === grant, onChange },
     members: { onChange },
     memberOf: () => ({}),
@@ -66,4 +66,17 @@ describe('a member', () => {
   it('with volume:use can delete the volume', () => {
     expect(catalogWith('volume:use db').get(KEY)?.isRemoved).toBe(true)
   })
+})
+
+it('reports a change once, however often a full disk refuses the record', () => {
+  const [put, listener] = [vi.fn(() => ({ seq: 1 })), vi.fn()]
+  const catalog = catalogWith('', put)
+  catalog.onChange(listener)
+  put.mockImplementation(() => {
+    throw new Error('full')
+  })
+  for (let times = 0; times < 3; times++) expect(() => catalog.put(KEY, EMPTY)).toThrow('full')
+  put.mockReturnValue({ seq: 2 })
+  catalog.put(KEY, EMPTY)
+  expect([listener.mock.calls.length, catalog.news(KEY).news?.seq]).toEqual([1, 2])
 })
