@@ -2,8 +2,10 @@
 import { LEASE_MS } from '../../../protocols/volume-files/files.ts'
 import { type Database, migrate } from '../../state/database.ts'
 
-/** Per member. A further lease replaces the one that was renewed longest ago, which is probably closed. */
-const LEASES_MAX = 16
+/** A further lease replaces the member's own that was renewed longest ago, which is probably closed. */
+const MEMBER_LEASES_MAX = 16
+/** For all members together, since each lease keeps a snapshot, which takes space and a place in the record. The member with the most gives way. */
+const LEASES_MAX = 32
 
 const STEPS = [
   `CREATE TABLE volume_leases (peer TEXT NOT NULL, volume TEXT NOT NULL, snapshot TEXT NOT NULL, PRIMARY KEY (peer, volume, snapshot)) STRICT`,
@@ -27,11 +29,13 @@ export class Leases implements Disposable {
   }
 
   renew(lease: Lease): void {
-    const own = [...this.#all].filter(({ peer }) => peer === lease.peer)
-    const before = own.find(({ volume, snapshot }) => volume === lease.volume && snapshot === lease.snapshot)
+    const before = [...this.#all].find(
+      ({ peer, volume, snapshot }) => peer === lease.peer && volume === lease.volume && snapshot === lease.snapshot,
+    )
     this.#start(lease)
     if (before !== undefined) this.#stop(before)
-    else if (own[0] !== undefined && own.length >= LEASES_MAX) this.#end(own[0])
+    const [most = []] = [...Map.groupBy(this.#all, ({ peer }) => peer).values()].sort((a, b) => b.length - a.length)
+    if (most[0] !== undefined && (most.length > MEMBER_LEASES_MAX || this.#all.size > LEASES_MAX)) this.#end(most[0])
     this.#write('INSERT OR IGNORE INTO volume_leases VALUES (?, ?, ?)', lease)
   }
 

@@ -39,3 +39,12 @@ it('are bounded for each member, at no cost to the others', () => {
   for (let nth = 0; nth < 100; nth++) leases.renew({ peer: 'box', volume: 'db', snapshot: `${nth}` })
   expect(held()).toEqual(['other', ...Array.from({ length: 16 }, (_, nth) => `${84 + nth}`)])
 })
+
+it('are bounded for all members together, at the cost of those with the most', () => {
+  using db = openDatabase(':memory:')
+  using leases = new Leases(db, hold)
+  leases.renew({ peer: 'pi', volume: 'db', snapshot: 'other' })
+  for (let nth = 0; nth < 100; nth++) leases.renew({ peer: `box${nth % 10}`, volume: 'db', snapshot: `${nth}` })
+  expect([held().length, held()[0], held().at(-1)]).toEqual([32, 'other', '99'])
+  expect(db.prepare('SELECT * FROM volume_leases').all()).toHaveLength(32)
+})
