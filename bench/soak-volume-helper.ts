@@ -24,8 +24,8 @@ const LOOPS = 'mknod /dev/loop-control c 10 237; for n in $(seq 0 63); do mknod 
 const [A, B] = ['a'.repeat(32), 'b'.repeat(32)]
 const NAME = '0123456789abcdef-1'
 const FILES =
-  'echo hello >f; chown 999:70 f; cp /bin/true t; chmod 6755 t; mkfifo p; mknod w c 0 0; mkdir -m 0 d; ln -s f l'
-const LISTING = 'stat -c "%n %a %u %g %F" *'
+  'echo hello >f; chown 999:70 f; cp /bin/true t; chmod 6755 t; mkfifo p; mknod w c 0 0; mknod c c 10 237; mknod b b 7 0; mkdir -m 0 d; ln -s f l'
+const LISTING = 'stat -c "%n %a %u %g %F %t:%T" *'
 const print = (line: string) => process.stdout.write(`${line}\n`)
 
 async function soak(machine: Machine): Promise<void> {

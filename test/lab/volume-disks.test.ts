@@ -86,6 +86,21 @@ describe('the helper for volumes', needs('btrfs'), () => {
     await expect(copy(c, a, 1)).rejects.toMatchObject({ code: expect.stringMatching(/not-found|taken/) })
   })
 
+  it('copies device nodes, which nobody can open', async () => {
+    const [a, b] = [await image(), await image()]
+    execFileSync('sh', ['-ec', 'mknod -m 666 zero c 1 5; mknod disk b 7 0; mknod deleted c 0 0'], {
+      cwd: await attach(a),
+    })
+    await disks.snapshot(a, nth(1))
+    await copy(a, b, 1)
+    const cwd = await attach(b, 1)
+    expect(execFileSync('stat', ['-c', '%A %t:%T', 'zero'], { cwd, encoding: 'utf8' })).toBe('crw-rw-rw- 1:5\n')
+    const snapshot = join(helper.mountDirectory, 'images', b, 'snapshots', nth(1))
+    for (const place of [cwd, snapshot, await disks.expose(b, PODMAN_UID)])
+      for (const name of ['zero', 'disk']) expect(() => fs.openSync(join(place, name), 'r')).toThrow('EACCES')
+    await expect(disks.read({ id: b, snapshot: nth(1), path: ['zero'] }, 0, 1)).rejects.toEqual(failure('not-found'))
+  })
+
   it('seals against all but open files, whose writes the next snapshot has', async () => {
     const id = await image()
     const path = await attach(id)
@@ -116,6 +131,9 @@ describe('the helper for volumes', needs('btrfs'), () => {
     const nest = `mkdir d; btrfs sub create d/a; btrfs sub create d/a/b; btrfs property set d/a ro true
       for n in $(seq 18); do mkdir up; mv d up/${'d'.repeat(250)}; mv up d; done`
     execFileSync('sh', ['-ec', nest], { cwd: path })
+    await disks.snapshot(id, nth(3))
+    await expect(Array.fromAsync(disks.send(id, nth(3), nth(1), never))).rejects.toThrow('a path over 4,095 bytes')
+    await disks.prune(id, [nth(3)])
     await attach(id, 1)
     expect(leftovers()).toEqual([])
 
@@ -196,7 +214,7 @@ describe('the helper for volumes', needs('btrfs'), () => {
       [commands.file('up/x'), END],
       [commands.write('first/f', 'evil'), END],
       [commands.file('g'), commands.clone('g', uuidOf(1), 'up/live/secret'), END],
-      [commands.node('disk', 0o60666n, 0x800n), END],
+      [commands.node('null', 0o20666n, 0x103n), commands.write('null', 'x'), END],
       [commands.fifo('p'), commands.write('p', 'x'), END],
       [Buffer.from(commands.write('f', 'bad checksum')).fill(0, 6, 10), END],
       [commands.file('cut')],

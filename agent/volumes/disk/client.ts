@@ -59,8 +59,14 @@ async function* exchange(
   })
   try {
     const reply = await replied
-    if (reply.statusCode === 200) return yield* reply
-    const { code, message, next }: Failure = JSON.parse(Buffer.concat(await reply.toArray()).toString())
+    if (reply.statusCode === 200) yield* reply
+    // A failure in the middle of a reply comes as a trailer.
+    const failure =
+      reply.statusCode === 200
+        ? reply.trailers.failure && decodeURIComponent(reply.trailers.failure)
+        : Buffer.concat(await reply.toArray()).toString()
+    if (failure === undefined) return
+    const { code, message, next }: Failure = JSON.parse(failure)
     throw new AgentError(code, message, next === undefined ? {} : { next })
   } catch (cause) {
     if (broken) throw broken.error

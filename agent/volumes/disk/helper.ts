@@ -81,9 +81,11 @@ class Helper {
       const result = await this.#admit(parseCall(request.url ?? ''), request, response, gone.signal)
       response.end(result === undefined || result instanceof Uint8Array ? result : JSON.stringify(result))
     } catch (error) {
-      if (response.headersSent && !gone.signal.aborted) process.stderr.write(`${failureOf(error).message}\n`)
-      if (response.headersSent) response.destroy()
-      else response.writeHead(500).end(JSON.stringify(failureOf(error)))
+      const failure = JSON.stringify(failureOf(error))
+      if (response.headersSent) {
+        response.addTrailers({ failure: encodeURIComponent(failure) })
+        response.end()
+      } else response.writeHead(500).end(failure)
     }
     // Closing the connection while the agent still writes would hide the answer from it.
     request.resume()

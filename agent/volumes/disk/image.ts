@@ -150,6 +150,10 @@ export class Image {
       const broken = await pipeline(sender.output, output, { end: false, signal: stopped }).catch((error) => error)
       sender.output.destroy()
       const failure = (await sender.done) ?? broken
+      if (failure?.message.endsWith('File name too long'))
+        throw new AgentError('failed', 'the volume has a path over 4,095 bytes, which btrfs cannot copy', {
+          next: 'Shorten or delete it. In the volume, `find . | awk "length > 4000"` shows it.',
+        })
       if (failure) throw failure
     })
   }
@@ -350,6 +354,10 @@ export class Image {
     if (!failure) await untilAborted(fed, signal)
     signal.throwIfAborted()
     refused.signal.throwIfAborted()
+    if (failure?.code === 'limit')
+      throw new AgentError('limit', 'no room for the new state beside the old one', {
+        next: 'Free some space on the disk that has the images of volumes.',
+      })
     if (failure) throw failure.code === 'failed' ? new AgentError('corrupt', failure.message) : failure
   }
 

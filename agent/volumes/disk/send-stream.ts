@@ -2,7 +2,7 @@
  * Checks an untrusted `btrfs send` stream (version 1) before root's `btrfs receive` sees it. It lets through exactly one subvolume with the expected
  * name and parent, whose paths stay inside it. The checksums are left to btrfs.
  *
- * Symbolic links, setuid bits and file capabilities are data, and pass: images are mounted `nosymfollow,nosuid,nodev`.
+ * Symbolic links, device nodes, setuid bits and file capabilities are data, and pass: images are mounted `nosymfollow,nosuid,nodev`.
  * Format: https://btrfs.readthedocs.io/en/latest/dev/dev-send-stream.html
  */
 import { AgentError } from '../../error.ts'
@@ -13,17 +13,16 @@ const HEADER_BYTES = 10
 const COMMAND_BYTES_MAX = 64 * 1024
 const PATH_BYTES_MAX = 4095
 
-const COMMAND = { subvolume: 1, snapshot: 2, mknod: 5, symlink: 8, clone: 16, end: 21 }
+const COMMAND = { subvolume: 1, snapshot: 2, symlink: 8, clone: 16, end: 21 }
 /** Only these may name the root, by an empty path: set and remove an attribute, chmod, chown, utimes. */
 const ON_ROOT = [13, 14, 18, 19, 20]
-const FIELD = { uuid: 1, mode: 5, device: 8, path: 15, to: 16, link: 17, sourceUuid: 20, sourcePath: 22, last: 24 }
+const FIELD = { uuid: 1, path: 15, to: 16, link: 17, sourceUuid: 20, sourcePath: 22, last: 24 }
 /** By field number. Others have any length. */
 const FIELD_BYTES = new Map([
   ...[1, 20].map((field) => [field, 16] as const),
   ...[2, 3, 4, 5, 6, 7, 8, 18, 21, 23, 24].map((field) => [field, 8] as const),
   ...[9, 10, 11, 12].map((field) => [field, 12] as const),
 ])
-const [TYPE_MASK, CHARACTER_DEVICE] = [0o170000n, 0o020000n]
 
 export type Expected = {
   name: string
@@ -104,14 +103,6 @@ function checkChange(command: number, fields: Fields, sources: readonly (string 
   for (const field of others) if (fields.has(field)) checkPath(fields.get(field))
   if (command === COMMAND.clone && !sources.includes(fields.get(FIELD.sourceUuid)?.toString('hex') ?? ''))
     throw refusal('copies from another snapshot')
-  if (command === COMMAND.mknod && !isWhiteout(fields))
-    throw refusal('holds a device node (`find DIR -type b -o -type c` in the volume shows it)')
-}
-
-/** Overlayfs marks a deleted file with this node. It is no device, and any user can create it. */
-function isWhiteout(fields: Fields): boolean {
-  const type = (fields.get(FIELD.mode)?.readBigUInt64LE() ?? 0n) & TYPE_MASK
-  return type === CHARACTER_DEVICE && fields.get(FIELD.device)?.readBigUInt64LE() === 0n
 }
 
 function checkPath(path: Buffer | undefined): void {

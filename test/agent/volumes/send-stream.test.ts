@@ -16,7 +16,7 @@ const good = whole(
   commands.symlink('s', '/etc/../passwd'),
   commands.clone('c', parent, 'old'),
   commands.clone('c', own, 'a/..b'),
-  commands.node('deleted', 0o20000n, 0n),
+  commands.node('disk', 0o60600n, 0x800n),
   commands.chmod('', 0o4755n),
 )
 
@@ -51,8 +51,6 @@ describe('checkSendStream', () => {
     ['a second subvolume', whole(start)],
     ['a second stream', Buffer.concat([good, good])],
     ['version 2', Buffer.from(good).fill(2, 13, 14)],
-    ['a block device', whole(commands.node('d', 0o60600n, 0n))],
-    ['a character device', whole(commands.node('d', 0o20600n, 0x101n))],
     ['a clone from another snapshot', whole(commands.clone('c', sibling, 'old'))],
     ['a field given twice', whole(command(3, [15, '../x'], [15, 'x']))],
     ['a rename of the root', whole(commands.rename('', 'x'))],
