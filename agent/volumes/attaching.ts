@@ -73,6 +73,9 @@ async function move(deps: AttachDeps, volume: Volume, writer: Holder, work: Work
   try {
     const { snapshot } = await peers.ask(writer.peerId, key, { op: 'release' }, work)
     if (snapshot === undefined) throw new AgentError('failed', `${peers.nameOf(writer.peerId)} named no last snapshot`)
+    await replica.fetch(snapshot.name, false, work)
+    // If this node was cut off for long, the writer has taken the volume back.
+    if (replica.volume.writer !== undefined) throw attachedElsewhere(deps, replica.volume)
     return { snapshot: await goOnFrom(deps, volume, snapshot.name, work), isComplete: true }
   } catch (error) {
     const undoing = { ...work, signal: withTimeout(UNDO_MS_MAX) }

@@ -72,6 +72,12 @@ export class Replica {
     return this.#deps.catalog.get(this.key)?.writer?.peerId === this.#deps.self
   }
 
+  /** It has stopped writing for a move, and knows of no writer after it. */
+  get isReleased(): boolean {
+    const { sealed } = this.entry
+    return sealed !== undefined && sealed === this.volume.history.latestWriter()?.id
+  }
+
   update(change: Partial<Entry>): void {
     this.#deps.catalog.put(this.key, { ...this.entry, ...change })
   }
@@ -138,6 +144,17 @@ export class Replica {
       // First, because a tree that is sealed cannot be made writable again without a snapshot.
       await this.#snapshot()
       return await this.#seal()
+    })
+  }
+
+  /** Undoes `release`. It stays the same writer, so a node that has attached the volume out of its sight remains the later one. */
+  takeBack(): Promise<void> {
+    return this.#change(async () => {
+      if (!this.isReleased) return
+      await this.expectCopyable()
+      const { name } = await this.#snapshot()
+      await this.#image.disks.checkOut(this.#image.id, name)
+      this.update({ writing: this.entry.sealed, sealed: undefined })
     })
   }
 

@@ -13,6 +13,8 @@ const STREAM_FILES_PAUSE_MS = 30_000
 const RETRY_MS_MAX = 10 * 60_000
 /** A transfer can fail because its source went away. That is this node's trouble only if it keeps happening. */
 const FAILURES_TOLERATED = 2
+/** How long a writer that has released the volume waits for a silent node, which may have attached it. */
+const RELEASED_MS_MAX = 30_000
 
 type TaskName = 'tree' | 'fetch' | 'copies'
 type Task = {
@@ -44,6 +46,8 @@ export class Upkeep implements AsyncDisposable {
   #pruned: unknown
   /** See STREAM_FILES_PAUSE_MS. On the monotonic clock. */
   #pausedUntilMs = 0
+  /** See RELEASED_MS_MAX. On the monotonic clock. */
+  #releasedMs: number | undefined
   /** See `stay`. On the monotonic clock. */
   readonly #staying = { count: 0, untilMs: 0 }
 
@@ -111,7 +115,7 @@ export class Upkeep implements AsyncDisposable {
     await Promise.resolve()
     try {
       if (catalog.get(key)?.isRemoved) return name === 'tree' ? await this.#remove() : undefined
-      if (name === 'tree') await this.#keepTree()
+      if (name === 'tree') await this.#keepTree(signal)
       else if (name === 'fetch') await this.#fetch(signal)
       else await this.copies.keep(signal)
       Object.assign(task, { failures: 0, trouble: undefined })
@@ -137,7 +141,7 @@ export class Upkeep implements AsyncDisposable {
     if (this.#deps.users.of(nameOf(this.#replica.key)).length === 0) await this.#deps.drop()
   }
 
-  async #keepTree(): Promise<void> {
+  async #keepTree(signal: AbortSignal): Promise<void> {
     const { users, network } = this.#deps
     const replica = this.#replica
     const name = nameOf(replica.key)
@@ -151,7 +155,8 @@ export class Upkeep implements AsyncDisposable {
         network.log.warn({ volume: name }, 'volume.taken_over')
         await replica.stepDown()
       }
-      await replica.retire()
+      if (!replica.isReleased) this.#releasedMs = undefined
+      await (replica.isReleased ? this.#endMove(signal) : replica.retire())
       if (replica.isWriter) await replica.expectCopyable()
     } finally {
       if (replica.entry.sealed !== undefined && users.of(name).length > 0) await users.stop(name)
@@ -159,6 +164,26 @@ export class Upkeep implements AsyncDisposable {
       if (replica.isWriter || this.#pruned !== replica.volume) await replica.prune()
       this.#pruned = replica.volume
     }
+  }
+
+  /** Takes the volume back if the move that it was released for has broken off. */
+  async #endMove(signal: AbortSignal): Promise<void> {
+    const { peers, network } = this.#deps
+    const replica = this.#replica
+    const { volume } = replica
+    this.#releasedMs ??= performance.now()
+    const others = volume.entries.filter(({ peerId, mayUse }) => mayUse && peerId !== network.self)
+    const replies = await peers.refresh(
+      volume,
+      others.map(({ peerId }) => peerId),
+      signal,
+    )
+    if (!replica.isReleased || replies.values().some(({ isAttaching }) => isAttaching)) return
+    const isCertain = others.every(({ peerId }) => replies.get(peerId)?.isAttaching === false)
+    if (!isCertain && performance.now() - this.#releasedMs < RELEASED_MS_MAX) return
+    await replica.takeBack()
+    this.#releasedMs = undefined
+    if (replica.isWriter) network.log.warn({ volume: volume.name }, 'volume.taken_back')
   }
 
   async #fetch(signal: AbortSignal): Promise<void> {

@@ -261,6 +261,7 @@ export class Volumes implements AsyncDisposable {
     return {
       isLeaving: !isSound || replica?.isLeaving === true,
       seesWriter: writer !== undefined && this.peers.isConnected(writer.peerId),
+      isAttaching: this.#attaching.has(key),
     }
   }
 

@@ -57,6 +57,8 @@ const outcome = z.object({
   isLeaving: z.boolean().optional(),
   /** After `state`: the node is connected to the writer. */
   seesWriter: z.boolean().optional(),
+  /** After `state`: the node is about to become the writer. */
+  isAttaching: z.boolean().optional(),
   /** After `pull`: CRC-32 of the whole stream. The connection already guards against tampering. */
   checksum: z.int().optional(),
 })
