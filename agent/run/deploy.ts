@@ -103,7 +103,9 @@ async function plan(job: Job): Promise<Step[]> {
   const cid = manifestCid(manifest).toString()
   const steps = choices.map(({ slot, peerId, why }): Step => {
     const before = current.find((one) => one.slot === slot)
-    return { slot, peerId, node: hosts.nameOf(peerId), why, before, action: actionOf(before, peerId, cid) }
+    const action = actionOf(before, peerId, cid)
+    const reason = action === 'keep' ? changeOf(before, wanted) : why
+    return { slot, peerId, node: hosts.nameOf(peerId), why: reason, before, action }
   })
   const leaving = steps.find(
     ({ action, before }) =>
@@ -166,6 +168,12 @@ function actionOf(before: Placed | undefined, peerId: string, cid: string): Plan
   if (before.peerId !== peerId) return 'move'
   if (before.app !== cid) return 'update'
   return ['stopped', 'exited', 'failed'].includes(before.state) ? 'start' : 'keep'
+}
+
+/** For a replica whose container stays as it is. */
+function changeOf(before: Placed | undefined, { failover = false }: Deployment): string {
+  if (failover === (before?.failover !== undefined)) return 'nothing has changed'
+  return `turning ${failover ? 'on' : 'off'} failover`
 }
 
 /** Asks the members that match the request. Those in `involved` are always among them. */

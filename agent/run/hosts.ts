@@ -13,6 +13,7 @@ import {
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { errorFrom } from '../networks/member-named.ts'
 import type { Exchange, RunServer } from './host/server.ts'
 
 /** Includes dialling through a relay. */
@@ -65,7 +66,7 @@ export class Hosts {
       signal.throwIfAborted()
       if (!(cause instanceof AgentError)) throw cause
       const { code, message, next } = cause
-      throw new AgentError(code, `${this.nameOf(peerId)}: ${message}`, { cause, ...(next && { next }) })
+      throw new AgentError(code, errorFrom(this.#network, peerId, message), { cause, ...(next && { next }) })
     }
   }
 

@@ -84,7 +84,7 @@ export class Copies {
     if (copies > 0) await Promise.all([...holders, ...spare.splice(0, Math.max(0, copies - holders.length))].map(ask))
     work.signal.throwIfAborted()
     if (saved >= copies) return
-    const why = reasons.slice(0, REASONS_MAX).join('; ') || 'no further member is online'
+    const why = [...new Set(reasons)].slice(0, REASONS_MAX).join('; ') || 'no further member is online'
     throw new AgentError('failed', `${volume.name} is saved on ${saved} of ${count(copies, 'other machine')}: ${why}`, {
       next: `\`agent volume show ${volume.name}\` shows its copies.`,
     })

@@ -12,6 +12,7 @@ import {
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { errorFrom } from '../networks/member-named.ts'
 import type { Volume, VolumeCatalog } from './catalog.ts'
 import { MemberSlots } from './member-slots.ts'
 
@@ -42,6 +43,10 @@ export class Peers {
 
   nameOf(peerId: string): string {
     return this.#network.members.nameOf(peerId) ?? peerId
+  }
+
+  errorFrom(peerId: string, message: string): string {
+    return errorFrom(this.#network, peerId, message)
   }
 
   isConnected(peerId: string): boolean {
@@ -100,7 +105,8 @@ export class Peers {
         const reply = await Promise.try(decodeVolumeReply, frame).catch(lost)
         if (reply.type === 'done' || (reply.type === 'error' && reply.news)) this.#catalog.hear(peerId, key, reply.news)
         if (reply.type !== 'error') return reply
-        throw new AgentError(reply.code, `${node}: ${reply.message}`, reply.next ? { next: reply.next } : {})
+        const message = this.errorFrom(peerId, reply.message)
+        throw new AgentError(reply.code, message, reply.next ? { next: reply.next } : {})
       },
       [Symbol.dispose]: end,
     }

@@ -11,7 +11,7 @@ const SHORT_ID_LENGTH = 8
 /** btrfs keeps about a tenth for itself. */
 const NEARLY_FULL = 0.8
 
-type Surroundings = { peers: Pick<Peers, 'nameOf' | 'isOnline'>; network: string; hasNamesake: boolean }
+type Surroundings = { peers: Pick<Peers, 'nameOf' | 'isOnline' | 'errorFrom'>; network: string; hasNamesake: boolean }
 
 export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surroundings): VolumeView {
   const { key, name, sizeBytes, copies, history, entries, writer } = volume
@@ -33,13 +33,15 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surround
     .sort((a, b) => a.node.localeCompare(b.node))
   const good = holders.filter((one) => one.isOnline && one.trouble === undefined && one.takenMs !== undefined)
   const problems = [
-    ...holders.flatMap(({ node, isOnline, trouble, takenMs }) => {
+    ...holders.flatMap(({ peerId, node, isOnline, trouble, takenMs }) => {
       if (!isOnline) return `${node} is offline`
-      return trouble ? `${node}: ${trouble}` : takenMs === undefined ? `copying to ${node}` : []
+      return trouble ? peers.errorFrom(peerId, trouble) : takenMs === undefined ? `copying to ${node}` : []
     }),
     ...entries.flatMap(({ peerId, shortage }) => (shortage && peers.isOnline(peerId) ? [shortage] : [])),
   ]
-  const names = [good.map(({ node }) => node).join(', '), ...(good.length < copies ? problems : [])].filter(Boolean)
+  const names = [good.map(({ node }) => node).join(', '), ...(good.length < copies ? new Set(problems) : [])].filter(
+    Boolean,
+  )
   const counted = `${good.length} of ${copies}${names.length > 0 ? `: ${names.join('; ')}` : ''}`
   const branchHeads = heads.filter((one) => one !== main)
   const nodeOfBranch = ({ name: head }: Snapshot) => peers.nameOf(history.writer(writerOf(head))?.node ?? '')

@@ -22,7 +22,9 @@ describe('failover', needs('rootless podman'), () => {
   afterAll(() => net?.[Symbol.asyncDispose]())
 
   test('seats a standby, which follows an update and its rollback', async () => {
-    await says(net.laptop, ...WEB, '--node', 'nas', '-e', 'VERSION=1')
+    const first = ['--node', 'nas', '-e', 'VERSION=1']
+    expect((await net.laptop.run(...WEB.slice(0, -1), ...first)).stderr).toContain('Starting web on nas.')
+    expect((await net.laptop.run(...WEB, ...first)).stderr).toContain('Keeping web on nas: turning on failover.')
     await says(net.laptop, ...WEB, '-e', 'VERSION=2')
     await says(net.laptop, 'rollback', 'web')
     await whenInstances(net.laptop, 'web', ([one]) => one?.failover?.standbys.includes('pi'))

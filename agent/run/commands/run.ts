@@ -170,9 +170,7 @@ async function report({ terminal, isJson }: Session, events: AsyncIterable<Deplo
       for (const { action, slot, node, why } of plan) {
         const name = plan.length > 1 ? `${event.name}.${slot}` : event.name
         const verb = request.dryRun ? `Would ${action}` : ACTIONS[action]
-        // `agent up` names the machine even if it chose that itself.
-        const chosen = request.project === undefined ? why : why.replace(/^as requested(; )?/, '')
-        const reason = action === 'keep' ? 'nothing has changed' : action === 'update' ? '' : chosen
+        const reason = action === 'update' ? '' : why.replace(/^as requested(; )?/, '')
         say(`${verb} ${name} ${action === 'move' ? 'to' : 'on'} ${node}${reason && `: ${reason}`}.`)
       }
     }

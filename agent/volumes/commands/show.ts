@@ -105,7 +105,8 @@ function linesOf(volume: VolumeView, width: number | undefined): string[] {
     const notes = [!one.isOnline && 'offline', !one.canAttach && 'kept, cannot attach', one.trouble]
     return [one.node, stateOf(volume, one), notes.filter(Boolean).join('; ')]
   })
-  const history = snapshots.map(({ name, takenMs, label, isMain, holders: nodes }) => {
+  const byTime = snapshots.toSorted((a, b) => b.takenMs - a.takenMs)
+  const history = byTime.map(({ name, takenMs, label, isMain, holders: nodes }) => {
     const branch = branches.find(({ snapshot }) => snapshot === name)
     const names = [label, branch?.name].flatMap((one) => (one === undefined ? [] : `${ref}@${one}`))
     if (!isMain && names.length === 0) return undefined
