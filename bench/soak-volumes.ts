@@ -1,14 +1,26 @@
 /**
- * `npm run soak -- volumes`: the long checks of volumes, in about ten minutes, on three agents in network namespaces with real root helpers.
+ * `npm run soak -- volumes`: the long checks of volumes, in about a quarter of an hour, on three agents in network namespaces with real root helpers.
  * SQLite and PostgreSQL move money between accounts all the time, so a torn or stale copy shows in the sums. Needs root, btrfs-progs,
- * iproute2, nftables and PostgreSQL. `-- volumes size partition` runs only those parts.
+ * iproute2, nftables, fuse3 and PostgreSQL. `-- volumes size partition` runs only those parts.
  */
 import { type ChildProcess, execFileSync, spawn } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
-import { chownSync, globSync, mkdirSync, readdirSync, rmSync, writeFileSync } from 'node:fs'
+import {
+  chownSync,
+  globSync,
+  mkdirSync,
+  mkdtempSync,
+  readdirSync,
+  rmdirSync,
+  rmSync,
+  statSync,
+  writeFileSync,
+} from 'node:fs'
+import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
+import { setTimeout as delay } from 'node:timers/promises'
 import { run, until } from '../test/agents.ts'
 import { allSee, refuses, says } from '../test/cluster/members.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from '../test/lab/volume-lab.ts'
@@ -18,6 +30,9 @@ const NODES = ['nas', 'pi', 'box'] as const
 type Node = (typeof NODES)[number]
 type Net = VolumeLab<Node>
 const KILLS = 20
+const SNAPSHOTS = 30
+const SMALL = ['--size', '256MiB']
+const MIB = 2 ** 20
 const DAY_MS = 86_400_000
 const MB = 1_000_000
 const POSTGRES = globSync('/usr/lib/postgresql/*/bin').at(-1) ?? ''
@@ -37,14 +52,15 @@ const SQLITE_WRITER = `
   }, 50)`
 
 let hasFailed = false
-const PARTS = { size, partition, clocks, kills }
+const PARTS = { size, snapshots, partition, clocks, interrupted, odd, holder, revoked, full, kills }
 const chosen = process.argv.slice(3)
-{
+for (const [name, part] of Object.entries(PARTS)) {
+  if (chosen.length > 0 && !chosen.includes(name)) continue
   using bridge = new Bridge('volumes', NODES)
-  const machineOf = (node: Node) => bridge.placeOf(node)
+  await using disks = new AsyncDisposableStack()
+  const machineOf = (node: Node) => ({ ...bridge.placeOf(node), ...(part === full && smallDisks(disks)) })
   await using net = await openVolumeLab({ nas: machineOf('nas'), pi: machineOf('pi'), box: machineOf('box') })
-  for (const [name, part] of Object.entries(PARTS))
-    if (chosen.length === 0 || chosen.includes(name)) await part(net, bridge)
+  await part(net, bridge)
 }
 process.exit(hasFailed ? 1 : 0)
 
@@ -81,8 +97,59 @@ async function size(net: Net, bridge: Bridge<Node>): Promise<void> {
   await says(net.agents.nas, 'volume', 'rm', 'size')
 }
 
+/** Takes snapshots under three busy databases, and opens each on a member with a copy. */
+async function snapshots(net: Net): Promise<void> {
+  await says(net.agents.nas, 'volume', 'create', 'db', '--size', '1GiB', '--copies', '1')
+  const path = await net.pathOf('nas', 'db')
+  const acknowledged: Record<'wal' | 'delete' | 'postgres', number>[] = []
+  {
+    await using postgres = await startPostgres(path, true)
+    await using wal = startSqlite(join(path, 'WAL'), 'WAL')
+    await using rollback = startSqlite(join(path, 'DELETE'), 'DELETE')
+    postgres.load()
+    for (let nth = 0; nth < SNAPSHOTS; nth++) {
+      const before = acknowledged.at(-1) ?? { wal: 0, delete: 0 }
+      await until(() => wal.last() > before.wal + 5 && rollback.last() > before.delete + 5, { what: 'commits' })
+      acknowledged.push({ postgres: postgres.check(), wal: wal.last(), delete: rollback.last() })
+      await says(net.agents.nas, 'volume', 'snapshot', 'db', `s${nth}`)
+    }
+  }
+  const [node] = await holderAndOther(net)
+  await net.when(
+    node,
+    'db',
+    (db) => db.snapshots.filter((one) => one.label && one.holders.length === 2).length === SNAPSHOTS,
+  )
+  await net.agents.nas.end('SIGKILL')
+  const [opened, copy] = [net.lab.path('opened'), net.lab.path('copy')]
+  let right = 0
+  for (const [nth, before] of acknowledged.entries()) {
+    await says(net.agents[node], 'volume', 'open', `db@s${nth}`, opened)
+    const copied = await run('sh', [
+      '-c',
+      'cp -r "$0" "$1" && chown -R postgres "$1" && chmod -R u+w,go= "$1"',
+      opened,
+      copy,
+    ])
+    await says(net.agents[node], 'volume', 'close', opened)
+    if (copied.code !== 0) throw new Error(copied.stderr)
+    {
+      await using postgres = await startPostgres(copy, false)
+      right += Number(before.postgres >= 0 && postgres.check() >= before.postgres)
+    }
+    right += Number(checkSqlite(join(copy, 'WAL')) >= before.wal)
+    right += Number(checkSqlite(join(copy, 'DELETE')) >= before.delete)
+    rmSync(copy, { recursive: true })
+  }
+  print(`commits before the last snapshot: ${JSON.stringify(acknowledged.at(-1))}`)
+  holds(
+    `${right} of ${3 * SNAPSHOTS} databases in snapshots are whole, with every earlier commit`,
+    right === 3 * SNAPSHOTS,
+  )
+}
+
 async function partition(net: Net, bridge: Bridge<Node>, name = 'split', afterCopies = async () => {}): Promise<void> {
-  await says(net.agents.nas, 'volume', 'create', name, '--size', '256MiB', '--copies', '2')
+  await says(net.agents.nas, 'volume', 'create', name, ...SMALL, '--copies', '2')
   commit(await net.pathOf('nas', name), 'before')
   await says(net.agents.nas, 'volume', 'save', name)
   await afterCopies()
@@ -99,6 +166,7 @@ async function partition(net: Net, bridge: Bridge<Node>, name = 'split', afterCo
       const copies = snapshots.find((one) => one.name === branch?.snapshot)?.holders.length ?? 0
       return writer?.node === 'pi' && branch?.name === 'nas' && copies >= 2 && goodCopies === 2
     })
+  print(await says(net.agents.box, 'volume', 'show', name))
   const main = committed(await net.pathOf('pi', name)).join()
   await says(net.agents.pi, 'volume', 'restore', `${name}@nas`)
   const branch = committed(await net.pathOf('pi', name)).join()
@@ -116,7 +184,215 @@ async function clocks(net: Net, bridge: Bridge<Node>): Promise<void> {
     await net.restart('nas', { aheadMs: 2 * DAY_MS })
     await net.when('nas', 'clocks', ({ goodCopies }) => goodCopies === 2)
   })
-  for (const node of NODES) await net.restart(node, { aheadMs: 2 * DAY_MS })
+}
+
+/** Moves that break off after the writer has released the volume. The target's image is frozen, which holds each move at that point. */
+async function interrupted(net: Net, bridge: Bridge<Node>): Promise<void> {
+  await says(net.agents.nas, 'volume', 'create', 'db', ...SMALL, '--copies', '2')
+  const written: string[] = []
+  const write = async (node: Node, text: string) => {
+    commit(await net.pathOf(node, 'db'), text)
+    written.push(text)
+    await says(net.agents[node], 'volume', 'save', 'db')
+  }
+  const stalledMove = async () => {
+    const [image = ''] = globSync(`${net.helpers.pi?.mountDirectory}/images/*`)
+    const frozen = new DisposableStack()
+    execFileSync('fsfreeze', ['--freeze', image])
+    frozen.defer(() => void execFileSync('fsfreeze', ['--unfreeze', image]))
+    const command = new AbortController()
+    const events = net.agents.box.client.events('volumes/db/attach', { node: 'pi', how: 'move' }, command.signal)
+    Array.fromAsync(events).catch(() => undefined)
+    await net.when('nas', 'db', ({ writer }) => writer === undefined)
+    return { frozen, command }
+  }
+  const endsOn = async (node: Node | undefined, what: string) => {
+    const { writer } = await net.when(
+      'nas',
+      'db',
+      (db) => db.writer?.isOnline && db.goodCopies === 2 && db.writer.node === (node ?? db.writer.node),
+    )
+    const at = writer?.node as Node
+    await write(at, what)
+    const { branches } = await net.when(at, 'db', () => true)
+    const isWhole = committed(await net.pathOf(at, 'db')).join() === written.join()
+    holds(
+      `${what}: it goes on on ${at}, with all ${written.length} commits and no branch`,
+      isWhole && branches.length === 0,
+    )
+    await says(net.agents.nas, 'volume', 'move', 'db', 'nas')
+    await write('nas', 'back')
+  }
+  const takenBack = async () => {
+    const startMs = performance.now()
+    await net.when('nas', 'db', ({ writer }) => writer?.node === 'nas')
+    print(`nas took it back after ${secondsSince(startMs)} s`)
+  }
+  await write('nas', 'first')
+  {
+    using _frozen = (await stalledMove()).frozen
+    await delay(35_000)
+    holds('nas leaves a slow move alone', (await net.when('nas', 'db', () => true)).writer === undefined)
+    await net.agents.pi.end('SIGKILL')
+  }
+  await net.restart('pi')
+  await takenBack()
+  await endsOn('nas', 'the target restarted')
+  {
+    using _frozen = (await stalledMove()).frozen
+    await net.agents.pi.end('SIGKILL')
+    await net.agents.nas.end('SIGKILL')
+  }
+  await net.restart('nas')
+  await takenBack()
+  await net.restart('pi')
+  await endsOn('nas', 'both died')
+  {
+    const { frozen, command } = await stalledMove()
+    using _frozen = frozen
+    command.abort()
+  }
+  await endsOn(undefined, 'the command was killed')
+  {
+    using _frozen = (await stalledMove()).frozen
+    bridge.cut('pi')
+  }
+  commit(await net.pathOf('pi', 'db'), 'unseen')
+  written.push('unseen')
+  await takenBack()
+  bridge.heal('pi')
+  await endsOn('pi', 'the target attached it out of sight')
+}
+
+/** Device nodes are copied. A path that btrfs cannot send is named as the reason, and the copies go on once it is gone. */
+async function odd(net: Net): Promise<void> {
+  const { nas } = net.agents
+  await says(nas, 'volume', 'create', 'db', ...SMALL, '--copies', '2')
+  const bury = `mkdir d; for n in $(seq 18); do mkdir up; mv d up/${'d'.repeat(250)}; mv up d; done`
+  const cwd = await net.pathOf('nas', 'db')
+  execFileSync('sh', ['-ec', `mknod disk b 8 1; ${bury}`], { cwd })
+  print(await refuses(nas, 'volume', 'save', 'db'))
+  const { summary } = await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 0)
+  holds(`a long path: "${summary}"`, summary.startsWith('0 of 2: nas: the volume has a path over'))
+  execFileSync('rm', ['-r', 'd'], { cwd })
+  await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 2)
+  await says(nas, 'volume', 'move', 'db', 'pi')
+  const { rdev } = statSync(join(await net.pathOf('pi', 'db'), 'disk'))
+  holds('without it the copies go on, and a device node moves with the volume', rdev === 0x801)
+}
+
+/** box has only `volume:hold`, and in the end no grant at all. */
+async function holder(net: Net): Promise<void> {
+  await says(net.agents.nas, 'allow', 'box', 'volume:hold', 'db')
+  await says(net.agents.nas, 'deny', 'box', 'volume:use', '*', '--yes')
+  await says(net.agents.nas, 'volume', 'create', 'secret', ...SMALL)
+  await says(net.agents.nas, 'volume', 'create', 'db', ...SMALL, '--copies', '2')
+  const path = await net.pathOf('nas', 'db')
+  commit(path, 'one')
+  await says(net.agents.nas, 'volume', 'save', 'db')
+  await net.when('pi', 'secret', () => true)
+  const listed = await says(net.agents.box, 'volume', 'ls')
+  holds(
+    `box keeps a copy, and sees no other volume:\n${listed}`,
+    /2 of 2: box, pi/.test(listed) && !listed.includes('secret'),
+  )
+  for (const words of ['move db box', 'attach db --anyway', 'snapshot db', 'restore db --at 0s --yes', 'rm db --yes'])
+    print(`${words}: ${await refuses(net.agents.box, 'volume', ...words.split(' '))}`)
+  print(`on nas, move db box: ${await refuses(net.agents.nas, 'volume', 'move', 'db', 'box')}`)
+  await net.agents.pi.end('SIGKILL')
+  commit(path, 'two')
+  await says(net.agents.nas, 'volume', 'save', 'db', '--copies', '1')
+  await net.agents.nas.end('SIGKILL')
+  await net.restart('pi')
+  await net.when('pi', 'db', ({ holders }) => holders.some(({ node, isOnline }) => node === 'box' && isOnline))
+  print(await says(net.agents.pi, 'volume', 'attach', 'db', '--anyway'))
+  const found = committed(await net.pathOf('pi', 'db')).join()
+  holds(`pi goes on with "${found}", of which only box had the last`, found === 'one,two')
+  print(await says(net.agents.pi, 'volume', 'save', 'db', '--copies', '1'))
+}
+
+/** The grace for a member that is offline is an hour, and must not apply. */
+async function revoked(net: Net): Promise<void> {
+  const { nas } = net.agents
+  await says(nas, 'volume', 'create', 'db', ...SMALL, '--copies', '1')
+  const [node, other] = await holderAndOther(net)
+  const path = await net.pathOf('nas', 'db')
+  const snapshotsOn = (on: Node) => globSync(`${net.helpers[on]?.mountDirectory}/images/*/snapshots/*/db.sqlite`).length
+  await says(nas, 'member', 'revoke', node, '--yes')
+  const startMs = performance.now()
+  const { holders } = await net.when('nas', 'db', () => true)
+  holds(
+    `the copy on ${node} stops counting when it is revoked`,
+    holders.every((one) => one.node !== node),
+  )
+  commit(path, 'afterwards')
+  await net.when('nas', 'db', ({ summary }) => summary === `1 of 1: ${other}`)
+  print(`${other} has a copy ${secondsSince(startMs)} s later`)
+  await says(nas, 'volume', 'save', 'db')
+  holds(
+    `what is written afterwards reaches ${other}, and not ${node}`,
+    snapshotsOn(other) > 0 && snapshotsOn(node) === 0,
+  )
+  // Nothing can stop it from using what it has.
+  await says(net.agents[node], 'volume', 'attach', 'db', '--anyway')
+  await net.restart(node)
+  commit(path, 'later')
+  await says(nas, 'volume', 'save', 'db')
+  const { writer, branches } = await net.when(other, 'db', () => true)
+  holds(`the members ignore that ${node} attaches its old copy`, writer?.node === 'nas' && branches.length === 0)
+}
+
+/** The disks of a member fill up after it has a copy: that of the images, and then that of the agent's state too. */
+async function full(net: Net): Promise<void> {
+  const { nas } = net.agents
+  const fill = (directory = '') => run('sh', ['-c', 'cat /dev/zero >"$0/filler"', directory])
+  await says(nas, 'volume', 'create', 'db', ...SMALL, '--copies', '1')
+  const [node, other] = await holderAndOther(net)
+  const path = await net.pathOf('nas', 'db')
+  const around = join(net.helpers[node]?.imageDirectory ?? '', '..')
+  await fill(around)
+  writeFileSync(join(path, 'film'), Buffer.alloc(195 * MIB, 1))
+  await says(nas, 'volume', 'save', 'db')
+  const { summary } = await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes > 192 * MIB)
+  holds(`on a full disk, the copy still takes 195 MiB: "${summary}"`, summary === `1 of 1: ${node}`)
+
+  // It misses the state in between, so it needs room for both films at once.
+  await net.lab.end(net.agents[node])
+  rmSync(join(path, 'film'))
+  await net.when('nas', 'db', ({ usedBytes = 0 }) => usedBytes < 32 * MIB)
+  writeFileSync(join(path, 'film'), Buffer.alloc(195 * MIB, 2))
+  await says(nas, 'volume', 'save', 'db', '--copies', '0')
+  await net.restart(node)
+  const replaced = async (from: Node, to: Node) => {
+    const { holders } = await net.when('nas', 'db', (db) => db.holders.some((one) => one.node === from && one.trouble))
+    const trouble = holders.find((one) => one.node === from)?.trouble ?? ''
+    await net.when('nas', 'db', (db) => db.summary === `1 of 1: ${to}`)
+    await says(nas, 'volume', 'save', 'db')
+    holds(`${from} says "${trouble}", and ${to} takes the copy`, /no room|full/.test(trouble))
+  }
+  await replaced(node, other)
+  await until(async () => (await net.imagesOn(node)).length === 0, { what: `${node} gives up its old copy` })
+
+  rmSync(join(around, 'filler'))
+  await fill(net.agents[other].state)
+  await using _writer = startSqlite(join(path, 'WAL'), 'WAL')
+  await replaced(other, node)
+  rmSync(join(net.agents[other].state, 'filler'))
+  await net.when('nas', 'db', ({ holders, goodCopies }) => holders.length === 1 && goodCopies === 1)
+  print('with room again, one copy is left')
+}
+
+function smallDisks(stack: AsyncDisposableStack) {
+  const state = stack.adopt(mkdtempSync(join(tmpdir(), 'undernet-state-')), rmdirSync)
+  execFileSync('mount', ['-t', 'tmpfs', '-o', 'size=64M,mode=700', 'tmpfs', state])
+  stack.defer(() => void execFileSync('umount', [state]))
+  return { state, helper: { diskBytes: 400 * MIB } }
+}
+
+/** The member that has the one copy of `db`, and the member that has none. */
+async function holderAndOther(net: Net): Promise<[Node, Node]> {
+  const { holders } = await net.when('nas', 'db', ({ goodCopies }) => goodCopies === 1)
+  return holders[0]?.node === 'pi' ? ['pi', 'box'] : ['box', 'pi']
 }
 
 /** Each round, the writer loses power and its disk, and the next node goes on. */
