@@ -84,14 +84,16 @@ async function soak(): Promise<void> {
     AbortSignal.timeout(10 * WAIT_MS_MAX),
   )
   const cutShort = async () => {
-    for await (const event of move) if (event.type === 'step' && event.text === 'starting') await pi.powerOff()
+    for await (const event of move) {
+      if (event.type === 'step' && event.text === 'starting') await pi.powerOff()
+      if (event.type === 'note' && event.text.startsWith('waiting')) await pi.powerOn()
+    }
   }
   await assert.rejects(cutShort)
   await writer.more()
   assert.equal((await instancesOf(laptop, 'sqlite'))[0]?.node, 'nas')
-  console.log(`pi died after the handover: sqlite runs on nas again, and ${writer.lost()} commits are lost`)
+  console.log(`pi rebooted after the handover: sqlite runs on nas again, and ${writer.lost()} commits are lost`)
   assert.equal(writer.lost(), 0)
-  await pi.powerOn()
   await allSee([laptop, nas.agent, pi.agent], ['laptop', 'nas', 'pi'])
 
   await deploy('sqlite', '--failover')

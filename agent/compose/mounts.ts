@@ -104,9 +104,12 @@ function volumeName(from: Field, source: string, { root, name }: Project): strin
     return undefined
   }
   const driver = volume.get('driver')
-  if (driver && driver.text !== 'local') driver.refuse('only the driver `local` is supported')
+  if (driver && driver.text !== 'local')
+    driver.refuse(
+      `only the driver \`local\` is supported. For a replicated volume, remove \`driver\` and \`driver_opts\`, and first run \`agent volume create ${externalName(volume, source) ?? ownedName(name, source)} --size 10GiB --copies 2\``,
+    )
   const options = volume.get('driver_opts')
-  if (options?.entries().some(([, value]) => value.text !== ''))
+  if (driver?.text !== 'undernet' && options?.entries().some(([, value]) => value.text !== ''))
     options.refuse('Podman cannot mount anything without root. Mount it on the node and use its absolute path')
   volume.get('labels')?.skip('only containers have labels')
   return externalName(volume, source) ?? ownedName(name, source)

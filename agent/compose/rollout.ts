@@ -2,7 +2,7 @@
  * Carries out a plan through the local API:
  *
  * 1. Choose a node for each group, and try every service there as a dry run, so that a missing grant or image stops it before any change.
- * 2. Start all services at once, each after those that it needs.
+ * 2. Stop the services that must move together. Start all services at once, each after those that it needs.
  * 3. Wait until all are healthy.
  *
  * If the project is new and any of this fails, its apps are removed again. Otherwise each app is either updated or as it was.
@@ -22,6 +22,7 @@ import type { Condition, Plan, PlannedService } from './plan.ts'
 import { instancesOf, removeApps, type Scope } from './removal.ts'
 
 const SERVING = ['running', 'healthy']
+const DOWN = ['stopped', 'exited']
 const POLL_MS = 100
 /** A new service may crash until its database is ready. With the node's backoff, this many restarts take a minute. */
 const RESTARTS_MAX = 8
@@ -40,6 +41,8 @@ export class Rollout {
   #before: InstanceView[] = []
   /** By the service's name in the file. */
   readonly #requests = new Map<string, DeployRequest>()
+  /** Running instances that share a replicated volume and change their node. The volume can follow only when all have stopped. */
+  readonly #leaving: InstanceView[] = []
   /** Shared by all who wait. */
   #polled: Promise<InstanceView[]> | undefined
 
@@ -59,9 +62,13 @@ export class Rollout {
       const where = { labels: group.labels, ...(group.node !== undefined && { nodes: [group.node] }) }
       if (!group.isSpread && group.node === undefined && members.length > 0)
         where.nodes = [await this.#chooseNode(group, members, signal)]
+      const sharing = this.#sharing(members)
+      const movesWith = sharing.map(({ name }) => name)
       for (const one of members) {
         const request = { ...this.#requestOf(one), ...where }
-        await deploy(session, { ...request, dryRun: true }, signal).catch(about(one))
+        const { plan } = await deploy(session, { ...request, movesWith, dryRun: true }, signal).catch(about(one))
+        const moves = (own: InstanceView) => plan.some(({ slot, action }) => slot === own.slot && action === 'move')
+        this.#leaving.push(...sharing.filter((own) => own.name === one.name && moves(own)))
         this.#requests.set(one.service, request)
       }
     }
@@ -83,6 +90,15 @@ export class Rollout {
       this.#before.filter(({ name }) => unwanted.includes(name)),
       signal,
     )
+
+    try {
+      for (const one of this.#leaving.toReversed()) {
+        this.#say(`Stopping ${one.name} on ${one.node}: it shares a volume that moves.`)
+        await this.#change(one, 'stop', signal)
+      }
+    } catch (error) {
+      throw await this.#undone(error)
+    }
 
     const failed = new AbortController()
     const running = AbortSignal.any([signal, failed.signal])
@@ -109,11 +125,38 @@ export class Rollout {
     return { ...this.#scope, name, app, ...(replicas === 'each' ? { everywhere: true } : { replicas }) }
   }
 
+  /** The running instances of these services that share a replicated volume with another. */
+  #sharing(members: readonly PlannedService[]): InstanceView[] {
+    const running = this.#before.filter(
+      ({ name, state, replaced }) => !replaced && !DOWN.includes(state) && members.some((one) => one.name === name),
+    )
+    const usersOf = (volume: string) => members.filter(({ app }) => app.volumes?.some(({ name }) => name === volume))
+    return running.filter(({ replicated }) => replicated.some(({ name }) => usersOf(name).length > 1))
+  }
+
+  #change({ id }: InstanceView, action: 'start' | 'stop', signal: AbortSignal): Promise<unknown> {
+    return this.#session.client.post(instancePath(id, action), { network: this.#scope.network }, signal)
+  }
+
+  /** Starts the instances again that were stopped for a move, and have not moved. Resolves with the names of those that stay stopped. */
+  async #putBack(): Promise<string[]> {
+    if (this.#leaving.length === 0) return []
+    const now = await instancesOf(this.#session, this.#scope).catch(() => this.#leaving)
+    const stopped: string[] = []
+    for (const one of this.#leaving.filter(({ id }) => now.some((other) => other.id === id && !other.replaced)))
+      await this.#change(one, 'start', new AbortController().signal).catch(() => stopped.push(one.name))
+    return stopped
+  }
+
   /** Asks where an app would go that needs all that the group needs. A group that runs already stays. */
   async #chooseNode({ labels }: Group, members: readonly PlannedService[], signal: AbortSignal): Promise<string> {
     const nodeOf = ({ name }: PlannedService) => this.#before.find((one) => one.name === name)?.peerId
+    // A service that a move has left behind, stopped, must not pull the others back.
+    const sharing = this.#sharing(members)
     const weightOf = (one: PlannedService) =>
-      nodeOf(one) === undefined ? 0 : members.filter((other) => nodeOf(other) === nodeOf(one)).length
+      nodeOf(one) === undefined
+        ? 0
+        : [...members.map(nodeOf), ...sharing.map(({ peerId }) => peerId)].filter((at) => at === nodeOf(one)).length
     const first = members.reduce((best, one) => (weightOf(one) > weightOf(best) ? one : best))
     const apps = members.map(({ app }) => app)
     const volumes = new Map(apps.flatMap((app) => app.volumes ?? []).map((one) => [one.name, one]))
@@ -124,7 +167,8 @@ export class Rollout {
       ...(memoryBytes > 0 && { memoryBytes }),
       ...(apps.some(({ gpu }) => gpu) && { gpu: true as const }),
     }
-    const request = { ...this.#scope, name: first.name, app, labels, replicas: 1, dryRun: true }
+    const movesWith = sharing.map(({ name }) => name)
+    const request = { ...this.#scope, name: first.name, app, labels, movesWith, replicas: 1, dryRun: true }
     const { plan } = await deploy({ ...this.#session, isJson: true }, request, signal).catch(about(first))
     const [{ node, peerId, why, action }] = plan as [PlanStep]
     if (action === 'create') this.#say(`Chose ${node} for ${members.map(({ service }) => service).join(', ')}: ${why}.`)
@@ -198,6 +242,9 @@ export class Rollout {
   async #undone(error: unknown): Promise<unknown> {
     let left =
       'Services that were updated stay updated; `agent ps` shows them, and `agent rollback NAME` puts one back.'
+    const stopped = await this.#putBack()
+    if (stopped.length > 0)
+      left += ` Still stopped for the move: ${stopped.join(', ')}. Repeat this command, or move back with \`agent up --node ${this.#leaving[0]?.node}\`.`
     if (this.#before.length === 0) {
       try {
         await removeApps(this.#session, await instancesOf(this.#session, this.#scope), new AbortController().signal)

@@ -33,7 +33,8 @@ const [SOCKET, DRIVER, SERVICE] = [`${VOLUMES_UNIT}.socket`, `${DRIVER_UNIT}.soc
 export const VOLUMES_SERVICE_FILE = `${UNITS}/${SERVICE}`
 /** For id-mapped mounts of btrfs. */
 const LINUX_MIN = '5.15'
-const IMAGE = /^[0-9a-f]{32}\.(img|new)$/
+/** What the helper keeps in its directory. */
+const OWN_FILE = /^([0-9a-f]{32}\.(img|new)|podman\.txt(\.new)?)$/
 const WITHOUT_HELPER =
   'Without that, this machine can still keep copies of other members’ volumes: set `volume_room` in /etc/undernet/agent.toml.'
 
@@ -71,7 +72,7 @@ export function imageDirectory(root: Root): string {
 }
 
 export function hasImages(root: Root): boolean {
-  return namesIn(root, imageDirectory(root)).some((name) => IMAGE.test(name))
+  return namesIn(root, imageDirectory(root)).some((name) => name.endsWith('.img'))
 }
 
 /** The requested directory, or else the present one. @throws {AgentError} `usage`, `taken`, `not-allowed` */
@@ -84,7 +85,7 @@ export function chooseDirectory(root: Root, requested: string | undefined): stri
     throw new AgentError('taken', `${present} holds volumes`, {
       next: `Run \`sudo agent uninstall --volumes\`, move the files to ${directory}, and run this again.`,
     })
-  if (namesIn(root, directory).some((name) => !IMAGE.test(name) && name !== 'lost+found'))
+  if (namesIn(root, directory).some((name) => !OWN_FILE.test(name) && name !== 'lost+found'))
     throw new AgentError('taken', `${directory} holds other files, and only root would be able to read them`, {
       next: `Choose a new directory: sudo agent install --volumes ${join(directory, 'volumes')}`,
     })
@@ -103,7 +104,7 @@ export function makeDirectory(root: Root, directory: string): void {
 /** Leaves the directory if it holds anything else, or is a mount point. */
 export function removeImages(root: Root): void {
   const directory = imageDirectory(root)
-  for (const name of namesIn(root, directory)) if (IMAGE.test(name)) rmSync(root.at(join(directory, name)))
+  for (const name of namesIn(root, directory)) if (OWN_FILE.test(name)) rmSync(root.at(join(directory, name)))
   if (directory !== VOLUMES_IMAGES) rmSync(root.at(VOLUMES_IMAGES))
   try {
     rmdirSync(root.at(directory))

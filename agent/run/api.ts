@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { appFields, ENVIRONMENTS_MAX, name } from '../../protocols/run/app.ts'
 import { terminalSize, usage } from '../../protocols/run/exchange.ts'
-import { cidText, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
+import { cidText, INSTANCES_PER_NODE_MAX, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
 import { networkFor } from '../api/caller.ts'
 import { type Call, type Route, route } from '../api/route.ts'
 import { naming, publishResult } from '../artifacts/api.ts'
@@ -47,6 +47,8 @@ const deployRequest = z
     spread: z.string().max(64).optional(),
     everywhere: z.boolean().optional(),
     project: name.optional(),
+    /** Apps that share its replicated volumes, and that the caller stops before it moves any of them. */
+    movesWith: z.array(name).max(INSTANCES_PER_NODE_MAX).optional(),
     /** Lets a standby take over when a replica's machine falls silent. An update without it turns failover off. */
     failover: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */

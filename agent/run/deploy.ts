@@ -7,6 +7,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
 import type { RunRequest } from '../../protocols/run/exchange.ts'
+import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -18,7 +19,7 @@ import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume } from './host/image-volumes.ts'
-import type { Asking, Hosts } from './hosts.ts'
+import { type Asking, type Hosts, wasAway } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
@@ -28,8 +29,8 @@ const FIT_MS_MAX = 20_000
 const ASKED_MAX = 32
 /** Putting a replica back includes starting it. */
 const UNDO_MS_MAX = 10 * 60_000
-/** After a move has failed, the other node may need this long to stop its container and release the volumes. */
-const RELEASE = { tries: 90, everyMs: 1_000 }
+/** After a move has failed, an agent may need this long to restart, or the other node to stop its container and release the volumes. */
+const PUT_BACK = { msMax: 90_000, everyMs: 1_000 }
 
 export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts; volumes: Pick<Volumes, 'find'> }
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
@@ -119,7 +120,7 @@ async function plan(job: Job): Promise<Step[]> {
         next: `To start it on ${leaving.node} without that data, add --force. The old volume is kept. \`agent volume create --help\` explains replicated ones.`,
       },
     )
-  expectAttachable(site, name, app, steps)
+  expectAttachable(site, wanted, app, steps)
   const surplus = current.filter(({ slot }) => !choices.some((one) => one.slot === slot))
   for (const before of surplus) {
     const { slot, peerId } = before
@@ -262,18 +263,32 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   return { ...instance, name, slot, peerId, key: memberNamed(network, peerId).key }
 }
 
-/** Starts a replica again after its move to another node has failed. Its volumes may have gone ahead. */
-async function putBack({ site: { hosts }, emit }: Job, before: Placed, to: string): Promise<void> {
-  const { name, slot, peerId, replicated } = before
-  const request: RunRequest = { op: 'start', name, slot, ...(replicated && { from: to }) }
+/**
+ * Starts a replica again after its move to another node has failed. Volumes that have gone ahead are never taken by force: a container outlives
+ * its agent, so a silent node may be writing to them.
+ */
+async function putBack({ site: { hosts, directory }, emit }: Job, before: Placed, to: string): Promise<void> {
+  const { name, slot, peerId } = before
+  const [ref, node] = [slot === 0 ? name : slotName(before), hosts.nameOf(peerId)]
+  const note = (text: string) => emit({ type: 'note', text })
   const signal = withTimeout(UNDO_MS_MAX)
+  const untilMs = performance.now() + PUT_BACK.msMax
   for (let tries = 1; ; tries++) {
+    // Only the reply was lost.
+    if (directory.current(name).some((one) => one.slot === slot && one.peerId === to && one.epoch > before.epoch))
+      return note(`${ref} runs on ${hosts.nameOf(to)} after all`)
     try {
-      await hosts.ask(peerId, request, 'instance', { signal })
-      return emit({ type: 'note', text: `${name} runs on ${hosts.nameOf(peerId)} again` })
+      await hosts.ask(peerId, { op: 'start', name, slot }, 'instance', { signal })
+      return note(`${ref} runs on ${node} again`)
     } catch (error) {
-      if (!(replicated && error instanceof AgentError && error.code === 'taken') || tries === RELEASE.tries) throw error
-      await delay(RELEASE.everyMs)
+      if (!(error instanceof AgentError)) throw error
+      if (!(error.code === 'taken' || wasAway(error)) || performance.now() > untilMs) {
+        const advice = error.next === undefined ? 'Run' : `${error.next} Then run`
+        return note(`${ref} may be left stopped: ${error.message}. ${advice} \`agent start ${ref}\``)
+      }
+      if (tries === 1)
+        note(`waiting up to ${PUT_BACK.msMax / 1_000} s to start ${ref} on ${node} again (${error.message})`)
+      await delay(PUT_BACK.everyMs)
     }
   }
 }

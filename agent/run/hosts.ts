@@ -19,6 +19,8 @@ import type { Exchange, RunServer } from './host/server.ts'
 /** Includes dialling through a relay. */
 const OPEN_MS_MAX = 15_000
 
+const [UNREACHABLE, LOST] = ['cannot be reached', 'the connection was lost']
+
 export type Asking = {
   signal: AbortSignal
   /** Gets the replies before the last. The next one waits for it. */
@@ -75,9 +77,10 @@ export class Hosts {
     const stream = await this.#network.scope
       .openStream(peerId, RUN_PROTOCOL, withTimeout(OPEN_MS_MAX, signal))
       .catch((cause: unknown) => {
-        throw new AgentError('failed', 'cannot be reached', { cause, next: `\`agent ping ${name}\` shows why.` })
+        throw new AgentError('failed', UNREACHABLE, { cause, next: `\`agent ping ${name}\` shows why.` })
       })
     const frames = new Frames(stream)
+    let hasReplied = false
     try {
       await frames.write(encodeCbor(request), signal)
       // A failure to write shows as a failure to read.
@@ -86,20 +89,28 @@ export class Hosts {
         const frame = await frames.read(signal, REQUEST_BYTES_MAX)
         if (frame === undefined) throw new Error('the stream ended early')
         const reply = decodeRunReply(frame)
+        hasReplied = true
         if (reply.type !== 'step' && reply.type !== 'output') return reply
         await send(reply)
       }
     } catch (cause) {
       if (cause instanceof AgentError) throw cause
+      const undone = request.op === 'run' ? 'It undoes a start that it had not finished. ' : ''
+      const upgrade = hasReplied ? '' : ` If this keeps happening, the agent on ${name} may need an upgrade.`
       const next =
         request.op === 'logs'
           ? 'Its agent may be restarting, which does not stop the app. Run the command again.'
-          : `It undoes a start that it had not finished. \`agent ps\` shows what runs. If ${name} is online, its agent may need an upgrade.`
-      throw new AgentError('failed', `the connection was lost (${reasonOf(cause)})`, { cause, next })
+          : `${undone}\`agent ps\` shows what runs.${upgrade}`
+      throw new AgentError('failed', `${LOST} (${reasonOf(cause)})`, { cause, next })
     } finally {
       frames.abort(new Error('the request is over'))
     }
   }
+}
+
+/** Whether `ask` failed because an agent was away, so that it may succeed a moment later. */
+export function wasAway({ message }: AgentError): boolean {
+  return [UNREACHABLE, LOST, 'the agent is stopping'].some((words) => message.includes(words))
 }
 
 async function pump(input: AsyncIterable<RunInput>, frames: Frames, signal: AbortSignal): Promise<void> {

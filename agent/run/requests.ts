@@ -84,17 +84,20 @@ export class RunRequests {
   async move(request: MoveRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
     const { node, force } = request
     const { site, instances } = this.reachable(request)
-    const { name, slot, peerId, app: cid, project, failover } = instances[0] as Placed
+    const { name, slot, peerId, app: cid, project, failover, state } = instances[0] as Placed
     if (instances.length > 1)
       throw new AgentError('usage', `${name} has ${instances.length} replicas`, {
         next: `Move one at a time, as in \`agent move ${name}.${slot} ${node}\`.`,
       })
     const manifest = await manifestOf(site, cid, signal)
     const { restart, binds = [] } = decodeApp(manifest)
-    if (restart === undefined)
+    // Many compose files give their servers no `restart`.
+    if (restart === undefined && (project === undefined || state === 'exited')) {
+      const command = project === undefined ? `run ${cid} --name ${name}` : 'up'
       throw new AgentError('usage', `${name} is a job, and would begin again on ${node}`, {
-        next: `For that, run \`agent run ${cid} --name ${name} --node ${node}\`.`,
+        next: `For that, run \`agent ${command} --node ${node}\`.`,
       })
+    }
     const bind = binds.find(({ readOnly }) => !readOnly)
     if (bind !== undefined && !force)
       throw new AgentError(

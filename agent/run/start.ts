@@ -89,10 +89,11 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const fetchers = [seats.keeping(images)]
     const instances = (): Instance[] => host.listWithComing()
     const shared = deps.volumes.of(network)
-    const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, owner, seats, instances }))
+    const directory = stack.use(new Directory(network))
+    const users = { seats, instances, directory, swept: (): Promise<void> => host.swept }
+    const replicated = stack.use(new Replicated({ volumes: shared, plain: volumes, podman, owner, ...users }))
     const supplies: Supply[] = [...fetchers, environments, replicated, volumes, new Files(podman)]
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
-    const directory = stack.use(new Directory(network))
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())
     const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, replicated, supplies }))

@@ -4,10 +4,12 @@ import { slotName } from '../../protocols/run/instance.ts'
 import { AgentError } from '../error.ts'
 import type { VolumeView } from '../volumes/api.ts'
 import type { Volumes } from '../volumes/volumes.ts'
+import type { DeployRequest } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import type { Candidate } from './placement.ts'
 
 type Site = { directory: Pick<Directory, 'list'>; volumes: Pick<Volumes, 'find'> }
+type Wanted = Pick<DeployRequest, 'project' | 'movesWith'> & { name: string }
 type Target = { slot: number; peerId: string; node: string }
 
 export function replicatedOf({ volumes }: Site, app: App): VolumeView[] {
@@ -34,7 +36,8 @@ export function agreeing(candidates: readonly Candidate[], known: readonly strin
 }
 
 /** @throws {AgentError} unless the app's replicated volumes can be attached where its replicas go */
-export function expectAttachable(site: Site, app: string, manifest: App, targets: readonly Target[]): void {
+export function expectAttachable(site: Site, wanted: Wanted, manifest: App, targets: readonly Target[]): void {
+  const { name: app, project, movesWith = [] } = wanted
   const [to, other] = new Map(targets.map((one) => [one.peerId, one])).values()
   for (const { name, writer } of replicatedOf(site, manifest)) {
     if (other !== undefined)
@@ -54,11 +57,12 @@ export function expectAttachable(site: Site, app: string, manifest: App, targets
       )
     const users = usersOf(site, name)
       .filter(({ peerId, state }) => peerId === writer.peerId && state !== 'stopped' && state !== 'exited')
-      .filter((one) => one.name !== app || one.slot !== to.slot)
+      .filter((one) => (one.name === app ? one.slot !== to.slot : !movesWith.includes(one.name)))
       .map((one) => (one.slot > 0 || one.name === app ? slotName(one) : one.name))
+    const together = project === undefined ? '' : ` To move the whole project, run \`agent up --node ${to.node}\`.`
     if (users.length > 0)
       throw new AgentError('taken', `the volume ${name} is in use on ${writer.node}, by ${users.join(', ')}`, {
-        next: `Run ${app} on ${writer.node}, or first run \`agent stop ${users.join(' ')}\`.`,
+        next: `Run ${app} on ${writer.node}, or first run \`agent stop ${users.join(' ')}\`.${together}`,
       })
   }
 }
@@ -80,6 +84,7 @@ export function expectSurvivable(site: Site, app: string, volumes: readonly Volu
   }
 }
 
-function usersOf({ directory }: Site, volume: string): Placed[] {
+/** The instances of all members that have a replicated volume, whether or not they are running. */
+export function usersOf({ directory }: Pick<Site, 'directory'>, volume: string): Placed[] {
   return directory.list().filter(({ replicated }) => replicated?.some(({ name }) => name === volume))
 }

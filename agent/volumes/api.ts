@@ -39,6 +39,8 @@ const volumeView = z.object({
   writer: node.optional(),
   /** `takenMs` is missing until the first copy is complete. `isCurrent`: no newer snapshot is known. */
   holders: z.array(holder.extend({ takenMs: count.optional(), isCurrent: z.boolean() })),
+  /** Those that use it, whether or not they are running. */
+  apps: z.array(z.string()),
   /** The latest first. Those that are not `isMain` belong to a branch. */
   snapshots: z.array(
     z.object({

@@ -177,7 +177,9 @@ class Driver {
   #find(name: string): Found {
     const [found, other] = this.#all(name)
     if (found === undefined)
-      throw new AgentError('not-found', `there is no volume ${name}`, { next: '`agent volume ls` lists them.' })
+      throw new AgentError('not-found', `there is no volume ${name}`, {
+        next: `\`agent volume ls\` lists them. If it was deleted, run \`podman volume rm ${name}\`.`,
+      })
     if (other === undefined) return found
     const networks = `${found.site.network.name} and ${other.site.network.name}`
     throw new AgentError('usage', `both ${networks} have a volume ${name}, and Podman cannot tell them apart`)

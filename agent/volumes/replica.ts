@@ -28,6 +28,10 @@ const PROGRESS_MS = 5_000
 export type Users = {
   /** For people: "the app web". */
   of(name: string): string[]
+  /** Resolves once `of` can be trusted. After a crash, a container may be running that it does not list. */
+  known?(): Promise<void>
+  /** The apps of any member that name the volume, whether or not they are running. */
+  apps?(name: string): string[]
   /** Whether this node must keep a copy even if that is surplus, as a standby does. */
   keeps?(name: string): boolean
   /** Another node has taken the volume over. */

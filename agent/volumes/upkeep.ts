@@ -26,7 +26,7 @@ type Task = {
 }
 
 export type UpkeepDeps = CopiesDeps & {
-  users: Required<Users>
+  users: Required<Pick<Users, 'of' | 'keeps' | 'stop'>>
   /** Deletes the replica and ends its upkeep, unless somebody has asked for it since it was found surplus. */
   drop: () => Promise<void>
 }

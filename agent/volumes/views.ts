@@ -11,9 +11,14 @@ const SHORT_ID_LENGTH = 8
 /** btrfs keeps about a tenth for itself. */
 const NEARLY_FULL = 0.8
 
-type Surroundings = { peers: Pick<Peers, 'nameOf' | 'isOnline' | 'errorFrom'>; network: string; hasNamesake: boolean }
+type Surroundings = {
+  peers: Pick<Peers, 'nameOf' | 'isOnline' | 'errorFrom'>
+  network: string
+  hasNamesake: boolean
+  apps: string[]
+}
 
-export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surroundings): VolumeView {
+export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Surroundings): VolumeView {
   const { key, name, sizeBytes, copies, history, entries, writer } = volume
   const nodeOf = ({ peerId, trouble }: Holder) => ({
     peerId,
@@ -57,6 +62,7 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surround
     summary: copies === 0 && good.length === 0 ? 'none' : counted,
     writer: writer && nodeOf(writer),
     holders,
+    apps,
     snapshots: history.held(entries).map((one) => ({
       ...one,
       isMain: isMain(one),

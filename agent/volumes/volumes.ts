@@ -151,6 +151,11 @@ export class Volumes implements AsyncDisposable {
   async remove(ref: string, { anyway }: { anyway: boolean }, signal: AbortSignal): Promise<void> {
     const volume = this.volumeOf(ref)
     const { key, name, writer } = volume
+    const apps = this.#appsOf(name)
+    if (apps.length > 0 && !anyway)
+      throw new AgentError('taken', `the volume ${name} is used by ${apps.join(', ')}`, {
+        next: `Run \`agent rm ${apps.join(' ')}\` first.`,
+      })
     if (writer !== undefined && (!anyway || this.peers.isOnline(writer.peerId))) {
       if (!this.peers.isOnline(writer.peerId))
         throw new AgentError('failed', `${name} is attached on ${this.peers.nameOf(writer.peerId)}, which is offline`, {
@@ -240,6 +245,7 @@ export class Volumes implements AsyncDisposable {
         return { snapshot: await replica.restore(await replica.fetch(request.snapshot, true, work)) }
       }
       case 'release':
+        await untilAborted(Promise.all([...this.#users].map(async (one) => one.known?.())), work.signal)
         return { snapshot: await this.keptOf(key).replica.release() }
       case 'remove':
         if (volume.writer?.peerId !== this.network.self) throw attachedElsewhere(this, volume)
@@ -371,7 +377,12 @@ export class Volumes implements AsyncDisposable {
 
   #viewOf(volume: Volume, all: readonly Volume[]): VolumeView {
     const hasNamesake = all.some((one) => one.name === volume.name && one.key !== volume.key)
-    return viewOf(volume, { peers: this.peers, network: this.network.name, hasNamesake })
+    const apps = this.#appsOf(volume.name)
+    return viewOf(volume, { peers: this.peers, network: this.network.name, hasNamesake, apps })
+  }
+
+  #appsOf(name: string): string[] {
+    return [...this.#users].flatMap((one) => one.apps?.(name) ?? [])
   }
 
   #quietly(): Work {

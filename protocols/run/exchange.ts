@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { APP_BYTES_MAX, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
-import { cidText, epoch, groupId, instanceBody, peerId, slot } from './instance.ts'
+import { cidText, epoch, groupId, instanceBody, slot } from './instance.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -46,7 +46,7 @@ const request = z.discriminatedUnion('op', [
   op('vote', { slot, group: groupId, call }),
   op('rollback', { slot }),
   /** `from` is the node of a move that failed. If that has the app's volumes and does not answer, they are taken over. */
-  op('start', { slot, from: peerId.exactOptional() }),
+  op('start', { slot }),
   op('stop', { slot }),
   op('remove', { slot, withVolumes: z.boolean() }),
   /** Deletes the unused volumes of the compose project `name`: those called `NAME--*`. */

@@ -1,6 +1,7 @@
 /** Replicated volumes under apps and under Podman's own commands, with real Podmans and root helpers. Failover is in bench/soak-moves.ts. */
 import { mkdirSync, writeFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import type { DeployEvent } from '../../agent/run/api.ts'
 import { until } from '../agents.ts'
 import { allSee, refuses, says } from '../cluster/members.ts'
 import { instancesOf, whenInstances } from '../cluster/run-lab.ts'
@@ -56,6 +57,24 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     expect(await inWeb('echo three >> /www/a; cat /www/a')).toBe('one\ntwo\nthree')
   })
 
+  test('waits for an agent that dies in a move, and never takes the volume from it by force', async () => {
+    const { laptop, nas, pi } = net
+    const notes: string[] = []
+    const move = async (victim: typeof nas, step: string) => {
+      const signal = AbortSignal.timeout(120_000)
+      for await (const event of laptop.client.events<DeployEvent>('instances/web/move', { node: 'nas' }, signal)) {
+        if (event.type === 'step' && event.text === step) await victim.agent.end('SIGKILL')
+        if (event.type !== 'note') continue
+        if (notes.push(event.text) % 2 === 1) await victim.restartAgent()
+      }
+    }
+    await expect(move(nas, 'starting')).rejects.toThrow('nas: ')
+    await expect(move(pi, 'stopping')).rejects.toThrow('pi: ')
+    const waited = [expect.stringMatching(/^waiting/), 'web runs on pi again']
+    expect(notes).toEqual([...waited, ...waited])
+    expect(await laptop.json('volume', 'show', 'db')).toMatchObject({ branches: [], apps: ['web'] })
+  })
+
   test('stops the app when its volume is taken over, and gets that back only when it is started by hand', async () => {
     await says(net.pi.agent, 'volume', 'save', 'db')
     await says(net.nas.agent, 'volume', 'attach', 'db', '--anyway')
@@ -77,12 +96,18 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
   })
 
   test('keeps the volume when its app or project goes, and brings it to the machine that is asked for', async () => {
+    expect(await refuses(net.laptop, 'volume', 'rm', 'db', '--yes')).toContain('Run `agent rm web` first')
     expect(await says(net.laptop, 'rm', 'web', '--volumes')).toContain('The replicated volume db is kept')
     const file = net.lab.path('blog/compose.yaml')
     mkdirSync(net.lab.path('blog'))
-    const service = { image: 'team/app:1', volumes: ['db:/www'] }
-    writeFileSync(file, JSON.stringify({ services: { web: service }, volumes: { db: { external: true } } }))
+    const service = { image: 'team/app:1', volumes: ['db:/www'], command: ['sleep', '999'], stop_signal: 'SIGKILL' }
+    writeFileSync(
+      file,
+      JSON.stringify({ services: { web: service, cron: service }, volumes: { db: { external: true } } }),
+    )
     await says(net.laptop, 'up', file, '--node', 'nas')
+    expect(await refuses(net.laptop, 'move', 'blog-web', 'pi')).toMatch(/by blog-cron.*agent up --node pi/s)
+    expect(await says(net.laptop, 'up', file, '--node', 'pi')).toMatch(/cron is running on pi/)
     expect(await says(net.laptop, 'exec', 'blog-web', '--', 'cat', '/www/a')).toBe('one\ntwo\nthree')
     expect(await says(net.laptop, 'down', file, '-v', '--yes')).toContain('The replicated volume db is kept')
   })

@@ -253,7 +253,7 @@ describe('the helper for volumes', needs('btrfs'), () => {
     const killed = await stall(never)
     await helper.stop()
     expect(await killed.code).toBe('failed')
-    await expect(disks.room()).rejects.toMatchObject({ next: expect.stringContaining('sudo agent install --volumes') })
+    await expect(disks.room()).rejects.toMatchObject({ next: expect.stringContaining('restart undernet-volumes') })
     fs.appendFileSync(join(path, 'note'), ' and more')
     await helper.restart()
     expect([await namesIn(id), fs.readdirSync(incomingOf(id))]).toEqual([[nth(1)], []])

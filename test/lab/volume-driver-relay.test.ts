@@ -32,7 +32,7 @@ it('lets the agent name only the caller’s own mounts, and no other socket', ne
     says = reply
     const [socketPath, headers] = [helper.driverSocket, { [USER_HEADER]: PODMAN_UID }]
     const outgoing = request({ socketPath, method: 'POST', path: `/VolumeDriver.${verb}`, headers, agent: false })
-    return json(((await once(outgoing.end('{}'), 'response')) as [IncomingMessage])[0])
+    return json(((await once(outgoing.end('{"Name":"db"}'), 'response')) as [IncomingMessage])[0])
   }
   const refusal = (text: string) => ({ Err: expect.stringContaining(text) })
 
@@ -45,14 +45,52 @@ it('lets the agent name only the caller’s own mounts, and no other socket', ne
   expect(await ask('Get', { Volume })).toEqual({ Volume: { Name: 'db', Status: { attached: 'a b', copies: '' } } })
   expect(await ask('List', { Volumes: [Volume] })).toEqual({ Volumes: [{ Name: 'db' }] })
   expect(await ask('List', { Volumes: [{ Name: '../x' }] })).toEqual(refusal('invalid name'))
-  expect(await ask('Path', 'x'.repeat(2 ** 20))).toEqual(refusal('longer than'))
+  expect(await ask('Create', 'x'.repeat(2 ** 20))).toEqual(refusal('longer than'))
 
   users.length = 0
   chownSync(helper.agentSocket, NOBODY, NOBODY)
-  expect(await ask('Path', {})).toEqual(refusal('own socket'))
+  expect(await ask('Create', {})).toEqual(refusal('own socket'))
   chownSync(helper.agentSocket, 0, 0)
   renameSync(helper.agentSocket, `${helper.agentSocket}.other`)
   symlinkSync(`${helper.agentSocket}.other`, helper.agentSocket)
-  expect(await ask('Path', {})).toEqual(refusal('own socket'))
+  expect(await ask('Create', {})).toEqual(refusal('own socket'))
   expect(users).toEqual([])
 })
+
+it(
+  'keeps Podman’s volumes and counts right while the agent is down, or has lost a volume',
+  needs('btrfs'),
+  async () => {
+    await using helper = await startHelper()
+    const calls: unknown[] = []
+    let isDeleted = false
+    await using agent = createServer(({ url }, response) => {
+      calls.push(url)
+      response.statusCode = isDeleted && url === '/VolumeDriver.Get' ? 500 : 200
+      response.end(JSON.stringify({ Err: 'there is no such volume' }))
+    })
+    const ask = async (path: string, Name = 'db') => {
+      const outgoing = request({ socketPath: helper.driverSocket, method: 'POST', path, agent: false })
+      return json(((await once(outgoing.end(JSON.stringify({ Name })), 'response')) as [IncomingMessage])[0])
+    }
+    const problem = (text: string) => ({ Volume: { Name: 'db', Status: { problem: expect.stringContaining(text) } } })
+    await once(agent.listen(helper.agentSocket), 'listening')
+    await ask('/VolumeDriver.Create')
+    await once(agent.close(), 'close')
+    await helper.restart({ reboot: true })
+
+    expect(await ask('/Plugin.Activate')).toEqual({ Implements: ['VolumeDriver'] })
+    expect(await ask('/VolumeDriver.List')).toEqual({ Volumes: [{ Name: 'db' }] })
+    expect(await ask('/VolumeDriver.Get')).toEqual(problem('the agent is not running'))
+    expect(await ask('/VolumeDriver.Unmount')).toEqual({})
+    expect(await ask('/VolumeDriver.Mount')).toEqual({ Err: expect.stringContaining('the agent is not running') })
+
+    isDeleted = true
+    await once(agent.listen(helper.agentSocket), 'listening')
+    await expect.poll(() => calls, { timeout: 30_000 }).toEqual(['/VolumeDriver.Create', '/VolumeDriver.Unmount'])
+    expect(await ask('/VolumeDriver.Get')).toEqual(problem('no such volume'))
+    expect(await ask('/VolumeDriver.Get', 'other')).toEqual({ Err: 'there is no such volume' })
+    await ask('/VolumeDriver.Remove')
+    expect(await ask('/VolumeDriver.List')).toEqual({ Volumes: [] })
+  },
+)

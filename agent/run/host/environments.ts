@@ -23,6 +23,7 @@ import type { NetworkContent } from '../network-content.ts'
 import { progressSteps } from './progress.ts'
 import type { Preparation, Supply } from './supply.ts'
 import type { Unused } from './unused.ts'
+import { localVolumes } from './volumes.ts'
 
 /** Written last. A volume without it is filled again. */
 const COMPLETE = '.complete'
@@ -88,7 +89,7 @@ export class Environments implements Supply {
 
   sweep: NonNullable<Supply['sweep']> = async (instances) => {
     const { podman, owner, unused } = this.#deps
-    const all = await podman.call<{ Name: string }[]>('GET', '/volumes/json')
+    const all = await localVolumes(podman)
     const ours = all.map(({ Name }) => Name).filter((name) => name.startsWith(`${owner}-nix-`))
     const apps = () => instances().flatMap(({ app, earlier }) => [app, earlier])
     const needed = () => apps().flatMap((app) => (app?.environments ? [this.#volumeOf(app.environments)] : []))

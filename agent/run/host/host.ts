@@ -66,6 +66,7 @@ export class Host implements AsyncDisposable {
   #watching: AbortController | undefined
   #sweeping: Promise<void> = Promise.resolve()
   #isSweepQueued = false
+  readonly #swept = Promise.withResolvers<void>()
   /** Whether Podman may hold something that no instance needs. */
   #isUntidy = true
   #engineFault: string | undefined
@@ -104,14 +105,19 @@ export class Host implements AsyncDisposable {
     this.#watch()
     this.#sweep()
     // The sweep comes first: after a crash, a half-deployed container may hold the volumes and ports.
-    const swept = this.#sweeping
+    this.#swept.resolve(this.#sweeping)
     for (const instance of this.list()) {
       void this.#inTurn(instance.assignment, async () => {
-        await swept
+        await this.swept
         if (instance.assignment.ended === undefined) instance.supervise({ mustStart: false })
         else this.#changed(instance.assignment)
       }).catch(() => undefined)
     }
+  }
+
+  /** Resolves after the first attempt to remove the containers that a crash has left. */
+  get swept(): Promise<void> {
+    return this.#swept.promise
   }
 
   /** Leaves the containers running. */
@@ -222,8 +228,8 @@ export class Host implements AsyncDisposable {
     })
   }
 
-  start(slot: Slot & { from?: string }, work: Work): Promise<InstanceBody> {
-    return this.#inTurn(slot, () => this.#resume(this.get(slot), 'healthy', work, slot.from))
+  start(slot: Slot, work: Work): Promise<InstanceBody> {
+    return this.#inTurn(slot, () => this.#resume(this.get(slot), 'healthy', work))
   }
 
   /** Stops an instance until it is started by hand. */
@@ -352,7 +358,7 @@ export class Host implements AsyncDisposable {
     return { container, health: undefined, ended: undefined, replicated: [], isTakeover: undefined }
   }
 
-  async #resume(instance: Instance, until: 'started' | 'healthy', work: Work, from?: string): Promise<InstanceBody> {
+  async #resume(instance: Instance, until: 'started' | 'healthy', work: Work): Promise<InstanceBody> {
     await this.#deps.podman.engine()
     const signal = AbortSignal.any([work.signal, this.#stopping.signal])
     const wasDown = instance.supervisor === undefined || ['exited', 'failed'].includes(instance.status.state)
@@ -361,7 +367,7 @@ export class Host implements AsyncDisposable {
         await instance[Symbol.asyncDispose]()
         this.#store(instance, { ended: undefined })
         instance.isDraining = false
-        for (const supply of this.#deps.supplies) await supply.claim?.(instance.supplied, { ...work, signal }, from)
+        for (const supply of this.#deps.supplies) await supply.claim?.(instance.supplied, { ...work, signal })
         instance.supervise({ mustStart: true })
       }
       await instance.comeUp(until, signal)

@@ -9,10 +9,12 @@ import { AgentError } from '../../error.ts'
 import { type ContainerSpec, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
+import type { Directory } from '../directory.ts'
 import type { Seats } from '../failover/seats.ts'
+import { usersOf } from '../volume-rules.ts'
 import type { Instance } from './instance.ts'
 import type { Preparation, Supplied, Supply, Work } from './supply.ts'
-import type { Volumes } from './volumes.ts'
+import { localVolumes, type Volumes } from './volumes.ts'
 
 /** A container whose volume has been taken over can no longer write, so it has little to finish. */
 const STOP_SECONDS = 2
@@ -25,6 +27,8 @@ export type ReplicatedDeps = {
   seats: Pick<Seats, 'beforeStart' | 'standing'>
   /** Includes those that are being deployed. */
   instances: () => Instance[]
+  swept: () => Promise<void>
+  directory: Pick<Directory, 'list'>
 }
 type Mount = { name: string; source: string; path: string }
 
@@ -41,6 +45,8 @@ export class Replicated implements Supply, Disposable {
     this.#deps = deps
     this.#users = deps.volumes.addUsers({
       of: (name) => [...new Set(this.#using(name).map(({ assignment }) => `the app ${assignment.name}`))],
+      known: deps.swept,
+      apps: (name) => [...new Set(usersOf(deps, name).map((one) => one.name))],
       keeps: (name) => deps.seats.standing().some(({ app }) => app.volumes?.some((one) => one.name === name)),
       stop: async (name) => void (await Promise.all(this.#using(name).map((one) => this.#stop(one)))),
     })
@@ -94,18 +100,21 @@ export class Replicated implements Supply, Disposable {
     }
   }
 
-  claim: NonNullable<Supply['claim']> = async (instance, work, from) => {
+  claim: NonNullable<Supply['claim']> = async (instance, work) => {
     const { volumes } = this.#deps
     for (const name of instance.replicated.keys()) {
       const ref = this.#refOf(instance, name)
       if (this.isHere(ref)) continue
       work.asker.expect(`volume:use ${name}`)
       using _waiting = this.#wait(instance)
-      await volumes.attach(ref, 'move', work).catch(async (error: unknown) => {
-        const isRefused = error instanceof AgentError && error.code === 'taken'
-        if (isRefused || from === undefined || volumes.find(ref)?.writer?.peerId !== from || work.signal.aborted)
-          throw error
-        await volumes.attach(ref, 'anyway', work)
+      await volumes.attach(ref, 'move', work).catch((cause: unknown) => {
+        const writer = volumes.find(ref)?.writer
+        if (!(cause instanceof AgentError && cause.code === 'failed') || writer === undefined) throw cause
+        const here = volumes.network.members.nameOf(volumes.network.self)
+        throw new AgentError('taken', cause.message, {
+          cause,
+          next: `If ${writer.node} is lost, run \`agent volume attach ${name}\` on ${here} to continue from the newest copy.`,
+        })
       })
     }
   }
@@ -119,7 +128,7 @@ export class Replicated implements Supply, Disposable {
   /** Removes what a crash has left of `#seed`. */
   async sweep(): Promise<void> {
     const { podman, owner } = this.#deps
-    for (const { Name } of await podman.call<{ Name: string }[]>('GET', '/volumes/json'))
+    for (const { Name } of await localVolumes(podman))
       if (Name.startsWith(`${owner}-seed-`) && !this.#seeding.has(Name)) await this.#removeSeed(Name)
   }
 

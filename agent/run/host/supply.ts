@@ -45,8 +45,8 @@ export type Supply = {
   prepare?(instance: Preparation, spec: ContainerSpec, signal: AbortSignal): Promise<void> | void
   /** Runs between the container's creation and its first start. */
   fill?(instance: Preparation, signal: AbortSignal): Promise<void>
-  /** Runs when somebody starts an instance that was down. `from` is as in the request `start`. */
-  claim?(instance: Supplied, work: Work, from: string | undefined): Promise<void>
+  /** Runs when somebody starts an instance that was down. */
+  claim?(instance: Supplied, work: Work): Promise<void>
   /** Runs before every start, also after a crash or a reboot. */
   beforeStart?(instance: Supplied, signal: AbortSignal): Promise<void>
   /** Adds to the instance's record. */

@@ -13,6 +13,11 @@ import type { Supply } from './supply.ts'
 
 const STEPS = ['CREATE TABLE run_volumes (name TEXT PRIMARY KEY) STRICT;']
 
+/** Podman's full list fails as a whole if the driver of any one volume does. */
+export function localVolumes(podman: Podman): Promise<{ Name: string }[]> {
+  return podman.call('GET', '/volumes/json', { query: { filters: { driver: ['local'] } } })
+}
+
 export class Volumes implements Supply {
   readonly #podman: Podman
   readonly #owner: string
@@ -50,7 +55,7 @@ export class Volumes implements Supply {
 
   async list(): Promise<string[]> {
     const prefix = this.#nameOf('')
-    const all = await this.#podman.call<{ Name: string }[]>('GET', '/volumes/json')
+    const all = await localVolumes(this.#podman)
     return all.flatMap(({ Name }) => (Name.startsWith(prefix) ? [Name.slice(prefix.length)] : []))
   }
 

@@ -31,7 +31,7 @@ export function addRemove(line: CommandLine, parent: Command): void {
       examples: [['volume rm scratch --yes', 'also succeeds if it is already gone']],
     })
     .option('--node <name>', 'for a plain volume: the member that has it; needed if several do')
-    .option('--anyway', 'even if the machine that it is attached on is offline')
+    .option('--anyway', 'even if its machine is offline, or a stopped app uses it')
     .option('-y, --yes', 'do not ask')
     .option(...IN_NETWORK)
   line.asks<[string[]], Options>(command, async (session, options, names) => {

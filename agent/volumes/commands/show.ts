@@ -33,9 +33,11 @@ export function addList(line: CommandLine, parent: Command): void {
     if (volumes.length + plain.length === 0)
       terminal.note('No volumes. Create one with `agent volume create db --size 10GiB --copies 2`.')
     if (volumes.length > 0) {
-      const titles = ['NAME', 'SIZE', 'USED', 'ATTACHED ON', 'NEWEST COPY']
+      const hasApps = volumes.some(({ apps }) => apps.length > 0)
+      const titles = ['NAME', 'SIZE', 'USED', ...(hasApps ? ['APPS'] : []), 'ATTACHED ON', 'NEWEST COPY']
       const columns = [...titles.map((title) => ({ title })), { title: 'COPIES', cut: 'end' as const }]
-      terminal.print(...table(columns, volumes.map(rowOf), terminal.columns))
+      const rows = volumes.map((one) => rowOf(one, hasApps))
+      terminal.print(...table(columns, rows, terminal.columns))
     }
     if (plain.length > 0) {
       const rows = plain
@@ -78,13 +80,14 @@ export function ageOf(takenMs: number): string {
   return `${showShortDuration(Math.max(0, Date.now() - takenMs) / 1_000)} ago`
 }
 
-function rowOf(volume: VolumeView): string[] {
+function rowOf(volume: VolumeView, hasApps: boolean): string[] {
   const { ref, sizeBytes, usedBytes, summary, holders } = volume
   const [newest] = holders
     .filter(({ isOnline }) => isOnline)
     .sort((a, b) => Number(b.isCurrent) - Number(a.isCurrent) || (b.takenMs ?? 0) - (a.takenMs ?? 0))
   const used = usedBytes === undefined ? '-' : showSize(usedBytes)
-  return [ref, showSize(sizeBytes), used, whereOf(volume), newest ? stateOf(volume, newest) : '-', summary]
+  const apps = hasApps ? [volume.apps.join(', ') || '-'] : []
+  return [ref, showSize(sizeBytes), used, ...apps, whereOf(volume), newest ? stateOf(volume, newest) : '-', summary]
 }
 
 function whereOf({ writer }: VolumeView): string {

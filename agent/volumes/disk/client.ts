@@ -72,7 +72,8 @@ async function* exchange(
     if (broken) throw broken.error
     if (cause instanceof AgentError) throw cause
     if (signal?.aborted) throw new AgentError('cancelled', 'the transfer of the snapshot was cancelled', { cause })
-    if ((cause as NodeJS.ErrnoException).syscall === 'connect') throw notInstalled(cause)
+    const { syscall, code } = cause as NodeJS.ErrnoException
+    if (syscall === 'connect') throw code === 'ECONNREFUSED' ? notRunning(cause) : notInstalled(cause)
     throw new AgentError('failed', `the helper for volumes broke off: ${reasonOf(cause)}`, {
       cause,
       next: '`journalctl -u undernet-volumes` may show why.',
@@ -90,6 +91,13 @@ async function upload(body: AsyncIterable<Uint8Array> | Iterable<Uint8Array>, ou
     if (!outgoing.write(chunk))
       await untilAborted(new Promise((resolve) => outgoing.once('drain', resolve)), closed.signal)
   outgoing.end()
+}
+
+function notRunning(cause: unknown): AgentError {
+  return new AgentError('failed', 'the helper for volumes is not running', {
+    cause,
+    next: 'Start it with `sudo systemctl restart undernet-volumes`.',
+  })
 }
 
 function notInstalled(cause?: unknown): AgentError {

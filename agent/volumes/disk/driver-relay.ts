@@ -1,14 +1,20 @@
 /**
  * The socket that Podman knows as the volume driver `undernet`. Podman mounts whatever path a driver names, as root if root runs it, so it must
  * not hear from the agent directly. This passes each request on to ../driver.ts, and builds a new reply from the few fields that it has checked.
+ *
+ * Podman takes errors badly. If `List` fails or leaves out a volume, it forgets the volume, and later makes an empty local one of that name. If one
+ * `Get` fails, so does `podman volume ls`. If `Unmount` fails, it counts the volume as mounted for good. So these succeed without the agent too.
  */
 import { once } from 'node:events'
 import { constants } from 'node:fs'
 import { type FileHandle, open, stat } from 'node:fs/promises'
 import type { IncomingMessage, Server } from 'node:http'
 import { basename, dirname, join } from 'node:path'
+import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { Turns } from '../../turns.ts'
 import { isMounted } from './image.ts'
+import type { KnownVolumes } from './known-volumes.ts'
 import { USER_HEADER, userOf } from './peer-user.ts'
 
 const { createServer, request } = process.getBuiltinModule('node:http')
@@ -22,42 +28,23 @@ const TEXT_CHARACTERS_MAX = 1_000
 const CONNECTIONS_MAX = 64
 const REQUEST_MS_MAX = 10_000
 const ANSWER_MS_MAX = 300_000
+/** An `Unmount` that the agent has missed is repeated until it arrives. */
+const MISSED = { everyMs: 1_000, answerMsMax: 3_000, max: 1_024 }
 const CONTENT_TYPE = 'application/vnd.docker.plugins.v1.2+json'
 const O_PATH = 0o10000000
 
 type Fields = Record<string, unknown>
-type Rebuild = (reply: Fields, ownMounts: string) => object | Promise<object>
-
-const REPLIES = new Map<string | undefined, Rebuild>([
-  ['/Plugin.Activate', () => ({ Implements: ['VolumeDriver'] })],
-  ['/VolumeDriver.Capabilities', () => ({ Capabilities: { Scope: 'global' } })],
-  ['/VolumeDriver.List', ({ Volumes }) => ({ Volumes: Array.isArray(Volumes) ? Volumes.map(named) : [] })],
-  ['/VolumeDriver.Get', ({ Volume }) => ({ Volume: { ...named(Volume), Status: statusOf(Volume) } })],
-  ['/VolumeDriver.Mount', async ({ Mountpoint }, ownMounts) => ({ Mountpoint: await mountIn(ownMounts, Mountpoint) })],
-  ...['Create', 'Unmount', 'Remove', 'Path'].map((verb): [string, Rebuild] => [`/VolumeDriver.${verb}`, () => ({})]),
-])
+/** A user's Podman, and the name of a volume. */
+type Use = { uid: string; Name: string }
 
 /** `agentSocket` is in a directory that belongs to the agent's user, and that only root can replace. */
-export function createDriverRelay(agentSocket: string, mounts: string): Server {
-  const relay = async (incoming: IncomingMessage, signal: AbortSignal): Promise<object> => {
-    const rebuild = REPLIES.get(incoming.url)
-    if (rebuild === undefined) throw new Error('the volume driver has no such call')
-    const uid = String(await userOf(incoming.socket))
-    const body = await bytesOf(incoming, REQUEST_BYTES_MAX)
-    await using socket = await openSocket(agentSocket)
-    const [socketPath, headers] = [`/proc/self/fd/${socket.fd}`, { [USER_HEADER]: uid }]
-    const outgoing = request({ socketPath, method: 'POST', path: incoming.url, agent: false, headers, signal })
-    // An error after the reply has begun also ends the reply.
-    outgoing.on('error', () => {}).end(body)
-    const [reply] = (await once(outgoing, 'response', { signal })) as [IncomingMessage]
-    const fields = fieldsOf(JSON.parse((await bytesOf(reply, REPLY_BYTES_MAX)).toString()))
-    if (reply.statusCode !== 200) throw new Error(textOf(fields.Err))
-    return await rebuild(fields, join(mounts, uid))
-  }
+export function createDriverRelay(agentSocket: string, mounts: string, known: KnownVolumes): Server {
+  const relay = new Relay(agentSocket, mounts, known)
   const server = createServer({ requestTimeout: REQUEST_MS_MAX }, (incoming, response) => {
     const over = new AbortController()
     response.once('close', () => over.abort())
-    void relay(incoming, over.signal)
+    void relay
+      .answer(incoming, over.signal)
       .catch((error) => {
         response.statusCode = 500
         return { Err: textOf(reasonOf(error)) || 'the agent gave no reason' }
@@ -67,6 +54,115 @@ export function createDriverRelay(agentSocket: string, mounts: string): Server {
   server.maxConnections = CONNECTIONS_MAX
   server.timeout = ANSWER_MS_MAX
   return server
+}
+
+class Relay {
+  readonly #agentSocket: string
+  readonly #mounts: string
+  readonly #known: KnownVolumes
+  /** The `Unmount`s that the agent has not had yet, by user and name. */
+  readonly #missed = new Map<string, Use>()
+  readonly #telling = new Turns()
+  #timer: NodeJS.Timeout | undefined
+
+  constructor(agentSocket: string, mounts: string, known: KnownVolumes) {
+    this.#agentSocket = agentSocket
+    this.#mounts = mounts
+    this.#known = known
+  }
+
+  async answer(incoming: IncomingMessage, signal: AbortSignal): Promise<object> {
+    const uid = String(await userOf(incoming.socket))
+    const body = await bytesOf(incoming, REQUEST_BYTES_MAX)
+    const ask = () => this.#ask(incoming.url ?? '', uid, body, signal)
+    const use = (): Use => ({ uid, ...named(JSON.parse(body.toString())) })
+    switch (incoming.url) {
+      case '/Plugin.Activate':
+        return { Implements: ['VolumeDriver'] }
+      case '/VolumeDriver.Capabilities':
+        return { Capabilities: { Scope: 'global' } }
+      case '/VolumeDriver.Path':
+        return {}
+      case '/VolumeDriver.List': {
+        const { Volumes } = await ask().catch((): Fields => ({}))
+        const names = Array.isArray(Volumes) ? Volumes.map((one) => named(one).Name) : []
+        await this.#known.add(uid, names)
+        return { Volumes: [...new Set([...names, ...this.#known.of(uid)])].map((Name) => ({ Name })) }
+      }
+      case '/VolumeDriver.Get':
+        return { Volume: await this.#get(use(), ask) }
+      case '/VolumeDriver.Create':
+        await ask()
+        await this.#known.add(uid, [use().Name])
+        return {}
+      case '/VolumeDriver.Mount':
+        // An earlier `Unmount` must not arrive after this.
+        await this.#tellMissed()
+        if (this.#missed.has(keyOf(use()))) notRunning(undefined)
+        return { Mountpoint: await mountIn(join(this.#mounts, uid), (await ask()).Mountpoint) }
+      case '/VolumeDriver.Unmount':
+        return await this.#unmount(use())
+      case '/VolumeDriver.Remove':
+        await this.#known.delete(uid, use().Name)
+        return await this.#unmount(use())
+      default:
+        throw new Error('the volume driver has no such call')
+    }
+  }
+
+  /** For a volume that Podman does not have yet, this must fail, or Podman would not send `Create`. */
+  async #get({ uid, Name }: Use, ask: () => Promise<Fields>): Promise<object> {
+    try {
+      const { Volume } = await ask()
+      await this.#known.add(uid, [Name])
+      return { Name, Status: statusOf(Volume) }
+    } catch (error) {
+      if (!this.#known.of(uid).includes(Name)) throw error
+      return { Name, Status: { problem: textOf(reasonOf(error)) } }
+    }
+  }
+
+  async #unmount(use: Use): Promise<object> {
+    if (this.#missed.size >= MISSED.max) notRunning(undefined)
+    this.#missed.set(keyOf(use), use)
+    await this.#tellMissed()
+    return {}
+  }
+
+  #tellMissed(): Promise<void> {
+    return this.#telling.take(async () => {
+      clearTimeout(this.#timer)
+      for (const [key, { uid, Name }] of this.#missed) {
+        try {
+          await this.#ask('/VolumeDriver.Unmount', uid, JSON.stringify({ Name }), withTimeout(MISSED.answerMsMax))
+        } catch (error) {
+          // A refusal is an answer too.
+          if (!(error instanceof AgentError && error.code === 'usage')) {
+            this.#timer = setTimeout(() => void this.#tellMissed(), MISSED.everyMs).unref()
+            return
+          }
+        }
+        this.#missed.delete(key)
+      }
+    })
+  }
+
+  /** @throws {AgentError} `usage` with the agent's reason, if it refuses */
+  async #ask(path: string, uid: string, body: Buffer | string, signal: AbortSignal): Promise<Fields> {
+    await using socket = await openSocket(this.#agentSocket)
+    const [socketPath, headers] = [`/proc/self/fd/${socket.fd}`, { [USER_HEADER]: uid }]
+    const outgoing = request({ socketPath, method: 'POST', path, agent: false, headers, signal })
+    // An error after the reply has begun also ends the reply.
+    outgoing.on('error', () => {}).end(body)
+    const [reply] = (await once(outgoing, 'response', { signal }).catch(notRunning)) as [IncomingMessage]
+    const fields = fieldsOf(JSON.parse((await bytesOf(reply, REPLY_BYTES_MAX)).toString()))
+    if (reply.statusCode !== 200) throw new AgentError('usage', textOf(fields.Err))
+    return fields
+  }
+}
+
+function keyOf({ uid, Name }: Use): string {
+  return `${uid} ${Name}`
 }
 
 /** The agent could put a link to another program's socket there, and that program would take the request for root's. */
@@ -104,7 +200,7 @@ async function mountIn(directory: string, claimed: unknown): Promise<string> {
 function named(volume: unknown): { Name: string } {
   const { Name } = fieldsOf(volume)
   if (typeof Name === 'string' && /^[a-z0-9][\w.-]{0,254}$/i.test(Name)) return { Name }
-  throw new AgentError('not-allowed', 'the agent gave an invalid name for a volume')
+  throw new AgentError('not-allowed', 'invalid name for a volume')
 }
 
 function statusOf(volume: unknown): object {

@@ -17,6 +17,7 @@ import { listFiles, readBytes, statFile } from './files.ts'
 import { Image } from './image.ts'
 import { ImageFiles } from './image-files.ts'
 import { codeOf } from './kernel.ts'
+import { KnownVolumes } from './known-volumes.ts'
 import { requireRootOnly } from './root-directory.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
@@ -46,7 +47,8 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     })
     server.maxConnections = CONNECTIONS_MAX
     server.timeout = STALL_MS_MAX
-    const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts))
+    const known = new KnownVolumes(await realpath(images))
+    const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)
     await listen(relay, driver, DRIVER_UNIT)
     await listen(server, socket, VOLUMES_UNIT)
     await once(server, 'close')
