@@ -113,7 +113,7 @@ export class Replicated implements Supply, Disposable {
         const here = volumes.network.members.nameOf(volumes.network.self)
         throw new AgentError('taken', cause.message, {
           cause,
-          next: `If ${writer.node} is lost, run \`agent volume attach ${name}\` on ${here} to continue from the newest copy.`,
+          next: `A container on ${writer.node} may still be writing to it. If that machine is lost, run \`agent volume attach ${name}\` on ${here} to continue from the newest copy.`,
         })
       })
     }
