@@ -10,6 +10,7 @@ import {
   chownSync,
   globSync,
   mkdirSync,
+  mkdtempDisposableSync,
   mkdtempSync,
   readdirSync,
   rmdirSync,
@@ -121,7 +122,9 @@ async function snapshots(net: Net): Promise<void> {
     (db) => db.snapshots.filter((one) => one.label && one.holders.length === 2).length === SNAPSHOTS,
   )
   await net.agents.nas.end('SIGKILL')
-  const [opened, copy] = [net.lab.path('opened'), net.lab.path('copy')]
+  // In memory, since PostgreSQL syncs every file before it recovers.
+  using memory = mkdtempDisposableSync('/dev/shm/undernet-')
+  const [opened, copy] = [net.lab.path('opened'), join(memory.path, 'copy')]
   let right = 0
   for (const [nth, before] of acknowledged.entries()) {
     await says(net.agents[node], 'volume', 'open', `db@s${nth}`, opened)
