@@ -315,6 +315,9 @@ in
     };
 
     # Explained in agent/systemd/volumes-unit.ts.
+    services.udev.packages = mkIf cfg.volumes.enable [
+      (pkgs.writeTextDir "etc/${volumes.udev.path}" volumes.udev.text)
+    ];
     systemd.sockets.undernet-volumes = mkIf cfg.volumes.enable (
       volumes.socket // { wantedBy = [ "sockets.target" ]; }
     );

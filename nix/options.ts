@@ -134,6 +134,7 @@ export function volumesJson(): string {
   return json({
     directory: volumes.VOLUMES_IMAGES,
     etc: { [volumes.DRIVER_CONF.path]: { text: volumes.DRIVER_CONF.text } },
+    udev: volumes.UDEV_RULE,
     socket: unitOptions(volumes.volumesSocketUnit()),
     driver: unitOptions(volumes.driverSocketUnit()),
     mount: unitOptions(volumes.volumesMountUnit('@images@')),

@@ -12,6 +12,7 @@ import {
   DRIVER_UNIT,
   driverSocketUnit,
   PLAIN_PATH,
+  UDEV_RULE,
   VOLUMES_IMAGES,
   VOLUMES_MOUNT_UNIT,
   VOLUMES_MOUNTS,
@@ -125,7 +126,9 @@ export function volumesFiles(root: Root, directory: string): Wanted[] {
     ...[SOCKET, DRIVER].map((name): Wanted => {
       return { kind: 'link', part, path: `${UNITS}/sockets.target.wants/${name}`, target: `${UNITS}/${name}` }
     }),
-    { kind: 'file', part, path: `/etc/${DRIVER_CONF.path}`, text: DRIVER_CONF.text, mode: 0o644 },
+    ...[DRIVER_CONF, UDEV_RULE].map(
+      ({ path, text }): Wanted => ({ kind: 'file', part, path: `/etc/${path}`, text, mode: 0o644 }),
+    ),
   ]
 }
 

@@ -6,7 +6,13 @@ import { createHash, randomUUID } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { type FileHandle, lstat, mkdir, open, opendir, readdir, rename, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
-import { DIGEST_PATTERN, type Listing, OBJECT_BYTES_MAX, type StoredObject } from '../../protocols/restic/restic.ts'
+import {
+  DIGEST_PATTERN,
+  type Listing,
+  OBJECT_BYTES_MAX,
+  type ObjectType,
+  type StoredObject,
+} from '../../protocols/restic/restic.ts'
 import { AgentError } from '../error.ts'
 import { freeBytesOf, sizeText, syncPath } from '../state/disk.ts'
 import { Turns } from '../turns.ts'
@@ -19,9 +25,10 @@ const COUNTED_BYTES_MIN = 16 * 1024
 const DATA_SHARE_MAX = 0.98
 /** Data never takes the end of the disk, which index files and the agent's databases need. */
 const FREE_BYTES_MIN = 256 * 1024 * 1024
-/** Even a restore takes a lock, so locks have limits of their own in place of the quota. A lock has about 200 bytes, and each crash leaves one. */
+/** A lock has about 200 bytes, and each crash leaves one. */
 const LOCK_BYTES_MAX = 4_096
-const LOCKS_MAX = 1_024
+/** Even a restore takes a lock, so a repository gets this many when there is no room. That is at most 4 MiB for a network. */
+const SPARE_LOCKS = 4
 /** Uploads in progress. It is next to the repositories, since they may have a disk of their own. */
 const ARRIVING = 'arriving'
 
@@ -31,7 +38,8 @@ export class Repositories {
   readonly #root: string
   /** Counted on first use. */
   #usedBytes: number | undefined
-  #arrivingBytes = 0
+  /** The uploads in progress, with their directories. */
+  readonly #uploads = new Map<Upload, string>()
   #isPrepared = false
   /** Counting and changing never overlap, so the count is exact. */
   readonly #turns = new Turns()
@@ -78,10 +86,10 @@ export class Repositories {
           throw new AgentError('not-allowed', `the repository ${object.repository} exists already`)
         await mkdir(dirname(path), { recursive: true, mode: 0o700 })
         await rename(arriving, path)
-        this.#add(counted(path, upload.sizeBytes) - (before === undefined ? 0 : counted(path, before.size)))
+        this.#add(counted(upload.sizeBytes) - (before === undefined ? 0 : counted(before.size)))
       })
     } finally {
-      this.#arrivingBytes -= counted(path, upload.sizeBytes)
+      this.#uploads.delete(upload)
       await rm(arriving, { force: true })
     }
     // Any of them may be new. Syncing one that has not changed costs little.
@@ -94,31 +102,36 @@ export class Repositories {
       const before = await lstat(path).catch(unlessMissing)
       if (before === undefined) return
       await rm(path)
-      this.#add(-counted(path, before.size))
+      this.#add(-counted(before.size))
     })
     // restic deletes an index before the data that it lists, and relies on that order after a power cut.
     await syncPath(dirname(path)).catch(unlessMissing)
   }
 
-  async #reserve(network: string, object: StoredObject, { sizeBytes, quotaBytes }: Upload): Promise<void> {
+  async #reserve(network: string, object: StoredObject, upload: Upload): Promise<void> {
+    const { sizeBytes, quotaBytes } = upload
     await this.#prepare()
     const type = object.is === 'object' ? object.type : undefined
     const path = this.#pathOf(network, object)
     const others = (await namesIn(join(this.#root, network))).filter((name) => name !== object.repository)
     if (others.length >= REPOSITORIES_MAX) throw full(`it keeps at most ${REPOSITORIES_MAX} repositories per network`)
     if (sizeBytes > (type === 'locks' ? LOCK_BYTES_MAX : OBJECT_BYTES_MAX)) throw full('the object is too large')
-    if (type === 'locks') {
-      if ((await namesIn(dirname(path))).length >= LOCKS_MAX)
-        throw full('the repository has too many locks', 'Run `restic unlock`.')
-      return
-    }
-    const neededBytes = this.#arrivingBytes + counted(path, sizeBytes)
+    if (type === 'locks' && !existsSync(this.#pathOf(network, { is: 'config', repository: object.repository })))
+      throw new AgentError('not-allowed', `there is no repository ${object.repository} to lock`)
+    const beside = [...this.#uploads.values()].filter((directory) => directory === dirname(path))
+    const isSpare = type === 'locks' && beside.length + (await namesIn(dirname(path))).length < SPARE_LOCKS
+    if (!isSpare) await this.#expectRoom(type, counted(sizeBytes), quotaBytes)
+    this.#uploads.set(upload, dirname(path))
+  }
+
+  async #expectRoom(type: ObjectType | undefined, sizeBytes: number, quotaBytes: number): Promise<void> {
+    const neededBytes = this.#uploads.keys().reduce((sum, one) => sum + counted(one.sizeBytes), sizeBytes)
     const prune = 'Make room there, or run `restic forget --prune --max-repack-size 0` with the snapshots to drop.'
+    const next = type === 'locks' ? 'Run `restic unlock`.' : prune
     if ((await this.#count()) + neededBytes > quotaBytes * (type === 'index' ? 1 : DATA_SHARE_MAX))
-      throw full(`its restic_quota of ${sizeText(quotaBytes)} is used up`, prune)
+      throw full(`its restic_quota of ${sizeText(quotaBytes)} is used up`, next)
     if ((freeBytesOf(this.#root) ?? 0) - neededBytes < FREE_BYTES_MIN * (type === 'index' ? 0.5 : 1))
-      throw full('its disk is full', prune)
-    this.#arrivingBytes += counted(path, sizeBytes)
+      throw full('its disk is full', next)
   }
 
   /** Removes what a crash left behind. */
@@ -134,7 +147,7 @@ export class Repositories {
     let usedBytes = 0
     // A disk of its own also has lost+found.
     for (const network of (await namesIn(this.#root)).filter((name) => DIGEST_PATTERN.test(name)))
-      for await (const { path, size } of filesIn(join(this.#root, network))) usedBytes += counted(path, size)
+      for await (const { size } of filesIn(join(this.#root, network))) usedBytes += counted(size)
     this.#usedBytes = usedBytes
     return usedBytes
   }
@@ -150,8 +163,8 @@ export class Repositories {
   }
 }
 
-function counted(path: string, sizeBytes: number): number {
-  return /\/locks\/[0-9a-f]{64}$/.test(path) ? 0 : Math.max(sizeBytes, COUNTED_BYTES_MIN)
+function counted(sizeBytes: number): number {
+  return Math.max(sizeBytes, COUNTED_BYTES_MIN)
 }
 
 function full(why: string, next?: string): AgentError {

@@ -25,6 +25,15 @@ export const DRIVER_CONF = {
   text: `[engine.volume_plugins]\nundernet = "${DRIVER_SOCKET}"\n`,
 }
 
+/**
+ * Keeps udev from probing the loop devices of images. Files in a volume decide most of their bytes, and could pass for a RAID member or another
+ * disk's UUID. The number puts it before the rules that probe. The path is below /etc.
+ */
+export const UDEV_RULE = {
+  path: 'udev/rules.d/59-undernet-volumes.rules',
+  text: `SUBSYSTEM=="block", KERNEL=="loop*", ATTR{loop/backing_file}=="*/${'?'.repeat(32)}.img", ENV{UDEV_DISABLE_PERSISTENT_STORAGE_RULES_FLAG}="1", ENV{UDISKS_IGNORE}="1"\n`,
+}
+
 export function volumesSocketUnit(): string[] {
   return socketUnit('requests for volumes', [
     `ListenStream=${VOLUMES_SOCKET}`,

@@ -15,6 +15,7 @@ export type AttachDeps = { network: ClosedNetwork; catalog: VolumeCatalog; peers
 /** @throws {AgentError} */
 export async function attach(deps: AttachDeps, key: string, how: How, work: Work): Promise<Outcome> {
   const { network, catalog, peers } = deps
+  const wasOrphan = catalog.expect(key).isOrphan
   const online = catalog.expect(key).entries.flatMap(({ peerId }) => (peers.isOnline(peerId) ? [peerId] : []))
   const replies = await peers.refresh(catalog.expect(key), online, work.signal)
   const volume = catalog.expect(key)
@@ -29,9 +30,10 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
       work.step(`taking it over, since it cannot be moved: ${reasonOf(error)}`)
     }
   } else if (writer !== undefined && how !== 'anyway') expectLost(deps, volume, writer, replies, how)
-  // They may have the last snapshots, which nobody else has heard of.
-  using _believing = how === 'move' ? undefined : catalog.believeHolders(key)
-  const { history, entries } = catalog.expect(key)
+  const { history, entries, isOrphan } = catalog.expect(key)
+  // Whoever gave only the name did not ask for the word of holders.
+  if (isOrphan && !wasOrphan) throw new AgentError('not-found', `there is no volume ${name}`)
+  using _adopting = isOrphan ? catalog.adopt(key) : undefined
   const reachable = entries.filter(({ peerId }) => peerId === network.self || replies.has(peerId))
   const [[head], [newest]] = [history.heads(reachable), history.heads(entries)]
   const offline = entries.filter((one) => newest !== undefined && history.covers(one, newest.name))

@@ -1,25 +1,32 @@
 /**
  * The volumes of one network: a view of the `volume` records, and this node's own. A record
- * counts if its publisher has `volume:use` on this node; with `volume:hold` it can only say which of their snapshots it holds. Rules: protocols/volume/spec.md.
+ * counts if its publisher has `volume:use` on this node; with `volume:hold` only what a writer has signed counts. Rules: protocols/volume/spec.md.
  */
 import { isDeepStrictEqual } from 'node:util'
+import type { StatementSigner } from '../../protocols/membership/statement.ts'
 import { LEASE_MS_MAX } from '../../protocols/records/record.ts'
 import type { News } from '../../protocols/volume/exchange.ts'
-import { compareWriters, History } from '../../protocols/volume/history.ts'
+import { History } from '../../protocols/volume/history.ts'
+import { type Claim, type Claims, Evidence, isProven, proofOf, type Signers } from '../../protocols/volume/proof.ts'
 import {
   bodyOf,
+  countOf,
   type Entry,
   entryIn,
   nameOf,
+  type Snapshot,
   VOLUME_KIND,
   VOLUMES_PER_NODE_MAX,
   volumeKey,
   writerOf,
 } from '../../protocols/volume/volume.ts'
 import { AgentError } from '../error.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Inventory } from './inventory.ts'
+
+/** No honest epoch or count gets this far, and what follows it still fits into a record. */
+const UNPROVEN_NUMBER_MAX = 2 ** 40
 
 export type Holder = Entry & { peerId: string; mayUse: boolean }
 
@@ -33,26 +40,34 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   /** The node that has it attached. */
   writer: Holder | undefined
   isRemoved: boolean
+  /** Only members without `volume:use` tell of it, so they may have invented it. Its name alone never means it. */
+  isOrphan: boolean
+  /** What counts of a snapshot that a member without `volume:use` names. */
+  vouch(snapshot: Snapshot): Snapshot | undefined
 }
 
 export class VolumeCatalog implements Disposable {
   readonly #network: ClosedNetwork
   readonly #inventory: Inventory
+  readonly #signer: StatementSigner
   readonly #stack = new DisposableStack()
   /** By the volume's key, then by peer id. */
   readonly #said = new Map<string, Map<string, { seq: number; entry: Entry }>>()
   /** The keys in `#said`, by peer id. */
   readonly #keysOf = new Map<string, Set<string>>()
   readonly #volumes = new Map<string, Volume | undefined>()
-  readonly #believed = new Set<string>()
+  readonly #adopted = new Set<string>()
+  /** So that a signature is checked once for each record, and not at each change of the volume. */
+  readonly #checked = new WeakMap<Claim, { node: string; isSigned: boolean }>()
   readonly #listeners = new Set<(key: string) => void>()
   /** Own entries that are not in a record: the disk was full, or they come from the inventory. */
   readonly #unsaved = new Set<string>()
 
-  constructor(network: ClosedNetwork, inventory: Inventory) {
+  constructor(network: ClosedNetwork, inventory: Inventory, signer: StatementSigner) {
     const { records, membership, members, self } = network
     this.#network = network
     this.#inventory = inventory
+    this.#signer = signer
     for (const record of [...records.own(VOLUME_KIND), ...records.list(VOLUME_KIND)])
       this.hear(peerIdOf(record.publisher), record.name, record)
     for (const { network: id, key, entry } of inventory.list()) {
@@ -112,10 +127,10 @@ export class VolumeCatalog implements Disposable {
     return this.#said.get(key)?.get(this.#network.self)?.entry
   }
 
-  /** Publishes this node's entry, with the writers that its snapshots need; or withdraws it. It is on disk when this returns. */
+  /** Publishes this node's entry, with the writers and proofs that its snapshots need; or withdraws it. It is on disk when this returns. */
   put(key: string, wanted: Entry | undefined): void {
     const { records, self } = this.#network
-    const entry = wanted && this.#withLineage(key, wanted)
+    const entry = wanted && this.#withProofs(key, this.#withLineage(key, wanted))
     const isSame = isDeepStrictEqual(entry, this.own(key))
     if (isSame && !this.#unsaved.has(key)) return
     if (this.own(key) === undefined && this.ownKeys().length >= VOLUMES_PER_NODE_MAX)
@@ -148,13 +163,12 @@ export class VolumeCatalog implements Disposable {
     else this.#set(peerId, key, news && entry && { seq: news.seq, entry })
   }
 
-  /** Until disposed, what members with only `volume:hold` say counts even if nobody vouches for it. That lets them choose the volume's state. */
-  believeHolders(key: string): Disposable {
-    this.#believed.add(key)
-    this.#volumes.delete(key)
+  /** An orphan stays one until disposed, although this node's own record lists the first snapshot that arrives. */
+  adopt(key: string): Disposable {
+    this.#adopted.add(key)
     return {
       [Symbol.dispose]: () => {
-        this.#believed.delete(key)
+        this.#adopted.delete(key)
         this.#changed(key)
       },
     }
@@ -173,6 +187,44 @@ export class VolumeCatalog implements Disposable {
     const history = new History([entry, ...(this.get(key)?.entries ?? [])])
     const ids = [entry.writing, entry.sealed, ...entry.holds.map(({ name }) => writerOf(name))]
     return { ...entry, writers: history.lineageOf([...new Set(ids.flatMap((id) => id ?? []))]) }
+  }
+
+  /** Signs what this node has made. A snapshot that was found on the disk gets its time and proof from another record. */
+  #withProofs(key: string, entry: Entry): Entry {
+    const { id: network, self } = this.#network
+    const signed = <T extends Claim>(claim: T): T => ({
+      ...claim,
+      proof: proofOf({ network, key }, claim, this.#signer),
+    })
+    const withProof = (one: Snapshot): Snapshot => {
+      if (entry.writers.some(({ id, node }) => id === writerOf(one.name) && node === self)) return signed(one)
+      const others = this.get(key)?.entries.flatMap(({ holds }) => holds)
+      const same = others?.find(({ name, proof }) => name === one.name && proof !== undefined)
+      return same?.proof === undefined ? one : { ...one, takenMs: same.takenMs, proof: same.proof }
+    }
+    return {
+      ...entry,
+      writers: entry.writers.map((one) => (one.proof === undefined && one.node === self ? signed(one) : one)),
+      holds: entry.holds.map((one) => (one.proof === undefined ? withProof(one) : one)),
+    }
+  }
+
+  #signersOf(key: string): Signers {
+    const { id: network, members } = this.#network
+    return {
+      standingOf: (node) => {
+        if (this.allows(node, 'use', key)) return 'user'
+        return (this.#network.memberOf(node) ?? members.get(node)) === undefined ? 'gone' : 'member'
+      },
+      hasSigned: (node, claim) => {
+        const checked = this.#checked.get(claim)
+        if (checked?.node === node) return checked.isSigned
+        const publicKey = publisherOf(node)
+        const isSigned = publicKey !== undefined && isProven({ network, key }, claim, publicKey)
+        this.#checked.set(claim, { node, isSigned })
+        return isSigned
+      },
+    }
   }
 
   #set(peerId: string, key: string, said: { seq: number; entry: Entry } | undefined): void {
@@ -202,35 +254,32 @@ export class VolumeCatalog implements Disposable {
     const users = said.flatMap(([peerId, { entry }]) =>
       this.allows(peerId, 'use', key) ? [{ ...entry, peerId, mayUse: true }] : [],
     )
-    const latest = users
-      .flatMap(({ writers }) => writers)
-      .sort(compareWriters)
-      .at(-1)
-    const vouched = new History(users)
-    const heads = { holds: vouched.heads(users) }
-    const isBelieved = latest === undefined || this.#believed.has(key)
-    const holders = said.flatMap(([peerId, { entry }]): Holder[] => {
-      if (this.allows(peerId, 'use', key) || !this.allows(peerId, 'hold', key)) return []
-      const holder = {
-        ...entry,
-        peerId,
-        mayUse: false,
-        writing: undefined,
-        removed: undefined,
-        dropped: [],
-        unlabeled: [],
-      }
-      if (isBelieved) return [holder]
-      const holds = entry.holds.flatMap(({ name, takenMs }) => (vouched.covers(heads, name) ? [{ name, takenMs }] : []))
-      return [{ ...holder, writers: [], holds }]
-    })
+    const unproven = said.flatMap(([peerId, { entry }]) =>
+      !this.allows(peerId, 'use', key) && this.allows(peerId, 'hold', key) ? [{ ...entry, peerId }] : [],
+    )
+    const isOrphan =
+      unproven.length > 0 && (this.#adopted.has(key) || users.every(({ writers }) => writers.length === 0))
+    const evidence = isOrphan ? ON_TRUST : new Evidence(users, unproven, this.#signersOf(key))
+    const ignored = { mayUse: false, writing: undefined, removed: undefined, dropped: [], unlabeled: [] }
     // Where records disagree about a writer or a label, the first one counts.
-    const entries = [...users, ...holders]
+    const entries = [...users, ...unproven.map((one): Holder => ({ ...one, ...ignored, ...evidence.claims(one) }))]
+    const history = new History(entries)
+    const latest = history.latestWriter()
     const writer = latest && entries.find(({ writing, peerId }) => writing === latest.id && peerId === latest.node)
     const first = writer ?? entries[0]
     if (first === undefined) return undefined
     const { sizeBytes, copies } = first
     const isRemoved = entries.some(({ removed }) => removed)
-    return { key, name: nameOf(key), sizeBytes, copies, history: new History(entries), entries, writer, isRemoved }
+    const vouch = (snapshot: Snapshot) => evidence.snapshot(snapshot)
+    return { key, name: nameOf(key), sizeBytes, copies, history, entries, writer, isRemoved, isOrphan, vouch }
   }
+}
+
+/** Nobody is left to vouch for an orphan. Whoever attaches it by its id takes its holders' word, within numbers that leave it usable. */
+const ON_TRUST: Pick<Evidence, 'claims' | 'snapshot'> = {
+  claims: ({ writers, holds }: Claims) => ({
+    writers: writers.filter(({ epoch, from = '' }) => Math.max(epoch, countOf(from)) <= UNPROVEN_NUMBER_MAX),
+    holds: holds.flatMap((one) => ON_TRUST.snapshot(one) ?? []),
+  }),
+  snapshot: (one) => (countOf(one.name) <= UNPROVEN_NUMBER_MAX ? one : undefined),
 }

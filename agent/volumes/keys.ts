@@ -32,7 +32,7 @@ export const VOLUME_KEYS = {
     reloads: true,
     help: 'disk space for copies of other members’ volumes, or auto',
     details:
-      'With the root helper, `auto` is what its disk has free, and 0 refuses all copies and all volumes that others want to move here. Without it, `auto` is 0, and a size lets this machine keep copies in its state directory; it cannot attach or open those, but other members can fetch them.',
+      'With the root helper, `auto` is what its disk has free, and 0 refuses all copies. A volume that another member moves here counts as one. Without it, `auto` is 0, and a size lets this machine keep copies in its state directory; it cannot attach or open those, but other members can fetch them.',
   },
   volume_grace: {
     field: 'volumeGraceMs',

@@ -23,6 +23,8 @@ const FETCHED_HOLDS_MAX = HOLDS_MAX - 8
 /** A chain of stream files, and some to spare. */
 const STEPS_MAX = 2_000
 const PROGRESS_MS = 5_000
+/** With less than this share free, a member that only keeps copies has this long to get past an old snapshot. One with stream files pauses for 30 s. */
+const NEARLY_FULL = { freeShare: 0.1, patienceMs: 40_000 }
 
 /** Who uses volumes on this node. */
 export type Users = {
@@ -45,7 +47,9 @@ export class Replica {
   readonly #changes = new Turns()
   readonly #fetches = new Turns()
   /** Snapshots that are being read. */
-  readonly #pins = new Set<{ name: string }>()
+  readonly #pins = new Set<{ name: string; end?: (() => void) | undefined }>()
+  /** By name: since when a snapshot has not been the latest. On the monotonic clock. */
+  #oldSinceMs = new Map<string, number>()
   /** By peer id: what it was last sent. Its record may not list that yet, or it may want to resume. */
   readonly #sent = new Map<string, Increment>()
   #pulling: { peerId: string; stop: AbortController } | undefined
@@ -98,9 +102,9 @@ export class Replica {
     return this.open()
   }
 
-  /** Keeps a snapshot until disposed. */
-  pin(name: string): Disposable {
-    const pin = { name }
+  /** Keeps a snapshot until disposed. With `end`, a volume that is nearly full can ask for that. */
+  pin(name: string, end?: () => void): Disposable {
+    const pin = { name, end }
     this.#pins.add(pin)
     return { [Symbol.dispose]: () => void this.#pins.delete(pin) }
   }
@@ -226,7 +230,7 @@ export class Replica {
     return increment
   }
 
-  /** Fetches a snapshot from whoever has it, the writer first. Unless `isExact`, a later state of it will do. Resolves with what is here. */
+  /** Fetches a snapshot from whoever has it: the writer first, then its other users. Unless `isExact`, a later state of it will do. Resolves with what is here. */
   fetch(want: string, isExact: boolean, work: Work): Promise<string> {
     const { peers, self } = this.#deps
     const found = (entry: Pick<Entry, 'holds'>) => {
@@ -238,7 +242,8 @@ export class Replica {
     const fetchFromAny = async () => {
       await this.open()
       const { entries, writer, name } = this.volume
-      const rank = (one: (typeof entries)[number]) => Number(one === writer) * 2 + Number(one.store === 'image')
+      const rank = (one: (typeof entries)[number]) =>
+        Number(one === writer) * 4 + Number(one.mayUse) * 2 + Number(one.store === 'image')
       const sources = entries.filter((one) => one.peerId !== self && peers.isOnline(one.peerId) && found(one))
       let failure: unknown
       for (const { peerId } of sources.sort((a, b) => rank(b) - rank(a))) {
@@ -300,7 +305,7 @@ export class Replica {
 
   /** Resolves with the name of the snapshot that came. */
   async #receive(peerId: string, request: Pull, work: Work): Promise<string> {
-    const { peers } = this.#deps
+    const { peers, catalog } = this.#deps
     const node = peers.nameOf(peerId)
     if (this.entry.holds.length >= FETCHED_HOLDS_MAX)
       throw new AgentError('limit', `${this.volume.name} has too many branches and labels`)
@@ -313,9 +318,10 @@ export class Replica {
       this.#pulling = undefined
     })
     let name = ''
-    await pull({ peers, peerId, key: this.key, signal }, request, async (increment, stream) => {
-      const { snapshot, parent } = increment
-      const { history } = this.volume
+    await pull({ peers, peerId, key: this.key, signal }, request, async ({ snapshot: named, parent }, stream) => {
+      const { history, vouch } = this.volume
+      const snapshot = catalog.allows(peerId, 'use', this.key) ? named : vouch(named)
+      if (snapshot === undefined) throw new AgentError('failed', `${node} sent a snapshot that no writer has signed`)
       const isRelated = history.contains(snapshot.name, request.want) || history.contains(request.want, snapshot.name)
       const isKnown = history.writer(writerOf(snapshot.name)) !== undefined
       if (!isKnown || !isRelated || (parent !== undefined && !request.have.includes(parent)))
@@ -323,7 +329,7 @@ export class Replica {
       name = snapshot.name
       if (this.entry.holds.some((one) => one.name === name)) return
       pins.use(this.pin(name))
-      await this.store.receive(increment, withProgress(stream, `from ${node}`, work), signal)
+      await this.store.receive({ snapshot, parent }, withProgress(stream, `from ${node}`, work), signal)
       this.update({ holds: [snapshot, ...this.entry.holds] })
     })
     return name
@@ -374,6 +380,7 @@ export class Replica {
     const writer = this.volume.history.nextWriter(randomBytes(8).toString('hex'), this.#deps.self, from)
     this.update({ writing: writer.id, writers: [...this.entry.writers, writer], trouble: undefined })
     await this.#snapshot()
+    this.#expectWriter()
   }
 
   async #seal(): Promise<Snapshot> {
@@ -426,11 +433,14 @@ export class Replica {
     const others = entries.filter(
       ({ peerId, trouble }) => peerId !== self && (!isTight || (peers.isOnline(peerId) && trouble === undefined)),
     )
+    const overdue = this.#overdue(held, state !== undefined && state.freeBytes < sizeBytes * NEARLY_FULL.freeShare)
+    for (const { name, end } of this.#pins) if (overdue.has(name)) end?.()
     // The latest snapshot in common with each other node makes its next increment small.
-    const bases = others.slice(0, 2 * COPIES_MAX).flatMap(({ peerId, holds }) => {
+    const bases = others.slice(0, 2 * COPIES_MAX).flatMap(({ peerId, holds, mayUse }) => {
       const base = held.find((one) => holds.some(({ name }) => name === one.name))?.name
       const sent = this.#sent.get(peerId)?.snapshot.name
-      return sent === undefined || (base !== undefined && history.contains(base, sent)) ? [base] : [base, sent]
+      const both = sent === undefined || (base !== undefined && history.contains(base, sent)) ? [base] : [base, sent]
+      return both.filter((name = '') => mayUse || !overdue.has(name))
     })
     const old = isCramped || state === undefined ? [] : worthKeeping(held)
     const kept = new Set([
@@ -448,6 +458,14 @@ export class Replica {
     const needsRoom = isCramped || this.#pulling !== undefined || (!this.isWriter && this.#isTight(writer))
     if (state !== undefined && state.sizeBytes > sizeBytes && !needsRoom)
       await this.#image.shrink().catch(() => undefined)
+  }
+
+  /** The snapshots that are no longer kept for members without `volume:use`, which could otherwise fill the volume by never catching up. */
+  #overdue(held: readonly Snapshot[], isNearlyFull: boolean): Set<string> {
+    const nowMs = performance.now()
+    this.#oldSinceMs = new Map(held.slice(1).map(({ name }) => [name, this.#oldSinceMs.get(name) ?? nowMs]))
+    const late = [...this.#oldSinceMs].filter(([, sinceMs]) => isNearlyFull && nowMs - sinceMs > NEARLY_FULL.patienceMs)
+    return new Set(late.map(([name]) => name))
   }
 
   #isTight(usage: Pick<Entry, 'usedBytes'> | undefined): boolean {

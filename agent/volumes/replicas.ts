@@ -30,8 +30,8 @@ export class Replicas implements AsyncDisposable {
     this.#stack.adopt(setInterval(() => this.#tidy(), TIDY_MS).unref(), clearInterval)
     const copyBytes = () =>
       catalog.ownKeys().reduce((sum, key) => {
-        const { store, writing, sizeBytes = 0 } = catalog.own(key) ?? {}
-        return store === 'image' && writing === undefined ? sum + sizeBytes : sum
+        const { store, writing, guest, sizeBytes = 0 } = catalog.own(key) ?? {}
+        return store === 'image' && (writing === undefined || guest) ? sum + sizeBytes : sum
       }, 0)
     stores.copyBytes.add(copyBytes)
     this.#stack.defer(() => void stores.copyBytes.delete(copyBytes))
@@ -76,8 +76,9 @@ export class Replicas implements AsyncDisposable {
       const kept = this.#staying(key)
       const isThere = kept !== undefined && catalog.own(key)?.store === 'image'
       if (work.isRemote && !isThere) await stores.kindForCopy(this.idOf(key), sizeBytes, 0)
-      if (kept === undefined) return await this.#add(volume, 'image')
-      return isThere ? kept : await this.#convert(kept, work)
+      const image = isThere ? kept : await (kept === undefined ? this.#add(volume, 'image') : this.#convert(kept, work))
+      image.replica.update({ guest: work.isRemote })
+      return image
     })
   }
 

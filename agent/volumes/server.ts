@@ -134,7 +134,10 @@ export class VolumeServer implements AsyncDisposable {
     await replica.open()
     const increment = replica.offer(peerId, request)
     using pins = new DisposableStack()
-    for (const name of [increment.snapshot.name, increment.parent]) if (name) pins.use(replica.pin(name))
+    const end = this.#deps.volumes.catalog.allows(peerId, 'use', key)
+      ? undefined
+      : () => abort.abort(new AgentError('failed', 'the volume is nearly full, and the transfer took too long'))
+    for (const name of [increment.snapshot.name, increment.parent]) if (name) pins.use(replica.pin(name, end))
     const silence = setTimeout(() => abort.abort(new AgentError('failed', 'the transfer stalled')), SILENCE_MS_MAX)
     pins.defer(() => clearTimeout(silence))
     await write(encodeCbor({ type: 'stream', ...increment }))

@@ -46,7 +46,7 @@ export const METRICS: MetricTable<() => VolumeView[]> = {
 }
 
 export function startVolumes(
-  { config, state, db }: Context<VolumeConfig>,
+  { config, state, db, key }: Context<VolumeConfig>,
   { admission, networks }: Deps,
 ): Part & VolumeSites {
   const stores = new Stores(connectDisks(config.volumeHelper), state.file('volumes'), config.volumeRoomBytes)
@@ -57,7 +57,7 @@ export function startVolumes(
   let isOpen = false
 
   async function join(network: ClosedNetwork, stack: AsyncDisposableStack): Promise<void> {
-    const volumes = stack.use(new Volumes(network, { stores, inventory, graceMs: () => graceMs }))
+    const volumes = stack.use(new Volumes(network, { stores, inventory, key, graceMs: () => graceMs }))
     stack.use(await VolumeServer.start({ volumes, gate: admission.gate, audit: admission.audit }))
     readers.set(volumes, new FileReader(volumes, stack.use(await FileServer.start(volumes, admission.audit))))
     sites.set(network.id, volumes)

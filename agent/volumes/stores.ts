@@ -14,7 +14,7 @@ export class Stores {
   readonly disks: Disks
   /** `volume_room`; undefined is `auto`. */
   roomBytes: number | undefined
-  /** For each network: the size of the images that are only copies. */
+  /** For each network: the size of the images that are copies, or that other members have attached here. */
   readonly copyBytes = new Set<() => number>()
   readonly #directory: string
   readonly #streams: Room = { usedBytes: 0, bytesMax: () => this.roomBytes ?? 0 }

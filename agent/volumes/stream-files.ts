@@ -5,6 +5,7 @@
 import { createReadStream, readdirSync, renameSync, rmSync, statSync } from 'node:fs'
 import { mkdir, open, rm } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
+import { withoutLabel } from '../../protocols/volume/history.ts'
 import type { Snapshot } from '../../protocols/volume/volume.ts'
 import { AgentError } from '../error.ts'
 import { freeBytesOf, syncPath, writeFault } from '../state/disk.ts'
@@ -16,7 +17,7 @@ const CHAIN_LENGTH_MAX = 1_000
 const INCREMENTS_BYTES_MIN = 64 * 1024 * 1024
 /** The agent's databases are on the same disk. */
 const RESERVED_BYTES = 256 * 1024 * 1024
-const FILE_NAME = /^([0-9a-f]{16}-\d+)_(?:full|([0-9a-f]{16}-\d+))_(\d+)$/
+const FILE_NAME = /^([0-9a-f]{16}-\d+)_(?:full|([0-9a-f]{16}-\d+))_(\d+)_([\w-]*)$/
 const PARTIAL = 'partial'
 
 type Link = Increment & { sizeBytes: number }
@@ -43,10 +44,14 @@ export class StreamFiles implements Store {
     const files = new Set(readdirSync(this.#directory))
     this.#forget([...this.#links.values()].filter((link) => !files.has(basename(this.#pathOf(link)))))
     for (const file of files) {
-      const [, name, parent, taken] = FILE_NAME.exec(file) ?? []
+      const [, name, parent, taken, proof] = FILE_NAME.exec(file) ?? []
       if (name === undefined || this.#links.has(name)) continue
       const sizeBytes = statSync(join(this.#directory, file)).size
-      this.#links.set(name, { snapshot: { name, takenMs: Number(taken) }, ...(parent && { parent }), sizeBytes })
+      this.#links.set(name, {
+        snapshot: { name, takenMs: Number(taken), ...(proof && { proof }) },
+        ...(parent && { parent }),
+        sizeBytes,
+      })
       this.#room.usedBytes += sizeBytes
     }
     return [...this.#links.values()].flatMap(({ snapshot }) =>
@@ -75,7 +80,7 @@ export class StreamFiles implements Store {
   }
 
   async receive(increment: Increment, stream: AsyncIterable<Uint8Array>): Promise<void> {
-    const { name, takenMs } = increment.snapshot
+    const { name } = increment.snapshot
     // It is inside a chain here, although no longer announced.
     if (this.#chainOf(name).length > 0) return
     await this.#delete([...this.#links.values()].filter(({ snapshot }) => snapshot.name === name))
@@ -94,7 +99,7 @@ export class StreamFiles implements Store {
       }
       await file.sync()
       renameSync(partial, this.#pathOf(increment))
-      this.#links.set(name, { ...increment, snapshot: { name, takenMs }, sizeBytes })
+      this.#links.set(name, { ...increment, snapshot: withoutLabel(increment.snapshot), sizeBytes })
     } catch (error) {
       this.#room.usedBytes -= sizeBytes
       await rm(partial, { force: true })
@@ -139,6 +144,6 @@ export class StreamFiles implements Store {
   }
 
   #pathOf({ snapshot, parent }: Increment): string {
-    return join(this.#directory, `${snapshot.name}_${parent ?? 'full'}_${snapshot.takenMs}`)
+    return join(this.#directory, `${snapshot.name}_${parent ?? 'full'}_${snapshot.takenMs}_${snapshot.proof ?? ''}`)
   }
 }

@@ -14,7 +14,7 @@ const NEARLY_FULL = 0.8
 type Surroundings = { peers: Pick<Peers, 'nameOf' | 'isOnline' | 'errorFrom'>; network: string; hasNamesake: boolean }
 
 export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surroundings): VolumeView {
-  const { key, name, sizeBytes, copies, history, entries, writer } = volume
+  const { key, name, sizeBytes, copies, history, entries, writer, isOrphan } = volume
   const nodeOf = ({ peerId, trouble }: Holder) => ({
     peerId,
     node: peers.nameOf(peerId),
@@ -45,10 +45,17 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surround
   const counted = `${good.length} of ${copies}${names.length > 0 ? `: ${names.join('; ')}` : ''}`
   const branchHeads = heads.filter((one) => one !== main)
   const nodeOfBranch = ({ name: head }: Snapshot) => peers.nameOf(history.writer(writerOf(head))?.node ?? '')
+  const users = entries.filter(({ mayUse, peerId }) => mayUse && peers.isOnline(peerId))
+  // Nothing proves the content, so a member without `volume:use` is not offered as the only source of a state that the users have left behind.
+  const sourcesOf = (snapshot: string) => {
+    const all = entries.filter(({ holds }) => holds.some((one) => one.name === snapshot))
+    const isLeftBehind = !users.some((one) => all.includes(one)) && users.some((one) => history.covers(one, snapshot))
+    return all.filter(({ mayUse }) => mayUse || !isLeftBehind)
+  }
   return {
     name,
     id: key.slice(name.length + 1),
-    ref: hasNamesake ? key.slice(0, name.length + 1 + SHORT_ID_LENGTH) : name,
+    ref: isOrphan ? key : hasNamesake ? key.slice(0, name.length + 1 + SHORT_ID_LENGTH) : name,
     network,
     sizeBytes,
     usedBytes: (writer ?? entries.find((one) => one.usedBytes !== undefined))?.usedBytes,
@@ -57,13 +64,14 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake }: Surround
     summary: copies === 0 && good.length === 0 ? 'none' : counted,
     writer: writer && nodeOf(writer),
     holders,
-    snapshots: history.held(entries).map((one) => ({
-      ...one,
-      isMain: isMain(one),
-      holders: entries
-        .filter(({ holds }) => holds.some((held) => held.name === one.name))
-        .map((holder) => ({ ...nodeOf(holder), canAttach: holder.store === 'image' })),
-    })),
+    snapshots: history
+      .held(entries)
+      .map(({ proof: _, ...one }) => ({
+        ...one,
+        isMain: isMain(one),
+        holders: sourcesOf(one.name).map((holder) => ({ ...nodeOf(holder), canAttach: holder.store === 'image' })),
+      }))
+      .filter((one) => one.holders.length > 0),
     branches: branchHeads.map((head) => {
       const isUnique = branchHeads.every((one) => one === head || nodeOfBranch(one) !== nodeOfBranch(head))
       return { name: isUnique ? nodeOfBranch(head) : head.name, node: nodeOfBranch(head), snapshot: head.name }

@@ -4,6 +4,7 @@ import type { How, Outcome, Pull, VolumeRequest } from '../../protocols/volume/e
 import { DROPPED_MAX, type Entry, emptyEntry, LABELS_MAX, nameOf } from '../../protocols/volume/volume.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import { AgentError } from '../error.ts'
+import type { NodeKey } from '../identity/node-key.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { allowHint } from '../routing/services.ts'
 import { Turns } from '../turns.ts'
@@ -32,7 +33,7 @@ export type Attached = {
   isComplete: boolean
 }
 /** What the networks of a node have in common. */
-type Shared = { stores: Stores; inventory: Inventory; graceMs: () => number }
+type Shared = { stores: Stores; inventory: Inventory; key: NodeKey; graceMs: () => number }
 type Request = Exclude<VolumeRequest, Pull>
 
 export class Volumes implements AsyncDisposable {
@@ -49,8 +50,8 @@ export class Volumes implements AsyncDisposable {
   readonly #checked = new Map<string, Promise<unknown>>()
   readonly #stopping = new AbortController()
 
-  constructor(network: ClosedNetwork, { stores, inventory, graceMs }: Shared) {
-    const catalog = new VolumeCatalog(network, inventory)
+  constructor(network: ClosedNetwork, { stores, inventory, key, graceMs }: Shared) {
+    const catalog = new VolumeCatalog(network, inventory, key)
     const peers = new Peers(network, catalog)
     const users = {
       of: (name: string) => [...this.#users].flatMap((one) => one.of(name)),
@@ -88,10 +89,10 @@ export class Volumes implements AsyncDisposable {
   }
 
   names(): string[] {
-    return [...new Set(this.#visible().map(({ name }) => name))]
+    return [...new Set(this.#visible().flatMap(({ name, isOrphan }) => (isOrphan ? [] : [name])))]
   }
 
-  /** `ref` is a name, or `NAME.ID` with a prefix of the id. */
+  /** `ref` is a name, or `NAME.ID` with a prefix of the id. An orphan needs its whole id. */
   find(ref: string): VolumeView | undefined {
     const volume = this.#find(ref)
     return volume && this.#viewOf(volume, this.#visible())
@@ -124,8 +125,8 @@ export class Volumes implements AsyncDisposable {
   /** The new volume is attached here. */
   create({ name, sizeBytes, copies }: { name: string; sizeBytes: number; copies: number }): Promise<VolumeView> {
     return this.#creating.take(async () => {
-      const keys = this.catalog.keys().filter((one) => nameOf(one) === name)
-      if (keys.some((one) => this.catalog.get(one)?.isRemoved === false))
+      const all = this.catalog.keys().flatMap((one) => (nameOf(one) === name ? (this.catalog.get(one) ?? []) : []))
+      if (all.some(({ isRemoved, isOrphan }) => !isRemoved && !isOrphan))
         throw new AgentError('taken', `the volume ${name} exists already`, {
           next: `\`agent volume show ${name}\` shows it.`,
         })
@@ -360,7 +361,8 @@ export class Volumes implements AsyncDisposable {
 
   /** Of two volumes with one name, the name means the one that is attached here. */
   #find(ref: string): Volume | undefined {
-    const all = this.#visible().filter(({ key }) => key.startsWith(ref.includes('.') ? ref : `${ref}.`))
+    const prefix = ref.includes('.') ? ref : `${ref}.`
+    const all = this.#visible().filter(({ key, isOrphan }) => (isOrphan ? key === ref : key.startsWith(prefix)))
     const here = all.filter(({ writer }) => writer?.peerId === this.network.self)
     const [volume, ...others] = here.length === 1 ? here : all
     if (others.length === 0) return volume
@@ -370,7 +372,7 @@ export class Volumes implements AsyncDisposable {
   }
 
   #viewOf(volume: Volume, all: readonly Volume[]): VolumeView {
-    const hasNamesake = all.some((one) => one.name === volume.name && one.key !== volume.key)
+    const hasNamesake = all.some((one) => one.name === volume.name && one.key !== volume.key && !one.isOrphan)
     return viewOf(volume, { peers: this.peers, network: this.network.name, hasNamesake })
   }
 

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { ERROR_CODES, MESSAGE_LENGTH_MAX } from '../run/exchange.ts'
 import { COPIES_MAX } from './limits.ts'
-import { HOLDS_MAX, label, snapshotName, takenMs, volumeKey } from './volume.ts'
+import { HOLDS_MAX, label, proof, snapshotName, takenMs, volumeKey } from './volume.ts'
 
 export const VOLUME_PROTOCOL = '/undernet/volume/1'
 /** Per member. */
@@ -46,7 +46,7 @@ const request = z.discriminatedUnion('op', [
 
 const envelope = z.object({ volume: volumeKey, news, request })
 
-const snapshot = z.object({ name: snapshotName, takenMs, label: label.optional() })
+const snapshot = z.object({ name: snapshotName, takenMs, label: label.optional(), proof: proof.exactOptional() })
 
 const outcome = z.object({
   /** The one that was taken, or that the node went on from. */

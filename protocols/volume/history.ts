@@ -88,7 +88,7 @@ export class History {
     for (const { holds } of entries)
       for (const one of holds)
         if (!all.has(one.name) && this.isValid(one.name))
-          all.set(one.name, this.#unlabeled.includes(one.name) ? { name: one.name, takenMs: one.takenMs } : one)
+          all.set(one.name, this.#unlabeled.includes(one.name) ? withoutLabel(one) : one)
     return [...all.values()].sort((a, b) => this.#compare(b.name, a.name))
   }
 
@@ -183,6 +183,10 @@ export class History {
     this.#vectors.set(id, vector)
     return vector
   }
+}
+
+export function withoutLabel({ label: _, ...rest }: Snapshot): Snapshot {
+  return rest
 }
 
 export function isIn({ writer, first, last }: Span, snapshot: string): boolean {

@@ -26,6 +26,8 @@ const writerId = z.string().regex(/^[0-9a-f]{16}$/, 'not a writer')
 export const snapshotName = z.string().regex(/^[0-9a-f]{16}-[1-9]\d{0,14}$/, 'not a snapshot')
 export const label = z.string().regex(NAME_PATTERN, 'must be lower-case letters, digits and dashes, at most 63')
 export const takenMs = z.int().min(0).max(TIME_MS_MAX)
+/** A writer's signature: see proof.ts. */
+export const proof = z.string().regex(/^[\w-]{86}$/, 'not a signature')
 const count = z.int().min(1)
 
 const body = z.object({
@@ -34,8 +36,14 @@ const body = z.object({
   store: z.enum(['image', 'streams']).optional(),
   writing: writerId.optional(),
   sealed: writerId.optional(),
+  guest: z.literal(true).optional(),
   writers: z.array(z.tuple([writerId, count.max(EPOCH_MAX), peerId, snapshotName.nullable()])).max(WRITERS_MAX),
   holds: z.array(z.tuple([snapshotName, takenMs, label.nullable()])).max(HOLDS_MAX),
+  proofs: z
+    .string()
+    .transform((text) => text.split(','))
+    .pipe(z.array(proof.or(z.literal(''))).max(WRITERS_MAX + HOLDS_MAX))
+    .optional(),
   dropped: z.array(z.tuple([writerId, count, count])).max(DROPPED_MAX),
   unlabeled: z.array(snapshotName).max(LABELS_MAX),
   usedBytes: z.int().min(0).optional(),
@@ -45,14 +53,14 @@ const body = z.object({
 })
 
 /** One attachment of a volume. It went on `from` a snapshot, unless it created the volume. */
-export type Writer = { id: string; epoch: number; node: string; from: string | undefined }
+export type Writer = { id: string; epoch: number; node: string; from: string | undefined; proof?: string }
 /** `takenMs` is for people and for thinning out old snapshots. It never decides which state is newer. */
-export type Snapshot = { name: string; takenMs: number; label?: string | undefined }
+export type Snapshot = { name: string; takenMs: number; label?: string | undefined; proof?: string }
 /** The snapshots of a writer with these counts, inclusive. */
 export type Span = { writer: string; first: number; last: number }
 
 type Body = z.infer<typeof body>
-export type Entry = Omit<Body, 'writers' | 'holds' | 'dropped'> & {
+export type Entry = Omit<Body, 'writers' | 'holds' | 'proofs' | 'dropped'> & {
   writers: readonly Writer[]
   holds: readonly Snapshot[]
   dropped: readonly Span[]
@@ -60,22 +68,36 @@ export type Entry = Omit<Body, 'writers' | 'holds' | 'dropped'> & {
 
 /** Undefined for an invalid body. */
 export function entryIn(value: unknown): Entry | undefined {
-  const said = body.safeParse(value).data
-  return (
-    said && {
-      ...said,
-      writers: said.writers.map(([id, epoch, node, from]) => ({ id, epoch, node, from: from ?? undefined })),
-      holds: said.holds.map(([name, taken, text]) => ({ name, takenMs: taken, ...(text !== null && { label: text }) })),
-      dropped: said.dropped.map(([writer, first, last]) => ({ writer, first, last })),
-    }
-  )
+  const { data } = body.safeParse(value)
+  if (data === undefined) return undefined
+  const { proofs = [], writers, holds, dropped, ...rest } = data
+  const proofAt = (at: number) => (proofs[at] ? { proof: proofs[at] } : {})
+  return {
+    ...rest,
+    writers: writers.map(([id, epoch, node, from], at) => ({
+      id,
+      epoch,
+      node,
+      from: from ?? undefined,
+      ...proofAt(at),
+    })),
+    holds: holds.map(([name, taken, text], at) => ({
+      name,
+      takenMs: taken,
+      ...(text !== null && { label: text }),
+      ...proofAt(writers.length + at),
+    })),
+    dropped: dropped.map(([writer, first, last]) => ({ writer, first, last })),
+  }
 }
 
 export function bodyOf({ writers, holds, dropped, ...rest }: Entry): unknown {
+  const proofs = [...writers, ...holds].map((one) => one.proof ?? '')
   return {
     ...Object.fromEntries(Object.entries(rest).filter(([, value]) => value !== undefined)),
     writers: writers.map(({ id, epoch, node, from }) => [id, epoch, node, from ?? null]),
     holds: holds.map((one) => [one.name, one.takenMs, one.label ?? null]),
+    ...(proofs.some(Boolean) && { proofs: proofs.join() }),
     dropped: dropped.map(({ writer, first, last }) => [writer, first, last]),
   }
 }

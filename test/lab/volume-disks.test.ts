@@ -216,6 +216,7 @@ describe('the helper for volumes', needs('btrfs'), () => {
       [commands.file('g'), commands.clone('g', uuidOf(1), 'up/live/secret'), END],
       [commands.node('null', 0o20666n, 0x103n), commands.write('null', 'x'), END],
       [commands.fifo('p'), commands.write('p', 'x'), END],
+      [commands.fifo('p'), commands.file('g'), commands.clone('g', uuidOf(2), 'p'), END],
       [Buffer.from(commands.write('f', 'bad checksum')).fill(0, 6, 10), END],
       [commands.file('cut')],
       [END, END],
@@ -290,6 +291,12 @@ describe('the helper for volumes', needs('btrfs'), () => {
     await disks.snapshot(id, nth(1))
     expect(() => fs.writeFileSync(join(path, 'large'), Buffer.alloc(IMAGE_BYTES_MIN, 1))).toThrow('ENOSPC')
     await disks.snapshot(id, nth(2))
+    // udev looks for RAID superblocks there.
+    const isTailEmpty = () =>
+      execFileSync('tail', ['-c', '1M', join(small.imageDirectory, `${id}.img`)], { maxBuffer: 2 * MIB }).equals(
+        Buffer.alloc(MIB),
+      )
+    expect(isTailEmpty()).toBe(true)
     await disks.prune(id, [nth(1)])
     fs.rmSync(join(path, 'large'))
     expect(await disks.snapshot(id, nth(3), nth(2))).toBe(true)
@@ -305,6 +312,7 @@ describe('the helper for volumes', needs('btrfs'), () => {
     await expect(disks.mount(id, 256 * MIB)).rejects.toEqual(failure('limit'))
     fs.rmSync(join(path, 'big'))
     expect(await disks.mount(id, 256 * MIB)).toMatchObject({ sizeBytes: 256 * MIB })
+    expect(isTailEmpty()).toBe(true)
     expect(fs.statSync(join(small.imageDirectory, `${id}.img`)).blocks * 512).toBeGreaterThanOrEqual(256 * MIB)
     await disks.destroy(id)
     await disks.destroy(id)

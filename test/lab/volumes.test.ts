@@ -126,12 +126,13 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await on('nas', 'rm', 'db')).toContain('There is no volume db')
   })
 
-  test('is not moved to a member that offers no room', async () => {
-    await net.restart('box', { env: { UNDERNET_VOLUME_ROOM: '0' } })
-    await on('nas', 'create', 'unwanted', ...SMALL)
+  test('is not moved to a member beyond the room that it offers', async () => {
+    await net.restart('box', { env: { UNDERNET_VOLUME_ROOM: '300MiB' } })
+    for (const name of ['wanted', 'unwanted']) await on('nas', 'create', name, ...SMALL)
     await net.when('box', 'unwanted', ({ writer }) => writer?.isOnline)
-    expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: it keeps no copies')
-    expect(await net.imagesOn('box')).toEqual([])
+    await on('nas', 'move', 'wanted', 'box')
+    expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: no room within `volume_room`')
+    expect(await net.imagesOn('box')).toHaveLength(1)
   })
 })
 

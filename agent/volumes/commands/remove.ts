@@ -67,7 +67,10 @@ function volumeTarget(
   anyway: boolean | undefined,
 ): Target | undefined {
   const { ref, what } = splitRef(name)
-  const all = volumes.filter((one) => `${one.name}.${one.id}`.startsWith(ref.includes('.') ? ref : `${ref}.`))
+  const all = volumes.filter((one) => {
+    const key = `${one.name}.${one.id}`
+    return one.ref === key ? ref === key : key.startsWith(ref.includes('.') ? ref : `${ref}.`)
+  })
   const [volume] = all
   if (volume === undefined)
     return what === undefined ? undefined : { name, isMissing: true, text: `There is no volume ${ref}.` }

@@ -15,6 +15,11 @@ const MIB = 1024 * 1024
 const IMAGES_MAX = 256
 /** Images leave this much of the disk to the rest of the machine. */
 const SPARE = { share: 0.05, bytesMin: 32 * MIB, bytesMax: 2048 * MIB }
+/**
+ * Each file ends with this many zeros, outside btrfs and outside the sizes here. udev looks for RAID superblocks at the end of a device, and a file
+ * in the volume must not put one there.
+ */
+const TAIL_BYTES = 2 * MIB
 const BTRFS_MAGIC = 0x9123683e
 
 export class ImageFiles {
@@ -38,7 +43,8 @@ export class ImageFiles {
   }
 
   async sizeOf(id: string): Promise<number | undefined> {
-    return (await stat(this.pathOf(id)).catch(ignoring('ENOENT')))?.size
+    const stats = await stat(this.pathOf(id)).catch(ignoring('ENOENT'))
+    return stats && stats.size - TAIL_BYTES
   }
 
   async room(): ReturnType<Disks['room']> {
@@ -49,7 +55,7 @@ export class ImageFiles {
       if (id !== undefined && sizeBytes !== undefined) images.push({ id, sizeBytes })
     }
     const { bavail, blocks, bsize } = await statfs(this.#directory)
-    const spareBytes = Math.min(Math.max(blocks * bsize * SPARE.share, SPARE.bytesMin), SPARE.bytesMax)
+    const spareBytes = Math.min(Math.max(blocks * bsize * SPARE.share, SPARE.bytesMin), SPARE.bytesMax) + TAIL_BYTES
     return { freeBytes: images.length < IMAGES_MAX ? Math.max(0, Math.floor(bavail * bsize - spareBytes)) : 0, images }
   }
 
@@ -61,6 +67,7 @@ export class ImageFiles {
         await allocate(draft, sizeBytes)
         // A second copy of the metadata in the same file would cost room and time; the copies are on other machines.
         await run('mkfs.btrfs', '--quiet', '--nodiscard', '--metadata', 'single', '--data', 'single', draft)
+        await allocate(draft, sizeBytes + TAIL_BYTES)
         await rename(draft, this.pathOf(id))
       } finally {
         await rm(draft, { force: true })
@@ -72,11 +79,19 @@ export class ImageFiles {
   grow(id: string, fromBytes: number, toBytes: number): Promise<void> {
     return this.#allocations.take(async () => {
       await this.#requireRoom(toBytes - fromBytes)
-      await allocate(this.pathOf(id), toBytes).catch(async (error) => {
-        await truncate(this.pathOf(id), fromBytes)
+      await allocate(this.pathOf(id), toBytes + TAIL_BYTES).catch(async (error) => {
+        await truncate(this.pathOf(id), fromBytes + TAIL_BYTES)
         throw error
       })
     })
+  }
+
+  /** Call once btrfs has given up what lies beyond `toBytes`. */
+  async shrink(id: string, toBytes: number): Promise<void> {
+    await using file = await open(this.pathOf(id), 'r+')
+    await file.write(Buffer.alloc(TAIL_BYTES), 0, TAIL_BYTES, toBytes)
+    await file.sync()
+    await file.truncate(toBytes + TAIL_BYTES)
   }
 
   async remove(id: string): Promise<void> {

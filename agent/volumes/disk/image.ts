@@ -9,7 +9,7 @@
  * The image is mounted at MOUNTS/images/ID for root alone, and `live` at MOUNTS/UID/ID for each user.
  */
 import { randomUUID } from 'node:crypto'
-import { chmod, lstat, mkdir, readdir, readFile, rename, rmdir, statfs, truncate } from 'node:fs/promises'
+import { chmod, lstat, mkdir, readdir, readFile, rename, rmdir, statfs } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Writable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
@@ -33,6 +33,7 @@ const USERS_MAX = 8
 const SECTOR_BYTES_MAX = 64 * 1024
 /** btrfs creates smaller file systems, but resizes none to less. */
 const RESIZED_MIB_MIN = 256
+const FIFO_CHECK_MS = 500
 
 export class Image {
   readonly #id: string
@@ -284,7 +285,7 @@ export class Image {
       if (codeOf(cause) !== 'ENOSPC') throw cause
       throw new AgentError('limit', 'the volume cannot shrink to that size', { cause, next: 'Choose a larger size.' })
     })
-    await truncate(this.#files.pathOf(this.#id), sizeBytes)
+    await this.#files.shrink(this.#id, sizeBytes)
     await kernel.rereadLoopSize(device)
   }
 
@@ -350,7 +351,15 @@ export class Image {
       receiver.input.end()
     }
     const fed = feed().catch((error) => refused.abort(error))
+    // A stream can clone from a FIFO, and `btrfs receive` would wait for ever to open it. Only the kernel knows what a path in the parent is.
+    const checkWait = async () => {
+      const place = await readFile(`/proc/${receiver.pid}/wchan`, 'utf8').catch(() => '')
+      if (/^(wait_for_partner|fifo_open)/.test(place))
+        refused.abort(new AgentError('corrupt', "the snapshot's stream copies from a FIFO"))
+    }
+    const watch = setInterval(() => void checkWait(), FIFO_CHECK_MS)
     const failure = await receiver.done
+    clearInterval(watch)
     if (!failure) await untilAborted(fed, signal)
     signal.throwIfAborted()
     refused.signal.throwIfAborted()

@@ -49,7 +49,10 @@ export class FileReader {
 
   #holdersOf({ volume, snapshot }: FilesRequest): string[] {
     const { catalog, network, peers } = this.#volumes
-    const rank = (peerId: string) => Number(peers.isConnected(peerId)) + Number(peerId === network.self)
+    const rank = (peerId: string) =>
+      Number(peers.isConnected(peerId)) +
+      Number(peerId === network.self) +
+      2 * Number(catalog.allows(peerId, 'use', volume))
     const failedMs = (peerId: string) => this.#failedMs.get(peerId) ?? 0
     const all = catalog
       .expect(volume)

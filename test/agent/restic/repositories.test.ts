@@ -68,8 +68,16 @@ it('holds parallel uploads to the quota, and leaves room for pruning', async () 
   await expect(putRandom('data', 1)).rejects.toMatchObject({ code: 'limit' })
   await putRandom('index', 100)
   await expect(putRandom('index', 100)).rejects.toMatchObject({ code: 'limit' })
-  await putRandom('locks', 200)
+})
+
+it('takes only a few small locks beyond the quota, and none without a repository', async () => {
+  await expect(putRandom('locks', 200)).rejects.toMatchObject({ code: 'not-allowed' })
+  await put({ is: 'config', repository: 'laptop' }, Buffer.from('one'))
   await expect(putRandom('locks', 5 * KIB)).rejects.toMatchObject({ code: 'limit' })
+  await Promise.allSettled(Array.from({ length: 9 }, () => putRandom('locks', 200, { quotaBytes: 16 * KIB })))
+  expect(await listed('locks')).toHaveLength(4)
+  await putRandom('locks', 200)
+  expect([repositories.usedBytes, await repositories.recount()]).toEqual([96 * KIB, 96 * KIB])
 })
 
 it('loses nothing when the disk fills up', needs('mounts'), async () => {

@@ -1,76 +1,183 @@
-/** Whose records about a volume count, and how far. */
-import { describe, expect, it, vi } from 'vitest'
+/** Whose word about a volume counts, and how far. The other members are made up, so that they can lie. */
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { VolumeCatalog } from '../../../agent/volumes/catalog.ts'
+import type { Disks } from '../../../agent/volumes/disk/disks.ts'
 import { Inventory } from '../../../agent/volumes/inventory.ts'
-import { bodyOf, type Entry, emptyEntry } from '../../../protocols/volume/volume.ts'
+import type { Peers } from '../../../agent/volumes/peers.ts'
+import { Replica } from '../../../agent/volumes/replica.ts'
+import { Image } from '../../../agent/volumes/store.ts'
+import { Stores } from '../../../agent/volumes/stores.ts'
+import { viewOf } from '../../../agent/volumes/views.ts'
+import { Volumes } from '../../../agent/volumes/volumes.ts'
+import { type Claim, proofOf } from '../../../protocols/volume/proof.ts'
+import { bodyOf, type Entry, EPOCH_MAX, emptyEntry } from '../../../protocols/volume/volume.ts'
 
-const SELF = '12D3KooWD3eckifWpRn9wQpMG9R9hX3sD158z7EqHWmweQAJU5SA'
-const OTHER = '12D3KooWQYhTNQdmr3ArTeUHRYzFg94BKyTkoWBDWez9kSCVe2Xo'
+const [self, nas, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
 const KEY = 'db.0123456789abcdef'
-const [REAL, FORGED] = ['a'.repeat(16), 'f'.repeat(16)]
+const [REAL, NEXT, FORGED] = ['a'.repeat(16), 'b'.repeat(16), 'f'.repeat(16)]
 const EMPTY: Entry = { ...emptyEntry({ sizeBytes: 2 ** 30, copies: 1 }), store: 'image' }
+const signed = <T extends Claim>(by: NodeKey, claim: T): T => ({
+  ...claim,
+  proof: proofOf({ network: 'home', key: KEY }, claim, by),
+})
+const nth = (count: number, writer = REAL) => ({ name: `${writer}-${count}`, takenMs: count })
+const writerOn = ({ peerId }: NodeKey) => ({ id: REAL, epoch: 1, node: peerId, from: undefined })
 const LIES: Entry = {
   ...EMPTY,
   writing: FORGED,
-  writers: [{ id: FORGED, epoch: 9, node: OTHER, from: `${REAL}-1000000` }],
-  holds: [`${FORGED}-1`, `${REAL}-999999999999999`, `${REAL}-1`].map((name) => ({ name, takenMs: 1, label: 'x' })),
+  writers: [
+    signed(liar, { id: FORGED, epoch: EPOCH_MAX, node: liar.peerId, from: `${REAL}-1000000` }),
+    signed(liar, { id: NEXT, epoch: 9, node: nas.peerId, from: undefined }),
+    signed(liar, writerOn(liar)),
+  ],
+  holds: [nth(1, FORGED), nth(1, NEXT), nth(999_999_999_999_999), nth(1), nth(2)].map((one) =>
+    signed(liar, { ...one, takenMs: 7, label: 'x' }),
+  ),
   dropped: [{ writer: REAL, first: 2, last: 2 }],
   removed: true,
 }
 
-/** This node is the writer, and has heard LIES from a member with one grant. */
-function catalogWith(grant: string, put = () => ({ seq: 1 })): VolumeCatalog {
+/** A machine without an entry is no member. */
+type Grants = { nas?: string; liar?: string }
+const USUAL = { nas: 'volume:use db', liar: 'volume:hold db' }
+
+function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
   const onChange = () => () => undefined
-  const network = {
+  const get = (peerId: string) => ({ [nas.peerId]: grants.nas, [liar.peerId]: grants.liar })[peerId]
+  return {
     id: 'home',
-    self: SELF,
+    self: self.peerId,
     records: { own: () => [], list: () => [], put, onChange },
-    membership: { allows: (_: unknown, verb: string) => verb === grant, onChange },
-    members: { onChange },
-    memberOf: () => ({}),
+    membership: {
+      allows: (grant: string, verb: string) => verb === grant,
+      decide: () => ({ allowed: true }),
+      onChange,
+    },
+    members: { get, nameOf: () => 'other', onChange },
+    memberOf: get,
     renew: () => new DisposableStack(),
-  }
-  const catalog = new VolumeCatalog(network as unknown as ClosedNetwork, new Inventory(openDatabase(':memory:')))
-  const writers = [{ id: REAL, epoch: 1, node: SELF, from: undefined }]
-  catalog.put(KEY, { ...EMPTY, writing: REAL, writers, holds: [{ name: `${REAL}-2`, takenMs: 2 }] })
-  catalog.hear(OTHER, KEY, { seq: 1, body: bodyOf(LIES) })
+  } as unknown as ClosedNetwork
+}
+
+function catalogOf(grants: Grants, put?: () => { seq: number }): VolumeCatalog {
+  return new VolumeCatalog(networkWith(grants, put), new Inventory(openDatabase(':memory:')), self)
+}
+
+/** This node holds count 2 of the writer, and has heard `said` from the liar. */
+function catalogWith(said: Partial<Entry>, grants: Grants = USUAL, writer = nas): VolumeCatalog {
+  const catalog = catalogOf(grants)
+  catalog.put(KEY, {
+    ...EMPTY,
+    ...(writer === self && { writing: REAL }),
+    writers: [writerOn(writer)],
+    holds: [nth(2)],
+  })
+  catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf({ ...EMPTY, ...said }) })
   return catalog
+}
+
+function heldIn(catalog: VolumeCatalog) {
+  const { history, entries } = catalog.expect(KEY)
+  return history.held(entries).map(({ proof: _, ...one }) => one)
+}
+
+/** This node's replica, on a disk with everything that its record lists. Whoever is asked for a snapshot offers `answer`. */
+function replicaIn(catalog: VolumeCatalog, { answer = nth(3), freeBytes = 2 ** 29 }) {
+  const snapshots = catalog.own(KEY)?.holds.map(({ name }) => ({ name, createdMs: 0 }))
+  const state = { sizeBytes: 2 ** 30, usedBytes: 2 ** 30 - freeBytes, freeBytes, hasLive: true, snapshots }
+  const disks = { mount: async () => state, receive: async () => undefined, prune: async () => undefined }
+  const peers = {
+    isOnline: () => true,
+    nameOf: () => 'liar',
+    pulls: { take: async () => new DisposableStack() },
+    open: async () => ({
+      reply: async () => ({ type: 'stream', snapshot: answer }),
+      [Symbol.dispose]: () => undefined,
+    }),
+  } as unknown as Peers
+  const store = new Image(disks as unknown as Disks, '', 2 ** 30)
+  return new Replica(KEY, store, { self: self.peerId, catalog, peers, users: { of: () => [] } })
 }
 
 describe('a member', () => {
   it('with a grant for another volume is ignored', () => {
-    expect(catalogWith('volume:use other').expect(KEY).entries).toHaveLength(1)
-  })
-
-  it('with volume:hold can neither displace the writer, nor use up its counts, nor delete anything', () => {
-    const { writer, history, entries } = catalogWith('volume:hold db').expect(KEY)
-    expect(writer?.peerId).toBe(SELF)
-    expect(history.held(entries)).toEqual([
-      { name: `${REAL}-2`, takenMs: 2 },
-      { name: `${REAL}-1`, takenMs: 1 },
-    ])
-    expect(history.nextSnapshot(REAL)).toBe(`${REAL}-3`)
-  })
-
-  it('with volume:hold is believed during a takeover, and only then', () => {
-    const catalog = catalogWith('volume:hold db')
-    const head = () => catalog.expect(KEY).history.heads(catalog.expect(KEY).entries)[0]?.name
-    const believing = catalog.believeHolders(KEY)
-    expect(head()).toBe(`${FORGED}-1`)
-    believing[Symbol.dispose]()
-    expect(head()).toBe(`${REAL}-2`)
+    expect(catalogWith(LIES, { liar: 'volume:use other' }).expect(KEY).entries).toHaveLength(1)
   })
 
   it('with volume:use can delete the volume', () => {
-    expect(catalogWith('volume:use db').get(KEY)?.isRemoved).toBe(true)
+    expect(catalogWith(LIES, { liar: 'volume:use db' }).get(KEY)?.isRemoved).toBe(true)
+  })
+})
+
+describe('a member with only volume:hold', () => {
+  it('can invent no writer, snapshot, time or label, and delete nothing', () => {
+    const catalog = catalogWith(LIES, USUAL, self)
+    const { writer, history } = catalog.expect(KEY)
+    expect(writer?.peerId).toBe(self.peerId)
+    expect(heldIn(catalog)).toEqual([nth(2)])
+    expect([history.nextSnapshot(REAL), history.nextWriter(NEXT, '', undefined).epoch]).toEqual([`${REAL}-3`, 2])
+  })
+
+  it('proves a writer and a snapshot that nobody else has heard of', () => {
+    const writers = [signed(nas, { id: NEXT, epoch: 2, node: nas.peerId, from: `${REAL}-2` })]
+    const holds = [{ ...signed(nas, nth(1, NEXT)), label: 'x' }]
+    expect(heldIn(catalogWith({ writers, holds }))).toEqual([nth(1, NEXT), nth(2)])
+    expect(heldIn(catalogWith({ writers, holds }, { liar: USUAL.liar }))).toEqual([nth(2)])
+  })
+
+  it('proves the last snapshot of a revoked writer, but adds none to what it once wrote itself', () => {
+    expect(heldIn(catalogWith({ holds: [signed(nas, nth(3))] }, { liar: USUAL.liar }))).toEqual([nth(3), nth(2)])
+    expect(heldIn(catalogWith({ holds: [signed(liar, nth(3))] }, USUAL, liar))).toEqual([nth(2)])
+  })
+
+  it('is no source for a restore to a snapshot that the users have deleted', () => {
+    const volume = catalogWith({ holds: [signed(self, nth(1))] }, USUAL, self).expect(KEY)
+    const peers = { nameOf: String, isOnline: () => true }
+    expect(viewOf(volume, { peers, network: '', hasNamesake: false }).snapshots).toMatchObject([nth(2)])
+  })
+
+  it('cannot answer a pull with a snapshot of its own making', async () => {
+    const catalog = catalogWith({ holds: [signed(nas, nth(3))] })
+    const work = { step: () => undefined, signal: new AbortController().signal }
+    const fetch = (answer: ReturnType<typeof nth>) => replicaIn(catalog, { answer }).fetch(`${REAL}-3`, false, work)
+    await expect(fetch(signed(liar, nth(999_999_999_999_999)))).rejects.toThrow('no writer has signed')
+    await fetch(signed(nas, nth(4)))
+    expect(catalog.own(KEY)?.holds[0]).toEqual(signed(nas, nth(4)))
+  })
+
+  it('cannot take a name with a volume that it invents', async () => {
+    const shared = { inventory: new Inventory(openDatabase(':memory:')), key: self, graceMs: () => 0 }
+    await using volumes = new Volumes(networkWith(USUAL), { ...shared, stores: new Stores({} as Disks, '', 0) })
+    volumes.catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf(LIES) })
+    expect([volumes.find('db'), volumes.find('db.'), volumes.names()]).toEqual([undefined, undefined, []])
+    expect(volumes.find(KEY)?.ref).toBe(KEY)
+    const { history } = volumes.volumeOf(KEY)
+    expect([history.nextSnapshot(REAL), history.nextWriter(NEXT, '', undefined).epoch]).toEqual([`${REAL}-3`, 10])
+    volumes.catalog.hear(nas.peerId, `db.${NEXT}`, { seq: 1, body: bodyOf({ ...EMPTY, writers: [writerOn(nas)] }) })
+    expect(volumes.find('db')).toMatchObject({ id: NEXT, ref: 'db' })
+  })
+
+  it('cannot keep an old snapshot in a volume that is nearly full', async () => {
+    vi.useFakeTimers({ toFake: ['performance'] })
+    onTestFinished(() => void vi.useRealTimers())
+    const catalog = catalogWith({ holds: [nth(1)] }, USUAL, self)
+    catalog.put(KEY, { ...(catalog.own(KEY) ?? EMPTY), holds: [nth(3), nth(2), nth(1)] })
+    const replica = replicaIn(catalog, { freeBytes: 0 })
+    const transfer: Disposable = replica.pin(`${REAL}-2`, () => transfer[Symbol.dispose]())
+    await replica.prune()
+    expect(replica.entry.holds).toHaveLength(3)
+    vi.advanceTimersByTime(41_000)
+    await replica.prune()
+    expect(replica.entry.holds).toMatchObject([nth(3)])
   })
 })
 
 it('reports a change once, however often a full disk refuses the record', () => {
   const [put, listener] = [vi.fn(() => ({ seq: 1 })), vi.fn()]
-  const catalog = catalogWith('', put)
+  const catalog = catalogOf({}, put)
   catalog.onChange(listener)
   put.mockImplementation(() => {
     throw new Error('full')

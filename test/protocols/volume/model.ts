@@ -1,13 +1,17 @@
 /**
  * Four nodes that follow the rules of History through 120 random steps: writes, snapshots, meetings, partitions, takeovers, clock jumps, and the
  * loss of one node for good. Records always pass when two nodes meet; snapshots, being larger, only every other time.
+ *
+ * In a schedule with a holder, the last node may only keep copies. It passes on no record but its own, and adds lies to that.
  */
 import { History, type Told } from '../../../protocols/volume/history.ts'
-import { type Snapshot, type Writer, writerOf } from '../../../protocols/volume/volume.ts'
+import { type Claim, Evidence, type Signers } from '../../../protocols/volume/proof.ts'
+import { EPOCH_MAX, type Snapshot, type Writer, writerOf } from '../../../protocols/volume/volume.ts'
 import { randomFrom } from '../../random.ts'
 
 const NODES = 4
 const STEPS = 120
+const INVENTED: Writer = { id: 'f'.repeat(16), epoch: EPOCH_MAX, node: '0', from: undefined }
 
 type Node = {
   id: number
@@ -16,7 +20,8 @@ type Node = {
   clock: number
   /** By node, its own included. */
   records: { seq: number; told: Told }[]
-  history: History | undefined
+  /** The records as far as it believes them. */
+  view: { entries: Told[]; history: History } | undefined
   writer: Writer | undefined
   /** All that its tree contains, a bit for each write. */
   tree: bigint
@@ -25,8 +30,19 @@ type Node = {
 
 export type Result = { lostWrites: boolean; isAgreed: boolean; writers: number; branches: number }
 
-/** `Rules` can be a faulty variant, to show that the model notices. */
-export function runSchedule(seed: number, Rules: typeof History = History): Result {
+const proofOf = (node: string, claim: Claim) =>
+  `${node} ${'id' in claim ? `${claim.id} ${claim.epoch} ${claim.from}` : claim.name}`
+export const SIGNERS: Signers = {
+  standingOf: () => 'user',
+  hasSigned: (node, claim) => claim.proof === proofOf(node, claim),
+}
+
+/** With `signers`, there is a holder. They and `Rules` can be faulty variants, to show that the model notices. */
+export function runSchedule(
+  seed: number,
+  { Rules = History, signers }: { Rules?: typeof History; signers?: Signers } = {},
+): Result {
+  const holder = signers && NODES - 1
   const random = randomFrom(seed)
   const below = (count: number) => Math.floor(random() * count)
   const empty = { seq: 0, told: { writers: [], holds: [], dropped: [], unlabeled: [] } }
@@ -38,7 +54,7 @@ export function runSchedule(seed: number, Rules: typeof History = History): Resu
       side: 0,
       clock: 1_000,
       records,
-      history: undefined,
+      view: undefined,
       writer: undefined,
       tree: 0n,
       isChanged: false,
@@ -48,16 +64,24 @@ export function runSchedule(seed: number, Rules: typeof History = History): Resu
   let [writes, safe] = [0n, 0n]
 
   const own = (node: Node) => (node.records[node.id] ?? empty).told
-  const historyOf = (node: Node) => {
-    node.history ??= new Rules(node.records.map(({ told }) => told))
-    return node.history
+  const viewOf = (node: Node) => {
+    if (node.view !== undefined) return node.view
+    const entries = node.records.map(({ told }) => told)
+    const said = node.id === holder ? undefined : signers && entries.pop()
+    if (said && signers) {
+      const lies = withLies(said)
+      entries.push({ ...said, ...new Evidence(entries, [lies], signers).claims(lies) })
+    }
+    node.view = { entries, history: new Rules(entries) }
+    return node.view
   }
+  const historyOf = (node: Node) => viewOf(node).history
   const reaches = (node: Node, other: Node | undefined) => other?.isAlive === true && other.side === node.side
-  const online = (node: Node) => node.records.flatMap(({ told }, id) => (reaches(node, nodes[id]) ? [told] : []))
+  const online = (node: Node) => viewOf(node).entries.filter((_, id) => reaches(node, nodes[id]))
   const writesIn = (all: readonly Snapshot[]) => all.reduce((sum, { name }) => sum | (contents.get(name) ?? 0n), 0n)
   const publish = (node: Node, told: Told) => {
     node.records[node.id] = { seq: (node.records[node.id]?.seq ?? 0) + 1, told }
-    node.history = undefined
+    node.view = undefined
   }
   const keep = (node: Node, snapshot: Snapshot) => {
     const holds = historyOf(node).needed({ holds: [snapshot, ...own(node).holds] })
@@ -68,13 +92,15 @@ export function runSchedule(seed: number, Rules: typeof History = History): Resu
     const name = historyOf(node).nextSnapshot(node.writer.id)
     contents.set(name, node.tree)
     node.isChanged = false
-    keep(node, { name, takenMs: node.clock })
+    const taken = { name, takenMs: node.clock }
+    keep(node, { ...taken, proof: proofOf(String(node.id), taken) })
   }
   const attach = (node: Node, from: string | undefined) => {
     const id = below(2 ** 32)
       .toString(16)
       .padStart(16, '0')
     const writer = historyOf(node).nextWriter(id, String(node.id), from)
+    writer.proof = proofOf(writer.node, writer)
     Object.assign(node, { writer, tree: contents.get(from ?? '') ?? 0n, isChanged: true })
     publish(node, { ...own(node), writers: [...own(node).writers, writer] })
     snapshot(node)
@@ -83,13 +109,14 @@ export function runSchedule(seed: number, Rules: typeof History = History): Resu
     const head = historyOf(node)
       .heads(online(node))
       .find(({ name }) => own(node).holds.some((one) => one.name === name))
-    if (head && !nodes.some((other) => other.writer && reaches(node, other))) attach(node, head.name)
+    if (head && node.id !== holder && !nodes.some((other) => other.writer && reaches(node, other)))
+      attach(node, head.name)
   }
   const hear = (node: Node, other: Node, hasTime: boolean) => {
     for (const [id, record] of other.records.entries()) {
-      if (record.seq <= (node.records[id]?.seq ?? 0)) continue
+      if (record.seq <= (node.records[id]?.seq ?? 0) || (other.id === holder && id !== holder)) continue
       node.records[id] = record
-      node.history = undefined
+      node.view = undefined
     }
     for (const wanted of hasTime ? historyOf(node).missing(own(node), online(node)) : [])
       if (own(other).holds.some(({ name }) => name === wanted.name)) keep(node, wanted)
@@ -133,5 +160,15 @@ export function runSchedule(seed: number, Rules: typeof History = History): Resu
     isAgreed: new Set(views.map((all) => all.map(({ name }) => name).join())).size === 1,
     writers: alive.filter(({ writer }) => writer !== undefined).length,
     branches: heads.length - 1,
+  }
+}
+
+/** An invented writer, and counts that no writer has reached, with the proofs of other snapshots. */
+function withLies({ writers, holds, ...rest }: Told): Told {
+  const inflated = holds.map((one) => ({ ...one, name: `${writerOf(one.name)}-999999` }))
+  return {
+    ...rest,
+    writers: [INVENTED, ...writers],
+    holds: [{ name: `${INVENTED.id}-1`, takenMs: 0 }, ...inflated, ...holds],
   }
 }

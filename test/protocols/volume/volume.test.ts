@@ -8,6 +8,7 @@ import { WireError } from '../../../protocols/error.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import { decodeVolumeReply, decodeVolumeRequest } from '../../../protocols/volume/exchange.ts'
 import { History, type Told } from '../../../protocols/volume/history.ts'
+import { type Claim, isProven } from '../../../protocols/volume/proof.ts'
 import {
   bodyOf,
   DROPPED_MAX,
@@ -17,13 +18,14 @@ import {
   WRITERS_MAX,
   type Writer,
 } from '../../../protocols/volume/volume.ts'
-import { runSchedule } from './model.ts'
+import { runSchedule, SIGNERS } from './model.ts'
 
 type Vector = { about: string; value: unknown; hex: string }
 const vectors = JSON.parse(readFileSync('protocols/volume/vectors.json', 'utf8')) as Record<
   'bodies' | 'requests' | 'replies',
   Vector[]
 > & {
+  proofs: { about: string; network: string; key: string; publicKey: string; claim: Claim }[]
   heads: { about: string; bodies: unknown[]; heads: string[] }[]
 }
 const NODE = '12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN'
@@ -51,6 +53,19 @@ describe('the wire', () => {
       expect(headsOf(...bodies.flatMap((one) => entryIn(one) ?? []))).toEqual(heads)
   })
 
+  it('accepts the proofs of the vectors, and none for anything else', () => {
+    for (const { claim, publicKey, network, key } of vectors.proofs) {
+      const holds = (change: object, subject = {}) =>
+        isProven({ network, key, ...subject }, { ...claim, ...change }, fromHex(publicKey))
+      const changes =
+        'id' in claim ? [{ id: idOf(9) }, { epoch: 9 }, { from: at(9, 9) }] : [{ name: at(9, 9) }, { takenMs: 9 }]
+      expect(holds({})).toBe(true)
+      expect([...changes.map((one) => holds(one)), holds({}, { key: 'x' }), holds({}, { network: 'x' })]).not.toContain(
+        true,
+      )
+    }
+  })
+
   it('fits the largest body into a record', () => {
     const times = <T>(length: number, one: T) => Array.from({ length }, () => one)
     const body = bodyOf({
@@ -59,12 +74,13 @@ describe('the wire', () => {
       store: 'image',
       writing: idOf(1),
       sealed: idOf(1),
+      guest: true,
       usedBytes: 1,
       trouble: 'x',
       shortage: 'x',
       removed: true,
       writers: times(WRITERS_MAX, writer(2, 2, at(1, 1))),
-      holds: times(HOLDS_MAX, { name: at(1, 1), takenMs: 1, label: 'x' }),
+      holds: times(HOLDS_MAX, { name: at(1, 1), takenMs: 1, label: 'x', proof: 'A'.repeat(86) }),
       dropped: times(DROPPED_MAX, { writer: idOf(1), first: 1, last: 1 }),
       unlabeled: times(LABELS_MAX, at(1, 1)),
     })
@@ -93,8 +109,11 @@ describe('the wire', () => {
 })
 
 describe('the history', () => {
-  it('loses nothing that two nodes had, in 20,000 schedules', () => {
-    const results = Array.from({ length: 20_000 }, (_, seed) => ({ seed, ...runSchedule(seed) }))
+  it('loses nothing that two nodes had, in 20,000 schedules, a quarter of them with a holder that lies', () => {
+    const results = Array.from({ length: 20_000 }, (_, seed) => ({
+      seed,
+      ...runSchedule(seed, seed % 4 === 0 ? { signers: SIGNERS } : {}),
+    }))
     expect(results.filter((one) => one.lostWrites || !one.isAgreed || one.writers > 1)).toEqual([])
     expect(results.filter(({ branches }) => branches > 0).length).toBeGreaterThan(2_000)
   })
@@ -106,9 +125,20 @@ describe('the history', () => {
         return one > other || super.contains(a, b)
       }
     }
-    expect(Array.from({ length: 200 }, (_, seed) => runSchedule(seed, ByEpoch)).some((one) => one.lostWrites)).toBe(
-      true,
-    )
+    expect(
+      Array.from({ length: 200 }, (_, seed) => runSchedule(seed, { Rules: ByEpoch })).some((one) => one.lostWrites),
+    ).toBe(true)
+  })
+
+  it.each([true, false])('would go wrong if the check of a signature always gave %s', (isSigned) => {
+    const signers = { ...SIGNERS, hasSigned: () => isSigned }
+    const seeds = Array.from({ length: 2_000 }, (_, seed) => seed)
+    expect(
+      seeds
+        .values()
+        .map((seed) => runSchedule(seed, { signers }))
+        .some((one) => one.lostWrites || !one.isAgreed),
+    ).toBe(true)
   })
 
   it('drops a branch without what it shares with the volume, and shows what is written to it later', () => {
