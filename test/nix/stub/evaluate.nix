@@ -21,6 +21,7 @@ let
     networking.firewall.allowedUDPPorts = anything [ ];
     nix.extraOptions = anything "";
     services.resolved.enable = anything false;
+    services.udev.packages = anything [ ];
     systemd.mounts = anything [ ];
     systemd.services = anything { };
     systemd.sockets = anything { };
