@@ -1,6 +1,8 @@
 /** Volumes on real agents and real btrfs, by the commands that people type. bench/soak-volumes.ts has the long checks. */
 import {
+  accessSync,
   closeSync,
+  constants,
   openSync,
   readdirSync,
   readFileSync,
@@ -11,12 +13,13 @@ import {
   writeFileSync,
 } from 'node:fs'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, test, vi } from 'vitest'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import { run, until } from '../agents.ts'
 import { refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
+import { SOON_MS_MAX } from '../waiting.ts'
 import { commit, committed, openVolumeLab, type VolumeLab } from './volume-lab.ts'
 
 const MIB = 1024 * 1024
@@ -91,6 +94,8 @@ describe('a volume with copies', needs('btrfs'), () => {
         const holders = snapshots.find(({ name }) => name === branch?.snapshot)?.holders
         return writer?.node === 'nas' && branch?.name === 'pi' && holders?.length === 2
       })
+    // The branch can reach the others before its tree is sealed. A write would change the branch.
+    await vi.waitFor(() => expect(() => accessSync(path, constants.W_OK)).toThrow(), SOON_MS_MAX)
     expect(() => commit(path, 'too late')).toThrow()
     expect(await says(net.agents.nas, 'status')).toContain('that is kept as db@pi')
     expect(committed(await net.pathOf('nas', 'db'))).toEqual(['one', 'two', 'saved', 'new'])
@@ -121,12 +126,13 @@ describe('a volume with copies', needs('btrfs'), () => {
     expect(await on('nas', 'rm', 'db')).toContain('There is no volume db')
   })
 
-  test('is not moved to a member that offers no room', async () => {
-    await net.restart('box', { env: { UNDERNET_VOLUME_ROOM: '0' } })
-    await on('nas', 'create', 'unwanted', ...SMALL)
+  test('is not moved to a member beyond the room that it offers', async () => {
+    await net.restart('box', { env: { UNDERNET_VOLUME_ROOM: '300MiB' } })
+    for (const name of ['wanted', 'unwanted']) await on('nas', 'create', name, ...SMALL)
     await net.when('box', 'unwanted', ({ writer }) => writer?.isOnline)
-    expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: it keeps no copies')
-    expect(await net.imagesOn('box')).toEqual([])
+    await on('nas', 'move', 'wanted', 'box')
+    expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: no room within `volume_room`')
+    expect(await net.imagesOn('box')).toHaveLength(1)
   })
 })
 
