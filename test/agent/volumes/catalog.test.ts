@@ -135,7 +135,7 @@ describe('a member with only volume:hold', () => {
 
   it('is no source for a restore to a snapshot that the users have deleted', () => {
     const volume = catalogWith({ holds: [signed(self, nth(1))] }, USUAL, self).expect(KEY)
-    const peers = { nameOf: String, isOnline: () => true }
+    const peers = { nameOf: String, isOnline: () => true, errorFrom: String }
     expect(viewOf(volume, { peers, network: '', hasNamesake: false }).snapshots).toMatchObject([nth(2)])
   })
 
