@@ -43,7 +43,7 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   /** Only members without `volume:use` tell of it, so they may have invented it. Its name alone never means it. */
   isOrphan: boolean
   /** What counts of a snapshot that a member without `volume:use` names. */
-  vouch(snapshot: Snapshot): Snapshot | undefined
+  vouch: (snapshot: Snapshot) => Snapshot | undefined
 }
 
 export class VolumeCatalog implements Disposable {

@@ -194,6 +194,6 @@ export function isIn({ writer, first, last }: Span, snapshot: string): boolean {
 }
 
 /** Positive if `a` is the later one. Two sides of a partition can choose the same epoch. */
-export function compareWriters(a: Writer, b: Writer): number {
+function compareWriters(a: Writer, b: Writer): number {
   return a.epoch - b.epoch || Number(a.id > b.id) - Number(a.id < b.id)
 }
