@@ -136,7 +136,7 @@ describe('a member with only volume:hold', () => {
   it('is no source for a restore to a snapshot that the users have deleted', () => {
     const volume = catalogWith({ holds: [signed(self, nth(1))] }, USUAL, self).expect(KEY)
     const peers = { nameOf: String, isOnline: () => true, errorFrom: String }
-    expect(viewOf(volume, { peers, network: '', hasNamesake: false }).snapshots).toMatchObject([nth(2)])
+    expect(viewOf(volume, { peers, network: '', hasNamesake: false, apps: [] }).snapshots).toMatchObject([nth(2)])
   })
 
   it('cannot answer a pull with a snapshot of its own making', async () => {
