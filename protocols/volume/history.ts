@@ -88,7 +88,7 @@ export class History {
     for (const { holds } of entries)
       for (const one of holds)
         if (!all.has(one.name) && this.isValid(one.name))
-          all.set(one.name, this.#unlabeled.includes(one.name) ? { name: one.name, takenMs: one.takenMs } : one)
+          all.set(one.name, this.#unlabeled.includes(one.name) ? withoutLabel(one) : one)
     return [...all.values()].sort((a, b) => this.#compare(b.name, a.name))
   }
 
@@ -185,11 +185,15 @@ export class History {
   }
 }
 
+export function withoutLabel({ label: _, ...rest }: Snapshot): Snapshot {
+  return rest
+}
+
 export function isIn({ writer, first, last }: Span, snapshot: string): boolean {
   return writer === writerOf(snapshot) && first <= countOf(snapshot) && countOf(snapshot) <= last
 }
 
 /** Positive if `a` is the later one. Two sides of a partition can choose the same epoch. */
-export function compareWriters(a: Writer, b: Writer): number {
+function compareWriters(a: Writer, b: Writer): number {
   return a.epoch - b.epoch || Number(a.id > b.id) - Number(a.id < b.id)
 }

@@ -31,7 +31,7 @@ export function addRemove(line: CommandLine, parent: Command): void {
       examples: [['volume rm scratch --yes', 'also succeeds if it is already gone']],
     })
     .option('--node <name>', 'for a plain volume: the member that has it; needed if several do')
-    .option('--anyway', 'even if the machine that it is attached on is offline')
+    .option('--anyway', 'even if its machine is offline, or a stopped app uses it')
     .option('-y, --yes', 'do not ask')
     .option(...IN_NETWORK)
   line.asks<[string[]], Options>(command, async (session, options, names) => {
@@ -67,7 +67,10 @@ function volumeTarget(
   anyway: boolean | undefined,
 ): Target | undefined {
   const { ref, what } = splitRef(name)
-  const all = volumes.filter((one) => `${one.name}.${one.id}`.startsWith(ref.includes('.') ? ref : `${ref}.`))
+  const all = volumes.filter((one) => {
+    const key = `${one.name}.${one.id}`
+    return one.ref === key ? ref === key : key.startsWith(ref.includes('.') ? ref : `${ref}.`)
+  })
   const [volume] = all
   if (volume === undefined)
     return what === undefined ? undefined : { name, isMissing: true, text: `There is no volume ${ref}.` }

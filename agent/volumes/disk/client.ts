@@ -59,14 +59,21 @@ async function* exchange(
   })
   try {
     const reply = await replied
-    if (reply.statusCode === 200) return yield* reply
-    const { code, message, next }: Failure = JSON.parse(Buffer.concat(await reply.toArray()).toString())
+    if (reply.statusCode === 200) yield* reply
+    // A failure in the middle of a reply comes as a trailer.
+    const failure =
+      reply.statusCode === 200
+        ? reply.trailers.failure && decodeURIComponent(reply.trailers.failure)
+        : Buffer.concat(await reply.toArray()).toString()
+    if (failure === undefined) return
+    const { code, message, next }: Failure = JSON.parse(failure)
     throw new AgentError(code, message, next === undefined ? {} : { next })
   } catch (cause) {
     if (broken) throw broken.error
     if (cause instanceof AgentError) throw cause
     if (signal?.aborted) throw new AgentError('cancelled', 'the transfer of the snapshot was cancelled', { cause })
-    if ((cause as NodeJS.ErrnoException).syscall === 'connect') throw notInstalled(cause)
+    const { syscall, code } = cause as NodeJS.ErrnoException
+    if (syscall === 'connect') throw code === 'ECONNREFUSED' ? notRunning(cause) : notInstalled(cause)
     throw new AgentError('failed', `the helper for volumes broke off: ${reasonOf(cause)}`, {
       cause,
       next: '`journalctl -u undernet-volumes` may show why.',
@@ -84,6 +91,13 @@ async function upload(body: AsyncIterable<Uint8Array> | Iterable<Uint8Array>, ou
     if (!outgoing.write(chunk))
       await untilAborted(new Promise((resolve) => outgoing.once('drain', resolve)), closed.signal)
   outgoing.end()
+}
+
+function notRunning(cause: unknown): AgentError {
+  return new AgentError('failed', 'the helper for volumes is not running', {
+    cause,
+    next: 'Start it with `sudo systemctl restart undernet-volumes`.',
+  })
 }
 
 function notInstalled(cause?: unknown): AgentError {

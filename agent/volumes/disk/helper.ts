@@ -17,6 +17,7 @@ import { listFiles, readBytes, statFile } from './files.ts'
 import { Image } from './image.ts'
 import { ImageFiles } from './image-files.ts'
 import { codeOf } from './kernel.ts'
+import { KnownVolumes } from './known-volumes.ts'
 import { requireRootOnly } from './root-directory.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
@@ -46,7 +47,8 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     })
     server.maxConnections = CONNECTIONS_MAX
     server.timeout = STALL_MS_MAX
-    const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts))
+    const known = new KnownVolumes(await realpath(images))
+    const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)
     await listen(relay, driver, DRIVER_UNIT)
     await listen(server, socket, VOLUMES_UNIT)
     await once(server, 'close')
@@ -81,9 +83,11 @@ class Helper {
       const result = await this.#admit(parseCall(request.url ?? ''), request, response, gone.signal)
       response.end(result === undefined || result instanceof Uint8Array ? result : JSON.stringify(result))
     } catch (error) {
-      if (response.headersSent && !gone.signal.aborted) process.stderr.write(`${failureOf(error).message}\n`)
-      if (response.headersSent) response.destroy()
-      else response.writeHead(500).end(JSON.stringify(failureOf(error)))
+      const failure = JSON.stringify(failureOf(error))
+      if (response.headersSent) {
+        response.addTrailers({ failure: encodeURIComponent(failure) })
+        response.end()
+      } else response.writeHead(500).end(failure)
     }
     // Closing the connection while the agent still writes would hide the answer from it.
     request.resume()

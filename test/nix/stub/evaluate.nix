@@ -24,6 +24,7 @@ let
     networking.networkmanager.unmanaged = anything [ ];
     nix.extraOptions = anything "";
     services.resolved.enable = anything false;
+    services.udev.packages = anything [ ];
     systemd.mounts = anything [ ];
     systemd.services = anything { };
     systemd.sockets = anything { };
