@@ -10,7 +10,7 @@ import { untilAborted } from '../abort.ts'
 import { showSize } from '../cli/measures.ts'
 import { AgentError } from '../error.ts'
 import { Turns } from '../turns.ts'
-import type { Volume, VolumeCatalog } from './catalog.ts'
+import type { Holder, Volume, VolumeCatalog } from './catalog.ts'
 import type { Peers, Work } from './peers.ts'
 import { worthKeeping } from './retention.ts'
 import { Image, type Increment, type Store } from './store.ts'
@@ -330,6 +330,12 @@ export class Replica {
       const isKnown = history.writer(writerOf(snapshot.name)) !== undefined
       if (!isKnown || !isRelated || (parent !== undefined && !request.have.includes(parent)))
         throw new AgentError('failed', `${node} sent a snapshot that was not asked for`)
+      const check = () =>
+        this.#mayDeliver(peerId, snapshot) ||
+        stop.abort(new AgentError('not-allowed', `${node} is not trusted with that snapshot`))
+      check()
+      signal.throwIfAborted()
+      pins.defer(catalog.onChange((key) => key === this.key && check()))
       name = snapshot.name
       if (this.entry.holds.some((one) => one.name === name)) return
       pins.use(this.pin(name))
@@ -337,6 +343,18 @@ export class Replica {
       this.update({ holds: [snapshot, ...this.entry.holds] })
     })
     return name
+  }
+
+  /** No signature covers a snapshot's files, so a member with only `volume:hold` is the last resort. */
+  #mayDeliver(peerId: string, { name, label }: Snapshot): boolean {
+    const { catalog, peers, self } = this.#deps
+    if (catalog.allows(peerId, 'use', this.key)) return true
+    const volume = catalog.get(this.key)
+    if (volume === undefined || !catalog.allows(peerId, 'hold', this.key)) return false
+    const hasIt = (user: Holder) =>
+      user.writing === writerOf(name) ||
+      (label === undefined ? volume.history.covers(user, name) : user.holds.some((one) => one.name === name))
+    return !volume.entries.some((one) => one.mayUse && one.peerId !== self && peers.isOnline(one.peerId) && hasIt(one))
   }
 
   #change<T>(change: () => Promise<T> | T): Promise<T> {
@@ -381,7 +399,9 @@ export class Replica {
       this.update({ writing: undefined, sealed: undefined })
     }
     await disks.checkOut(id, content)
-    const writer = this.volume.history.nextWriter(randomBytes(8).toString('hex'), this.#deps.self, from)
+    const next = this.volume.history.nextWriter(randomBytes(8).toString('hex'), this.#deps.self, from)
+    // A new volume has no earlier writer, whatever a holder claims.
+    const writer = from === undefined ? { ...next, epoch: 1 } : next
     this.update({ writing: writer.id, writers: [...this.entry.writers, writer], trouble: undefined })
     await this.#snapshot()
     this.#expectWriter()

@@ -195,7 +195,8 @@ export class Upkeep implements AsyncDisposable {
     const replica = this.#replica
     const mayLeave = this.#staying.count === 0 && performance.now() > this.#staying.untilMs
     if (mayLeave && !users.keeps(nameOf(replica.key)) && (await this.copies.isSurplus(signal))) return await drop()
-    if (performance.now() < this.#pausedUntilMs) return
+    // Listing an orphan's snapshots would vouch for them.
+    if (performance.now() < this.#pausedUntilMs || replica.volume.isOrphan) return
     const { history, entries } = replica.volume
     const online = entries.filter(({ peerId }) => peers.isOnline(peerId))
     // Branches would take room from the user's data.

@@ -274,6 +274,7 @@ export class Volumes implements AsyncDisposable {
 
   async #copy(volume: Volume, snapshot: string | undefined, work: Work): Promise<Outcome> {
     const { history, entries, writer } = volume
+    if (volume.isOrphan) throw new AgentError('not-allowed', `no member with volume:use vouches for ${volume.name}`)
     const { replica, upkeep } = await this.replicas.hold(volume)
     using _staying = upkeep.stay(snapshot === undefined ? COPY_STAYS_MS : 0)
     const online = entries.filter(({ peerId }) => this.peers.isOnline(peerId))
