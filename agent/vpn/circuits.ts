@@ -79,7 +79,7 @@ export class Circuits {
     const own = peer.link.paths.filter(({ circuit }) => circuit?.route[0] === this.#deps.self)
     const settledMs = performance.now() - (best?.aliveSinceMs ?? Infinity)
     if (best?.kind !== 'mesh' && settledMs > SETTLED_MS) peer.circuits.succeeded()
-    const isAsleep = peer.status !== undefined && peer.link.awakeMs === undefined
+    const isAsleep = peer.isReady && peer.link.awakeMs === undefined
     for (const path of own) {
       const isSurplus = path !== best && !isUnproven(path) && best?.kind !== 'mesh' && settledMs > SETTLED_MS
       const isLost = !isAlive(path) && !isUnproven(path)

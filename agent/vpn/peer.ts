@@ -95,6 +95,11 @@ export class Peer implements Disposable {
     this.#streams.theirs?.close()
   }
 
+  /** Until WireGuard knows the peer, nothing is answered: its first handshake would be lost. */
+  get isReady(): boolean {
+    return this.status !== undefined
+  }
+
   /** WireGuard's endpoint for the path through the mesh. */
   get meshPlace(): Place {
     return this.#mesh.place

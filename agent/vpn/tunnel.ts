@@ -96,9 +96,10 @@ export class Tunnel implements AsyncDisposable {
   /** @throws {AgentError} `taken` */
   static async start(deps: TunnelDeps): Promise<Tunnel> {
     const byProbeId = new Map<string, Peer>()
-    const port = await SharedPort.open((bytes, from) =>
-      byProbeId.get(probeIdOf(bytes) ?? '')?.link.receive(bytes, from),
-    )
+    const port = await SharedPort.open((bytes, from) => {
+      const peer = byProbeId.get(probeIdOf(bytes) ?? '')
+      if (peer?.isReady) peer.link.receive(bytes, from)
+    })
     return new Tunnel(deps, port, byProbeId)
   }
 
@@ -171,7 +172,7 @@ export class Tunnel implements AsyncDisposable {
     const signal = withTimeout(REQUEST_MS_MAX, this.#stopping.signal)
     const request = decodeVpnRequest(await stream.readFrame(MESSAGE_BYTES_MAX, signal))
     const peer = site.deviceOf(peerId) && this.peers.get(peerId)
-    if (peer === undefined) writeReply(stream, { error: 'unknown' })
+    if (!peer?.isReady) writeReply(stream, { error: 'unknown' })
     else if (request.op === 'packets') {
       writeReply(stream)
       return peer.accept(stream)

@@ -13,6 +13,8 @@ import { type Endpoints, type NetStatus, type PeerStatus, placeText, type Wanted
 
 /** For wireguard-go to open its control socket. */
 const READY = { everyMs: 20, triesMax: 1_000 }
+/** `wg` deletes a control socket that does not listen yet, and wireguard-go then exits. */
+const STARTS_MAX = 3
 /** Keeps a command line far below the kernel's limit. */
 const ENDPOINTS_PER_COMMAND = 500
 
@@ -23,21 +25,28 @@ export async function engine(): Promise<NetStatus['engine']> {
 
 export async function createDevice(): Promise<void> {
   if ((await attempt('ip', ['link', 'add', VPN_DEVICE, 'type', 'wireguard'])).complaint === undefined) return
-  const env = { PATH: process.env.PATH, LOG_LEVEL: 'silent' }
-  const child = spawn('wireguard-go', ['-f', VPN_DEVICE], { env, cwd: '/', stdio: 'ignore', detached: true })
+  for (let starts = 0; starts < STARTS_MAX; starts++) if (await startUserspace()) return
+  throw new AgentError('failed', 'this kernel has no WireGuard, and wireguard-go could not start', {
+    next: '`journalctl -u undernet-net` shows why. It needs /dev/net/tun, which a container may lack.',
+  })
+}
+
+/** Resolves with whether it answers. */
+async function startUserspace(): Promise<boolean> {
+  // The last one hides a banner which claims that the kernel has WireGuard.
+  const env = { PATH: process.env.PATH, LOG_LEVEL: 'error', WG_PROCESS_FOREGROUND: '1' }
+  const child = spawn('wireguard-go', ['-f', VPN_DEVICE], { env, cwd: '/', stdio: ['ignore', 2, 2], detached: true })
   child.unref()
   await once(child, 'spawn').catch((cause: unknown) => {
     const next = 'Install the package wireguard-go, or a kernel that has WireGuard.'
     throw new AgentError('not-found', 'this kernel has no WireGuard', { cause, next })
   })
   for (let tries = 0; tries < READY.triesMax && child.exitCode === null; tries++) {
-    if ((await attempt('wg', ['show', VPN_DEVICE, 'listen-port'])).complaint === undefined) return
+    if ((await attempt('wg', ['show', VPN_DEVICE, 'listen-port'])).complaint === undefined) return true
     await delay(READY.everyMs)
   }
   child.kill('SIGKILL')
-  throw new AgentError('failed', 'this kernel has no WireGuard, and wireguard-go could not start', {
-    next: 'Check that /dev/net/tun exists. In a container, ask its host for that device.',
-  })
+  return false
 }
 
 /** wireguard-go exits when its device goes. */
