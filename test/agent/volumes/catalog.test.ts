@@ -133,6 +133,14 @@ describe('a member with only volume:hold', () => {
     expect(heldIn(catalogWith({ holds: [signed(liar, nth(3))] }, USUAL, liar))).toEqual([nth(2)])
   })
 
+  it('delivers no files while the writer is online', async () => {
+    const catalog = catalogWith({ holds: [signed(nas, nth(3))] })
+    catalog.hear(nas.peerId, KEY, { seq: 1, body: bodyOf({ ...EMPTY, writing: REAL, writers: [writerOn(nas)] }) })
+    const replica = replicaIn(catalog, { answer: signed(nas, nth(3)) })
+    const fetching = replica.fetch(nth(3).name, true, { step: () => undefined, signal: new AbortController().signal })
+    await expect(fetching).rejects.toThrow('not trusted with that snapshot')
+  })
+
   it('is no source for a restore to a snapshot that the users have deleted', () => {
     const volume = catalogWith({ holds: [signed(self, nth(1))] }, USUAL, self).expect(KEY)
     const peers = { nameOf: String, isOnline: () => true, errorFrom: String }
