@@ -76,7 +76,7 @@ async function soak(machine: Machine): Promise<void> {
   await useFromContainers(machine)
 
   print(await machine.does('agent', 'uninstall', '--volumes'))
-  assert.equal(await shell('grep -c undernet-volumes /proc/mounts || true; ls /srv/volumes'), `0\n${A}.img`)
+  assert.equal(await shell('grep -c undernet-volumes /proc/mounts || true; ls /srv/volumes'), `0\n${A}.img\npodman.txt`)
   await machine.does('agent', 'install', '--volumes')
   assert.equal((await ask({ verb: 'mount', id: A, sizeBytes: undefined })).hasLive, true)
   await machine.does('agent', 'uninstall', '--purge')

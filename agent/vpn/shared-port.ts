@@ -16,6 +16,8 @@ import type { Place } from './net/wanted.ts'
 const PORT_TRIES_MAX = 32
 /** Bridges of containers and virtual machines, which lead nowhere else. */
 const LOCAL_BRIDGE = /^(docker|podman|virbr|veth|cni|br-)/
+/** A path through another VPN would look direct, and be slower. */
+const TUNNEL_MAC = '00:00:00:00:00:00'
 
 export class SharedPort implements Disposable {
   readonly ipv4: Socket
@@ -86,6 +88,7 @@ export function interfaceAddresses(): string[] {
   )
   return all
     .filter(({ internal, scopeid, address }) => !internal && !scopeid && address !== DNS_LINK_ADDRESS)
+    .filter(({ mac, address }) => mac !== TUNNEL_MAC || isPublicHost(address))
     .sort((a, b) => a.family.localeCompare(b.family))
     .map(({ address }) => address)
     .slice(0, ADDRESSES_MAX)
