@@ -40,7 +40,7 @@ export const bench: Bench = {
     await compare(report, net, 0, 0.95)
     await net.block('a', b)
     await compare(report, net, 1, 0.9)
-    await Promise.all([net.block('gate', b), net.block('attic', a)])
+    await Promise.all([net.block('b', nat.relayAddress), net.block('a', '45.10.0.11')])
     await compare(report, net, 2, 0.85)
     await thousandPeers(report, net)
   },

@@ -316,12 +316,15 @@ export class Tunnel implements AsyncDisposable {
       }),
     )
     this.#warm(new Set([...routes.map(({ peerId }) => peerId), choices.exit?.peerId]))
+    const plan = planOf(joined, choices, this.routers)
+    const meshPorts = new Map(this.peers.values().map(({ key, meshPlace }) => [key, meshPlace.port]))
     return {
       privateKey: settings.privateKey(),
       probePort: this.#port.number,
       node: hexOf(key.publicKey),
       networks: Object.keys(choices.networks),
-      ...planOf(joined, choices, this.routers),
+      ...plan,
+      peers: plan.peers.map((peer) => ({ ...peer, meshPort: meshPorts.get(peer.key) })),
       holes: [...this.peers.values()].flatMap(({ hole }) => hole ?? []).slice(0, HOLES_MAX),
       circuits: this.#circuits.relayed().map(({ sides }) => sides),
     }

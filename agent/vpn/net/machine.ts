@@ -157,7 +157,11 @@ export class Machine {
       if (this.#applied.routing === '') await setAddresses(wanted)
       const configuration = wireguard.configurationOf(wanted)
       if (configuration === this.#applied.configuration) return
-      await wireguard.configure(configuration, join(this.#places.scratch, `${VPN_DEVICE}.conf`))
+      const known = new Set((await wireguard.peerStatus())?.map(({ key }) => key))
+      await wireguard.configure(
+        wireguard.configurationOf(wanted, (key) => !known.has(key)),
+        join(this.#places.scratch, `${VPN_DEVICE}.conf`),
+      )
       Object.assign(this.#applied, { configuration, keys: new Set(wanted.peers.map(({ key }) => key)) })
     } catch (cause) {
       if (/Address already in use/i.test(reasonOf(cause)))

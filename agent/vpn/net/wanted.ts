@@ -40,6 +40,8 @@ export const wanted = z.strictObject({
         key,
         addresses,
         routes: z.array(destination).max(ITEMS_MAX),
+        /** On loopback. Its first endpoint, since a handshake without one is repeated only after five seconds. */
+        meshPort: port.optional(),
         /** The end of its certificate, in milliseconds since 1970. */
         untilMs: z.number(),
       }),

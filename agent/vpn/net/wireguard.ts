@@ -54,13 +54,15 @@ export async function deleteDevice(): Promise<void> {
   if ((await engine()) !== undefined) await run('ip', ['link', 'del', VPN_DEVICE])
 }
 
-export function configurationOf({ privateKey, peers }: Wanted): string {
-  const sections = peers.map(({ key, addresses, routes }) => {
+/** Only the peers for which `isNew` holds get an endpoint. */
+export function configurationOf({ privateKey, peers }: Wanted, isNew = (_key: string) => false): string {
+  const sections = peers.map(({ key, addresses, routes, meshPort }) => {
+    const endpoint = meshPort !== undefined && isNew(key) ? `Endpoint = 127.0.0.1:${meshPort}\n` : ''
     const allowed = [
       ...addresses.map((address) => `${address}/${isIPv4(address) ? 32 : 128}`),
       ...routes.map((to) => (to === 'exit' ? '0.0.0.0/0' : to)),
     ]
-    return `[Peer]\nPublicKey = ${key}\n${allowed.map((one) => `AllowedIPs = ${one}\n`).join('')}`
+    return `[Peer]\nPublicKey = ${key}\n${endpoint}${allowed.map((one) => `AllowedIPs = ${one}\n`).join('')}`
   })
   return [`[Interface]\nPrivateKey = ${privateKey}\nListenPort = ${VPN_PORT}\nFwMark = ${MARK}\n`, ...sections].join('')
 }
