@@ -46,7 +46,8 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
     throw new AgentError('failed', `the newest state of ${name} is on ${where}, which cannot be reached`, {
       next: `To continue from an older copy, run \`agent volume attach ${name}\`.`,
     })
-  return { snapshot: await goOnFrom(deps, volume, head.name, work), isComplete: false }
+  const answered = [...replies.keys()]
+  return { snapshot: await goOnFrom(deps, volume, head.name, { ...work, answered }), isComplete: false }
 }
 
 /** The error for a volume that must be attached on this node, and is not. */

@@ -21,8 +21,8 @@ const OPEN_MS_MAX = 15_000
 /** A dead connection is noticed within five seconds. */
 const STATE_MS_MAX = 8_000
 
-/** Something that somebody waits for. `isRemote` if that is another member. */
-export type Work = { step: (text: string) => void; signal: AbortSignal; isRemote?: true }
+/** Something that somebody waits for. `isRemote` if that is another member. In a takeover, only the members in `answered` count as online. */
+export type Work = { step: (text: string) => void; signal: AbortSignal; isRemote?: true; answered?: readonly string[] }
 
 /** A request that has been sent. Its methods throw AgentErrors. */
 export type Conversation = Disposable & {

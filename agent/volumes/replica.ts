@@ -331,7 +331,7 @@ export class Replica {
       if (!isKnown || !isRelated || (parent !== undefined && !request.have.includes(parent)))
         throw new AgentError('failed', `${node} sent a snapshot that was not asked for`)
       const check = () =>
-        this.#mayDeliver(peerId, snapshot) ||
+        this.#mayDeliver(peerId, snapshot, work) ||
         stop.abort(new AgentError('not-allowed', `${node} is not trusted with that snapshot`))
       check()
       signal.throwIfAborted()
@@ -346,7 +346,7 @@ export class Replica {
   }
 
   /** No signature covers a snapshot's files, so a member with only `volume:hold` is the last resort. */
-  #mayDeliver(peerId: string, { name, label }: Snapshot): boolean {
+  #mayDeliver(peerId: string, { name, label }: Snapshot, { answered }: Work): boolean {
     const { catalog, peers, self } = this.#deps
     if (catalog.allows(peerId, 'use', this.key)) return true
     const volume = catalog.get(this.key)
@@ -354,7 +354,8 @@ export class Replica {
     const hasIt = (user: Holder) =>
       user.writing === writerOf(name) ||
       (label === undefined ? volume.history.covers(user, name) : user.holds.some((one) => one.name === name))
-    return !volume.entries.some((one) => one.mayUse && one.peerId !== self && peers.isOnline(one.peerId) && hasIt(one))
+    const answers = (other: string) => other !== self && (answered?.includes(other) ?? peers.isOnline(other))
+    return !volume.entries.some((one) => one.mayUse && answers(one.peerId) && hasIt(one))
   }
 
   #change<T>(change: () => Promise<T> | T): Promise<T> {

@@ -133,12 +133,14 @@ describe('a member with only volume:hold', () => {
     expect(heldIn(catalogWith({ holds: [signed(liar, nth(3))] }, USUAL, liar))).toEqual([nth(2)])
   })
 
-  it('delivers no files while the writer is online', async () => {
+  it('delivers no files while the writer is online, unless a takeover finds it silent', async () => {
     const catalog = catalogWith({ holds: [signed(nas, nth(3))] })
     catalog.hear(nas.peerId, KEY, { seq: 1, body: bodyOf({ ...EMPTY, writing: REAL, writers: [writerOn(nas)] }) })
     const replica = replicaIn(catalog, { answer: signed(nas, nth(3)) })
     const fetching = replica.fetch(nth(3).name, true, { step: () => undefined, signal: new AbortController().signal })
     await expect(fetching).rejects.toThrow('not trusted with that snapshot')
+    const takeover = { step: () => undefined, signal: new AbortController().signal, answered: [liar.peerId] }
+    expect(await replica.fetch(nth(3).name, true, takeover)).toBe(nth(3).name)
   })
 
   it('is no source for a restore to a snapshot that the users have deleted', () => {
