@@ -382,6 +382,7 @@ in
       path = [
         pkgs.iproute2
         pkgs.nftables
+        pkgs.util-linux
         pkgs.wireguard-tools
       ];
     };

@@ -47,8 +47,10 @@ export function onTableDeleted(listener: () => Promise<void>): void {
     env,
     stdio: ['ignore', 'pipe', 'ignore'],
   })
-  // The regular check remains, and reports what fails.
   monitor.on('error', () => undefined)
+  monitor.on('close', () =>
+    process.stderr.write('`nft monitor` is not running, so flushed rules return only at the next check\n'),
+  )
   createInterface({ input: monitor.stdout }).on('line', (line) => {
     if (line.startsWith(`delete table inet ${TABLE}`)) listener().catch(() => undefined)
   })
