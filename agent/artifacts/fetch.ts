@@ -27,7 +27,8 @@ import {
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
-import { type BlobFetcher, type BlobHolder, type BlobStore, TEMPORARY_PIN } from '../content/content.ts'
+import { type BlobFetcher, type BlobHolder, type BlobStore, type Purpose, TEMPORARY_PIN } from '../content/content.ts'
+import { type Downloads, isCancelledByUser } from '../content/downloads.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import { FOLDER_MARK } from '../content/store/blob-notes.ts'
@@ -54,12 +55,13 @@ export type Fetched = {
 }
 
 /** The size where it is known, or a bound where it is not. */
-type Wanted = { digest: Digest; sizeBytes?: number; sizeBytesMax?: number }
+type Wanted = { digest: Digest; sizeBytes?: number; sizeBytesMax?: number; purpose?: Purpose | undefined }
 
 export type FetchArtifactDeps = {
   blobs: Pick<BlobStore, 'pin' | 'unpin' | 'sizeOf'>
   holdings: Pick<BlobHolder, 'open'>
   fetcher: Pick<BlobFetcher, 'fetch'>
+  downloads?: Pick<Downloads, 'skip'>
   /** Hex id of the network to fetch from. */
   network: string
   /** Peers of a network that may have an artifact and its parts, best first. */
@@ -80,7 +82,7 @@ export type FetchArtifactDeps = {
 
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
-  content: Pick<Content, 'blobs' | 'holdings' | 'fetcher'>
+  content: Pick<Content, 'blobs' | 'holdings' | 'fetcher' | 'downloads'>
   networks: Pick<RunningNetworks, 'find' | 'get' | 'nameOf' | 'withNames'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
@@ -103,9 +105,19 @@ export async function fetchByRef(
   { onProgress, pin, isLazy = false }: Pick<FetchArtifactDeps, 'onProgress' | 'pin' | 'isLazy'>,
   signal: AbortSignal,
 ): Promise<FetchedArtifact> {
-  const { blobs, holdings, fetcher } = content
+  const { blobs, holdings, fetcher, downloads } = content
   const named = (digest: Digest, what: string) => blobs.index.notes.name(digest, what)
-  const deps = { blobs, holdings, fetcher, sources, onProgress, named, isLazy, ...(pin !== undefined && { pin }) }
+  const deps = {
+    blobs,
+    holdings,
+    fetcher,
+    downloads,
+    sources,
+    onProgress,
+    named,
+    isLazy,
+    ...(pin !== undefined && { pin }),
+  }
   const cid = cidIn(ref)
   // Content requested by hash verifies itself, so it needs neither a record nor a signature.
   if (cid !== undefined && catalogs.holders(cid.toString(), wanted).length === 0) {
@@ -116,7 +128,7 @@ export async function fetchByRef(
   const entry = resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
   const { network, body, name } = entry
   const fail = (error: unknown): never => {
-    throw error instanceof AgentError ? explainFailure(error, entry, networks) : error
+    throw error instanceof AgentError && !isCancelledByUser(error) ? explainFailure(error, entry, networks) : error
   }
   if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal).catch(fail)
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
@@ -171,27 +183,31 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   /** One failed part cancels the others. */
   const failed = new AbortController()
   const both = AbortSignal.any([signal, failed.signal])
-  const fetch = async ({ digest: wanted, ...size }: Wanted, onProgress: FetchArtifactDeps['onProgress']) => {
+  const fetch = async ({ digest: wanted, ...terms }: Wanted, onProgress: FetchArtifactDeps['onProgress']) => {
     // Pin existing parts too, so that they are not evicted to make space for the rest.
     pinned.add(wanted)
     deps.blobs.pin(wanted, pin)
-    if (await isHere(deps.holdings, wanted)) return
     const { network } = deps
+    if (await isHere(deps.holdings, wanted))
+      return terms.purpose && deps.downloads?.skip(terms.purpose, network, terms.sizeBytes ?? 0)
     const sources = deps.sources(cid, network, both)
-    await deps.fetcher.fetch(wanted, { ...size, network, sources, signal: both, onProgress })
+    await deps.fetcher.fetch(wanted, { ...terms, network, sources, signal: both, onProgress })
   }
   const { name, named } = deps
   const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what)
+  const download = { key: randomUUID(), name: name ?? cid.toString() }
+  /** Without `onProgress`, the parts only list the content, and do not count as the download. */
   const fetchAll = (
     parts: readonly Listed[],
     what: string | undefined,
-    onProgress: FetchArtifactDeps['onProgress'],
+    onProgress?: FetchArtifactDeps['onProgress'],
   ) => {
-    const progress = new Progress(parts, onProgress)
+    const progress = new Progress(parts, onProgress ?? (() => undefined))
+    const purpose = onProgress && { ...download, totalBytes: totalBytesOf(parts) }
     return eachBySize(parts, async (part) => {
       const { digest, sizeBytes } = part
       note(digest, part.path ?? what)
-      await fetch({ digest, sizeBytes }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
+      await fetch({ digest, sizeBytes, purpose }, (doneBytes) => progress.update(part, doneBytes)).catch(failOn(part))
       progress.update(part, sizeBytes)
     })
   }
@@ -199,7 +215,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     if (!isManifest || deps.type === 'app') {
       // Named first, so that an unfinished download is listed by name too.
       note(digest, name)
-      await fetch({ digest }, deps.onProgress)
+      await fetch({ digest, purpose: { ...download, isSingle: true } }, deps.onProgress)
       return {
         type: isManifest ? 'app' : 'file',
         parts: [{ digest, sizeBytes: deps.blobs.sizeOf(digest) ?? 0, kind: 'file' }],
@@ -218,9 +234,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       const what = (name ?? cid.toString()) + FOLDER_MARK
       note(digest, what)
       if (deps.isLazy) return { type: 'folder', parts }
-      const entries = await readEntries(deps.holdings, manifest, signal, (pages) =>
-        fetchAll(pages, what, () => undefined),
-      )
+      const entries = await readEntries(deps.holdings, manifest, signal, (pages) => fetchAll(pages, what))
       const blocks = distinctBlocksOf(entries)
       await fetchAll(blocks, what, deps.onProgress)
       return { type: 'folder', parts, tree: { sizeBytes: totalBytesOf(filesOf(entries)), digests: [...pinned] } }

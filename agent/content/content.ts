@@ -91,6 +91,16 @@ export type BlobStore = BlobHolder & {
 /** A report that a peer sent false data. */
 export type Fault = { peerId: string; digest: Digest; reason: string }
 
+/** What a user is waiting for. Fetches with the same key in one network are one download: see downloads.ts. */
+export type Purpose = {
+  key: string
+  name: string | undefined
+  /** Of all its blobs, if known. Those that need no fetch must then be reported to `Downloads.skip`. */
+  totalBytes?: number
+  /** It ends with its first blob. */
+  isSingle?: true
+}
+
 export type FetchOptions = {
   /** Hex id of the network to fetch from, in which the blob may then be served. */
   network: string
@@ -107,6 +117,8 @@ export type FetchOptions = {
   sizeBytesMax?: number
   onProgress?: (doneBytes: number, totalBytes: number) => void
   pin?: string
+  /** Without it, the fetch is not listed and cannot be paused. */
+  purpose?: Purpose | undefined
   /** Total size of the blobs queued behind this one, probably for the same sources. */
   moreBytes?: number
   /** Fetch even if the blob is stored locally: for callers entitled only to what the network's peers provide. */

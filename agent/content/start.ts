@@ -11,6 +11,7 @@ import { RecentWarnings } from '../recent-warnings.ts'
 import { BulkConnections } from './bulk/connections.ts'
 import { BulkServer } from './bulk/server.ts'
 import type { Fault } from './content.ts'
+import { Downloads } from './downloads.ts'
 import { Fetcher } from './fetch/fetcher.ts'
 import type { Lie } from './fetch/lies.ts'
 import { Lies } from './fetch/lies.ts'
@@ -18,6 +19,7 @@ import { PassThrough } from './fetch/pass-through.ts'
 import { SharedFetches } from './fetch/shared-fetches.ts'
 import { Holders } from './holders.ts'
 import { Holdings } from './holdings.ts'
+import { Recipients } from './serve/recipients.ts'
 import type { PieceServerInit } from './serve/server.ts'
 import { PieceServer } from './serve/server.ts'
 import { Uploads } from './serve/uploads.ts'
@@ -79,7 +81,9 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const hostOf = (peerId: string) => host.hostOf(peerId)
   const bulk = port === undefined ? undefined : stack.use(new BulkConnections({ streams, hostOf, log }))
   const mayAsk = access.mayAsk.bind(access)
-  const fetcher = stack.use(new Fetcher({ blobs, streams, self, ...(bulk && { bulk }), mayAsk, log, onFault, onLie }))
+  const downloads = new Downloads()
+  const fetching = { streams, downloads, log, onFault }
+  const fetcher = stack.use(new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, onLie }))
 
   const sign: PieceServerInit['sign'] = (digest, network, { sizeBytes, root }) => {
     // The digest of a single piece is its own list.
@@ -90,7 +94,8 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const onServed = index.notes.served.bind(index.notes)
   const arriving = fetcher.arriving.bind(fetcher)
   const onAsked = fetcher.heard.bind(fetcher)
-  const server = { streams, holdings, lists, mayFetch, arriving, onAsked, uploads, onServed, sign, log }
+  const recipients = new Recipients()
+  const server = { streams, holdings, lists, mayFetch, arriving, onAsked, uploads, recipients, onServed, sign, log }
   const pieces = stack.use(await PieceServer.start(server))
   const hosts = [...new Set(config.listen.flatMap((address) => /^\/ip[46]\/([^/]+)\/tcp\//.exec(address)?.[1] ?? []))]
   const [turn, handshake] = [host.turn.bind(host), host.handshake.bind(host)]
@@ -99,7 +104,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
       ? undefined
       : stack.use(await BulkServer.start({ streams, pieces, isMember, hostOf, turn, handshake, hosts, port, log }))
 
-  const passThrough = stack.use(new PassThrough({ streams, log, onFault }))
+  const passThrough = stack.use(new PassThrough(fetching))
   const gives = (digest: Digest, network: string) =>
     blobs.has(digest) && new Set(holdings.networksOf(digest)).has(network)
   const shared = stack.use(new SharedFetches({ self, mayFetch, gives, fetcher, log }))
@@ -111,7 +116,9 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     fetcher,
     passThrough,
     shared,
+    downloads,
     uploads,
+    recipients,
     pieces,
     bulkServer,
     ...rules,

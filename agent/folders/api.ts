@@ -45,6 +45,8 @@ const batchRequest = z.strictObject({
     .refine((blobs) => totalBytesOf(blobs) <= BATCH_BYTES_MAX, `must not exceed ${BATCH_BYTES_MAX} bytes`),
   /** How much the client will request afterwards. */
   moreBytes: count,
+  /** Batches with the same id are one entry in `transfers`. Without it, the batch is not listed there. */
+  download: z.strictObject({ id: z.uuid(), totalBytes: count }).exactOptional(),
 })
 export type BatchRequest = z.infer<typeof batchRequest>
 

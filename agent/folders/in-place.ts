@@ -21,6 +21,10 @@ export class InPlace implements BlobHolder {
     for (const { network, digests } of this.served.values()) if (digests.has(digest)) yield network
   }
 
+  whatIs(digest: Digest): string | undefined {
+    return this.served.values().find(({ digests }) => digests.has(digest))?.name
+  }
+
   async open(digest: Digest): Promise<BlobSource | undefined> {
     const sizeBytes = (await this.#load(digest))?.byteLength
     if (sizeBytes === undefined) return undefined

@@ -22,15 +22,17 @@ export function startFolders({ db }: Context, deps: FoldersDeps): Part {
 /** Nothing is pinned, so a folder may be larger than the quota. */
 async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: AbortSignal): Promise<Uint8Array[]> {
   const { networks, content, catalog } = deps
-  const { cid, name, publisher, blobs } = request
+  const { cid, name, publisher, blobs, download } = request
   const network = networks.idOf(request.network) ?? OPEN_NETWORK_ID
   const likely = [...(publisher === undefined ? [] : [publisher]), ...catalog.catalogs.holders(cid, network)]
   const moreBytes = request.moreBytes + totalBytesOf(blobs)
+  const purpose = download && { key: download.id, name, totalBytes: download.totalBytes }
   const read = async ({ digest, sizeBytes }: SizedBlob) => {
     const sources = () => networks.get(network)?.sources(cid, likely, signal) ?? []
-    const source =
-      (await content.holdings.open(digest)) ??
-      (await fetchBlob(content, digest, name, () => ({ network, sizeBytes, moreBytes, signal, sources: sources() })))
+    const options = () => ({ network, sizeBytes, moreBytes, purpose, signal, sources: sources() })
+    const here = await content.holdings.open(digest)
+    if (here && purpose) content.downloads.skip(purpose, network, sizeBytes)
+    const source = here ?? (await fetchBlob(content, digest, name, options))
     try {
       if (source?.sizeBytes === sizeBytes) return await Array.fromAsync(source.read(0, sizeBytes, signal))
       throw new AgentError('corrupt', `the block ${digest} does not have the size that the folder lists`)

@@ -19,6 +19,7 @@ import { WireError } from '../../protocols/error.ts'
 import { withTimeout } from '../abort.ts'
 import type { Claim } from '../artifacts/artifacts.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
+import { isCancelledByUser } from '../content/downloads.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, Sides, sideOf } from '../content/sides.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -194,6 +195,7 @@ export class Substituter implements AsyncDisposable {
       return kept
     } catch (error) {
       signal.throwIfAborted()
+      if (isCancelledByUser(error)) return undefined
       this.#deps.log.warn({ path, reason: reasonOf(error) }, 'nix.nar_failed')
       // The fetcher has already reported corrupt data.
       if (!(error instanceof AgentError) || error.code !== 'corrupt') this.#deps.onFetched(path, reasonOf(error))
@@ -559,7 +561,10 @@ export class Substituter implements AsyncDisposable {
     signal: AbortSignal,
     from: { peers: (options: FetchOptions) => Promise<T>; upstreams?: () => Promise<T> },
   ): Promise<T> {
-    const { sizeBytes, moreBytes = 0 } = wanted
+    const { path, hashPart, sizeBytes, moreBytes } = wanted
+    // Nix does not say which requests belong together. It asks about the top of a closure first, which gives the download its name.
+    const purpose = { key: 'nix', name: `${path.slice(path.indexOf(hashPart) + hashPart.length + 1)} (Nix)` }
+    const terms = { signal, sizeBytes, purpose, ...(moreBytes !== undefined && { moreBytes }) }
     let failure: unknown
     for (const place of this.#placesOf(wanted)) {
       try {
@@ -567,12 +572,12 @@ export class Substituter implements AsyncDisposable {
           const { network } = place
           const sources = narPeers(place, this.#deps.sources, signal)
           const isUnrequested = network === OPEN_NETWORK_ID
-          return await from.peers({ network, sources, signal, sizeBytes, moreBytes, isUnrequested })
+          return await from.peers({ ...terms, network, sources, isUnrequested })
         }
         if (from.upstreams) return await from.upstreams()
       } catch (error) {
         if (place !== 'upstreams' || failure === undefined) failure = error
-        if (signal.aborted) break
+        if (signal.aborted || isCancelledByUser(error)) break
       }
     }
     throw failure

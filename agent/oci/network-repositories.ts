@@ -20,7 +20,7 @@ import type { LocalRepositories } from './local-repositories.ts'
 import { ManifestWalk, SEARCH_MS_MAX, SEARCHED_TAGS_MAX, searchImages } from './manifest-walk.ts'
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Reference, type Tag } from './names.ts'
-import type { Part, Parts } from './parts.ts'
+import { imagePurpose, type Part, type Parts } from './parts.ts'
 import { onLastByte } from './read-hooks.ts'
 import { descriptorOf, matching, mergeReferrers } from './referrers.ts'
 import type {
@@ -364,6 +364,7 @@ export class NetworkRepositories implements Repositories {
     return {
       network: network.id,
       repository: name.path,
+      purpose: imagePurpose(name.path),
       sources: network.sources(near, blob, signal),
       signal,
       ...(isDisputed ? { sizeBytesMax: sizeBytes } : { sizeBytes }),

@@ -3,6 +3,7 @@
  * repositories required credentials. repository-rows.ts records which repositories contain a blob, and thus which grants cover it.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import type { Purpose } from '../content/content.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 import { algorithmOf, type OciDigest, type RepositoryPath } from './names.ts'
 import type { RepositoryName } from './repositories.ts'
@@ -36,6 +37,11 @@ export type Part = { digest: OciDigest; blob: Digest | undefined; sizeBytes: num
 export type Place = Pick<RepositoryName, 'space' | 'path'>
 type PartRow = { blob: Digest | null; sizeBytes: number; disputed: number }
 type BlobPlace = Place & { isExpected: boolean }
+
+/** The layers that are pulled from one repository are one download. */
+export function imagePurpose(repository: string): Purpose {
+  return { key: `image ${repository}`, name: `${repository} (image)` }
+}
 
 export class Parts {
   readonly #db: Database

@@ -19,7 +19,7 @@ export type NetworkContentDeps = {
   catalog: Pick<Catalog, 'artifacts' | 'sources' | 'publications'>
   networks: RunningNetworks
 }
-type Wanted = { digest: Digest } & Pick<FetchOptions, 'sizeBytes' | 'sizeBytesMax' | 'onProgress'>
+type Wanted = { digest: Digest } & Pick<FetchOptions, 'sizeBytes' | 'sizeBytesMax' | 'onProgress' | 'purpose'>
 /** The artifact that a blob belongs to, and what to call the blob. */
 type Origin = { cid: CID; what: string; publisher?: string }
 

@@ -41,6 +41,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   services: 1,
   'store-shares': 1,
   trust: 1,
+  uptime: 1,
   'used-publishers': 1,
   'volume-driver': 1,
   'volume-leases': 1,

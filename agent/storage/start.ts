@@ -134,7 +134,7 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
     servedBytes: pieces.servedBytes,
     lanes: { port: bulkServer?.port ?? null, fetchedBytes: fetcher.bulkBytes, servedBytes: bulkServer?.sentBytes ?? 0 },
   })
-  return { overview, part }
+  return { overview, whatIs: storage.whatIs.bind(storage), part }
 }
 
 function fetchedBytes({ content: { fetcher }, nix, registry }: StartDeps): [bytes: number, from: string][] {

@@ -123,7 +123,7 @@ export class Storage {
     const { content, log } = this.#deps
     const { blobs } = content
     const named = new Map<Digest, string | null>()
-    const onFree = (digest: Digest) => void named.set(digest, this.#whatIs(digest))
+    const onFree = (digest: Digest) => void named.set(digest, this.whatIs(digest))
     if (!dryRun) blobs.index.notes.sweep((digest) => this.#isHere(digest))
     const freed = await collectGarbage(blobs, { all, dryRun, onFree }, signal)
     const bytes = freed.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
@@ -186,7 +186,7 @@ export class Storage {
     const usedMs = Math.max(row?.usedMs ?? 0, served.lastMs ?? 0)
     return {
       digest,
-      what: this.#whatIs(digest),
+      what: this.whatIs(digest),
       place: row ? 'blobs' : path !== undefined ? 'store' : partial ? 'arriving' : 'nowhere',
       sizeBytes: row?.sizeBytes ?? this.#deps.nixStore.published.sizeOf(digest) ?? partial?.sizeBytes ?? 0,
       reasons: this.#reasonsOf(digest),
@@ -238,7 +238,7 @@ export class Storage {
     return { why: 'published', name, network: this.#networkName(network) }
   }
 
-  #whatIs(digest: Digest): string | null {
+  whatIs(digest: Digest): string | null {
     const { blobs, pins } = this.#deps.content
     const { what } = blobs.index.notes.get(digest)
     if (what !== undefined) return what

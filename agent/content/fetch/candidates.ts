@@ -99,6 +99,11 @@ export class Candidates implements Disposable {
     this.#again.set(peerId, performance.now() + AGAIN_MS)
   }
 
+  /** The peer was stopped through no fault of its own. */
+  putBack(peerId: string): void {
+    this.#found.push(peerId)
+  }
+
   /** The peer advertises a different piece list from the current one. */
   dissents(peerId: string): void {
     this.#dissenters.push(peerId)

@@ -1,6 +1,8 @@
 /**
  * One fetch of a blob for one network, shared by all its waiters: which sources to use, how many at once, and when to
  * give up. See fetcher.ts for the rules. Large blobs use several sources in parallel, small ones one at a time.
+ *
+ * While all its waiters are paused, a job has no sources running, and so no deadlines.
  */
 
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
@@ -12,6 +14,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
 import type { FetchOptions } from '../content.ts'
+import type { BlobDownload, Download } from '../downloads.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
@@ -38,6 +41,8 @@ const EXCHANGE_MS = 5_000
 const COMEBACK_MS_MAX = 20_000
 /** Once no other source is left, one gets this many times as long to read the blob for its list: a small machine manages about 30 MB/s. */
 const SLOW_LISTING = 10
+
+const PAUSED = new WireError('closed', 'the download was paused')
 
 /** The timeouts of a fetch. */
 export type JobLimits = {
@@ -83,7 +88,7 @@ export type FetchJobInit = {
   log: Log
 }
 
-type Waiter = Pick<FetchOptions, 'onProgress' | 'pin'>
+type Waiter = { onProgress: FetchOptions['onProgress']; blob: BlobDownload | undefined }
 /** An active source. */
 type Run = {
   source: Source
@@ -91,7 +96,7 @@ type Run = {
   isPatient: boolean
   isUnreachable: boolean
   gaveBytes: number
-  /** Stops it in favour of a better source. */
+  /** Stops it in favour of a better source, or for a pause. */
   stop: AbortController
   ended: Promise<void>
 }
@@ -119,6 +124,8 @@ export class FetchJob {
   #isWhole = false
   #isDone = false
   #hasReader = false
+  /** Callers that cannot join, and wait for the job to end. */
+  #queued = 0
   #gaveMs = Number.NEGATIVE_INFINITY
   /** When a source first said that it was busy. */
   #busyMs = Number.NEGATIVE_INFINITY
@@ -159,14 +166,28 @@ export class FetchJob {
   }
 
   /** Adds a waiter and its sources. Returns a function that removes it. */
-  join(options: FetchOptions): () => void {
-    const waiter: Waiter = options
+  join({ sources, onProgress }: FetchOptions, blob: BlobDownload | undefined): () => void {
+    const waiter = { onProgress, blob }
+    if (blob) blob.onPauseChange = () => this.#applyPause()
     this.#waiters.add(waiter)
-    this.#candidates.join(waiter, options.sources)
+    this.#candidates.join(waiter, sources)
     return () => {
       if (!this.#waiters.delete(waiter)) return
       this.#candidates.leave(waiter)
       if (this.#waiters.size === 0) this.cancel(cancelled())
+      else this.#applyPause()
+    }
+  }
+
+  /** Resolves when the job has ended. Until then it does not pause, since the caller needs the blob too. */
+  async outlast(signal: AbortSignal): Promise<void> {
+    this.#queued++
+    this.#applyPause()
+    try {
+      await untilAborted(this.ended, signal, cancelled)
+    } finally {
+      this.#queued--
+      this.#applyPause()
     }
   }
 
@@ -261,9 +282,18 @@ export class FetchJob {
         if (verdict === 'wrong') this.#candidates.hearDissenters()
         continue
       }
-      if (!this.#startSources()) throw this.#outcomes.failure()
+      if (!this.#isPaused && !this.#startSources()) throw this.#outcomes.failure()
       await changed
     }
+  }
+
+  get #isPaused(): boolean {
+    return this.#queued === 0 && this.#waiters.values().every(({ blob }) => blob?.isPaused)
+  }
+
+  #applyPause(): void {
+    if (this.#isPaused) for (const { stop } of this.#runs.values()) stop.abort(PAUSED)
+    this.#notifyChanged()
   }
 
   #begin({ partial, list }: Supply): void {
@@ -296,6 +326,7 @@ export class FetchJob {
       this.#runs.set(source.peerId, run)
       run.ended = this.#try(run, pauses).finally(() => {
         this.#runs.delete(source.peerId)
+        if (run.stop.signal.reason === PAUSED) this.#candidates.putBack(source.peerId)
         // A leecher that started with us has nothing at first. Taking over its share would make the seeder send it twice.
         if (!this.#candidates.isComing(source.peerId)) this.#filling.supply?.giveUp(source.peerId)
         this.#notifyChanged()
@@ -340,11 +371,12 @@ export class FetchJob {
     try {
       if (WholeBlobs.isSmall(this.sizeBytes)) return await this.#fetchSmall(run.source)
       free = await this.#init.slots.take(run.source.peerId, signal)
+      run.stop.signal.throwIfAborted()
       if (!(await this.#fetchOverBulk(run.source))) await this.#fetchFrom(run)
     } catch (error) {
       if (signal.aborted) return
-      if (error instanceof WireError) this.#note(run, error, pauses)
-      else this.#fault ??= error
+      if (!(error instanceof WireError)) this.#fault ??= error
+      else if (run.stop.signal.reason !== PAUSED || isLie(error)) this.#note(run, error, pauses)
     } finally {
       free?.()
     }
@@ -369,7 +401,7 @@ export class FetchJob {
 
   #cameWhole(peerId: string, sizeBytes: number, isBulk: boolean): void {
     this.#init.onAnswer(peerId)
-    this.#init.onBytes(sizeBytes, isBulk)
+    this.#received(peerId, sizeBytes, isBulk)
     this.#tellProgress(sizeBytes, sizeBytes)
     this.#isWhole = true
   }
@@ -413,7 +445,7 @@ export class FetchJob {
 
   /** @returns whether the stream can be used again. */
   async #feed({ requester, peerId, bulk }: PieceSession, run: Run, supply: Supply, stated: Stated): Promise<boolean> {
-    const { limits, onAnswer, onBytes } = this.#init
+    const { limits, onAnswer } = this.#init
     using deadline = new Deadline(
       run.source.patienceMs,
       AbortSignal.any([this.#stopping.signal, run.stop.signal, supply.over]),
@@ -439,7 +471,7 @@ export class FetchJob {
       onPiece: (bytes, isBulk) => {
         run.gaveBytes += bytes
         this.#gaveMs = performance.now()
-        onBytes(bytes, isBulk)
+        this.#received(peerId, bytes, isBulk)
         this.#exchange()
         this.#tellProgress(supply.partial.doneBytes, supply.list.sizeBytes)
         this.#notifyChanged()
@@ -459,7 +491,7 @@ export class FetchJob {
     const { peerId } = source
     const { code, message: reason } = error
     this.#init.log.debug({ digest: this.digest, peerId, code, reason, gaveBytes }, 'blob.source_failed')
-    if (code === 'mismatch' || code === 'malformed' || code === 'too-large') {
+    if (isLie(error)) {
       this.#outcomes.blame(peerId, reason)
       return
     }
@@ -474,6 +506,17 @@ export class FetchJob {
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)
   }
 
+  #received(peerId: string, bytes: number, isBulk: boolean): void {
+    this.#init.onBytes(bytes, isBulk)
+    // One download may wait twice: Nix asks for a blob that is being prefetched.
+    let counted: Download | undefined
+    for (const { blob } of this.#waiters) {
+      if (blob === undefined || blob.download === counted) continue
+      counted = blob.download
+      counted.received(peerId, bytes)
+    }
+  }
+
   #tellProgress(doneBytes: number, sizeBytes: number): void {
     for (const { onProgress } of this.#waiters) onProgress?.(doneBytes, sizeBytes)
   }
@@ -482,4 +525,8 @@ export class FetchJob {
     this.#changed.resolve()
     this.#changed = Promise.withResolvers()
   }
+}
+
+function isLie({ code }: WireError): boolean {
+  return code === 'mismatch' || code === 'malformed' || code === 'too-large'
 }

@@ -15,11 +15,12 @@
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree.ts'
-import { onAbort, untilAborted } from '../../abort.ts'
+import { onAbort } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import type { BlobFetcher, BlobSource, Fault, FetchOptions } from '../content.ts'
+import type { BlobDownload, Downloads } from '../downloads.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
@@ -61,6 +62,7 @@ export type FetcherInit = {
   self: string
   /** Bulk connections for large blobs, if enabled. */
   bulk?: BulkSource
+  downloads?: Downloads
   log: Log
   /** Whether a suggested peer may be asked in a network. Defaults to false. */
   mayAsk?: (peerId: string, network: string) => boolean
@@ -113,16 +115,19 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     return this.#bulkBytes
   }
 
-  async fetch(digest: Digest, options: FetchOptions): Promise<void> {
-    const { blobs } = this.#init
+  async fetch(digest: Digest, asked: FetchOptions): Promise<void> {
+    const { blobs, downloads } = this.#init
+    using blob = downloads?.enter(digest, asked)
+    const options = blob?.options ?? asked
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
     // A blob from the open network is the first to be evicted, even before its caller has opened it.
     const release = blobs.hold(digest)
     try {
       for (;;) {
-        const joined = await this.#join(digest, options)
+        const joined = await this.#join(digest, options, blob)
         try {
-          return await joined?.job.wait(options.signal)
+          await joined?.job.wait(options.signal)
+          return blob?.end('done')
         } catch (error) {
           if (error !== YIELDED) throw error
         } finally {
@@ -132,6 +137,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
         await nextTurn()
       }
     } catch (error) {
+      blob?.fail(error)
       if (options.pin !== undefined && !blobs.has(digest)) blobs.unpin(digest, options.pin)
       throw error
     } finally {
@@ -142,11 +148,29 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   async open(digest: Digest, options: FetchOptions): Promise<BlobSource> {
     const { blobs } = this.#init
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
+    const whole = options.evenIfHere ? undefined : await blobs.open(digest)
+    if (whole) return whole
+    const blob = this.#init.downloads?.enter(digest, options)
+    try {
+      const source = await this.#open(digest, blob?.options ?? options, blob)
+      if (source instanceof ArrivingBlob) return source
+      blob?.end('done')
+      blob?.[Symbol.dispose]()
+      return source
+    } catch (error) {
+      blob?.fail(error)
+      blob?.[Symbol.dispose]()
+      throw error
+    }
+  }
+
+  async #open(digest: Digest, options: FetchOptions, blob: BlobDownload | undefined): Promise<BlobSource> {
+    const { blobs } = this.#init
     const wanted = { ...options }
     for (;;) {
       const whole = wanted.evenIfHere ? undefined : await blobs.open(digest)
       if (whole) return whole
-      const joined = await this.#join(digest, wanted)
+      const joined = await this.#join(digest, wanted, blob)
       if (!joined) continue
       try {
         const partial = await joined.job.started(options.signal)
@@ -157,7 +181,14 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
         }
         // Once it is whole, the reader is all that keeps it from being evicted.
         const release = blobs.hold(digest)
+        if (blob) {
+          joined.job.wait(options.signal).then(
+            () => blob.end('done'),
+            (error: unknown) => blob.fail(error),
+          )
+        }
         return new ArrivingBlob(joined.job, partial, options.signal, () => {
+          blob?.[Symbol.dispose]()
           release()
           joined.leave()
         })
@@ -198,8 +229,13 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   }
 
   /** Joins or starts the job for a digest; undefined if the local copy suffices. */
-  async #join(digest: Digest, options: FetchOptions): Promise<{ job: FetchJob; leave: () => void } | undefined> {
+  async #join(
+    digest: Digest,
+    options: FetchOptions,
+    blob: BlobDownload | undefined,
+  ): Promise<{ job: FetchJob; leave: () => void } | undefined> {
     for (;;) {
+      if (blob?.isPaused) await blob.untilResumed()
       if (options.signal.aborted) throw cancelled(options.signal)
       if (!options.evenIfHere && this.#init.blobs.has(digest)) return undefined
       if (this.#isStopped) throw stopping()
@@ -208,12 +244,12 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       const isSize = job.sizeBytes === options.sizeBytes && job.sizeBytesMax === options.sizeBytesMax
       const isSame = isSize && job.network === options.network && job.repository === (options.repository ?? '')
       if (isSame && job.isUnrequested === (options.isUnrequested ?? false) && !job.isStopping)
-        return { job, leave: job.join(options) }
+        return { job, leave: job.join(options, blob) }
       // Otherwise a stranger could delay a member's blob by claiming to have it.
       if (job.mayYield && options.network !== OPEN_NETWORK_ID) job.cancel(YIELDED)
       // The job is ending, belongs to another network or repository, or expects a different size. Another caller's wrong size must
       // not fail this fetch.
-      await untilAborted(job.ended, options.signal, cancelled)
+      await job.outlast(options.signal)
     }
   }
 

@@ -21,6 +21,7 @@ import {
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
+import type { BlobDownload, Downloads } from '../downloads.ts'
 import { Sides } from '../sides.ts'
 import { Deadline } from './deadline.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
@@ -41,6 +42,7 @@ const REASONS_MAX = 5
 
 export type PassThroughInit = {
   streams: OpenStreams
+  downloads?: Downloads
   log: Log
   onFault?: (fault: Fault) => void
   now?: () => number
@@ -72,14 +74,19 @@ export class PassThrough implements AsyncDisposable {
    *
    * @throws {AgentError} as BlobFetcher.fetch.
    */
-  async open(digest: Digest, options: FetchOptions): Promise<BlobSource> {
-    const free = await this.#slots.of(options.network).take(options.signal)
+  async open(digest: Digest, asked: FetchOptions): Promise<BlobSource> {
+    const held = new DisposableStack()
+    const free = () => held.dispose()
+    const part = held.use(this.#init.downloads?.enter(digest, asked))
+    const options = part?.options ?? asked
     const peers = new Peers(digest, options, this.#sessions, this.#init)
     try {
+      await part?.untilResumed()
+      held.defer(await this.#slots.of(options.network).take(options.signal))
       for (;;) {
         const listed = await peers.next()
         if (listed === undefined) throw peers.failure()
-        const blob = new StreamedBlob(digest, listed, peers, free)
+        const blob = new StreamedBlob(digest, listed, peers, free, part)
         const { sizeBytes } = blob
         const source = sizeBytes <= WHOLE_BYTES_MAX ? await inMemory(blob, options.signal, free) : blob
         // A false small blob only costs a retry; a false large one is detected at its end.
@@ -88,6 +95,7 @@ export class PassThrough implements AsyncDisposable {
         return source
       }
     } catch (error) {
+      part?.fail(error)
       free()
       throw error
     }
@@ -177,6 +185,8 @@ class Peers {
   readonly #sessions: PieceSessions
   readonly #init: PassThroughInit
   readonly #iterator: AsyncIterator<string> | Iterator<string>
+  /** A source that was left for a pause. */
+  #putBack: string | undefined
   readonly #reasons: { peerId: string; reason: string; lied: boolean }[] = []
 
   constructor(digest: Digest, options: FetchOptions, sessions: PieceSessions, init: PassThroughInit) {
@@ -193,8 +203,9 @@ class Peers {
     const { signal } = this.#options
     for (;;) {
       signal.throwIfAborted()
-      const { done, value: peerId } = await this.#iterator.next()
-      if (done === true) return undefined
+      const peerId: string | undefined = this.#putBack ?? (await this.#iterator.next()).value
+      this.#putBack = undefined
+      if (peerId === undefined) return undefined
       try {
         const listed = await this.#ask(peerId)
         if (list === undefined || Buffer.compare(listed.list.root, list.root) === 0) return listed
@@ -246,6 +257,11 @@ class Peers {
     )
   }
 
+  putBack({ peerId, frames }: PieceSession): void {
+    frames.abort(new Error('the download was paused'))
+    this.#putBack = peerId
+  }
+
   give(session: PieceSession): void {
     this.#sessions.give(session)
   }
@@ -257,13 +273,15 @@ class StreamedBlob implements BlobSource {
   readonly #list: PieceList
   readonly #peers: Peers
   readonly #free: () => void
+  readonly #part: BlobDownload | undefined
   readonly #closing = new AbortController()
   /** The current source; undefined once it has failed or finished. */
   #listed: Listed | undefined
   /** Peers that advertised the list. */
   readonly #claimants = new Set<string>()
 
-  constructor(digest: Digest, listed: Listed, peers: Peers, free: () => void) {
+  constructor(digest: Digest, listed: Listed, peers: Peers, free: () => void, part: BlobDownload | undefined) {
+    this.#part = part
     this.#digest = digest
     this.#listed = listed
     this.#list = listed.list
@@ -277,10 +295,14 @@ class StreamedBlob implements BlobSource {
     if (end > this.sizeBytes) throw new RangeError('a read beyond the end of the blob')
     const hash = createHash('sha256')
     let at = 0
-    for await (const piece of this.#pieces(AbortSignal.any([signal, this.#closing.signal]))) {
+    const part = this.#part
+    const signals = [signal, this.#closing.signal, ...(part ? [part.options.signal] : [])]
+    for await (const piece of this.#pieces(AbortSignal.any(signals))) {
       hash.update(piece)
       const isLast = at + piece.byteLength === this.sizeBytes
       if (isLast && hash.digest('hex') !== this.#digest) throw this.#refuted()
+      part?.options.onProgress?.(at + piece.byteLength, this.sizeBytes)
+      if (isLast) part?.end('done')
       const wanted = piece.subarray(Math.max(0, offset - at), Math.max(0, end - at))
       at += piece.byteLength
       if (wanted.byteLength > 0) yield wanted
@@ -300,18 +322,26 @@ class StreamedBlob implements BlobSource {
   async *#pieces(signal: AbortSignal): AsyncGenerator<Uint8Array> {
     const count = pieceCount(this.sizeBytes)
     for (let next = 0; next < count; ) {
+      await this.#part?.untilResumed()
       const listed = this.#listed ?? (await this.#peers.next(this.#list))
       this.#listed = listed
-      if (listed === undefined) throw this.#peers.failure()
+      if (listed === undefined) {
+        this.#part?.end('failed')
+        throw this.#peers.failure()
+      }
       const { peerId } = listed.session
       this.#claimants.add(peerId)
       try {
         for await (const piece of piecesFrom(listed, fromHex(this.#digest), next, signal)) {
           next++
+          this.#part?.download.received(peerId, piece.byteLength)
           // A reader that stops here leaves responses on the stream; close() resets it.
           yield piece
+          if (next < count && this.#part?.isPaused) break
         }
-        this.#peers.give(listed.session)
+        // The peer would time out a stream that stood still.
+        if (next < count) this.#peers.putBack(listed.session)
+        else this.#peers.give(listed.session)
       } catch (error) {
         listed.session.frames.abort(asError(error))
         if (signal.aborted || !(error instanceof WireError)) throw error

@@ -50,7 +50,7 @@ export type StreamBlobSourceInit = {
 }
 
 /** A run of a blob's pieces, on its way out. */
-export type Outgoing = { digest: Digest; from: number; pieces: AsyncIterable<Uint8Array> }
+export type Outgoing = { digest: Digest; network: string; from: number; pieces: AsyncIterable<Uint8Array> }
 
 type IsSound = (piece: Uint8Array, hashes: Uint8Array, index: number) => boolean
 type Range = { from: number; count: number; isSound: IsSound }
@@ -122,7 +122,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
       'part' in held
         ? arrivedPieces(held.part, held.list, { from, count, isSound })
         : verifiedPieces(held.source, held.list, { from, count, isSound }, signal)
-    return { lengthBytes: range.lengthBytes, chunks: this.#init.give({ digest: hexOf(digest), from, pieces }) }
+    const chunks = this.#init.give({ digest: hexOf(digest), network: networkId(network), from, pieces })
+    return { lengthBytes: range.lengthBytes, chunks }
   }
 
   async [Symbol.asyncDispose](): Promise<void> {

@@ -19,6 +19,7 @@ import type { BlobHolder, PartSource } from '../content.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import type { PieceLists } from '../store/piece-lists.ts'
 import { type Outgoing, StreamBlobSource, type StreamBlobSourceInit } from './blob-source.ts'
+import type { Recipients } from './recipients.ts'
 import { Requesters } from './requesters.ts'
 import { Uploads } from './uploads.ts'
 
@@ -45,6 +46,7 @@ export type PieceServerInit = {
   quietMsMax?: number
   /** Shared with whatever else sends pieces to peers. */
   uploads?: Uploads
+  recipients?: Recipients
   /** Counts bytes served to a peer; `isBegin` if they include the start of the blob. */
   onServed?: (digest: Digest, bytes: number, isBegin: boolean) => void
 }
@@ -117,8 +119,12 @@ export class PieceServer implements AsyncDisposable {
   }
 
   /** Yields pieces as the upload scheduler allows, and counts them. */
-  async *#give(peerId: string, { digest, from, pieces }: Outgoing, deadline: Deadline): AsyncGenerator<Uint8Array> {
-    const { onServed } = this.#init
+  async *#give(
+    peerId: string,
+    { digest, network, from, pieces }: Outgoing,
+    deadline: Deadline,
+  ): AsyncGenerator<Uint8Array> {
+    const { onServed, recipients } = this.#init
     let isBegin = from === 0
     const wait = (turn: Promise<() => void>) => deadline.hold(turn)
     for await (const piece of this.#uploads.paced(peerId, pieces, wait, deadline.signal)) {
@@ -126,6 +132,7 @@ export class PieceServer implements AsyncDisposable {
       const { byteLength } = piece
       yield piece
       onServed?.(digest, byteLength, isBegin)
+      recipients?.sent({ peerId, network, digest }, byteLength)
       isBegin = false
     }
   }

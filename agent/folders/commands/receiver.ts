@@ -1,5 +1,5 @@
 /** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
-import { hash, randomBytes } from 'node:crypto'
+import { hash, randomBytes, randomUUID } from 'node:crypto'
 import { lstatSync, mkdirSync, realpathSync, renameSync, rmSync } from 'node:fs'
 import { readdir } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
@@ -47,8 +47,8 @@ export async function receiveFolder(
   { to, update, namesPublisher, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
-  const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal)
-  const entries = await readEntries(artifact, manifest, read)
+  const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
+  const entries = await readEntries(artifact, manifest, (blobs) => readBlobs(session, artifact, blobs, signal))
   if (update) new Mounts(path).update()
   mkdirSync(dirname(path), { recursive: true })
   const folder = join(realpathSync(dirname(path)), basename(path))
@@ -127,17 +127,20 @@ async function readEntries(
   }
 }
 
+/** With an `id`, the agent lists the blobs as a download. */
 async function* readBlobs(
   { client, terminal }: Session,
   { cid, name, network, publisher }: FetchedArtifact,
   blobs: readonly SizedBlob[],
   signal: AbortSignal,
+  id?: string,
 ): AsyncGenerator<Uint8Array, void> {
   using progress = new Progress(terminal.progressOutput, `Fetching ${name}`)
   const ended = new AbortController()
   const both = AbortSignal.any([signal, ended.signal])
   const origin = { cid, name, ...(network && { network }), ...(publisher && { publisher: publisher.peerId }) }
   const totalBytes = totalBytesOf(blobs)
+  const listed = id === undefined ? {} : { download: { id, totalBytes } }
   const waiting = batchesOf(blobs)
   const running: Promise<Uint8Array[]>[] = []
   let [doneBytes, moreBytes] = [0, totalBytes]
@@ -145,7 +148,7 @@ async function* readBlobs(
     while (waiting.length + running.length > 0) {
       for (const batch of waiting.splice(0, BATCHES_AT_ONCE - running.length)) {
         moreBytes -= totalBytesOf(batch)
-        const reading = readBatch(client, { ...origin, blobs: batch, moreBytes }, both)
+        const reading = readBatch(client, { ...origin, ...listed, blobs: batch, moreBytes }, both)
         // A failure is thrown when the batch's turn comes.
         reading.catch(() => undefined)
         running.push(reading)

@@ -31,7 +31,7 @@ import {
   type Tag,
 } from '../names.ts'
 import { announcementOf, type ImageNetwork } from '../network-repositories.ts'
-import type { Part, Parts } from '../parts.ts'
+import { imagePurpose, type Part, type Parts } from '../parts.ts'
 import { onFirstChunk } from '../read-hooks.ts'
 import { descriptorOf, matching, mergeReferrers } from '../referrers.ts'
 import type {
@@ -331,9 +331,10 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
   ): Promise<Held> {
     const { local, fetcher, blobs } = this.#init
     const repository = `${registry.prefix}/${path}`
+    const purpose = imagePurpose(repository)
     const options = (until: AbortSignal) => {
       const sources = network?.sources(network.tags.publishers(repository), blob, until) ?? []
-      return { network: network?.id ?? '', repository, sources, signal: until, evenIfHere: true }
+      return { network: network?.id ?? '', repository, purpose, sources, signal: until, evenIfHere: true }
     }
     local.expectBlob(name, blob)
     const open = (until: AbortSignal) => this.#fromHolder(blob, () => ({ ...options(until), sizeBytes }))
@@ -558,7 +559,14 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       fromHolder: (peerId, until) =>
         this.#fromHolder(blob, () => {
           const sources = network?.sources([peerId], blob, until) ?? []
-          return { network: shared ?? '', repository: called, sources, signal: until, sizeBytes }
+          return {
+            network: shared ?? '',
+            repository: called,
+            purpose: imagePurpose(called),
+            sources,
+            signal: until,
+            sizeBytes,
+          }
         }),
     }
     try {

@@ -113,6 +113,7 @@ export class Environments implements Supply {
     const over = ending.adopt(new AbortController(), (one) => one.abort(new AgentError('cancelled', 'it has ended')))
     const limited = AbortSignal.any([signal, over.signal])
     const report = progressSteps(step, 'fetched')
+    const purpose = { key: container, name: environments.map(({ path }) => path).join(', ') }
     let doneBytes = 0
     await eachBySize(nars, async ({ digest, sizeBytes, path, closure }) => {
       let ownBytes = 0
@@ -121,7 +122,7 @@ export class Environments implements Supply {
         ownBytes = bytes
         report(doneBytes, totalBytes)
       }
-      await held.fetch({ digest, sizeBytes, onProgress }, { cid: CID.parse(closure), what: path }, limited)
+      await held.fetch({ digest, sizeBytes, onProgress, purpose }, { cid: CID.parse(closure), what: path }, limited)
       onProgress(sizeBytes)
     })
     const tar = ending.adopt(new PassThrough(), (one) => one.destroy())
