@@ -49,7 +49,7 @@ export class Progress implements Disposable {
 }
 
 /** Empty if the total is unknown or the bar does not fit. */
-function progressBar(doneBytes: number, totalBytes: number | undefined, width: number): string[] {
+export function progressBar(doneBytes: number, totalBytes: number | undefined, width: number): string[] {
   if (!totalBytes || width < BAR_WIDTH_MIN) return []
   const filled = Math.min(width, Math.round((doneBytes / totalBytes) * width))
   return [`${'█'.repeat(filled)}${'░'.repeat(width - filled)}`]

@@ -13,8 +13,8 @@ import { Interrupted } from './interruption.ts'
 const CONTROLS = /([\n\t]|\x1b\[(?:[12]|22|3[1-69])m)|\p{Cc}/gu // oxlint-disable-line no-control-regex
 
 export type Style = Parameters<typeof styleText>[0]
-export type Output = Writable & { isTTY?: boolean; columns?: number }
-export type Input = Readable & { isTTY?: boolean }
+export type Output = Writable & { isTTY?: boolean; columns?: number; rows?: number }
+export type Input = Readable & { isTTY?: boolean; setRawMode?(isRaw: boolean): unknown }
 
 export class Terminal {
   readonly #out: Output
@@ -36,7 +36,12 @@ export class Terminal {
     return (this.#out.isTTY && this.#out.columns) || undefined
   }
 
-  /** The same for standard error. */
+  /** Its height. */
+  get rows(): number | undefined {
+    return (this.#out.isTTY && this.#out.rows) || undefined
+  }
+
+  /** The width of standard error. */
   get noteColumns(): number | undefined {
     return (this.#err.isTTY && this.#err.columns) || undefined
   }

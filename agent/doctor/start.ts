@@ -4,16 +4,7 @@ import type { Check } from '../api/schemas.ts'
 import type { Part } from '../part.ts'
 import { warningsOf } from '../part.ts'
 import { doctorRoutes } from './api.ts'
-
-/** Warnings that count as failures: they stop a node from doing its job, or lose data. */
-const ERRORS = new Set([
-  'disk.full',
-  'network.failed',
-  'network.lost',
-  'membership.ended',
-  'membership.revoked',
-  'membership.fault',
-])
+import { FAILURES } from './failures.ts'
 
 export function startDoctor(parts: readonly Part[]): Part {
   const runChecks = async (signal: AbortSignal) => {
@@ -25,7 +16,13 @@ export function startDoctor(parts: readonly Part[]): Part {
 
 export function findingsOf(parts: readonly Part[]): Check[] {
   const warnings = warningsOf(parts).map(({ code, message, next }): Check => {
-    return { id: code, name: code.split('.')[0] ?? code, state: ERRORS.has(code) ? 'failed' : 'warning', message, next }
+    return {
+      id: code,
+      name: code.split('.')[0] ?? code,
+      state: FAILURES.has(code) ? 'failed' : 'warning',
+      message,
+      next,
+    }
   })
   return [...parts.flatMap((part) => part.checks?.() ?? []), ...warnings]
 }

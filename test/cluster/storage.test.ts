@@ -1,16 +1,21 @@
 /**
  * The room that content takes, by the commands that people type: what is pinned stays whatever happens, what nothing needs is freed, and the
- * upload rate that is configured holds, and changes without a restart.
+ * upload rate that is configured holds, and changes without a restart. Transfers can be watched, paused and cancelled.
  */
-import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
+
+import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import type { Status } from '../../agent/status/api.ts'
 import type { ContentList, GcResult, PinList, PinView } from '../../agent/storage/api.ts'
-import { Bundle, RealAgent, until } from '../agents.ts'
+import type { Transfer, TransferList } from '../../agent/transfers/api.ts'
+import type { Uptime } from '../../agent/uptime/api.ts'
+import { Bundle, freePort, RealAgent, run, until } from '../agents.ts'
 import { pattern } from '../protocols/pieces/pattern.ts'
+import { allSee, findsNamed, invite, joinWith, Lab, refuses, says } from './members.ts'
 
 const MIB = 2 ** 20
 
@@ -111,5 +116,109 @@ describe('the upload rate', () => {
     expect(a.logged('config.reloaded')[0]).toMatchObject({ changed: ['upload_rate'], needRestart: [] })
     expect(await seconds('fast')).toBeLessThan(slow)
     expect((await a.client.get<Status>('status')).content.servedBytes).toBe(6 * MIB)
+  })
+})
+
+describe('transfers', () => {
+  let lab: Lab
+  let nas: RealAgent
+  let pi: RealAgent
+  let laptop: RealAgent
+  beforeAll(async () => {
+    lab = await Lab.open()
+    vi.stubEnv('XDG_CACHE_HOME', lab.path('cache'))
+    const slow = (name: string) => lab.start({ name, env: { UNDERNET_UPLOAD_RATE: '1MiB' } })
+    ;[nas, pi, laptop] = await Promise.all([slow('nas'), slow('pi'), lab.start({ name: 'laptop' })])
+    await nas.client.post('networks', { name: 'home' })
+    for (const one of [pi, laptop]) await joinWith(one, await invite(nas))
+    await allSee([nas, pi, laptop], ['nas', 'pi', 'laptop'])
+  })
+  afterAll(() => lab?.[Symbol.asyncDispose]())
+
+  const listOf = async (who: RealAgent) => (await who.client.get<TransferList>('transfers')).transfers
+  const shows = (who: RealAgent, name: string, is: (transfer: Transfer) => boolean) =>
+    until(async () => (await listOf(who)).find((one) => one.name === name && is(one)), { what: `${name} is listed` })
+  const sentBytes = async () => (await nas.status()).content.servedBytes + (await pi.status()).content.servedBytes
+
+  it('show both sources of a file, and stop them for a pause', async () => {
+    const film = fileOf('film', 24 * MIB, 6)
+    for (const one of [nas, pi]) await one.json('publish', film)
+    await findsNamed(laptop, 'film')
+    await until(async () => (await says(laptop, 'show', 'nas/film')).includes('pi'), { what: 'both are known' })
+    const getting = laptop.run('get', 'nas/film', '--to', lab.path('got'))
+    const running = await shows(laptop, 'film', ({ peers }) => peers.filter((one) => one.bytes > MIB).length === 2)
+    expect(running).toMatchObject({ direction: 'in', network: 'home', state: 'running', totalBytes: 24 * MIB })
+    expect(running.peers.map(({ name }) => name).sort()).toEqual(['nas', 'pi'])
+    for (const { bytesPerSecond } of running.peers) expect(bytesPerSecond / MIB).toSatisfy((n) => n > 0.1 && n < 2)
+    expect(running.secondsLeft).toBeGreaterThan(3)
+    expect(await listOf(pi)).toMatchObject([{ direction: 'out', name: 'film', peers: [{ name: 'laptop' }] }])
+
+    expect(await says(laptop, 'transfers', 'pause', running.id)).toContain('Paused film at')
+    expect(await says(laptop, 'transfers')).toMatch(/↓ film +█*░+ 24.0 MiB +paused +from (nas, pi|pi, nas)/)
+    const before = await sentBytes()
+    // An upload ends after ten seconds of silence, which is longer than a fetch waits for a silent peer.
+    for (const one of [nas, pi]) await shows(one, 'film', ({ state }) => state === 'done')
+    expect(await sentBytes()).toBe(before)
+    expect(await listOf(laptop)).toMatchObject([{ state: 'paused', bytesPerSecond: 0, secondsLeft: null }])
+
+    await says(laptop, 'transfers', 'resume', running.id)
+    expect(await getting).toMatchObject({ code: 0 })
+    expect(readFileSync(lab.path('got/film')).equals(readFileSync(film))).toBe(true)
+    expect(await listOf(laptop)).toMatchObject([{ id: running.id, state: 'done', doneBytes: 24 * MIB }])
+    expect(await sentBytes()).toBeLessThan(30 * MIB)
+    expect(await refuses(laptop, 'transfers', 'pause', running.id)).toContain('it has ended')
+  })
+
+  it('show a folder as one row, which can be cancelled from another machine and fetched again', async () => {
+    mkdirSync(lab.path('photos'))
+    for (let nth = 0; nth < 100; nth++) writeFileSync(lab.path(`photos/${nth}.jpg`), pattern(100_000, 10 + nth))
+    await nas.json('publish', lab.path('photos'))
+    await says(nas, 'allow', 'nas', 'api:admin')
+    await findsNamed(laptop, 'photos')
+    const getting = laptop.run('get', 'photos', '--to', lab.path('got'))
+    const { id, totalBytes } = await shows(laptop, 'photos', ({ doneBytes }) => doneBytes > 0)
+    await laptop.client.post(`transfers/${id}/pause`, {})
+    expect(totalBytes).toBe(10_000_000)
+    await shows(nas, 'photos', ({ direction }) => direction === 'out')
+    await says(nas, '--on', 'laptop', 'transfers', 'cancel', id)
+    expect(await getting).toMatchObject({
+      code: 1,
+      stderr: expect.stringContaining('download of photos was cancelled'),
+    })
+
+    await says(laptop, 'get', 'photos', '--to', lab.path('got'))
+    expect((await listOf(laptop)).filter(({ name }) => name === 'photos')).toMatchObject([
+      { state: 'done', doneBytes: 10_000_000 },
+      { id, state: 'cancelled' },
+    ])
+  })
+
+  it('appear in agent top, beside services whose day survives a restart', async () => {
+    const port = await freePort()
+    await using _web = createServer((socket) => socket.destroy()).listen(port, '127.0.0.1')
+    await says(nas, 'allow', 'everyone', 'service:offer', 'web')
+    await until(async () => (await pi.run('service', 'add', 'web', String(port))).code === 0, { what: 'pi may offer' })
+    const web = async () => (await laptop.client.get<Uptime>('uptime')).services[0]
+    await until(async () => (await web())?.availability === 1, { what: 'web is up' })
+    const well = await says(nas, '--on', 'laptop', 'top')
+    for (const line of [/^pi +direct/m, /^↓ film +24.0 MiB +done +from/m, /^web\.home +up +·{22}[·█]█ +100%/m])
+      expect(well).toMatch(line)
+
+    await lab.end(pi)
+    const { changedAt } = await until(async () => ((await web())?.changedAt ? await web() : undefined), {
+      what: 'web goes down',
+    })
+    const command = [...lab.command, 'top', '--socket', laptop.socket].join(' ')
+    const typed = `(until grep -qs quits "$SEEN"; do sleep 0.1; done; printf q) | script -qefc 'stty cols 80 rows 24; ${command}' "$SEEN"`
+    const { code, stdout } = await run('sh', ['-c', typed], { ...lab.env, SEEN: lab.path('seen') })
+    expect(code).toBe(0)
+    expect(stdout).toContain('laptop: web.home is down')
+    expect(stdout.slice(stdout.indexOf('\x1b[?1049h'))).toMatch(/pi is offline.*\[\?25h.\[\?1049l$/s)
+
+    laptop = await lab.restart(laptop)
+    const { services, traffic } = await laptop.client.get<Uptime>('uptime')
+    expect(services).toMatchObject([{ network: 'home', name: 'web', changedAt }])
+    expect(services[0]?.availability).toSatisfy((share) => share > 0 && share < 1)
+    expect(traffic?.inBytes.reduce((sum, bytes) => sum + bytes)).toBeGreaterThan(33 * MIB)
   })
 })

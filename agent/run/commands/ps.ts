@@ -134,7 +134,7 @@ function remarksOn({ why, failover, replaced, online, state, node, replicated }:
   return [...remarks, `fails over to ${standbys.join(' or ')}`]
 }
 
-function stateOf({ state, online, replaced, since, exitCode, restarts }: InstanceView): string {
+export function stateOf({ state, online, replaced, since, exitCode, restarts }: InstanceView): string {
   if (replaced) return 'replaced'
   if (!online) return `node offline (was ${state})`
   const age = showShortDuration(Math.max(0, Date.now() - Date.parse(since)) / 1_000)
@@ -144,6 +144,6 @@ function stateOf({ state, online, replaced, since, exitCode, restarts }: Instanc
   return `${state}${code}${state === 'restarting' ? '' : ` ${time}`}${restarts > 0 ? `, ${count(restarts, 'restart')}` : ''}`
 }
 
-function styleOf(instance: InstanceView | undefined): Style {
+export function styleOf(instance: InstanceView | undefined): Style {
   return (instance?.online && !instance.replaced && STYLES[instance.state]) || 'dim'
 }

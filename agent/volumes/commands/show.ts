@@ -90,7 +90,7 @@ function rowOf(volume: VolumeView, hasApps: boolean): string[] {
   return [ref, showSize(sizeBytes), used, ...apps, whereOf(volume), newest ? stateOf(volume, newest) : '-', summary]
 }
 
-function whereOf({ writer }: VolumeView): string {
+export function whereOf({ writer }: VolumeView): string {
   if (writer === undefined) return 'nowhere'
   return writer.isOnline ? writer.node : `${writer.node} (offline)`
 }

@@ -152,8 +152,13 @@ function addGuest(line: CommandLine, parent: Command): void {
   })
 }
 
-function rowOf({ name, address, ipv4, path, via, rttMs, receivedBytes, sentBytes }: PeerView, withIpv4: boolean) {
-  const way = path === 'carried' ? `carried by ${via.join(', ')}` : path === 'none' ? 'unreachable' : path
+export function wayOf({ path, via }: PeerView): string {
+  return path === 'carried' ? `carried by ${via.join(', ')}` : path === 'none' ? 'unreachable' : path
+}
+
+function rowOf(peer: PeerView, withIpv4: boolean) {
+  const { name, address, ipv4, rttMs, receivedBytes, sentBytes } = peer
+  const way = wayOf(peer)
   const traffic = [showSize(receivedBytes), showSize(sentBytes)]
   return [name, address, ...(withIpv4 ? [ipv4] : []), way, rttMs === null ? '-' : showMs(rttMs), ...traffic].map(
     printable,

@@ -12,6 +12,7 @@ import { pino } from 'pino'
 import { BulkConnections } from '../../../agent/content/bulk/connections.ts'
 import { BulkServer } from '../../../agent/content/bulk/server.ts'
 import type { Fault, PieceList } from '../../../agent/content/content.ts'
+import { Downloads } from '../../../agent/content/downloads.ts'
 import type { JobLimits } from '../../../agent/content/fetch/fetch-job.ts'
 import { Fetcher } from '../../../agent/content/fetch/fetcher.ts'
 import type { Lie } from '../../../agent/content/fetch/lies.ts'
@@ -176,6 +177,7 @@ export class ContentNode implements AsyncDisposable {
   readonly bulk: BulkConnections | undefined
   server!: PieceServer
   bulkServer: BulkServer | undefined
+  readonly downloads = new Downloads()
   readonly fetcher: Fetcher
   readonly faults: Fault[] = []
   readonly lies: Lie[] = []
@@ -197,6 +199,7 @@ export class ContentNode implements AsyncDisposable {
       streams: peer.streams,
       self: peer.peerId,
       ...(this.bulk && { bulk: this.bulk }),
+      downloads: this.downloads,
       mayAsk: () => true,
       log: store.log,
       onFault: (fault) => this.faults.push(fault),
