@@ -2,6 +2,7 @@
  * Errors in the distribution specification's format: a code, an HTTP status and a readable message. Internal errors are
  * converted too, so clients see the cause (such as a full disk) rather than just "500".
  */
+import { isCancelledByUser } from '../content/downloads.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 
 /** The codes defined by the specification, and Docker's UNAVAILABLE, since the specification has none for 5xx. */
@@ -96,6 +97,7 @@ export function answerOf(error: unknown): { status: number; body: ErrorBody } {
     const { oci: code, status, detail } = error
     return { status, body: { errors: [{ code, message, ...(detail === undefined ? {} : { detail }) }] } }
   }
+  if (isCancelledByUser(error)) return { status: STATUS.DENIED, body: { errors: [{ code: 'DENIED', message }] } }
   const [code, status] = (error instanceof AgentError && OTHERS[error.code]) || (['UNSUPPORTED', 500] as const)
   return { status, body: { errors: [{ code, message }] } }
 }

@@ -3,10 +3,12 @@
  * upload rate that is configured holds, and changes without a restart. Transfers can be watched, paused and cancelled.
  */
 
+import { randomBytes } from 'node:crypto'
 import { mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { gzipSync } from 'node:zlib'
 import { afterAll, beforeAll, describe, expect, it, vi } from 'vitest'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import type { Status } from '../../agent/status/api.ts'
@@ -14,6 +16,8 @@ import type { ContentList, GcResult, PinList, PinView } from '../../agent/storag
 import type { Transfer, TransferList } from '../../agent/transfers/api.ts'
 import type { Uptime } from '../../agent/uptime/api.ts'
 import { Bundle, freePort, RealAgent, run, until } from '../agents.ts'
+import { copy, imageAt, skopeo, writeImage } from '../images.ts'
+import { needs } from '../needs.ts'
 import { pattern } from '../protocols/pieces/pattern.ts'
 import { allSee, findsNamed, invite, joinWith, Lab, refuses, says } from './members.ts'
 
@@ -158,7 +162,7 @@ describe('transfers', () => {
     const before = await sentBytes()
     // An upload ends after ten seconds of silence, which is longer than a fetch waits for a silent peer.
     for (const one of [nas, pi]) await shows(one, 'film', ({ state }) => state === 'done')
-    expect(await sentBytes()).toBe(before)
+    expect((await sentBytes()) - before, 'only what was on its way').toBeLessThan(2 * MIB)
     expect(await listOf(laptop)).toMatchObject([{ state: 'paused', bytesPerSecond: 0, secondsLeft: null }])
 
     await says(laptop, 'transfers', 'resume', running.id)
@@ -191,6 +195,26 @@ describe('transfers', () => {
       { state: 'done', doneBytes: 10_000_000 },
       { id, state: 'cancelled' },
     ])
+  })
+
+  it('show an image as one row, and end the pull when it is cancelled', needs('skopeo'), async () => {
+    const { directory: image } = writeImage(lab.path('image'), {
+      layers: [8, 8].map((size) => gzipSync(randomBytes(size * MIB))),
+    })
+    const at = async (who: RealAgent) => imageAt((await who.status()).http ?? '', 'home/app:1')
+    await copy(`oci:${image}`, await at(nas))
+    await until(async () => (await says(laptop, 'image', 'ls')).includes('app'), { what: 'laptop knows the image' })
+    const pulling = skopeo(
+      'copy',
+      '--src-tls-verify=false',
+      '--retry-times=3',
+      await at(laptop),
+      `oci:${lab.path('pulled')}`,
+    )
+    const { id } = await shows(laptop, 'app (image)', (one) => one.doneBytes > MIB && (one.totalBytes ?? 0) > 16 * MIB)
+    await laptop.client.delete(`transfers/${id}`)
+    expect(await pulling).toMatchObject({ code: 1 })
+    expect((await listOf(laptop)).filter(({ name }) => name === 'app (image)')).toMatchObject([{ state: 'cancelled' }])
   })
 
   it('appear in agent top, beside services whose day survives a restart', async () => {

@@ -40,7 +40,6 @@ function busy(name: string, warnings: object[] = []): Overview {
 
 test('shows every section on 80 by 24, with trouble first', () => {
   const text = frame(busy('nas'), plain, { columns: 80, rows: 24 }).join('\n')
-  console.log(text, '\n', frame(busy('nas'), plain, { columns: 40, rows: 24 }).join('\n'))
   expect(text).toMatch(/^● laptop: web29\.home is down\n/)
   expect(text).toMatch(/^SERVICES \+\d+ .*\nweb29\.home +down +·▄_█{21} +93\.4%$/m)
   expect(text).toMatch(/^↓ nas +████░{6} 954 MiB +10\.5 MiB\/s, 55 s left +from nas, nas$/m)
