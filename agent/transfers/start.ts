@@ -22,6 +22,10 @@ type Deps = {
 export function startTransfers(deps: Deps): Part {
   return {
     routes: transferRoutes({ list: (caller) => list(caller, deps), change: (...asked) => change(...asked, deps) }),
+    // A paused download could no longer be listed or resumed.
+    forget(id) {
+      for (const download of deps.content.downloads.list()) if (download.network === id) download.cancel()
+    },
   }
 }
 

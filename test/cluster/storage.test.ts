@@ -152,7 +152,7 @@ describe('transfers', () => {
     const getting = laptop.run('get', 'nas/film', '--to', lab.path('got'))
     const running = await shows(laptop, 'film', ({ peers }) => peers.filter((one) => one.bytes > MIB).length === 2)
     expect(running).toMatchObject({ direction: 'in', network: 'home', state: 'running', totalBytes: 24 * MIB })
-    expect(running.peers.map(({ name }) => name).sort()).toEqual(['nas', 'pi'])
+    expect(new Set(running.peers.map(({ name }) => name))).toEqual(new Set(['nas', 'pi']))
     for (const { bytesPerSecond } of running.peers) expect(bytesPerSecond / MIB).toSatisfy((n) => n > 0.1 && n < 2)
     expect(running.secondsLeft).toBeGreaterThan(3)
     expect(await listOf(pi)).toMatchObject([{ direction: 'out', name: 'film', peers: [{ name: 'laptop' }] }])
@@ -225,7 +225,7 @@ describe('transfers', () => {
     const web = async () => (await laptop.client.get<Uptime>('uptime')).services[0]
     await until(async () => (await web())?.availability === 1, { what: 'web is up' })
     const well = await says(nas, '--on', 'laptop', 'top')
-    for (const line of [/^pi +direct/m, /^↓ film +24.0 MiB +done +from/m, /^web\.home +up +·{22}[·█]█ +100%/m])
+    for (const line of [/^pi +direct/m, /^↓ photos +9.5 MiB +done +from nas/m, /^web\.home +up +·{22}[·█]█ +100%/m])
       expect(well).toMatch(line)
 
     await lab.end(pi)

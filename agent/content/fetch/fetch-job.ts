@@ -282,8 +282,11 @@ export class FetchJob {
         if (verdict === 'wrong') this.#candidates.hearDissenters()
         continue
       }
-      if (!this.#isPaused && !this.#startSources()) throw this.#outcomes.failure()
+      const isPaused = this.#isPaused
+      if (!isPaused && !this.#startSources()) throw this.#outcomes.failure()
       await changed
+      // A source that is reconnecting when the pause ends gets its usual time.
+      if (isPaused) this.#gaveMs = performance.now()
     }
   }
 
@@ -377,6 +380,8 @@ export class FetchJob {
       if (signal.aborted) return
       if (!(error instanceof WireError)) this.#fault ??= error
       else if (run.stop.signal.reason !== PAUSED || isLie(error)) this.#note(run, error, pauses)
+      else if (run.gaveBytes > 0)
+        this.#outcomes.note(run.source.peerId, { reason: PAUSED.message, lied: false, hasGiven: true })
     } finally {
       free?.()
     }
