@@ -7,7 +7,7 @@ export type Right = 'read' | 'admin'
 export type Access = {
   /**
    * The right that a remote caller needs. Without it, the route is only served on the local socket. A `read` route changes nothing, reveals no
-   * secret or content, and asks no other node.
+   * secret or content, and asks other nodes for nothing but the names of their plain volumes.
    */
   remote?: Right
   /** The handler honours `caller.confinedTo`. Otherwise a member needs the right in every closed network that this node is in. */

@@ -59,17 +59,20 @@ export type OwnMembership = {
 export type MembersOptions = {
   records: Pick<Records, 'publisher' | 'now' | 'get' | 'list' | 'put' | 'expel' | 'addIndex' | 'onChange'>
   membership: OwnMembership
+  /** Whether the member's name belongs to another key, whatever the records say. */
+  isDecoy?: (member: Member) => boolean
   log: Log
 }
 
 export class Members implements Names, Disposable {
   readonly #records: MembersOptions['records']
   readonly #membership: OwnMembership
+  readonly #isDecoy: (member: Member) => boolean
   readonly #log: Log
   /** By the publisher's key in hexadecimal. */
   readonly #members = new Map<string, MemberView>()
-  /** Member count by name; recomputed after a change. */
-  #named: ReadonlyMap<string, number> | undefined
+  /** Member count by name, and the answers of `isDecoy` so far; recomputed after a change, and at each sweep. */
+  #named: { counts: ReadonlyMap<string, number>; decoys: Map<string, boolean> } | undefined
   readonly #listeners = new Set<(peerIds: readonly string[]) => void>()
   /** Peers that joined, left or changed in the current transaction. */
   readonly #changed = new Set<string>()
@@ -80,9 +83,10 @@ export class Members implements Names, Disposable {
   #expelTimer: NodeJS.Timeout | undefined
   #timer: NodeJS.Timeout | undefined
 
-  private constructor({ records, membership, log }: MembersOptions) {
+  private constructor({ records, membership, isDecoy = () => false, log }: MembersOptions) {
     this.#records = records
     this.#membership = membership
+    this.#isDecoy = isDecoy
     this.#log = log
     this.#read()
     records.addIndex(
@@ -146,13 +150,15 @@ export class Members implements Names, Disposable {
 
   /**
    * The name in the peer's certificate. Falls back to the peer id if the name looks like an id or is ambiguous, which
-   * happens when two issuers assign it at the same time.
+   * happens when two issuers assign it at the same time, or a delegate passes its own name on.
    */
   nameOf(peerId: string): string | undefined {
     const member = this.get(peerId)
     if (member === undefined) return undefined
-    this.#named ??= countOf(this.list().map(({ name }) => name))
-    const isOnly = (this.#named.get(member.name) ?? 0) <= 1
+    this.#named ??= { counts: countOf(this.list().map(({ name }) => name)), decoys: new Map() }
+    const { counts, decoys } = this.#named
+    if (!decoys.has(peerId)) decoys.set(peerId, this.#isDecoy(member))
+    const isOnly = (counts.get(member.name) ?? 0) <= 1 && !decoys.get(peerId)
     return isOnly && !looksLikeId(member.name) ? member.name : peerId
   }
 
@@ -162,7 +168,7 @@ export class Members implements Names, Disposable {
     })
   }
 
-  /** Members with this name, newest certificate first. Normally there is only one. */
+  /** Members with this name, newest certificate first. Normally there is only one. For a name that a user typed, see networks/member-named.ts. */
   byName(name: string): MemberView[] {
     return this.list()
       .filter((member) => member.name === name)

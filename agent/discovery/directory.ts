@@ -24,6 +24,8 @@ export type Service = {
 
 type Init = {
   services: ServiceNames
+  /** Clients keep asking for a name, which must not pass from one network to another. */
+  lastingName: (name: string) => string | undefined
   /** Returns a name's address and port, and starts listening there. */
   hold: (name: string) => Promise<Listed | undefined>
   /** Zone of this node in a network. */
@@ -43,10 +45,11 @@ export class Directory {
     return found.sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
-  /** Accepts any form of the name. Undefined if no member offers the service or the name is ambiguous. */
+  /** Accepts any form of the name. Undefined if no member offers the service or the name is bare on a node in several networks. */
   find(name: string): Service | undefined {
     try {
-      const resolved = this.#init.services.resolve(name)
+      const lasting = this.#init.lastingName(name)
+      const resolved = lasting === undefined ? undefined : this.#init.services.resolve(lasting)
       return resolved && this.#serviceOf(resolved)
     } catch (error) {
       if (error instanceof AgentError) return undefined

@@ -9,11 +9,12 @@ import { Directory } from './directory.ts'
 import { registerDiscoveryRoutes } from './routes.ts'
 import type { XdsServer } from './xds-server.ts'
 
-type Deps = { router: Pick<Router, 'services' | 'get'>; names: Pick<LoopbackNames, 'holdListed'> }
+type Deps = { router: Pick<Router, 'services' | 'get' | 'lastingName'>; names: Pick<LoopbackNames, 'holdListed'> }
 
 export function startDiscovery({ log }: Context, { router, names }: Deps): Part {
   const directory = new Directory({
     services: router.services,
+    lastingName: (name) => router.lastingName(name),
     hold: (name) => names.holdListed(name),
     zoneIn: (network) => router.get(network)?.zone(),
   })

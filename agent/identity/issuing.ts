@@ -93,6 +93,7 @@ export class Issuer {
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
+  readonly #reserved = new Set<{ id: string; isInUse: (name: string) => boolean }>()
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
@@ -251,8 +252,17 @@ export class Issuer {
     const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
     if (present !== undefined) return present.name
     const isTaken = (name: string) => this.#isTaken(membership, key, name)
-    const isKept = (name: string) => this.names.isKept(membership, key, name, pattern)
+    const isKept = (name: string) =>
+      this.names.isKept(membership, key, name, pattern) ||
+      this.#reserved.values().some(({ id, isInUse }) => id === membership.id && isInUse(name))
     return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
+  }
+
+  /** Until disposed, names that something other than a member uses are given only to invitations that specify them. */
+  reserve(id: string, isInUse: (name: string) => boolean): Disposable {
+    const reservation = { id, isInUse }
+    this.#reserved.add(reservation)
+    return { [Symbol.dispose]: () => void this.#reserved.delete(reservation) }
   }
 
   /** A member's current or pending name and labels; undefined for an unknown key. */

@@ -23,6 +23,7 @@ import type { Host } from '../mesh/host.ts'
 import type { Reach } from '../mesh/nat/reach.ts'
 import { labelsText } from '../networks/admission-control.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { Known } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { ShareMode } from '../nix/api.ts'
 import type {
@@ -59,7 +60,7 @@ import type { Joining } from './joining.ts'
 import type { PolicyHistory } from './policy-history.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
 import { iso } from './times.ts'
-import { type Known, MembershipViews } from './views.ts'
+import { MembershipViews } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
 const HAND_OVER_MS_MAX = 5_000

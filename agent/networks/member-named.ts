@@ -3,18 +3,30 @@ import type { MemberView } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
 import type { ClosedNetwork } from './closed-network.ts'
 
+/** Resolves a name or peer id. Undefined unless the member has announced itself. @throws {AgentError} `usage` if it could mean more than one */
+export function findMember({ known, members }: ClosedNetwork, reference: string): MemberView | undefined {
+  const meant = known.meantBy(reference)
+  return meant && members.of(meant.key)
+}
+
 /** A name or peer id. @throws {AgentError} `not-found`, `usage` */
 export function memberNamed(network: ClosedNetwork, reference: string): MemberView {
-  const byId = network.members.get(reference)
-  const [member, ...others] = byId ? [byId] : network.members.byName(reference)
-  if (member === undefined)
-    throw new AgentError('not-found', `${network.name} has no member ${JSON.stringify(reference)}`, {
-      next: '`agent member ls` lists the members.',
-    })
-  if (others.length === 0) return member
-  throw new AgentError('usage', `${others.length + 1} members are named ${reference}`, {
-    next: `Give the peer id: ${[member, ...others].map(({ peerId }) => peerId).join(' or ')}.`,
+  const member = findMember(network, reference)
+  if (member !== undefined) return member
+  throw new AgentError('not-found', `${network.name} has no member ${JSON.stringify(reference)}`, {
+    next: '`agent member ls` lists the members.',
   })
+}
+
+/** What `MEMBER` or `MEMBER.NETWORK` means in each network. @throws {AgentError} `usage` */
+export function findInNetworks(networks: readonly ClosedNetwork[], reference: string) {
+  const [member = '', within] = reference.split(/\.(.*)/)
+  return networks
+    .filter(({ name }) => within === undefined || name === within)
+    .flatMap((network) => {
+      const found = findMember(network, member)
+      return found === undefined ? [] : [{ ...found, network }]
+    })
 }
 
 /** Puts a member's name before its error, unless it only passes on an error that has another member's. */

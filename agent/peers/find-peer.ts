@@ -4,6 +4,7 @@ import { looksLikeId } from '../../protocols/membership/words.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { publisherOf } from '../identity/peer-id.ts'
+import { findMember } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Router } from '../routing/router.ts'
 
@@ -21,7 +22,7 @@ export type FindPeerDeps = Pick<Router, 'services' | 'dialer'> & {
 export function findPeer(reference: string, { networks, services, dialer, self }: FindPeerDeps): string {
   if (publisherOf(reference) !== undefined) return reference
   if (looksLikeId(reference)) throw unknown(reference)
-  const members = networks.closed().flatMap((network) => network.members.byName(reference))
+  const members = networks.closed().flatMap((network) => findMember(network, reference) ?? [])
   if (members.length > 0) return onlyOne(reference, members)
   const service = services.resolve(reference)
   if (service !== undefined) {

@@ -3,6 +3,7 @@ import { API_PROTOCOL } from '../../protocols/api/api.ts'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Carried, Target } from './api.ts'
 import { connectionOn } from './member-access.ts'
@@ -14,22 +15,15 @@ type Networks = Pick<RunningNetworks, 'closed' | 'getClosed'>
 
 /** `reference` is a name or a peer id, optionally followed by `.NETWORK`. @throws {AgentError} `not-found`, `usage` */
 export function findTarget(networks: Networks, reference: string): Target {
-  const [member = '', within] = reference.split(/\.(.*)/)
-  const found = networks
-    .closed()
-    .filter(({ name }) => within === undefined || name === within)
-    .flatMap((network) =>
-      [network.members.get(member) ?? [], network.members.byName(member)].flat().map((one) => ({ ...one, network })),
-    )
+  const found = findInNetworks(networks.closed(), reference)
   const granting = (verb: string) =>
     found.find(({ network: { membership }, ...to }) => membership.decide(membership.self, to, verb).allowed)
   const best = granting('api:admin') ?? granting('api:read') ?? found[0]
   if (best === undefined)
     throw new AgentError('not-found', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
   if (found.some(({ peerId }) => peerId !== best.peerId)) {
-    const isNetworkEnough = new Set(found.map(({ network }) => network)).size === found.length
-    const choices = found.map(({ network, peerId }) => `--on ${isNetworkEnough ? member : peerId}.${network.name}`)
-    throw new AgentError('usage', `several machines are called ${member}`, {
+    const choices = found.map(({ network }) => `--on ${reference}.${network.name}`)
+    throw new AgentError('usage', `several machines are called ${reference}`, {
       next: `Choose one: ${choices.join(' or ')}.`,
     })
   }

@@ -12,6 +12,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import { refuseNavigation } from '../http/server.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { type Exchange, type ResticServer, reasonPhrase, refuse, watchedConnection } from './server.ts'
 
@@ -56,21 +57,13 @@ export function registerFrontDoor(app: FastifyInstance, { networks, loopback, se
 
 /** `reference` is a name or a peer id, optionally followed by `.NETWORK`. Each network has its own repositories, so this never guesses. */
 function keeperOf(networks: readonly ClosedNetwork[], reference: string): Keeper {
-  const [member = '', within] = reference.split(/\.(.*)/)
-  const found = networks
-    .filter(({ name }) => within === undefined || name === within)
-    .flatMap((network) =>
-      [network.members.get(member) ?? [], network.members.byName(member)]
-        .flat()
-        .map(({ peerId, name }) => ({ network, peerId, name })),
-    )
+  const found = findInNetworks(networks, reference)
   const [keeper] = found
   if (keeper === undefined)
     throw new AgentError('usage', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
   if (found.length === 1) return keeper
-  const isNetworkEnough = new Set(found.map(({ network }) => network)).size === found.length
-  const choices = found.map(({ network, peerId }) => `${isNetworkEnough ? member : peerId}.${network.name}`)
-  throw new AgentError('usage', `${member} is ambiguous`, { next: `Write ${choices.join(' or ')} in the address.` })
+  const choices = found.map(({ network }) => `${reference}.${network.name}`)
+  throw new AgentError('usage', `${reference} is ambiguous`, { next: `Write ${choices.join(' or ')} in the address.` })
 }
 
 async function pass({ network, peerId, name }: Keeper, { url, request, response }: Exchange): Promise<void> {

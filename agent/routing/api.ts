@@ -1,7 +1,7 @@
 /** The local API for services: offers, instances, tunnels, traces and port forwards. */
 import { z } from 'zod'
 import { LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, LABELS_MAX, NAME_PATTERN } from '../../protocols/membership/words.ts'
-import { networkFor, sees } from '../api/caller.ts'
+import { type Caller, networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
 import { count, errorLine } from '../api/schemas.ts'
 import type { ServiceRequests } from './requests.ts'
@@ -107,7 +107,7 @@ const serviceFields = {
     .object({
       host: z.string(),
       port,
-      /** `tcp`, `http:/path` or `none`. */
+      /** `tcp`, `http:/path` or `none`. Readers on other machines get `http`, since the path may hold a secret. */
       check: z.string(),
       proxyProtocol: z.boolean(),
       /** Declared in the configuration. */
@@ -199,6 +199,12 @@ export type ServiceApi = Pick<
   'services' | 'service' | 'add' | 'drain' | 'remove' | 'connections' | 'trace' | 'forward'
 >
 
+/** Removes the path of the health check for callers on other machines. */
+export function shownTo<View extends ServiceView>({ kind }: Caller, view: View): View {
+  if (kind === 'local' || view.offer === null) return view
+  return { ...view, offer: { ...view.offer, check: view.offer.check.replace(/:.*/, '') } }
+}
+
 export function serviceRoutes(api: ServiceApi): Route[] {
   return [
     route({
@@ -209,7 +215,10 @@ export function serviceRoutes(api: ServiceApi): Route[] {
       summary: 'List the services in all networks, including those this node offers',
       input: z.strictObject({ network }),
       reply: services,
-      handle: ({ input, caller }) => api.services(networkFor(caller, input.network)),
+      handle: ({ input, caller }) => {
+        const list = api.services(networkFor(caller, input.network))
+        return { ...list, services: list.services.map((one) => shownTo(caller, one)) }
+      },
     }),
     route({
       method: 'POST',
@@ -227,7 +236,7 @@ export function serviceRoutes(api: ServiceApi): Route[] {
       summary: 'Show a service and its instances',
       input: serviceRequest,
       reply: serviceDetail,
-      handle: ({ input }) => api.service(input.name, input.network),
+      handle: ({ input, caller }) => shownTo(caller, api.service(input.name, input.network)),
     }),
     route({
       method: 'POST',

@@ -15,6 +15,7 @@ import type { ForwardEvent } from './api.ts'
 import { DatagramFlows } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
 import { readChecked } from './host-check.ts'
+import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
 import { splice } from './splice.ts'
 
@@ -39,6 +40,7 @@ export type ForwardOptions = {
   webHosts: readonly string[]
   /** This node's peer id. */
   self: string
+  /** Asked for `name` at each connection. It must never answer with another network than before. */
   services: Pick<ServiceNames, 'resolve'>
   dialer: Pick<TunnelDialer, 'openDatagrams'> & { open(...args: Parameters<TunnelDialer['open']>): Promise<Duplex> }
   /** Receives the error when a connection cannot be forwarded. */
@@ -47,6 +49,8 @@ export type ForwardOptions = {
 }
 
 export class Forward implements AsyncDisposable {
+  /** Kept here, so that no forward can listen without counting as a port of the agent (own-ports.ts). */
+  static readonly #listening = new Map<Forward, Place>()
   readonly #options: ForwardOptions
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
@@ -68,7 +72,13 @@ export class Forward implements AsyncDisposable {
     } catch (error) {
       throw listenError(error, options)
     }
+    Forward.#listening.set(forward, forward.address)
     return forward
+  }
+
+  /** Whether a connection to the place would reach a forward of this process. */
+  static listensAt(place: Place): boolean {
+    return Forward.#listening.values().some((bound) => reaches(place, bound))
   }
 
   get address(): { host: string; port: number; proto: 'tcp' | 'udp' } {
@@ -76,10 +86,6 @@ export class Forward implements AsyncDisposable {
     if (address === undefined || address === null || typeof address === 'string')
       throw new Error('the forward is not listening')
     return { host: address.address, port: address.port, proto: this.#datagrams === undefined ? 'tcp' : 'udp' }
-  }
-
-  get closing(): AbortSignal {
-    return this.#stopping.signal
   }
 
   /** Stops listening and closes all connections. */
@@ -90,6 +96,7 @@ export class Forward implements AsyncDisposable {
     const closed = [this.#server, this.#datagrams].map(
       (one) => new Promise<void>((resolve) => (one === undefined ? resolve() : one.close(() => resolve()))),
     )
+    Forward.#listening.delete(this)
     await Promise.all(closed)
   }
 
@@ -126,9 +133,7 @@ export class Forward implements AsyncDisposable {
       const { services, webHosts } = this.#options
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
-      // The Host check applies only on loopback: this machine's names on the LAN are unknown.
-      const isLoopback = /^(?:::ffff:)?127\.|^::1$/.test(socket.localAddress ?? '')
-      await splice(socket, tunnel, isLoopback ? readChecked(socket, target, services, webHosts) : undefined)
+      await splice(socket, tunnel, readChecked(socket, target, services, webHosts))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
       socket.resetAndDestroy()

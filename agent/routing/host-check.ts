@@ -109,7 +109,7 @@ function isOwnName(name: string): boolean {
 function refusal(service: string, host: string, port = 0): string {
   const name = normalName(withoutPort(host)) ?? 'NAME'
   const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
-If ${name} is a site of your own reverse proxy, allow it:
+If ${name} is a name of this machine, or a site of your own reverse proxy, allow it:
   agent forward ${service} ${port} --host ${name}
 For a forward in the configuration, add ?host=${name} to it there.
 `

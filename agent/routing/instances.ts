@@ -1,8 +1,9 @@
 /**
  * The service instances of one network: an in-memory view of its `service` records, from construction until disposed.
  *
- * An instance is visible while its publisher is a member, the policy lets it offer the service to this node, and its lease is valid. The lease is
- * checked against both the record's expiry and the local time since receipt, so a dead node disappears on time even if its clock was wrong.
+ * An instance is visible while its publisher is a member, the policy lets it offer the service to this node, it takes no other member's
+ * name, and its lease is valid. The lease is checked against both the record's expiry and the local time since receipt, so a dead node
+ * disappears on time even if its clock was wrong.
  *
  * An instance whose node said goodbye or fell silent is not visible, but `away` for a while: its agent may only be restarting.
  */
@@ -38,6 +39,8 @@ export type InstancesOptions = {
     labelsOf(member: Member): Member['labels']
     onChange(listener: () => void): () => void
   }
+  /** See member-names.ts. */
+  takesName: (member: Member, service: string) => boolean
   /** Undefined while the peer is not connected, or not measured. */
   rttMs: (peerId: string) => number | undefined
   isConnected: (peerId: string) => boolean
@@ -134,11 +137,12 @@ export class Instances implements Disposable {
   /** Instances whose node has gone offline, with the time since it last announced them. */
   offline(): (Instance & { silentMs: number })[] {
     this.#sweep()
-    const { members, membership } = this.#options
+    const { members, membership, takesName } = this.#options
     return this.#offline.list().flatMap(({ instance, seenMs }) => {
       const member = members.of(instance.publisher)
-      const verb = `service:offer ${instance.body.offer.service}`
-      if (member === undefined || !membership.decide(member, membership.self, verb).allowed) return []
+      const { service } = instance.body.offer
+      if (member === undefined || takesName(member, service)) return []
+      if (!membership.decide(member, membership.self, `service:offer ${service}`).allowed) return []
       return [{ ...this.#view(instance, member), silentMs: this.#steadyMs() - seenMs }]
     })
   }
@@ -199,7 +203,7 @@ export class Instances implements Disposable {
 
   /** The publisher, if it is a member that may offer this service to this node. */
   #member({ publisher, body }: Known): Member | undefined {
-    const { members, membership, records } = this.#options
+    const { members, membership, records, takesName } = this.#options
     const member = members.of(publisher)
     if (member === undefined) return undefined
     const { service } = body.offer
@@ -208,6 +212,8 @@ export class Instances implements Disposable {
     if (isAllowed === undefined) {
       const isOwn = Buffer.compare(publisher, records.publisher) === 0
       isAllowed = isOwn || membership.decide(member, membership.self, `service:offer ${service}`).allowed
+      // Also this node's own, since another member may have started the app behind it.
+      isAllowed &&= !takesName(member, service)
       this.#allowed.set(key, isAllowed)
     }
     return isAllowed ? member : undefined

@@ -29,6 +29,18 @@ export function parseServiceName(name: string): NameParts | undefined {
   return { service, node: rest.at(-2), network: rest.at(-1) }
 }
 
+/** Whether it names a service but no network. */
+export function isBare(name: string): boolean {
+  const parts = parseServiceName(normalName(name) ?? '')
+  return parts !== undefined && parts.network === undefined
+}
+
+/** Completes a bare name. */
+export function inNetwork(bare: string, network: string): string {
+  const [service = ''] = bare.toLowerCase().split('.')
+  return serviceName({ service, network })
+}
+
 /** The form in which names are compared: lowercase, no trailing dot. Undefined if the text is not a valid host name. */
 export function normalName(text: string): string | undefined {
   const name = text.toLowerCase().replace(/\.$/, '')

@@ -22,6 +22,7 @@ import type {
 import { forwardUntil } from './forwards.ts'
 import { checkText } from './health.ts'
 import { parseServiceName, serviceName } from './internal-names.ts'
+import { takenNameRefusal, takesName } from './member-names.ts'
 import type { Offer } from './offers.ts'
 import { ownPortReason } from './own-ports.ts'
 import type { Routed, Router } from './router.ts'
@@ -95,8 +96,8 @@ export class ServiceRequests {
     }
     const unseen = unseenIn(routed, name)
     if (unseen !== undefined) {
-      throw new AgentError('not-allowed', `no member of "${routed.name}" would see the service: ${unseen}`, {
-        next: allowHint(routed.membership.self.name, `service:offer ${name}`, routed.name),
+      throw new AgentError('not-allowed', `no member of "${routed.name}" would see the service: ${unseen.why}`, {
+        next: unseen.next,
       })
     }
     routed.offers.add(offeringOf({ name, host, port, proto, check, labels, weight, proxyProtocol }))
@@ -218,16 +219,28 @@ export class ServiceRequests {
   }
 
   async forward(
-    { name, host = '127.0.0.1', port, sticky = false, webHosts = [] }: ForwardRequest,
+    { name: typed, host = '127.0.0.1', port, sticky = false, webHosts = [] }: ForwardRequest,
     emit: (event: ForwardEvent) => void,
     signal: AbortSignal,
   ): Promise<void> {
     const { router } = this.#deps
+    const name = this.#pinned(typed)
     const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
     if (wanted === undefined) throw this.#missing(name)
     const options = { name, host, isSticky: sticky, webHosts }
     const ports = { asked: port, preferred: wanted }
     await forwardUntil((rest) => router.forward({ ...options, ...rest }), name, ports, emit, signal)
+  }
+
+  /** On a node in several networks, a bare name means the one that offers it now. @throws {AgentError} `not-found`, `usage` */
+  #pinned(name: string): string {
+    const { router } = this.#deps
+    if (router.lastingName(name) !== undefined || router.networks().length === 0) return name
+    const found = router.dialable.resolve(name)
+    if (found !== undefined) return serviceName(found)
+    throw new AgentError('not-found', this.#missing(name).message, {
+      next: `To wait for it, name its network: ${name}.NETWORK.`,
+    })
   }
 
   #detail(routed: Routed, name: string, found?: Resolved): ServiceDetail {
@@ -273,7 +286,7 @@ export class ServiceRequests {
       instanceCount: instances.length,
       healthyCount: instances.filter(({ state }) => state === 'healthy').length,
       ...(refusal !== undefined && { refusal }),
-      offer: offer === undefined ? null : offerView(offer, unseenIn(routed, name)),
+      offer: offer === undefined ? null : offerView(offer, unseenIn(routed, name)?.why),
     }
   }
 
@@ -323,12 +336,14 @@ export class ServiceRequests {
   }
 }
 
-/** Why the policy hides an offer from all members. Undefined if this node or any known member would see it. */
-function unseenIn({ membership, members }: Routed, service: string): string | undefined {
+/** Why an offer is hidden from all members. Undefined if this node or any known member would see it. */
+function unseenIn(routed: Routed, service: string): { why: string; next: string } | undefined {
+  const { name, membership, members } = routed
+  if (takesName(routed, membership.self, service)) return takenNameRefusal(name, service)
   const verb = `service:offer ${service}`
   const own = membership.decide(membership.self, membership.self, verb)
   const isSeen = members.list().some((member) => membership.decide(membership.self, member, verb).allowed)
-  return own.allowed || isSeen ? undefined : own.missing
+  return own.allowed || isSeen ? undefined : { why: own.missing, next: allowHint(membership.self.name, verb, name) }
 }
 
 /** Evaluated locally. The remote nodes decide by the same policy. */

@@ -13,16 +13,25 @@ import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { Acceptor } from './acceptor.ts'
 import { Flows } from './flows.ts'
-import { Forward } from './forwards.ts'
+import { Forward, type ForwardOptions } from './forwards.ts'
 import { checkIn } from './health.ts'
 import { Instances } from './instances.ts'
+import { inNetwork, isBare } from './internal-names.ts'
 import type { RoutingConfig } from './keys.ts'
+import { takesName } from './member-names.ts'
 import { type Offering, Offers } from './offers.ts'
-import { ownPortReason, type Place, reaches } from './own-ports.ts'
+import { ownPortReason, type Place } from './own-ports.ts'
 import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
 import { type ServiceSource, Services } from './services.ts'
-import { forwardWarnings, noNetworkWarnings, ownPortWarnings, unhealthyWarnings } from './warnings.ts'
+import {
+  bareForwardWarnings,
+  forwardWarnings,
+  noNetworkWarnings,
+  ownPortWarnings,
+  takenNameWarnings,
+  unhealthyWarnings,
+} from './warnings.ts'
 
 /** Cache lifetime: round-trip times are read for every instance of every answer, but measured only every few seconds. */
 const LINKS_KEPT_MS = 500
@@ -55,8 +64,6 @@ export class Router implements AsyncDisposable {
   readonly #networks = new Map<string, Routed>()
   /** Configured forwards by their text; a string is the reason why one failed to start. */
   readonly #forwards = new Map<string, Forward | string>()
-  /** Where forwards listen, configured or not. */
-  readonly #forwarded = new Set<Place>()
   #declared: readonly string[] = []
   #work: Promise<void> = Promise.resolve()
   #links = new Map<string, Link>()
@@ -74,13 +81,16 @@ export class Router implements AsyncDisposable {
   }
 
   /** Serves a network until disposed. */
-  async route({ membership, scope, db, records, members, log }: ClosedNetwork): Promise<AsyncDisposable> {
+  async route(closed: ClosedNetwork): Promise<AsyncDisposable> {
+    const { membership, scope, db, records, members, log } = closed
     await using stack = new AsyncDisposableStack()
     const { host, gate, audit } = this.#deps
     const { name, network } = membership
     const rttMs = (peerId: string) => this.#knownLinks().get(peerId)?.rttMs
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
-    const instances = stack.use(new Instances({ records, members, membership, rttMs, isConnected }))
+    const takes = (member: Member, service: string) => takesName(closed, member, service)
+    const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
+    stack.use(closed.reserveNames((wished) => instances.of(wished).length + instances.away(wished).length > 0))
     const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, log }))
     const memberOf = (peerId: string): Member | undefined => gate.memberOf(network, peerId)
     const acceptor = stack.use(
@@ -159,17 +169,26 @@ export class Router implements AsyncDisposable {
     }
   }
 
-  /** Forwards a local port to a service until disposed. */
-  async forward(
-    options: Omit<Parameters<typeof Forward.start>[0], 'self' | 'services' | 'dialer' | 'log'>,
-  ): Promise<Forward> {
+  /** Forwards a local port to a service until disposed. A bare name means the only closed network, and stays in it if this node joins others. */
+  forward(options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'log'>): Promise<Forward> {
     const { host, log } = this.#deps
-    const { dialable: services, dialer } = this
-    const forward = await Forward.start({ ...options, self: host.peerId, services, dialer, log })
-    const { address } = forward
-    this.#forwarded.add(address)
-    forward.closing.addEventListener('abort', () => this.#forwarded.delete(address))
-    return forward
+    let pinned: string | undefined
+    const resolve = (name: string) => {
+      pinned ??= this.lastingName(options.name)
+      const full = name === options.name ? pinned : name
+      return full === undefined ? undefined : this.dialable.resolve(full)
+    }
+    return Forward.start({ ...options, self: host.peerId, services: { resolve }, dialer: this.dialer, log })
+  }
+
+  /**
+   * The name to use for something that resolves it again and again. A bare one would lead to whichever network offers it at the time, so it is
+   * completed with the only closed network. Undefined if there is no such network.
+   */
+  lastingName(name: string): string | undefined {
+    if (!isBare(name)) return name
+    const network = this.#deps.networks.onlyClosed()?.name
+    return network && inNetwork(name, network)
   }
 
   /** The path to a connected peer, and its address if the connection is direct. */
@@ -183,14 +202,17 @@ export class Router implements AsyncDisposable {
 
   /** Whether the agent itself listens there, in which case no tunnel may lead to it. */
   isOwnPort(place: Place): boolean {
-    return this.#deps.isOwnPort(place) || this.#forwarded.values().some((bound) => reaches(place, bound))
+    return this.#deps.isOwnPort(place) || Forward.listensAt(place)
   }
 
   warnings(): Warning[] {
     const failed = [...this.#forwards].flatMap(([text, forward]) =>
       typeof forward === 'string' ? [{ text, reason: forward }] : [],
     )
-    const withoutNetwork = this.#declared.filter((text) => this.#placeOf(parseOffer(text).network) === undefined)
+    const bare = [...this.#forwards.keys()]
+      .map((text) => parseForward(text).name)
+      .filter((name) => this.lastingName(name) === undefined)
+    const withoutNetwork = this.#declared.map(parseOffer).filter(({ network }) => this.#placeOf(network) === undefined)
     const offered = [
       ...this.#declared.map(parseOffer),
       ...this.networks().flatMap(({ offers }) => offers.list().filter(({ instancePorts }) => !instancePorts)),
@@ -198,7 +220,9 @@ export class Router implements AsyncDisposable {
     const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
     return [
       ...forwardWarnings(failed),
+      ...bareForwardWarnings(this.#networks.size > 0 ? bare : []),
       ...noNetworkWarnings(withoutNetwork, this.#networks.size),
+      ...this.networks().flatMap(takenNameWarnings),
       ...ownPortWarnings([...own]),
       ...this.networks().flatMap(({ name, offers }) => unhealthyWarnings(name, offers.list())),
     ]

@@ -1,7 +1,10 @@
 /** Warnings about services and forwards that cannot work as configured. */
 
 import type { Warning } from '../api/schemas.ts'
-import type { Offer } from './offers.ts'
+import type { Members } from '../catalog/members.ts'
+import type { Membership } from '../identity/membership.ts'
+import { takenNameRefusal, takesName } from './member-names.ts'
+import type { Offer, Offers } from './offers.ts'
 
 /** Configured forwards that failed to start. */
 export function forwardWarnings(failed: readonly { text: string; reason: string }[]): Warning[] {
@@ -12,11 +15,32 @@ export function forwardWarnings(failed: readonly { text: string; reason: string 
   }))
 }
 
-/** Configured services whose network is ambiguous, or is one that this node is not in. */
-export function noNetworkWarnings(services: readonly string[], networkCount: number): Warning[] {
-  return services.map((text) => ({
+/** Configured forwards that name no network, on a node that is in several. */
+export function bareForwardWarnings(names: readonly string[]): Warning[] {
+  return names.map((name) => ({
+    code: 'forward.no-network',
+    message: `the configured forward ${name} names no network: it cannot be used once the agent starts in several`,
+    next: `Write ${name}.NETWORK in the configuration.`,
+  }))
+}
+
+/** This node's services that are hidden because another member has their name. */
+export function takenNameWarnings(network: { membership: Membership; members: Members; offers: Offers }): Warning[] {
+  const { membership, offers } = network
+  return offers
+    .list()
+    .filter(({ name }) => takesName(network, membership.self, name))
+    .map(({ name }) => {
+      const { why, next } = takenNameRefusal(membership.name, name)
+      return { code: 'service.member-name', message: `no member sees the service ${name}: ${why}`, next }
+    })
+}
+
+/** Configured services whose network is ambiguous, or is one that this node is not in. The rest of their text may hold a secret. */
+export function noNetworkWarnings(services: readonly { name: string }[], networkCount: number): Warning[] {
+  return services.map(({ name }) => ({
     code: 'service.no-network',
-    message: `the configured service ${text} is not offered in any network: this node is in ${networkCount} closed networks`,
+    message: `the configured service ${name} is not offered in any network: this node is in ${networkCount} closed networks`,
     next: 'Choose the network with ?network=NAME.',
   }))
 }

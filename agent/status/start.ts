@@ -10,6 +10,7 @@ import { gauge, meter } from '../metric.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { warningsOf } from '../part.ts'
+import { shownTo } from '../routing/api.ts'
 import { summaryOf } from '../systemd/supervision.ts'
 import { VERSION } from '../version.ts'
 import type { ConfinedStatus, Status } from './api.ts'
@@ -52,7 +53,8 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
   const statusFor = (caller: Caller): ConfinedStatus => {
     const whole = status()
     if (caller.kind === 'local') return whole
-    if (caller.confinedTo === undefined) return { ...whole, warnings: whole.warnings.map(withoutValues) }
+    const services = whole.services.map((one) => shownTo(caller, one))
+    if (caller.confinedTo === undefined) return { ...whole, services, warnings: whole.warnings.map(withoutValues) }
     const { version, peerId, name, uptimeSeconds } = whole
     return {
       version,
@@ -61,7 +63,7 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
       uptimeSeconds,
       networks: whole.networks.filter((network) => sees(caller, network.name)),
       peers: peers.list(caller.confinedTo),
-      services: whole.services.filter(({ network }) => sees(caller, network)),
+      services: services.filter(({ network }) => sees(caller, network)),
       instances: whole.instances.filter(({ network }) => sees(caller, network)),
     }
   }
@@ -76,7 +78,8 @@ export function startStatus({ config }: Context<DaemonConfig>, deps: StatusDeps)
   return { summary, part }
 }
 
-/** An error in the configuration quotes the value, which may be a password. */
+/** An error in the configuration quotes the value, which may be a password. Some caches take a token in the path of their URL. */
 function withoutValues(warning: Status['warnings'][number]): Status['warnings'][number] {
-  return warning.code === 'config.invalid' ? { ...warning, message: 'the configuration has an error' } : warning
+  if (warning.code === 'config.invalid') return { ...warning, message: 'the configuration has an error' }
+  return { ...warning, message: warning.message.replace(/(:\/\/[^\s/]+\/)\S+/g, '$1[path]') }
 }

@@ -11,6 +11,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { TunnelStream } from '../routing/tunnel-stream.ts'
 import { vpnRoutes } from './api.ts'
+import { guestsIn, guestWarnings } from './guest-names.ts'
 import type { VpnConfig } from './keys.ts'
 import { VpnRequests } from './requests.ts'
 import { Settings } from './settings.ts'
@@ -37,6 +38,7 @@ export function startVpn(
       const site = stack.use(new Site(network, () => void vpn.tunnel?.apply()))
       sites.set(network.id, site)
       stack.defer(() => void sites.delete(network.id))
+      stack.use(network.reserveNames((name) => guestsIn(vpn, network.id).includes(name)))
       stack.defer(network.scope.onPeer(() => vpn.tunnel?.memberArrived()))
       await network.scope.handle(
         VPN_PROTOCOL,
@@ -58,7 +60,7 @@ export function startVpn(
       stack.defer(reach.onAddresses(() => vpn.tunnel?.networkChanged()))
     },
     udpPorts: () => (vpn.tunnel ? [VPN_PORT] : []),
-    warnings: () => warningsOf(vpn),
+    warnings: () => [...warningsOf(vpn), ...sites.values().flatMap((site) => guestWarnings(vpn, site))],
     checks: () => checksOf(vpn),
   }
   const machine: Zones['machine'] = (name, network) => {

@@ -4,6 +4,7 @@ import { subnetFault } from '../../protocols/vpn/addresses.ts'
 import { publicKeyOf } from '../../protocols/vpn/probe.ts'
 import { ROUTES_MAX } from '../../protocols/vpn/records.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { findMember } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { Turns } from '../turns.ts'
 import { allows } from './net/allowed.ts'
@@ -137,7 +138,8 @@ export class Vpn implements AsyncDisposable {
   /** `member` is a name or a peer id. The choice is kept by key. */
   async useExit(site: Site, member: string): Promise<void> {
     const { membership, id, name } = site.network
-    const device = site.devices().find(({ member: { peerId } }) => [peerId, site.nameOf(peerId)].includes(member))
+    const meant = findMember(site.network, member)
+    const device = meant && site.deviceOf(meant.peerId)
     if (!device?.exit)
       throw new AgentError('not-found', `no member of ${name} called ${member} offers an exit`, {
         next: 'Run `agent exit offer` on that machine. `agent route ls` lists the exits.',

@@ -131,6 +131,19 @@ describe('--on', () => {
     await nas.client.post('config/reload', {})
   })
 
+  it('shows readers no path of a health check', async () => {
+    configure('services = ["lost=9?check=http:/hunter2&network=nowhere"]')
+    await nas.client.post('config/reload', {})
+    await nas.client.post('services', { name: 'wiki', port: 9, check: 'http:/health?token=hunter2' })
+    expect(JSON.stringify(await nas.client.get('services/wiki'))).toContain('hunter2')
+    const seen = JSON.stringify(await Promise.all(['status', 'services', 'services/wiki'].map((one) => onNas.get(one))))
+    expect(seen).toContain('service.no-network')
+    expect(seen).not.toContain('hunter2')
+    configure('')
+    await nas.client.post('config/reload', {})
+    await nas.client.delete('services/wiki')
+  })
+
   it('bounds the streams of a member', async () => {
     const open = () => onNas.webSocket('audit', { follow: 'true', limit: 0 }, never)
     using held = new DisposableStack()

@@ -47,6 +47,8 @@ describe('a service of a network', needs('curl'), () => {
   let one: number
   /** That the configuration of the client forwards. */
   let forwarded: number
+  /** The same, by a name without a network. */
+  let bare: number
 
   beforeAll(async () => {
     lab = await Lab.open()
@@ -55,7 +57,8 @@ describe('a service of a network', needs('curl'), () => {
     first = await lab.start({ name: 'first', flags: [...flags, '--services', declared] })
     const bootstrap = [await first.address()]
     forwarded = await freePort()
-    const forwards = ['--forwards', `declared.home=127.0.0.1:${forwarded}`]
+    bare = await freePort()
+    const forwards = ['--forwards', `declared.home=127.0.0.1:${forwarded}`, '--forwards', `db=${bare}`]
     ;[client, second, guest] = await Promise.all([
       lab.start({ name: 'client', bootstrap, flags: [...flags, ...forwards] }),
       lab.start({ name: 'second', bootstrap, flags }),
@@ -125,6 +128,45 @@ describe('a service of a network', needs('curl'), () => {
     const [, port = ''] = http.split(':')
     for (const where of [port, `localhost:${port}`, `0.0.0.0:${port}`, `[::1]:${port}`])
       expect(await refuses(loop, 'service', 'add', 'cache', where)).toContain('a port of the agent itself')
+  })
+
+  test('never takes the name of another member, unless a grant spells it out', async () => {
+    expect(await refuses(guest, 'service', 'add', 'first', '9')).toContain('first is the name of another member')
+    for (const agent of [first, guest]) await offer(agent, 'vault', one)
+    await sees(client, 'vault', ['first healthy', 'guest healthy'])
+    const newcomer = await lab.start({ name: 'vault', flags: ['--no-open'] })
+    expect((await joinWith(newcomer, await invite(first))).member.name).toMatch(/^vault-/)
+    await first.client.post(`members/${(await newcomer.status()).peerId}/name`, { name: 'vault' })
+    await sees(client, 'vault', [])
+    await sees(guest, 'vault', [])
+    expect((await guest.status()).warnings.map(({ code }) => code)).toContain('service.member-name')
+    const grant = '[[grants]]\nfrom = "name:first"\nto = "*"\nallow = ["service:offer vault"]'
+    await first.client.put('policy', { text: POLICY + grant })
+    await sees(client, 'vault', ['first healthy'])
+    await first.client.put('policy', { text: POLICY })
+    for (const agent of [first, guest]) await agent.client.delete('services/vault')
+    await newcomer.end()
+  })
+
+  test('stays in its network behind a forward, whatever another network offers', async () => {
+    await offer(first, 'db', one)
+    await sees(client, 'db', ['first healthy'])
+    expect(await textAt(bare)).toBe('one')
+    const early = await forward(client, 'db')
+    const mallory = await lab.start({ name: 'mallory', flags: ['--no-open'] })
+    await mallory.client.post('networks', { name: 'club' })
+    await joinWith(client, await invite(mallory))
+    const late = await forward(client, 'db')
+    await expect(forward(client, 'nothing')).rejects.toMatchObject({ next: expect.stringContaining('nothing.NETWORK') })
+    await offer(mallory, 'db', await apps.http('club'))
+    await sees(client, 'db.club', ['mallory healthy'])
+    for (const port of [early, late, bare]) expect(await textAt(port)).toBe('one')
+    expect((await client.status()).warnings.map(({ code }) => code)).toContain('forward.no-network')
+    await first.client.delete('services/db')
+    await sees(client, 'db.home', [])
+    for (const port of [early, late, bare]) expect(await failureOf(connect(port, '127.0.0.1'))).toBe('ECONNRESET')
+    await says(client, 'network', 'leave', 'club', '--yes')
+    await mallory.end()
   })
 
   test('carries transfers of all sizes with half-closes, resets as resets, and tells who calls', async () => {

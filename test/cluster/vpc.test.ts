@@ -161,7 +161,9 @@ describe('VPCs', needs('rootless podman'), () => {
       Array.fromAsync(events).catch(() => undefined)
       return port
     }
-    expect(await (await fetch(`http://127.0.0.1:${await forward('lone', 9000)}`)).text()).toBe('home/team/app:1')
+    const port = await forward('lone', 9000)
+    expect(await (await fetch(`http://127.0.0.1:${port}`)).text()).toBe('home/team/app:1')
+    expect(await refuses(net.nas, 'service', 'add', 'leak', String(port))).toContain('a port of the agent itself')
     const socket = connect(await forward('db', 7), '127.0.0.1')
     socket.write('hello')
     await once(socket, 'data')

@@ -6,7 +6,7 @@ import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import type { GuestView } from '../../agent/vpn/api.ts'
 import { until } from '../agents.ts'
-import { refuses, says } from '../cluster/members.ts'
+import { invite, joinWith, refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { NatLab } from './nat-lab.ts'
 import { openVpnLab, type VpnLab } from './vpn-lab.ts'
@@ -189,6 +189,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const { configuration } = await net.agents.gate.json<GuestView>('vpn', 'guest', 'phone')
     const file = net.lab.file('phone.conf', configuration)
     await net.output(phone, `LOG_LEVEL=silent wg-quick up ${file} >/dev/null 2>&1`)
+    const namesake = await net.lab.start({ name: 'phone', namespace: phone, flags: ['--no-open'] })
+    expect((await joinWith(namesake, await invite(net.agents.gate))).member.name).toMatch(/^phone-/)
+    const { peerId } = await namesake.status()
+    await net.agents.gate.client.post(`members/${peerId}/name`, { name: 'phone' })
+    await expect.poll(() => on('gate', 'status')).toContain('has the name of the guest phone')
+    await net.agents.gate.client.post(`members/${peerId}/revoke`, {})
+    await namesake.end()
     const gate = await net.addressOf('gate')
     await net.serve('gate', 'gate', 443, 22)
     await reaches(phone, gate.address)

@@ -42,7 +42,7 @@ export function addForward(line: CommandLine): void {
     .option('--sticky', 'send all connections to the same instance while it is available')
     .option(
       '--host <name>',
-      'also accept this host name, as passed on by a reverse proxy; repeatable',
+      'also accept this host name, from a reverse proxy or your LAN; repeatable',
       (one: string, all: string[]) => [...all, one],
       [],
     )

@@ -224,5 +224,7 @@ function startError(cause: unknown): unknown {
     })
   const program = missingProgramIn(reason)
   if (program === undefined) return cause
-  return new AgentError('failed', `the container has no program "${program}"`, { cause, next: 'Check the command.' })
+  // All members see this, and a command that was written as one word may hold a secret.
+  const shown = program.replace(/([\s=]).+/s, '$1…')
+  return new AgentError('failed', `the container has no program "${shown}"`, { cause, next: 'Check the command.' })
 }

@@ -64,14 +64,14 @@ export class VpcRequests {
     return { vpcs: [known] }
   }
 
-  /** Each connection goes to the first replica that serves, unless the reference names one. */
+  /** Each connection goes to the first replica that serves, unless the reference names one. The network never changes. */
   async forward(request: PortForward, emit: (event: ForwardEvent) => void, signal: AbortSignal): Promise<void> {
     const { ref, target, host = '127.0.0.1', port, webHosts = [] } = request
-    const find = () => {
-      const { site, instances } = this.#run.reachable({ ref, network: request.network }, { isPartial: true })
+    const find = (within: string | undefined) => {
+      const { site, instances } = this.#run.reachable({ ref, network: within }, { isPartial: true })
       return { site, ...(instances.find(isServing) ?? (instances[0] as Placed)) }
     }
-    const { site, name: app, peerId } = find()
+    const { site, name: app, peerId } = find(request.network)
     const { self, log, members, membership, name: network } = site.network
     const to = peerId === self ? undefined : members.get(peerId)
     const decision = to && membership.decide(membership.self, to, `run:exec ${app}`)
@@ -80,7 +80,7 @@ export class VpcRequests {
         next: allowHint(membership.self.name, `run:exec ${app}`, network),
       })
     const open = (_: unknown, limited: AbortSignal, client?: Socket) => {
-      const now = find()
+      const now = find(site.network.id)
       return now.site.vpcs.ports.open(now.peerId, { app, slot: now.slot, port: target }, limited, client)
     }
     const options: Omit<ForwardOptions, 'port' | 'onRefused'> = {

@@ -7,6 +7,7 @@ export function fakeDirectory(zone?: string): { services: FakeServices; director
   const held = new Set<string>()
   const directory = new Directory({
     services,
+    lastingName: (name) => name,
     hold: async (name) => {
       held.add(name)
       const port = services.resolve(name)?.instances[0]?.port

@@ -7,6 +7,11 @@ import { base58btc } from 'multiformats/bases/base58'
 import { describe, expect, it } from 'vitest'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { MembershipViews, type ViewsDeps } from '../../../agent/members/views.ts'
+import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
+import { KnownMembers } from '../../../agent/networks/known-members.ts'
+import { memberNamed } from '../../../agent/networks/member-named.ts'
+import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
+import { findTarget } from '../../../agent/remote/carrier.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
 import { isGoodName, looksLikeId } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -37,7 +42,9 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
     },
     issuer,
   }
-  return { net, issuer, clock, views: new MembershipViews(deps) }
+  const known = new KnownMembers(net, members as never, deps)
+  const network = { name: 'home', membership: net, members, known } as unknown as ClosedNetwork
+  return { net, issuer, clock, network, views: new MembershipViews(deps) }
 }
 
 const usage = expect.objectContaining({ code: 'usage' })
@@ -97,6 +104,21 @@ describe('a member that hides', () => {
       expect(views.member(net, 'ghost').labels).toEqual({ role: 'admin' })
     },
   )
+
+  it.each([
+    [true, /is now called other/],
+    [false, /2 members are called gate/],
+  ])('cannot pass its name to a decoy for --on, --node or ping (announces itself: %s)', (isAnnounced, refusal) => {
+    const subject = makeKey().publicKey
+    const { net, issuer, network } = makeViews({ gate: publicKey, ...(isAnnounced && { other: subject }) })
+    issuer.issue(net, { subject, name: 'gate', labels: {} })
+    const networks = { closed: () => [network], getClosed: () => network }
+    expect(() => findTarget(networks, 'gate.home')).toThrow(refusal)
+    expect(() => memberNamed(network, 'gate')).toThrow(refusal)
+    expect(() => findPeer('gate', { networks } as unknown as FindPeerDeps)).toThrow(refusal)
+    expect(memberNamed(network, peerId).key).toEqual(publicKey)
+    expect([publicKey, subject].map((key) => network.known.isDecoy({ key, name: 'gate' }))).toEqual([true, false])
+  })
 
   it('cannot pass its name to a decoy, even by renewing here under another name', () => {
     const gate = makeKey()

@@ -24,7 +24,7 @@ describe('warnings of parts', () => {
       () => forwardWarnings([{ text: 'web.home=127.0.0.1:80', reason: 'taken' }]),
       /web\.home.* taken/,
     ],
-    ['service.no-network', () => noNetworkWarnings(['web=127.0.0.1:80'], 2), /web=.* in 2 closed networks/],
+    ['service.no-network', () => noNetworkWarnings([{ name: 'web' }], 2), /web .* in 2 closed networks/],
     ['nix.path-gone', () => missingPathWarnings(new Set('abcd')), /4 published store paths.*a, b, c, …$/],
     ['share.open', () => shareWarnings({ ...well, isOpen: true, isSharing: true }), /anyone/],
     ['share.no-store', () => shareWarnings({ ...well, isSharing: true, hasStore: false }), /has no Nix store/],

@@ -9,10 +9,11 @@ const [nas, guest, stranger] = [ephemeralNodeKey().peerId, ephemeralNodeKey().pe
 type Called = Record<string, string>
 
 function namesOf(called: Called) {
-  const all = Object.entries(called).map(([peerId, name]) => ({ peerId, name }))
+  const all = Object.entries(called).map(([peerId, name]) => ({ peerId, key: peerId, name }))
   return {
     list: () => all,
-    byName: (name: string) => all.filter((one) => one.name === name),
+    meantBy: (name: string) => all.find((one) => one.name === name),
+    of: (key: string) => all.find((one) => one.key === key),
   }
 }
 
@@ -21,7 +22,7 @@ function makeNames(closed: Record<string, Called>, open: Called, offered?: { ser
   const deps = {
     self: 'self',
     networks: {
-      closed: () => Object.values(closed).map((called) => ({ members: namesOf(called) })),
+      closed: () => Object.values(closed).map((called) => ({ known: namesOf(called), members: namesOf(called) })),
       get: () => ({ nodes: namesOf(open) }),
     },
     services: {

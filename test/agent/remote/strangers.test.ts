@@ -22,14 +22,28 @@ function door() {
 
 it('limits the connections and the handshakes of one range, and no other', () => {
   const { knock } = door()
-  const held = knock(100, (nth) => `192.0.2.${nth}`)
-  expect(held).toHaveLength(32)
-  vi.advanceTimersByTime(1_000)
-  expect(knock(1, () => '192.0.2.1')).toHaveLength(0)
-  for (const one of held) one.destroy()
-  for (const one of knock(100, () => '192.0.2.1')) one.destroy()
-  expect(knock(1, () => '192.0.2.1')).toHaveLength(0)
+  const admitted = knock(100, (nth) => `192.0.2.${nth}`)
+  expect(admitted).toHaveLength(64)
+  expect(admitted.filter(({ isClosed }) => !isClosed)).toEqual(admitted.slice(32))
   expect(knock(1, () => '198.51.100.1')).toHaveLength(1)
+})
+
+it('lets a client in, and keeps it, while a neighbour holds silent connections and renews them', () => {
+  const { knock } = door()
+  expect(knock(100, () => '192.0.2.7')).toHaveLength(32)
+  const [client] = knock(1, () => '192.0.2.1')
+  for (let second = 0; second < 5; second++) {
+    vi.advanceTimersByTime(1_000)
+    knock(100, () => '192.0.2.7')
+  }
+  expect(client?.isClosed).toBe(false)
+})
+
+it('admits an address that has authenticated, even if its whole range floods', () => {
+  const { strangers, knock } = door()
+  for (const one of knock(1, () => '192.0.2.1')) strangers.release(one, 'token')
+  knock(250, (nth) => `192.0.2.${nth + 2}`)
+  expect(knock(100, () => '192.0.2.1')).toHaveLength(32)
 })
 
 it('bounds a flood from many ranges, and still admits a range that has authenticated', () => {

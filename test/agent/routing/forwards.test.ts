@@ -1,7 +1,7 @@
 /** Ports of this machine that lead to services. */
 import { once } from 'node:events'
 import { connect, createServer } from 'node:net'
-import { hostname } from 'node:os'
+import { hostname, networkInterfaces } from 'node:os'
 import { type Duplex, PassThrough } from 'node:stream'
 import pino from 'pino'
 import { describe, expect, it, onTestFinished } from 'vitest'
@@ -73,6 +73,27 @@ describe('a forward', () => {
       expect(await ask(`${host}:8000`)).toMatch(/^HTTP\/1.1 421 /)
     const toType = `agent forward web.home.internal ${forward.address.port} --host other.example.org\n`
     expect(await ask('other.example.org')).toContain(toType)
+  })
+
+  const lan = Object.values(networkInterfaces())
+    .flatMap((all) => all ?? [])
+    .find(({ internal, family }) => !internal && family === 'IPv4')?.address
+  it.runIf(lan)('checks the Host at the machine’s LAN address too, where an IP address is fine', async () => {
+    const { forward } = await start({ host: '0.0.0.0' })
+    const ask = async (host: string) => {
+      const socket = connect(forward.address.port, lan).end(`GET / HTTP/1.1\r\nHost: ${host}:8000\r\n\r\n`)
+      return Buffer.concat((await socket.toArray()) as Buffer[]).toString()
+    }
+    expect(await ask('evil.example')).toMatch(/^HTTP\/1.1 421 /)
+    for (const host of [`${lan}`, '[fd00::7]']) expect(await ask(host)).toContain(`Host: ${host}`)
+  })
+
+  it('counts as a port of the agent while it listens, whoever started it', async () => {
+    const { forward } = await start()
+    const place = { host: 'localhost', port: forward.address.port }
+    expect(Forward.listensAt(place)).toBe(true)
+    await forward[Symbol.asyncDispose]()
+    expect(Forward.listensAt(place)).toBe(false)
   })
 
   it('resets what cannot be carried, and says why', async () => {

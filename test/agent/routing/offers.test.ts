@@ -52,6 +52,7 @@ function makeNode() {
       labelsOf: ({ labels }) => state.stated ?? labels,
       onChange: on(listeners.policy),
     },
+    takesName: () => false,
     rttMs: () => undefined,
     isConnected: () => state.isConnected,
     steadyMs: () => state.steadyMs,
