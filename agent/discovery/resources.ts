@@ -2,7 +2,7 @@
  * Maps services to xDS v3 resources: a cluster and its endpoints for each service, a listener and routes for proxyless clients (gRPC), and a single
  * Envoy listener that routes to all `http` services by Host.
  *
- * A service can be requested by any form of its name, even `web` if that is unambiguous. A request without names gets all services.
+ * A service can be requested by any form of its name, even `web` on a node in one network. A request without names gets all services.
  */
 import { createHash } from 'node:crypto'
 import type { Directory, Endpoint, Service } from './directory.ts'
