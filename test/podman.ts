@@ -153,7 +153,12 @@ export function writePodmanUser(directory: string, firstId = 2_000_000): void {
 export async function pushBusybox(
   agent: RealAgent,
   reference: string,
-  { files = {}, config = {}, architecture = process.arch === 'x64' ? 'amd64' : process.arch }: ImageContents = {},
+  {
+    files = {},
+    config = {},
+    architecture = process.arch === 'x64' ? 'amd64' : process.arch,
+    namespace,
+  }: ImageContents = {},
 ): Promise<void> {
   const directory = mkdtempSync(join(tmpdir(), 'undernet-image-'))
   try {
@@ -182,7 +187,11 @@ export async function pushBusybox(
       'manifest.json',
     ])
     const { url } = await agent.client.get<{ url: string }>('oci-conf/podman')
-    await copy(`docker-archive:${join(directory, 'image.tar')}`, imageAt(url, reference))
+    const [from, to] = [`docker-archive:${join(directory, 'image.tar')}`, imageAt(url, reference)]
+    if (namespace === undefined) return await copy(from, to)
+    const skopeo = ['skopeo', '--insecure-policy', 'copy', '--dest-tls-verify=false', from, to]
+    const { code, stderr } = await run('ip', ['netns', 'exec', namespace, ...skopeo])
+    if (code !== 0) throw new Error(`skopeo copy: ${stderr}`)
   } finally {
     rmSync(directory, { recursive: true, force: true })
   }
@@ -193,4 +202,10 @@ function within(namespace: string | undefined): string[] {
   return namespace === undefined ? [] : ['nsenter', `--net=/run/netns/${namespace}`]
 }
 
-type ImageContents = { files?: Record<string, string>; config?: object; architecture?: string }
+type ImageContents = {
+  files?: Record<string, string>
+  config?: object
+  architecture?: string
+  /** The agent's network namespace. */
+  namespace?: string
+}

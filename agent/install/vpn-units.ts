@@ -81,7 +81,7 @@ export function netClearUnit(agent: string): string[] {
   ]
 }
 
-/** The agent's sandbox, but with a user of its own, one capability, and the settings for forwarding in /proc. */
+/** The agent's sandbox, but with a user of its own, one capability, and all of /proc: the settings for forwarding, and the owners of processes. */
 function sandbox(): string[] {
   return [
     'DynamicUser=yes',
@@ -95,6 +95,8 @@ function sandbox(): string[] {
     'MemoryMax=1G',
     'TasksMax=1024',
     'LimitCORE=0',
-    ...confinement().flatMap(({ key, value }) => (key === 'ProcSubset' ? [] : `${key}=${value}`)),
+    ...confinement().flatMap(({ key, value }) =>
+      ['ProcSubset', 'ProtectProc'].includes(key) ? [] : `${key}=${value}`,
+    ),
   ]
 }

@@ -99,6 +99,8 @@ const instanceView = z.object({
   /** Those of `volumes` that are replicated. If a failover went on from a copy, `ageSeconds` says how old that was. */
   replicated: z.array(z.object({ name: z.string(), ageSeconds: z.int().nullable() })),
   vpcs: z.array(z.string()),
+  /** In its VPCs, while its machine has the VPN up. */
+  addresses: z.array(z.object({ vpc: z.string(), address: z.string() })),
   state: z.enum(STATES),
   since: z.iso.datetime(),
   restarts: z.int(),

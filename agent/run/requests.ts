@@ -332,7 +332,7 @@ export class RunRequests {
 }
 
 async function deployAndReport(
-  site: Site,
+  site: RunSite,
   wanted: Deployment,
   emit: (event: DeployEvent) => void,
   signal: AbortSignal,
@@ -392,7 +392,7 @@ async function manifestOf(site: Site, cid: string, signal: AbortSignal): Promise
 }
 
 /** Waits for the records of instances that have just changed. */
-async function settled(site: Site, placed: readonly Placed[]): Promise<InstanceList> {
+async function settled(site: RunSite, placed: readonly Placed[]): Promise<InstanceList> {
   const hasArrived = (one: Placed) => {
     const known = recordOf(site, one)
     if (known?.failover?.group !== one.failover?.group) return false
@@ -410,7 +410,7 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
   return instances.filter(({ peerId }) => hosts.isOnline(peerId))
 }
 
-function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceView {
+function viewOf({ network, directory, hosts, vpcs: { catalog } }: RunSite, placed: Placed): InstanceView {
   const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
   return {
     id: idOf(placed),
@@ -432,6 +432,9 @@ function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceVi
     volumes,
     replicated: (placed.replicated ?? []).map((one) => ({ name: one.name, ageSeconds: one.ageSeconds ?? null })),
     vpcs,
+    addresses: vpcs.flatMap((vpc) =>
+      catalog.addressesOf(vpc, placed).flatMap((one) => (one.slot === slot ? [{ vpc, address: one.address }] : [])),
+    ),
     state,
     // Years beyond 9999 are no ISO date.
     since: new Date(Math.min(placed.since, Date.now())).toISOString(),

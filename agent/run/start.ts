@@ -12,6 +12,7 @@ import { listContainers, removeContainer } from '../podman/containers.ts'
 import { Podman } from '../podman/podman.ts'
 import type { Router } from '../routing/router.ts'
 import type { Volumes as NetworkVolumes } from '../volumes/volumes.ts'
+import type { VpnContainers } from '../vpn/containers.ts'
 import { runRoutes } from './api.ts'
 import { checkRunning } from './checks.ts'
 import { AppClosures } from './closures.ts'
@@ -52,6 +53,7 @@ type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed
     networks: RunningNetworks
     loopback: Loopback
     router: Router
+    vpn: VpnContainers
     volumes: { of(network: ClosedNetwork): NetworkVolumes }
   }
 /** What building images needs. */

@@ -22,7 +22,7 @@ import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Part } from '../part.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import type { VolumeView } from './api.ts'
-import { USER_HEADER, userOf } from './disk/peer-user.ts'
+import { peerOf, USER_HEADER } from './disk/peer-user.ts'
 import type { VolumeSites } from './start.ts'
 import type { Volumes } from './volumes.ts'
 
@@ -55,7 +55,7 @@ export function startDriver({ config, db, log }: Context<{ socket: string }>, de
     response.once('close', () => gone.abort(new AgentError('cancelled', 'Podman disconnected')))
     let reply: object
     try {
-      const peer = await userOf(request.socket)
+      const peer = (await peerOf(request.socket)).uid
       const uid = peer === 0 ? Number(request.headers[USER_HEADER] ?? 0) : peer
       reply = await driver.answer(request.url ?? '', await bodyOf(request), uid, gone.signal)
     } catch (error) {

@@ -11,11 +11,13 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { TunnelStream } from '../routing/tunnel-stream.ts'
 import { vpnRoutes } from './api.ts'
+import { VpnContainers } from './containers.ts'
 import type { VpnConfig } from './keys.ts'
 import { VpnRequests } from './requests.ts'
 import { Settings } from './settings.ts'
 import { Site } from './site.ts'
 import { checksOf, machineNamed, warningsOf } from './views.ts'
+import type { VpcPlan } from './vpc-plan.ts'
 import { Vpn } from './vpn.ts'
 
 /** Per member, one for packets and some for circuits that are being built; and for all members of a network together. */
@@ -26,9 +28,10 @@ type Deps = { networks: RunningNetworks; traversal: Pick<Traversal, 'stun'>; rea
 export function startVpn(
   { config, db, key, log }: Context<VpnConfig & Pick<MeshConfig, 'relay' | 'punch'>>,
   { networks, traversal: { stun }, reach }: Deps,
-): { part: Part; machine: Zones['machine'] } {
+): { part: Part; machine: Zones['machine']; containers: VpnContainers } {
   const sites = new Map<string, Site>()
-  const vpn = new Vpn({ key, settings: new Settings(db), sites, config, stun, networks, log })
+  const vpcs = new Map<string, VpcPlan>()
+  const vpn = new Vpn({ key, settings: new Settings(db), sites, vpcs, config, stun, networks, log })
   const stored = () => Object.keys({ ...vpn.choices.networks, ...vpn.choices.earlier })
   const part: Part = {
     routes: vpnRoutes(new VpnRequests(vpn)),
@@ -65,5 +68,5 @@ export function startVpn(
     const site = sites.values().find((one) => one.network.name === network)
     return site && machineNamed(vpn, site, name)
   }
-  return { part, machine }
+  return { part, machine, containers: new VpnContainers(vpn, vpcs) }
 }

@@ -26,6 +26,7 @@ import type { Paths, Settings } from './settings.ts'
 import { hasPublicIpv4, interfaceAddresses, SharedPort } from './shared-port.ts'
 import type { Site } from './site.ts'
 import { writeReply } from './streams.ts'
+import { type VpcPlan, withVpcs } from './vpc-plan.ts'
 
 const TICK_MS = 250
 /** Between two looks at WireGuard's counters and endpoints. Each runs a program in the helper. */
@@ -45,6 +46,8 @@ export type TunnelDeps = {
   settings: Settings
   /** Every closed network that runs, by its id. */
   sites: ReadonlyMap<string, Site>
+  /** By network id. */
+  vpcs: ReadonlyMap<string, VpcPlan>
   config: { vpnHelper: string | undefined; relay: boolean; punch: boolean }
   stun: Pick<StunClient, 'askFrom'>
   log: Log
@@ -235,7 +238,7 @@ export class Tunnel implements AsyncDisposable {
   async #tell(allowed: readonly string[]): Promise<NetStatus | undefined> {
     try {
       await this.#matchPeers()
-      const wanted = this.#wanted(allowed)
+      const wanted = withVpcs(this.#wanted(allowed), this.joined(), this.#deps.vpcs)
       const text = JSON.stringify(wanted)
       const status = text === this.#told ? undefined : await this.#net.want(wanted)
       this.#told = text

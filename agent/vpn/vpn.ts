@@ -59,6 +59,10 @@ export class Vpn implements AsyncDisposable {
     return this.#deps.settings.choices
   }
 
+  get net(): Pick<Net, 'attach'> {
+    return this.#net
+  }
+
   get fault(): AgentError | undefined {
     return this.#fault ?? this.tunnel?.fault
   }

@@ -11,6 +11,9 @@ export const PORT_PROTOCOL = '/undernet/port/1'
 /** Aliases are written into hosts files. Underscores are common in compose files. */
 export const ALIAS_PATTERN = /^(?=.{1,253}$)(?!localhost$)[a-z0-9_][a-z0-9_-]{0,62}(?:\.[a-z0-9_-]{1,63})*$/
 
+/** The last 16 bits of a container's address. */
+export const NUMBER_MAX = 65_535
+
 const definition = z.object({
   /** The latest definition counts. Milliseconds since 1970. */
   at: z.int().min(0).max(TIME_MS_MAX),
@@ -28,7 +31,18 @@ const vpcBody = z.object({
   definition: definition.exactOptional(),
   /** The apps that the publisher hosts in the VPC, including those that it is starting. */
   apps: z
-    .array(z.object({ name, aliases: z.array(z.string().regex(ALIAS_PATTERN)).max(ITEMS_MAX) }))
+    .array(
+      z.object({
+        name,
+        aliases: z.array(z.string().regex(ALIAS_PATTERN)).max(ITEMS_MAX),
+        /** Its containers that have an address in the VPN. */
+        addresses: z
+          .array(z.object({ slot, number: z.int().min(1).max(NUMBER_MAX) }))
+          .min(1)
+          .max(INSTANCES_PER_NODE_MAX)
+          .exactOptional(),
+      }),
+    )
     .max(INSTANCES_PER_NODE_MAX),
 })
 

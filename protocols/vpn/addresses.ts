@@ -17,11 +17,20 @@ export function prefixOf(network: Uint8Array): string {
   return `${ipv6Text(Buffer.concat([prefixBytes(network), Buffer.alloc(10)]))}/48`
 }
 
-/** `key` is the member's raw Ed25519 key. The first bit after the prefix is set; the other half is reserved for VPCs. */
+/** `key` is the member's raw Ed25519 key. The first bit after the prefix is set; the other half belongs to VPCs. */
 export function ipv6Of(network: Uint8Array, key: Uint8Array): string {
   const host = digest('undernet/vpn/ipv6\0', key).subarray(0, 10)
   host.writeUInt8(host.readUInt8(0) | 0x80, 0)
   return ipv6Text(Buffer.concat([prefixBytes(network), host]))
+}
+
+/** A container's address. A VPC has a /64, and each of its hosts a /112, which begins at number 0. */
+export function vpcAddressOf(network: Uint8Array, vpc: string, key: Uint8Array, number: number): string {
+  const bytes = Buffer.concat([prefixBytes(network), Buffer.alloc(10)])
+  bytes.writeUInt16BE(digest('undernet/vpn/vpc\0', Buffer.from(vpc)).readUInt16BE(0) & 0x7fff, 6)
+  digest('undernet/vpn/host\0', key).copy(bytes, 8, 0, 6)
+  bytes.writeUInt16BE(number, 14)
+  return ipv6Text(bytes)
 }
 
 /** The same in every network. It avoids 255.0.0.0/8, which has the broadcast address. */

@@ -3,10 +3,12 @@ import { type ChildProcess, execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { appendFileSync, chmodSync, chownSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import { RUN_USER } from '../../agent/systemd/podman-units.ts'
 import type { PeerView, VpnStatus } from '../../agent/vpn/api.ts'
 import { connectNet } from '../../agent/vpn/net/client.ts'
 import { type Outcome, type RealAgent, run, until } from '../agents.ts'
 import { allSee, invite, joinWith, Lab } from '../cluster/members.ts'
+import { PODMAN_UID, type TestPodman } from '../podman.ts'
 import { soon } from '../waiting.ts'
 
 const AGENT_UID = 65_533
@@ -19,8 +21,11 @@ const SERVER = `for (const port of process.argv.slice(2)) net.createServer((sock
 
 export type VpnLab<Name extends string> = Awaited<ReturnType<typeof openVpnLab<Name>>>
 
-/** `namespaces` has each member's. The first manages the network, and all must be able to reach it. */
-export async function openVpnLab<Name extends string>(namespaces: Record<Name, string>) {
+/** `namespaces` has each member's. The first manages the network, and all must be able to reach it. `engines` has those that run apps. */
+export async function openVpnLab<Name extends string>(
+  namespaces: Record<Name, string>,
+  engines: Partial<Record<Name, TestPodman>> = {},
+) {
   await using stack = new AsyncDisposableStack()
   const names = Object.keys(namespaces) as Name[]
   const lab = stack.use(await Lab.open())
@@ -62,7 +67,10 @@ export async function openVpnLab<Name extends string>(namespaces: Record<Name, s
     writeFileSync(socket, '')
     chownSync(socket, AGENT_UID, 0)
     const words = ['serve-vpn', lab.path(name), lab.path(name), pathOf(name, 'vpn.allow'), socket]
-    helpers[name] = start(namespaces[name], ...lab.command, ...words)
+    // It looks up Podman's user by name.
+    writeFileSync(pathOf(name, 'passwd'), `${RUN_USER}:x:${PODMAN_UID}:${PODMAN_UID}::/:/bin/false\n`)
+    const withUser = ['sh', '-c', 'mount --bind "$0" /etc/passwd && exec "$@"', pathOf(name, 'passwd')]
+    helpers[name] = start(namespaces[name], ...(engines[name] ? withUser : []), ...lab.command, ...words)
     const answers = () =>
       connectNet(socket, soon())
         .status()
@@ -75,7 +83,8 @@ export async function openVpnLab<Name extends string>(namespaces: Record<Name, s
     const state = pathOf(name, 'agent')
     mkdirSync(state, { mode: 0o700 })
     chownSync(state, AGENT_UID, 0)
-    const flags = ['--no-open', '--podman', 'off', '--log-level', 'debug', '--vpn-helper', pathOf(name, 'net.sock')]
+    const podman = engines[name]?.flags ?? ['--podman', 'off']
+    const flags = ['--no-open', ...podman, '--log-level', 'debug', '--vpn-helper', pathOf(name, 'net.sock')]
     const listen = ['/ip4/0.0.0.0/tcp/7477', '/ip4/0.0.0.0/udp/7477/quic-v1']
     const own = { namespace: namespaces[name], uid: AGENT_UID, loopback: { dns: `127.0.0.1:${DNS_PORT}` } }
     return [name, await lab.start({ name, state, flags, listen, logLinesMax: 2_000, ...own })] as const

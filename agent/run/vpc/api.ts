@@ -21,7 +21,15 @@ const vpcView = z.object({
   internal: z.boolean(),
   /** If not, it exists only while apps use it. */
   created: z.boolean(),
-  apps: z.array(z.object({ name: z.string(), node: z.string(), aliases: z.array(z.string()) })),
+  apps: z.array(
+    z.object({
+      name: z.string(),
+      node: z.string(),
+      aliases: z.array(z.string()),
+      /** Those of its containers in the VPN. */
+      addresses: z.array(z.string()),
+    }),
+  ),
 })
 const vpcList = z.object({ vpcs: z.array(vpcView) })
 

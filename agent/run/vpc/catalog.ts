@@ -3,22 +3,28 @@
  * Rules: protocols/vpc/spec.md.
  */
 import { isDeepStrictEqual } from 'node:util'
+import { fromHex } from '../../../protocols/hex.ts'
 import { LEASE_MS_MAX, type SignedRecord } from '../../../protocols/records/record.ts'
+import type { Slot } from '../../../protocols/run/instance.ts'
 import { type Definition, VPC_KIND, type VpcBody, vpcIn } from '../../../protocols/vpc/vpc.ts'
+import { vpcAddressOf } from '../../../protocols/vpn/addresses.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 
 type Entry = VpcBody & { peerId: string; key: Uint8Array }
 /** An app in a VPC, on some member. */
 export type Resident = VpcBody['apps'][number] & { peerId: string }
+/** A member whose containers have addresses in a VPC. `first` begins its /112. */
+type Host = { peerId: string; first: string; containers: (Slot & { aliases: string[]; address: string })[] }
 
 export class VpcCatalog implements Disposable {
   readonly #network: ClosedNetwork
   readonly #stack = new DisposableStack()
   /** By the VPC's name, then by peer id. */
   readonly #vpcs = new Map<string, Map<string, Entry>>()
-  /** Every connection needs them. Cleared at each change. */
+  /** Every connection needs them. Both are cleared at each change. */
   readonly #residents = new Map<string, readonly Resident[]>()
+  readonly #hosts = new Map<string, readonly Host[]>()
   readonly #listeners = new Set<() => void>()
 
   constructor(network: ClosedNetwork) {
@@ -27,6 +33,7 @@ export class VpcCatalog implements Disposable {
     for (const record of records.list(VPC_KIND)) this.#apply(record.publisher, record.name, record)
     const notify = () => {
       this.#residents.clear()
+      this.#hosts.clear()
       for (const listener of this.#listeners) listener()
     }
     this.#stack.defer(
@@ -70,6 +77,32 @@ export class VpcCatalog implements Disposable {
     )
     if (residents.length > 0) this.#residents.set(vpc, residents)
     return residents
+  }
+
+  /** Of members whose keys derive the same /112, only this node can be among them. */
+  hostsOf(vpc: string): readonly Host[] {
+    const known = this.#hosts.get(vpc)
+    if (known !== undefined) return known
+    const { id, self, membership } = this.#network
+    const addressOf = (key: Uint8Array, number: number) => vpcAddressOf(fromHex(id), vpc, key, number)
+    const residents = Map.groupBy(this.residentsOf(vpc), ({ peerId }) => peerId)
+    const claims = this.#entriesOf(vpc).flatMap(({ peerId, key }) => {
+      const containers = (residents.get(peerId) ?? []).flatMap(({ name, aliases, addresses = [] }) =>
+        addresses.map(({ slot, number }) => ({ name, aliases, slot, address: addressOf(key, number) })),
+      )
+      return containers.length === 0 ? [] : [{ peerId, first: addressOf(key, 0), containers }]
+    })
+    const own = addressOf(membership.self.key, 0)
+    const others = unshared(claims, ({ first }) => first).filter(({ first }) => first !== own)
+    const hosts = [...claims.filter(({ peerId }) => peerId === self), ...others]
+    if (hosts.length > 0) this.#hosts.set(vpc, hosts)
+    return hosts
+  }
+
+  /** The addresses of an app's containers on a member. A slot has two while it is updated. */
+  addressesOf(vpc: string, app: Pick<Resident, 'name' | 'peerId'>): Host['containers'] {
+    const host = this.hostsOf(vpc).find(({ peerId }) => peerId === app.peerId)
+    return host?.containers.filter(({ name }) => name === app.name) ?? []
   }
 
   /** Creates or removes a VPC. */
@@ -128,4 +161,9 @@ export class VpcCatalog implements Disposable {
     if (entries.size === 0) this.#vpcs.delete(vpc)
     else this.#vpcs.set(vpc, entries)
   }
+}
+
+/** Leaves out all that derive the same prefix as another. */
+export function unshared<T>(all: readonly T[], prefixOf: (one: T) => string): T[] {
+  return [...Map.groupBy(all, prefixOf).values()].flatMap((group) => (group.length === 1 ? group : []))
 }

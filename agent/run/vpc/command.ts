@@ -13,7 +13,7 @@ export function addVpc(line: CommandLine): void {
     usage: 'vpc',
     summary: 'manage the private networks of containers',
     details:
-      'Apps in one VPC reach each other by name, on any port and any machine. Between machines, only TCP is carried. A VPC that `agent run --vpc` names need not be created first.',
+      'Apps in one VPC reach each other by name, on any port and any machine. Between machines, only TCP is carried, unless both have the VPN up: then each container also has an IPv6 address. A VPC that `agent run --vpc` names need not be created first.',
     examples: [['vpc ls', 'list the VPCs and the apps in them']],
   })
   addCreate(line, parent)
@@ -74,6 +74,11 @@ function addList(line: CommandLine, parent: Command): void {
       { title: 'APPS', cut: 'end' as const },
     ]
     terminal.print(...table(columns, rows, terminal.columns))
+    const addresses = list.vpcs.flatMap(({ name: vpc, apps }) =>
+      apps.flatMap(({ name, node, addresses }) => addresses.map((one) => [name, printable(node), vpc, one])),
+    )
+    const titles = ['APP', 'NODE', 'VPC', 'ADDRESS'].map((title) => ({ title }))
+    if (addresses.length > 0) terminal.print('', ...table(titles, addresses, terminal.columns))
   })
 }
 

@@ -8,11 +8,14 @@ import { once } from 'node:events'
 import { chmodSync, existsSync, mkdirSync, realpathSync, rmSync } from 'node:fs'
 import { createServer, type Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
+import { text } from 'node:stream/consumers'
 import { fileURLToPath } from 'node:url'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { printable } from '../../printable.ts'
+import { peerOf } from '../../volumes/disk/peer-user.ts'
 import { lastOutput } from '../host/output.ts'
 import { GREETING_BYTES } from './gateway/greeting.ts'
 import type { SharedFiles } from './shared-files.ts'
@@ -37,6 +40,8 @@ export type GatewayInit = {
   place: object
   /** Takes the connections that containers open to a range of addresses. */
   captures?: { range: string; onConnection(socket: Socket, address: string, port: number): void }
+  /** Allows `setUpLink`. */
+  setsUpLinks?: boolean
 }
 
 export class Gateway implements AsyncDisposable {
@@ -81,7 +86,23 @@ export class Gateway implements AsyncDisposable {
   }
 
   /** Connects to an address as seen from the gateway. @throws {AgentError} `failed`, `limit` */
-  async dial(address: string, port: number, signal: AbortSignal): Promise<Socket> {
+  dial(address: string, port: number, signal: AbortSignal): Promise<Socket> {
+    return this.#ask(`dial ${address} ${port}`, signal)
+  }
+
+  /** Gives a device in its namespace an IPv6 address, and brings it up. @throws {AgentError} `failed` */
+  async setUpLink(device: string, address: string, signal: AbortSignal): Promise<void> {
+    const reply = await this.#ask(`link ${device} ${address}`, signal)
+    const fault = await untilAborted(text(reply), signal)
+    if (fault !== '') throw new AgentError('failed', printable(fault))
+  }
+
+  /** As the agent sees it. Podman's own number may be from another PID namespace. */
+  async pid(): Promise<number> {
+    return (await peerOf(await this.#ready.promise)).pid
+  }
+
+  async #ask(request: string, signal: AbortSignal): Promise<Socket> {
     const control = await this.#ready.promise
     if (this.#sockets.size + this.#dials.size >= CONNECTIONS_MAX)
       throw new AgentError('limit', 'its gateway has too many connections')
@@ -89,7 +110,7 @@ export class Gateway implements AsyncDisposable {
     const dial = Promise.withResolvers<Socket>()
     this.#dials.set(id, dial)
     try {
-      control.write(`${id} ${address} ${port}\n`)
+      control.write(`${id} ${request}\n`)
       return await untilAborted(dial.promise, AbortSignal.any([signal, this.ended]))
     } finally {
       this.#dials.delete(id)
@@ -164,7 +185,8 @@ export class Gateway implements AsyncDisposable {
   }
 }
 
-function gatewaySpec({ owner, files }: GatewayDeps, { container, place, captures }: GatewayInit, socket: string) {
+function gatewaySpec({ owner, files }: GatewayDeps, init: GatewayInit, socket: string) {
+  const { container, place, captures, setsUpLinks } = init
   const rootfs = join(files.directory, 'empty')
   mkdirSync(rootfs, { recursive: true })
   chmodSync(rootfs, 0o755)
@@ -194,7 +216,7 @@ function gatewaySpec({ owner, files }: GatewayDeps, { container, place, captures
       .filter(([source = '']) => existsSync(source))
       .map(([source, destination]) => ({ type: 'bind', source, destination, options: ['rbind', 'ro'] })),
     cap_drop: ['ALL'],
-    cap_add: captures ? ['NET_ADMIN'] : [],
+    cap_add: captures || setsUpLinks ? ['NET_ADMIN'] : [],
     no_new_privileges: true,
     httpproxy: false,
     // As a container's first process, Node ignores SIGTERM.

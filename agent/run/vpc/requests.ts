@@ -108,7 +108,12 @@ function viewOf({ network, hosts, vpcs: { catalog } }: RunSite, name: string): V
     created: definition !== undefined,
     apps: catalog
       .residentsOf(name)
-      .map(({ name: app, aliases, peerId }) => ({ name: app, node: hosts.nameOf(peerId), aliases }))
+      .map(({ name: app, aliases, peerId }) => ({
+        name: app,
+        node: hosts.nameOf(peerId),
+        aliases,
+        addresses: catalog.addressesOf(name, { name: app, peerId }).map(({ address }) => address),
+      }))
       .sort((a, b) => a.name.localeCompare(b.name) || a.node.localeCompare(b.node)),
   }
 }

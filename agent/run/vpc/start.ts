@@ -4,6 +4,7 @@ import type { AdmissionControl } from '../../networks/admission-control.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { listContainers, removeContainer } from '../../podman/containers.ts'
 import type { Router } from '../../routing/router.ts'
+import type { VpnContainers } from '../../vpn/containers.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
 import type { Instance } from '../host/instance.ts'
@@ -20,6 +21,7 @@ type Deps = GatewayDeps & {
   network: ClosedNetwork
   directory: Directory
   router: Router
+  vpn: VpnContainers
   admission: Pick<AdmissionControl, 'gate' | 'audit'>
   /** This node's, including those that are being deployed. */
   instances: () => Instance[]

@@ -9,15 +9,14 @@ import type { Socket } from 'node:net'
 import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
 import { serviceName } from '../../routing/internal-names.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
 import { hostsOf } from '../host/host-gateway.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
-import type { VpcCatalog } from './catalog.ts'
-import { GATEWAY_LABEL, Gateway, type GatewayDeps } from './gateway.ts'
+import { Addresses, type AddressesDeps } from './addresses.ts'
+import { GATEWAY_LABEL, Gateway } from './gateway.ts'
 import {
   createNetwork,
   gatewayOf,
@@ -34,14 +33,14 @@ const REFRESH_MS = 20
 /** Before a gateway that has ended is started again. */
 const RETRY_MS = 2_000
 const HOSTS_HEAD = '127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n'
+/** `db.ipv6.internal` has only the addresses in the VPN. */
+const IPV6_SUFFIX = '.ipv6.internal'
+/** Members choose how many names and addresses there are, and a hosts file has a line for each pair. */
+const ADDRESSES_PER_NAME_MAX = 8
 const DOWN = ['stopped', 'exited', 'failed']
 
-export type SubnetsDeps = GatewayDeps & {
-  network: Pick<ClosedNetwork, 'name' | 'self' | 'log'>
-  catalog: VpcCatalog
+export type SubnetsDeps = AddressesDeps & {
   directory: Directory
-  /** This node's, including those that are being deployed. */
-  instances: () => (Supplied & { hasEnded: boolean })[]
   toVpc: (vpc: string) => OnConnection
   toServices: (instance: Supplied) => OnConnection
 }
@@ -51,6 +50,7 @@ type Seat = { subnet: string; vpc: string | undefined; aliases: string[] }
 
 export class Subnets implements Supply, AsyncDisposable {
   readonly #deps: SubnetsDeps
+  readonly #inVpn: Addresses
   readonly #stack = new DisposableStack()
   readonly #stopping = new AbortController()
   /** By Podman's name. */
@@ -71,6 +71,7 @@ export class Subnets implements Supply, AsyncDisposable {
   constructor(deps: SubnetsDeps) {
     this.#deps = deps
     const refresh = () => this.#refreshIn(REFRESH_MS)
+    this.#inVpn = new Addresses(deps, refresh)
     this.#stack.defer(deps.catalog.onChange(refresh))
     this.#stack.defer(deps.directory.onChange(() => this.#subnets.size > 0 && refresh()))
   }
@@ -80,6 +81,7 @@ export class Subnets implements Supply, AsyncDisposable {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
     this.#stack.dispose()
     for (const timer of this.#timers.values()) clearTimeout(timer)
+    await this.#inVpn[Symbol.asyncDispose]()
     await this.#turn
     await Promise.all(this.#subnets.values().map((one) => one.close()))
     await Promise.allSettled(this.#inside.values().map(async (one) => (await one).close()))
@@ -125,7 +127,8 @@ export class Subnets implements Supply, AsyncDisposable {
     if (this.#isEmpty) return
     await this.#inTurn(async () => {
       const wanted = () => instances().flatMap((one) => this.#seatsOf(one).map(({ subnet }) => subnet))
-      const gateways = () => [...wanted(), ...this.#inside.keys()].map(gatewayOf)
+      const forVpn = () => (wanted().length > 0 ? [this.#inVpn.gateway] : [])
+      const gateways = () => [...[...wanted(), ...this.#inside.keys()].map(gatewayOf), ...forVpn()]
       // An instance that goes during this sweep may leave its network to the next.
       const wasUnused = gateways().length === 0
       for (const { name, labels } of await listNetworks(podman))
@@ -139,7 +142,7 @@ export class Subnets implements Supply, AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    if (this.#fault === undefined) return []
+    if (this.#fault === undefined) return this.#inVpn.warnings()
     const message = `containers of ${this.#deps.network.name} may not reach other machines: ${this.#fault}`
     return [{ code: 'vpc.unreachable', message, next: '`agent doctor` checks the setup.' }]
   }
@@ -242,35 +245,55 @@ export class Subnets implements Supply, AsyncDisposable {
     return namesOf(residents.filter(({ peerId }) => peerId !== network.self)).difference(namesOf(near))
   }
 
+  /** The addresses in the VPN of each name in a VPC. None unless the instance has one too. */
+  #ipv6Names({ container }: Supplied, { vpc }: Seat): Map<string, string[]> {
+    const names = new Map<string, string[]>()
+    if (vpc === undefined || this.#inVpn.numberOf(container, vpc) === undefined) return names
+    for (const { name, aliases, address } of this.#deps.catalog.hostsOf(vpc).flatMap(({ containers }) => containers))
+      for (const one of [name, ...aliases])
+        names.set(one, [...(names.get(one) ?? []), address].slice(0, ADDRESSES_PER_NAME_MAX))
+    return names
+  }
+
   async #writeHosts(instance: Supplied): Promise<void> {
     const { files, network, podman } = this.#deps
     const given = await hostsOf(instance.app, podman)
     const seats = this.#seatsOf(instance)
     const own = new Set(seats.flatMap(({ aliases }) => aliases))
     const lines = new Map<string, string>()
+    const inVpn: string[] = []
     // The private subnet comes last, so the name of a service that the app uses wins.
     for (const seat of seats) {
       const names = this.#farNames(instance, seat)
+      const ipv6 = this.#ipv6Names(instance, seat)
+      const linesOf = (name: string, as = name) => (ipv6.get(name) ?? []).map((one) => `${one} ${as}\n`).join('')
+      for (const name of ipv6.keys()) inVpn.push(linesOf(name, name + IPV6_SUFFIX))
       for (const [name, address] of this.#subnets.get(seat.subnet)?.assign(names) ?? []) {
         if (seat.vpc === undefined)
           lines.set(name, `${address} ${name} ${serviceName({ service: name, network: network.name })}\n`)
         else if (names.has(name) && !own.has(name) && !name.endsWith('.internal'))
-          lines.set(name, `${address} ${name}\n`)
+          // The gateway comes first, for the sake of servers that listen only on IPv4.
+          lines.set(name, `${address} ${name}\n${linesOf(name)}`)
       }
     }
     const fixed = given.map(({ name, address }) => `${address} ${name}\n`)
-    const text = HOSTS_HEAD + [...fixed, ...lines.values()].join('')
+    const text = HOSTS_HEAD + [...fixed, ...lines.values(), ...inVpn].join('')
     if (this.#hosts.get(instance.container) !== text) files.write(instance.container, 'hosts', text)
     this.#hosts.set(instance.container, text)
   }
 
   #announce(): void {
+    this.#inVpn.update()
     const hosted = new Map<string, VpcBody['apps']>()
     for (const instance of this.#deps.instances()) {
       for (const { vpc, aliases } of this.#seatsOf(instance)) {
         if (vpc === undefined) continue
-        const others = hosted.get(vpc)?.filter(({ name }) => name !== instance.name) ?? []
-        hosted.set(vpc, [...others, { name: instance.name, aliases: aliases.slice(1) }])
+        const { name, slot, container } = instance
+        const others = hosted.get(vpc)?.filter((one) => one.name !== name) ?? []
+        const number = this.#inVpn.numberOf(container, vpc)
+        const earlier = hosted.get(vpc)?.find((one) => one.name === name)?.addresses ?? []
+        const addresses = number === undefined ? earlier : [...earlier, { slot, number }]
+        hosted.set(vpc, [...others, { name, aliases: aliases.slice(1), ...(addresses.length > 0 && { addresses }) }])
       }
     }
     this.#deps.catalog.announce(hosted)

@@ -15,7 +15,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { Turns } from '../../turns.ts'
 import { isMounted } from './image.ts'
 import type { KnownVolumes } from './known-volumes.ts'
-import { USER_HEADER, userOf } from './peer-user.ts'
+import { peerOf, USER_HEADER } from './peer-user.ts'
 
 const { createServer, request } = process.getBuiltinModule('node:http')
 
@@ -72,7 +72,7 @@ class Relay {
   }
 
   async answer(incoming: IncomingMessage, signal: AbortSignal): Promise<object> {
-    const uid = String(await userOf(incoming.socket))
+    const uid = String((await peerOf(incoming.socket)).uid)
     const body = await bytesOf(incoming, REQUEST_BYTES_MAX)
     const ask = () => this.#ask(incoming.url ?? '', uid, body, signal)
     const use = (): Use => ({ uid, ...named(JSON.parse(body.toString())) })

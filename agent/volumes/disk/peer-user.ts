@@ -1,4 +1,4 @@
-/** Who is asking Podman's volume driver. */
+/** Who is at the other end of a unix socket, such as that of Podman's volume driver. */
 import type { Socket } from 'node:net'
 import { AgentError } from '../../error.ts'
 
@@ -6,8 +6,8 @@ import { AgentError } from '../../error.ts'
 export const USER_HEADER = 'undernet-uid'
 const [SOL_SOCKET, SO_PEERCRED] = [1, 17]
 
-/** The user at the other end of a unix socket. Node has no call for it. */
-export async function userOf(socket: Socket): Promise<number> {
+/** Node has no call for it. */
+export async function peerOf(socket: Socket): Promise<{ pid: number; uid: number }> {
   const { default: koffi } = await import('koffi')
   const get = koffi.load(null).func('int getsockopt(int fd, int level, int name, void *value, void *length)')
   const { fd = -1 } = (socket as unknown as { _handle: { fd: number } | null })._handle ?? {}
@@ -15,5 +15,5 @@ export async function userOf(socket: Socket): Promise<number> {
   const credentials = new Uint32Array(3)
   if (get(fd, SOL_SOCKET, SO_PEERCRED, credentials, Uint32Array.of(credentials.byteLength)) !== 0)
     throw new AgentError('failed', `cannot tell who is asking (errno ${koffi.errno()})`)
-  return credentials[1] as number
+  return { pid: credentials[0] as number, uid: credentials[1] as number }
 }

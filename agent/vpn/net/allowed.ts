@@ -42,8 +42,10 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
       .map((peer) => ({
         ...peer,
         addresses: peer.addresses.filter(isInside),
+        ...(peer.vpcs && { vpcs: peer.vpcs.filter(isInside) }),
         routes: peer.routes.filter((to) => uses.has(to)),
       })),
+    ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
     forward: wanted.forward.filter(({ to }) => offered.has(to)),
     guests: wanted.guests.map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
   }

@@ -2,7 +2,7 @@
 import type { IncomingMessage } from 'node:http'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import type { Endpoints, NetStatus, Wanted } from './wanted.ts'
+import type { Attachment, Endpoints, NetStatus, Wanted } from './wanted.ts'
 
 const { request } = process.getBuiltinModule('node:http')
 
@@ -13,6 +13,7 @@ export type Net = {
   status(): Promise<NetStatus>
   want(wanted: Wanted): Promise<NetStatus>
   setEndpoints(endpoints: Endpoints): Promise<NetStatus>
+  attach(attachment: Attachment): Promise<NetStatus>
   /** Removes all peers, and keeps the rest. */
   close(): Promise<NetStatus>
   clear(): Promise<NetStatus>
@@ -23,6 +24,7 @@ export function connectNet(socket: string | undefined, signal: AbortSignal): Net
     status: () => call(socket, '/status', null, signal),
     want: (wanted) => call(socket, '/want', wanted, signal),
     setEndpoints: (endpoints) => call(socket, '/endpoints', endpoints, signal),
+    attach: (attachment) => call(socket, '/attach', attachment, signal),
     close: () => call(socket, '/close', null, signal),
     clear: () => call(socket, '/clear', null, signal),
   }

@@ -14,7 +14,7 @@ import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
 import { onTableDeleted } from './firewalls.ts'
 import { Machine } from './machine.ts'
-import { endpoints, WANTED_BYTES_MAX, wanted } from './wanted.ts'
+import { attachment, endpoints, WANTED_BYTES_MAX, wanted } from './wanted.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
 
@@ -62,6 +62,7 @@ function serverFor(machine: Machine, turns: Turns) {
     const body = await bodyOf(request)
     if (request.url === '/want') await turns.take(() => machine.want(wanted.parse(body)))
     else if (request.url === '/endpoints') await turns.take(() => machine.setEndpoints(endpoints.parse(body)))
+    else if (request.url === '/attach') await turns.take(() => machine.attach(attachment.parse(body)))
     else if (request.url === '/close') await turns.take(() => machine.close())
     else if (request.url === '/clear') await turns.take(() => machine.clear())
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')

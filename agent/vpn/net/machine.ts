@@ -8,12 +8,13 @@ import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { permitted, readAllowed } from './allowed.ts'
+import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { TABLE } from './names.ts'
 import { run } from './programs.ts'
 import { devicesFor, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
-import { type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
+import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
 
 const IPV4 = '/proc/sys/net/ipv4'
@@ -27,6 +28,7 @@ export class Machine {
   readonly #places: Places
   /** The agent's user. */
   readonly #uid: number
+  readonly #links = new ContainerLinks()
   #wanted: Wanted | undefined
   /** Devices whose forwarding we have switched on. */
   #forwarding: string[] = []
@@ -69,6 +71,7 @@ export class Machine {
   async clear(): Promise<void> {
     this.#wanted = undefined
     await wireguard.deleteDevice()
+    await this.#links.keep([])
     await setRoutes(undefined, this.#uid)
     await this.#stopForwarding(this.#forwarding)
     await run('nft', ['-f', '-'], NO_RULES)
@@ -105,6 +108,11 @@ export class Machine {
     if (this.#applied.routing === '') await setRoutes(wanted, this.#uid)
     this.#applied.routing = routing
     for (const device of forwarding) await writeFile(forwardingFile(device), '1')
+    await this.#links.keep(wanted.containers ?? [])
+  }
+
+  attach({ address, pid }: Attachment): Promise<void> {
+    return this.#links.attach(address, pid)
   }
 
   /** `wg` would create a peer that it does not know. */
@@ -120,6 +128,7 @@ export class Machine {
       ...this.#seen,
       engine,
       peers: peers ?? [],
+      containers: await workingAmong(this.#wanted?.containers ?? []),
       allowed: await readAllowed(allowFile),
       allowFile,
       isFilterStrict: await isFilterStrict(),

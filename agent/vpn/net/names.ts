@@ -6,6 +6,8 @@ export const NET_SOCKET = `/run/${NET_UNIT}.sock`
 export const ALLOW_FILE = '/etc/undernet/vpn.allow'
 /** The name of the nftables tables. */
 export const TABLE = 'undernet'
+/** Begins the names of the devices that lead to containers. */
+export const CONTAINER_DEVICES = 'unvpc'
 export const ROUTE_TABLE = 30_062
 /** Marks WireGuard's own packets, so that they never enter the tunnel. */
 export const MARK = 30_062

@@ -15,7 +15,7 @@ const PROTOCOL = '2'
 const UNREACHABLE_METRIC = 9_999
 /** Routes this wide stand for the default route, as OpenVPN's 0.0.0.0/1 does, and are no LAN. */
 const WIDE_PREFIX = 7
-const MTU = { min: 1_280, max: 1_420, overhead: 80 }
+export const MTU = { min: 1_280, max: 1_420, overhead: 80 }
 const DEVICE_NAME = /^[\w.@-]{1,15}$/
 
 type Family = '-4' | '-6'
@@ -107,7 +107,7 @@ async function ruleChanges(family: Family, isWanted: boolean, uid: number): Prom
   )
 }
 
-async function tunnelMtu(): Promise<number> {
+export async function tunnelMtu(): Promise<number> {
   const [route] = await listed<Route>('-4', 'route', 'show', 'default')
   const [uplink] = route?.dev === undefined ? [] : await listed<{ mtu: number }>('link', 'show', 'dev', route.dev)
   return Math.max(MTU.min, Math.min(MTU.max, (uplink?.mtu ?? Number.POSITIVE_INFINITY) - MTU.overhead))

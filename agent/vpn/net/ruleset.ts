@@ -2,7 +2,7 @@
 import { isIPv4 } from 'node:net'
 import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
-import { MARK, TABLE } from './names.ts'
+import { CONTAINER_DEVICES, MARK, TABLE } from './names.ts'
 import type { Ports, Wanted } from './wanted.ts'
 
 /** An exit leads to the internet, not to the networks that its machine is in. */
@@ -77,6 +77,7 @@ function sharedPort({ holes, probePort }: Wanted): string[] {
 function firewall(wanted: Wanted): string[] {
   const [ipv4 = '', ...ipv6] = ownAddresses(wanted)
   const prefixes = set(wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex'))))
+  const vpcs = prefixes.replaceAll('/48', '/49')
   const elsewhere = `iifname != { ${TUNNEL}, "lo" }`
   const peers = wanted.peers.flatMap(({ addresses }) => addresses.filter((address) => isIPv4(address)))
   const subnets = wanted.offers.flatMap(({ to }) => (to === 'exit' ? [] : [to]))
@@ -87,10 +88,16 @@ function firewall(wanted: Wanted): string[] {
       `ip6 saddr ${prefixes} ${elsewhere} drop`,
       `ip daddr ${ipv4} ${elsewhere} drop`,
       `ip saddr ${set([ipv4, ...peers])} ${elsewhere} drop`,
+      // Packets of VPCs pass from device to device (container-links.ts), so none that comes here is for this machine.
+      `iifname "${CONTAINER_DEVICES}*" drop`,
+      `ip6 saddr ${vpcs} drop`,
     ]),
     // A peer can make the kernel forget a connection. If the next packet of our server began a new one, the peer's would pass as replies.
     chain('outgoing', 'filter hook postrouting priority 0', [
       `oifname ${TUNNEL} ct state new tcp flags & (syn | ack) != syn drop`,
+      // Any local user can choose the device of a packet, and its IPv6 source.
+      `oifname "${CONTAINER_DEVICES}*" drop`,
+      `ip6 saddr ${vpcs} drop`,
     ]),
     chain('incoming', 'filter hook input priority 0', [
       `iifname != ${TUNNEL} accept`,

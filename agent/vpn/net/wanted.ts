@@ -40,6 +40,8 @@ export const wanted = z.strictObject({
         key,
         addresses,
         routes: z.array(destination).max(ITEMS_MAX),
+        /** The first address of its /112 in each VPC that it shares with this machine. */
+        vpcs: z.array(z.ipv6()).max(ITEMS_MAX).exactOptional(),
         /** On loopback. Its first endpoint, since a handshake without one is repeated only after five seconds. */
         meshPort: port.optional(),
         /** The end of its certificate, in milliseconds since 1970. */
@@ -60,11 +62,17 @@ export const wanted = z.strictObject({
   holes: z.array(place4.extend({ localPort: agentPort })).max(HOLES_MAX),
   /** What arrives from one side at its port goes to the other side. */
   circuits: z.array(z.tuple([side, side])).max(CIRCUITS_MAX),
+  /** The addresses of this machine's containers in VPCs. */
+  containers: z.array(z.ipv6()).max(ITEMS_MAX).exactOptional(),
 })
+
+/** One of `containers`, and a process in that container's network namespace. */
+export const attachment = z.strictObject({ address: z.ipv6(), pid: z.int32().min(1) })
 
 export const endpoints = z.array(z.strictObject({ key, place })).max(PEERS_MAX)
 
 export type Wanted = z.infer<typeof wanted>
+export type Attachment = z.infer<typeof attachment>
 export type Ports = z.infer<typeof ports>
 export type Endpoints = z.infer<typeof endpoints>
 export type Place = z.infer<typeof place>
@@ -82,6 +90,8 @@ export type NetStatus = {
   /** Undefined while there is no device. */
   engine: 'kernel' | 'wireguard-go' | undefined
   peers: PeerStatus[]
+  /** Those of the wanted ones whose link works. */
+  containers: string[]
   /** The valid lines of the allow file, and its path. */
   allowed: string[]
   allowFile: string

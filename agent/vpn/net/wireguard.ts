@@ -56,10 +56,11 @@ export async function deleteDevice(): Promise<void> {
 
 /** Only the peers for which `isNew` holds get an endpoint. */
 export function configurationOf({ privateKey, peers }: Wanted, isNew = (_key: string) => false): string {
-  const sections = peers.map(({ key, addresses, routes, meshPort }) => {
+  const sections = peers.map(({ key, addresses, routes, vpcs = [], meshPort }) => {
     const endpoint = meshPort !== undefined && isNew(key) ? `Endpoint = 127.0.0.1:${meshPort}\n` : ''
     const allowed = [
       ...addresses.map((address) => `${address}/${isIPv4(address) ? 32 : 128}`),
+      ...vpcs.map((first) => `${first}/112`),
       ...routes.map((to) => (to === 'exit' ? '0.0.0.0/0' : to)),
     ]
     return `[Peer]\nPublicKey = ${key}\n${endpoint}${allowed.map((one) => `AllowedIPs = ${one}\n`).join('')}`

@@ -58,6 +58,15 @@ describe('the helper', () => {
     })
   })
 
+  it('leaves out containers and hosts of VPCs outside its networks', () => {
+    const both = [inside, 'fd00::']
+    const peers = [{ key, addresses: [], routes: [], vpcs: both, untilMs: 2 }]
+    expect(permitted({ ...greedy, peers, containers: both }, [], 1)).toMatchObject({
+      peers: [{ vpcs: [inside] }],
+      containers: [inside],
+    })
+  })
+
   const side = { address: '192.0.2.1', port: 53, localPort: 53 }
   it.each<[string, object]>([
     [

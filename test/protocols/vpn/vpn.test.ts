@@ -5,7 +5,7 @@ import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../../../protocols/cbor.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
 import { verbFault } from '../../../protocols/membership/policy.ts'
-import { contains, IPV4_RANGE, ipv4Of, ipv6Of, prefixOf } from '../../../protocols/vpn/addresses.ts'
+import { contains, IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, vpcAddressOf } from '../../../protocols/vpn/addresses.ts'
 import { decodeVpnReply, decodeVpnRequest } from '../../../protocols/vpn/exchange.ts'
 import { decodeProbe, encodeProbe, isWireGuard, probeKeys, publicKeyOf } from '../../../protocols/vpn/probe.ts'
 import { deviceIn, linksIn } from '../../../protocols/vpn/records.ts'
@@ -15,6 +15,10 @@ describe('an address', () => {
   it.each(vectors.addresses)('is $ipv6', ({ network, node, ...expected }) => {
     const [id, key] = [fromHex(network), fromHex(node)]
     expect({ prefix: prefixOf(id), ipv6: ipv6Of(id, key), ipv4: ipv4Of(key) }).toEqual(expected)
+  })
+
+  it.each(vectors.containers)('is $address in the VPC $vpc', ({ network, vpc, node, number, address }) => {
+    expect(vpcAddressOf(fromHex(network), vpc, fromHex(node), number)).toBe(address)
   })
 
   it('lies in the IPv4 range, away from the broadcast address', () => {

@@ -8,7 +8,7 @@ import { once } from 'node:events'
 import { connect, createServer, type Socket } from 'node:net'
 import { createInterface } from 'node:readline'
 import { greeting } from './greeting.ts'
-import { capture, destinationOf } from './kernel.ts'
+import { capture, destinationOf, setUpLink } from './kernel.ts'
 
 /** So that one container cannot use up the gateway's connections. */
 const CONNECTIONS_PER_CONTAINER_MAX = 512
@@ -27,7 +27,11 @@ if (range !== undefined) {
 }
 const control = connect(path).on('close', () => process.exit())
 control.write(greeting('ready'))
-for await (const line of createInterface(control)) dial(line)
+for await (const line of createInterface(control)) {
+  const [id = '', verb, first = '', second = ''] = line.split(' ')
+  if (verb === 'dial') dial(id, first, Number(second))
+  else link(id, first, second)
+}
 
 function accept(socket: Socket): void {
   const from = socket.remoteAddress
@@ -43,9 +47,18 @@ function accept(socket: Socket): void {
   carry(socket, greeting('captured', to.address, to.port))
 }
 
-function dial(line: string): void {
-  const [id = '', host = '', port] = line.split(' ')
-  const socket = connect({ host, port: Number(port), allowHalfOpen: true })
+function link(id: string, device: string, address: string): void {
+  const agent = connect(path).on('error', () => undefined)
+  try {
+    setUpLink(device, address)
+    agent.end(greeting('dialled', id))
+  } catch (error) {
+    agent.end(greeting('dialled', id) + (error as Error).message)
+  }
+}
+
+function dial(id: string, host: string, port: number): void {
+  const socket = connect({ host, port, allowHalfOpen: true })
   const timer = setTimeout(() => socket.destroy(new Error('timed out')), CONNECT_MS_MAX)
   const failed = ({ code = 'ETIMEDOUT' }: NodeJS.ErrnoException) => {
     clearTimeout(timer)

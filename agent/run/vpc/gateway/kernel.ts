@@ -1,9 +1,12 @@
 /**
- * Makes the gateway's network namespace accept TCP connections to any port of a range of addresses. It does what these commands do, over netlink,
- * because machines differ in which of `ip`, `nft` and `iptables` they have:
+ * Makes the gateway's network namespace accept TCP connections to any port of a range of addresses, or sets up a link in it. It does what these
+ * commands do, over netlink, because machines differ in which of `ip`, `nft` and `iptables` they have:
  *
  *     ip route add local RANGE dev lo
  *     nft 'table ip gateway { chain all { type nat hook prerouting priority -100; redirect to :PORT; }; }'
+ *
+ *     ip address add ADDRESS/64 dev DEVICE nodad preferred_lft 0
+ *     ip link set DEVICE up
  *
  * Constants are from linux/rtnetlink.h and linux/netfilter/nf_tables.h. Headers are little-endian, as on all machines that the agent runs on.
  */
@@ -12,11 +15,13 @@ import type { Socket } from 'node:net'
 import { getSystemErrorName } from 'node:util'
 import koffi from 'koffi'
 
-const AF = { inet: 2, netlink: 16 }
+const AF = { inet: 2, inet6: 10, netlink: 16 }
 const SOCK_RAW = 3
 const NETLINK = { route: 0, netfilter: 12 }
 const FLAG = { request: 0x1, ack: 0x4, create: 0x400, nested: 0x8000 }
 const ROUTE = { add: 24, localTable: 255, static: 4, hostScope: 254, local: 2, destination: 1, device: 4, loopback: 1 }
+const ADDRESS = { add: 20, prefix: 64, noDad: 0x2, local: 2, lifetimes: 6, forever: 0xffff_ffff }
+const LINK = { set: 19, up: 0x1 }
 const NFT = { subsystem: 10, begin: 16, end: 17, table: 0xa00, chain: 0xa03, rule: 0xa06, register: 1 }
 const SO_ORIGINAL_DST = { level: 0, name: 80 }
 const HEADER_BYTES = 16
@@ -24,6 +29,8 @@ const HEADER_BYTES = 16
 const libc = koffi.load(null)
 const openSocket = libc.func('int socket(int family, int type, int protocol)')
 const getOption = libc.func('int getsockopt(int fd, int level, int name, void *value, void *length)')
+const indexOf = libc.func('unsigned int if_nametoindex(const char *name)')
+const parseAddress = libc.func('int inet_pton(int family, const char *text, void *bytes)')
 
 /** `range` is like `10.7.0.128/25`. @throws if the kernel refuses */
 export function capture(range: string, port: number): void {
@@ -70,6 +77,26 @@ export function capture(range: string, port: number): void {
     message(NFT.rule, FLAG.create | FLAG.ack, [...inTable, text(2, 'all'), nest(4, ...redirect)]),
     message(NFT.end, 0, [batch]),
   ])
+}
+
+/**
+ * The address is deprecated, so that glibc tries a name's IPv4 address first, as musl, Go and Java do anyway. The kernel still uses it.
+ * @throws if the kernel refuses
+ */
+export function setUpLink(device: string, address: string): void {
+  const words = (...values: number[]) => Buffer.from(Uint32Array.from(values).buffer)
+  const index = indexOf(device) as number
+  const bytes = Buffer.alloc(16)
+  parseAddress(AF.inet6, address, bytes)
+  ask(NETLINK.route, 'add an IPv6 address', [
+    message(ADDRESS.add, FLAG.create | FLAG.ack, [
+      Buffer.from([AF.inet6, ADDRESS.prefix, ADDRESS.noDad, 0]),
+      words(index),
+      field(ADDRESS.local, bytes),
+      field(ADDRESS.lifetimes, words(0, ADDRESS.forever, 0, 0)),
+    ]),
+  ])
+  ask(NETLINK.route, 'bring up a link', [message(LINK.set, FLAG.ack, [words(0, index, LINK.up, LINK.up)])])
 }
 
 /** Where a captured connection was going. Undefined if it is gone. */

@@ -1,0 +1,42 @@
+/** Members whose keys derive the same /112. Real keys like these would take hours to find, so the network is made up. */
+import { expect, it } from 'vitest'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
+import { VpcCatalog } from '../../../agent/run/vpc/catalog.ts'
+import { fromHex } from '../../../protocols/hex.ts'
+
+const KEYS = { victim: '09c09856fada', thief: '9781036f5bdb', other: '01' }
+type Name = keyof typeof KEYS
+const keyOf = (name: Name) => fromHex(KEYS[name].padEnd(64, '0'))
+
+/** Each member has an app of its own name with an address. Returns those that `self` accepts. */
+function hostsSeenBy(self: Name, granted: Name[]): string[] {
+  const records = (Object.keys(KEYS) as Name[]).map((name) => ({
+    publisher: keyOf(name),
+    name: 'lab',
+    body: { apps: [{ name, aliases: [], addresses: [{ slot: 0, number: 1 }] }] },
+  }))
+  const onChange = () => () => undefined
+  using catalog = new VpcCatalog({
+    id: '09'.repeat(32),
+    self: peerIdOf(keyOf(self)),
+    records: { list: () => records, onChange },
+    membership: { self: { key: keyOf(self) }, onChange },
+    members: { onChange },
+    renew: () => new DisposableStack(),
+    allows: (key: Uint8Array) => granted.some((name) => Buffer.compare(keyOf(name), key) === 0),
+  } as unknown as ClosedNetwork)
+  return catalog.hostsOf('lab').flatMap(({ containers }) => containers.map(({ name }) => name))
+}
+
+it('accepts a /112 from neither of two members that derive it', () => {
+  expect(hostsSeenBy('other', ['victim', 'thief'])).toEqual(['other'])
+})
+
+it('accepts its own /112 from nobody', () => {
+  expect(hostsSeenBy('victim', ['thief', 'other'])).toEqual(['victim', 'other'])
+})
+
+it('lets no member outside the VPC contest a /112', () => {
+  expect(hostsSeenBy('other', ['victim'])).toEqual(['other', 'victim'])
+})

@@ -1,0 +1,230 @@
+/** The addresses of VPCs in the VPN, on two machines with real rootless Podmans and WireGuard. */
+import { spawn } from 'node:child_process'
+import { randomUUID } from 'node:crypto'
+import { readdirSync, readFileSync } from 'node:fs'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import type { InstanceList } from '../../agent/run/api.ts'
+import { connectNet } from '../../agent/vpn/net/client.ts'
+import { containerDevice } from '../../agent/vpn/net/container-links.ts'
+import { run, until } from '../agents.ts'
+import { says } from '../cluster/members.ts'
+import { instancesOf, whenInstances } from '../cluster/run-lab.ts'
+import { needs } from '../needs.ts'
+import { PODMAN_UID, pushBusybox, TestPodman } from '../podman.ts'
+import { soon } from '../waiting.ts'
+import { NatLab } from './nat-lab.ts'
+import { openVpnLab, type VpnLab } from './vpn-lab.ts'
+
+type Node = 'nas' | 'pi'
+/** Its /64 is that of `lab`. */
+const TWIN = 'twin102309'
+const RUN_ID = randomUUID()
+/** Says its name on port 5432, and dots on port 7, in both IP versions. Port 80 is for IPv4 only. */
+const scriptOf = (app: string) => `trap exit TERM; nc -ll -p 5432 -e echo ${app} &
+  nc -ll -p 7 -e sh -c 'while echo .; do sleep 0.1; done' & httpd -f -p 0.0.0.0:80 -h /www & wait # ${app} ${RUN_ID}`
+
+describe('VPCs in the VPN', needs('namespaces', 'wireguard', 'rootless podman'), () => {
+  const stack = new AsyncDisposableStack()
+  const at = { web: '', db: '', cache: '', other: '' }
+  type App = keyof typeof at
+  let net: VpnLab<Node>
+  let engines: Record<Node, TestPodman>
+  let before: string
+
+  const start = (name: string, node: Node, vpc: string) => {
+    const app = { image: 'team/app:1', command: ['sh', '-c', scriptOf(name)], restart: 'always', vpcs: [{ name: vpc }] }
+    return Array.fromAsync(net.agents.nas.client.events('apps', { name, nodes: [node], app }, soon()))
+  }
+  const addressOf = async (app: string, node: Node = 'nas') =>
+    (await whenInstances(net.agents[node], app, ([one]) => one?.addresses.length))[0]?.addresses[0]?.address ?? ''
+  const inside = async (app: App, script: string) =>
+    (await net.agents.nas.run('exec', app, '--', 'sh', '-c', script)).stdout.trim()
+  /** The machine's programs with all privileges, in a container's network namespace. */
+  const entering = (app: App, script: string) => ['-t', pidOf(app), '-n', 'bash', '-c', script]
+  const beside = (app: App, script: string) => run('nsenter', entering(app, script))
+  const pings = async (app: App, address: string, flags = '') =>
+    (await beside(app, `ping -c 1 -W 1 ${flags} ${address}`)).code === 0
+  const reaches = (app: App, address: string) => expect.poll(() => pings(app, address)).toBe(true)
+  /** Counts also the packets that get no reply. */
+  const echoesAt = (app: App) => /Icmp6InEchos\s+(\d+)/.exec(readFileSync(`/proc/${pidOf(app)}/net/snmp6`, 'utf8'))?.[1]
+  const watch = (app: App, address: string) => {
+    const child = spawn('nsenter', entering(app, `exec cat </dev/tcp/${address}/7`))
+    onTestFinished(() => void child.kill())
+    const seen = { count: 0, lastMs: performance.now(), longestGapMs: 0 }
+    child.stdout.on('data', () => {
+      if (seen.count++ > 0) seen.longestGapMs = Math.max(seen.longestGapMs, performance.now() - seen.lastMs)
+      seen.lastMs = performance.now()
+    })
+    const goesOn = async (more = 5) => {
+      const { count } = seen
+      await until(() => seen.count > count + more, { what: 'data arrives' })
+    }
+    return { seen, goesOn }
+  }
+
+  beforeAll(async () => {
+    const nat = stack.use(NatLab.make())
+    const namespaces = { nas: nat.relay, pi: nat.host(1) }
+    const [nas, pi] = await Promise.all([TestPodman.start(namespaces.nas), TestPodman.start(namespaces.pi)])
+    engines = { nas: stack.use(nas), pi: stack.use(pi) }
+    net = stack.use(await openVpnLab(namespaces, engines))
+    // Before the lab kills whatever is left in its namespaces.
+    for (const engine of [nas, pi]) stack.defer(() => engine.powerOff())
+    await pushBusybox(net.agents.nas, 'home/team/app:1', { namespace: namespaces.nas })
+    before = await net.networkOf('pi')
+  })
+  afterAll(() => stack.disposeAsync())
+
+  test('gives addresses to containers that run already and to new ones, and carries ICMP, UDP and TCP', async () => {
+    await Promise.all([start('web', 'nas', 'lab'), start('db', 'pi', 'lab')])
+    await net.up('nas')
+    at.web = await addressOf('web')
+    await expect.poll(() => inside('web', 'nc -w 1 db 5432 </dev/null; grep -c db /etc/hosts')).toBe('db\n1')
+    await net.up('pi')
+    await Promise.all([start('cache', 'pi', 'lab'), start('other', 'pi', 'vault')])
+    for (const app of ['db', 'cache', 'other'] as const) at[app] = await addressOf(app)
+    expect(await says(net.agents.nas, 'vpc', 'ls')).toMatch(new RegExp(`^db +pi +lab +${at.db}$`, 'm'))
+
+    await reaches('web', at.db)
+    expect(await pings('web', at.db, '-M do -s 1372 -W 20')).toBe(true)
+    expect(await pings('cache', at.db)).toBe(true)
+    const echo = `s = dgram.createSocket('udp6').on('message', (m, r) => s.send(r.address, r.port, r.address)).bind(9)`
+    const server = spawn('nsenter', ['-t', pidOf('db'), '-n', process.execPath, '-e', echo])
+    onTestFinished(() => void server.kill())
+    const ask = `exec 3<>/dev/udp/${at.db}/9; echo >&3; timeout 1 dd count=1 <&3`
+    await expect.poll(async () => (await beside('web', ask)).stdout).toBe(at.web)
+    expect(await inside('web', `nc -w 1 ${at.db} 5432 </dev/null`)).toBe('db')
+  })
+
+  test('leads names to them, and still reaches a server that listens only on IPv4', async () => {
+    const script = 'nc -w 1 db.ipv6.internal 5432 </dev/null; ping -6 -c 1 db | head -1; wget -qO- http://db/'
+    await expect.poll(() => inside('web', script)).toBe(`db\nPING db (${at.db}): 56 data bytes\nhome/team/app:1`)
+    expect(await inside('cache', 'nc -w 1 db.ipv6.internal 5432 </dev/null; wget -qO- http://db/')).toBe(
+      'db\nhome/team/app:1',
+    )
+    const hosts = net.lab.file('hosts', await inside('web', 'cat /etc/hosts'))
+    const lookUp = `mount --bind ${hosts} /etc/hosts; RESOLV_MULTI=on getent ahosts db | grep -o ".* STREAM"`
+    const { stdout } = await beside('web', `unshare --mount sh -c '${lookUp}'`)
+    expect(stdout).toMatch(new RegExp(`^10\\.\\S+ +STREAM\\n${at.db} +STREAM\\n$`))
+  })
+
+  test('lets nothing pass to another VPC or to a machine, or from a machine or a forged address', async () => {
+    const [nas, pi] = await Promise.all([net.addressOf('nas'), net.addressOf('pi')])
+    await expect.poll(() => net.pings('nas', pi.address)).toBe(true)
+    const [web, db] = [containerDevice(at.web), containerDevice(at.db)]
+    const neighbour = at.web.replace(/[^:]+$/, '1')
+    const echoes = async () => [
+      ...(['web', 'db', 'other'] as const).map(echoesAt),
+      ...(await Promise.all(
+        ['nas', 'pi'].map(async (on) => (await net.shell(on, 'grep InEchos /proc/net/snmp6')).stdout),
+      )),
+    ]
+    // Containers that control their own network.
+    const open = await Promise.all([
+      beside('web', `ip route add fc00::/7 dev ${web} && ip address add ${neighbour} dev ${web} nodad`),
+      beside('db', `ip route add fc00::/7 dev ${db} && ip address add ${at.other} dev ${db} nodad preferred_lft 0`),
+      net.shell('nas', 'sysctl net.ipv6.ip_nonlocal_bind=1'),
+    ])
+    expect(open.map(({ code }) => code)).toEqual([0, 0, 0])
+    const counted = await echoes()
+    const received = await Promise.all([
+      ...[at.other, nas.address, pi.address].map((to) => pings('web', to, `-I ${at.web}`)),
+      pings('cache', at.other),
+      pings('db', at.web, `-I ${at.other}`),
+      pings('web', at.db, `-I ${neighbour}`),
+      pings('web', `ff02::1%${web}`, '-L'),
+      pings('web', '45.10.0.10', `-I ${web}`),
+      net.pings('nas', at.db),
+      net.pings('nas', at.db, `-I ${at.web}`),
+      net.pings('pi', at.db),
+      net.pings('pi', `ff02::1%${db}`, `-L -I ${pi.address}`),
+    ])
+    expect(received).not.toContain(true)
+    expect(await echoes()).toEqual(counted)
+    await beside('web', `ip address del ${neighbour} dev ${web}`)
+    await beside('db', `ip address del ${at.other} dev ${db}`)
+  })
+
+  test('has a helper that puts a link only into a namespace of Podman’s user', async () => {
+    const helper = connectNet(net.socketOf('nas'), soon())
+    const sleeping = (...words: string[]) => {
+      const child = spawn('nsenter', [`--net=/proc/${net.helpers.nas.pid}/ns/net`, ...words, 'sleep', '60'])
+      onTestFinished(() => void child.kill())
+      const isThere = () => readFileSync(`/proc/${child.pid}/comm`, 'utf8') === 'sleep\n' && child.pid
+      return until(isThere, { what: 'it sleeps' })
+    }
+    const address = at.web
+    await expect(helper.attach({ address, pid: await sleeping('unshare', '--net') })).rejects.toThrow('no container of')
+    await expect(helper.attach({ address: at.db, pid: Number(pidOf('web')) })).rejects.toThrow('no container has')
+    const onMachine = await sleeping('setpriv', `--reuid=${PODMAN_UID}`)
+    await expect(helper.attach({ address, pid: onMachine })).rejects.toThrow('File exists')
+    // That took the link away, and the agent makes a new one.
+    await reaches('web', at.db)
+  })
+
+  test('cuts a connection within two seconds when its machine loses the grant', async () => {
+    await reaches('web', at.db)
+    const { seen, goesOn } = watch('db', at.web)
+    await goesOn()
+    await says(net.agents.nas, 'deny', 'pi', 'vpc:use lab', '--yes')
+    const deniedMs = performance.now()
+    await until(() => performance.now() - seen.lastMs > 1_000, { what: 'it is cut' })
+    expect(seen.lastMs - deniedMs).toBeLessThan(2_000)
+    const counted = echoesAt('web')
+    expect([await pings('db', at.web), echoesAt('web')]).toEqual([false, counted])
+    await says(net.agents.nas, 'policy', 'undo', '--yes')
+    await reaches('db', at.web)
+  })
+
+  test('cuts nothing when the agents and a helper restart, and comes back after flushed rules', async () => {
+    await net.whenPath('nas', 'pi', (peer) => ['direct', 'punched'].includes(peer.path))
+    const { seen, goesOn } = watch('web', at.db)
+    await goesOn()
+    const linkOf = async () => (await beside('db', `ip link show ${containerDevice(at.db)}`)).stdout
+    const link = await linkOf()
+    net.helpers.pi.kill('SIGKILL')
+    await Promise.all([net.agents.nas.end('SIGKILL'), net.agents.pi.end('SIGTERM')])
+    await net.startHelper('pi')
+    for (const node of ['nas', 'pi'] as const) net.agents[node] = await net.lab.restart(net.agents[node])
+    await net.whenPath('nas', 'pi', (peer) => ['direct', 'punched'].includes(peer.path))
+    await goesOn(30)
+    expect(seen.longestGapMs).toBeLessThan(2_000)
+    expect(await linkOf()).toBe(link)
+    await net.shell('pi', 'nft flush ruleset')
+    await goesOn()
+  })
+
+  test('gives a restarted container its address again', async () => {
+    const old = pidOf('db')
+    for (const verb of ['stop', 'start']) await says(net.agents.nas, verb, 'db')
+    expect(pidOf('db')).not.toBe(old)
+    await reaches('web', at.db)
+  })
+
+  test('gives no addresses to two VPCs with the same /64, and leaves nothing when the VPN goes down', async () => {
+    await start('twin', 'nas', TWIN)
+    await whenInstances(net.agents.nas, 'web', ([one]) => one?.addresses.length === 0)
+    expect((await instancesOf(net.agents.nas, 'twin'))[0]?.addresses).toEqual([])
+    await expect.poll(async () => (await net.shell('nas', 'ip link')).stdout).not.toContain('unvpc')
+
+    await says(net.agents.pi, 'vpn', 'down')
+    expect(await net.networkOf('pi')).toBe(before)
+    const addresses = async () =>
+      (await net.agents.nas.client.get<InstanceList>('instances')).instances.flatMap((one) => one.addresses)
+    await expect.poll(addresses).toEqual([])
+    await expect.poll(() => inside('web', 'nc -w 1 db 5432 </dev/null; grep -c db /etc/hosts')).toBe('db\n1')
+  })
+})
+
+/** Of an app's first process, as this machine counts. */
+function pidOf(app: string): string {
+  const isFirst = (pid: string) => {
+    try {
+      const isScript = readFileSync(`/proc/${pid}/cmdline`, 'utf8').endsWith(`# ${app} ${RUN_ID}\0`)
+      return isScript && /^NSpid:.*\t1$/m.test(readFileSync(`/proc/${pid}/status`, 'utf8'))
+    } catch {
+      return false
+    }
+  }
+  return readdirSync('/proc').find(isFirst) ?? expect.unreachable(`${app} does not run`)
+}
