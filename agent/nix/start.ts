@@ -22,7 +22,6 @@ import type { Network } from '../networks/network.ts'
 import { PerNetwork } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
-import { RecentWarnings } from '../recent-warnings.ts'
 import type { ShareView } from './api.ts'
 import { nixRoutes } from './api.ts'
 import { nixConf } from './client-conf.ts'
@@ -47,7 +46,7 @@ import { StorePeers } from './store/store-peers.ts'
 import { Substituter } from './substituter.ts'
 import { TrustedKeys } from './trust.ts'
 import { Upstreams } from './upstreams.ts'
-import { fetchWarning, missingPathWarnings, pushWarnings, storeCheck, upstreamWarnings } from './warnings.ts'
+import { FetchWarnings, missingPathWarnings, pushWarnings, storeCheck, upstreamWarnings } from './warnings.ts'
 
 /** Where Nix keeps its build logs. */
 const LOG_DIRECTORY = '/nix/var/log/nix'
@@ -133,7 +132,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const { store, cacheKey, published, held, paths } = nixStore
   const trust = new TrustedKeys(db, cacheKey.publicKey, config.trustedKeys, config.requireSignatures)
   const filters = new PerNetwork<Filters>()
-  const misses = new RecentWarnings()
+  const misses = new FetchWarnings()
   const signers = new MemberSigners(networks, (network) => [
     ...catalog.artifacts.of(network).signers(),
     ...filters.of(network).signers(),
@@ -178,10 +177,10 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       sources: catalog.sources,
       onFault: ({ peerId, path, reason, next, isResolved }) =>
         content.noteFault(peerId, path, reason, next, isResolved),
-      onFetched(path, failure) {
-        if (failure === undefined) return misses.set(path, undefined)
+      onFetched(path, side, failure) {
+        if (failure === undefined) return misses.clear(path)
         const wasHere = isHere(path, deps)
-        misses.set(path, fetchWarning(path, networks.withNames(failure)), () => !wasHere && isHere(path, deps))
+        misses.add(path, side, networks.withNames(failure), () => !wasHere && isHere(path, deps))
       },
       log,
     }),

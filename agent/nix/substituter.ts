@@ -86,8 +86,8 @@ type Deps = {
   /** Keys of the members that a network's policy allows to sign. */
   signersIn: (network: string) => readonly PublicKey[]
   onFault: (fault: PathFault) => void
-  /** Reports the outcome of fetching a requested NAR from peers. `failure` names the peers. */
-  onFetched(path: string, failure: string | undefined): void
+  /** Reports the outcome of fetching a requested NAR from peers. `failure` names the peers, and `side` is where the path was offered. */
+  onFetched(path: string, side: Side, failure: string | undefined): void
   log: Log
   now?: () => number
   /** WHOLE_BYTES_MAX, smaller for a test. */
@@ -183,6 +183,7 @@ export class Substituter implements AsyncDisposable {
     const answered = await this.#answeredFor(digest, hashPart, signal)
     if (!answered) return undefined
     const { path, sizeBytes } = answered
+    const side = sideOf(answered.network)
     // Different paths, with different publishers, may share a NAR.
     const wanted = { ...answered, hashPart: hashPart ?? answered.hashPart }
     this.#deps.named?.(digest, path)
@@ -190,13 +191,13 @@ export class Substituter implements AsyncDisposable {
       const kept = await this.#openKept(digest, wanted, signal).catch((error: unknown) =>
         this.#openPassThrough(digest, wanted, error, signal),
       )
-      if (sizeBytes <= this.#wholeBytesMax) this.#deps.onFetched(path, undefined)
+      if (sizeBytes <= this.#wholeBytesMax) this.#deps.onFetched(path, side, undefined)
       return kept
     } catch (error) {
       signal.throwIfAborted()
       this.#deps.log.warn({ path, reason: reasonOf(error) }, 'nix.nar_failed')
       // The fetcher has already reported corrupt data.
-      if (!(error instanceof AgentError) || error.code !== 'corrupt') this.#deps.onFetched(path, reasonOf(error))
+      if (!(error instanceof AgentError) || error.code !== 'corrupt') this.#deps.onFetched(path, side, reasonOf(error))
       return undefined
     }
   }

@@ -1,6 +1,8 @@
 /** Warnings and checks about the Nix store, the binary cache and its upstreams. */
 import type { Check, Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
+import { type Side, Sides } from '../content/sides.ts'
+import { RecentWarnings } from '../recent-warnings.ts'
 import type { Upstreams } from './upstreams.ts'
 
 /** Paths listed in one warning. */
@@ -62,8 +64,24 @@ export function upstreamWarnings(upstreams: Pick<Upstreams, 'unavailable'>): War
   }))
 }
 
-/** A published path that no peer delivered. Nix itself only reports that the file does not exist. */
-export function fetchWarning(path: string, reason: string): Warning {
+/** Published paths that no peer delivered. Nix itself only reports that the file does not exist. Strangers' paths do not displace members'. */
+export class FetchWarnings {
+  readonly #recent = new Sides(() => new RecentWarnings())
+
+  add(path: string, side: Side, reason: string, isResolved?: () => boolean): void {
+    this.#recent[side].set(path, fetchWarning(path, reason), isResolved)
+  }
+
+  clear(path: string): void {
+    for (const recent of this.#recent.both) recent.set(path, undefined)
+  }
+
+  list(): Warning[] {
+    return this.#recent.both.flatMap((recent) => recent.list())
+  }
+}
+
+function fetchWarning(path: string, reason: string): Warning {
   return {
     code: 'nix.fetch-failed',
     message: `Nix asked for ${path}, which could not be fetched: ${reason}`,

@@ -47,9 +47,10 @@ const HANDSHAKES_MAX = 1_024
 
 /** NATs drop an idle UDP mapping sooner than this. */
 const FROM_MS_MAX = 60_000
-/** How many recent peers are remembered. */
+/** How many recent members are remembered. */
 const FROM_MAX = 1_024
 
+type QuicGate = Pick<Gate, 'streamed' | 'isMember'>
 type QuicPackage = typeof import('@chainsafe/libp2p-quic')
 type Components = Parameters<ReturnType<QuicPackage['quic']>>[0] & { upgrader: Upgrader }
 /** What the package hands to the upgrader: the native connection is in its muxer's factory. */
@@ -70,17 +71,17 @@ export type PunchedListener = AsyncDisposable & {
 
 export class Quic {
   readonly #package: QuicPackage
-  readonly #gate: Pick<Gate, 'streamed'>
+  readonly #gate: QuicGate
   readonly #log: Log
   /** Hole-punched connections, whose addresses cannot be reused. */
   readonly #punched = new WeakSet<MultiaddrConnection>()
-  /** Where peers' QUIC connections came from, whether or not they were let in. */
+  /** Where members' QUIC connections came from, including those that were refused as duplicates. */
   readonly #from = new Map<string, { place: Place; ms: number }>()
   readonly #intake: QuicIntake
   #inner: Transport | undefined
   #upgrader: Upgrader | undefined
 
-  private constructor(loaded: QuicPackage, gate: Pick<Gate, 'streamed'>, intake: QuicIntake, log: Log) {
+  private constructor(loaded: QuicPackage, gate: QuicGate, intake: QuicIntake, log: Log) {
     this.#intake = intake
     this.#package = loaded
     this.#gate = gate
@@ -88,7 +89,7 @@ export class Quic {
   }
 
   /** Undefined where there is no native code for this platform. */
-  static async load(gate: Pick<Gate, 'streamed'>, intake: QuicIntake, log: Log): Promise<Quic | undefined> {
+  static async load(gate: QuicGate, intake: QuicIntake, log: Log): Promise<Quic | undefined> {
     try {
       return new Quic(await import('@chainsafe/libp2p-quic'), gate, intake, log)
     } catch (error) {
@@ -127,7 +128,7 @@ export class Quic {
     )
   }
 
-  /** The source of a peer's last authenticated QUIC connection. Disclosed only to that peer. */
+  /** The source of a member's last QUIC connection. Disclosed only to that member. */
   cameFrom(peerId: string): Place | undefined {
     const last = this.#from.get(peerId)
     return last !== undefined && performance.now() - last.ms < FROM_MS_MAX ? last.place : undefined
@@ -201,8 +202,11 @@ export class Quic {
     }
     const upgrades = {
       upgradeInbound: async (raw: MultiaddrConnection, options: UpgradeOptions) => {
-        this.#note((options as { remotePeer?: PeerId }).remotePeer, raw.remoteAddr)
+        const { remotePeer } = options as { remotePeer?: PeerId }
+        // A second connection is refused, and a first one proves membership only during its upgrade.
+        this.#note(remotePeer, raw.remoteAddr)
         await inner.upgradeInbound(raw, prepared(raw, options))
+        this.#note(remotePeer, raw.remoteAddr)
         punched?.arrived?.(raw)
       },
       upgradeOutbound: async (raw: MultiaddrConnection, options: UpgradeOptions) =>
@@ -213,7 +217,7 @@ export class Quic {
 
   #note(peer: PeerId | undefined, address: Multiaddr): void {
     const [, host, port] = /^\/ip[46]\/([^/]+)\/udp\/(\d+)\//.exec(address.toString()) ?? []
-    if (peer === undefined || host === undefined) return
+    if (peer === undefined || host === undefined || !this.#gate.isMember(peer.toString())) return
     this.#from.delete(peer.toString())
     if (this.#from.size >= FROM_MAX) this.#from.delete(this.#from.keys().next().value ?? '')
     this.#from.set(peer.toString(), { place: { address: host, port: Number(port) }, ms: performance.now() })

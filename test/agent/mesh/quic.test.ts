@@ -96,11 +96,23 @@ describe('a connection by QUIC', () => {
         expect(await frames.read(soon())).toBeUndefined()
       }),
     )
-    expect(b.quic?.cameFrom(a.peerId)).toMatchObject({ address: '127.0.0.1' })
-    expect(a.quic?.cameFrom(b.peerId)).toBeUndefined()
     const { rttMs } = await a.ping(b.peerId, soon())
     expect(rttMs).toBeGreaterThan(0)
     await until('the round trip is known', () => pathOf(a, b)?.rttMs !== undefined)
+  })
+
+  it('is remembered by its source for members only, so strangers displace nothing', async () => {
+    const network = makeNetwork()
+    const [{ host }, friend, stranger] = [
+      await member([network], true),
+      await member([network]),
+      await member([], true),
+    ]
+    for (const one of [stranger, friend]) await one.host.dial(quicOf(host), soon())
+    await until('both are in', () => host.connected().length === 2)
+    expect(host.quic?.cameFrom(friend.host.peerId)).toMatchObject({ address: '127.0.0.1' })
+    expect(host.quic?.cameFrom(stranger.host.peerId)).toBeUndefined()
+    expect(friend.host.quic?.cameFrom(host.peerId)).toBeUndefined()
   })
 
   it('makes a fast sender wait for a slow reader, and loses nothing', async () => {

@@ -159,7 +159,7 @@ export class Receiver implements AsyncDisposable {
       signersIn: (network) => this.signers.get(network) ?? [],
       sources: (_cid, network) => this.holders.get(network) ?? [],
       onFault: (fault) => this.faults.push(fault),
-      onFetched: (path, failure) => void this.fetched.push({ path, failure }),
+      onFetched: (path, _side, failure) => void this.fetched.push({ path, failure }),
       log: this.log,
       now: () => performance.now() + this.aheadMs,
       ...(wholeBytesMax !== undefined && { wholeBytesMax }),

@@ -1,7 +1,7 @@
 /** Warnings that parts have of themselves: each appears when it should, says what to do, and is silent when all is well. */
 import { describe, expect, it } from 'vitest'
 import { rangeWarnings } from '../../../agent/names/names.ts'
-import { fetchWarning, missingPathWarnings, pushWarnings, shareWarnings } from '../../../agent/nix/warnings.ts'
+import { FetchWarnings, missingPathWarnings, pushWarnings, shareWarnings } from '../../../agent/nix/warnings.ts'
 import { registryWarnings } from '../../../agent/oci/warnings.ts'
 import { forwardWarnings, noNetworkWarnings } from '../../../agent/routing/warnings.ts'
 
@@ -30,13 +30,18 @@ describe('warnings of parts', () => {
     ['share.no-store', () => shareWarnings({ ...well, isSharing: true, hasStore: false }), /has no Nix store/],
     ['share.announce-failed', () => shareWarnings({ ...well, isSharing: true, failure: 'too much' }), /too much/],
     ['names.no-range', () => rangeWarnings({ message: 'no addresses', next: 'Free some.' }), /no addresses/],
-    [
-      'nix.fetch-failed',
-      () => [fetchWarning('/nix/store/x', 'the peer went away')],
-      /\/nix\/store\/x.*the peer went away/,
-    ],
   ])('%s', (code, warnings, says) => {
     expect(warnings()).toEqual([{ code, message: expect.stringMatching(says), next: expect.stringMatching(/\w+/) }])
+  })
+
+  it('keep a member’s path that could not be fetched, however many of strangers fail', () => {
+    const warnings = new FetchWarnings()
+    warnings.add('/nix/store/x', 'closed', 'the peer went away')
+    for (let nth = 0; nth < 20; nth++) warnings.add(`/nix/store/${nth}`, 'open', 'it lied')
+    const message = expect.stringMatching(/\/nix\/store\/x.*the peer went away/)
+    expect(warnings.list()[0]).toMatchObject({ code: 'nix.fetch-failed', message })
+    warnings.clear('/nix/store/x')
+    expect(warnings.list()).toHaveLength(5)
   })
 
   it('are silent when all is well', () => {
