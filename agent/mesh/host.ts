@@ -149,11 +149,12 @@ export class Host implements Streams, AsyncDisposable {
     const relays = new RelayTransport()
     const strangersTime = new StrangersTime(gate)
     const quic = await Quic.load(gate, new QuicIntake(() => strangersTime.urgentTurn()), log)
+    const newcomers = new Newcomers(gate, (cpuMs) => strangersTime.charge(cpuMs), options.seen)
     const node = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,
       userAgent: `undernet/${options.version ?? '0'}`,
-      gater: new Newcomers(gate, options.seen).gater({ ...gate.gater(), ...admission.gater() }),
+      gater: newcomers.gater({ ...gate.gater(), ...admission.gater() }),
       gate,
       relays,
       quic,
@@ -222,9 +223,9 @@ export class Host implements Streams, AsyncDisposable {
     return this.#connections.isDirect(peerIdFromString(peerId))
   }
 
-  /** Resolves when the peer's input may be processed: strangers take turns within a share of the event loop's time. */
-  turn(peerId: string): Promise<void> {
-    return this.#strangersTime.turn(this.#open(peerIdFromString(peerId)))
+  /** Resolves when the peer's input may be processed: strangers take turns within a share of the event loop's time. `costMs` is charged for work that follows later. */
+  turn(peerId: string, costMs = 0): Promise<void> {
+    return this.#strangersTime.turn(this.#open(peerIdFromString(peerId)), costMs)
   }
 
   /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */

@@ -2,7 +2,7 @@
  * Limits inbound connections until they have authenticated. Anyone who reaches the port can open them, so none may lock out another:
  *
  * - A silent connection costs only a socket. When there are too many, one is evicted (limits/yielding.ts).
- * - Handshakes cost CPU and are rate-limited; those that prove membership are not counted. Next in line is the newest connection from the address
+ * - Handshakes cost CPU and are rate-limited and charged to the strangers' time; those that prove membership are not counted. Next in line is the newest connection from the address
  *   range with the fewest under way: an honest peer speaks at once, and must not queue behind one that holds many sockets.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
@@ -17,9 +17,10 @@ import type { Gate } from './gate.ts'
 
 /** About 15 KB per socket. The kernel hands over up to 511 at once, so a lower limit could evict an honest peer before its data is read. */
 const UNPROVEN_MAX = 1_024
-/** Handshakes that may begin within HANDSHAKE_MS: at 2.5 ms of CPU each, a sixth of a core. */
+/** Handshakes that may begin within HANDSHAKE_MS: at HANDSHAKE_CPU_MS each, a sixth of a core. */
 const HANDSHAKES_MAX = 64
 const HANDSHAKE_MS = 1_000
+const HANDSHAKE_CPU_MS = 2.5
 /** A dialler sends about 100 bytes and then waits for the reply. */
 const WAITING_BYTES_MAX = 64 * 1024
 /** How many recent address ranges of members are remembered. */
@@ -41,10 +42,15 @@ export class Newcomers {
   readonly #waiting = new Set<Newcomer>()
   /** Handshakes started within HANDSHAKE_MS, except those of members. */
   readonly #handshakes = new Set<Newcomer>()
+  /** Those of them that are older than HANDSHAKE_MS, oldest first. */
+  readonly #expired = new Set<Newcomer>()
   readonly #familiar = new Set<string>()
+  readonly #charge: (cpuMs: number) => void
+  #isReleasing = false
 
   /** `seen` lists earlier addresses of members. */
-  constructor(gate: Pick<Gate, 'isMember'>, seen: readonly string[] = []) {
+  constructor(gate: Pick<Gate, 'isMember'>, charge: (cpuMs: number) => void, seen: readonly string[] = []) {
+    this.#charge = charge
     this.#gate = gate
     for (const address of seen) {
       const host = hostIn(multiaddr(address))
@@ -124,7 +130,7 @@ export class Newcomers {
       if (next === undefined) return
       this.#waiting.delete(next)
       this.#handshakes.add(next)
-      setTimeout(() => this.#end(next), HANDSHAKE_MS).unref()
+      setTimeout(() => this.#expire(next), HANDSHAKE_MS).unref()
       next.begin()
     }
   }
@@ -139,7 +145,24 @@ export class Newcomers {
     return next
   }
 
+  #expire(newcomer: Newcomer): void {
+    if (!this.#handshakes.has(newcomer)) return
+    this.#expired.add(newcomer)
+    if (!this.#isReleasing) this.#release()
+  }
+
+  /** Frees slots at an even pace. Otherwise a flood's handshakes would come in bursts, each of which holds up the event loop. */
+  #release(): void {
+    const [oldest] = this.#expired
+    this.#isReleasing = oldest !== undefined
+    if (oldest === undefined) return
+    setTimeout(() => this.#release(), HANDSHAKE_MS / HANDSHAKES_MAX).unref()
+    this.#charge(HANDSHAKE_CPU_MS)
+    this.#end(oldest)
+  }
+
   #end(newcomer: Newcomer): void {
+    this.#expired.delete(newcomer)
     if (this.#handshakes.delete(newcomer)) this.#beginNext()
   }
 }

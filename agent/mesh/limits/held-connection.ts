@@ -7,6 +7,8 @@ import { cpuMs } from './cpu-budget.ts'
 export const SLICE_MS_MAX = 5
 /** Charged for each new stream, for what cannot be measured when it opens: its timers, its end and its garbage. */
 const STREAM_MS = 0.5
+/** Charged for each read of a QUIC stream, however small: a round trip through a native thread. */
+const QUIC_READ_MS = 0.1
 /** This much data on streams that this node opened makes a millisecond free. It takes a tenth to half of that. */
 const REQUESTED_BYTES_PER_MS = 64 * 1024
 /** A read this small never waits, since it may be the last before the connection closes. */
@@ -99,8 +101,14 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
   }
 }
 
-/** QUIC: takes one new stream per turn. The rest wait in the native code, whose stream limit stops the peer. */
-export function holdNewStreams(muxer: QuicMuxer, account: Account): void {
+/** QUIC: takes one new stream per turn, and charges for every read. What waits stays in the native code, whose limits stop the peer. */
+export function holdQuic(muxer: QuicMuxer, account: Account): void {
+  muxer.afterRead = (sizeBytes, isRequested) => {
+    if (account.isMember()) return undefined
+    const bytesMs = sizeBytes / REQUESTED_BYTES_PER_MS
+    account.spend(isRequested ? Math.max(0, QUIC_READ_MS - bytesMs) : QUIC_READ_MS + bytesMs / 2, 0)
+    return account.isSpent() ? new Promise((resolve) => account.inTurn(resolve)) : undefined
+  }
   muxer.turn = () => {
     if (account.isMember()) return undefined
     return new Promise((resolve) =>

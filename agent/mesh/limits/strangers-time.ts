@@ -12,7 +12,7 @@ import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
 import { cpuMs } from './cpu-budget.ts'
-import { type Account, type Framed, holdFrames, holdNewStreams, type Raw, SLICE_MS_MAX } from './held-connection.ts'
+import { type Account, type Framed, holdFrames, holdQuic, type Raw, SLICE_MS_MAX } from './held-connection.ts'
 
 /** Handed to a protocol at once: up to eighty requests. */
 const PIECE_BYTES = 4 * 1024
@@ -40,10 +40,11 @@ export class StrangersTime {
     this.#gate = gate
   }
 
-  /** Resolves on this connection's turn. The caller's work is counted until it next waits. */
-  async turn(connection: Connection | undefined): Promise<void> {
-    if (connection === undefined || this.#isMember(connection)) await nextTurn()
-    else await new Promise<void>((resolve) => this.#add(groupOf(connection), resolve))
+  /** Resolves on this connection's turn. The caller's work is counted until it next waits, plus `laterMs` for what follows. */
+  async turn(connection: Connection | undefined, laterMs = 0): Promise<void> {
+    if (connection === undefined || this.#isMember(connection)) return await nextTurn()
+    await new Promise<void>((resolve) => this.#add(groupOf(connection), resolve))
+    this.#spend(laterMs, 0)
   }
 
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
@@ -54,6 +55,11 @@ export class StrangersTime {
     }
     this.#add(range, work)
     return () => this.#cancel(range, work)
+  }
+
+  /** Charges for work that was neither measured nor delayed. Callers must limit their own rate. */
+  charge(costMs: number): void {
+    this.#spend(costMs, 0)
   }
 
   /** Like `turn`, for work that cannot wait for strangers to rest. Callers go on one per turn of the event loop, and must limit their own rate. */
@@ -79,7 +85,7 @@ export class StrangersTime {
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
       spend: (costMs, workedMs) => this.#spend(costMs, workedMs),
     }
-    if (muxer instanceof QuicMuxer) holdNewStreams(muxer, account)
+    if (muxer instanceof QuicMuxer) holdQuic(muxer, account)
     else if (muxer !== undefined) holdFrames(muxer, maConn, account)
   }
 

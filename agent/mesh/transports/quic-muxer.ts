@@ -53,12 +53,15 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   status: 'open' | 'closing' | 'closed' = 'open'
   /** Resolves when the next inbound stream may be taken; undefined if it need not wait. */
   turn = (): Promise<void> | undefined => undefined
+  /** Resolves when a stream that has just read may read again; undefined if it need not wait. `isRequested`: this node opened it. */
+  afterRead = (_sizeBytes: number, _isRequested: boolean): Promise<void> | undefined => undefined
   readonly #native: NativeConnection
   readonly #raw: MultiaddrConnection
   readonly #over = new AbortController()
   /** Until libp2p listens for streams. */
   #watching: NodeJS.Timeout | undefined
-  #isWaiting = false
+  /** New streams and reads that wait for their turn. */
+  #waiting = 0
   #readBytes = 0
 
   constructor(native: NativeConnection, raw: MultiaddrConnection) {
@@ -69,7 +72,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
       once: true,
     })
     this.#watching = setInterval(() => this.#boundUnproven(), UNPROVEN_LOOK_MS).unref()
-    countBuffer(raw, () => (this.#isWaiting ? this.#unreadBytesMax : 0))
+    countBuffer(raw, () => (this.#waiting > 0 ? this.#unreadBytesMax : 0))
   }
 
   /** The hello's stream: the first one that the dialler opens. */
@@ -143,10 +146,8 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
         const native = await this.#opened(this.#native.inboundStream())
         const turn = this.turn()
         if (turn !== undefined) {
-          this.#isWaiting = true
           this.#heard()
-          await turn
-          this.#isWaiting = false
+          await this.#wait(turn)
           if (this.status === 'closed') return
         }
         const isTaken = isRoom(this.streams)
@@ -159,10 +160,18 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     }
   }
 
+  async #wait(turn: Promise<void>): Promise<void> {
+    this.#waiting++
+    await turn
+    this.#waiting--
+  }
+
   #add(native: NativeStream, direction: 'inbound' | 'outbound'): QuicStream {
     const heard = (sizeBytes: number) => {
       this.#readBytes += sizeBytes
       this.#heard()
+      const turn = this.afterRead(sizeBytes, direction === 'outbound')
+      return turn && this.#wait(turn)
     }
     const stream = new QuicStream({ native, direction, log: this.#raw.log, heard })
     this.streams.push(stream)

@@ -31,13 +31,13 @@ export type QuicStreamInit = {
   native: NativeStream
   direction: 'inbound' | 'outbound'
   log: MultiaddrConnection['log']
-  /** Called when bytes have come. */
-  heard: (sizeBytes: number) => void
+  /** Called when bytes have come. The next read waits for the promise, if there is one. */
+  heard: (sizeBytes: number) => Promise<void> | undefined
 }
 
 export class QuicStream extends AbstractStream {
   readonly #native: NativeStream
-  readonly #heard: (sizeBytes: number) => void
+  readonly #heard: QuicStreamInit['heard']
   #hasRoom: (() => void) | undefined
 
   constructor({ native, direction, log, heard }: QuicStreamInit) {
@@ -97,8 +97,9 @@ export class QuicStream extends AbstractStream {
         const data = unpinned(chunk, wanted)
         if (chunk.byteLength === wanted) wanted = READ_LARGE_BYTES
         else if (chunk.byteLength < READ_SMALL_BYTES) wanted = READ_SMALL_BYTES
-        this.#heard(data.byteLength)
+        const turn = this.#heard(data.byteLength)
         this.onData(data)
+        if (turn !== undefined) await turn
       }
       this.onRemoteCloseWrite()
     } catch (error) {

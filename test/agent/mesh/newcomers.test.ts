@@ -43,6 +43,7 @@ function arrive(newcomers: Newcomers, host: string, count: number) {
   return { sockets, begun }
 }
 
+const charge = vi.fn<(cpuMs: number) => void>()
 const settled = () => new Promise((resolve) => setImmediate(resolve))
 
 describe('newcomers', () => {
@@ -50,7 +51,7 @@ describe('newcomers', () => {
   afterEach(() => void vi.useRealTimers())
 
   test('what a peer says first is there for its handshake; one that says nothing has none', async () => {
-    const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }), '192.0.2.1', 2)
+    const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }, charge), '192.0.2.1', 2)
     const [speaker] = sockets
     speaker?.say()
     await settled()
@@ -62,7 +63,7 @@ describe('newcomers', () => {
   })
 
   test('of too many sockets one of the range that holds most goes, which said nothing, and not the one that speaks', async () => {
-    const newcomers = new Newcomers({ isMember: () => false })
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
     const honest = arrive(newcomers, '192.0.2.1', 1)
     const many = arrive(newcomers, '198.51.100.1', SOCKETS_MAX - 1)
     const neighbour = arrive(newcomers, '198.51.100.2', 1)
@@ -75,7 +76,7 @@ describe('newcomers', () => {
   })
 
   test('handshakes that come to nothing are so many a second; other ranges go first, then the newest', async () => {
-    const newcomers = new Newcomers({ isMember: () => false })
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX + 10)
     for (const socket of flood.sockets) socket.say().abort(new Error('that was all'))
     const more = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
@@ -86,12 +87,15 @@ describe('newcomers', () => {
     expect([more.begun.length, honest.begun.length]).toEqual([0, 0])
     vi.advanceTimersByTime(1_000)
     await settled()
-    expect(honest.begun).toHaveLength(1)
+    // One at a time, not in a burst.
+    expect([more.begun.length, honest.begun.length]).toEqual([0, 1])
+    vi.advanceTimersByTime(990)
+    await settled()
     expect(more.begun).toEqual(more.sockets.slice(1).reverse())
   })
 
   test('relayed handshakes are limited too, and all peers behind one relay count as one range', async () => {
-    const newcomers = new Newcomers({ isMember: () => false })
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
     const behind = (relay: string) => relayedAddress(relay, ephemeralNodeKey().peerId).toString()
     const [relay, other] = [ephemeralNodeKey().peerId, ephemeralNodeKey().peerId]
     const flood = Array.from({ length: HANDSHAKES_MAX + 1 }, () => arrive(newcomers, behind(relay), 1))
@@ -103,7 +107,10 @@ describe('newcomers', () => {
   })
 
   test('of ranges that have as many under way, one where members were before goes first', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, ['/ip4/192.0.2.9/tcp/7477', '/dns4/host.example/tcp/1'])
+    const newcomers = new Newcomers({ isMember: () => false }, charge, [
+      '/ip4/192.0.2.9/tcp/7477',
+      '/dns4/host.example/tcp/1',
+    ])
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
     const [familiar, other] = [arrive(newcomers, '192.0.2.1', 1), arrive(newcomers, '203.0.113.1', 1)]
     for (const socket of [...flood.sockets, ...familiar.sockets, ...other.sockets]) socket.say()
@@ -113,7 +120,7 @@ describe('newcomers', () => {
   })
 
   test('a member that has proven itself makes room for the next at once, a stranger does not', async () => {
-    const newcomers = new Newcomers({ isMember: () => false })
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
     const { sockets, begun } = arrive(newcomers, '192.0.2.1', HANDSHAKES_MAX + 2)
     for (const socket of sockets) socket.say()
     const [member, stranger] = sockets
@@ -124,5 +131,14 @@ describe('newcomers', () => {
     newcomers.proven(member, true)
     await settled()
     expect(begun).toHaveLength(HANDSHAKES_MAX + 1)
+  })
+
+  test('strangers are charged for their handshakes, and members are not', () => {
+    const newcomers = new Newcomers({ isMember: () => false }, charge.mockClear())
+    const { sockets } = arrive(newcomers, '192.0.2.1', 3)
+    for (const socket of sockets) socket.say()
+    newcomers.proven(sockets[0] as Socket, true)
+    vi.advanceTimersByTime(2_000)
+    expect(charge).toHaveBeenCalledTimes(2)
   })
 })

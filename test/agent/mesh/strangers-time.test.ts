@@ -226,6 +226,19 @@ describe('new streams', () => {
     await until('they have arrived', () => count.streams >= 20)
     expect(turn.mock.results.filter(({ value }) => value !== undefined).length >= 20).toBe(!isMember)
   })
+
+  it.each([
+    ['a stranger', false],
+    ['a member', true],
+  ])('of %s over QUIC are charged for each read, or not', async (_who, isMember) => {
+    const { ours, theirs } = await counted('/ip4/127.0.0.1/udp/0/quic-v1', isMember)
+    const muxer = ours as unknown as QuicMuxer
+    const waits = Array.from({ length: 100 }, () => muxer.afterRead(1, false))
+    expect(waits.at(-1) !== undefined).toBe(!isMember)
+    const afterRead = vi.spyOn(muxer, 'afterRead')
+    ;(await theirs.createStream()).send(Uint8Array.of(1))
+    await until('a read is reported', () => afterRead.mock.calls.some(([bytes, isOurs]) => bytes === 1 && !isOurs))
+  })
 })
 
 it("a stranger's read is not even decrypted while another has used up this turn of the event loop", async () => {
