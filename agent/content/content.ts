@@ -27,6 +27,8 @@ export type BlobSource = {
 export type BlobHolder = {
   /** The blob, or undefined when it is not here. The caller closes it. */
   open(digest: Digest): Promise<BlobSource | undefined>
+  /** For holders that must read a lot to open a blob: its size, without reading. Undefined when it is not here. `open` may still find it changed. */
+  peek?(digest: Digest): Promise<number | undefined>
   /**
    * Hex ids of the networks in which the blob may be served: those it was published in or fetched from. Empty for
    * absent or private blobs.

@@ -17,6 +17,14 @@ export class Holdings implements BlobHolder {
     return undefined
   }
 
+  async peek(digest: Digest): Promise<number | undefined> {
+    for (const holder of this.#holders) {
+      const sizeBytes = await holder.peek?.(digest)
+      if (sizeBytes !== undefined) return sizeBytes
+    }
+    return undefined
+  }
+
   *networksOf(digest: Digest): Iterable<string> {
     for (const holder of this.#holders) yield* holder.networksOf(digest)
   }

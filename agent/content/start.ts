@@ -90,10 +90,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const onServed = index.notes.served.bind(index.notes)
   const arriving = fetcher.arriving.bind(fetcher)
   const onAsked = fetcher.heard.bind(fetcher)
-  const server = { streams, holdings, lists, mayFetch, arriving, onAsked, uploads, onServed, sign, log }
+  const [turn, handshake] = [host.turn.bind(host), host.handshake.bind(host)]
+  const server = { streams, holdings, lists, mayFetch, arriving, onAsked, uploads, onServed, sign, turn, log }
   const pieces = stack.use(await PieceServer.start(server))
   const hosts = [...new Set(config.listen.flatMap((address) => /^\/ip[46]\/([^/]+)\/tcp\//.exec(address)?.[1] ?? []))]
-  const [turn, handshake] = [host.turn.bind(host), host.handshake.bind(host)]
   const bulkServer =
     port === undefined
       ? undefined

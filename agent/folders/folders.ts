@@ -122,11 +122,11 @@ export class Folders {
       ...(request.inPlace && { source }),
     })
     if (request.inPlace) {
-      const digests = new Set(blocks.map(({ digest }) => digest))
+      const sizes = new Map(blocks.map(({ digest, sizeBytes }) => [digest, sizeBytes]))
       const before = inPlace.served.get(source)
-      if (before?.network === network.id)
-        for (const digest of before.digests.difference(digests).values().take(EARLIER_BLOCKS_MAX)) digests.add(digest)
-      inPlace.served.set(source, { network: network.id, name, digests })
+      const earlier = before?.network === network.id ? [...before.sizes].filter(([digest]) => !sizes.has(digest)) : []
+      for (const [digest, sizeBytes] of earlier.slice(0, EARLIER_BLOCKS_MAX)) sizes.set(digest, sizeBytes)
+      inPlace.served.set(source, { network: network.id, name, sizes })
       this.#sql.put.run(network.id, name, artifact.cid)
     } else this.#sql.drop.run(network.id, name)
     const published = { artifact: viewOf(artifact, networks), announcedTo: network.connected().length }

@@ -3,22 +3,27 @@ import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import type { BlobHolder, BlobSource } from '../content/content.ts'
+import { Sides } from '../content/sides.ts'
 import { AgentError } from '../error.ts'
 import type { Source } from './source.ts'
 
 /** Enough for a disk to spin up. */
 const ANSWER_MS_MAX = 15_000
-/** A block is sent piece by piece. Open blocks share one cache, so slow peers cannot tie up more memory than this. */
+/** A block is sent piece by piece. Open blocks share a cache, so slow peers cannot tie up more memory than this. The open network has its own. */
 const CACHED_BYTES_MAX = 64 * 1024 * 1024
 
 export class InPlace implements BlobHolder {
-  /** What each source serves, and the id of the network in which it does. */
-  readonly served = new Map<Source, { network: string; name: string; digests: ReadonlySet<Digest> }>()
-  readonly #cached = new Map<Digest, Uint8Array>()
-  #cachedBytes = 0;
+  /** The sizes of the blocks that each source serves, and the id of the network in which it does. */
+  readonly served = new Map<Source, { network: string; name: string; sizes: ReadonlyMap<Digest, number> }>()
+  readonly #caches = new Sides(() => new BlockCache());
 
   *networksOf(digest: Digest): Iterable<string> {
-    for (const { network, digests } of this.served.values()) if (digests.has(digest)) yield network
+    for (const { network, sizes } of this.served.values()) if (sizes.has(digest)) yield network
+  }
+
+  async peek(digest: Digest): Promise<number | undefined> {
+    for (const { sizes } of this.served.values()) if (sizes.has(digest)) return sizes.get(digest)
+    return undefined
   }
 
   async open(digest: Digest): Promise<BlobSource | undefined> {
@@ -35,28 +40,45 @@ export class InPlace implements BlobHolder {
         const end = offset + length
         for (let at = offset; at < end; at += PIECE_BYTES) yield await copy(at, Math.min(end, at + PIECE_BYTES))
       },
-      close: async () => this.#drop(digest),
+      close: async () => {
+        for (const cache of this.#caches.both) cache.drop(digest)
+      },
     }
   }
 
   async #load(digest: Digest): Promise<Uint8Array | undefined> {
-    for (const [source, { digests }] of this.served) {
-      if (!digests.has(digest)) continue
+    for (const [source, { network, sizes }] of this.served) {
+      if (!sizes.has(digest)) continue
+      const cache = this.#caches.of(network)
       const bytes =
-        this.#cached.get(digest) ??
+        cache.get(digest) ??
         (await untilAborted(source.read(digest), withTimeout(ANSWER_MS_MAX)).catch(() => undefined))
       if (bytes === undefined) continue
-      this.#drop(digest)
-      this.#cached.set(digest, bytes)
-      this.#cachedBytes += bytes.byteLength
-      for (const oldest of this.#cached.keys()) if (this.#cachedBytes > CACHED_BYTES_MAX) this.#drop(oldest)
+      cache.set(digest, bytes)
       return bytes
     }
     return undefined
   }
+}
 
-  #drop(digest: Digest): void {
-    this.#cachedBytes -= this.#cached.get(digest)?.byteLength ?? 0
-    this.#cached.delete(digest)
+class BlockCache {
+  /** Oldest first. */
+  readonly #blocks = new Map<Digest, Uint8Array>()
+  #bytes = 0
+
+  get(digest: Digest): Uint8Array | undefined {
+    return this.#blocks.get(digest)
+  }
+
+  set(digest: Digest, block: Uint8Array): void {
+    this.drop(digest)
+    this.#blocks.set(digest, block)
+    this.#bytes += block.byteLength
+    for (const oldest of this.#blocks.keys()) if (this.#bytes > CACHED_BYTES_MAX) this.drop(oldest)
+  }
+
+  drop(digest: Digest): void {
+    this.#bytes -= this.#blocks.get(digest)?.byteLength ?? 0
+    this.#blocks.delete(digest)
   }
 }

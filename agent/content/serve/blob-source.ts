@@ -25,6 +25,9 @@ import type { PieceLists } from '../store/piece-lists.ts'
 /** Lists of partial blobs remembered per stream. A requester continues with the most recent one. */
 const STATED_MAX = 16
 
+/** What a stranger is charged for opening a blob that must be read for it (BlobHolder.peek). The limit is for the largest block of a folder. */
+const OPENING = { bytesPerMs: 256 * 1024, msMax: 16 }
+
 const NO_HASHES = new Uint8Array(0)
 
 /** As encoded in a request. */
@@ -45,6 +48,8 @@ export type StreamBlobSourceInit = {
   give: (outgoing: Outgoing) => AsyncIterable<Uint8Array>
   /** Whether the peer would have to wait too long for its turn. */
   isBusy: () => boolean
+  /** Waits for the peer's turn, and charges it for work that is to follow. */
+  pay: (costMs: number) => Promise<void> | undefined
   /** Leaves verification to the peer. Used on bulk connections, where the peer requests a bad piece again on a stream. */
   isUnchecked?: boolean
 }
@@ -56,12 +61,13 @@ type IsSound = (piece: Uint8Array, hashes: Uint8Array, index: number) => boolean
 type Range = { from: number; count: number; isSound: IsSound }
 
 type Pieces = Pick<PieceList, 'sizeBytes' | 'hashes'>
-type Open = { digest: Digest; source: BlobSource; list?: PieceList }
+/** A complete blob. One that is costly to open has no source until its bytes are needed. */
+type Whole = { digest: Digest; sizeBytes: number; source?: BlobSource | undefined; list?: PieceList | undefined }
 
 /** Keeps the last requested blob open, since the next request is probably for it too. */
 export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   readonly #init: StreamBlobSourceInit
-  #open: Open | undefined
+  #last: Whole | undefined
   /** The list advertised for each partial blob, by digest and network. The peer verifies against it, so only matching pieces are sent. */
   readonly #stated = new Map<string, PieceList>()
 
@@ -73,7 +79,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const found = await this.#take(digest, network, repository)
     if (!found) return null
     if ('part' in found) return { sizeBytes: found.part.list.sizeBytes, pieces: found.part.bitmap() }
-    return { sizeBytes: found.open.source.sizeBytes, pieces: 'all' }
+    return { sizeBytes: found.whole.sizeBytes, pieces: 'all' }
   }
 
   async hashes(
@@ -88,7 +94,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const others = this.#init.mayGet(hexOf(digest), id, repository) ? this.#init.asked(hexOf(digest), id) : []
     const found = await this.#take(digest, network, repository)
     if (!found) return { error: 'absent' }
-    const list = 'part' in found ? found.part.list : await this.#listOf(found.open, signal)
+    const list = 'part' in found ? found.part.list : await this.#listOf(found.whole, id, signal)
+    if (!list) return { error: 'absent' }
     const { sizeBytes, root, hashes } = list
     const some = { sizeBytes, root, hashes: hashes.subarray(from * HASH_BYTES, (from + count) * HASH_BYTES) }
     const signed = 'part' in found ? found.part.signed : this.#init.sign?.(hexOf(digest), id, list)
@@ -108,11 +115,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused> {
     const found = await this.#take(digest, network, repository)
     if (!found) return { error: 'absent' }
-    const held =
-      'part' in found
-        ? { part: found.part, list: found.part.list }
-        : { source: found.open.source, list: await this.#neededOf(found.open, signal) }
-    const range = getRange(held.list.sizeBytes, from, count)
+    const held = 'part' in found ? { part: found.part, list: found.part.list } : found
+    const range = getRange(('part' in held ? held.list : held.whole).sizeBytes, from, count)
     if (!range) return { error: 'range' }
     if ('part' in held && !(await this.#mayGive(held.part, held.list, keyOf(digest, network), { from, count })))
       return { error: 'absent' }
@@ -121,14 +125,15 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const pieces =
       'part' in held
         ? arrivedPieces(held.part, held.list, { from, count, isSound })
-        : verifiedPieces(held.source, held.list, { from, count, isSound }, signal)
+        : await this.#piecesOf(held.whole, networkId(network), { from, count, isSound }, signal)
+    if (!pieces) return { error: 'absent' }
     return { lengthBytes: range.lengthBytes, chunks: this.#init.give({ digest: hexOf(digest), from, pieces }) }
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    const open = this.#open
-    this.#open = undefined
-    await open?.source.close?.()
+    const last = this.#last
+    this.#last = undefined
+    await last?.source?.close?.()
   }
 
   /** Whether these pieces are present and match the advertised list. */
@@ -147,37 +152,56 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     }
   }
 
-  async #listOf(open: Open, signal: AbortSignal): Promise<PieceList> {
-    const { lists, deadline } = this.#init
-    open.list ??= await deadline.hold(lists.of(open.digest, open.source, signal))
-    return open.list
+  /** Undefined if the blob turns out to be gone. */
+  async #sourceOf(whole: Whole): Promise<BlobSource | undefined> {
+    if (whole.source) return whole.source
+    await this.#init.pay(Math.min(OPENING.msMax, whole.sizeBytes / OPENING.bytesPerMs))
+    whole.source = await this.#init.holdings.open(whole.digest)
+    return whole.source
   }
 
-  /** The piece list, or just the size if pieces are sent unverified. */
-  async #neededOf(open: Open, signal: AbortSignal): Promise<Pieces> {
-    return this.#init.isUnchecked ? { sizeBytes: open.source.sizeBytes, hashes: NO_HASHES } : this.#listOf(open, signal)
+  async #listOf(whole: Whole, network: string, signal: AbortSignal): Promise<PieceList | undefined> {
+    const { lists, deadline } = this.#init
+    whole.list ??= lists.get(whole.digest, whole.sizeBytes)
+    if (whole.list) return whole.list
+    const source = await this.#sourceOf(whole)
+    whole.list = source && (await deadline.hold(lists.of(whole.digest, source, signal, network)))
+    return whole.list
+  }
+
+  async #piecesOf(whole: Whole, network: string, range: Range, signal: AbortSignal) {
+    const source = await this.#sourceOf(whole)
+    if (!source) return undefined
+    const list = this.#init.isUnchecked
+      ? { sizeBytes: whole.sizeBytes, hashes: NO_HASHES }
+      : await this.#listOf(whole, network, signal)
+    return list && verifiedPieces(source, list, range, signal)
   }
 
   async #take(
     bytes: Uint8Array,
     network: Network,
     repository?: string,
-  ): Promise<{ open: Open } | { part: PartSource } | undefined> {
+  ): Promise<{ whole: Whole } | { part: PartSource } | undefined> {
     const digest = hexOf(bytes)
     const id = networkId(network)
     // Checked before opening anything, so that timing does not reveal whether the blob is here.
     const mayGet = this.#init.mayGet(digest, id, repository)
-    if (mayGet === 'whole' && this.#open?.digest === digest) return { open: this.#open }
+    if (mayGet === 'whole' && this.#last?.digest === digest) return { whole: this.#last }
     await this[Symbol.asyncDispose]()
     if (mayGet === undefined) return undefined
-    const source = mayGet === 'whole' ? await this.#init.holdings.open(digest) : undefined
-    if (source) {
-      this.#open = { digest, source }
-      return { open: this.#open }
-    }
+    this.#last = mayGet === 'whole' ? await wholeIn(this.#init.holdings, digest) : undefined
+    if (this.#last) return { whole: this.#last }
     const part = this.#init.arriving(digest, id)
     return part && { part }
   }
+}
+
+async function wholeIn(holdings: BlobHolder, digest: Digest): Promise<Whole | undefined> {
+  const sizeBytes = await holdings.peek?.(digest)
+  if (sizeBytes !== undefined) return { digest, sizeBytes }
+  const source = await holdings.open(digest)
+  return source && { digest, sizeBytes: source.sizeBytes, source }
 }
 
 /** Yields pieces of a partial blob. */

@@ -41,6 +41,8 @@ export type PieceServerInit = {
   onAsked?: (peerId: string, digest: Digest, network: string) => void
   /** Signs a list that this node advertises. */
   sign?: StreamBlobSourceInit['sign']
+  /** Waits for the peer's turn, and charges a stranger for work that is to follow. */
+  turn?: (peerId: string, costMs: number) => Promise<void>
   log: Log
   quietMsMax?: number
   /** Shared with whatever else sends pieces to peers. */
@@ -149,6 +151,7 @@ export class PieceServer implements AsyncDisposable {
       sign,
       give,
       isBusy,
+      pay: (costMs) => this.#init.turn?.(peerId, costMs),
       isUnchecked,
     })
     try {

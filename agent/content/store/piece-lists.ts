@@ -9,10 +9,11 @@ import { AgentError } from '../../error.ts'
 import { type Database, migrate } from '../../state/database.ts'
 import type { BlobSource, PieceList } from '../content.ts'
 import { Slots } from '../fetch/slots.ts'
+import { Sides } from '../sides.ts'
 
 /** Lists take 1/8192 of what they describe: this is for 512 GiB of blobs. */
 const LISTS_BYTES_MAX = 64 * 1024 * 1024
-/** Concurrent list computations, limited so that they do not starve transfers. */
+/** Concurrent list computations, limited so that they do not starve transfers. The open network has as many again. */
 const READING_MAX = 2
 
 const SCHEMA = [
@@ -26,7 +27,7 @@ const SCHEMA = [
 export class PieceLists {
   readonly #sql
   readonly #reading = new Map<Digest, Promise<PieceList>>()
-  readonly #slots = new Slots(READING_MAX)
+  readonly #slots = new Sides(() => new Slots(READING_MAX))
   readonly #bytesMax: number
   #bytes: number
 
@@ -65,11 +66,11 @@ export class PieceLists {
   }
 
   /**
-   * The list, computed from the blob if it is not cached.
+   * The list, computed from the blob if it is not cached. `network` is the one in which a peer asked for it.
    *
    * @throws {AgentError} `corrupt` on a digest mismatch, after notifying the blob's holder.
    */
-  async of(digest: Digest, source: BlobSource, signal: AbortSignal): Promise<PieceList> {
+  async of(digest: Digest, source: BlobSource, signal: AbortSignal, network?: string): Promise<PieceList> {
     for (;;) {
       signal.throwIfAborted()
       const known = this.get(digest, source.sizeBytes)
@@ -79,14 +80,16 @@ export class PieceLists {
       // The other reader may be cancelled, in which case we take over.
       await reading.catch(() => undefined)
     }
-    const reading = this.#read(digest, source, signal).finally(() => this.#reading.delete(digest))
+    const reading = this.#read(digest, source, this.#slots.of(network), signal).finally(() =>
+      this.#reading.delete(digest),
+    )
     this.#reading.set(digest, reading)
     return reading
   }
 
-  async #read(digest: Digest, source: BlobSource, signal: AbortSignal): Promise<PieceList> {
+  async #read(digest: Digest, source: BlobSource, slots: Slots, signal: AbortSignal): Promise<PieceList> {
     const hasher = new PieceHasher()
-    const free = await this.#slots.take(signal)
+    const free = await slots.take(signal)
     try {
       for await (const chunk of source.read(0, source.sizeBytes, signal)) hasher.update(chunk)
     } finally {

@@ -157,6 +157,12 @@ export class NarSource implements BlobHolder {
     return new Set(this.#missing.keys())
   }
 
+  async peek(digest: Digest): Promise<number | undefined> {
+    for (const { path, size_bytes: sizeBytes } of this.#rows(digest))
+      if (this.#valid(path, digest) && (await lstat(path).catch(() => undefined))) return sizeBytes
+    return undefined
+  }
+
   async open(digest: Digest): Promise<BlobSource | undefined> {
     // Paths of different names may have the same contents; any that is still there will do.
     for (const { path, size_bytes: sizeBytes } of this.#rows(digest)) {

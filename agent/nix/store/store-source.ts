@@ -31,9 +31,14 @@ export class StoreSource implements BlobHolder {
     return index.hasNar(digest) ? shares.networks() : []
   }
 
+  async peek(digest: Digest): Promise<number | undefined> {
+    const info = this.#shared(digest)
+    return info && (await lstat(info.path).catch(() => undefined)) ? info.narSize : undefined
+  }
+
   async open(digest: Digest): Promise<BlobSource | undefined> {
-    const { index, shares, log } = this.#deps
-    const info = shares.networks().size === 0 ? undefined : index.byNar(digest)
+    const { index, log } = this.#deps
+    const info = this.#shared(digest)
     if (!info) return undefined
     const { path, narSize } = info
     const reject = (reason: string) => {
@@ -64,11 +69,15 @@ export class StoreSource implements BlobHolder {
 
   /** The store path of a shared NAR. */
   pathOf(digest: Digest): string | undefined {
-    return this.#deps.shares.networks().size === 0 ? undefined : this.#deps.index.byNar(digest)?.path
+    return this.#shared(digest)?.path
   }
 
   /** Drops the cached layouts when sharing stops. */
   clear(): void {
     this.#layouts.clear()
+  }
+
+  #shared(digest: Digest) {
+    return this.#deps.shares.networks().size === 0 ? undefined : this.#deps.index.byNar(digest)
   }
 }

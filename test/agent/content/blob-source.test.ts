@@ -39,6 +39,7 @@ async function arriving(mayGet: StreamBlobSourceInit['mayGet'] = () => 'part', i
       digest === DIGEST && network === OPEN_NETWORK_ID ? partial : undefined,
     give: ({ pieces }) => pieces,
     isBusy: () => isBusy,
+    pay: () => undefined,
     asked: (digest) => {
       asked.push(digest)
       return ['somebody']

@@ -1,11 +1,13 @@
 /** Serving: sound pieces only, bounded streams, and nobody's garbage disturbs the others. */
 import { writeFileSync } from 'node:fs'
 import type { Stream } from '@libp2p/interface'
-import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test, vi } from 'vitest'
 import type { BlobHolder, BlobSource } from '../../../agent/content/content.ts'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { PieceServer } from '../../../agent/content/serve/server.ts'
+import { InPlace } from '../../../agent/folders/in-place.ts'
+import type { Source } from '../../../agent/folders/source.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { PIECES_PROTOCOL, PieceAsker } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
@@ -110,6 +112,54 @@ describe('a server', () => {
     await requester.readInto(bytes, never)
     expect(Buffer.compare(bytes, BLOB.subarray(PIECE_BYTES))).toBe(0)
     await until(() => server.servedBytes === bytes.byteLength)
+  })
+
+  test('reads a block that is served in place only to send it, and charges for that', async () => {
+    using store = new Store()
+    await using peer = await Peer.start(known)
+    const [inPlace, costs] = [new InPlace(), [] as number[]]
+    const read = vi.fn<Source['read']>(async () => BLOB)
+    const sizes = new Map([[DIGEST, BLOB.byteLength]])
+    inPlace.served.set({ read } as unknown as Source, { network: OPEN_NETWORK_ID, name: 'media', sizes })
+    store.lists.put(DIGEST, BLOB.byteLength, HASHES)
+    await using _server = await PieceServer.start({
+      streams: peer.streams,
+      holdings: new Holdings([store.blobs, inPlace]),
+      lists: store.lists,
+      mayFetch: () => true,
+      turn: async (_peerId, costMs) => void costs.push(costMs),
+      log: store.log,
+    })
+    const { requester } = await ask(peer)
+    expect(await requester.have([NAME], never)).toEqual([{ sizeBytes: BLOB.byteLength, pieces: 'all' }])
+    await requester.hashes(NAME, { sizeBytesMax: 2 ** 30 }, never)
+    await requester.askGet(NAME, 9, 1, never)
+    await expect(requester.readGet(never)).rejects.toMatchObject({ code: 'refused' })
+    expect([read.mock.calls, costs]).toEqual([[], []])
+
+    // The file has changed, and then changes back.
+    read.mockResolvedValueOnce(undefined)
+    await requester.askGet(NAME, 5, 1, never)
+    await expect(requester.readGet(never)).rejects.toThrow('does not have it')
+    await requester.askGet(NAME, 5, 1, never)
+    expect(await requester.readGet(never)).toBe(9)
+    expect(costs.map(Math.round)).toEqual([5, 5])
+  })
+
+  test('lists a blob for members while strangers keep it reading', async () => {
+    using store = new Store()
+    const disk = Promise.withResolvers<void>()
+    const blobAfter = (wait?: Promise<void>): BlobSource => ({
+      sizeBytes: BLOB.byteLength,
+      async *read() {
+        await wait
+        yield BLOB
+      },
+    })
+    const slow = ['a', 'b'].map((digest) => store.lists.of(digest, blobAfter(disk.promise), never, OPEN_NETWORK_ID))
+    await store.lists.of(DIGEST, blobAfter(), never, 'ab'.repeat(32))
+    disk.resolve()
+    await Promise.allSettled(slow)
   })
 
   test('resets streams beyond its limit, and serves on when some are gone', async () => {
