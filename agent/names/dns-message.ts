@@ -143,6 +143,14 @@ export function writeFault(malformed: Malformed): Uint8Array | undefined {
   return Buffer.concat([header, question, opt])
 }
 
+/** Encodes an empty, truncated response, which makes the client retry over TCP. Undefined if the query is invalid. */
+export function writeUseTcp(bytes: Uint8Array): Uint8Array | undefined {
+  const read = readQuery(bytes)
+  if ('malformed' in read) return undefined
+  const { id, isRecursive } = read.query
+  return encoded(read.query, { id, flags: TRUNCATED_RESPONSE | (isRecursive ? 0x0100 : 0) })
+}
+
 /** Echoes the question byte for byte, preserving its case. dns-packet encodes the rest. */
 function encoded({ question }: Query, packet: Packet): Uint8Array {
   const bytes = Buffer.from(encode({ ...packet, type: 'response' }))

@@ -3,7 +3,7 @@
  * refuses everything else, so the user's other lookups never go through the agent.
  */
 
-import { createSocket, type Socket as UdpSocket } from 'node:dgram'
+import { createSocket, type RemoteInfo, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Server, type Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -13,7 +13,7 @@ import { reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
-import { RCODE, readQuery, writeFault, writeReply } from './dns-message.ts'
+import { RCODE, readQuery, writeFault, writeReply, writeUseTcp } from './dns-message.ts'
 import { answer, type Zones } from './dns-zone.ts'
 
 /** A resolver keeps one or two. */
@@ -24,8 +24,12 @@ const IDLE_MS = 10_000
 const MESSAGE_BYTES_MAX = 0xffff
 /** Attempts to find a free port when port 0 is configured. */
 const PORT_TRIES_MAX = 8
-/** Concurrent queries. Further UDP queries are dropped, and clients retry them. */
+/** Concurrent queries. Further UDP queries are told to use TCP. */
 const QUESTIONS_MAX = 512
+/** UDP queries from one socket. Further ones are dropped before they are parsed, so that the kernel's queue keeps room for others. */
+const SENDER_PER_SECOND_MAX = 500
+/** UDP queries from all sockets. Further ones are told to use TCP, which is shared by user: a datagram does not tell its user. */
+const ALL_PER_SECOND_MAX = 2_000
 
 export class DnsServer implements AsyncDisposable {
   /** `127.0.0.1:7453`. */
@@ -36,6 +40,8 @@ export class DnsServer implements AsyncDisposable {
   readonly #tcp: Server
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   #inFlight = 0
+  /** The UDP queries that were taken in the current second. */
+  #taken = { untilMs: 0, count: 0, bySender: new Map<string, number>() }
 
   private constructor(zones: Zones, address: HttpAddress, udp: UdpSocket, tcp: Server, log: Log) {
     this.#zones = zones
@@ -93,7 +99,7 @@ export class DnsServer implements AsyncDisposable {
   #listen(): void {
     this.#tcp.on('error', (error) => this.#log.warn({ reason: error.message }, 'dns.failed'))
     this.#udp.on('error', (error) => this.#log.warn({ reason: error.message }, 'dns.failed'))
-    this.#udp.on('message', (bytes, from) => void this.#answerUdp(bytes, from))
+    this.#udp.on('message', (bytes, from) => this.#receive(bytes, from))
     this.#tcp.on('connection', (socket) => {
       this.#connections.add(socket, socket)
       socket.on('error', () => undefined)
@@ -102,10 +108,17 @@ export class DnsServer implements AsyncDisposable {
     })
   }
 
-  async #answerUdp(bytes: Uint8Array, from: { address: string; port: number }): Promise<void> {
-    if (this.#inFlight >= QUESTIONS_MAX) return
-    const reply = await this.#answer(bytes, true)
-    if (reply !== undefined) sendTo(this.#udp, reply, from)
+  #receive(bytes: Uint8Array, from: RemoteInfo): void {
+    const nowMs = performance.now()
+    if (nowMs >= this.#taken.untilMs) this.#taken = { untilMs: nowMs + 1_000, count: 0, bySender: new Map() }
+    const { bySender } = this.#taken
+    const sender = `${from.address} ${from.port}`
+    const own = bySender.get(sender) ?? 0
+    if (own >= SENDER_PER_SECOND_MAX) return
+    if (own > 0 || bySender.size < ALL_PER_SECOND_MAX) bySender.set(sender, own + 1)
+    const send = (reply: Uint8Array | undefined) => reply && sendTo(this.#udp, reply, from)
+    if (++this.#taken.count > ALL_PER_SECOND_MAX || this.#inFlight >= QUESTIONS_MAX) send(writeUseTcp(bytes))
+    else void this.#answer(bytes, true).then(send)
   }
 
   /** Answers length-prefixed queries one at a time. Unread ones wait in the kernel. */

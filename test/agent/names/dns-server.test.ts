@@ -4,7 +4,7 @@ import { once } from 'node:events'
 import { connect } from 'node:net'
 import { DatabaseSync } from 'node:sqlite'
 import { pino } from 'pino'
-import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, beforeEach, describe, expect, it, vi } from 'vitest'
 import { ClaimedRange, reverseZone } from '../../../agent/names/address-range.ts'
 import { DnsServer } from '../../../agent/names/dns-server.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
@@ -163,6 +163,30 @@ describe('noise', () => {
     // Its first two bytes are the length of a first message.
     const filler = Buffer.alloc(2 + Buffer.from(head).readUInt16BE() - head.length)
     expect(await ask(head, filler, question)).toBe(false)
+  })
+
+  it('is dropped above one socket’s share, and sends others to TCP above the total', needs('dig'), async () => {
+    // All in one second.
+    using _clock = vi.spyOn(performance, 'now').mockReturnValue(performance.now() + 1_000)
+    const question = Buffer.from('0001 0100 0001 0000 0000 0000 04686f6d65 00 0001 0001'.replaceAll(' ', ''), 'hex')
+    await using sockets = new AsyncDisposableStack()
+    const flood = async () => {
+      const udp = sockets.use(createSocket('udp4'))
+      const ask = () => udp.send(question, server.address.port, '127.0.0.1')
+      for (let nth = 0; nth < 500; nth++) {
+        ask()
+        await once(udp, 'message')
+      }
+      udp.on('message', heard)
+      ask()
+    }
+    const heard = vi.fn()
+    const query = () => dig('+answer', '+stats', 'own.home.internal')
+    await flood()
+    expect(await query()).toMatch(/A 127.0.0.1.*\(UDP\)/s)
+    await Promise.all([flood(), flood(), flood()])
+    expect(await query()).toMatch(/A 127.0.0.1.*\(TCP\)/s)
+    expect(heard).not.toHaveBeenCalled()
   })
 
   it('leaves the server answering', needs('dig'), async () => {
