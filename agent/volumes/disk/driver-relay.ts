@@ -9,9 +9,11 @@ import { once } from 'node:events'
 import { constants } from 'node:fs'
 import { type FileHandle, open, stat } from 'node:fs/promises'
 import type { IncomingMessage, Server } from 'node:http'
+import type { Socket } from 'node:net'
 import { basename, dirname, join } from 'node:path'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { accountOf } from '../../http/connection-limit.ts'
 import { Turns } from '../../turns.ts'
 import { isMounted } from './image.ts'
 import type { KnownVolumes } from './known-volumes.ts'
@@ -25,10 +27,10 @@ const REQUEST_BYTES_MAX = 16 * 1024
 const REPLY_BYTES_MAX = 256 * 1024
 const TEXT_CHARACTERS_MAX = 1_000
 /** Each Podman command opens one. */
-const CONNECTIONS_MAX = 64
+const CONNECTIONS_MAX = { user: 64, all: 512 }
 const REQUEST_MS_MAX = 10_000
 const ANSWER_MS_MAX = 300_000
-/** An `Unmount` that the agent has missed is repeated until it arrives. */
+/** An `Unmount` that the agent has missed is repeated until it arrives. The limit is for each user. */
 const MISSED = { everyMs: 1_000, answerMsMax: 3_000, max: 1_024 }
 const CONTENT_TYPE = 'application/vnd.docker.plugins.v1.2+json'
 const O_PATH = 0o10000000
@@ -51,7 +53,9 @@ export function createDriverRelay(agentSocket: string, mounts: string, known: Kn
       })
       .then((reply) => response.setHeader('content-type', CONTENT_TYPE).end(JSON.stringify(reply)))
   })
-  server.maxConnections = CONNECTIONS_MAX
+  server.maxConnections = CONNECTIONS_MAX.all
+  const accounts = new Map<Socket, number>()
+  server.on('connection', (socket) => void countByUser(socket, accounts).catch(() => socket.destroy()))
   server.timeout = ANSWER_MS_MAX
   return server
 }
@@ -123,7 +127,8 @@ class Relay {
   }
 
   async #unmount(use: Use): Promise<object> {
-    if (this.#missed.size >= MISSED.max) notRunning(undefined)
+    const own = [...this.#missed.values()].filter(({ uid }) => accountOf(Number(uid)) === accountOf(Number(use.uid)))
+    if (own.length >= MISSED.max) notRunning(undefined)
     this.#missed.set(keyOf(use), use)
     await this.#tellMissed()
     return {}
@@ -159,6 +164,15 @@ class Relay {
     if (reply.statusCode !== 200) throw new AgentError('usage', textOf(fields.Err))
     return fields
   }
+}
+
+/** Closes a connection beyond its user's share. */
+async function countByUser(socket: Socket, accounts: Map<Socket, number>): Promise<void> {
+  const account = accountOf(await userOf(socket))
+  const own = [...accounts.values()].filter((one) => one === account)
+  if (socket.destroyed || own.length >= CONNECTIONS_MAX.user) return void socket.destroy()
+  accounts.set(socket, account)
+  socket.once('close', () => accounts.delete(socket))
 }
 
 function keyOf({ uid, Name }: Use): string {

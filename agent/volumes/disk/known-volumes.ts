@@ -3,9 +3,10 @@ import { readFileSync } from 'node:fs'
 import { rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { reasonOf } from '../../error.ts'
+import { accountOf } from '../../http/connection-limit.ts'
 import { Turns } from '../../turns.ts'
 
-/** For all users together. Further names are not remembered. */
+/** For all users together. Above it, the user with the most names loses the newest. */
 const NAMES_MAX = 4_096
 
 export class KnownVolumes {
@@ -29,12 +30,22 @@ export class KnownVolumes {
 
   async add(uid: string, names: readonly string[]): Promise<void> {
     const { size } = this.#lines
-    for (const name of names) if (this.#lines.size < NAMES_MAX) this.#lines.add(`${uid} ${name}`)
-    if (this.#lines.size > size) await this.#write()
+    for (const name of names) this.#lines.add(`${uid} ${name}`)
+    if (this.#lines.size === size) return
+    if (this.#lines.size > NAMES_MAX) this.#trim()
+    await this.#write()
   }
 
   async delete(uid: string, name: string): Promise<void> {
     if (this.#lines.delete(`${uid} ${name}`)) await this.#write()
+  }
+
+  #trim(): void {
+    const byUser = [...Map.groupBy(this.#lines, (line) => accountOf(Number.parseInt(line, 10))).values()]
+    while (this.#lines.size > NAMES_MAX) {
+      const most = byUser.reduce((most, one) => (one.length > most.length ? one : most))
+      this.#lines.delete(most.pop() ?? '')
+    }
   }
 
   /** A full disk must not fail Podman's call. */
