@@ -21,6 +21,8 @@ export type AgentErrorCode =
   | 'corrupt'
   /** A limit was reached: quota, count, size. Exit 1. */
   | 'limit'
+  /** Another machine's agent cannot be reached or is stopping, so a later attempt may succeed. Exit 1. */
+  | 'unavailable'
   /** The client disconnected, or the agent is stopping. Exit 1. */
   | 'cancelled'
 

@@ -96,8 +96,8 @@ const instanceView = z.object({
   project: z.string().nullable(),
   services: z.array(z.object({ name: z.string(), address: z.string(), port: z.int() })),
   volumes: z.array(z.string()),
-  /** Those of `volumes` that are replicated. If a failover went on from a copy, `ageSeconds` says how old that was. */
-  replicated: z.array(z.object({ name: z.string(), ageSeconds: z.int().nullable() })),
+  /** Those of `volumes` that are replicated. If a failover went on from a copy, `ageSeconds` says how old that was. One that was deleted is not `known`. */
+  replicated: z.array(z.object({ name: z.string(), known: z.boolean(), ageSeconds: z.int().nullable() })),
   vpcs: z.array(z.string()),
   state: z.enum(STATES),
   since: z.iso.datetime(),

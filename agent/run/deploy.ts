@@ -19,7 +19,7 @@ import type { DeployEvent, DeployRequest, PlanStep } from './api.ts'
 import type { Directory, Placed } from './directory.ts'
 import { chooseGroup, expectMovable, formGroup, votersOf } from './failover/groups.ts'
 import { isImageVolume } from './host/image-volumes.ts'
-import { type Asking, type Hosts, wasAway } from './hosts.ts'
+import type { Asking, Hosts } from './hosts.ts'
 import { type Candidate, place } from './placement.ts'
 import { agreeing, expectAttachable, expectSurvivable, plainVolumesOf, replicatedOf } from './volume-rules.ts'
 
@@ -282,7 +282,7 @@ async function putBack({ site: { hosts, directory }, emit }: Job, before: Placed
       return note(`${ref} runs on ${node} again`)
     } catch (error) {
       if (!(error instanceof AgentError)) throw error
-      if (!(error.code === 'taken' || wasAway(error)) || performance.now() > untilMs) {
+      if (!(error.code === 'taken' || error.code === 'unavailable') || performance.now() > untilMs) {
         const advice = error.next === undefined ? 'Run' : `${error.next} Then run`
         return note(`${ref} may be left stopped: ${error.message}. ${advice} \`agent start ${ref}\``)
       }

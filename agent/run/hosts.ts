@@ -19,8 +19,6 @@ import type { Exchange, RunServer } from './host/server.ts'
 /** Includes dialling through a relay. */
 const OPEN_MS_MAX = 15_000
 
-const [UNREACHABLE, LOST] = ['cannot be reached', 'the connection was lost']
-
 export type Asking = {
   signal: AbortSignal
   /** Gets the replies before the last. The next one waits for it. */
@@ -45,7 +43,7 @@ export class Hosts {
     return peerId === this.#network.self || this.#network.stateOf(peerId) === 'here'
   }
 
-  /** Resolves with the last reply, which must have the given type. @throws {AgentError} */
+  /** Resolves with the last reply, which must have the given type. @throws {AgentError} `unavailable` if the agent is away; whatever it reports */
   async ask<Type extends RunReply['type']>(
     peerId: string,
     request: RunRequest,
@@ -77,7 +75,7 @@ export class Hosts {
     const stream = await this.#network.scope
       .openStream(peerId, RUN_PROTOCOL, withTimeout(OPEN_MS_MAX, signal))
       .catch((cause: unknown) => {
-        throw new AgentError('failed', UNREACHABLE, { cause, next: `\`agent ping ${name}\` shows why.` })
+        throw new AgentError('unavailable', 'cannot be reached', { cause, next: `\`agent ping ${name}\` shows why.` })
       })
     const frames = new Frames(stream)
     let hasReplied = false
@@ -101,16 +99,11 @@ export class Hosts {
         request.op === 'logs'
           ? 'Its agent may be restarting, which does not stop the app. Run the command again.'
           : `${undone}\`agent ps\` shows what runs.${upgrade}`
-      throw new AgentError('failed', `${LOST} (${reasonOf(cause)})`, { cause, next })
+      throw new AgentError('unavailable', `the connection was lost (${reasonOf(cause)})`, { cause, next })
     } finally {
       frames.abort(new Error('the request is over'))
     }
   }
-}
-
-/** Whether `ask` failed because an agent was away, so that it may succeed a moment later. */
-export function wasAway({ message }: AgentError): boolean {
-  return [UNREACHABLE, LOST, 'the agent is stopping'].some((words) => message.includes(words))
 }
 
 async function pump(input: AsyncIterable<RunInput>, frames: Frames, signal: AbortSignal): Promise<void> {

@@ -410,7 +410,7 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
   return instances.filter(({ peerId }) => hosts.isOnline(peerId))
 }
 
-function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceView {
+function viewOf({ network, directory, hosts, volumes: shared }: Site, placed: Placed): InstanceView {
   const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
   return {
     id: idOf(placed),
@@ -430,7 +430,11 @@ function viewOf({ network, directory, hosts }: Site, placed: Placed): InstanceVi
       address: serviceName({ network: network.name, service: one.name }),
     })),
     volumes,
-    replicated: (placed.replicated ?? []).map((one) => ({ name: one.name, ageSeconds: one.ageSeconds ?? null })),
+    replicated: (placed.replicated ?? []).map((one) => ({
+      name: one.name,
+      known: shared.find(one.name) !== undefined,
+      ageSeconds: one.ageSeconds ?? null,
+    })),
     vpcs,
     state,
     // Years beyond 9999 are no ISO date.

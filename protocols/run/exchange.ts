@@ -75,7 +75,7 @@ const input = z.discriminatedUnion('type', [
   z.object({ type: z.literal('resize'), ...terminalSize.shape }),
 ])
 
-export const ERROR_CODES = ['failed', 'usage', 'not-allowed', 'not-found', 'taken', 'limit'] as const
+export const ERROR_CODES = ['failed', 'usage', 'not-allowed', 'not-found', 'taken', 'limit', 'unavailable'] as const
 
 const room = z.object({
   /** Available memory, less what the limits of the node's instances reserve. */

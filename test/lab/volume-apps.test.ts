@@ -69,7 +69,10 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
       }
     }
     await expect(move(nas, 'starting')).rejects.toThrow('nas: ')
-    await expect(move(pi, 'stopping')).rejects.toThrow('pi: ')
+    await expect(move(pi, 'stopping')).rejects.toMatchObject({
+      code: 'unavailable',
+      message: expect.stringContaining('pi: '),
+    })
     const waited = [expect.stringMatching(/^waiting/), 'web runs on pi again']
     expect(notes).toEqual([...waited, ...waited])
     expect(await laptop.json('volume', 'show', 'db')).toMatchObject({ branches: [], apps: ['web'] })
@@ -110,6 +113,29 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     expect(await says(net.laptop, 'up', file, '--node', 'pi')).toMatch(/cron is running on pi/)
     expect(await says(net.laptop, 'exec', 'blog-web', '--', 'cat', '/www/a')).toBe('one\ntwo\nthree')
     expect(await says(net.laptop, 'down', file, '-v', '--yes')).toContain('The replicated volume db is kept')
+  })
+
+  test('does not claim to keep a volume that was deleted before its app', async () => {
+    await says(
+      net.laptop,
+      ...APP,
+      '--name',
+      'last',
+      '-v',
+      'db:/www',
+      '--node',
+      'pi',
+      '--',
+      'sh',
+      '-c',
+      'trap exit TERM; sleep 999 & wait',
+    )
+    await says(net.laptop, 'stop', 'last')
+    await says(net.laptop, 'volume', 'rm', 'db', '--anyway', '--yes')
+    await until(async () => (await instancesOf(net.laptop, 'last'))[0]?.replicated[0]?.known === false, {
+      what: 'db is gone',
+    })
+    expect(await says(net.laptop, 'rm', 'last')).not.toContain('kept')
   })
 
   test('neither moves nor hides a plain volume', async () => {

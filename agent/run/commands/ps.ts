@@ -102,10 +102,12 @@ export function plainVolumes({ volumes, replicated }: InstanceView): string[] {
 /** For instances that have been removed. */
 export function reportReplicated(terminal: Terminal, instances: readonly InstanceView[]): void {
   const kept = instances.flatMap(({ replicated, network }) =>
-    replicated.map(
-      ({ name }) =>
-        `The replicated volume ${name} is kept. To delete it and its copies, run \`agent volume rm ${name} --network ${network}\`.`,
-    ),
+    replicated
+      .filter(({ known }) => known)
+      .map(
+        ({ name }) =>
+          `The replicated volume ${name} is kept. To delete it and its copies, run \`agent volume rm ${name} --network ${network}\`.`,
+      ),
   )
   for (const line of new Set(kept)) terminal.print(printable(line))
 }

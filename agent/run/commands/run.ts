@@ -245,8 +245,8 @@ async function followJob(
 
 /** For a failure to read a job's output, which does not end the job. */
 function leftRunning(name: string, cause: unknown): unknown {
-  if (!(cause instanceof AgentError && cause.code === 'failed')) return cause
-  return new AgentError('failed', cause.message, {
+  if (!(cause instanceof AgentError && ['failed', 'unavailable'].includes(cause.code))) return cause
+  return new AgentError(cause.code, cause.message, {
     cause,
     next: `${name} still runs, unless it has ended by itself. \`agent logs -f ${name}\` shows all its output, and \`agent rm ${name}\` removes it.`,
   })

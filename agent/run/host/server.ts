@@ -102,7 +102,7 @@ export class RunServer implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.#deps.network.scope.unhandle(RUN_PROTOCOL)
-    this.#stopping.abort(new AgentError('failed', 'the agent is stopping'))
+    this.#stopping.abort(new AgentError('unavailable', 'the agent is stopping'))
   }
 
   /** Resolves with the last reply. @throws {AgentError} */
@@ -293,9 +293,11 @@ async function jobEnded({ supervisor }: Instance, signal: AbortSignal): Promise<
 function errorReply(error: unknown): RunReply {
   const known = error instanceof AgentError ? error : undefined
   const next = error instanceof WireError ? UPGRADE : known?.next
+  // An asker that is still there to read this was not the one who cancelled.
+  const own = known?.code === 'cancelled' ? 'unavailable' : known?.code
   return {
     type: 'error',
-    code: ERROR_CODES.find((code) => code === known?.code) ?? 'failed',
+    code: ERROR_CODES.find((code) => code === own) ?? 'failed',
     message: reasonOf(error).slice(0, MESSAGE_LENGTH_MAX),
     ...(next !== undefined && { next }),
   }
