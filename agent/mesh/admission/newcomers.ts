@@ -21,6 +21,8 @@ const UNPROVEN_MAX = 1_024
 const HANDSHAKES_MAX = 64
 const HANDSHAKE_MS = 1_000
 const HANDSHAKE_CPU_MS = 2.5
+/** For one address range that no member has used: a burst, as when many nodes start, and then a rate that even a slow machine hardly notices. */
+const RANGE = { burst: 128, everyMs: 100 }
 /** A dialler sends about 100 bytes and then waits for the reply. */
 const WAITING_BYTES_MAX = 64 * 1024
 /** How many recent address ranges of members are remembered. */
@@ -46,7 +48,10 @@ export class Newcomers {
   readonly #expired = new Set<Newcomer>()
   readonly #familiar = new Set<string>()
   readonly #charge: (cpuMs: number) => void
+  /** When each range's handshakes will have been paid for. Ranges that owe nothing are dropped. */
+  readonly #paidMs = new Map<string, number>()
   #isReleasing = false
+  #retry: NodeJS.Timeout | undefined
 
   /** `seen` lists earlier addresses of members. */
   constructor(gate: Pick<Gate, 'isMember'>, charge: (cpuMs: number) => void, seen: readonly string[] = []) {
@@ -127,7 +132,12 @@ export class Newcomers {
   #beginNext(): void {
     while (this.#waiting.size > 0 && this.#handshakes.size < HANDSHAKES_MAX) {
       const next = this.#next()
-      if (next === undefined) return
+      if (next === undefined) {
+        clearTimeout(this.#retry)
+        this.#retry = setTimeout(() => this.#beginNext(), RANGE.everyMs).unref()
+        return
+      }
+      this.#bill(next.group)
       this.#waiting.delete(next)
       this.#handshakes.add(next)
       setTimeout(() => this.#expire(next), HANDSHAKE_MS).unref()
@@ -141,8 +151,18 @@ export class Newcomers {
     // Ties go to a range that members have used.
     const rankOf = ({ group }: Newcomer) => 2 * (underWay.get(group) ?? 0) + (this.#familiar.has(group) ? 0 : 1)
     let next: Newcomer | undefined
-    for (const one of this.#waiting) if (next === undefined || rankOf(one) <= rankOf(next)) next = one
+    const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
+    for (const one of this.#waiting) {
+      const mayBegin = this.#familiar.has(one.group) || (this.#paidMs.get(one.group) ?? 0) < dueMs
+      if (mayBegin && (next === undefined || rankOf(one) <= rankOf(next))) next = one
+    }
     return next
+  }
+
+  #bill(group: string): void {
+    const nowMs = performance.now()
+    for (const [one, paidMs] of this.#paidMs) if (paidMs <= nowMs) this.#paidMs.delete(one)
+    if (!this.#familiar.has(group)) this.#paidMs.set(group, (this.#paidMs.get(group) ?? nowMs) + RANGE.everyMs)
   }
 
   #expire(newcomer: Newcomer): void {

@@ -47,7 +47,7 @@ const charge = vi.fn<(cpuMs: number) => void>()
 const settled = () => new Promise((resolve) => setImmediate(resolve))
 
 describe('newcomers', () => {
-  beforeEach(() => void vi.useFakeTimers({ toFake: ['setTimeout'] }))
+  beforeEach(() => void vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout', 'performance'] }))
   afterEach(() => void vi.useRealTimers())
 
   test('what a peer says first is there for its handshake; one that says nothing has none', async () => {
@@ -131,6 +131,19 @@ describe('newcomers', () => {
     newcomers.proven(member, true)
     await settled()
     expect(begun).toHaveLength(HANDSHAKES_MAX + 1)
+  })
+
+  test('a lasting flood from one range slows to ten a second, unless members have used that range', async () => {
+    const begunIn = async (seen: string[]) => {
+      const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }, charge, seen), '192.0.2.1', 600)
+      for (const socket of sockets) socket.say()
+      await vi.advanceTimersByTimeAsync(5_000)
+      const before = begun.length
+      await vi.advanceTimersByTimeAsync(2_000)
+      return (begun.length - before) / 2
+    }
+    expect(await begunIn([])).toBeCloseTo(10, -0.5)
+    expect(await begunIn(['/ip4/192.0.2.9/tcp/7477'])).toBeGreaterThan(50)
   })
 
   test('strangers are charged for their handshakes, and members are not', () => {
