@@ -95,10 +95,23 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const arriving = fetcher.arriving.bind(fetcher)
   const onAsked = fetcher.heard.bind(fetcher)
   const recipients = new Recipients()
-  const server = { streams, holdings, lists, mayFetch, arriving, onAsked, uploads, recipients, onServed, sign, log }
+  const [turn, handshake] = [host.turn.bind(host), host.handshake.bind(host)]
+  const server = {
+    streams,
+    holdings,
+    lists,
+    mayFetch,
+    arriving,
+    onAsked,
+    uploads,
+    recipients,
+    onServed,
+    sign,
+    turn,
+    log,
+  }
   const pieces = stack.use(await PieceServer.start(server))
   const hosts = [...new Set(config.listen.flatMap((address) => /^\/ip[46]\/([^/]+)\/tcp\//.exec(address)?.[1] ?? []))]
-  const [turn, handshake] = [host.turn.bind(host), host.handshake.bind(host)]
   const bulkServer =
     port === undefined
       ? undefined

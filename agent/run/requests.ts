@@ -410,7 +410,10 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
   return instances.filter(({ peerId }) => hosts.isOnline(peerId))
 }
 
-function viewOf({ network, directory, hosts, vpcs: { catalog } }: RunSite, placed: Placed): InstanceView {
+function viewOf(
+  { network, directory, hosts, volumes: shared, vpcs: { catalog } }: RunSite,
+  placed: Placed,
+): InstanceView {
   const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
   return {
     id: idOf(placed),
@@ -430,7 +433,11 @@ function viewOf({ network, directory, hosts, vpcs: { catalog } }: RunSite, place
       address: serviceName({ network: network.name, service: one.name }),
     })),
     volumes,
-    replicated: (placed.replicated ?? []).map((one) => ({ name: one.name, ageSeconds: one.ageSeconds ?? null })),
+    replicated: (placed.replicated ?? []).map((one) => ({
+      name: one.name,
+      known: shared.find(one.name) !== undefined,
+      ageSeconds: one.ageSeconds ?? null,
+    })),
     vpcs,
     addresses: vpcs.flatMap((vpc) =>
       catalog.addressesOf(vpc, placed).flatMap((one) => (one.slot === slot ? [{ vpc, address: one.address }] : [])),
