@@ -1,13 +1,12 @@
 /** Turns records, grants and the user's choices into what the helper is asked for. Addresses are derived from keys, never taken from a record. */
 import { fromHex } from '../../protocols/hex.ts'
-import { rulesOf } from '../../protocols/membership/policy.ts'
+import { covers, verbsOf } from '../../protocols/membership/policy.ts'
 import { ipv4Of, ipv6Of } from '../../protocols/vpn/addresses.ts'
+import { PORT_MAX, piecesOf } from '../../protocols/vpn/ports.ts'
 import type { Judged, Membership } from '../identity/membership.ts'
 import type { Ports, Wanted } from './net/wanted.ts'
 import type { Choice, Choices, Guest } from './settings.ts'
 import type { Device, Site } from './site.ts'
-
-const PORT_MAX = 65_535
 
 /** A network in which the VPN is up. */
 export type Joined = { site: Site; choice: Choice; devices: readonly Device[] }
@@ -65,8 +64,9 @@ export function routesOf(joined: readonly Joined[]): Route[] {
       routes.map((subnet): Route => {
         const route = { subnet, site, peerId: member.peerId }
         if (!membership.allows(member, `route:offer ${subnet}`)) return { ...route, why: 'route:offer' }
-        const mayUse = membership.decide(membership.self, member, `route:use ${subnet}`).allowed
-        return mayUse ? route : { ...route, why: 'route:use' }
+        const portsFor = portsAt(verbsIn(membership), `route:use ${subnet}`)
+        const { ping, tcp, udp } = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
+        return ping || tcp.length + udp.length > 0 ? route : { ...route, why: 'route:use' }
       }),
     )
   })
@@ -88,41 +88,42 @@ export function guestOf({ name, key }: Guest): Judged {
   return { name, key: Buffer.from(key, 'base64'), labels: {} }
 }
 
-/** Asks for each port that the policy names, and once for all others. */
-export function portsOf(named: readonly number[], allows: (verb: string) => boolean): Ports {
-  let other = 1
-  while (named.includes(other)) other++
-  const rangesOf = (protocol: string) => {
-    const ranges: [number, number][] = []
-    const add = (first: number, last: number) => {
-      const before = ranges.at(-1)
-      if (before?.[1] === first - 1) before[1] = last
-      else if (first <= last) ranges.push([first, last])
+/** Finds the open ports of a member (`head` is `net:connect`) or of a subnet (`route:use SUBNET`). It asks once for each range that `verbs` treat alike. */
+export function portsAt(verbs: readonly string[], head: string): (allows: (verb: string) => boolean) => Ports {
+  const own = verbs.filter((verb) => covers(verb.slice(0, verb.lastIndexOf(' ')), head))
+  const pieces = { tcp: piecesOf(own, 'tcp'), udp: piecesOf(own, 'udp') }
+  return (allows) => {
+    const rangesOf = (protocol: 'tcp' | 'udp') => {
+      const ranges: [number, number][] = []
+      for (const [first, last] of pieces[protocol].filter(([port]) => allows(`${head} ${protocol}/${port}`))) {
+        const before = ranges.at(-1)
+        if (before?.[1] === first - 1) before[1] = last
+        else ranges.push([first, last])
+      }
+      return ranges
     }
-    const allowsOthers = allows(`net:connect ${protocol}/${other}`)
-    let next = 1
-    for (const port of [...named, PORT_MAX + 1]) {
-      if (allowsOthers) add(next, port - 1)
-      if (port <= PORT_MAX && allows(`net:connect ${protocol}/${port}`)) add(port, port)
-      next = port + 1
-    }
-    return ranges
+    return { ping: allows(head === 'net:connect' ? 'net:ping' : head), tcp: rangesOf('tcp'), udp: rangesOf('udp') }
   }
-  return { ping: allows('net:ping'), tcp: rangesOf('tcp'), udp: rangesOf('udp') }
 }
 
 function addAccess(plan: Plan, membership: Membership, { offers, isExit }: Choice, parties: readonly Party[]): void {
-  const named = namedPorts(membership)
-  const alike = Map.groupBy(parties, ({ judged }) =>
-    JSON.stringify(portsOf(named, (verb) => membership.allows(judged, verb))),
-  )
-  for (const [ports, group] of alike)
-    plan.input.push({ from: group.flatMap(({ addresses }) => addresses), ports: JSON.parse(ports) as Ports })
+  const byPorts = (head: string) => {
+    const portsFor = portsAt(verbsIn(membership), head)
+    const alike = Map.groupBy(parties, ({ judged }) =>
+      JSON.stringify(portsFor((verb) => membership.allows(judged, verb))),
+    )
+    return [...alike].map(([ports, group]) => ({
+      from: group.flatMap(({ addresses }) => addresses),
+      ports: JSON.parse(ports) as Ports,
+    }))
+  }
+  plan.input.push(...byPorts('net:connect'))
   const holders = (verb: string) =>
     parties.flatMap(({ judged, addresses }) => (membership.allows(judged, verb) ? addresses : []))
   for (const { subnet, as } of offers) {
     plan.offers.push({ to: subnet, ...(as !== undefined && { as }) })
-    plan.forward.push({ from: holders(`route:use ${as ?? subnet}`), to: as ?? subnet })
+    for (const { from, ports } of byPorts(`route:use ${as ?? subnet}`))
+      plan.forward.push({ from, to: as ?? subnet, ...(!isEverything(ports) && { ports }) })
   }
   if (!isExit) return
   plan.offers.push({ to: 'exit' })
@@ -130,11 +131,11 @@ function addAccess(plan: Plan, membership: Membership, { offers, isExit }: Choic
 }
 
 function addVisits(plan: Plan, membership: Membership, guest: Party, members: readonly Party[]): void {
-  const named = namedPorts(membership)
+  const portsFor = portsAt(verbsIn(membership), 'net:connect')
   const [, from] = guest.addresses
   if (from === undefined) return
   const alike = Map.groupBy(members, ({ judged }) =>
-    JSON.stringify(portsOf(named, (verb) => membership.decide(guest.judged, judged, verb).allowed)),
+    JSON.stringify(portsFor((verb) => membership.decide(guest.judged, judged, verb).allowed)),
   )
   for (const [ports, group] of alike)
     plan.guests.push({
@@ -144,11 +145,12 @@ function addVisits(plan: Plan, membership: Membership, guest: Party, members: re
     })
 }
 
-/** Sorted. */
-function namedPorts({ policy }: Membership): number[] {
-  const verbs = rulesOf(policy?.statement.grants ?? []).flatMap(({ allow, deny }) => [...allow, ...deny])
-  const ports = verbs.map((verb) => Number(/^net:connect (?:tcp|udp)\/(\d{1,5})$/.exec(verb)?.[1]))
-  return [...new Set(ports.filter((port) => port >= 1 && port <= PORT_MAX))].sort((a, b) => a - b)
+function verbsIn({ policy }: Membership): string[] {
+  return [...verbsOf(policy?.statement.grants ?? [])]
+}
+
+function isEverything({ ping, tcp, udp }: Ports): boolean {
+  return ping && [tcp, udp].every(([range]) => range?.[0] === 1 && range[1] === PORT_MAX)
 }
 
 /** One entry per key: a member can be in several networks, and anybody can publish another's key, which only gives its own addresses away. */

@@ -7,6 +7,7 @@
 import { z } from 'zod'
 import { WireError } from '../error.ts'
 import { subnetFault } from '../vpn/addresses.ts'
+import { portVerbOf, samplesOf } from '../vpn/ports.ts'
 import {
   type Delegation,
   decodeEndorsed,
@@ -66,9 +67,12 @@ const NAMED_VERBS = [
 const IMAGE_VERBS = ['image:pull', 'image:push', 'image:private'] as const
 const ROUTE_VERBS: readonly string[] = ['route:offer', 'route:use']
 export const VERB_WORDS: readonly string[] = [...VERBS, ...NAMED_VERBS, ...IMAGE_VERBS, 'net:connect', ...ROUTE_VERBS]
-/** Prefixes on the wire: of a denied verb, and of an allowed one that a denial restricts. */
+/** Prefixes on the wire: of a denied verb, of an allowed one that a denial restricts, and of one that a denial of a range or of a route's ports does. */
 const DENY = 'deny'
 const GUARDED = 'guarded'
+const RANGED = 'ranged'
+const ALLOW_PREFIX = new RegExp(`^(${GUARDED}|${RANGED})`)
+const PORTS_HELP = 'such as tcp/22, udp/53, tcp/8000-8100 or tcp/*'
 const PEER_SELECTOR = /^peer:12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/
 /** The limit for a verb's argument. Longer names must be granted by prefix. */
 export const VERB_NAME_LENGTH_MAX = 64
@@ -173,7 +177,7 @@ export function comparePolicies({ statement: a }: Policy, { statement: b }: Poli
 /**
  * Whether `from` may do `verb` at `to`, and by which grant. The only place where this is decided.
  *
- * `verb` is one that selects nothing: `service:connect web`, not `service:connect *`.
+ * `verb` is one that selects nothing: `service:connect web`, not `service:connect *`. A range of ports is allowed if each of them is.
  */
 export function decide(
   policy: Pick<PolicyFields, 'grants'> | undefined,
@@ -184,12 +188,17 @@ export function decide(
   if (policy === undefined)
     return { allowed: false, missing: 'this node has not received the policy of the network yet' }
   const fault = verbFault(verb)
-  if (fault !== undefined || verb.endsWith('*'))
+  if (fault !== undefined || verb.includes('*'))
     return {
       allowed: false,
       missing: fault ?? `${verb} names no ${nounOf(verb)}`,
     }
   const rules = rulesOf(policy.grants)
+  const decisions = samplesOf(verb, verbsOf(policy.grants)).map((one) => decideOne(rules, from, to, one))
+  return decisions.find(({ allowed }) => !allowed) ?? (decisions[0] as Decision)
+}
+
+function decideOne(rules: readonly Rule[], from: Subject, to: Subject, verb: string): Decision {
   const matching = (rule: Rule, verbs: readonly string[]): Access[] =>
     verbs.filter((one) => covers(one, verb)).map((one) => ({ from: rule.from, to: rule.to, verb: one }))
   const denials = rules
@@ -216,10 +225,8 @@ export function rulesOf(grants: readonly Grant[]): readonly Rule[] {
   const rules = grants.map(({ from, to, allow }) => ({
     from,
     to,
-    allow: allow
-      .filter((one) => !one.startsWith(DENY))
-      .map((one) => (one.startsWith(GUARDED) ? one.slice(GUARDED.length) : one)),
-    deny: allow.filter((one) => one.startsWith(DENY)).map((one) => one.slice(DENY.length)),
+    allow: allow.filter((one) => !one.startsWith(DENY)).map((one) => fromWire(one.replace(ALLOW_PREFIX, ''))),
+    deny: allow.filter((one) => one.startsWith(DENY)).map((one) => fromWire(one.slice(DENY.length))),
   }))
   decoded.set(grants, rules)
   return rules
@@ -227,11 +234,21 @@ export function rulesOf(grants: readonly Grant[]): readonly Rule[] {
 
 const patterns = new WeakMap<readonly Grant[], ReadonlySet<string>>()
 
-/** The narrowest of the policy's verbs that covers this one. Verbs for which it is the same are decided alike; those without one are refused. */
-export function narrowestCover(grants: readonly Grant[], verb: string): string | undefined {
-  if (verbFault(verb) !== undefined || verb.endsWith('*')) return undefined
+/** Every verb that a policy allows or denies. */
+export function verbsOf(grants: readonly Grant[]): ReadonlySet<string> {
   const known = patterns.get(grants) ?? new Set(rulesOf(grants).flatMap(({ allow, deny }) => [...allow, ...deny]))
   patterns.set(grants, known)
+  return known
+}
+
+/**
+ * The narrowest of the policy's verbs that covers this one. Verbs for which it is the same are decided alike; those without one are refused.
+ * Ranges of ports need not nest, so a verb with a port stands for itself.
+ */
+export function narrowestCover(grants: readonly Grant[], verb: string): string | undefined {
+  if (verbFault(verb) !== undefined || verb.includes('*')) return undefined
+  if (portVerbOf(verb) !== undefined) return verb
+  const known = verbsOf(grants)
   if (known.has(verb)) return verb
   for (let at = verb.length - 1; at > 0; at--) {
     if (verb[at] !== '/' && verb[at] !== ' ') continue
@@ -244,12 +261,25 @@ export function narrowestCover(grants: readonly Grant[], verb: string): string |
 /** Encodes rules so that a node that does not know denials allows less than they say, never more. */
 export function grantsOf(rules: readonly Rule[]): Grant[] {
   const denied = [...new Set(rules.flatMap(({ deny }) => deny))]
-  const guard = (verb: string) => (denied.some((one) => covers(one, verb) || covers(verb, one)) ? GUARDED + verb : verb)
+  const guard = (verb: string) => {
+    const rivals = denied.filter((one) => overlaps(one, verb))
+    if (rivals.some((one) => /^(net:connect .*-|route:use \S+ )/.test(one))) return RANGED + toWire(verb)
+    return (rivals.length > 0 ? GUARDED : '') + toWire(verb)
+  }
   return rules.map(({ from, to, allow, deny }) => ({
     from,
     to,
-    allow: [...allow.map(guard), ...deny.map((one) => DENY + one)],
+    allow: [...allow.map(guard), ...deny.map((one) => DENY + toWire(one))],
   }))
+}
+
+/** A verb on the wire has at most one space, so the ports of a route follow a comma. */
+function toWire(verb: string): string {
+  return verb.replace(/^(route:use \S+) /, '$1,')
+}
+
+function fromWire(verb: string): string {
+  return verb.replace(/^(route:use [^,]+),/, '$1 ')
 }
 
 /** Whether `outer` includes all of `inner`, whoever the members are. */
@@ -281,13 +311,14 @@ export function verbFault(verb: string): string | undefined {
     if (name === undefined || rest.length > 0) return `${word} takes the name of one repository, PREFIX/* or *`
     return isRepositories(name) ? undefined : `"${name}" is not a valid repository name`
   }
-  if (word === 'net:connect') {
-    const [isMatch, port = 1] = /^(?:\*|(?:tcp|udp)\/(?:\*|([1-9]\d{0,4})))$/.exec(name ?? '') ?? []
-    const isValid = isMatch !== undefined && Number(port) <= 65_535 && rest.length === 0
-    return isValid ? undefined : 'net:connect takes one port, such as tcp/22 or udp/53, or tcp/*, udp/* or *'
-  }
+  if (word === 'net:connect')
+    return verb === 'net:connect *' || portVerbOf(verb)
+      ? undefined
+      : `net:connect takes ports, ${PORTS_HELP}, or * for all`
   if (ROUTE_VERBS.includes(word)) {
-    if (name === undefined || rest.length > 0) return `${word} takes one subnet, or *`
+    if (word === 'route:use' && rest.length > 0 && !portVerbOf(verb))
+      return `the subnet of route:use can be followed by ports, ${PORTS_HELP}`
+    if (name === undefined || (word === 'route:offer' && rest.length > 0)) return `${word} takes one subnet, or *`
     const fault = name === '*' ? undefined : subnetFault(name)
     return fault && `the subnet of ${word} ${fault}`
   }
@@ -335,9 +366,23 @@ export function namesIn(grants: readonly Pick<Grant, 'from' | 'to'>[]): string[]
   return [...selectors].flatMap((one) => (one.startsWith('name:') && one !== 'name:*' ? [one.slice(5)] : []))
 }
 
-/** A `*` after a space or a slash stands for whatever follows. */
+/** A `*` after a space or a slash stands for whatever follows. A range covers its ports, and a route without ports covers all. */
 export function covers(pattern: string, verb: string): boolean {
-  return pattern === verb || (/[ /]\*$/.test(pattern) && verb.startsWith(pattern.slice(0, -1)))
+  if (pattern === verb || (/[ /]\*$/.test(pattern) && verb.startsWith(pattern.slice(0, -1)))) return true
+  const inner = portVerbOf(verb)
+  if (inner === undefined) return false
+  const outer = portVerbOf(pattern)
+  if (outer === undefined) return pattern === inner.head && pattern !== 'net:connect'
+  const isWithin = outer.protocol === inner.protocol && outer.first <= inner.first && inner.last <= outer.last
+  return isWithin && covers(outer.head, inner.head)
+}
+
+/** Whether some request is covered by both. */
+export function overlaps(one: string, other: string): boolean {
+  if (covers(one, other) || covers(other, one)) return true
+  const [a, b] = [portVerbOf(one), portVerbOf(other)]
+  if (a && b && (a.protocol !== b.protocol || a.last < b.first || b.last < a.first)) return false
+  return (a ?? b) !== undefined && overlaps(a?.head ?? one, b?.head ?? other)
 }
 
 /** A selector that is not known selects nobody. */

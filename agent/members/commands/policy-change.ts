@@ -5,13 +5,14 @@
 import { WireError } from '../../../protocols/error.ts'
 import {
   type Access,
-  covers,
   type Grant,
   grantsOf,
   isPartOf,
+  overlaps,
   type Rule,
   rulesOf,
   ruleText,
+  type Subject,
   selectorFault,
   VERB_WORDS,
   verbFault,
@@ -24,6 +25,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { missingRight } from '../../identity/missing-right.ts'
 import { printable } from '../../printable.ts'
 import type { ServiceList } from '../../routing/api.ts'
+import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList, PolicyView } from '../api.ts'
 import { networkNamed } from './network-named.ts'
 import { doubtsAbout, effectsOf, matchesOf } from './policy-preview.ts'
@@ -60,12 +62,9 @@ export async function changePolicy(session: Session, { network, before, text, ye
   if (kind === 'edit' && before !== undefined && !yes) checkSigner(before, members)
   const { services } = await client.get<ServiceList>('services', { network: name })
   const effects = effectsOf(old, grants, members)
-  const warnings = doubtsAbout(
-    old,
-    grants,
-    members,
-    services.map((one) => one.name),
-  )
+  const serviceNames = services.map((one) => one.name)
+  const doubts = (guests: Subject[]) => doubtsAbout(old, grants, [...members, ...guests], serviceNames)
+  const warnings = doubts([]).length === 0 ? [] : doubts(await guestsIn(client, name))
   if (grants.length === 0) warnings.push('Without any grants, everything is denied.')
   const named = (line: string) =>
     printable(line.replaceAll(/peer:(\w+)/g, (all, id) => members.find(({ peerId }) => peerId === id)?.name ?? all))
@@ -88,6 +87,12 @@ export async function changePolicy(session: Session, { network, before, text, ye
   terminal.print(
     `Version ${policy.version} is in force in ${printable(name)}.${kind === 'undo' || before === undefined ? '' : ` To go back: ${undo}`}`,
   )
+}
+
+/** The guests that this machine has in the VPN. It knows nothing of those of other members. */
+async function guestsIn(client: Session['client'], network: string): Promise<Subject[]> {
+  const { networks } = await client.get<VpnStatus>('vpn')
+  return networks.find((one) => one.network === network)?.guests.map(({ name }) => ({ name, labels: {} })) ?? []
 }
 
 /** An edit signs the whole policy again, which would make a delegate's grants outlive the delegate. @throws {AgentError} `usage` */
@@ -132,7 +137,7 @@ export function edited(
     .filter(({ allow, deny }) => allow.length + deny.length > 0)
   const entries = (field: Effect) => rules.flatMap((rule) => rule[field].map((one) => ({ ...rule, verb: one })))
   const rivals = entries(opposite).filter(
-    (one) => (from === '*' || ['*', from].includes(one.from)) && (covers(one.verb, verb) || covers(verb, one.verb)),
+    (one) => (from === '*' || ['*', from].includes(one.from)) && overlaps(one.verb, verb),
   )
   // A wider entry says it already, unless an opposite one gets in between.
   const isSaid = entries(effect).some(

@@ -1,5 +1,6 @@
 /** What a policy change means for the known members: who gains and loses what, and which of its words look like mistakes. */
 import {
+  covers,
   decide,
   type Grant,
   namesIn,
@@ -8,14 +9,17 @@ import {
   type Subject,
   selects,
 } from '../../../protocols/membership/policy.ts'
+import { samplesOf } from '../../../protocols/vpn/ports.ts'
 import { intended } from '../../config/nearest.ts'
 
 /** Members named in one line. */
 const NAMED_MAX = 5
 /** Rules evaluated for one preview: about a second's work. */
 const EVALUATIONS_MAX = 5_000_000
-/** Stands in for `*` in a verb, since only a definite service or repository can be decided. */
-const ANY_OTHER = 'any-other-name'
+/** Ports of a range that are compared. */
+const SAMPLES_MAX = 16
+/** Stands in for `*` in a verb, since only a definite service, repository or subnet can be decided. */
+const ANY_OTHER = { name: 'any-other-name', subnet: '192.0.2.0/31' }
 
 /** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
 export function effectsOf(before: Grant[], after: Grant[], members: readonly Subject[]): string[] {
@@ -28,8 +32,9 @@ export function effectsOf(before: Grant[], after: Grant[], members: readonly Sub
   ]
   if (groups.length ** 2 * verbs.length * rules.length > EVALUATIONS_MAX)
     return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
+  const samples = new Map(verbs.map((verb) => [verb, sampleOf(verb, verbs)]))
   const may = (grants: Grant[], [from]: Subject[], [to]: Subject[], verb: string) =>
-    from !== undefined && to !== undefined && decide({ grants }, from, to, verb.replace('*', ANY_OTHER)).allowed
+    from !== undefined && to !== undefined && decide({ grants }, from, to, samples.get(verb) ?? verb).allowed
   const sentences = (word: string, allowing: Grant[], refusing: Grant[]) => {
     const affected = new Map<string, Subject[]>()
     for (const from of groups) {
@@ -82,6 +87,16 @@ export function doubtsAbout(
     return `No service called ${name} is known here.${suggestion(name, services) || ' This does not affect files or folders.'}`
   })
   return [...unmatched, ...idle]
+}
+
+/** A request that the verb covers, and as few of the others as possible. */
+function sampleOf(verb: string, verbs: readonly string[]): string {
+  const definite = verb
+    .replace(/^net:connect \*/, 'net:connect tcp/*')
+    .replace(/^(route:\w+) \*/, `$1 ${ANY_OTHER.subnet}`)
+  const samples = samplesOf(definite, verbs).slice(0, SAMPLES_MAX)
+  const counts = samples.map((sample) => verbs.filter((one) => covers(one, sample)).length)
+  return (samples[counts.indexOf(Math.min(...counts))] ?? verb).replace('*', ANY_OTHER.name)
 }
 
 function suggestion(word: string, known: readonly string[], prefix = ''): string {

@@ -12,7 +12,7 @@ export function addRoute(line: CommandLine): void {
     usage: 'route',
     summary: 'reach devices on another member’s LAN through the VPN',
     details:
-      'The router needs the grant `route:offer SUBNET`, and its users `route:use SUBNET`. Root must agree on both machines; `agent route ls` prints the commands that are missing. If two members offer a subnet, the second takes over when the first fails.',
+      'The router needs the grant `route:offer SUBNET`, and its users `route:use SUBNET`, or `route:use SUBNET tcp/443` for one port. Root must agree on both machines; `agent route ls` prints the commands that are missing. If two members offer a subnet, the second takes over when the first fails.',
     examples: [['route ls', 'list the routes and exits']],
   })
 

@@ -109,13 +109,14 @@ function firewall(wanted: Wanted): string[] {
 
 function router({ offers, forward, guests }: Wanted, forwarding: readonly string[]): string[] {
   const real = new Map(offers.map(({ to, as = to }) => [as, to]))
-  const granted = forward.flatMap(({ from, to }) => {
+  const granted = forward.flatMap(({ from, to, ports }) => {
     const source = from.filter((one) => isIPv4(one))
     const target =
       to === 'exit'
         ? `ip daddr != ${set(NOT_INTERNET)}`
         : `ct original ip daddr ${to} ip daddr ${real.get(to) as string}`
-    return source.length === 0 ? [] : [`ip saddr ${set(source)} ${target} oifname != ${TUNNEL} accept`]
+    const match = `ip saddr ${set(source)} ${target} oifname != ${TUNNEL}`
+    return source.length === 0 ? [] : ports ? accepting(match, ports) : [`${match} accept`]
   })
   const visiting = guests.flatMap(({ from, to, ports }) =>
     to.length === 0 ? [] : accepting(`ip saddr ${from} ip daddr ${set(to)} oifname ${TUNNEL}`, ports),

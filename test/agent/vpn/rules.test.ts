@@ -1,30 +1,58 @@
 /** From grants to ports, and what the helper takes from an agent that it does not trust. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { effectsOf } from '../../../agent/members/commands/policy-preview.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
-import { portsOf } from '../../../agent/vpn/plan.ts'
+import { portsAt } from '../../../agent/vpn/plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
 import { ipv6Of } from '../../../protocols/vpn/addresses.ts'
 
-it('opens exactly the ports that the policy allows', () => {
-  const named = [1, 2, 22, 65_535]
-  const targets = ['*', ...['tcp', 'udp'].flatMap((protocol) => ['*', ...named].map((port) => `${protocol}/${port}`))]
-  const verbs = fc.subarray(targets.map((target) => `net:connect ${target}`))
-  const member = { name: 'a', labels: {} }
+const SUBNET = 'route:use 10.0.0.0/8'
+const RANGES = ['*', '1', '2', '22', '20-30', '25-40', '65535']
+const PORTS = ['tcp', 'udp'].flatMap((protocol) => RANGES.map((range) => `${protocol}/${range}`))
+const HEADS = ['net:connect', SUBNET, 'route:use *', 'route:use 10.1.0.0/16']
+const verbs = fc.subarray(
+  ['net:connect *', ...HEADS.slice(1), ...HEADS.flatMap((head) => PORTS.map((ports) => `${head} ${ports}`))],
+  { maxLength: 8 },
+)
+const member = { name: 'a', labels: {} }
+
+it.each(['net:connect', SUBNET])('opens exactly the ports that the policy allows for %s', (head) => {
   fc.assert(
     fc.property(verbs, verbs, (allow, deny) => {
       const grants = grantsOf([{ from: '*', to: '*', allow, deny }])
       const allows = (verb: string) => decide({ grants }, member, member, verb).allowed
-      const ports = portsOf(named, allows)
+      const ports = portsAt([...allow, ...deny], head)(allows)
       for (const protocol of ['tcp', 'udp'] as const)
-        for (const port of [...named, 3, 21, 23, 65_534]) {
+        for (const port of [1, 2, 3, 19, 20, 22, 23, 25, 30, 31, 40, 41, 65_534, 65_535]) {
           const isOpen = ports[protocol].some(([first, last]) => first <= port && port <= last)
-          expect(isOpen).toBe(allows(`net:connect ${protocol}/${port}`))
+          expect(isOpen).toBe(allows(`${head} ${protocol}/${port}`))
         }
     }),
   )
+})
+
+it('opens no more on an agent that knows neither ranges nor the ports of routes', () => {
+  const requests = ['net:connect', SUBNET].flatMap((head) => [1, 22, 25, 40].map((port) => `${head} tcp/${port}`))
+  fc.assert(
+    fc.property(verbs, verbs, (allow, deny) => {
+      const grants = grantsOf([{ from: '*', to: '*', allow, deny }])
+      const known = grants.map((one) => ({ ...one, allow: one.allow.filter((verb) => !/^ranged|[-,]/.test(verb)) }))
+      for (const verb of requests)
+        if (decide({ grants: known }, member, member, verb).allowed)
+          expect(decide({ grants }, member, member, verb).allowed).toBe(true)
+    }),
+  )
+})
+
+it.each([
+  [[], ['net:connect *', 'route:use * tcp/443'], [], 'a gains net:connect *, route:use * tcp/443'],
+  [['net:connect tcp/20-30'], ['net:connect tcp/20-30'], ['net:connect tcp/20'], 'a loses net:connect tcp/20'],
+])('previews a change of ports from %j to %j without %j', (before, allow, deny, effect) => {
+  const old = grantsOf([{ from: '*', to: '*', allow: before, deny: [] }])
+  expect(effectsOf(old, grantsOf([{ from: '*', to: '*', allow, deny }]), [member])).toEqual([effect])
 })
 
 describe('the helper', () => {

@@ -78,16 +78,25 @@ describe('a message', () => {
 })
 
 describe('a verb', () => {
-  it.each(['net:connect tcp/22', 'net:connect udp/*', 'net:connect *', 'route:use 10.0.0.0/8', 'route:offer *'])(
-    'can be %s',
-    (verb) => expect(verbFault(verb)).toBeUndefined(),
-  )
+  it.each([
+    'net:connect tcp/22',
+    'net:connect udp/*',
+    'net:connect *',
+    'route:use 10.0.0.0/8',
+    'route:offer *',
+    'net:connect tcp/8000-8100',
+    'route:use 10.0.0.0/8 tcp/443',
+  ])('can be %s', (verb) => expect(verbFault(verb)).toBeUndefined())
 
   it.each([
     ['net:connect', 'such as tcp/22'],
     ['net:connect 22', 'such as tcp/22'],
     ['net:connect tcp/022', 'such as tcp/22'],
     ['net:connect tcp/65536', 'such as tcp/22'],
+    ['net:connect tcp/90-80', 'such as tcp/22'],
+    ['net:connect tcp/80-65536', 'such as tcp/22'],
+    ['route:use 10.0.0.0/8 443', 'such as tcp/22'],
+    ['route:offer 10.0.0.0/8 tcp/443', 'takes one subnet'],
     ['route:use 192.168.7.1/24', 'must be written 192.168.7.0/24'],
     ['route:offer 0.0.0.0/0', 'must not overlap'],
   ])('cannot be %s', (verb, fault) => expect(verbFault(verb)).toContain(fault))
