@@ -4,13 +4,12 @@
  */
 import { randomInt } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'
-import { sameBytes } from '../../protocols/membership/statement.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../../protocols/vpn/addresses.ts'
 import { CIRCUIT_LEASE_MS, type VpnRequest } from '../../protocols/vpn/exchange.ts'
 import { untilAborted, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
-import { sendTag } from '../mesh/nat/punch-sockets.ts'
+import { isTag, sendTag } from '../mesh/nat/punch-sockets.ts'
 import { openSocket } from '../mesh/nat/stun-client.ts'
 import type { TunnelStream } from '../routing/tunnel-stream.ts'
 import { sendTo } from '../udp.ts'
@@ -271,7 +270,7 @@ async function meet(
 ): Promise<Place> {
   const met = Promise.withResolvers<Place>()
   const onMessage = (bytes: Uint8Array, { address, port }: RemoteInfo) => {
-    if (address === guess.address && port !== 0 && sameBytes(bytes, tags.peers)) met.resolve({ address, port })
+    if (address === guess.address && port !== 0 && isTag(bytes, tags.peers)) met.resolve({ address, port })
   }
   const knock = () => sendTo(socket, tags.own, guess)
   const timer = setInterval(knock, KNOCK_MS)

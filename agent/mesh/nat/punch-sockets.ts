@@ -2,6 +2,7 @@
  * The datagrams of hole punching (protocols/punch/spec.md): sending tags to one endpoint or to many ports, and listening on many sockets. The
  * specification bounds each of these, and a signal cancels them.
  */
+import { timingSafeEqual } from 'node:crypto'
 import type { RemoteInfo, Socket } from 'node:dgram'
 import { setTimeout as delay } from 'node:timers/promises'
 import { PUNCH_PORT_MIN, PUNCH_PROBES_MAX, PUNCH_SOCKETS_MAX, PUNCH_TAG_BYTES } from '../../../protocols/punch/punch.ts'
@@ -102,8 +103,9 @@ export class ManySockets implements AsyncDisposable {
   }
 }
 
-function isTag(bytes: Uint8Array, tag: Uint8Array): boolean {
-  return bytes.byteLength === PUNCH_TAG_BYTES && Buffer.compare(bytes, tag) === 0
+/** In constant time: a tag is a secret. */
+export function isTag(bytes: Uint8Array, tag: Uint8Array): boolean {
+  return bytes.byteLength === PUNCH_TAG_BYTES && timingSafeEqual(bytes, tag)
 }
 
 /** Distinct ports in random order. Exported for tests. */
