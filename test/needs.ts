@@ -109,6 +109,7 @@ const NEEDS = {
   skopeo: programs('skopeo', 'skopeo'),
   ssh: programs('openssh-client openssh-server', 'ssh', 'ssh-keygen', '/usr/sbin/sshd'),
   systemd: programs('systemd', 'systemd-analyze', 'systemd-sysusers', 'userdel'),
+  ufw: programs('ufw iptables', 'ufw', 'iptables'),
   wireguard: {
     isMet: () => ['wg', 'wireguard-go', 'ping', 'conntrack', '/dev/net/tun'].every(isInstalled),
     packages: 'wireguard-tools wireguard-go iputils-ping conntrack',

@@ -1,14 +1,14 @@
 /** What the VPN shows: its status, routes, names, warnings and checks, and a guest's configuration. */
 import { isIPv4 } from 'node:net'
 import { fromHex } from '../../protocols/hex.ts'
-import { CIRCUIT_PORTS, IPV4_RANGE, ipv4Of, ipv6Of, VPN_PORT } from '../../protocols/vpn/addresses.ts'
+import { IPV4_RANGE, ipv4Of, ipv6Of, VPN_PORT } from '../../protocols/vpn/addresses.ts'
 import type { Check, Warning } from '../api/schemas.ts'
 import { AgentError } from '../error.ts'
-import { VPN_DEVICE } from '../loopback-names.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
 import type { GuestRequest, RouteView, VpnStatus } from './api.ts'
 import { allows } from './net/allowed.ts'
-import type { NetStatus, PeerStatus } from './net/wanted.ts'
+import type { PeerStatus } from './net/wanted.ts'
+import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
 import type { Peer } from './peer.ts'
 import { contestedAddresses, guestOf, routesOf } from './plan.ts'
 import type { Guest } from './settings.ts'
@@ -91,6 +91,12 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
         next,
       })
   }
+  if (tunnel.status.isExitCutOff)
+    warnings.push({
+      code: 'vpn.exit_cut_off',
+      message: 'this machine offers an exit, but has no IPv4 route to the internet',
+      next: 'Members that use it are offline until `ip route` shows a default route here. `agent exit off` ends the offer.',
+    })
   for (const address of contestedAddresses(tunnel.joined()))
     warnings.push({
       code: 'vpn.address_contested',
@@ -102,32 +108,16 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
 
 export function checksOf({ tunnel }: Vpn): Check[] {
   if (tunnel?.status?.engine === undefined) return []
-  const { engine, firewalls } = tunnel.status
+  const { engine, firewalls, diversions } = tunnel.status
   const slow =
     'the VPN is up, with wireguard-go; the kernel’s WireGuard is faster, and so is a wireguard-go from 2023 or later'
-  const checks: Check[] = [
-    { id: 'vpn', name: 'VPN', state: 'ok', message: engine === 'kernel' ? 'the VPN is up' : slow },
-  ]
   const routes = tunnel.joined().some(({ choice }) => choice.isExit || choice.offers.length + choice.guests.length > 0)
-  for (const [next, all] of Map.groupBy(
-    firewalls.filter(({ hook }) => routes || hook === 'input'),
-    firewallAdvice,
-  )) {
-    const tables = [...new Set(all.map(({ table }) => table))].join(', ')
-    const message = `another firewall (nftables: ${tables}) refuses traffic of the VPN, even if a grant allows it`
-    checks.push({ id: 'vpn.firewall', name: 'VPN', state: 'warning', message, next })
-  }
-  return checks
-}
-
-function firewallAdvice({ table, hook }: NetStatus['firewalls'][number]): string {
-  const device = VPN_DEVICE
-  if (table.endsWith(' firewalld'))
-    return `Run \`sudo firewall-cmd --permanent --zone=trusted --add-interface=${device} && sudo firewall-cmd --reload\`.`
-  if (hook === 'forward')
-    return `Let it forward from and to ${device}. With ufw: \`sudo ufw route allow in on ${device}\`. With Docker: \`sudo iptables -I DOCKER-USER -i ${device} -j ACCEPT && sudo iptables -I DOCKER-USER -o ${device} -j ACCEPT\`.`
-  const ports = `${VPN_PORT},${CIRCUIT_PORTS.first}:${CIRCUIT_PORTS.last}`
-  return `Let it accept the device ${device}, and the VPN’s UDP ports. With ufw: \`sudo ufw allow in on ${device} && sudo ufw allow ${ports}/udp\`.`
+  return [
+    { id: 'vpn', name: 'VPN', state: 'ok', message: engine === 'kernel' ? 'the VPN is up' : slow },
+    ...firewallChecks(firewalls.filter(({ hook }) => routes || hook === 'input')),
+    ...diversionChecks(diversions),
+    ...managerChecks('/'),
+  ]
 }
 
 /** The address at which a guest finds this machine, with its port. @throws {AgentError} `usage` */

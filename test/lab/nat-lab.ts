@@ -101,6 +101,11 @@ export class NatLab implements Disposable {
     this.#nat(lan, 'symmetric')
   }
 
+  /** The router forgets how it has mapped a UDP port of its hosts. There must be such a flow. */
+  forget(lan: LanNumber, port: number): void {
+    this.#ip('netns', 'exec', this.#router(lan), 'conntrack', '--delete', '--proto', 'udp', '--sport', String(port))
+  }
+
   /** From now on the router drops what comes of a protocol, from either side, or to one port of the public host only; until that is undone. */
   drop(lan: LanNumber, what: 'udp' | 'tcp dport 7477'): () => void {
     const router = this.#router(lan)

@@ -2,6 +2,7 @@
 import { once } from 'node:events'
 import { readFileSync } from 'node:fs'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import type { Check } from '../../agent/api/schemas.ts'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import type { GuestView } from '../../agent/vpn/api.ts'
@@ -28,6 +29,24 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
   const hears = (from: string, address: string, port: number, expected: string) =>
     expect.poll(() => net.greeting(from, address, port)).toBe(expected)
   const reaches = (from: string, address: string) => expect.poll(() => net.pings(from, address)).toBe(true)
+  const findings = async (name: Name) => {
+    const { checks } = await net.agents[name].client.get<{ checks: Check[] }>('doctor')
+    // The files that vpn.managed goes by are those of the machine that runs the lab.
+    return checks.filter(({ id }) => id.startsWith('vpn.') && id !== 'vpn.managed')
+  }
+  /** A new helper checks the machine at once. */
+  const recheck = async (name: Name) => {
+    net.helpers[name].kill('SIGKILL')
+    await once(net.helpers[name], 'exit')
+    await net.startHelper(name)
+  }
+  const doctorSays = (name: Name, ...expected: RegExp[]) =>
+    expect
+      .poll(async () => (await findings(name)).map(({ message }) => message), { interval: 500 })
+      .toEqual(expected.map((one) => expect.stringMatching(one)))
+  /** The commands that doctor prints. */
+  const advice = async (name: Name) =>
+    (await findings(name)).map(({ next }) => /`(.*?)`/.exec(next ?? '')?.[1]?.replaceAll('sudo ', '') ?? '')
 
   beforeAll(async () => {
     nat = NatLab.make()
@@ -55,6 +74,9 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect(await net.resolve('laptop', 'nas.home.internal', 'A')).toBe(nas.ipv4)
     await reaches('laptop', nas.ipv4)
     expect((await net.agents.nas.status()).listen.join()).not.toContain(nas.ipv4)
+    // Only the mesh listens where a member, or a web page in its browser, could reach it.
+    const { stdout } = await net.shell('nas', `ss -Hltn not src 127.0.0.0/8 not src [::1] | awk '{ print $4 }' | sort`)
+    expect(stdout.trim().split('\n')).toEqual(['*:22', '*:80', '0.0.0.0:7476', '0.0.0.0:7477'])
   })
 
   test('opens a port by a grant, says so to those without one, and cuts the connection when it is taken back', async () => {
@@ -63,8 +85,6 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await hears('laptop', nas.address, 22, `nas ${laptop.address}`)
     await hears('laptop', nas.address, 80, REFUSED.ipv6)
     await hears('gate', nas.address, 22, REFUSED.ipv6)
-    await net.shell('nas', 'nft flush ruleset')
-    await hears('laptop', nas.address, 80, REFUSED.ipv6)
     using watching = net.watch('laptop', nas.address, 22)
     await watching.goesOn()
     await on('gate', 'policy undo --yes')
@@ -78,6 +98,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect((await net.shell('nas', 'conntrack --dump --family ipv6 --proto tcp --orig-port-src 22')).stdout).toBe('')
     await hears('laptop', nas.address, 22, REFUSED.ipv6)
     await on('gate', 'allow laptop net:connect tcp/22')
+  })
+
+  test('puts its rules back after a flush, without waiting for the next check', async () => {
+    // The checks are ten seconds apart, so they can explain at most two of these.
+    const flush = 'nft flush ruleset; until nft list chain inet undernet incoming; do sleep 0.02; done'
+    expect((await net.shell('nas', `timeout 15 bash -c 'for _ in 1 2 3; do ${flush}; done'`)).code).toBe(0)
+    expect(await net.greeting('laptop', nas.address, 80)).toBe(REFUSED.ipv6)
   })
 
   test('takes nothing from a member with another’s address, or from a stranger on the LAN', async () => {
@@ -119,7 +146,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
   })
 
   test('reaches the same subnet at two sites, once the policy and root allow it', async () => {
-    await net.serve(nat.addHost('printer1', { behind: nat.relay }, '192.168.7.20'), 'one', 631)
+    await net.serve(nat.addHost('printer1', { behind: nat.relay }, '192.168.7.20'), 'one', 631, 8000, 8101)
     await net.serve(nat.addHost('printer2', { behind: nat.host(2) }, '192.168.7.20'), 'two', 631)
     expect(await fails('nas', 'route add 192.168.7.0/24')).toMatch(/echo 'offer 192.168.7.0\/24' \| sudo tee -a /)
     for (const name of ['gate', 'nas'] as const) net.allow(name, 'offer 192.168.0.0/16')
@@ -129,12 +156,27 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await expect.poll(missing).toBe('agent allow nas route:offer 10.72.0.0/24')
     await on('gate', 'allow everyone route:offer *')
     await expect.poll(missing).toBe('agent allow laptop route:use 10.72.0.0/24')
-    await on('gate', 'allow laptop route:use *')
+    await on('gate', 'allow laptop route:use * tcp/600-8100')
     await expect.poll(missing).toContain("echo 'use 10.72.0.0/24'")
     net.allow('laptop', 'use 10.0.0.0/8\nuse 192.168.7.0/24')
     await hears('laptop', '192.168.7.20', 631, 'one 192.168.7.1')
     await hears('laptop', '10.72.0.20', 631, 'two 192.168.7.1')
     expect(await on('laptop', 'route ls')).toMatch(/^10\.72\.0\.0\/24 +nas +in use$/m)
+  })
+
+  test('opens only the ports of a subnet that a grant names', async () => {
+    const explain = 'policy explain laptop gate route:use 192.168.7.0/24'
+    expect(await on('laptop', `${explain} tcp/631-8000`)).toContain('route:use * tcp/600-8100')
+    await hears('laptop', '192.168.7.20', 8000, 'one 192.168.7.1')
+    await hears('laptop', '192.168.7.20', 8101, REFUSED.ipv4)
+    expect(await net.pings('laptop', '192.168.7.20')).toBe(false)
+    await on('gate', 'allow laptop route:use *')
+    await hears('laptop', '192.168.7.20', 8101, 'one 192.168.7.1')
+    await on('gate', 'deny laptop route:use 192.168.7.0/24 tcp/8000')
+    await hears('laptop', '192.168.7.20', 8000, REFUSED.ipv4)
+    await hears('laptop', '192.168.7.20', 8101, 'one 192.168.7.1')
+    await reaches('laptop', '192.168.7.20')
+    expect((await net.agents.gate.run(...`${explain} tcp/631-8000`.split(' '))).stdout).toMatch(/denies .* tcp\/8000/)
   })
 
   test('refuses a member that routes to a subnet without the grant, and does not route for the LAN', async () => {
@@ -157,8 +199,13 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await net.serve(nat.addHost('web', 'public', WEB), 'web', 80)
     await hears('laptop', WEB, 80, 'web 45.10.0.1')
     net.allow('nas', 'offer exit')
-    await on('nas', 'exit offer')
-    await expect.poll(async () => (await net.status('laptop')).routes.some(({ to }) => to === 'exit')).toBe(true)
+    expect((await net.agents.nas.run('exit', 'offer')).stderr).toBe('')
+    net.allow('gate', 'offer exit')
+    expect((await net.agents.gate.run('exit', 'offer')).stderr).toContain('no IPv4 route to the internet')
+    await on('gate', 'exit off')
+    await expect
+      .poll(async () => (await net.status('laptop')).routes.some(({ to, via }) => to === 'exit' && via === 'nas'))
+      .toBe(true)
     expect(await fails('laptop', 'exit use nas')).toContain('agent allow laptop exit:use')
     await on('gate', 'allow laptop exit:use')
     await expect.poll(() => fails('laptop', 'exit use nas')).toContain("echo 'use exit'")
@@ -192,8 +239,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const gate = await net.addressOf('gate')
     await net.serve('gate', 'gate', 443, 22)
     await reaches(phone, gate.address)
-    await on('gate', 'allow name:phone net:connect tcp/443 --yes')
-    await on('gate', 'allow name:phone net:connect tcp/80 --yes')
+    expect(await on('gate', 'allow name:phone net:connect tcp/80-443')).not.toContain('nobody')
     await expect.poll(() => net.greeting(phone, gate.ipv4, 443)).toMatch(/^gate 2[45]\d\./)
     await hears(phone, gate.address, 22, REFUSED.ipv6)
     await hears(phone, nas.ipv4, 80, REFUSED.ipv4)
@@ -204,15 +250,58 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect(await net.pings(phone, gate.address)).toBe(false)
   })
 
-  test('names another firewall that is in the way, until that has a rule for the VPN', async () => {
-    const complaints = async () => (await net.agents.gate.run('doctor')).stdout.includes('ip other')
-    await net.shell(
-      'gate',
-      `nft 'table ip other { chain input { type filter hook input priority 0; policy drop; iifname { eth0, lo } accept; }; }'`,
+  test('names the VPNs and firewalls that are in the way, and puts back the routes that were deleted', async () => {
+    const routing = async () => (await net.shell('laptop', 'ip rule; ip route show table 30062')).stdout
+    const earlier = await routing()
+    // The rules of Tailscale with an exit node, and of NetBird with a subnet.
+    const others = (
+      verb: string,
+    ) => `ip rule ${verb} priority 5270 lookup 52; ip route ${verb} default dev eth0 table 52
+      ip rule ${verb} priority 110 not fwmark 0x1bd00 lookup 7120; ip route ${verb} 10.72.0.0/16 dev eth0 table 7120`
+    const firewall = 'chain input { type filter hook input priority 0; policy drop; iifname { eth0, lo } accept; }'
+    await net.shell('laptop', `${others('add')}; nft 'table ip other { ${firewall}; }'`)
+    await net.shell('laptop', 'ip rule del priority 5302; ip route flush table 30062')
+    await doctorSays(
+      'laptop',
+      /table ip other blocks/,
+      /^Tailscale .* the members, 192.168.7.0\/24 /,
+      /^NetBird .* 10.72/,
     )
-    await expect.poll(complaints, { interval: 2_000 }).toBe(true)
-    await net.shell('gate', 'nft add rule ip other input iifname undernet0 accept')
-    await expect.poll(complaints, { interval: 2_000 }).toBe(false)
+    expect((await net.agents.laptop.run('doctor')).stdout).toContain('tailscale set --exit-node=')
+    await net.shell('laptop', `${others('del')}; nft add rule ip other input iifname undernet0 accept`)
+    await recheck('laptop')
+    await reaches('laptop', nas.ipv4)
+    await doctorSays('laptop')
+    await net.shell('laptop', 'nft delete table ip other')
+    expect(await routing()).toBe(earlier)
+  })
+
+  test('prints commands that get a router past Docker’s rules and past ufw', needs('ufw'), async () => {
+    const copy = net.lab.path('ufw')
+    const root = async (script: string) => {
+      const { code, stderr } = await net.shell('gate', `mount --bind ${copy} /etc/ufw && ${script}`)
+      expect(code, stderr).toBe(0)
+      await recheck('gate')
+    }
+    const printer = () => net.greeting('laptop', '192.168.7.20', 631)
+    await net.shell('gate', `cp -a /etc/ufw ${copy}`)
+
+    await root('iptables -N DOCKER-USER && iptables -A FORWARD -j DOCKER-USER && iptables -P FORWARD DROP')
+    await doctorSays('gate', /^Docker blocks what this machine routes/)
+    expect(await printer()).toBe('timeout')
+    await root((await advice('gate')).join(' && '))
+    await expect.poll(printer).toContain('one')
+
+    const { address } = await net.addressOf('gate')
+    await on('gate', 'allow laptop net:connect tcp/443')
+    await root('iptables -F DOCKER-USER && ufw allow 7477 && ufw --force enable')
+    await doctorSays('gate', /^ufw blocks/, /^ufw blocks/)
+    expect(await Promise.all([printer(), net.greeting('laptop', address, 443)])).toEqual(['timeout', 'timeout'])
+    await root((await advice('gate')).join(' && '))
+    await expect.poll(printer).toContain('one')
+    await hears('laptop', address, 443, `gate ${laptop.address}`)
+    await doctorSays('gate')
+    await root('ufw disable')
   })
 
   test('does what the README and --help say', async () => {
@@ -222,8 +311,17 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const examples = [...declared.examples.values()].flat().map(([line]) => line)
     const typed = block.split('\n').flatMap((line) => /^agent (.*?)(?: +#.*)?$/.exec(line)?.[1] ?? [])
     const own = examples.filter((line) => /^(vpn|route|exit) /.test(line) && !/^(vpn down|exit use)/.test(line))
-    net.allow('gate', 'offer exit')
     for (const line of [...typed, ...own]) await on('gate', line)
+  })
+
+  test('punches through a symmetric NAT on one side', async () => {
+    await on('laptop', 'vpn down')
+    nat.makeSymmetric(1)
+    nat.forget(1, 7480)
+    await on('laptop', 'vpn up')
+    await net.whenPath('laptop', 'nas', 'punched')
+    await reaches('laptop', nas.address)
+    expect((await net.shell('laptop', 'nft list chain inet undernet leaving')).stdout).toContain('ip daddr 45.10.0.2')
   })
 
   test('drops a revoked member, and leaves the machine as it was', async () => {
@@ -239,13 +337,16 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
 
 describe('a VPN behind symmetric NAT', NEEDS, () => {
   let nat: NatLab
+  let attic: string
   let net: VpnLab<'gate' | 'attic' | 'laptop' | 'nas'>
 
   beforeAll(async () => {
     nat = NatLab.make({ 1: 'symmetric', 2: 'symmetric' })
-    const attic = nat.addHost('attic', 'public', '45.10.0.11')
+    attic = nat.addHost('attic', 'public', '45.10.0.11')
     net = await openVpnLab({ gate: nat.relay, attic, laptop: nat.host(1), nas: nat.host(2) })
-    await says(net.agents.gate, 'allow', 'everyone', 'net:connect', '*')
+    for (const verb of ['net:connect', 'route:offer', 'route:use'])
+      await says(net.agents.gate, 'allow', 'everyone', verb, '*')
+    await Promise.all([net.block('gate', '45.10.0.2'), net.block('attic', '45.10.0.1')])
     await Promise.all([net.up(), net.serve('nas', 'nas', 22)])
   })
   afterAll(async () => {
@@ -253,18 +354,39 @@ describe('a VPN behind symmetric NAT', NEEDS, () => {
     nat?.[Symbol.dispose]()
   })
 
-  test('is carried in a relay’s kernel, and by another when that one dies', async () => {
+  test('is carried by two relays that forward nothing else, and by one as soon as that works', async () => {
     const { address } = await net.addressOf('nas')
-    await net.whenPath('laptop', 'nas', 'carried')
+    expect((await net.whenPath('laptop', 'nas', 'carried')).via).toEqual(['gate', 'attic'])
+    await expect.poll(() => net.greeting('laptop', address, 22)).toContain('nas ')
+    using watching = net.watch('laptop', address, 22)
+    await watching.goesOn()
+    for (const name of ['gate', 'attic']) await net.shell(name, 'nft flush table ip blocked')
+    await net.whenPath('laptop', 'nas', ({ via }) => via.length === 1)
+    await watching.goesOn()
+  })
+
+  test('is carried in a relay’s kernel, and by another when that one dies, which takes over its subnet too', async () => {
+    const { address } = await net.addressOf('nas')
     await expect.poll(() => net.greeting('laptop', address, 22)).toContain('nas ')
     using watching = net.watch('laptop', address, 22)
     await watching.goesOn()
     const [relay] = (await net.whenPath('laptop', 'nas', 'carried')).via as ['gate' | 'attic']
+    net.allow('laptop', 'use 192.168.7.0/24')
+    for (const name of new Set([relay, 'gate', 'attic'] as const)) {
+      const behind = name === 'gate' ? nat.relay : attic
+      await net.serve(nat.addHost(`${name}-printer`, { behind }, '192.168.7.20'), name, 631)
+      await net.shell(name, 'nft delete table ip blocked')
+      net.allow(name, 'offer 192.168.7.0/24')
+      await says(net.agents[name], 'route', 'add', '192.168.7.0/24')
+      await expect.poll(async () => (await net.status('laptop')).routes.map(({ via }) => via)).toContain(name)
+      await expect.poll(() => net.greeting('laptop', '192.168.7.20', 631)).toContain(relay)
+    }
     await net.agents[relay].end('SIGKILL')
     await watching.goesOn()
     await net.shell(relay, 'ip link set eth0 down')
     await net.whenPath('laptop', 'nas', ({ path, via }) => path === 'carried' && !via.includes(relay))
     await watching.goesOn()
+    await expect.poll(() => net.greeting('laptop', '192.168.7.20', 631)).toContain(relay === 'gate' ? 'attic' : 'gate')
     console.log(`the longest silence was ${Math.round(watching.longestGapMs)} ms`)
   })
 })

@@ -100,6 +100,9 @@ export function addExit(line: CommandLine): void {
     terminal.print(
       printable(`This machine offers an exit. Use it elsewhere with \`agent exit use ${changed.member}\`.`),
     )
+    const { warnings } = await client.get<VpnStatus>('vpn')
+    for (const { code, message, next } of warnings)
+      if (code === 'vpn.exit_cut_off') terminal.note(`Warning: ${message}. ${next}`)
   })
 
   const use = line

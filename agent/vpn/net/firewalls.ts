@@ -5,7 +5,7 @@ import { createInterface } from 'node:readline'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { TABLE } from './names.ts'
 import { attempt, run } from './programs.ts'
-import type { NetStatus } from './wanted.ts'
+import type { Firewall } from './wanted.ts'
 
 const DEVICES = '/proc/sys/net/ipv4/conf'
 /** The chains in which ufw, firewalld and Docker keep the user's rules, by hook. */
@@ -18,16 +18,26 @@ export async function listChains(): Promise<Chain[]> {
   return nftables.flatMap(({ chain }) => chain ?? [])
 }
 
-export async function firewallsAmong(chains: readonly Chain[]): Promise<NetStatus['firewalls']> {
-  const found: NetStatus['firewalls'] = []
+export async function firewallsAmong(chains: readonly Chain[]): Promise<Firewall[]> {
+  const found: Firewall[] = []
   for (const { family, table, name, hook = '', policy } of chains) {
     const names = CHAIN_NAMES[hook]
     if (names === undefined || (policy !== 'drop' && table !== 'firewalld')) continue
+    // Routes and exits carry only IPv4.
+    if (hook === 'forward' && family === 'ip6') continue
     const { output } = await attempt('nft', ['--terse', 'list', 'table', family, table])
     const own = output.split('\tchain ').filter((text) => text.startsWith(`${name} `) || names.test(text))
-    if (!own.some((text) => text.includes(VPN_DEVICE))) found.push({ table: `${family} ${table}`, hook })
+    if (own.some((text) => text.includes(VPN_DEVICE))) continue
+    found.push({ table: `${family} ${table}`, hook, owner: ownerOf(table, hook, output) })
   }
   return found
+}
+
+/** ufw and Docker share a table. Where both are, ufw's rule is enough, and lasts. */
+function ownerOf(table: string, hook: string, listing: string): Firewall['owner'] {
+  if (table === 'firewalld') return 'firewalld'
+  if (/\tchain ufw6?-user-input /.test(listing)) return 'ufw'
+  return hook === 'forward' && listing.includes('\tchain DOCKER-USER ') ? 'Docker' : undefined
 }
 
 /** A device's mode is the larger of its own and that of `all`: 1 is strict, 2 loose. */

@@ -11,7 +11,7 @@ import { permitted, readAllowed } from './allowed.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { TABLE } from './names.ts'
 import { run } from './programs.ts'
-import { devicesFor, setAddresses, setRoutes, waysTo } from './routing.ts'
+import { devicesFor, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
 import { type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
@@ -31,7 +31,7 @@ export class Machine {
   /** Devices whose forwarding we have switched on. */
   #forwarding: string[] = []
   #applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set<string>() }
-  #seen: Pick<NetStatus, 'engine' | 'firewalls'> = { engine: undefined, firewalls: [] }
+  #seen = nothingSeen()
 
   private constructor(places: Places, uid: number) {
     this.#places = places
@@ -75,7 +75,7 @@ export class Machine {
     await rm(this.#file, { force: true })
     this.#forwarding = []
     this.#applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set() }
-    this.#seen = { engine: undefined, firewalls: [] }
+    this.#seen = nothingSeen()
   }
 
   /** Puts the rules back, if they are gone. */
@@ -105,6 +105,7 @@ export class Machine {
     if (this.#applied.routing === '') await setRoutes(wanted, this.#uid)
     this.#applied.routing = routing
     for (const device of forwarding) await writeFile(forwardingFile(device), '1')
+    Object.assign(this.#seen, await routingFaults(wanted))
   }
 
   /** `wg` would create a peer that it does not know. */
@@ -206,6 +207,10 @@ export class Machine {
       await rm(this.#file, { force: true })
     }
   }
+}
+
+function nothingSeen(): Pick<NetStatus, 'engine' | 'firewalls' | 'diversions' | 'isExitCutOff'> {
+  return { engine: undefined, firewalls: [], diversions: [], isExitCutOff: false }
 }
 
 function forwardingFile(device: string): string {

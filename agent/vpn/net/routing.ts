@@ -5,7 +5,7 @@ import { VPN_DEVICE } from '../../loopback-names.ts'
 import { MARK, ROUTE_TABLE } from './names.ts'
 import { attempt, listed, run } from './programs.ts'
 import { ownAddresses, type Way } from './ruleset.ts'
-import type { Wanted } from './wanted.ts'
+import type { NetStatus, Wanted } from './wanted.ts'
 
 /** After Tailscale's (5210 to 5270), before the main table. */
 const PRIORITY = { local: 5_300, own: 5_301, tunnel: 5_302, end: 5_303 }
@@ -15,11 +15,17 @@ const PROTOCOL = '2'
 const UNREACHABLE_METRIC = 9_999
 /** Routes this wide stand for the default route, as OpenVPN's 0.0.0.0/1 does, and are no LAN. */
 const WIDE_PREFIX = 7
+/** The kernel's own tables. They are compared by number, since any program can name a table. */
+const [MAIN, LOCAL] = ['254', '255']
 const MTU = { min: 1_280, max: 1_420, overhead: 80 }
+/** Stands for the internet in a lookup. It is reserved for documentation, so only a default route leads there. */
+const ANYWHERE = '198.51.100.1'
+/** Only so many routes are checked for diversions. */
+const LOOKUPS_MAX = 64
 const DEVICE_NAME = /^[\w.@-]{1,15}$/
 
 type Family = '-4' | '-6'
-type Route = { dst: string; type?: string; dev?: string; gateway?: string; prefsrc?: string }
+type Route = { dst: string; type?: string; dev?: string; gateway?: string; prefsrc?: string; table?: string }
 
 export async function setAddresses(wanted: Wanted): Promise<void> {
   type Link = { mtu: number; flags: string[]; addr_info: { local: string; prefixlen: number; scope: string }[] }
@@ -66,10 +72,7 @@ export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDe
 
 /** How the kernel reaches each address outside the tunnel. Those of this machine, and those without a route, are left out. */
 export async function waysTo(addresses: readonly string[]): Promise<Map<string, Way>> {
-  if (addresses.length === 0) return new Map()
-  const asked = [...new Set(addresses)].map((address) => `route get ${address} mark ${MARK}\n`).join('')
-  const { output } = await attempt('ip', ['-json', '-force', '-batch', '-'], asked)
-  const routes = output.split('\n').flatMap((line) => (line === '' ? [] : (JSON.parse(line) as Route[])))
+  const routes = await lookUp([...new Set(addresses)].map((address) => `${address} mark ${MARK}`))
   return new Map(
     routes.flatMap(({ dst, type = 'unicast', dev = '', gateway = dst, prefsrc }) =>
       type === 'unicast' && prefsrc !== undefined && DEVICE_NAME.test(dev) && dev !== VPN_DEVICE
@@ -77,6 +80,20 @@ export async function waysTo(addresses: readonly string[]): Promise<Map<string, 
         : [],
     ),
   )
+}
+
+/** Asks the kernel where packets really go. The rules of Tailscale (5210 to 5270) and NetBird (105, 110) come before ours. */
+export async function routingFaults({ uses, offers }: Wanted): Promise<Pick<NetStatus, 'diversions' | 'isExitCutOff'>> {
+  const sampleOf = (to: string) =>
+    to === 'exit' ? ANYWHERE : ((to === 'members' ? IPV4_RANGE : to).split('/')[0] as string)
+  const targets = ['members', ...uses.slice(-LOOKUPS_MAX)]
+  const isExit = offers.some(({ to }) => to === 'exit')
+  const routes = await lookUp([...targets.map(sampleOf), ...(isExit ? [ANYWHERE] : [])], '-Numeric')
+  const diversions = targets.flatMap((to) => {
+    const { table = MAIN, dev } = routes.find(({ dst }) => dst === sampleOf(to)) ?? {}
+    return dev === VPN_DEVICE || [MAIN, LOCAL].includes(table) ? [] : [{ to, table }]
+  })
+  return { diversions, isExitCutOff: isExit && !routes.some(({ dst }) => dst === ANYWHERE) }
 }
 
 /** The devices on which replies from these subnets, or from the internet, can arrive. */
@@ -88,6 +105,14 @@ export async function devicesFor(targets: readonly string[]): Promise<string[]> 
       ...(to === 'exit' ? await show('default') : [...(await show('match', to)), ...(await show('root', to))]),
     )
   return [...new Set(routes.flatMap(({ dev = '' }) => (DEVICE_NAME.test(dev) ? [dev] : [])))]
+}
+
+/** Leaves out the addresses that have no route. */
+async function lookUp(queries: readonly string[], ...flags: string[]): Promise<Route[]> {
+  if (queries.length === 0) return []
+  const asked = queries.map((query) => `route get ${query}\n`).join('')
+  const { output } = await attempt('ip', ['-json', ...flags, '-force', '-batch', '-'], asked)
+  return output.split('\n').flatMap((line) => (line === '' ? [] : (JSON.parse(line) as Route[])))
 }
 
 async function ruleChanges(family: Family, isWanted: boolean, uid: number): Promise<string[]> {

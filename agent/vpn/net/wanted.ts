@@ -87,9 +87,16 @@ export type NetStatus = {
   allowFile: string
   /** Strict reverse-path filtering would drop the packets of WireGuard itself while an exit is in use. */
   isFilterStrict: boolean
-  /** Other nftables tables that drop packets by default, and have no rule for our device. Ours cannot overrule them. */
-  firewalls: { table: string; hook: string }[]
+  firewalls: Firewall[]
+  diversions: Diversion[]
+  /** This machine offers an exit, but has no route to the internet. */
+  isExitCutOff: boolean
 }
+
+/** Another nftables table that drops packets by default, and has no rule for our device. Ours cannot overrule it. */
+export type Firewall = { table: string; hook: string; owner: 'ufw' | 'firewalld' | 'Docker' | undefined }
+/** Another program's route table takes what is meant for the tunnel. `to` is a subnet, `exit` or `members`. */
+export type Diversion = { to: string; table: string }
 
 /** `192.0.2.1:7480` or `[2001:db8::1]:7480`. */
 export function placeText({ address, port }: Place): string {
