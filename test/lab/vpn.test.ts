@@ -362,6 +362,8 @@ describe('a VPN behind symmetric NAT', NEEDS, () => {
     await watching.goesOn()
     for (const name of ['gate', 'attic']) await net.shell(name, 'nft flush table ip blocked')
     await net.whenPath('laptop', 'nas', ({ via }) => via.length === 1)
+    const relayed = async () => (await net.status('gate')).relayed + (await net.status('attic')).relayed
+    await expect.poll(relayed).toBe(1)
     await watching.goesOn()
   })
 
