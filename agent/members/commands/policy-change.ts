@@ -89,9 +89,9 @@ export async function changePolicy(session: Session, { network, before, text, ye
   )
 }
 
-/** The guests that this machine has in the VPN. It knows nothing of those of other members. */
+/** The guests that this machine has in the VPN. They only spare a warning, so an agent that cannot tell has none. */
 async function guestsIn(client: Session['client'], network: string): Promise<Subject[]> {
-  const { networks } = await client.get<VpnStatus>('vpn')
+  const { networks } = await client.get<VpnStatus>('vpn').catch(() => ({ networks: [] }))
   return networks.find((one) => one.network === network)?.guests.map(({ name }) => ({ name, labels: {} })) ?? []
 }
 
