@@ -12,7 +12,7 @@ export function addRoute(line: CommandLine): void {
     usage: 'route',
     summary: 'reach devices on another member’s LAN through the VPN',
     details:
-      'The router needs the grant `route:offer SUBNET`, and its users `route:use SUBNET`. Root must agree on both machines; `agent route ls` prints the commands that are missing. If two members offer a subnet, the second takes over when the first fails.',
+      'The router needs the grant `route:offer SUBNET`, and its users `route:use SUBNET`, or `route:use SUBNET tcp/443` for one port. Root must agree on both machines; `agent route ls` prints the commands that are missing. If two members offer a subnet, the second takes over when the first fails.',
     examples: [['route ls', 'list the routes and exits']],
   })
 
@@ -100,6 +100,9 @@ export function addExit(line: CommandLine): void {
     terminal.print(
       printable(`This machine offers an exit. Use it elsewhere with \`agent exit use ${changed.member}\`.`),
     )
+    const { warnings } = await client.get<VpnStatus>('vpn')
+    for (const { code, message, next } of warnings)
+      if (code === 'vpn.exit_cut_off') terminal.note(`Warning: ${message}. ${next}`)
   })
 
   const use = line

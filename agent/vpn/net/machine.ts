@@ -12,7 +12,7 @@ import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
 import { TABLE } from './names.ts'
 import { run } from './programs.ts'
-import { devicesFor, setAddresses, setRoutes, waysTo } from './routing.ts'
+import { devicesFor, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
@@ -33,7 +33,7 @@ export class Machine {
   /** Devices whose forwarding we have switched on. */
   #forwarding: string[] = []
   #applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set<string>() }
-  #seen: Pick<NetStatus, 'engine' | 'firewalls'> = { engine: undefined, firewalls: [] }
+  #seen = nothingSeen()
 
   private constructor(places: Places, uid: number) {
     this.#places = places
@@ -78,7 +78,7 @@ export class Machine {
     await rm(this.#file, { force: true })
     this.#forwarding = []
     this.#applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set() }
-    this.#seen = { engine: undefined, firewalls: [] }
+    this.#seen = nothingSeen()
   }
 
   /** Puts the rules back, if they are gone. */
@@ -108,6 +108,7 @@ export class Machine {
     if (this.#applied.routing === '') await setRoutes(wanted, this.#uid)
     this.#applied.routing = routing
     for (const device of forwarding) await writeFile(forwardingFile(device), '1')
+    Object.assign(this.#seen, await routingFaults(wanted))
     await this.#links.keep(wanted.containers ?? [])
   }
 
@@ -215,6 +216,10 @@ export class Machine {
       await rm(this.#file, { force: true })
     }
   }
+}
+
+function nothingSeen(): Pick<NetStatus, 'engine' | 'firewalls' | 'diversions' | 'isExitCutOff'> {
+  return { engine: undefined, firewalls: [], diversions: [], isExitCutOff: false }
 }
 
 function forwardingFile(device: string): string {

@@ -55,8 +55,8 @@ export const wanted = z.strictObject({
   offers: z.array(z.strictObject({ to: destination, as: subnet.exactOptional() })).max(ITEMS_MAX),
   /** Who may reach this machine. */
   input: z.array(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
-  /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. */
-  forward: z.array(z.strictObject({ from: addresses, to: destination })).max(ITEMS_MAX),
+  /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. No `ports` means everything. */
+  forward: z.array(z.strictObject({ from: addresses, to: destination, ports: ports.exactOptional() })).max(ITEMS_MAX),
   guests: z.array(z.strictObject({ from: z.ipv4(), to: z.array(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
   /** Datagrams between WireGuard's port and this place use `localPort`. */
   holes: z.array(place4.extend({ localPort: agentPort })).max(HOLES_MAX),
@@ -97,9 +97,16 @@ export type NetStatus = {
   allowFile: string
   /** Strict reverse-path filtering would drop the packets of WireGuard itself while an exit is in use. */
   isFilterStrict: boolean
-  /** Other nftables tables that drop packets by default, and have no rule for our device. Ours cannot overrule them. */
-  firewalls: { table: string; hook: string }[]
+  firewalls: Firewall[]
+  diversions: Diversion[]
+  /** This machine offers an exit, but has no route to the internet. */
+  isExitCutOff: boolean
 }
+
+/** Another nftables table that drops packets by default, and has no rule for our device. Ours cannot overrule it. */
+export type Firewall = { table: string; hook: string; owner: 'ufw' | 'firewalld' | 'Docker' | undefined }
+/** Another program's route table takes what is meant for the tunnel. `to` is a subnet, `exit` or `members`. */
+export type Diversion = { to: string; table: string }
 
 /** `192.0.2.1:7480` or `[2001:db8::1]:7480`. */
 export function placeText({ address, port }: Place): string {
