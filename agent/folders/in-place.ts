@@ -27,7 +27,7 @@ export class InPlace implements BlobHolder {
   }
 
   whatIs(digest: Digest): string | undefined {
-    return this.served.values().find(({ digests }) => digests.has(digest))?.name
+    return this.served.values().find(({ sizes }) => sizes.has(digest))?.name
   }
 
   async open(digest: Digest): Promise<BlobSource | undefined> {

@@ -168,7 +168,7 @@ class Relay {
 
 /** Closes a connection beyond its user's share. */
 async function countByUser(socket: Socket, accounts: Map<Socket, number>): Promise<void> {
-  const account = accountOf(await userOf(socket))
+  const account = accountOf((await peerOf(socket)).uid)
   const own = [...accounts.values()].filter((one) => one === account)
   if (socket.destroyed || own.length >= CONNECTIONS_MAX.user) return void socket.destroy()
   accounts.set(socket, account)
