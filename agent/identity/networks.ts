@@ -130,6 +130,21 @@ export class Networks {
     })
   }
 
+  /** The network that a request names, or else the only one. @throws {AgentError} `usage`, `not-found` */
+  meant(network: string | undefined): Membership {
+    if (network !== undefined) return this.find(network)
+    const [only, ...others] = this.list()
+    if (only === undefined)
+      throw new AgentError('usage', 'this node is not in any closed network', {
+        next: 'Create one with `agent network create NAME`, or join one with `agent join`.',
+      })
+    if (others.length === 0) return only
+    const names = this.list().map(({ name }) => name)
+    throw new AgentError('usage', `this node is in ${names.length} networks: ${names.join(', ')}`, {
+      next: `Choose one with --network, for example --network ${only.name}.`,
+    })
+  }
+
   /**
    * Creates a network and its root key, with this node as the first member.
    *

@@ -199,7 +199,7 @@ export class MemberRequests {
 
   invite({ network, name, labels, uses, expiresSeconds }: InviteRequest): InviteResult {
     const { invitations, audit, host, reach } = this.#parts
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const relays = this.#closed(membership)?.guestAddresses() ?? []
     const own = reach.addresses().slice(0, TOKEN_ADDRESSES_MAX - relays.length)
     const made = invitations.create({
@@ -250,18 +250,18 @@ export class MemberRequests {
   }
 
   members(network?: string): MemberList {
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const views = this.#views.roll(membership).map((member) => this.#views.memberView(membership, member))
     return { network: membership.name, members: views.sort((a, b) => (a.name < b.name ? -1 : 1)) }
   }
 
   member(reference: string, network?: string): MemberView {
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     return this.#views.memberView(membership, this.#views.member(membership, reference))
   }
 
   revocationPlan(reference: string, network?: string): RevocationPlan {
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const { key, name } = this.#views.keyOf(membership, reference)
     const letIn = membership.rootKey === 'absent' ? [] : this.#onlyBy(membership, key)
     const kept = keptBefore(membership, key, letIn)
@@ -275,7 +275,7 @@ export class MemberRequests {
 
   revoke(reference: string, request: RevokeRequest): RevokeResult {
     const { issuer, gate } = this.#parts
-    const membership = this.#meant(request.network)
+    const membership = this.#parts.networks.meant(request.network)
     // A key can be revoked even if no valid certificate for it is known here.
     const { key, name: known } = this.#views.keyOf(membership, reference)
     const name = known ?? issuer.known(membership, key)?.name ?? null
@@ -326,7 +326,7 @@ export class MemberRequests {
 
   async label(reference: string, request: LabelRequest): Promise<LabelResult> {
     const { issuer, audit } = this.#parts
-    const membership = this.#meant(request.network)
+    const membership = this.#parts.networks.meant(request.network)
     const member = this.#views.member(membership, reference)
     const known = issuer.known(membership, member.key)?.labels ?? membership.labelsOf(member)
     const labels = Object.fromEntries(
@@ -351,7 +351,7 @@ export class MemberRequests {
 
   async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {
     const { issuer, audit } = this.#parts
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const member = this.#views.member(membership, reference)
     const { key, name: old } = member
     const before = this.#policyOf(membership).grants
@@ -382,7 +382,7 @@ export class MemberRequests {
   }
 
   policy(network?: string): PolicyView {
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const { version, grants, issued, issuer } = this.#policyOf(membership)
     const previous = this.#parts.history.before(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => this.#closed(membership)?.members.get(peerId)?.name)
@@ -398,7 +398,7 @@ export class MemberRequests {
 
   setPolicy({ network, text, replaces, undo }: SetPolicyRequest): PolicyView {
     const { issuer, history } = this.#parts
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const { grants, mistakes } = this.checkPolicy(text)
     if (mistakes.length > 0) throw new AgentError('usage', `the policy has mistakes:\n${mistakes.join('\n')}`)
     const present = membership.policy?.statement.version
@@ -424,7 +424,7 @@ export class MemberRequests {
   }
 
   explain({ network, from, to, verb }: ExplainRequest): Explanation {
-    const membership = this.#meant(network)
+    const membership = this.#parts.networks.meant(network)
     const fault = verbFault(verb)
     if (fault !== undefined) throw new AgentError('usage', fault)
     const [one, other] = [this.#views.member(membership, from), this.#views.member(membership, to)]
@@ -498,22 +498,6 @@ export class MemberRequests {
 
   #closed({ id }: Membership): ClosedNetwork | undefined {
     return this.#parts.running.getClosed(id)
-  }
-
-  /** @throws {AgentError} `usage` when none is named, and this node is in none or several */
-  #meant(network: string | undefined): Membership {
-    const { networks } = this.#parts
-    if (network !== undefined) return networks.find(network)
-    const [only, ...others] = networks.list()
-    if (only === undefined)
-      throw new AgentError('usage', 'this node is not in any closed network', {
-        next: 'Create one with `agent network create NAME`, or join one with `agent join`.',
-      })
-    if (others.length === 0) return only
-    const names = networks.list().map(({ name }) => name)
-    throw new AgentError('usage', `this node is in ${names.length} networks: ${names.join(', ')}`, {
-      next: `Choose one with --network, for example --network ${only.name}.`,
-    })
   }
 }
 

@@ -39,7 +39,12 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
 
   it('opens through a forward where names are not set up', async () => {
     laptop.file('/root/xdg-open', '#!/bin/sh\ncurl -so opened "$1"\n')
-    await laptop.goOn('chmod +x xdg-open; PATH=/root:$PATH DISPLAY=:0 agent open web', /http:\/\/127.0.0.1:8080\//)
+    // Root starts no browser.
+    const asUser = 'setpriv --reuid=65534 --inh-caps=+dac_override --ambient-caps=+dac_override'
+    await laptop.goOn(
+      `chmod +x xdg-open; PATH=/root:$PATH DISPLAY=:0 ${asUser} agent open web`,
+      /http:\/\/127.0.0.1:8080\//,
+    )
     await expect.poll(async () => (await laptop.type('cat opened')).stdout).toBe(PAGE)
   })
 

@@ -6,10 +6,9 @@ import { createReadStream } from 'node:fs'
 import { realpath, stat } from 'node:fs/promises'
 import { basename, relative, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
+import { defaultNameOf } from '../default-name.ts'
 
 const READ_BYTES = 256 * 1024
-/** The limit in protocols/artifact. */
-const NAME_LENGTH_MAX = 128
 
 export type Source =
   | { kind: 'store path'; path: string }
@@ -53,15 +52,9 @@ function isStorePath(path: string, store: string): boolean {
 }
 
 function artifactNameOf(path: string): string {
-  const name = basename(path)
-    .replace(/[^0-9A-Za-z+\-._?=]+/g, '-')
-    .replace(/^\.+/, '')
-    .slice(0, NAME_LENGTH_MAX)
-  // Without their words, two folders would get the same name and replace each other. A leading dash reads as a flag.
-  if (name.startsWith('-') || /\P{ASCII}{2}/u.test(basename(path))) {
-    throw new AgentError('usage', `cannot make a name from ${JSON.stringify(basename(path))}`, {
-      next: 'Choose one with --name, using a-z, digits, dots and dashes.',
-    })
-  }
-  return name === '' ? 'unnamed' : name
+  const name = defaultNameOf(basename(path))
+  if (name !== undefined) return name
+  throw new AgentError('usage', `cannot make a name from ${JSON.stringify(basename(path))}`, {
+    next: 'Choose one with --name, using a-z, digits, dots and dashes.',
+  })
 }

@@ -4,8 +4,8 @@ import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { MemberList, MemberView, PolicyView } from '../api.ts'
+import type { Effect } from '../policy-edit.ts'
 import { memberPath, networkOfMember } from './network-named.ts'
-import type { Effect } from './policy-change.ts'
 
 const WHAT =
   "<what> is a service, '*' for all services, 'run:*' for running apps, or a verb from `agent policy --help`."
@@ -55,7 +55,8 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
       })
     const from = group ?? `peer:${(await client.get<MemberView>(memberPath(who), { network })).peerId}`
     const what = words.join(' ')
-    const { changePolicy, edited } = await import('./policy-change.ts')
+    const { changePolicy } = await import('./policy-change.ts')
+    const { edited } = await import('../policy-edit.ts')
     const before = await client.get<PolicyView>('policy', { network })
     let { text } = before
     const remaining = (await verbsIn(what, effect)).flatMap((verb) => {

@@ -2,35 +2,18 @@
  * Changes a policy for `agent policy set`, `undo`, `allow` and `deny`: shows what the change does, asks, and applies it unless the policy
  * has changed meanwhile. Commands load this file on demand, because it brings the parser.
  */
-import { WireError } from '../../../protocols/error.ts'
-import {
-  type Access,
-  type Grant,
-  grantsOf,
-  isPartOf,
-  overlaps,
-  type Rule,
-  rulesOf,
-  ruleText,
-  type Subject,
-  selectorFault,
-  VERB_WORDS,
-  verbFault,
-} from '../../../protocols/membership/policy.ts'
-import { formatPolicy, parsePolicy } from '../../../protocols/membership/policy-text.ts'
+import { type Grant, rulesOf, ruleText, type Subject } from '../../../protocols/membership/policy.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
-import { intended } from '../../config/nearest.ts'
-import { AgentError, reasonOf } from '../../error.ts'
+import { AgentError } from '../../error.ts'
 import { missingRight } from '../../identity/missing-right.ts'
 import { printable } from '../../printable.ts'
 import type { ServiceList } from '../../routing/api.ts'
 import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList, PolicyView } from '../api.ts'
+import { grantsIn } from '../policy-edit.ts'
 import { networkNamed } from './network-named.ts'
 import { doubtsAbout, effectsOf, matchesOf } from './policy-preview.ts'
-
-export type Effect = 'allow' | 'deny'
 
 type Change = {
   network: string | undefined
@@ -108,56 +91,6 @@ function checkSigner({ issuer, network }: PolicyView, members: MemberList['membe
   )
 }
 
-/**
- * The policy with one verb allowed or denied, replacing the opposite entries that it includes. `remaining` are the opposite entries that still
- * win over a part of it.
- *
- * @throws {AgentError} `usage`
- */
-export function edited(
-  text: string,
-  effect: Effect,
-  from: string,
-  verb: string,
-): { text: string; remaining: Access[] } {
-  const fault = selectorFault(from) ?? verbMistake(verb)
-  if (fault !== undefined) throw new AgentError('usage', fault)
-  const { grants, mistakes } = grantsIn(text)
-  // A denial must restrict every grant that it overlaps, which takes understanding them all.
-  if (mistakes.length > 0)
-    throw new AgentError('usage', `the current policy has a rule that this agent does not know: ${mistakes[0]}`, {
-      next: 'Upgrade this machine, or run `agent policy show > policy.toml`, remove the rule, and run `agent policy set policy.toml`.',
-    })
-  const wanted = { from, to: '*', verb }
-  const opposite = effect === 'allow' ? 'deny' : 'allow'
-  // Allowing everyone does not lift the denial of one member.
-  const isReplaced = (one: Access) => isPartOf(one, wanted) && (effect === 'deny' || one.from === from)
-  const rules: Rule[] = rulesOf(grants)
-    .map((rule) => ({ ...rule, [opposite]: rule[opposite].filter((one) => !isReplaced({ ...rule, verb: one })) }))
-    .filter(({ allow, deny }) => allow.length + deny.length > 0)
-  const entries = (field: Effect) => rules.flatMap((rule) => rule[field].map((one) => ({ ...rule, verb: one })))
-  const rivals = entries(opposite).filter(
-    (one) => (from === '*' || ['*', from].includes(one.from)) && overlaps(one.verb, verb),
-  )
-  // A wider entry says it already, unless an opposite one gets in between.
-  const isSaid = entries(effect).some(
-    (one) => isPartOf(wanted, one) && (isPartOf(one, wanted) || (effect === 'allow' && rivals.length === 0)),
-  )
-  if (!isSaid) rules.push({ from, to: '*', allow: [], deny: [], [effect]: [verb] })
-  const remaining = effect === 'allow' ? rivals.filter((one) => !isPartOf(wanted, one)) : []
-  return { text: formatPolicy(grantsOf(rules)), remaining }
-}
-
-/** Parses a policy into its grants, or into errors with their locations. */
-export function grantsIn(text: string): { grants: Grant[]; mistakes: string[] } {
-  try {
-    return { grants: parsePolicy(text, verbMistake), mistakes: [] }
-  } catch (error) {
-    if (!(error instanceof WireError)) throw error
-    return { grants: [], mistakes: reasonOf(error).split('\n') }
-  }
-}
-
 /** `source` names the text in errors. @throws {AgentError} `usage` */
 export function validGrants(text: string, source: string): Grant[] {
   const { grants, mistakes } = grantsIn(text)
@@ -166,13 +99,6 @@ export function validGrants(text: string, source: string): Grant[] {
   throw new AgentError('usage', mistakes.map((one) => `${where}: ${one}`).join('\n'), {
     next: 'Nothing was changed. `agent policy show` prints the current policy.',
   })
-}
-
-function verbMistake(verb: string): string | undefined {
-  const fault = verbFault(verb)
-  const [word = ''] = verb.split(' ')
-  const near = fault && intended(word, VERB_WORDS)
-  return near === undefined || near === word ? fault : `"${word}" is not a verb; did you mean "${near}"?`
 }
 
 /** Compares grants by content, ignoring their order. */

@@ -126,7 +126,8 @@ function addCheck(line: CommandLine, parent: Command): void {
   })
   line.asks<[string]>(command, async ({ terminal, isJson }, _options, file) => {
     const text = await readText(file, terminal, POLICY_BYTES_MAX)
-    const { grantsIn, validGrants } = await import('./policy-change.ts')
+    const { validGrants } = await import('./policy-change.ts')
+    const { grantsIn } = await import('../policy-edit.ts')
     if (isJson) {
       const checked = grantsIn(text)
       if (checked.mistakes.length > 0) line.endWith(EXIT_USAGE)

@@ -1,6 +1,6 @@
 /** Edits of a policy that another agent wrote. */
 import { expect, it } from 'vitest'
-import { edited } from '../../../agent/members/commands/policy-change.ts'
+import { edited } from '../../../agent/members/policy-edit.ts'
 
 it('says how to replace a policy with an unknown verb', () => {
   const text = '[[grants]]\nfrom = "*"\nto = "*"\nallow = ["future:verb"]\n'
