@@ -133,10 +133,14 @@ export class RunningNetworks {
     return id === OPEN_NETWORK_ID ? OPEN_NETWORK_NAME : (this.#memberships.get(id)?.name ?? id)
   }
 
-  /** A peer's name. In a closed network only its name there counts; elsewhere a certified name wins over a self-chosen one. */
+  /** A peer's name. In a closed network only its name there counts; elsewhere a certified name wins over a self-chosen one, which must not be a member's. */
   nameOf(peerId: string, id = OPEN_NETWORK_ID): string | null {
     const closed = this.getClosed(id)
-    return (closed ? [closed] : this.list()).flatMap(({ names }) => names.nameOf(peerId) ?? [])[0] ?? null
+    const [certified] = (closed ? [closed] : this.closed()).flatMap(({ names }) => names.nameOf(peerId) ?? [])
+    if (certified !== undefined || closed !== undefined) return certified ?? null
+    const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
+    if (chosen === null) return null
+    return this.closed().some(({ members }) => members.byName(chosen.toLowerCase()).length > 0) ? null : chosen
   }
 
   /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */
