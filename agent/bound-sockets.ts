@@ -49,6 +49,13 @@ export function isListenedOn(place: { host: string; port: number }, sockets = bo
   return sockets.some((socket) => isBoundTo({ ...socket, address: socket.address.replace(MAPPED_PATTERN, '') }, place))
 }
 
+/** The TCP sockets that accept connections to 127.0.0.1. */
+export function acceptingOnLoopback(): BoundSocket[] {
+  return boundSockets('tcp').filter(
+    (socket) => ALL_PATTERN.test(socket.address) || isListenedOn({ host: '127.0.0.1', port: socket.port }, [socket]),
+  )
+}
+
 /** Describes the owner of a port that is in use: `a program of user alice`. */
 export function holderOf(protocol: Protocol, place: { host: string; port: number }): string {
   const holder = boundSockets(protocol).find(

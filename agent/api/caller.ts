@@ -7,9 +7,11 @@ export type Right = 'read' | 'admin'
 export type Access = {
   /**
    * The right that a remote caller needs. Without it, the route is only served on the local socket. A `read` route changes nothing, reveals no
-   * secret or content, and asks other nodes for nothing but the names of their plain volumes.
+   * secret or content, and asks no other node unless it says so.
    */
   remote?: Right
+  /** Keeps a `read` route out of the event stream and the read-only dashboard. */
+  asksPeers?: true
   /** The handler honours `caller.confinedTo`. Otherwise a member needs the right in every closed network that this node is in. */
   confines?: true
 }
@@ -17,6 +19,8 @@ export type Access = {
 export type Caller =
   /** A user of the local socket, or the holder of an access token that such a user created. Both act for the whole node. */
   | { kind: 'local' | 'token'; confinedTo?: never }
+  /** The holder of the read-only dashboard's link. Confined if this node is in several closed networks. */
+  | { kind: 'viewer'; confinedTo?: { id: string; name: string } | undefined }
   | {
       kind: 'member'
       peerId: string

@@ -15,6 +15,7 @@ import { Joining } from './joining.ts'
 import type { MembersConfig } from './keys.ts'
 import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
+import { permissionRoutes } from './permissions/api.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { networkWarnings, rightsWarnings, roomWarnings, syncWarnings } from './warnings.ts'
 
@@ -74,7 +75,7 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
     return [...(open === null ? [] : [open]), ...closed.map(briefView)]
   }
   const part: Part = {
-    routes: memberRoutes(api),
+    routes: [...memberRoutes(api), ...permissionRoutes(api, networks)],
     metrics: meter(METRICS, { networks: running, overview }),
     warnings: () => [
       ...networkWarnings({

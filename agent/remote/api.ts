@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import { type Route, route, type SocketCall } from '../api/route.ts'
 import { networkRef, ref, time } from '../api/schemas.ts'
+import { type ConfinedStatus, confinedStatus } from '../status/api.ts'
 
 const target = z.object({
   peerId: z.string(),
@@ -35,6 +36,7 @@ export type NewToken = z.infer<typeof newToken>
 type RemoteApi = {
   find(member: string): Target
   carry(call: Carried): Promise<void>
+  status(target: Carried['input'], signal: AbortSignal): Promise<ConfinedStatus>
   tokens(): TokenList
   createToken(request: z.infer<typeof tokenRequest>): NewToken
   removeToken(name: string): TokenView
@@ -59,6 +61,14 @@ export function remoteRoutes(api: RemoteApi): Route[] {
       receives: z.never(),
       reply: z.never(),
       handle: (call) => api.carry(call),
+    }),
+    route({
+      method: 'GET',
+      path: 'on/:peer/status',
+      summary: 'Show the status of another member, which must grant this node api:read',
+      input: carryRequest,
+      reply: confinedStatus,
+      handle: ({ input, signal }) => api.status(input, signal),
     }),
     route({
       method: 'GET',

@@ -2,7 +2,6 @@
 import { API_PROTOCOL } from '../../protocols/api/api.ts'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Carried, Target } from './api.ts'
@@ -11,7 +10,7 @@ import { connectionOn } from './member-access.ts'
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000
 
-type Networks = Pick<RunningNetworks, 'closed' | 'getClosed'>
+export type Networks = Pick<RunningNetworks, 'closed' | 'getClosed'>
 
 /** `reference` is a name or a peer id, optionally followed by `.NETWORK`. @throws {AgentError} `not-found`, `usage` */
 export function findTarget(networks: Networks, reference: string): Target {
@@ -32,11 +31,7 @@ export function findTarget(networks: Networks, reference: string): Target {
 
 /** Resolves when either end has closed. @throws {AgentError} `failed` if the member cannot be reached or cuts the connection */
 export async function carry(networks: Networks, { input, messages, send, signal }: Carried): Promise<void> {
-  const network = networks.getClosed(input.network)
-  const name = network?.members.get(input.peer)?.name
-  if (network === undefined || name === undefined)
-    throw new AgentError('not-found', `${input.peer} is not a member of that network`)
-  const connection = await open(network, input.peer, name, signal)
+  const { name, connection } = await connectTo(networks, input, signal)
   using _aborting = onAbort(signal, () => connection.destroy())
   const sending = async () => {
     for await (const bytes of messages) await new Promise((resolve) => connection.write(bytes, resolve))
@@ -60,9 +55,15 @@ export async function carry(networks: Networks, { input, messages, send, signal 
   }
 }
 
-async function open({ scope }: ClosedNetwork, peerId: string, name: string, signal: AbortSignal) {
+/** Opens an HTTP connection to a member's API. @throws {AgentError} `not-found`, `failed` */
+export async function connectTo(networks: Networks, input: Carried['input'], signal: AbortSignal) {
+  const network = networks.getClosed(input.network)
+  const name = network?.members.get(input.peer)?.name
+  if (network === undefined || name === undefined)
+    throw new AgentError('not-found', `${input.peer} is not a member of that network`)
   try {
-    return connectionOn(await scope.openStream(peerId, API_PROTOCOL, withTimeout(OPEN_MS_MAX, signal)))
+    const stream = await network.scope.openStream(input.peer, API_PROTOCOL, withTimeout(OPEN_MS_MAX, signal))
+    return { name, connection: connectionOn(stream) }
   } catch (cause) {
     signal.throwIfAborted()
     throw new AgentError('failed', `${name} cannot be reached: ${reasonOf(cause)}`, {

@@ -14,6 +14,7 @@ import { carry, findTarget } from './carrier.ts'
 import type { Certificate, Endpoint } from './endpoint.ts'
 import { type RemoteConfig, showAddress } from './keys.ts'
 import { MemberAccess } from './member-access.ts'
+import { memberStatus } from './member-status.ts'
 import { Tokens } from './tokens.ts'
 
 const KEY_FILE = 'endpoint.key'
@@ -45,6 +46,7 @@ export function startRemote(context: Context<RemoteConfig & DaemonConfig>, { adm
     routes: remoteRoutes({
       find: (member) => findTarget(networks, member),
       carry: (call) => carry(networks, call),
+      status: (target, signal) => memberStatus(networks, target, signal),
       tokens: () => ({ tokens: tokens.list(), endpoint: endpointView() }),
       createToken(request) {
         const token = tokens.create(request)

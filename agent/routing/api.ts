@@ -165,6 +165,10 @@ const connections = z.object({
 export type ConnectionList = z.infer<typeof connections>
 export type ConnectionView = ConnectionList['connections'][number]
 
+/** `service` is the one that already offers the port, if any. */
+const portList = z.object({ ports: z.array(z.object({ port, user: z.string(), service: z.string().nullable() })) })
+export type PortList = z.infer<typeof portList>
+
 const trace = z.object({
   name: z.string(),
   ok: z.boolean(),
@@ -196,7 +200,7 @@ export type ForwardEvent = Exclude<z.infer<typeof forwardEvent>, { type: 'error'
 
 export type ServiceApi = Pick<
   ServiceRequests,
-  'services' | 'service' | 'add' | 'drain' | 'remove' | 'connections' | 'trace' | 'forward'
+  'services' | 'service' | 'add' | 'drain' | 'remove' | 'connections' | 'ports' | 'trace' | 'forward'
 >
 
 /** Removes the path of the health check for callers on other machines. */
@@ -266,6 +270,13 @@ export function serviceRoutes(api: ServiceApi): Route[] {
       handle: ({ caller }) => ({
         connections: api.connections().connections.filter(({ network }) => sees(caller, network)),
       }),
+    }),
+    route({
+      method: 'GET',
+      path: 'ports',
+      summary: 'List the TCP ports at 127.0.0.1 that could be offered as services',
+      reply: portList,
+      handle: () => api.ports(),
     }),
     route({
       method: 'POST',

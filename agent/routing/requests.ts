@@ -2,6 +2,7 @@
 import { lookup } from 'node:dns/promises'
 import { isGoodName } from '../../protocols/membership/words.ts'
 import { withTimeout } from '../abort.ts'
+import { acceptingOnLoopback, userName } from '../bound-sockets.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
@@ -13,6 +14,7 @@ import type {
   ForwardRequest,
   InstanceView,
   OfferView,
+  PortList,
   ServiceDetail,
   ServiceList,
   ServiceView,
@@ -31,6 +33,8 @@ import { allowHint, type Instance, type Resolved, showState } from './services.t
 
 /** For all steps together. */
 const TRACE_MS_MAX = 20_000
+/** More than anybody would choose from. */
+const PORTS_MAX = 100
 
 export type RoutingApiDeps = {
   router: Router
@@ -142,6 +146,22 @@ export class ServiceRequests {
       receivedBytes: flow.stream.receivedBytes,
     }))
     return { connections }
+  }
+
+  ports(): PortList {
+    const { router } = this.#deps
+    const offers = router.networks().flatMap((one) => one.offers.list())
+    const users = new Map(acceptingOnLoopback().map(({ port, uid }) => [port, uid]))
+    const ports = [...users]
+      .filter(([port]) => !router.isOwnPort({ host: '127.0.0.1', port }))
+      .sort(([a], [b]) => a - b)
+      .slice(0, PORTS_MAX)
+      .map(([port, uid]) => ({
+        port,
+        user: userName(uid),
+        service: offers.find((one) => one.port === port)?.name ?? null,
+      }))
+    return { ports }
   }
 
   async trace(name: string, signal: AbortSignal): Promise<TraceResult> {

@@ -44,7 +44,13 @@ const status = z.object({
 export type Status = z.infer<typeof status>
 
 /** What a member sees who is confined to one network: nothing that adds up, or may mention, the others. */
-const confinedStatus = status.partial({ listen: true, http: true, artifacts: true, content: true, warnings: true })
+export const confinedStatus = status.partial({
+  listen: true,
+  http: true,
+  artifacts: true,
+  content: true,
+  warnings: true,
+})
 export type ConfinedStatus = z.infer<typeof confinedStatus>
 
 export function statusRoutes(getStatus: (caller: Caller) => Awaitable<ConfinedStatus>): Route[] {

@@ -73,9 +73,11 @@ export function progressOf(transfer: Transfer): string {
   return [...progressBar(doneBytes, totalBytes, BAR_WIDTH), showSize(totalBytes)].join(' ')
 }
 
-export function paceOf({ state, bytesPerSecond, secondsLeft }: Transfer): string {
+export function paceOf({ state, direction, bytesPerSecond, secondsLeft }: Transfer): string {
+  // Only the receiver knows whether it has got everything.
+  if (state === 'done' && direction === 'out') return 'sent'
   if (state !== 'running') return state
-  if (bytesPerSecond === 0) return 'waiting'
+  if (bytesPerSecond === 0) return direction === 'in' ? 'waiting' : 'idle'
   return `${showSize(bytesPerSecond)}/s${secondsLeft === null ? '' : `, ${showShortDuration(secondsLeft)} left`}`
 }
 

@@ -22,6 +22,8 @@ const uptime = z.object({
       availability: share,
       /** When it last went up or down. */
       changedAt: time.nullable(),
+      /** Its last known state. */
+      isUp: z.boolean(),
     }),
   ),
   /** Content and tunnels, in all networks. Absent for a member who is confined to one. */

@@ -74,9 +74,9 @@ export class History {
         const availability = shareOf(sum(1), sum(2))
         if (availability === null && !this.#watched.has(service)) return []
         const slots = day.map(([, upMs, watchedMs]) => shareOf(upMs, watchedMs))
-        const { changedMs } = service
+        const { changedMs, isUp } = service
         const changedAt = changedMs === null ? null : new Date(Math.min(changedMs, wallMs)).toISOString()
-        return { network, name, slots, availability, changedAt }
+        return { network, name, slots, availability, changedAt, isUp }
       }),
     )
     const traffic = dayOf(this.#traffic)

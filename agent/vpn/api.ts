@@ -77,6 +77,7 @@ export function vpnRoutes(api: VpnRequests): Route[] {
     route({
       method: 'GET',
       path: 'vpn',
+      remote: 'read',
       summary: 'Show the VPN, its paths and its routes',
       reply: vpnStatus,
       handle: () => api.status(),

@@ -24,6 +24,7 @@ export function volumeRoutes(api: VolumeRequests): Route[] {
       method: 'GET',
       path: 'plain-volumes',
       remote: 'read',
+      asksPeers: true,
       confines: true,
       summary: 'List the plain volumes of all members, or of one',
       input: z.strictObject({ network, node: node.optional() }),

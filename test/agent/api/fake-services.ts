@@ -52,6 +52,7 @@ export function fakeServices(replaced: Partial<ServiceApi> = {}): ServiceApi {
     add: async ({ name, port }) => ({ ...web, name, offer: { ...(web.offer as NonNullable<typeof web.offer>), port } }),
     drain: ({ name }) => found(name),
     remove: found,
+    ports: () => ({ ports: [] }),
     connections: () => ({
       connections: [
         {
