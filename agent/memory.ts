@@ -2,6 +2,7 @@
  * Keeps the daemon's memory small and cheap to manage. Most of what passes through an agent is buffers of 64 and 256 KiB outside V8's heap, which the
  * defaults of V8 and glibc handle badly. The command line loads this file too, so it imports nothing at load time.
  */
+import { performance } from 'node:perf_hooks'
 import type { Log } from './log.ts'
 
 /**

@@ -49,6 +49,17 @@ function packed(numbers: readonly number[]): string {
   `
 }
 
+/** The dashboard's script and style, already bundled for the browser. */
+const page: Plugin = {
+  name: 'page',
+  setup(bundling) {
+    bundling.onLoad({ filter: /\/agent\/dashboard\/assets\.ts$/ }, async () => {
+      const { script, style } = await import('../agent/dashboard/assets.ts')
+      return { contents: `export const [script, style] = ${JSON.stringify([script, style])}` }
+    })
+  },
+}
+
 /** Overrides the version from package.json in the bundle. */
 function released(version: string): Plugin {
   return {
@@ -88,7 +99,7 @@ export async function bundle(
     keepNames: true,
     legalComments: 'none',
     external: ['koffi'],
-    plugins: [lean, ...plugins, ...(version === undefined ? [] : [released(version)])],
+    plugins: [lean, page, ...plugins, ...(version === undefined ? [] : [released(version)])],
     banner: { js: REQUIRE },
     metafile: true,
     logLevel: 'warning',

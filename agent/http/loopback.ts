@@ -7,11 +7,6 @@ import type { Log } from '../log.ts'
 import { callerFault, ownRules } from './caller.ts'
 import { HttpServer } from './server.ts'
 
-/** For a person who opens the address in a browser. */
-const GREETING = `This is the undernet agent. It serves a Nix cache (/nix), an image registry (/v2/) and metrics (/metrics).
-To see your machines and services, run "agent status" in a terminal.
-`
-
 export type LoopbackHooks = {
   /** Adds routes to the loopback HTTP server. */
   http?(app: FastifyInstance): void
@@ -53,7 +48,6 @@ export class Loopback {
     const { address, parts, log } = this.#options
     if (address === undefined) return
     const register = (app: FastifyInstance) => {
-      app.get('/', (_request, reply) => reply.type('text/plain').send(GREETING))
       for (const part of parts) part.http?.(app)
     }
     this.#server = stack.use(await HttpServer.start(address, register, log, parts.find(({ http2 }) => http2)?.http2))

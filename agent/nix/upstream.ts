@@ -6,6 +6,7 @@
  * pending requests, so a hung cache costs one timeout rather than one per path. The cache is later probed in the
  * background.
  */
+import { performance } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
 import { AgentError, reasonOf } from '../error.ts'
 import { type OutboundRequest, type OutboundResponse, send } from '../outbound.ts'

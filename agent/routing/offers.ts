@@ -3,7 +3,7 @@
  * say on disposal that the node is away.
  *
  * Offers from the configuration are not stored and last only while it lists them. An offer added by hand takes precedence. Those of
- * containers are not stored either, and cannot be changed by hand.
+ * containers and of the agent itself are not stored either, and cannot be changed by hand.
  */
 import {
   makeServiceBody,
@@ -44,6 +44,8 @@ export type Offering = {
   readonly proxyProtocol: boolean
   /** Set if containers serve it: their ports on `host`. `port` is then only the number that clients use. */
   readonly instancePorts?: readonly number[]
+  /** Set if the agent itself serves it: the command that ends the offer. */
+  readonly endedBy?: string
 }
 
 /** A service of this node's containers. Without ports it is draining. */
@@ -119,7 +121,7 @@ export class Offers implements Disposable {
   /** Adds an offer, replacing any with the same name. @throws {AgentError} `limit` */
   add(offering: Offering): Offer {
     this.#expectRoom(offering.name)
-    this.#expectNoContainer(offering.name)
+    this.#expectChangeable(offering.name)
     const entry = { offering, isDeclared: false, isDraining: false, sinceMs: this.#options.records.now() }
     this.#store(entry)
     return this.#begin(entry)
@@ -127,7 +129,7 @@ export class Offers implements Disposable {
 
   /** Stops or resumes accepting new streams. @throws {AgentError} `not-found` */
   drain(name: string, isDraining: boolean): Offer {
-    this.#expectNoContainer(name)
+    this.#expectChangeable(name)
     const entry = this.#expect(name)
     const next = { ...entry, isDraining }
     this.#offers.set(name, next)
@@ -138,7 +140,7 @@ export class Offers implements Disposable {
 
   /** @throws {AgentError} `not-found`; `usage` for an offer from the configuration */
   remove(name: string): Offer {
-    this.#expectNoContainer(name)
+    this.#expectChangeable(name)
     const entry = this.#expect(name)
     if (entry.isDeclared) {
       throw new AgentError('usage', `${name} is offered by the configuration`, {
@@ -195,6 +197,19 @@ export class Offers implements Disposable {
         ...(detected && { detected }),
       })
     }
+  }
+
+  /** Offers an HTTP port of the agent itself, until disposed. @throws {AgentError} `taken`, `limit` */
+  offerBuiltIn(name: string, port: number, endedBy: string): Disposable {
+    if (this.#offers.has(name))
+      throw new AgentError('taken', `this node already offers a service called ${name}`, {
+        next: `Remove it with \`agent service rm ${name}\`.`,
+      })
+    this.#expectRoom(name)
+    const plain = { host: '127.0.0.1', labels: {}, weight: 1, proxyProtocol: false }
+    const offering: Offering = { ...plain, name, port, proto: 'http', check: { kind: 'tcp' }, endedBy }
+    this.#begin({ offering, isDeclared: false, isDraining: false, sinceMs: this.#options.records.now() })
+    return { [Symbol.dispose]: () => this.#offers.has(name) && this.#end(name) }
   }
 
   /** Reports a failed connection to the application. */
@@ -303,8 +318,13 @@ export class Offers implements Disposable {
     })
   }
 
-  #expectNoContainer(name: string): void {
-    if (this.#offers.get(name)?.offering.instancePorts === undefined) return
+  #expectChangeable(name: string): void {
+    const { instancePorts, endedBy } = this.#offers.get(name)?.offering ?? {}
+    if (endedBy !== undefined)
+      throw new AgentError('taken', `${name} is offered by the agent itself`, {
+        next: `To end that, run \`${endedBy}\`.`,
+      })
+    if (instancePorts === undefined) return
     throw new AgentError('taken', `${name} is offered by a container on this machine`, {
       next: '`agent ps` shows which; `agent stop NAME` stops it.',
     })

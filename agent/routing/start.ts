@@ -66,7 +66,7 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
   }
   /** For `agent status`. */
   const overview = () => ({ services: api.services().services, instances: api.instances() })
-  return { router, overview, part }
+  return { router, overview, forward: api.forward.bind(api), part }
 }
 
 function total(field: 'opened' | 'sentBytes' | 'receivedBytes') {

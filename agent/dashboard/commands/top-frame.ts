@@ -122,7 +122,12 @@ function machinesOf({ status, members }: Overview): Section {
   const shown = new Set([status.peerId, ...status.peers.map(({ peerId }) => peerId)])
   const others = [...new Map(members.map((one) => [one.peerId, one])).values()]
     .filter(({ peerId, state }) => !shown.has(peerId) && state !== 'revoked')
-    .map(({ name, state }): Row => ({ cells: [name, state === 'here' ? 'not connected' : state], style: 'dim' }))
+    .map(
+      ({ name, state }): Row => ({
+        cells: [name, state === 'here' ? 'not connected' : state.replace('away', 'offline')],
+        style: 'dim',
+      }),
+    )
   const memberCount = nearest.filter(({ peerId }) => memberIds.has(peerId)).length
   return {
     columns: [

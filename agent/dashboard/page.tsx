@@ -1,0 +1,94 @@
+/** The dashboard's page: the headline, and the list of blocks that features bring. Files that end in .tsx run in the browser. */
+import { render } from 'preact'
+import { useEffect, useState } from 'preact/hooks'
+import { Shared } from '../artifacts/block.tsx'
+import { Events } from '../members/blocks/events.tsx'
+import { FirstNetwork, Machines } from '../members/blocks/machines.tsx'
+import { Permissions } from '../members/permissions/block.tsx'
+import { Overlays } from '../page/actions.tsx'
+import { isReadOnly, refusal, signIn } from '../page/api.tsx'
+import { isOffline, useLive } from '../page/live.tsx'
+import { Copyable, Failure } from '../page/parts.tsx'
+import { useStore } from '../page/store.tsx'
+import { Services } from '../routing/block.tsx'
+import { Apps } from '../run/block.tsx'
+import type { ConfinedStatus } from '../status/api.ts'
+import { Disk } from '../storage/block.tsx'
+import { Transfers } from '../transfers/block.tsx'
+import { Volumes } from '../volumes/block.tsx'
+import { Vpn } from '../vpn/block.tsx'
+import { Headline } from './headline.tsx'
+
+const NETWORK_KEY = 'undernet.network'
+
+function Page() {
+  const refused = useStore(refusal)
+  return refused === undefined ? <Dashboard /> : <SignedOut error={refused} />
+}
+
+function Dashboard() {
+  const status = useLive<ConfinedStatus>('status')
+  const offline = useStore(isOffline)
+  const [chosen, choose] = useState(localStorage.getItem(NETWORK_KEY))
+  const names = status?.networks.filter(({ kind }) => kind === 'closed').map(({ name }) => name) ?? []
+  const network = names.find((name) => name === chosen) ?? names[0]
+  useEffect(() => localStorage.setItem(NETWORK_KEY, chosen ?? ''), [chosen])
+  if (status === undefined)
+    return (
+      <main class="alone">
+        <h1>{offline ? 'The agent is not responding' : 'Connecting…'}</h1>
+      </main>
+    )
+  const props = { status, network }
+  return (
+    <>
+      <header>
+        <div class="brand">
+          <h1>undernet</h1>
+          {names.length > 1 ? (
+            <select aria-label="Network" value={network} onChange={(event) => choose(event.currentTarget.value)}>
+              {names.map((name) => (
+                <option key={name}>{name}</option>
+              ))}
+            </select>
+          ) : (
+            <span class="name">{network}</span>
+          )}
+          <span class="note">
+            on {status.networks.find(({ name }) => name === network)?.member?.name ?? status.name}
+            {isReadOnly && ', read-only'}
+          </span>
+        </div>
+        <Headline {...props} />
+      </header>
+      <main class="blocks" key={network}>
+        {network === undefined ? <FirstNetwork /> : <Machines status={status} network={network} />}
+        <Transfers />
+        {network !== undefined && <Services status={status} network={network} />}
+        {!isReadOnly && <Shared {...props} />}
+        <Apps {...props} />
+        <Volumes {...props} />
+        <Vpn {...props} />
+        {status.content && <Disk content={status.content} />}
+        {!isReadOnly && <Events {...props} />}
+        {!isReadOnly && network !== undefined && <Permissions status={status} network={network} />}
+      </main>
+      <Overlays />
+    </>
+  )
+}
+
+function SignedOut({ error }: { error: Error }) {
+  return (
+    <main class="alone">
+      <h1>undernet</h1>
+      <Failure error={error} />
+      <Copyable>{isReadOnly ? 'agent dashboard --share' : 'agent dashboard'}</Copyable>
+    </main>
+  )
+}
+
+// A new link differs only in its fragment, so pasting it into an open tab loads nothing by itself.
+window.addEventListener('hashchange', () => location.reload())
+await signIn()
+render(<Page />, document.body)

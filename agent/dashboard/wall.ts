@@ -1,0 +1,136 @@
+/**
+ * The read-only dashboard, for the tablet on the wall: a second listener on loopback, offered to the members of one network as a service. It
+ * serves only `read` endpoints, and only with the key from the link, so it can ignore who connects and under which host name.
+ */
+import { once } from 'node:events'
+import type { Server } from 'node:http'
+import type { AddressInfo, Socket } from 'node:net'
+import type { Caller } from '../api/caller.ts'
+import type { Call, Route } from '../api/route.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import { ConnectionLimit } from '../http/connection-limit.ts'
+import { serializeRequests } from '../http/pipelining.ts'
+import type { AdmissionControl } from '../networks/admission-control.ts'
+import { serviceName } from '../routing/internal-names.ts'
+import type { Router } from '../routing/router.ts'
+import { Turns } from '../turns.ts'
+import type { Ended, Share } from './api.ts'
+import { checkConfinement, isLocalRead } from './changes.ts'
+import type { Sessions } from './sessions.ts'
+import { SHARED_SERVICE } from './shared-service.ts'
+import { Site, type SiteOptions } from './site.ts'
+
+/** A browser keeps up to six. */
+const CONNECTIONS_MAX = 64
+/** No request here has a body. The last value is how often Node enforces the others. */
+const TIMEOUTS_MS = { headersTimeout: 10_000, requestTimeout: 10_000, connectionsCheckingInterval: 2_000 }
+
+type Deps = Pick<SiteOptions, 'routes' | 'log' | 'explain'> & {
+  sessions: Sessions
+  router: Pick<Router, 'get'>
+  admission: Pick<AdmissionControl, 'audit' | 'networks'>
+}
+
+export class Wall {
+  readonly #deps: Deps
+  readonly #turns = new Turns()
+  #running: AsyncDisposable | undefined
+
+  constructor(deps: Deps) {
+    this.#deps = deps
+  }
+
+  /** Returns the existing link, if there is one in that network. @throws {AgentError} `usage`, `not-found`, `taken`, `limit` */
+  share(network: string | undefined): Promise<Share> {
+    const { sessions, admission } = this.#deps
+    return this.#turns.take(async () => {
+      const { id, name, self } = admission.networks.meant(network)
+      let shared = sessions.shared()
+      if (shared !== undefined && shared.network !== id)
+        throw new AgentError('taken', 'the dashboard is already shared in another network', {
+          next: 'Run `agent dashboard --unshare` first. That link then stops working.',
+        })
+      this.#running ??= await this.#start({ id, name })
+      if (shared === undefined) {
+        shared = sessions.share(id)
+        admission.audit.append({ event: 'dashboard.shared', network: name })
+      }
+      return { address: serviceName({ service: SHARED_SERVICE, node: self.name, network: name }), key: shared.key }
+    })
+  }
+
+  unshare(): Promise<Ended> {
+    const { sessions, admission } = this.#deps
+    return this.#turns.take(async () => {
+      const wasShared = sessions.shared() !== undefined
+      sessions.unshare()
+      await this.#stop()
+      if (wasShared) admission.audit.append({ event: 'dashboard.unshared' })
+      return { ended: Number(wasShared) }
+    })
+  }
+
+  /** Serves for as long as the network runs, if the dashboard is shared in it. */
+  async join({ id, name }: { id: string; name: string }, stack: AsyncDisposableStack): Promise<void> {
+    const { sessions, log } = this.#deps
+    const ifShared = (work: () => Promise<void>) =>
+      this.#turns.take(() => (sessions.shared()?.network === id ? work() : undefined))
+    stack.defer(() => ifShared(() => this.#stop()))
+    await ifShared(async () => {
+      this.#running = await this.#start({ id, name })
+    }).catch((error) => log.warn({ reason: reasonOf(error) }, 'dashboard.share_failed'))
+  }
+
+  async #stop(): Promise<void> {
+    await using _stopping = this.#running
+    this.#running = undefined
+  }
+
+  async #start(shared: { id: string; name: string }): Promise<AsyncDisposable> {
+    const network = shared.name
+    const { sessions, admission, router, routes, log, explain } = this.#deps
+    const offers = router.get(network)?.offers
+    if (offers === undefined)
+      throw new AgentError('failed', `the network ${network} is not running`, { next: '`agent status` shows why.' })
+    await using stack = new AsyncDisposableStack()
+    const next = 'Run `agent dashboard --share` on that machine to get its current link.'
+    const caller: Caller = {
+      kind: 'viewer',
+      // Decided at each use, so that an open stream does not show a network that this node joins later.
+      get confinedTo() {
+        return admission.networks.list().length > 1 ? shared : undefined
+      },
+    }
+    const site = new Site({
+      log,
+      explain,
+      routes: () => routes().filter(isLocalRead).map(confining),
+      caller,
+      refusal: (_request, key) =>
+        sessions.isSharedKey(key) ? undefined : new AgentError('not-allowed', 'this link is not valid', { next }),
+    })
+    const server = serverOf(stack.use(site))
+    await once(server.listen(0, '127.0.0.1'), 'listening')
+    stack.defer(() => server.close().closeAllConnections())
+    stack.use(offers.offerBuiltIn(SHARED_SERVICE, (server.address() as AddressInfo).port, 'agent dashboard --unshare'))
+    return stack.move()
+  }
+}
+
+function confining(route: Route): Route {
+  const handle = (call: Call<unknown>) => {
+    checkConfinement(route, call.caller)
+    return (route.handle as (call: Call<unknown>) => unknown)(call)
+  }
+  return { ...route, handle } as Route
+}
+
+function serverOf(site: Site): Server {
+  const { createServer } = process.getBuiltinModule('node:http')
+  const server = createServer(TIMEOUTS_MS, (request, response) => void site.serve(request, response))
+  const connections = new ConnectionLimit(CONNECTIONS_MAX)
+  server.on('connection', (socket: Socket) => connections.add(socket, socket))
+  server.on('request', ({ socket }, response) => connections.use(socket, response))
+  serializeRequests(server)
+  return server
+}

@@ -1,0 +1,176 @@
+/** The dialog for one machine: what is known of it, why it cannot be reached, and renaming, labelling and revoking it. */
+import { useState } from 'preact/hooks'
+import { showDuration, showMs, showSize } from '../../cli/measures.ts'
+import { command, Field, Form, NAME_FIELD, showDialog } from '../../page/actions.tsx'
+import { at, call, isReadOnly } from '../../page/api.tsx'
+import { useLive, useLoaded } from '../../page/live.tsx'
+import { useNetwork } from '../../page/network.tsx'
+import { Button, Copyable, Facts, Failure, Sentence } from '../../page/parts.tsx'
+import type { PingResult } from '../../peers/api.ts'
+import type { ConfinedStatus } from '../../status/api.ts'
+import type { MemberView, RevocationPlan } from '../api.ts'
+
+/** Another machine decides how many it sends. */
+const WARNINGS_MAX = 10
+
+type Props = { network: string; member: MemberView }
+
+export function Machine(props: Props) {
+  const { network, member } = props
+  const { peerId, name, own, labels } = member
+  const status = useLive<ConfinedStatus>('status')
+  const id = status?.networks.find((one) => one.name === network)?.id
+  const peer = status?.peers.find((one) => one.peerId === peerId)
+  const isAsked = !own && !isReadOnly && member.state === 'here'
+  const remote = useLoaded(
+    async (signal) =>
+      isAsked ? call<ConfinedStatus>('GET', at`on/${peerId}/status`, { query: { network: id }, signal }) : undefined,
+    [],
+  )
+  const { may = [], rootKey = 'absent' } = useNetwork(network) ?? {}
+  const its = own ? status : remote.value
+  const offers = status?.instances.filter((one) => one.peerId === peerId && one.network === network)
+  const ownName = status?.networks.find((one) => one.name === network)?.member?.name ?? ''
+  const isRefused = remote.error !== undefined && 'code' in remote.error && remote.error.code === 'not-allowed'
+  return (
+    <>
+      <Facts>
+        {[
+          ['State', member.state === 'here' ? 'online' : 'offline'],
+          ['Connection', peer && `${peer.path}, for ${showDuration(peer.connectedSeconds)}`],
+          ['Address', peer?.address.replace(/\/p2p\/\w+$/, '')],
+          ['Version', its && `${its.version}, up for ${showDuration(its.uptimeSeconds)}`],
+          ['Disk', its?.content && `${showSize(its.content.bytes)} of ${showSize(its.content.quotaBytes)}`],
+          ['Services', offers?.map(({ service }) => service).join(', ')],
+          [
+            'Labels',
+            Object.entries(labels)
+              .map((pair) => pair.join('='))
+              .join(', '),
+          ],
+          ['Peer id', <code key="id">{peerId}</code>],
+        ]}
+      </Facts>
+      {remote.value?.warnings?.slice(0, WARNINGS_MAX).map(({ message }) => (
+        <p key={message} class="caution">
+          {name} reports: <q>{message}</q>
+        </p>
+      ))}
+      {isRefused ? (
+        <>
+          <p class="note">To see its version, disk and warnings here, run this where the network was created:</p>
+          <Copyable>{command`allow ${ownName} api:read --network ${network}`}</Copyable>
+        </>
+      ) : (
+        remote.error && <Failure error={remote.error} />
+      )}
+      {!isReadOnly && (
+        <div class="buttons">
+          {!own && (
+            <Button onClick={() => showDialog(`Connection to ${name}`, <Connection {...props} />)}>
+              Test connection
+            </Button>
+          )}
+          {rootKey !== 'absent' && (
+            <Button onClick={() => showDialog(`Rename ${name}`, <Rename {...props} />)}>Rename</Button>
+          )}
+          {may.includes('issue') && (
+            <Button onClick={() => showDialog(`Label ${name}`, <Label {...props} />)}>Label</Button>
+          )}
+          {!own && may.includes('revoke') && (
+            <Button onClick={() => showDialog(`Permanently revoke ${name}?`, <Revoke {...props} />)}>Revoke</Button>
+          )}
+        </div>
+      )}
+    </>
+  )
+}
+
+function Connection({ member: { peerId, name } }: Props) {
+  const { value, error } = useLoaded(
+    (signal) => call<PingResult>('POST', 'ping', { body: { peer: peerId }, signal }),
+    [],
+  )
+  return (
+    <>
+      {error ? (
+        <Failure error={error} />
+      ) : (
+        <p aria-live="polite">{value ? `${name} answered in ${showMs(value.rttMs)} (${value.path}).` : 'Testing…'}</p>
+      )}
+      <Copyable>{command`ping ${peerId}`}</Copyable>
+      {error && (
+        <p class="note">
+          <Sentence>
+            If that machine is running, `agent netcheck` on either side shows what the network blocks.
+          </Sentence>
+        </p>
+      )}
+    </>
+  )
+}
+
+function Rename({ network, member }: Props) {
+  const [name, setName] = useState(member.name)
+  const action = {
+    command: command`member rename ${member.name} ${name} --network ${network}`,
+    run: () => call('POST', at`members/${member.peerId}/name`, { body: { network, name } }),
+    done: `${member.name} is now called ${name}.`,
+  }
+  return (
+    <Form button="Rename" action={action}>
+      <Field label="New name" value={name} onChange={setName} {...NAME_FIELD} />
+    </Form>
+  )
+}
+
+function Label({ network, member }: Props) {
+  const [text, setText] = useState('')
+  const [key = '', value = null] = text.split('=')
+  const action = {
+    command:
+      text && value === null
+        ? command`member label ${member.name} --remove ${key} --network ${network}`
+        : command`member label ${member.name} ${text || 'KEY=VALUE'} --network ${network}`,
+    run: () => call('POST', at`members/${member.peerId}/labels`, { body: { network, labels: { [key]: value } } }),
+    done: `Changed the labels of ${member.name}.`,
+  }
+  return (
+    <Form button="Apply" action={action}>
+      <Field
+        label="Label"
+        value={text}
+        onChange={setText}
+        pattern="[^=]+(=[^=]+)?"
+        hint="role=laptop sets a label, and role alone removes it. The policy may give permissions by label."
+      />
+    </Form>
+  )
+}
+
+function Revoke({ network, member: { peerId, name, issues } }: Props) {
+  const hasRootKey = useNetwork(network)?.rootKey !== 'absent'
+  const path = at`members/${peerId}/revoke`
+  const { value, error } = useLoaded(() => call<RevocationPlan>('GET', path, { query: { network } }), [])
+  if (value === undefined) return error ? <Failure error={error} /> : null
+  const action = {
+    command: command`member revoke ${peerId} --network ${network}`,
+    run: () => call('POST', path, { body: { network } }),
+    done: `Revoked ${name}.`,
+  }
+  return (
+    <Form button="Revoke" isDanger action={action}>
+      <p>
+        {name} loses access to {network} at once, and its key can never join again.
+      </p>
+      {issues && !hasRootKey && (
+        <p class="caution">
+          It can still admit other machines until you also revoke it on the machine with the root key.
+        </p>
+      )}
+      {value.outWith.length > 0 && (
+        <p class="caution">So do the machines that it admitted: {value.outWith.map((one) => one.name).join(', ')}.</p>
+      )}
+    </Form>
+  )
+}
