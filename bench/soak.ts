@@ -8,6 +8,7 @@
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts). `-- full` runs the tests of many agents and many kills at full size.
  * `-- vpn` tries the VPN behind every pair of routers, and `-- wireguard` does so with the kernel's WireGuard (soak-vpn.ts).
+ * `-- dashboard` keeps the dashboard of a busy network open for an hour (soak-dashboard.ts).
  * `-- moves` moves databases with their volumes while they commit (soak-moves.ts).
  * `-- volumes` kills and cuts off the machines of a volume under SQLite and PostgreSQL (soak-volumes.ts).
  * `-- limits` checks --memory and --cpu on Debian's kernel (soak-limits.ts), and `-- nat` runs a compose file behind two NAT routers (soak-nat.ts).
@@ -42,6 +43,7 @@ if (process.argv[2] === 'full') {
   process.exit(spawnSync('npm', words, { env: { ...process.env, TEST_SIZE: 'full' }, stdio: 'inherit' }).status ?? 1)
 }
 if (process.argv[2] === 'vpn' || process.argv[2] === 'wireguard') await import('./soak-vpn.ts')
+if (process.argv[2] === 'dashboard') await import('./soak-dashboard.ts')
 if (process.argv[2] === 'moves') await import('./soak-moves.ts')
 if (process.argv[2] === 'volumes') await import('./soak-volumes.ts')
 if (process.argv[2] === 'limits') await import('./soak-limits.ts')

@@ -11,7 +11,8 @@ import { TestPodman } from '../podman.ts'
 
 export type VolumeAppLab = Awaited<ReturnType<typeof openVolumeAppLab>>
 
-export async function openVolumeAppLab() {
+/** `env` is for nas and pi. */
+export async function openVolumeAppLab(env: Record<string, string> = {}) {
   await using stack = new AsyncDisposableStack()
   const machine = async (firstId: number) => {
     const helper = stack.use(await startHelper({ firstId }))
@@ -33,7 +34,7 @@ export async function openVolumeAppLab() {
     }
     const host = {
       podman,
-      agent: share(await lab.start({ name, bootstrap, flags })),
+      agent: share(await lab.start({ name, bootstrap, flags, env })),
       async restartAgent(options: Partial<MemberOptions> = {}) {
         host.agent = share(await lab.restart(host.agent, options))
       },

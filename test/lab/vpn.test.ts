@@ -7,6 +7,7 @@ import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
 import type { GuestView } from '../../agent/vpn/api.ts'
 import { until } from '../agents.ts'
+import { Dashboard, launchBrowser } from '../browser.ts'
 import { invite, joinWith, refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
 import { NatLab } from './nat-lab.ts'
@@ -77,6 +78,14 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     // Only the mesh listens where a member, or a web page in its browser, could reach it.
     const { stdout } = await net.shell('nas', `ss -Hltn not src 127.0.0.0/8 not src [::1] | awk '{ print $4 }' | sort`)
     expect(stdout.trim().split('\n')).toEqual(['*:22', '*:80', '0.0.0.0:7476', '0.0.0.0:7477'])
+  })
+
+  test('shows the paths on the dashboard', needs('chromium'), async () => {
+    await using browser = await launchBrowser({ namespace: nat.host(1), script: net.lab.path('chromium') })
+    await using dashboard = await Dashboard.open(browser, net.agents.laptop)
+    await dashboard.shows(new RegExp(`^direct, through NAT .*${nas.address}$`), dashboard.block('VPN'))
+    await dashboard.screenshot('1440-vpn')
+    expect(await dashboard.problems()).toEqual([])
   })
 
   test('opens a port by a grant, says so to those without one, and cuts the connection when it is taken back', async () => {
