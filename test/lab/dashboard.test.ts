@@ -164,8 +164,10 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     }
     /** The notice shows all of these. */
     const tells = async (...texts: (string | RegExp)[]) => {
-      for (const text of texts) await dashboard.shows(text, dashboard.page.getByRole('status'))
-      await press('Dismiss')
+      const notice = dashboard.page.getByRole('status').filter({ hasNotText: 'Working…' })
+      await texts.reduce((all, hasText) => all.filter({ hasText }), notice).waitFor({ state: 'attached' })
+      // It may have timed out meanwhile.
+      await dashboard.page.evaluate('document.querySelector(".notice button")?.click()')
     }
 
     it('adds a machine, and looks at, renames, labels and revokes it', async () => {
@@ -251,11 +253,19 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
       await dashboard.shows(film, dashboard.block('Disk'))
       await press(`Unpin ${film}`)
       await tells('agent pin rm')
-      await press('Free space')
-      await asks('free', 'agent gc --all')
-      await press(/^Free \d/)
-      await tells('Deleted the cached copies.')
-      expect((await laptop.status()).content.bytes).toBeLessThan(MIB)
+      // A blob stays while anything has it open, as the page's own look at its holders does for a moment.
+      const freed = async () => {
+        await press('Free space')
+        await dashboard.shows(/agent gc --all|Nothing can be freed/, dashboard.dialog)
+        if (await dashboard.dialog.getByText('Nothing can be freed').isVisible()) await press('Close')
+        else {
+          await asks('free')
+          await press(/^Free \d/)
+          await tells('Deleted the cached copies.')
+        }
+        return (await laptop.status()).content.bytes < MIB
+      }
+      await until(freed, { what: 'the film is freed' })
 
       await dashboard.page.getByRole('searchbox').fill('')
       await press('Images')
