@@ -6,8 +6,6 @@ import type { Check } from '../api/schemas.ts'
 import { VPN_DEVICE } from '../loopback-names.ts'
 import type { Diversion, Firewall } from './net/wanted.ts'
 
-const UDP_PORTS = `${VPN_PORT},${CIRCUIT_PORTS.first}:${CIRCUIT_PORTS.last}`
-
 /** By their route tables. */
 const OTHER_VPNS: Record<string, { name: string; next: string }> = {
   52: {
@@ -36,8 +34,10 @@ const MANAGERS = [
   },
 ]
 
-export function firewallChecks(firewalls: readonly Firewall[]): Check[] {
-  return [...Map.groupBy(firewalls, firewallAdvice)].map(([next, all]) => {
+/** Only a relay with a public address gains from opening the ports of circuits. */
+export function firewallChecks(firewalls: readonly Firewall[], isPublicRelay: boolean): Check[] {
+  const ports = isPublicRelay ? `${VPN_PORT},${CIRCUIT_PORTS.first}:${CIRCUIT_PORTS.last}` : String(VPN_PORT)
+  return [...Map.groupBy(firewalls, (one) => firewallAdvice(one, ports))].map(([next, all]) => {
     const names = new Set(all.map(({ owner, table }) => owner ?? `the nftables table ${table}`))
     const what = all.some(({ hook }) => hook === 'input')
       ? 'traffic of the VPN'
@@ -72,7 +72,7 @@ export function managerChecks(root: string): Check[] {
   )
 }
 
-function firewallAdvice({ owner, table, hook }: Firewall): string {
+function firewallAdvice({ owner, table, hook }: Firewall, ports: string): string {
   const device = VPN_DEVICE
   if (owner === 'firewalld')
     return `Run \`sudo firewall-cmd --permanent --zone=trusted --add-interface=${device} && sudo firewall-cmd --reload\`.`
@@ -80,10 +80,10 @@ function firewallAdvice({ owner, table, hook }: Firewall): string {
     return `Run \`sudo iptables -I DOCKER-USER -i ${device} -j ACCEPT && sudo iptables -I DOCKER-USER -o ${device} -j ACCEPT\`, and again after each reboot.`
   if (owner === 'ufw')
     return hook === 'input'
-      ? `Run \`sudo ufw allow in on ${device} && sudo ufw allow ${UDP_PORTS}/udp\`.`
+      ? `Run \`sudo ufw allow in on ${device} && sudo ufw allow ${ports}/udp\`.`
       : `Run \`sudo ufw route allow in on ${device}\`.`
   return hook === 'input'
-    ? `Let ${table} accept the device ${device}, and the UDP ports ${UDP_PORTS.replace(':', '-').replace(',', ' and ')}.`
+    ? `Let ${table} accept the device ${device}, and UDP to ${ports.replace(':', '-').replace(',', ' and ')}.`
     : `Let ${table} forward from and to the device ${device}.`
 }
 

@@ -1,10 +1,19 @@
 /** Turns records, grants and the user's choices into what the helper is asked for. Addresses are derived from keys, never taken from a record. */
+import { isIPv4 } from 'node:net'
 import { fromHex } from '../../protocols/hex.ts'
-import { covers, verbsOf } from '../../protocols/membership/policy.ts'
-import { ipv4Of, ipv6Of } from '../../protocols/vpn/addresses.ts'
+import {
+  covers,
+  decide,
+  denialsOf,
+  type Grant,
+  rulesOf,
+  type Subject,
+  verbsOf,
+} from '../../protocols/membership/policy.ts'
+import { contains, ipv4Of, ipv6Of, subnetFault } from '../../protocols/vpn/addresses.ts'
 import { PORT_MAX, piecesOf } from '../../protocols/vpn/ports.ts'
 import type { Judged, Membership } from '../identity/membership.ts'
-import type { Ports, Wanted } from './net/wanted.ts'
+import { ITEMS_MAX, type Ports, type Wanted } from './net/wanted.ts'
 import type { Choice, Choices, Guest } from './settings.ts'
 import type { Device, Site } from './site.ts'
 
@@ -12,8 +21,9 @@ import type { Device, Site } from './site.ts'
 export type Joined = { site: Site; choice: Choice; devices: readonly Device[] }
 /** A subnet behind other members. `why` is set if this machine cannot use it. */
 export type Route = { subnet: string; site: Site; peerId: string; why?: 'route:offer' | 'route:use' }
-export type Plan = Pick<Wanted, 'peers' | 'uses' | 'offers' | 'input' | 'forward' | 'guests'>
+export type Plan = Pick<Wanted, 'peers' | 'uses' | 'offers' | 'input' | 'forward' | 'denied' | 'guests'>
 
+type Denied = NonNullable<Wanted['denied']>
 /** A member or a guest. */
 type Party = { judged: Judged; key: string; addresses: string[]; untilMs: number }
 
@@ -32,6 +42,7 @@ export function planOf(
     forward: [],
     guests: [],
   }
+  const denied: Denied = []
   const taken = Map.groupBy(routers.keys(), (subnet) => routers.get(subnet))
   for (const { site, choice, devices } of joined) {
     const { membership, id } = site.network
@@ -51,9 +62,49 @@ export function planOf(
       plan.peers.push({ key, addresses, routes, untilMs })
     }
     addAccess(plan, membership, choice, [...members, ...guests])
+    const askers = [...members, ...guests].flatMap(({ judged, addresses }) =>
+      addresses.filter((one) => isIPv4(one)).map((address) => ({ subject: membership.subjectOf(judged), address })),
+    )
+    const offered = choice.offers.map(({ subnet, as }) => as ?? subnet)
+    const grants = membership.policy?.statement.grants ?? []
+    denied.push(...deniedAt(grants, membership.subjectOf(membership.self), offered, askers))
     for (const guest of guests) addVisits(plan, membership, guest, members)
   }
-  return { ...plan, peers: merged(plan.peers) }
+  return withDenied({ ...plan, peers: merged(plan.peers) }, denied)
+}
+
+/** With more denials than the helper takes, this machine routes for nobody. */
+export function withDenied(plan: Plan, denied: Denied): Plan {
+  if (denied.length > ITEMS_MAX) return { ...plan, forward: [] }
+  return denied.length === 0 ? plan : { ...plan, denied }
+}
+
+/** The policy compares subnets as text. So a router also refuses what the denial of any subnet has in common with one that it offers. */
+export function deniedAt(
+  grants: readonly Grant[],
+  router: Subject,
+  offered: readonly string[],
+  askers: readonly { subject: Subject; address: string }[],
+): Denied {
+  const rules = rulesOf(grants)
+  const subnetOf = (verb: string) => /^route:use (\S+)/.exec(verb)?.[1] ?? ''
+  const subnets = new Set(rules.flatMap(({ deny }) => deny.map(subnetOf)))
+  return [...subnets].flatMap((subnet) => {
+    if (subnetFault(subnet) !== undefined) return []
+    const shared = offered.some((one) => contains(one, subnet))
+      ? [subnet]
+      : offered.filter((one) => contains(subnet, one))
+    if (shared.length === 0) return []
+    const portsFor = portsAt([...verbsOf(grants)], `route:use ${subnet}`)
+    const isDenied = (subject: Subject, verb: string) =>
+      denialsOf(rules, subject, router, verb).some((one) => subnetOf(one.verb) === subnet) &&
+      !decide({ grants }, subject, router, verb).allowed
+    const alike = Map.groupBy(askers, ({ subject }) => JSON.stringify(portsFor((verb) => isDenied(subject, verb))))
+    return [...alike].flatMap(([text, group]) => {
+      const [ports, from] = [JSON.parse(text) as Ports, group.map(({ address }) => address)]
+      return isNothing(ports) ? [] : shared.map((to) => ({ from, to, ...(!isEverything(ports) && { ports }) }))
+    })
+  })
 }
 
 /** Every subnet that another member announces. */
@@ -65,8 +116,8 @@ export function routesOf(joined: readonly Joined[]): Route[] {
         const route = { subnet, site, peerId: member.peerId }
         if (!membership.allows(member, `route:offer ${subnet}`)) return { ...route, why: 'route:offer' }
         const portsFor = portsAt(verbsIn(membership), `route:use ${subnet}`)
-        const { ping, tcp, udp } = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
-        return ping || tcp.length + udp.length > 0 ? route : { ...route, why: 'route:use' }
+        const ports = portsFor((verb) => membership.decide(membership.self, member, verb).allowed)
+        return isNothing(ports) ? { ...route, why: 'route:use' } : route
       }),
     )
   })
@@ -147,6 +198,10 @@ function addVisits(plan: Plan, membership: Membership, guest: Party, members: re
 
 function verbsIn({ policy }: Membership): string[] {
   return [...verbsOf(policy?.statement.grants ?? [])]
+}
+
+function isNothing({ ping, tcp, udp }: Ports): boolean {
+  return !ping && tcp.length + udp.length === 0
 }
 
 function isEverything({ ping, tcp, udp }: Ports): boolean {

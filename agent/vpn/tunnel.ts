@@ -118,6 +118,10 @@ export class Tunnel implements AsyncDisposable {
     return publicKeyOf(Buffer.from(this.#deps.settings.privateKey(), 'base64'))
   }
 
+  get isPublicRelay(): boolean {
+    return this.#deps.config.relay && hasPublicIpv4(interfaceAddresses())
+  }
+
   get relayedCount(): number {
     return this.#circuits.relayed().length
   }

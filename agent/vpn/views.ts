@@ -114,7 +114,10 @@ export function checksOf({ tunnel }: Vpn): Check[] {
   const routes = tunnel.joined().some(({ choice }) => choice.isExit || choice.offers.length + choice.guests.length > 0)
   return [
     { id: 'vpn', name: 'VPN', state: 'ok', message: engine === 'kernel' ? 'the VPN is up' : slow },
-    ...firewallChecks(firewalls.filter(({ hook }) => routes || hook === 'input')),
+    ...firewallChecks(
+      firewalls.filter(({ hook }) => routes || hook === 'input'),
+      tunnel.isPublicRelay,
+    ),
     ...diversionChecks(diversions),
     ...managerChecks('/'),
   ]

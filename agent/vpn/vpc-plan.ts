@@ -1,6 +1,9 @@
 /** What the VPCs of each network need from the tunnel, and how that goes into the helper's state. */
-import type { Wanted } from './net/wanted.ts'
+import { ITEMS_MAX, type Wanted } from './net/wanted.ts'
 import type { Joined } from './plan.ts'
+
+/** The /112s of all peers together, each of which gets an equal share. They fill a third of what the helper reads. */
+const HOSTS_MAX = 32_768
 
 export type VpcPlan = {
   /** The addresses of this machine's containers. */
@@ -9,9 +12,9 @@ export type VpcPlan = {
   hosts: Record<string, string[]>
 }
 
-/** `plans` is by network id. */
+/** `plans` is by network id. Other members influence them, so what the helper would refuse is left out: a refusal closes the VPN. */
 export function withVpcs(wanted: Wanted, joined: readonly Joined[], plans: ReadonlyMap<string, VpcPlan>): Wanted {
-  const containers = joined.flatMap(({ site }) => plans.get(site.network.id)?.containers ?? [])
+  const containers = joined.flatMap(({ site }) => plans.get(site.network.id)?.containers ?? []).slice(0, ITEMS_MAX)
   if (containers.length === 0) return wanted
   const hosts = joined.flatMap(({ site, devices }) =>
     devices.map(({ key, member }) => ({
@@ -19,7 +22,18 @@ export function withVpcs(wanted: Wanted, joined: readonly Joined[], plans: Reado
       vpcs: plans.get(site.network.id)?.hosts[member.peerId] ?? [],
     })),
   )
-  const byKey = Map.groupBy(hosts, ({ key }) => key)
-  const peers = wanted.peers.map((peer) => ({ ...peer, vpcs: byKey.get(peer.key)?.flatMap(({ vpcs }) => vpcs) ?? [] }))
+  const byKey = Map.groupBy(
+    hosts.filter(({ vpcs }) => vpcs.length > 0),
+    ({ key }) => key,
+  )
+  const share = Math.min(ITEMS_MAX, Math.floor(HOSTS_MAX / byKey.size))
+  const peers = wanted.peers.map((peer) => ({
+    ...peer,
+    vpcs:
+      byKey
+        .get(peer.key)
+        ?.flatMap(({ vpcs }) => vpcs)
+        .slice(0, share) ?? [],
+  }))
   return { ...wanted, peers, containers }
 }

@@ -198,15 +198,22 @@ export function decide(
   return decisions.find(({ allowed }) => !allowed) ?? (decisions[0] as Decision)
 }
 
-function decideOne(rules: readonly Rule[], from: Subject, to: Subject, verb: string): Decision {
-  const matching = (rule: Rule, verbs: readonly string[]): Access[] =>
-    verbs.filter((one) => covers(one, verb)).map((one) => ({ from: rule.from, to: rule.to, verb: one }))
-  const denials = rules
+/** The denials that cover a request. A narrower grant may still allow it. */
+export function denialsOf(rules: readonly Rule[], from: Subject, to: Subject, verb: string): Access[] {
+  return rules
     .filter(({ deny }) => deny.length > 0)
-    .flatMap((rule) => matching(rule, rule.deny))
+    .flatMap((rule) => covering(rule, rule.deny, verb))
     .filter((one) => !isSpared(one.from, from) && !isSpared(one.to, to))
+}
+
+function covering({ from, to }: Rule, verbs: readonly string[], verb: string): Access[] {
+  return verbs.filter((one) => covers(one, verb)).map((one) => ({ from, to, verb: one }))
+}
+
+function decideOne(rules: readonly Rule[], from: Subject, to: Subject, verb: string): Decision {
+  const denials = denialsOf(rules, from, to, verb)
   const index = rules.findIndex((rule) =>
-    matching(rule, rule.allow).some(
+    covering(rule, rule.allow, verb).some(
       (one) => selects(one.from, from) && selects(one.to, to) && denials.every((denial) => isException(one, denial)),
     ),
   )

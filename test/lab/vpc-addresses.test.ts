@@ -145,6 +145,68 @@ describe('VPCs in the VPN', needs('namespaces', 'wireguard', 'rootless podman'),
     await beside('db', `ip address del ${at.other} dev ${db}`)
   })
 
+  test('lends containers none of the machine’s grants, but lets them reply and use an exit', async () => {
+    const [nas, pi] = await Promise.all([net.addressOf('nas'), net.addressOf('pi')])
+    await net.serve('pi', 'secret', 2222)
+    await says(net.agents.nas, 'allow', 'everyone', 'net:connect tcp/2222', '--yes')
+    await expect.poll(() => net.greeting('nas', pi.ipv4, 2222)).toContain('secret')
+    expect(await inside('web', `timeout 3 nc -w 2 ${pi.ipv4} 2222 </dev/null | head -1`)).toBe('')
+    // As containers on the host's network are.
+    const as = (uid: number) => `setpriv --reuid ${uid} timeout`
+    const greeting = async (on: Node, uid: number, address: string) =>
+      (await net.shell(on, `${as(uid)} 2 bash -c 'head -1 </dev/tcp/${address}/2222'`)).stdout
+    const tries = [PODMAN_UID, 2_000_999].flatMap((uid) => [pi.ipv4, pi.address].map((to) => greeting('nas', uid, to)))
+    expect(await Promise.all(tries)).toEqual(['', '', '', ''])
+    const server = net.shell('nas', `${as(PODMAN_UID)} 60 busybox nc -l -p 2222 -e echo reply`)
+    await expect.poll(() => net.greeting('pi', nas.ipv4, 2222)).toBe('reply')
+    await server
+
+    // The rules count what enters the tunnel, so the exit needs no internet.
+    net.allow('nas', 'use exit\nuse 45.99.0.0/16')
+    net.allow('pi', 'offer exit\noffer 45.99.0.0/16')
+    for (const verb of ['exit:use', 'route:offer *', 'route:use *'])
+      await says(net.agents.nas, 'allow', 'everyone', verb, '--yes')
+    await says(net.agents.pi, 'route', 'add', '45.99.0.0/16')
+    await says(net.agents.pi, 'exit', 'offer')
+    await expect.poll(async () => (await net.agents.nas.run('exit', 'use', 'pi')).code).toBe(0)
+    const counters = ['45.98.0.1', '45.99.0.1'].map((to) => `oifname undernet0 ip daddr ${to} counter;`).join(' ')
+    await net.shell('nas', `nft 'table ip seen { chain c { type filter hook postrouting priority 9; ${counters} }; }'`)
+    await inside('web', 'for to in 45.98.0.1 45.99.0.1; do timeout 2 nc -w 1 $to 80 </dev/null; done')
+    const { stdout } = await net.shell('nas', 'nft list table ip seen; nft delete table ip seen')
+    expect(stdout).toMatch(/45.98.0.1 counter packets [1-9].*45.99.0.1 counter packets 0/s)
+    await Promise.all([says(net.agents.nas, 'exit', 'off'), says(net.agents.pi, 'exit', 'off')])
+    await says(net.agents.pi, 'route', 'rm', '45.99.0.0/16')
+  })
+
+  test('gives containers no raw sockets, and the tunnel no packet of another IP version', async () => {
+    const NET_RAW = 1n << 13n
+    expect(BigInt(`0x${await inside('web', "awk '/CapBnd/ { print $2 }' /proc/1/status")}`) & NET_RAW).toBe(0n)
+    const device = containerDevice(at.web)
+    expect((await beside('web', `ip -details link show ${device}`)).stdout).toContain('gso_max_segs 1 ')
+    const forging = (version: number) =>
+      `nft 'table netdev forging { chain c { type filter hook egress device "${device}" priority 0; ip6 version set ${version}; }; }'`
+    const counting = `nft 'table netdev seen { chain c { type filter hook egress device undernet0 priority 0; @nh,0,4 5 counter; }; }'`
+    expect([(await net.shell('nas', counting)).code, (await beside('web', forging(5))).code]).toEqual([0, 0])
+    await pings('web', at.db)
+    await beside('web', 'nft delete table netdev forging')
+    const { stdout } = await net.shell('nas', 'nft list table netdev seen; nft delete table netdev seen')
+    expect(stdout).toContain('counter packets 0')
+  })
+
+  test('keeps the peers when the links of containers cannot be set up', async () => {
+    // Nobody but its owner may change this table.
+    const owner = spawn('nsenter', [`--net=/proc/${net.helpers.nas.pid}/ns/net`, 'nft', '-i'])
+    onTestFinished(() => void owner.kill())
+    owner.stdin.write('delete table netdev undernet-vpc; add table netdev undernet-vpc { flags owner; }\n')
+    await until(async () => !(await net.shell('nas', 'ip link')).stdout.includes('unvpc'), { what: 'the links go' })
+    await says(net.agents.nas, 'allow', 'everyone', 'net:connect tcp/2223', '--yes')
+    const { address } = await net.addressOf('pi')
+    await expect.poll(() => net.pings('nas', address)).toBe(true)
+    expect((await net.status('nas')).warnings.map(({ code }) => code)).not.toContain('vpn.failed')
+    owner.kill()
+    await until(() => pings('web', at.db), { what: 'the link is back', ms: 60_000 })
+  })
+
   test('has a helper that puts a link only into a namespace of Podman’s user', async () => {
     const helper = connectNet(net.socketOf('nas'), soon())
     const sleeping = (...words: string[]) => {

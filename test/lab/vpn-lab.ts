@@ -69,7 +69,9 @@ export async function openVpnLab<Name extends string>(
     const words = ['serve-vpn', lab.path(name), lab.path(name), pathOf(name, 'vpn.allow'), socket]
     // It looks up Podman's user by name.
     writeFileSync(pathOf(name, 'passwd'), `${RUN_USER}:x:${PODMAN_UID}:${PODMAN_UID}::/:/bin/false\n`)
-    const withUser = ['sh', '-c', 'mount --bind "$0" /etc/passwd && exec "$@"', pathOf(name, 'passwd')]
+    writeFileSync(pathOf(name, 'subuid'), `${RUN_USER}:2000000:65536\n`)
+    const binding = 'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/subuid" /etc/subuid && exec "$@"'
+    const withUser = ['sh', '-c', binding, lab.path(name)]
     helpers[name] = start(namespaces[name], ...(engines[name] ? withUser : []), ...lab.command, ...words)
     const answers = () =>
       connectNet(socket, soon())

@@ -188,6 +188,17 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect((await net.agents.gate.run(...`${explain} tcp/631-8000`.split(' '))).stdout).toMatch(/denies .* tcp\/8000/)
   })
 
+  test('holds a denial inside an offered subnet, and one that a wider offer includes', async () => {
+    await on('gate', 'route add 192.168.0.0/16')
+    await hears('laptop', '192.168.7.20', 8000, REFUSED.ipv4)
+    await on('gate', 'route rm 192.168.0.0/16')
+    await on('gate', 'deny laptop route:use 10.72.0.20/32')
+    await hears('laptop', '10.72.0.20', 631, REFUSED.ipv4)
+    await hears('laptop', '192.168.7.20', 631, 'one 192.168.7.1')
+    await on('gate', 'policy undo --yes')
+    await hears('laptop', '10.72.0.20', 631, 'two 192.168.7.1')
+  })
+
   test('refuses a member that routes to a subnet without the grant, and does not route for the LAN', async () => {
     const peers = await net.output('gate', 'wg show undernet0 allowed-ips')
     const [key, ...own] =

@@ -103,10 +103,12 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
 
 /** rights.ts says which of these need `run:privileged`. */
 function confinement(app: App): Partial<ContainerSpec> {
+  // Some Podmans give NET_RAW to every container.
+  const mayForge = app.privileged || app.addCapabilities?.some((one) => ['NET_RAW', 'ALL'].includes(one))
   return {
     read_only_filesystem: app.readOnly,
     no_new_privileges: app.noNewPrivileges,
-    cap_drop: app.dropCapabilities,
+    cap_drop: mayForge ? app.dropCapabilities : [...new Set(app.dropCapabilities).add('NET_RAW')],
     cap_add: app.addCapabilities,
     ...(app.unconfined?.includes('seccomp') && { seccomp_profile_path: 'unconfined' }),
     ...(app.unconfined?.includes('selinux') && { selinux_opts: ['disable'] }),

@@ -28,13 +28,15 @@ const LOOK_MS = 1_000
 /** Before the same container is tried again. Each try starts a gateway. */
 const RETRY_MS = { worked: 5_000, failed: 30_000 }
 const ATTACH_MS_MAX = 120_000
+/** In one network. Each is a device and two chains of nftables. */
+export const LEASES_MAX = 512
 
 export type AddressesDeps = GatewayDeps & {
   network: Pick<ClosedNetwork, 'id' | 'name' | 'self' | 'log' | 'membership'>
   catalog: VpcCatalog
   vpn: VpnContainers
   /** This node's, including those that are being deployed. */
-  instances: () => (Supplied & { hasEnded: boolean })[]
+  instances: () => (Supplied & { hasEnded: boolean; isRunning: boolean })[]
 }
 
 /** A container's number in a VPC. */
@@ -50,6 +52,7 @@ export class Addresses implements AsyncDisposable {
   readonly #tries = new Map<string, { nextMs: number; fault?: AgentError }>()
   #leases: Lease[]
   #plan: VpcPlan = { containers: [], hosts: {} }
+  #isFull = false
   #attaching: Promise<void> | undefined
   #timer: NodeJS.Timeout | undefined
 
@@ -76,7 +79,9 @@ export class Addresses implements AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    const fault = this.#tries.values().find((one) => one.fault)?.fault
+    const fault = this.#isFull
+      ? { message: `this machine gives out at most ${LEASES_MAX}`, next: '`agent vpc ls` shows which apps have them.' }
+      : this.#tries.values().find((one) => one.fault)?.fault
     if (fault === undefined) return []
     const message = `a container of ${this.#deps.network.name} has no address in the VPN: ${fault.message}`
     return [{ code: 'vpc.no_address', message, next: fault.next ?? '`journalctl -u undernet-net` may show more.' }]
@@ -87,7 +92,7 @@ export class Addresses implements AsyncDisposable {
     if (this.#stopping.signal.aborted) return
     const { network, vpn, instances } = this.#deps
     const running = instances().filter(({ hasEnded, app }) => !hasEnded && app.vpcs?.length)
-    const leases = vpn.isUp(network.id) ? this.#leasesFor(running) : []
+    const leases = this.#leasesFor(vpn.isUp(network.id) ? running : [])
     if (!isDeepStrictEqual(leases, this.#leases)) this.#store(leases)
     const plan = this.#planOf(leases)
     if (!isDeepStrictEqual(plan, this.#plan)) vpn.want(network.id, plan)
@@ -102,13 +107,15 @@ export class Addresses implements AsyncDisposable {
   }
 
   /** A number follows from the app's name and slot unless it is taken, so an app usually keeps its address. */
-  #leasesFor(instances: readonly Supplied[]): Lease[] {
+  #leasesFor(instances: readonly (Supplied & { isRunning: boolean })[]): Lease[] {
     const { working } = this.#deps.vpn
-    const seats = instances.flatMap(({ container, name, slot, app: { vpcs = [] } }) =>
-      [...new Set(vpcs.map((one) => one.name))].map((vpc) => ({ container, name, slot, vpc })),
+    const seats = instances.flatMap(({ container, name, slot, isRunning, app: { vpcs = [] } }) =>
+      [...new Set(vpcs.map((one) => one.name))].map((vpc) => ({ container, name, slot, isRunning, vpc })),
     )
     const vpcs = unshared([...new Set(seats.map(({ vpc }) => vpc))], (vpc) => this.#addressOf({ vpc, number: 0 }))
-    const wanted = seats.filter(({ vpc }) => vpcs.includes(vpc))
+    const possible = seats.filter(({ vpc }) => vpcs.includes(vpc))
+    const wanted = servedAmong(possible, this.#leases)
+    this.#isFull = wanted.length < possible.length
     const isSame = (a: Pick<Lease, 'container' | 'vpc'>, b: typeof a) => a.container === b.container && a.vpc === b.vpc
     const leases = this.#leases
       .filter((lease) => wanted.some((seat) => isSame(seat, lease)))
@@ -178,6 +185,19 @@ export class Addresses implements AsyncDisposable {
     await using gateway = await Gateway.start(this.#deps, init, signal)
     await this.#deps.vpn.attach(address, await gateway.pid(), (device) => gateway.setUpLink(device, address, signal))
   }
+}
+
+/** Running containers come first, and among equals those that have a lease. */
+export function servedAmong<Seat extends { container: string; vpc: string; isRunning: boolean }>(
+  seats: readonly Seat[],
+  leases: readonly Omit<Lease, 'number'>[],
+): Seat[] {
+  const held = new Map(leases.map(({ container, vpc, isWorking }) => [`${container} ${vpc}`, isWorking]))
+  const rank = ({ container, vpc, isRunning }: Seat) => {
+    const isWorking = held.get(`${container} ${vpc}`)
+    return 2 * +(isRunning || isWorking === true) + +(isWorking !== undefined)
+  }
+  return seats.toSorted((a, b) => rank(b) - rank(a)).slice(0, LEASES_MAX)
 }
 
 function storedLeases(path: string): Lease[] {

@@ -17,6 +17,8 @@ import { Ports } from './ports.ts'
 import { listNetworks, removeNetwork } from './subnet.ts'
 import { Subnets } from './subnets.ts'
 
+const RUNNING = ['starting', 'running', 'healthy', 'unhealthy']
+
 type Deps = GatewayDeps & {
   network: ClosedNetwork
   directory: Directory
@@ -42,7 +44,11 @@ export async function startVpcs(deps: Deps, stack: AsyncDisposableStack): Promis
       ...deps,
       catalog,
       instances: () =>
-        deps.instances().map(({ supplied, assignment }) => ({ ...supplied, hasEnded: !!assignment.ended })),
+        deps.instances().map(({ supplied, assignment, status }) => ({
+          ...supplied,
+          hasEnded: !!assignment.ended,
+          isRunning: RUNNING.includes(status.state),
+        })),
       toVpc: (vpc) => outbound.toVpc(vpc),
       toServices: (instance) => outbound.toServices(instance),
     }),

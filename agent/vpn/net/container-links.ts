@@ -13,11 +13,15 @@ import { listChains } from './firewalls.ts'
 import { CONTAINER_DEVICES, TABLE } from './names.ts'
 import { attempt, listed, run } from './programs.ts'
 import { MTU, tunnelMtu } from './routing.ts'
+import { runUid } from './run-user.ts'
+import { engine } from './wireguard.ts'
 
 const VPC_TABLE = `${TABLE}-vpc`
 const NO_RULES = `table netdev ${VPC_TABLE}\ndelete table netdev ${VPC_TABLE}\n`
 /** Without ARP, a device sends to its own hardware address. With the same at both ends, no neighbour discovery is needed. */
 const END = ['address', '02:75:6e:64:00:02', 'arp', 'off', 'mtu', String(MTU.max)]
+/** wireguard-go exits on a large packet that it cannot split. With this, the kernel splits it as it leaves the container. */
+const SPLIT = ['gso_max_segs', '1']
 /** `fwd` wants a next hop, but none of these devices looks for it. */
 const FORWARD = 'fwd ip6 to fe80::1 device'
 /** Of IPv6 and TCP. */
@@ -63,7 +67,8 @@ export class ContainerLinks {
     const isPodmans = () => belongsToPodman(`/proc/self/fd/${handle.fd}`).catch(() => false)
     if (!(await isPodmans())) throw refusal
     await attempt('ip', ['link', 'del', device])
-    const peer = ['peer', 'name', device, ...END, 'netns', String(pid)]
+    const split = (await engine()) === 'kernel' ? [] : SPLIT
+    const peer = ['peer', 'name', device, ...END, ...split, 'netns', String(pid)]
     await run('ip', ['link', 'add', device, ...END, 'type', 'veth', ...peer])
     if (!(await isPodmans())) {
       await attempt('ip', ['link', 'del', device])
@@ -113,7 +118,7 @@ function rulesFor(addresses: readonly string[], mtu: number): string {
     }
     chain from${at} {
       ${ingress(containerDevice(address))}
-      ip6 saddr ${address} ip6 daddr ${address}/64 goto route
+      ip6 version 6 ip6 saddr ${address} ip6 daddr ${address}/64 goto route
     }`,
   )
   return `table netdev ${VPC_TABLE} {
@@ -132,7 +137,7 @@ function rulesFor(addresses: readonly string[], mtu: number): string {
 
 /** `directory` is that of a process in /proc. All four of its user ids must match. */
 async function belongsToPodman(directory: string): Promise<boolean> {
-  const uid = new RegExp(`^${RUN_USER}:[^:]*:(\\d+):`, 'm').exec(await readFile('/etc/passwd', 'utf8'))?.[1]
+  const uid = await runUid()
   const status = await readFile(`${directory}/status`, 'utf8')
   return uid !== undefined && status.split('\n').includes(['Uid:', uid, uid, uid, uid].join('\t'))
 }

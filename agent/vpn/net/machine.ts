@@ -14,6 +14,7 @@ import { TABLE } from './names.ts'
 import { run } from './programs.ts'
 import { devicesFor, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
+import { containerUids } from './run-user.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
 
@@ -109,7 +110,18 @@ export class Machine {
     this.#applied.routing = routing
     for (const device of forwarding) await writeFile(forwardingFile(device), '1')
     Object.assign(this.#seen, await routingFaults(wanted))
-    await this.#links.keep(wanted.containers ?? [])
+    await this.#keepLinks(wanted.containers ?? [])
+  }
+
+  /** Other members decide which containers run here, so a failure costs only their links. The agent reports it when it attaches them again. */
+  async #keepLinks(addresses: readonly string[]): Promise<void> {
+    try {
+      await this.#links.keep(addresses)
+    } catch (error) {
+      process.stderr.write(`The containers lose their links to the VPN: ${reasonOf(error)}\n`)
+      // The earlier rules may allow what has been revoked. The links go first, and rules without them open nothing.
+      await this.#links.keep([]).catch(() => undefined)
+    }
   }
 
   attach({ address, pid }: Attachment): Promise<void> {
@@ -142,7 +154,7 @@ export class Machine {
 
   async #setRules(wanted: Wanted, forwarding: readonly string[], isChecking: boolean): Promise<void> {
     const ways = await waysTo(wanted.circuits.flat().map(({ address }) => address))
-    const ruleset = rulesetOf(wanted, { ways, forwarding })
+    const ruleset = rulesetOf(wanted, { ways, forwarding, containerUids: await containerUids() })
     const chains = await listChains()
     if (isChecking || this.#applied.ruleset === '') this.#seen.firewalls = await firewallsAmong(chains)
     const isPresent = chains.some(({ table, name }) => table === TABLE && name === FIREWALL_CHAIN)

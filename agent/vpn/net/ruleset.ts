@@ -33,6 +33,8 @@ export type Machine = {
   ways: ReadonlyMap<string, Way>
   /** Devices that forward only because of us, and so must forward nothing else. */
   forwarding: readonly string[]
+  /** The user ids, or ranges of them, whose sockets carry the traffic of containers. */
+  containerUids: readonly string[]
 }
 
 export const NO_RULES = ['inet', 'netdev'].map((it) => `table ${it} ${TABLE}\ndelete table ${it} ${TABLE}\n`).join('')
@@ -42,8 +44,13 @@ export function ownAddresses({ node, networks }: Wanted): string[] {
   return [ipv4Of(key), ...networks.map((id) => ipv6Of(Buffer.from(id, 'hex'), key))]
 }
 
-export function rulesetOf(wanted: Wanted, { ways, forwarding }: Machine): string {
-  const tunnel = [...sharedPort(wanted), ...firewall(wanted), ...router(wanted, forwarding)]
+export function rulesetOf(wanted: Wanted, { ways, forwarding, containerUids }: Machine): string {
+  const tunnel = [
+    ...sharedPort(wanted),
+    ...firewall(wanted),
+    ...contained(wanted, containerUids),
+    ...router(wanted, forwarding),
+  ]
   const relay = circuits(wanted, ways)
   return `${NO_RULES}${block(`table inet ${TABLE}`, tunnel)}\n${block(`table netdev ${TABLE}`, relay)}\n`
 }
@@ -114,7 +121,29 @@ function firewall(wanted: Wanted): string[] {
   ]
 }
 
-function router({ offers, forward, guests }: Wanted, forwarding: readonly string[]): string[] {
+/** A rootless container's traffic leaves through ordinary sockets, and would have the machine's grants. It may only reply, and use an exit. */
+function contained({ uses }: Wanted, uids: readonly string[]): string[] {
+  if (uids.length === 0) return []
+  return [
+    chain(
+      'sent',
+      'filter hook output priority 0',
+      uids.map((uid) => `oifname ${TUNNEL} meta skuid ${uid} goto contained`),
+    ),
+    block('chain contained', [
+      REPLIES,
+      ...(uses.includes('exit')
+        ? [
+            ...uses.flatMap((to) => (to === 'exit' ? [] : `ip daddr ${to} ${REFUSE}`)),
+            `ip daddr != ${set(NOT_INTERNET)} accept`,
+          ]
+        : []),
+      REFUSE,
+    ]),
+  ]
+}
+
+function router({ offers, forward, denied = [], guests }: Wanted, forwarding: readonly string[]): string[] {
   const real = new Map(offers.map(({ to, as = to }) => [as, to]))
   const granted = forward.flatMap(({ from, to, ports }) => {
     const source = from.filter((one) => isIPv4(one))
@@ -124,6 +153,11 @@ function router({ offers, forward, guests }: Wanted, forwarding: readonly string
         : `ct original ip daddr ${to} ip daddr ${real.get(to) as string}`
     const match = `ip saddr ${set(source)} ${target} oifname != ${TUNNEL}`
     return source.length === 0 ? [] : ports ? accepting(match, ports) : [`${match} accept`]
+  })
+  const refused = denied.flatMap(({ from, to, ports }) => {
+    const match = `ip saddr ${set(from)} ct original ip daddr ${to}`
+    const kinds = ports ? [...kindsOf(ports, 'icmp'), 'meta l4proto != { tcp, udp, icmp }'] : ['']
+    return kinds.map((kind) => `${match} ${kind} ${REFUSE}`)
   })
   const visiting = guests.flatMap(({ from, to, ports }) =>
     to.length === 0 ? [] : accepting(`ip saddr ${from} ip daddr ${set(to)} oifname ${TUNNEL}`, ports),
@@ -138,6 +172,7 @@ function router({ offers, forward, guests }: Wanted, forwarding: readonly string
       REPLIES,
       ERRORS,
       `iifname != ${TUNNEL} drop`,
+      ...refused,
       ...granted,
       ...visiting,
       REFUSE,
@@ -192,13 +227,16 @@ function sources(addresses: readonly string[]): string[] {
   return [...families].map(([family, all]) => `${family} saddr ${set(all)}`)
 }
 
-function accepting(match: string, { ping, tcp, udp }: Ports): string[] {
-  const echo = `${match.startsWith('ip6') ? 'icmpv6' : 'icmp'} type echo-request`
+function accepting(match: string, ports: Ports): string[] {
+  return kindsOf(ports, match.startsWith('ip6') ? 'icmpv6' : 'icmp').map((kind) => `${match} ${kind} accept`)
+}
+
+function kindsOf({ ping, tcp, udp }: Ports, icmp: 'icmp' | 'icmpv6'): string[] {
   const ports = Object.entries({ tcp, udp }).flatMap(([protocol, ranges]) => {
     const texts = ranges.map(([first, last]) => (first === last ? String(first) : `${first}-${last}`))
     return texts.length === 0 ? [] : [`${protocol} dport ${set(texts)}`]
   })
-  return [...(ping ? [echo] : []), ...ports].map((what) => `${match} ${what} accept`)
+  return [...(ping ? [`${icmp} type echo-request`] : []), ...ports]
 }
 
 function set(items: readonly string[]): string {

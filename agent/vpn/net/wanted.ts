@@ -57,6 +57,11 @@ export const wanted = z.strictObject({
   input: z.array(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
   /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. No `ports` means everything. */
   forward: z.array(z.strictObject({ from: addresses, to: destination, ports: ports.exactOptional() })).max(ITEMS_MAX),
+  /** What `forward` does not open after all. `to` is a subnet as members know it. No `ports` means everything. */
+  denied: z
+    .array(z.strictObject({ from: z.array(z.ipv4()).min(1).max(PEERS_MAX), to: subnet, ports: ports.exactOptional() }))
+    .max(ITEMS_MAX)
+    .exactOptional(),
   guests: z.array(z.strictObject({ from: z.ipv4(), to: z.array(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
   /** Datagrams between WireGuard's port and this place use `localPort`. */
   holes: z.array(place4.extend({ localPort: agentPort })).max(HOLES_MAX),

@@ -3,7 +3,14 @@ import { mkdirSync, mkdtempDisposableSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import { expect, it } from 'vitest'
-import { managerChecks } from '../../../agent/vpn/obstacles.ts'
+import { firewallChecks, managerChecks } from '../../../agent/vpn/obstacles.ts'
+
+it('advises opening the ports of circuits only on a public relay', () => {
+  const advice = (isPublicRelay: boolean) =>
+    firewallChecks([{ table: 'ip filter', hook: 'input', owner: 'ufw' }], isPublicRelay)[0]?.next
+  expect(advice(false)).toContain('ufw allow 7480/udp')
+  expect(advice(true)).toContain('ufw allow 7480,61000:61999/udp')
+})
 
 it.each([
   {

@@ -2,9 +2,11 @@
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { effectsOf } from '../../../agent/members/commands/policy-preview.ts'
+import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
-import { type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
-import { portsAt } from '../../../agent/vpn/plan.ts'
+import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'
+import { deniedAt, type Joined, portsAt, withDenied } from '../../../agent/vpn/plan.ts'
+import { withVpcs } from '../../../agent/vpn/vpc-plan.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { decide, grantsOf } from '../../../protocols/membership/policy.ts'
 import { ipv6Of } from '../../../protocols/vpn/addresses.ts'
@@ -55,6 +57,39 @@ it.each([
   expect(effectsOf(old, grantsOf([{ from: '*', to: '*', allow, deny }]), [member])).toEqual([effect])
 })
 
+describe('a router that offers 10.1.0.0/16', () => {
+  const askers = ['a', 'b'].map((peerId, at) => ({ subject: { ...member, peerId }, address: `240.0.0.${at}` }))
+  const rule = (from: string, allow: string[], deny: string[]) => ({ from, to: '*', allow, deny })
+  const denied = (...rules: ReturnType<typeof rule>[]) => deniedAt(grantsOf(rules), member, ['10.1.0.0/16'], askers)
+
+  it.each([
+    ['10.1.0.9/32', [{ to: '10.1.0.9/32' }]],
+    ['10.0.0.0/8', [{ to: '10.1.0.0/16' }]],
+    ['10.1.7.0/24 tcp/22', [{ to: '10.1.7.0/24', ports: { ping: false, tcp: [[22, 22]], udp: [] } }]],
+    ['10.2.0.0/16', []],
+  ])('refuses what a denial of %s has in common with it, to that member alone', (what, expected) => {
+    for (const granted of ['route:use *', 'route:use 10.1.0.0/16'])
+      expect(denied(rule('*', [granted], []), rule('peer:a', [], [`route:use ${what}`]))).toEqual(
+        expected.map((one) => ({ ...one, from: ['240.0.0.0'] })),
+      )
+  })
+
+  it('spares a member whose grant is an exception to the denial', () => {
+    const verb = 'route:use 10.1.0.9/32'
+    expect(denied(rule('*', [], [verb]), rule('peer:a', [verb], []))).toEqual([
+      { from: ['240.0.0.1'], to: '10.1.0.9/32' },
+    ])
+  })
+})
+
+it('gives the limited addresses of VPCs to running containers first, and lets those keep them', () => {
+  const seats = (container: string, length: number, isRunning: boolean) =>
+    Array.from({ length }, (_, at) => ({ container, vpc: `v${at}`, isRunning }))
+  const [waiting, greedy, old] = [seats('a', LEASES_MAX, false), seats('b', LEASES_MAX, true), seats('c', 1, true)]
+  const leases = [...waiting, ...old].map((one) => ({ ...one, isWorking: false }))
+  expect(servedAmong([...waiting, ...greedy, ...old], leases)).toEqual([...old, ...greedy.slice(0, -1)])
+})
+
 describe('the helper', () => {
   const [id, key] = ['11'.repeat(32), Buffer.alloc(32).toString('base64')]
   const inside = ipv6Of(fromHex(id), fromHex(id))
@@ -93,6 +128,25 @@ describe('the helper', () => {
       peers: [{ vpcs: [inside] }],
       containers: [inside],
     })
+  })
+
+  it('is never sent more containers and hosts of VPCs than it takes', () => {
+    const many = Array.from({ length: ITEMS_MAX + 1 }, () => inside)
+    const devices = Array.from({ length: 64 }, (_, at) => ({ key: Buffer.alloc(32, at), member: { peerId: `p${at}` } }))
+    const peers = devices.map((one) => ({ key: one.key.toString('base64'), addresses: [], routes: [], untilMs: 2 }))
+    const joined = [{ site: { network: { id } }, devices }] as unknown as Joined[]
+    for (const hosting of [devices.slice(0, 1), devices]) {
+      const hosts = Object.fromEntries(hosting.map((one) => [one.member.peerId, many]))
+      const sent = withVpcs({ ...greedy, peers }, joined, new Map([[id, { containers: many, hosts }]]))
+      expect(wanted.safeParse(sent).success).toBe(true)
+      expect(JSON.stringify(sent).length).toBeLessThan(WANTED_BYTES_MAX / 2)
+    }
+  })
+
+  it('is told to route for nobody when there are too many denials', () => {
+    const denials = (length: number) => Array.from({ length }, () => ({ from: ['240.1.2.3'], to: '10.1.0.9/32' }))
+    expect(wanted.parse(withDenied(greedy, denials(ITEMS_MAX))).forward).toEqual(greedy.forward)
+    expect(wanted.parse(withDenied(greedy, denials(ITEMS_MAX + 1))).forward).toEqual([])
   })
 
   const side = { address: '192.0.2.1', port: 53, localPort: 53 }
