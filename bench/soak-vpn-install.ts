@@ -89,6 +89,7 @@ async function soak(machine: Machine): Promise<void> {
   print(`Two restarts and an upgrade: ${pings}`)
   const [sent = 0, received = 0] = pings.match(/\d+/g)?.map(Number) ?? []
   assert.ok(sent - received <= 1, 'only the last ping may be unanswered')
+  assert.equal(await shell('pgrep -cx nft'), '1', 'one monitor watches for flushed rules')
   await shell('ip -n peer link del stock; ip link del wire; ip netns del peer')
 
   // The machine's network namespace outlives it, so it is emptied as a reboot would empty it.

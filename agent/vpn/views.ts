@@ -107,7 +107,7 @@ export function warningsOf({ tunnel, fault, choices: { exit } }: Vpn): Warning[]
 }
 
 export function checksOf({ tunnel }: Vpn): Check[] {
-  if (tunnel?.status?.engine === undefined) return []
+  if (tunnel?.status?.engine === undefined || tunnel.fault !== undefined) return []
   const { engine, firewalls, diversions } = tunnel.status
   const slow =
     'the VPN is up, with wireguard-go; the kernel’s WireGuard is faster, and so is a wireguard-go from 2023 or later'

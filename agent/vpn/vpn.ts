@@ -1,9 +1,12 @@
 /** Carries out the user's choices: starts and stops the tunnel, and changes routes, exits and guests. */
+
 import { randomBytes } from 'node:crypto'
+import { networkInterfaces } from 'node:os'
 import { subnetFault } from '../../protocols/vpn/addresses.ts'
 import { publicKeyOf } from '../../protocols/vpn/probe.ts'
 import { ROUTES_MAX } from '../../protocols/vpn/records.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { VPN_DEVICE } from '../loopback-names.ts'
 import { findMember } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { Turns } from '../turns.ts'
@@ -244,7 +247,11 @@ export class Vpn implements AsyncDisposable {
       } else await this.#stopTunnel()
       for (const [id, site] of sites) if (this.choices.networks[id] === undefined) site.withdraw()
       if (this.tunnel === undefined && settings.isApplied) {
-        await this.#net.clear()
+        await this.#net.clear().catch((error: AgentError) => {
+          // `agent uninstall --vpn` has removed both the helper and the device.
+          const isGone = (error.cause as NodeJS.ErrnoException | undefined)?.code === 'ENOENT'
+          if (!isGone || VPN_DEVICE in networkInterfaces()) throw error
+        })
         settings.set('paths', { links: {}, relayed: [] })
         settings.set('isApplied', false)
       }

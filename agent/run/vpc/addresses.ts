@@ -81,10 +81,16 @@ export class Addresses implements AsyncDisposable {
   warnings(): Warning[] {
     const fault = this.#isFull
       ? { message: `this machine gives out at most ${LEASES_MAX}`, next: '`agent vpc ls` shows which apps have them.' }
-      : this.#tries.values().find((one) => one.fault)?.fault
+      : this.#leases.flatMap((one) => (one.isWorking ? [] : (this.#tries.get(this.#addressOf(one))?.fault ?? [])))[0]
     if (fault === undefined) return []
     const message = `a container of ${this.#deps.network.name} has no address in the VPN: ${fault.message}`
-    return [{ code: 'vpc.no_address', message, next: fault.next ?? '`journalctl -u undernet-net` may show more.' }]
+    return [
+      {
+        code: 'vpc.no_address',
+        message,
+        next: fault.next ?? '`journalctl -u undernet -u undernet-net` may show more.',
+      },
+    ]
   }
 
   /** Follows the instances, the records and the VPN. Never throws. */

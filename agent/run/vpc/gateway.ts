@@ -126,7 +126,9 @@ export class Gateway implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     this.close()
-    await removeContainer(this.#deps.podman, this.#init.container)
+    const remove = () => removeContainer(this.#deps.podman, this.#init.container)
+    // It exits once it is closed, and Podman fails if that happens during the removal.
+    await remove().catch(remove)
   }
 
   async #start(signal: AbortSignal): Promise<void> {

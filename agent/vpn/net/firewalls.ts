@@ -53,12 +53,11 @@ export async function isFilterStrict(): Promise<boolean> {
 /** `nft flush ruleset` opens every port to the members, so it cannot wait for the next check. Our own changes are reported too. */
 export function onTableDeleted(listener: () => Promise<void>): void {
   const env = { PATH: process.env.PATH }
-  const monitor = spawn('setpriv', ['--pdeathsig', 'KILL', 'nft', 'monitor', 'destroy', 'tables'], {
-    env,
-    stdio: ['ignore', 'pipe', 'ignore'],
-  })
+  // It ends when its input closes, which is when the helper does. `setpriv --pdeathsig` needs a system call that the unit forbids.
+  const script = 'exec 3<&0; (read -r _ <&3; kill $$) >/dev/null & exec nft monitor destroy tables'
+  const monitor = spawn('/bin/sh', ['-c', script], { env, stdio: ['pipe', 'pipe', 'ignore'] })
   monitor.on('error', () => undefined)
-  monitor.on('close', () =>
+  monitor.on('exit', () =>
     process.stderr.write('`nft monitor` is not running, so flushed rules return only at the next check\n'),
   )
   createInterface({ input: monitor.stdout }).on('line', (line) => {
