@@ -382,7 +382,6 @@ in
       path = [
         pkgs.iproute2
         pkgs.nftables
-        pkgs.util-linux
         pkgs.wireguard-tools
       ];
     };

@@ -429,7 +429,7 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     await dashboard.shows('lone created work')
     await dashboard.press(/^\d more$/)
     expect(await dashboard.problems()).toEqual([])
-    await dashboard.dialog.getByRole('button', { name: 'What to do' }).first().click()
+    await dashboard.dialog.getByRole('listitem').filter({ hasText: 'configured service a' }).getByRole('button').click()
     await dashboard.shows('Choose the network', dashboard.dialog)
     await lone.end()
     await dashboard.shows('The agent is not responding')
