@@ -81,7 +81,7 @@ export function withDenied(plan: Plan, denied: Denied): Plan {
 
 /** The policy compares subnets as text. So a router also refuses what the denial of any subnet has in common with one that it offers. */
 export function deniedAt(
-  grants: readonly Grant[],
+  grants: Grant[],
   router: Subject,
   offered: readonly string[],
   askers: readonly { subject: Subject; address: string }[],

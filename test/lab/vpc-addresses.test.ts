@@ -178,20 +178,27 @@ describe('VPCs in the VPN', needs('namespaces', 'wireguard', 'rootless podman'),
     await says(net.agents.pi, 'route', 'rm', '45.99.0.0/16')
   })
 
-  test('gives containers no raw sockets, and the tunnel no packet of another IP version', async () => {
-    const NET_RAW = 1n << 13n
-    expect(BigInt(`0x${await inside('web', "awk '/CapBnd/ { print $2 }' /proc/1/status")}`) & NET_RAW).toBe(0n)
-    const device = containerDevice(at.web)
-    expect((await beside('web', `ip -details link show ${device}`)).stdout).toContain('gso_max_segs 1 ')
-    const forging = (version: number) =>
-      `nft 'table netdev forging { chain c { type filter hook egress device "${device}" priority 0; ip6 version set ${version}; }; }'`
-    const counting = `nft 'table netdev seen { chain c { type filter hook egress device undernet0 priority 0; @nh,0,4 5 counter; }; }'`
-    expect([(await net.shell('nas', counting)).code, (await beside('web', forging(5))).code]).toEqual([0, 0])
-    await pings('web', at.db)
-    await beside('web', 'nft delete table netdev forging')
-    const { stdout } = await net.shell('nas', 'nft list table netdev seen; nft delete table netdev seen')
-    expect(stdout).toContain('counter packets 0')
-  })
+  test(
+    'gives containers no raw sockets, and the tunnel no packet of another IP version',
+    needs('python3'),
+    async () => {
+      const NET_RAW = 1n << 13n
+      expect(BigInt(`0x${await inside('web', "awk '/CapBnd/ { print $2 }' /proc/1/status")}`) & NET_RAW).toBe(0n)
+      const device = containerDevice(at.web)
+      expect((await beside('web', `ip -details link show ${device}`)).stdout).toContain('gso_max_segs 1 ')
+      const frames = `from socket import *
+for version in 5, 6:
+  header = bytes([version << 4, 0, 0, 0, 0, 0, 253, 64]) + inet_pton(AF_INET6, "${at.web}") + inet_pton(AF_INET6, "${at.db}")
+  socket(AF_PACKET, SOCK_DGRAM).sendto(header, ("${device}", 0x86dd, 0, 0, bytes.fromhex("02756e640002")))`
+      const counters = '@nh,0,4 5 counter; @nh,0,4 6 @nh,48,8 253 counter;'
+      const hook = 'type filter hook egress device undernet0 priority 0;'
+      await net.shell('nas', `nft 'table netdev seen { chain c { ${hook} ${counters} }; }'`)
+      await beside('web', `python3 -c '${frames}'`)
+      const counted = async () => (await net.shell('nas', 'nft list table netdev seen')).stdout.match(/packets \d+/g)
+      await expect.poll(counted).toEqual(['packets 0', 'packets 1'])
+      await net.shell('nas', 'nft delete table netdev seen')
+    },
+  )
 
   test('keeps the peers when the links of containers cannot be set up', async () => {
     // Nobody but its owner may change this table.
