@@ -556,7 +556,7 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
 
     await says(laptop, 'dashboard', '--unshare')
     await tablet.shows('The agent is not responding')
-    expect((await laptop.json<Share>('dashboard', '--share')).key).not.toBe(key)
+    expect((await laptop.json<Share>('dashboard', '--share', '--network', 'home')).key).not.toBe(key)
     await tablet.shows('This link is not valid')
     expect(tablet.faults).toEqual([])
   })
