@@ -1,15 +1,14 @@
 /** A real Chromium for the dashboard, with an accessibility check and screenshots. */
-import { chmodSync, mkdirSync, readFileSync, writeFileSync } from 'node:fs'
-import { createRequire } from 'node:module'
+import { chmodSync, mkdirSync, writeFileSync } from 'node:fs'
 import { join } from 'node:path'
+import axe from 'axe-core'
 import { type Browser, type BrowserContextOptions, chromium, type Locator, type Page } from 'playwright-core'
 import type { RealAgent } from './agents.ts'
 import { SOON_MS_MAX } from './waiting.ts'
 
 /** Kept after the run, for people to look at. */
-export const SCREENSHOTS = join(import.meta.dirname, 'screenshots')
+const SCREENSHOTS = join(import.meta.dirname, 'screenshots')
 const CHROMIUM = '/usr/bin/chromium'
-const AXE = readFileSync(createRequire(import.meta.url).resolve('axe-core/axe.min.js'), 'utf8')
 
 type Violation = { id: string; nodes: { html: string; failureSummary: string }[] }
 
@@ -68,7 +67,7 @@ export class Dashboard implements AsyncDisposable {
   /** What axe-core finds, in light and in dark, and whatever sticks out of the screen. */
   async problems(): Promise<string[]> {
     const { page } = this
-    if (await page.evaluate('typeof axe === "undefined"')) await page.evaluate(AXE)
+    if (await page.evaluate('typeof axe === "undefined"')) await page.evaluate(axe.source)
     const wasDark = await page.evaluate<boolean>('matchMedia("(prefers-color-scheme: dark)").matches')
     const found: Violation[] = []
     // Only colours differ between the two.

@@ -13,7 +13,7 @@ const API = 'dashboard/v1/'
 const TEXT_LENGTH_MAX = 400
 const SESSION_KEY = 'undernet.session'
 
-export type Query = Record<string, string | number | boolean | undefined>
+type Query = Record<string, string | number | boolean | undefined>
 type Options = { query?: Query; body?: object; signal?: AbortSignal; isExact?: boolean }
 
 /** A `view` key stays in the address, so that it can be bookmarked. A `code` is exchanged for a session. */
