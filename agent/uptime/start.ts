@@ -52,6 +52,14 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
     if (slot !== slotOf(wallMs)) save()
     slot = slotOf(wallMs)
   }
+  /** For timers: a database that has become corrupt must not end the agent. */
+  const trySample = () => {
+    try {
+      sample()
+    } catch (error) {
+      log.warn({ reason: reasonOf(error) }, 'uptime.sample_failed')
+    }
+  }
   const view = ({ confinedTo }: Caller): Uptime => {
     sample()
     const { traffic, services: all, ...rest } = history.view(Date.now())
@@ -65,12 +73,12 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
   return {
     routes: uptimeRoutes(view),
     open(stack) {
-      const regular = setInterval(sample, SAMPLE_MS).unref()
+      const regular = setInterval(trySample, SAMPLE_MS).unref()
       let settling: NodeJS.Timeout | undefined
       const sampleSoon = () => {
         settling ??= setTimeout(() => {
           settling = undefined
-          sample()
+          trySample()
         }, SETTLE_MS).unref()
       }
       const unlisten = router.services.onChange(sampleSoon)
@@ -79,7 +87,7 @@ export function startUptime({ db, log }: Context, { networks, router, storage }:
         unlisten()
         clearInterval(regular)
         clearTimeout(settling)
-        sample()
+        trySample()
         save()
       })
     },
