@@ -97,10 +97,6 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
 
   it('shows a busy network, in light and dark, from a phone to a 4K screen', async () => {
     await publishFilm('holiday.mkv', 1)
-    const stop = new AbortController()
-    const getting = Array.fromAsync(laptop.client.events('fetch', { ref: 'nas/holiday.mkv' }, stop.signal)).catch(
-      () => {},
-    )
     await using dashboard = await Dashboard.open(browser, laptop)
     const { page } = dashboard
     await dashboard.shows('Only this machine has the root key of home')
@@ -109,6 +105,10 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     await dashboard.press('Close')
     await laptop.client.post('networks/home/root/export', { passphrase: 'long enough' })
     await dashboard.shows('All is well 3 machines, 3 online')
+    const stop = new AbortController()
+    const getting = Array.fromAsync(laptop.client.events('fetch', { ref: 'nas/holiday.mkv' }, stop.signal)).catch(
+      () => {},
+    )
     for (const name of ['nas', 'pi'])
       await dashboard.shows(new RegExp(`^${name} [\\d.]+ .iB/s`), dashboard.block('Transfers'))
     await dashboard.shows(/on (nas, pi|pi, nas)|laptop \(part\)/, dashboard.block('Shared'))
@@ -242,7 +242,8 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
       await press(`Cancel ${film}`)
       await asks('cancel', 'agent transfers cancel')
       await press('Stop downloading')
-      await dashboard.shows(/^cancelled/, dashboard.block('Transfers'))
+      await dashboard.shows(/^cancelled/, dashboard.block('Transfers').getByRole('listitem').filter({ hasText: film }))
+      await dashboard.dialog.waitFor({ state: 'hidden' })
       await tells(/cancelled/i)
       await press(`Pin ${film}`)
       await press(`Pause ${film}`)
