@@ -4,7 +4,7 @@ import { showDuration, showMs, showSize } from '../../cli/measures.ts'
 import { command, Field, Form, NAME_FIELD, showDialog } from '../../page/actions.tsx'
 import { at, call, isReadOnly } from '../../page/api.tsx'
 import { useLive, useLoaded } from '../../page/live.tsx'
-import { useNetwork } from '../../page/network.tsx'
+import { useMembers, useNetwork } from '../../page/network.tsx'
 import { Button, Copyable, Facts, Failure, Sentence } from '../../page/parts.tsx'
 import type { PingResult } from '../../peers/api.ts'
 import type { ConfinedStatus } from '../../status/api.ts'
@@ -15,8 +15,9 @@ const WARNINGS_MAX = 10
 
 type Props = { network: string; member: MemberView }
 
-export function Machine(props: Props) {
-  const { network, member } = props
+export function Machine({ network, member: clicked }: Props) {
+  const member = useMembers(network)?.find(({ peerId }) => peerId === clicked.peerId) ?? clicked
+  const props = { network, member }
   const { peerId, name, own, labels } = member
   const status = useLive<ConfinedStatus>('status')
   const id = status?.networks.find((one) => one.name === network)?.id
@@ -25,7 +26,7 @@ export function Machine(props: Props) {
   const remote = useLoaded(
     async (signal) =>
       isAsked ? call<ConfinedStatus>('GET', at`on/${peerId}/status`, { query: { network: id }, signal }) : undefined,
-    [],
+    [isAsked],
   )
   const { may = [], rootKey = 'absent' } = useNetwork(network) ?? {}
   const its = own ? status : remote.value
@@ -36,7 +37,7 @@ export function Machine(props: Props) {
     <>
       <Facts>
         {[
-          ['State', member.state === 'here' ? 'online' : 'offline'],
+          ['State', member.state === 'here' || peer ? 'online' : 'offline'],
           ['Connection', peer && `${peer.path}, for ${showDuration(peer.connectedSeconds)}`],
           ['Address', peer?.address.replace(/\/p2p\/\w+$/, '')],
           ['Version', its && `${its.version}, up for ${showDuration(its.uptimeSeconds)}`],

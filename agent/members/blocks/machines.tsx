@@ -55,7 +55,7 @@ export function Machines({ status, network }: { status: ConfinedStatus; network:
                 class={`machine ${member.own ? 'own' : ''}`}
                 onClick={() => showDialog(member.name, <Machine network={network} member={member} />)}
               >
-                <span class={`dot ${member.state === 'here' ? 'good' : 'off'}`} />
+                <span class={`dot ${member.state === 'here' || peers.has(member.peerId) ? 'good' : 'off'}`} />
                 <span class="name">{member.name}</span>
                 <span class="note">{wayTo(member, peers.get(member.peerId))}</span>
               </button>
