@@ -36,7 +36,7 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
   })
 
   it('tells a browser what it is', async () => {
-    expect(await prints('curl -fsS http://127.0.0.1:7478/')).toContain('agent status')
+    expect(await prints('curl -fsS http://127.0.0.1:7478/')).toContain('agent dashboard')
   })
 
   it('refuses to reload a broken configuration, and warns until it is corrected', async () => {
