@@ -19,8 +19,8 @@ export type Access = {
 export type Caller =
   /** A user of the local socket, or the holder of an access token that such a user created. Both act for the whole node. */
   | { kind: 'local' | 'token'; confinedTo?: never }
-  /** The holder of the read-only dashboard's link. Confined if this node is in several closed networks. */
-  | { kind: 'viewer'; confinedTo?: { id: string; name: string } | undefined }
+  /** The holder of the read-only dashboard's link, who sees only the network that it is shared in. */
+  | { kind: 'viewer'; confinedTo: { id: string; name: string } }
   | {
       kind: 'member'
       peerId: string

@@ -26,7 +26,7 @@ export function isLocalRead({ method, remote, asksPeers }: Route): boolean {
 }
 
 /** @throws {AgentError} `not-allowed` if the route would show a confined caller other networks */
-export function checkConfinement({ confines }: Route, { confinedTo }: Caller): void {
+function checkConfinement({ confines }: Route, { confinedTo }: Caller): void {
   if (confinedTo !== undefined && confines !== true)
     throw new AgentError(
       'not-allowed',
@@ -49,7 +49,7 @@ export class Changes {
     const reader = caller.kind === 'local' ? this.#local : this.#remote
     while (!signal.aborted) {
       for (const watch of watches) {
-        const change = await reader.changeOf(watch, signal)
+        const change = await reader.changeOf(watch, caller.kind === 'member' ? caller.peerId : caller.kind, signal)
         if (change !== undefined) yield change
       }
       await pause(PAUSE_MS, signal)
@@ -57,12 +57,24 @@ export class Changes {
   }
 }
 
-/** Each stream has at most one read waiting. */
+/** Each caller has at most one read waiting, however many streams it opens. */
 class Reader {
   readonly #turns = new Turns()
+  readonly #callers = new Map<string, { turns: Turns; waiting: number }>()
   readonly #budget = new CpuBudget(CPU_SHARE)
 
-  changeOf(watch: Watch, signal: AbortSignal): Promise<Change | undefined> {
+  async changeOf(watch: Watch, caller: string, signal: AbortSignal): Promise<Change | undefined> {
+    const own = this.#callers.get(caller) ?? { turns: new Turns(), waiting: 0 }
+    this.#callers.set(caller, own)
+    own.waiting++
+    try {
+      return await own.turns.take(() => this.#read(watch, signal))
+    } finally {
+      if (--own.waiting === 0) this.#callers.delete(caller)
+    }
+  }
+
+  #read(watch: Watch, signal: AbortSignal): Promise<Change | undefined> {
     return this.#turns.take(async () => {
       await pause(this.#budget.waitMs, signal)
       if (signal.aborted) return undefined

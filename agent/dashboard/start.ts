@@ -107,6 +107,7 @@ export function startDashboard({ config, db, log, stack }: Context<DaemonConfig>
       app.post(`${API_PATH}/session`, handOver(signIn), () => undefined)
       app.all(`${API_PATH}/*`, handOver(site.serve), () => undefined)
     },
+    ports: () => [wall.port],
     join: (network, stack) => wall.join(network, stack),
     storedFor: () => [sessions.shared()?.network ?? []].flat(),
     forget(id) {

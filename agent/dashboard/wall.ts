@@ -1,12 +1,10 @@
 /**
  * The read-only dashboard, for the tablet on the wall: a second listener on loopback, offered to the members of one network as a service. It
- * serves only `read` endpoints, and only with the key from the link, so it can ignore who connects and under which host name.
+ * serves only `read` endpoints, confined to that network, and only with the key from the link, so it can ignore who connects and under which host name.
  */
 import { once } from 'node:events'
 import type { Server } from 'node:http'
 import type { AddressInfo, Socket } from 'node:net'
-import type { Caller } from '../api/caller.ts'
-import type { Call, Route } from '../api/route.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { serializeRequests } from '../http/pipelining.ts'
@@ -15,7 +13,7 @@ import { serviceName } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
 import { Turns } from '../turns.ts'
 import type { Ended, Share } from './api.ts'
-import { checkConfinement, isLocalRead } from './changes.ts'
+import { isLocalRead } from './changes.ts'
 import type { Sessions } from './sessions.ts'
 import { SHARED_SERVICE } from './shared-service.ts'
 import { Site, type SiteOptions } from './site.ts'
@@ -35,6 +33,8 @@ export class Wall {
   readonly #deps: Deps
   readonly #turns = new Turns()
   #running: AsyncDisposable | undefined
+  /** While it listens. No other offer may lead there. */
+  port: number | undefined
 
   constructor(deps: Deps) {
     this.#deps = deps
@@ -84,6 +84,7 @@ export class Wall {
   async #stop(): Promise<void> {
     await using _stopping = this.#running
     this.#running = undefined
+    this.port = undefined
   }
 
   async #start(shared: { id: string; name: string }): Promise<AsyncDisposable> {
@@ -94,35 +95,22 @@ export class Wall {
       throw new AgentError('failed', `the network ${network} is not running`, { next: '`agent status` shows why.' })
     await using stack = new AsyncDisposableStack()
     const next = 'Run `agent dashboard --share` on that machine to get its current link.'
-    const caller: Caller = {
-      kind: 'viewer',
-      // Decided at each use, so that an open stream does not show a network that this node joins later.
-      get confinedTo() {
-        return admission.networks.list().length > 1 ? shared : undefined
-      },
-    }
     const site = new Site({
       log,
       explain,
-      routes: () => routes().filter(isLocalRead).map(confining),
-      caller,
+      routes: () => routes().filter((one) => isLocalRead(one) && one.confines),
+      caller: { kind: 'viewer', confinedTo: shared },
       refusal: (_request, key) =>
         sessions.isSharedKey(key) ? undefined : new AgentError('not-allowed', 'this link is not valid', { next }),
     })
     const server = serverOf(stack.use(site))
     await once(server.listen(0, '127.0.0.1'), 'listening')
     stack.defer(() => server.close().closeAllConnections())
-    stack.use(offers.offerBuiltIn(SHARED_SERVICE, (server.address() as AddressInfo).port, 'agent dashboard --unshare'))
+    const { port } = server.address() as AddressInfo
+    stack.use(offers.offerBuiltIn(SHARED_SERVICE, port, 'agent dashboard --unshare'))
+    this.port = port
     return stack.move()
   }
-}
-
-function confining(route: Route): Route {
-  const handle = (call: Call<unknown>) => {
-    checkConfinement(route, call.caller)
-    return (route.handle as (call: Call<unknown>) => unknown)(call)
-  }
-  return { ...route, handle } as Route
 }
 
 function serverOf(site: Site): Server {

@@ -13,7 +13,7 @@ import {
   NAME_PATTERN,
   reasonFault,
 } from '../../protocols/membership/words.ts'
-import { networkFor, sees } from '../api/caller.ts'
+import { type Caller, networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
 import { count, networkRef, newPassphrase, PASSPHRASE_LENGTH_MAX, time } from '../api/schemas.ts'
 import type { MemberRequests } from './members.ts'
@@ -257,7 +257,7 @@ const networkDetail = z.object({
   rootKey: z.enum(['here', 'exported', 'absent']),
   /** null until a policy has been received. */
   policyVersion: count.nullable(),
-  /** Those created by this node. */
+  /** Those created by this node. Empty for callers on other machines. */
   invitations: z.array(invitation),
 })
 export type NetworkDetail = z.infer<typeof networkDetail>
@@ -427,6 +427,10 @@ export function memberRoutes(api: MembershipApi): Route[] {
   return [...networkRoutes(api), ...invitationRoutes(api), ...certificateRoutes(api), ...policyRoutes(api)]
 }
 
+function shownTo({ kind }: Caller, network: NetworkDetail): NetworkDetail {
+  return kind === 'local' ? network : { ...network, invitations: [] }
+}
+
 function networkRoutes(api: MembershipApi): Route[] {
   return [
     route({
@@ -439,7 +443,7 @@ function networkRoutes(api: MembershipApi): Route[] {
       handle: ({ caller }) => {
         const { networks, open } = api.networks()
         return {
-          networks: networks.filter(({ name }) => sees(caller, name)),
+          networks: networks.filter(({ name }) => sees(caller, name)).map((one) => shownTo(caller, one)),
           open: sees(caller, open?.name) ? open : null,
         }
       },
@@ -460,7 +464,7 @@ function networkRoutes(api: MembershipApi): Route[] {
       summary: 'Show a network by its local name or a prefix of its id',
       input: networkRequest,
       reply: networkDetail,
-      handle: ({ input, caller }) => api.network(networkFor(caller, input.network) ?? input.network),
+      handle: ({ input, caller }) => shownTo(caller, api.network(networkFor(caller, input.network) ?? input.network)),
     }),
     route({
       method: 'DELETE',

@@ -139,8 +139,10 @@ export class RunningNetworks {
     const [certified] = (closed ? [closed] : this.closed()).flatMap(({ names }) => names.nameOf(peerId) ?? [])
     if (certified !== undefined || closed !== undefined) return certified ?? null
     const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
-    if (chosen === null) return null
-    return this.closed().some(({ members }) => members.byName(chosen.toLowerCase()).length > 0) ? null : chosen
+    // Other characters can look like a member's name.
+    if (chosen === null || !/^[\w.-]+$/.test(chosen)) return null
+    const [first = ''] = chosen.toLowerCase().split('.')
+    return this.closed().some(({ members }) => members.byName(first).length > 0) ? null : chosen
   }
 
   /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */

@@ -232,7 +232,9 @@ export class Acceptor implements AsyncDisposable {
     signal: AbortSignal,
   ): Promise<void> {
     await connected(socket, withTimeout(CONNECT_MS_MAX, signal))
-    this.#expectApplication({ host: socket.remoteAddress ?? '', port: socket.remotePort ?? offer.port }, socket)
+    // The agent's own offers lead to its ports on purpose.
+    if (offer.endedBy === undefined)
+      this.#expectApplication({ host: socket.remoteAddress ?? '', port: socket.remotePort ?? offer.port }, socket)
     readBeforeFailing(socket)
     if (offer.proxyProtocol) socket.write(proxyHeader(caller, offer))
   }

@@ -215,7 +215,7 @@ export class Router implements AsyncDisposable {
     const withoutNetwork = this.#declared.map(parseOffer).filter(({ network }) => this.#placeOf(network) === undefined)
     const offered = [
       ...this.#declared.map(parseOffer),
-      ...this.networks().flatMap(({ offers }) => offers.list().filter(({ instancePorts }) => !instancePorts)),
+      ...this.networks().flatMap(({ offers }) => offers.list().filter((one) => !one.instancePorts && !one.endedBy)),
     ]
     const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
     return [

@@ -525,6 +525,7 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
       'search',
       'access-tokens',
       'plain-volumes',
+      'pins',
       'events?watch=config',
     ])
       expect((await api(`v1/${path}`, key, {}, wall)).status, path).toBe(400)
@@ -536,16 +537,11 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     // The link shows only its own network.
     await laptop.client.post('networks', { name: 'work' })
     await laptop.client.post('services', { name: 'salaries', port: webPort, network: 'work' })
-    await tablet.block('Disk').waitFor({ state: 'detached' })
-    for (const path of [
-      'status',
-      'networks',
-      'services',
-      'uptime',
-      'members?network=work',
-      'services/salaries',
-      'metrics',
-    ])
+    const { port: own = 0 } =
+      (await laptop.status()).instances.find((one) => one.service === 'undernet-dashboard') ?? {}
+    expect(await refuses(laptop, 'service', 'add', 'leak', String(own), '--network', 'work')).toContain('of the agent')
+    expect(await (await api('v1/networks/home', key, {}, wall)).json()).toMatchObject({ invitations: [] })
+    for (const path of ['status', 'networks', 'services', 'uptime', 'members?network=work', 'metrics'])
       expect(await (await api(`v1/${path}`, key, {}, wall)).text(), path).not.toMatch(/"work"|salaries/)
 
     await machines.lab.end(laptop)

@@ -77,7 +77,7 @@ async function printShared({ client, terminal, isJson }: Session, network: strin
   if (isJson) return terminal.json({ url, address, key })
   terminal.print(terminal.style('bold', url))
   terminal.note(
-    'With this link, members can see the network’s machines, services and apps, and this machine’s transfers, but change nothing.',
+    'With this link, members can see the network’s machines, transfers, services, apps and volumes, but change nothing.',
     'For a device without an agent, such as a tablet, forward it to your LAN (unencrypted):',
     `  agent forward ${address} 0.0.0.0:${LAN_PORT}`,
     `  Then open http://THIS-MACHINE:${LAN_PORT}/#view=${key}, with this machine’s IP address.`,
