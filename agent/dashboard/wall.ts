@@ -89,7 +89,7 @@ export class Wall {
 
   async #start(shared: { id: string; name: string }): Promise<AsyncDisposable> {
     const network = shared.name
-    const { sessions, admission, router, routes, log, explain } = this.#deps
+    const { sessions, router, routes, log, explain } = this.#deps
     const offers = router.get(network)?.offers
     if (offers === undefined)
       throw new AgentError('failed', `the network ${network} is not running`, { next: '`agent status` shows why.' })
