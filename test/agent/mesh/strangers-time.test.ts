@@ -7,6 +7,7 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
+import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import type { Raw } from '../../../agent/mesh/limits/held-connection.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
@@ -141,13 +142,13 @@ it('is handed on in pieces, and what a member sends as it comes', async () => {
 })
 
 describe('the event loop goes on turning', () => {
-  /** Of all that the event loop did until `isDone`, how much of the time its longest turn took. */
+  /** Of all that the event loop did until `isDone`, how much of the time its longest turn took. Turns are in CPU time, which other programs do not stretch. */
   async function longestShare(isDone: () => boolean): Promise<number> {
     const startedMs = performance.now()
     let longestMs = 0
-    for (let beforeMs = startedMs; !isDone(); ) {
+    for (let beforeMs = cpuMs(); !isDone(); ) {
       await nextTurn()
-      const now = performance.now()
+      const now = cpuMs()
       longestMs = Math.max(longestMs, now - beforeMs)
       beforeMs = now
     }
