@@ -42,7 +42,8 @@ let
         builder = "/bin/bash";
         args = [
           "-c"
-          "/bin/mkdir -p $out/bin; /bin/ln -s ${node} $out/bin/node"
+          # Nix kills a builder that has closed its output. Without `exit`, bash would become ln, which closes it just before it ends.
+          "/bin/mkdir -p $out/bin; /bin/ln -s ${node} $out/bin/node; exit"
         ];
       };
   pkgs = {
