@@ -12,8 +12,8 @@ import type { ServiceList } from '../../routing/api.ts'
 import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList, PolicyView } from '../api.ts'
 import { grantsIn } from '../policy-edit.ts'
+import { doubtsAbout, effectsOf, matchesOf } from '../policy-preview.ts'
 import { networkNamed } from './network-named.ts'
-import { doubtsAbout, effectsOf, matchesOf } from './policy-preview.ts'
 
 type Change = {
   network: string | undefined

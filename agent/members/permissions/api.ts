@@ -5,8 +5,8 @@ import { count, networkRef, ref } from '../../api/schemas.ts'
 import type { Networks } from '../../identity/networks.ts'
 import { publisherOf } from '../../identity/peer-id.ts'
 import type { MembershipApi } from '../api.ts'
-import { effectsOf } from '../commands/policy-preview.ts'
 import { edited, grantsIn } from '../policy-edit.ts'
+import { effectsOf } from '../policy-preview.ts'
 
 /** Together with the largest policy, about a second's work. */
 const QUESTIONS_MAX = 64

@@ -1,7 +1,7 @@
 /** From grants to ports, and what the helper takes from an agent that it does not trust. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { effectsOf } from '../../../agent/members/commands/policy-preview.ts'
+import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { LEASES_MAX, servedAmong } from '../../../agent/run/vpc/addresses.ts'
 import { permitted } from '../../../agent/vpn/net/allowed.ts'
 import { ITEMS_MAX, WANTED_BYTES_MAX, type Wanted, wanted } from '../../../agent/vpn/net/wanted.ts'

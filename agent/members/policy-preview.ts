@@ -8,9 +8,9 @@ import {
   rulesOf,
   type Subject,
   selects,
-} from '../../../protocols/membership/policy.ts'
-import { samplesOf } from '../../../protocols/vpn/ports.ts'
-import { intended } from '../../config/nearest.ts'
+} from '../../protocols/membership/policy.ts'
+import { samplesOf } from '../../protocols/vpn/ports.ts'
+import { intended } from '../config/nearest.ts'
 
 /** Members named in one line. */
 const NAMED_MAX = 5
