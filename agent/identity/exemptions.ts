@@ -9,10 +9,14 @@
 
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
-import { KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
+import { isKept, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
+import { AgentError } from '../error.ts'
 import { hasLabels } from './issued-certificates.ts'
 import type { Membership } from './membership.ts'
+
+/** How often one delegate may have revoked another, each time keeping fewer members, for all of that to survive. */
+const ENDINGS_KEPT_MAX = 4
 
 type Labels = Readonly<Record<string, string>>
 
@@ -47,11 +51,7 @@ type Group = [Revocation, ...Revocation[]]
 
 export function exemptionsFor(membership: Membership, ended: Ended, known: Known): Exemptions {
   const { chain, revocations } = membership
-  // This node stays a member even if that key admitted it.
-  const isLetIn = [chain.statement, ...(chain.statement.renews ?? [])].some(({ issuer }) =>
-    sameBytes(issuer, ended.key),
-  )
-  const own = isLetIn ? [chain] : []
+  const own = ownIfLetIn(membership, ended.key)
   const certificates = [...own, ...ended.certificates]
   const signed = ended.isUndone ? [] : revocations.by(ended.key)
   const groupsOf = (scope: 'member' | 'labels') => {
@@ -62,8 +62,20 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     )
     return { members, unknown }
   }
+  // Only a delegate has given anything that could come back.
+  const delegates = new Set(membership.delegations().map(({ subject }) => hexOf(subject)))
+  const endings = Map.groupBy(
+    signed.filter(({ statement }) => statement.scope === 'certificates' && delegates.has(hexOf(statement.key))),
+    ({ statement }) => hexOf(statement.key),
+  )
+  const endingsOf = ([{ statement }]: Group) => endings.get(hexOf(statement.key))?.slice(0, ENDINGS_KEPT_MAX) ?? []
   const [out, labelled] = [groupsOf('member'), groupsOf('labels')]
-  const wanted = [...own, ...out.members.map(earliest), ...ended.certificates, ...out.unknown.map(earliest)]
+  const wanted = [
+    ...own,
+    ...out.members.flatMap((all) => [earliest(all), ...endingsOf(all)]),
+    ...ended.certificates,
+    ...out.unknown.flatMap((all) => [earliest(all), ...endingsOf(all)]),
+  ]
   const kept = wanted.slice(0, KEPT_MAX)
   const removals: Removal[] = []
   // A member can hide from this node, so unknown keys get their share.
@@ -82,6 +94,23 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     keeps: kept.length === 0 ? undefined : Buffer.concat(kept.map(({ statement }) => statement.id)),
     removals,
   }
+}
+
+/** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */
+export function keptByDelegate(membership: Membership, key: Uint8Array, chains: readonly Chain[]): Uint8Array {
+  const all = [...ownIfLetIn(membership, key), ...chains]
+  if (2 * all.length > KEPT_MAX)
+    throw new AgentError('limit', `a delegate can keep at most ${KEPT_MAX / 2} members when it revokes their issuer`, {
+      next: 'Run this on the machine that has the root key.',
+    })
+  return Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
+}
+
+/** This node stays a member even if the revoked key admitted it. */
+function ownIfLetIn({ chain }: Membership, key: Uint8Array): Chain[] {
+  return [chain.statement, ...(chain.statement.renews ?? [])].some(({ issuer }) => sameBytes(issuer, key))
+    ? [chain]
+    : []
 }
 
 /**
@@ -132,13 +161,15 @@ function lastingLabels(
 
 /** Members exempted by an earlier revocation of this key. Revoking it again does not remove them. */
 export function keptBefore<T extends { readonly chain: Chain }>(
-  { revocations }: Membership,
+  { revocations, rootKey }: Membership,
   key: Uint8Array,
   letIn: readonly T[],
 ): T[] {
+  const scope = rootKey === 'absent' ? 'certificates' : 'member'
   const before = revocations
     .list()
-    .filter(({ statement }) => statement.scope === 'member' && sameBytes(statement.key, key))
-    .map(({ statement }) => Buffer.from(statement.keeps ?? []))
-  return letIn.filter(({ chain }) => before.some((keeps) => keeps.includes(Buffer.from(chain.statement.id))))
+    .filter(({ statement }) => statement.scope === scope && sameBytes(statement.key, key))
+  return letIn.filter(({ chain: { statement } }) =>
+    before.some((one) => isKept(one, scope === 'member' ? statement.id : statement.subject)),
+  )
 }

@@ -24,7 +24,7 @@ import { issueRevocation, type Revocation, type RevocationFields } from '../../p
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
-import { type Ended, exemptionsFor } from './exemptions.ts'
+import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame, isSameLabels } from './issued-certificates.ts'
@@ -333,8 +333,8 @@ export class Issuer {
   }
 
   /**
-   * Permanently revokes a key as a member or an issuer. With the root key, this also voids everything the key signed, except for exempted
-   * statements.
+   * Permanently revokes a key as a member or an issuer. This also ends the certificates and labels that it gave, except for those that are
+   * kept. The root key voids its revocations too, except for exempted ones.
    *
    * @throws {AgentError} `not-allowed`, `usage`, `limit`
    */
@@ -348,8 +348,11 @@ export class Issuer {
       })
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
     const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
-    if (by.delegation !== undefined) return this.#revoke(membership, { key, scope, reason }, by)
-    return this.#end(membership, { key, scope, issuedAfter, reason }, { certificates: keeps, isUndone: isRoots })
+    if (by.delegation === undefined)
+      return this.#end(membership, { key, scope, issuedAfter, reason }, { certificates: keeps, isUndone: isRoots })
+    // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
+    this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
+    return this.#revoke(membership, { key, scope, reason }, by)
   }
 
   /**

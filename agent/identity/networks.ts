@@ -19,7 +19,7 @@ import {
 } from '../../protocols/membership/certificate.ts'
 import { SECRET_BYTES } from '../../protocols/membership/network.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../protocols/membership/policy.ts'
-import { Revocations } from '../../protocols/membership/revocation.ts'
+import { decodeRevocation, Revocations } from '../../protocols/membership/revocation.ts'
 import { type StatementSigner, sameBytes } from '../../protocols/membership/statement.ts'
 import { isGoodName } from '../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -316,9 +316,14 @@ export class Networks {
       .join(' ')})`
   }
 
+  /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
   #hear(id: string, revocation: Uint8Array): void {
+    const membership = this.#all.get(id)
+    if (membership === undefined) return
     try {
-      this.#all.get(id)?.takeRevocation(revocation)
+      const { statement, delegation } = decodeRevocation(revocation, membership.network)
+      if (delegation === undefined || !membership.revocations.isRevoked(statement.issuer))
+        membership.takeRevocation(revocation)
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'revocation.refused')
     }

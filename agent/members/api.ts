@@ -348,7 +348,7 @@ const revokeResult = z.object({
   peerId,
   /** null if no certificate for the key is known. */
   name: z.string().nullable(),
-  /** `issuer` requires the root key. Without it, what the key signed earlier, or backdates, stays valid. */
+  /** `issuer` requires the root key. Without it, the key's revocations still count, also new ones. */
   scopes: z.array(z.enum(['member', 'issuer'])),
   /** It was known to be an issuer. */
   issues: z.boolean(),

@@ -263,7 +263,7 @@ export class MemberRequests {
   revocationPlan(reference: string, network?: string): RevocationPlan {
     const membership = this.#parts.networks.meant(network)
     const { key, name } = this.#views.keyOf(membership, reference)
-    const letIn = membership.rootKey === 'absent' ? [] : this.#onlyBy(membership, key)
+    const letIn = this.#onlyBy(membership, key)
     const kept = keptBefore(membership, key, letIn)
     return {
       peerId: peerIdOf(key),

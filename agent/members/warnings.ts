@@ -8,6 +8,7 @@ import type { MemberView } from '../catalog/members.ts'
 import { type Records, roomAdvice } from '../catalog/records.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Membership } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { lapseOf } from './standing.ts'
 
@@ -50,6 +51,7 @@ export function networkWarnings(condition: NetworksCondition): Warning[] {
     ),
     ...memberships.flatMap((membership) => certificateWarning(membership, condition) ?? []),
     ...memberships.flatMap((membership) => policyWarning(membership, condition.now) ?? []),
+    ...memberships.flatMap((membership) => revokerWarnings(membership, condition)),
     ...orphans.map(
       (id): Warning => ({
         code: 'network.lost',
@@ -121,6 +123,23 @@ export function roomWarnings(
     }
   }
   return warnings
+}
+
+/** Only the root key can void a delegate's revocations, so its node is told when another delegate has revoked one. */
+function revokerWarnings(membership: Membership, { names, now }: Pick<NetworksCondition, 'names' | 'now'>): Warning[] {
+  const { id, name, revocations } = membership
+  if (membership.rootKey === 'absent') return []
+  const left = membership
+    .delegations()
+    .filter(
+      (one) =>
+        one.may.includes('revoke') && revocations.isRevoked(one.subject) && !revocations.endsDelegation(one, now),
+    )
+  return [...new Map(left.map(({ subject }) => [peerIdOf(subject), subject]))].map(([peerId, key]) => ({
+    code: 'delegate.can-revoke',
+    message: `a delegate has revoked ${names.nameOf(id, key) ?? peerId}, which can still revoke members of "${name}" if one of them helps it`,
+    next: `End that with the root key: \`agent member revoke ${peerId} --network ${name}\`.`,
+  }))
 }
 
 /** A policy set by a delegate expires with the delegation, and the previous one applies again. */

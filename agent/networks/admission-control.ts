@@ -178,7 +178,7 @@ export class AdmissionControl implements Disposable {
       const by = signerName(issuer)
       if (labels !== undefined)
         this.audit.append({ event: 'member.labelled', network, peerId, name, by, labels: labelsText(labels) })
-      else {
+      else if (scope !== 'certificates') {
         const event = scope === 'issuer' ? 'issuer.revoked' : 'member.revoked'
         this.audit.append({ event, network, peerId, name, by, why: reason })
       }

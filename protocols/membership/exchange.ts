@@ -33,6 +33,7 @@ const PAGE_BYTES_MAX = 512 * 1024
 /** Kinds of revocation. Early versions know only `revocation`: they skip other kinds but reject unknown fields. */
 const REVOCATION = 'revocation'
 const EXTENDED_REVOCATION = 'extended-revocation'
+const CERTIFICATES_REVOCATION = 'certificates-revocation'
 
 /** Identifies a node's current policy. Early versions order by `version` and omit `issued`. */
 export type PolicyPosition = { version: number; issued?: number | undefined; id: Uint8Array }
@@ -216,6 +217,7 @@ function found(holdings: StatementHoldings, id: Uint8Array): Stated {
 
 /** A revocation's kind on the wire. */
 export function kindOf({ scope, issuedAfter, delegatedBefore, keeps }: RevocationFields): string {
+  if (scope === 'certificates') return CERTIFICATES_REVOCATION
   const isPlain =
     scope !== 'labels' &&
     delegatedBefore === undefined &&
@@ -225,7 +227,7 @@ export function kindOf({ scope, issuedAfter, delegatedBefore, keeps }: Revocatio
 }
 
 export function isRevocation(kind: string): boolean {
-  return kind === REVOCATION || kind === EXTENDED_REVOCATION
+  return kind === REVOCATION || kind === EXTENDED_REVOCATION || kind === CERTIFICATES_REVOCATION
 }
 
 /** Cuts a list of statements into offers that fit a frame. */

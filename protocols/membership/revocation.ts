@@ -31,7 +31,7 @@ import {
 } from './statement.ts'
 import { reasonFault } from './words.ts'
 
-/** Limits a delegate to about 10 MB of each member's memory. The root is fully trusted and unlimited. */
+/** Limits a delegate to about 10 MB of each member's memory: a large one counts once per KiB. The root is fully trusted and unlimited. */
 export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
 /** Statements that one revocation exempts. With them it is no larger than a policy. */
 export const KEPT_MAX = 1_024
@@ -52,13 +52,16 @@ const revocationFields = z
     network: bytes32,
     /** The revoked key. */
     key: bytes32,
-    /** `member`: its membership and signatures; `issuer`: only its signatures; `labels`: its certified labels. */
-    scope: z.enum(['member', 'issuer', 'labels']),
+    /**
+     * `member`: its membership and, for the root, its signatures; `issuer`: only its signatures; `labels`: its certified labels;
+     * `certificates`: what it gave others, which a delegate adds to `member`.
+     */
+    scope: z.enum(['member', 'issuer', 'labels', 'certificates']),
     /** Statements signed up to this time remain valid. */
     issuedAfter: timeMs.optional(),
     /** Statements under a delegation issued at or after this time remain valid. */
     delegatedBefore: timeMs.optional(),
-    /** Concatenated ids of statements that remain valid. */
+    /** Concatenated ids of statements that remain valid; for `certificates`, also the keys whose renewals do. */
     keeps: z
       .custom<Uint8Array>(
         (ids) => ids instanceof Uint8Array && ids.byteLength % ID_BYTES === 0 && ids.byteLength <= KEPT_MAX * ID_BYTES,
@@ -77,6 +80,11 @@ const revocationFields = z
   })
   .refine(({ scope, labels }) => (scope === 'labels') === (labels !== undefined), 'labels go with the scope labels')
   .refine((fields) => fields.scope !== 'labels' || !hasExemptions(fields), 'exemptions are for what a key signed')
+  .refine(
+    ({ scope, issuedAfter, delegatedBefore }) =>
+      scope !== 'certificates' || (issuedAfter ?? delegatedBefore) === undefined,
+    'certificates are kept by id, not by date',
+  )
 
 export type RevocationFields = z.infer<typeof revocationFields>
 export type Revocation = Endorsed<RevocationFields>
@@ -109,7 +117,7 @@ export function decodeRevocation(bytes: Uint8Array, network: Uint8Array): Revoca
   const fault = endorsementFault(REVOCATION, revocation, 'revoke')
   if (fault !== undefined)
     throw new WireError(fault.fault === 'bad-signature' ? 'bad-signature' : 'refused', `a revocation: ${fault.why}`)
-  if (delegation !== undefined) checkDelegate(statement, delegation)
+  if (delegation !== undefined && statement.scope !== 'certificates') checkDelegate(statement, delegation)
   return revocation
 }
 
@@ -135,14 +143,17 @@ type Ending = Omit<Exemptions, 'keeps'> & { readonly kept: ReadonlySet<string>; 
 /** A key, and the certificate by which it is a member. */
 type Holder = { readonly key: Uint8Array; readonly chain: Signed }
 
+/** The revocations of one key that are in force. */
+type Standing = { readonly asMember: readonly Revocation[]; readonly ofCertificates: readonly Revocation[] }
+
 /** All revocations of one network that this node knows. */
 export class Revocations {
   readonly network: Uint8Array
   readonly #all = new Map<string, Revocation>()
-  /** By the key that is revoked. */
+  /** By the key that is revoked; with the scope `member` or `certificates`. */
   readonly #ofMembers = new Map<string, Revocation[]>()
   /** Caches those in force until the next addition: every connection checks, and a delegate can leave thousands of void ones. */
-  readonly #standing = new Map<string, readonly Revocation[]>()
+  readonly #standing = new Map<string, Standing>()
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
   /** Caches those in force until the next addition, since every policy decision reads them. */
@@ -167,19 +178,21 @@ export class Revocations {
     const known = this.#all.get(id)
     if (known !== undefined && delegatedAt(known) >= delegatedAt(revocation)) return false
     const issuer = hexOf(statement.issuer)
-    const count = (this.#perDelegate.get(issuer) ?? 0) + (known === undefined ? 1 : 0)
+    const weight = known === undefined ? Math.ceil(statement.bytes.byteLength / STATEMENT_BYTES_MAX) : 0
+    const count = (this.#perDelegate.get(issuer) ?? 0) + weight
     if (delegation !== undefined && count > REVOCATIONS_PER_DELEGATE_MAX)
       throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
     this.#perDelegate.set(issuer, count)
     this.#all.set(id, revocation)
     const { scope, key } = statement
     if (known !== undefined) {
-      const list = listOf(scope === 'member' ? this.#ofMembers : this.#ofLabels, key)
+      const list = listOf(scope === 'labels' ? this.#ofLabels : this.#ofMembers, key)
       list.splice(list.indexOf(known), 1)
     }
-    if (scope === 'member') listOf(this.#ofMembers, key).push(revocation)
+    if (scope === 'member' || scope === 'certificates') listOf(this.#ofMembers, key).push(revocation)
     if (scope === 'labels') insert(listOf(this.#ofLabels, key), revocation)
-    else if (delegation === undefined) listOf(this.#ofSigned, key).push(endingOf(revocation))
+    else if (delegation === undefined && scope !== 'certificates')
+      listOf(this.#ofSigned, key).push(endingOf(revocation))
     this.#labels.clear()
     this.#standing.clear()
     return true
@@ -204,7 +217,7 @@ export class Revocations {
 
   /** Whether the key is barred, whatever certificate it presents. */
   isRevoked(key: Uint8Array): boolean {
-    return this.#inForce(key).length > 0
+    return this.#inForce(key).asMember.length > 0
   }
 
   /** Checks the member's key, its certificate's issuer, and the issuers of certificates that it renews. */
@@ -215,14 +228,12 @@ export class Revocations {
 
   /** The revocation that excludes a member, sufficient for another node to reach the same verdict. */
   against({ key, chain }: Holder): Revocation | undefined {
-    const [own] = this.#inForce(key)
+    const [own] = this.#inForce(key).asMember
     if (own !== undefined) return own
     const { id, renews = [] } = chain.statement
-    for (const one of [chain, ...renews.map((each) => signedOf(each, id))]) {
-      const ended = this.#endOf(one)
-      if (ended !== undefined) return ended
-    }
-    return undefined
+    let ended = this.#endOf(chain)
+    for (const one of renews) ended ??= this.#endOf(signedOf(one, id), key)
+    return ended
   }
 
   /**
@@ -257,7 +268,7 @@ export class Revocations {
 
   /**
    * A key's effective labels. A delegate's statement removes labels until the root voids it. It grants them only while its delegation lasts,
-   * and not if another delegate had revoked its issuer. Backdating cannot be detected, so neither date may bring a label back.
+   * and not once another delegate has revoked its issuer. Backdating cannot be detected, so neither date may bring a label back.
    */
   labelsNow(key: Uint8Array, certified: Labels, now: number): Labels {
     const limits: Labels[] = []
@@ -282,11 +293,19 @@ export class Revocations {
     return holding
   }
 
-  /** The revocation that voids the statement, or by which another delegate had revoked its issuer before it was signed. */
-  #endOf(signed: Signed): Revocation | undefined {
+  /**
+   * The revocation that voids the statement, or by which another delegate has ended it. That delegate names a certificate by its id, but a
+   * renewal by the member's key: the next one has another id, and still depends on the revoked issuer.
+   */
+  #endOf(signed: Signed, keptAs = signed.statement.id): Revocation | undefined {
     const { delegation, statement } = signed
     if (delegation === undefined) return undefined
-    return this.#voidedBy(signed) ?? this.#inForce(statement.issuer).find((one) => isLate(statement, one))
+    const { asMember, ofCertificates } = this.#inForce(statement.issuer)
+    return (
+      this.#voidedBy(signed) ??
+      asMember.find((one) => isLate(statement, one)) ??
+      ofCertificates.find((one) => !isKept(one, keptAs))
+    )
   }
 
   #voidedBy({ statement, delegation }: Signed): Revocation | undefined {
@@ -299,17 +318,34 @@ export class Revocations {
     return ending?.by
   }
 
-  /** Revocations of a member's key, without those by delegates that are void. */
-  #inForce(key: Uint8Array): readonly Revocation[] {
+  /** Leaves out what is void, and a revocation of certificates whose signer has not also revoked the member. */
+  #inForce(key: Uint8Array): Standing {
     const name = hexOf(key)
     const all = this.#ofMembers.get(name)
-    if (all === undefined) return []
+    if (all === undefined) return NONE
     const known = this.#standing.get(name)
     if (known !== undefined) return known
-    const standing = all.filter((one) => !this.isVoid(one))
+    const { member: asMember = [], certificates = [] } = Object.groupBy(
+      all.filter((one) => !this.isVoid(one)),
+      ({ statement }) => statement.scope,
+    )
+    const revokers = new Set(asMember.map(({ statement }) => hexOf(statement.issuer)))
+    const standing = {
+      asMember,
+      ofCertificates: certificates.filter(({ statement }) => revokers.has(hexOf(statement.issuer))),
+    }
     this.#standing.set(name, standing)
     return standing
   }
+}
+
+const NONE: Standing = { asMember: [], ofCertificates: [] }
+
+/** Whether the revocation lists this id or key in `keeps`. */
+export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): boolean {
+  return (
+    keeps !== undefined && Buffer.from(keeps.buffer, keeps.byteOffset, keeps.byteLength).indexOf(id) % ID_BYTES === 0
+  )
 }
 
 /** Ranks the copies of one revocation. The root's needs no delegation. */
@@ -357,7 +393,7 @@ function endingOf(by: Revocation): Ending {
   return { issuedAfter, delegatedBefore, kept: new Set(ids), by }
 }
 
-/** A root revocation voids everything the key signed, except what the root exempts. */
+/** Only for a delegate's revocation: the root's voids everything the key signed, except what it exempts. */
 function isLate({ issued }: Signed['statement'], { statement, delegation }: Revocation): boolean {
   return delegation !== undefined && issued > statement.issued
 }

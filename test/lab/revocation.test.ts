@@ -269,6 +269,36 @@ describe('in a network of five', () => {
     await expectOut(early, [root, right()])
   })
 
+  it('by a delegate covers what the other delegate gave, except for the members that are kept', async () => {
+    const [guard, thief] = [await join(root, 'guard'), await join(root, 'thief')]
+    for (const one of [guard, thief]) {
+      const member = (await one.status()).peerId
+      const delegate = () => root.client.post('networks/home/delegate', { member, may: ['issue', 'revoke'], days: 30 })
+      await until(() => delegate().catch(() => false), { what: 'the root knows the delegate', ms: SOON_MS_MAX })
+      await until(async () => (await detail(one)).issues, { what: 'it has its delegation', ms: SOON_MS_MAX })
+    }
+    const [hidden, kept] = [await newcomer(thief, stack), await join(thief, 'kept')]
+    const isKnown = async () => (await guard.run('member', 'ls')).stdout.includes('kept')
+    await until(isKnown, { what: 'the guard knows the member', ms: SOON_MS_MAX })
+    const puller = new Puller(hidden, await right().address(), blob)
+    await runs([puller])
+
+    expect((await guard.run('member', 'revoke', 'thief')).stderr).toContain('--keep kept')
+    expect((await guard.run('member', 'revoke', 'thief', '--keep', 'kept', '--yes')).stdout).toContain(
+      'no longer invite',
+    )
+    await puller.ended
+    await expectOut(hidden, [right(), guard])
+    const warnings = async (agent: RealAgent) => (await agent.status()).warnings.map(({ code }) => code)
+    await until(async () => (await warnings(root)).includes('delegate.can-revoke'), {
+      what: 'the root is told',
+      ms: SOON_MS_MAX,
+    })
+    expect(await root.client.get('members/kept')).toMatchObject({ state: expect.not.stringContaining('revoked') })
+    await revoke(root, (await thief.status()).peerId)
+    expect(await warnings(root)).not.toContain('delegate.can-revoke')
+  })
+
   it('names a key: another encoding, signature, name or issuer does not bring it back', async () => {
     const attacker = stack.use(await Attacker.start())
     const address = await right().address()

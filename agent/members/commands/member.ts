@@ -131,7 +131,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
       usage: 'revoke <member>',
       summary: 'permanently remove a member from the network',
       details:
-        'Each member that learns of the revocation closes its connections to that key and refuses it from then on. The key can never rejoin. On a machine with the root key, this also invalidates everything the member signed: any policy it set, and the members it invited, unless you keep them. To revoke a key that is not known here, give its peer id.',
+        'Each member that learns of the revocation closes its connections to that key and refuses it from then on. The key can never rejoin. This also invalidates what the member signed: any policy it set, and the members it invited, unless you keep them. To revoke a key that is not known here, give its peer id.',
       examples: [
         ['member revoke web1 --reason "stolen"', 'asks for confirmation on a terminal'],
         ["member revoke gate --keep '*'", 'keep the members that gate invited'],
@@ -206,7 +206,7 @@ function consequences(result: RevokeResult): string[] {
       : []),
     ...(issues && !scopes.includes('issuer')
       ? [
-          `  ${who} was allowed to invite. Members it let in stay, and it can still let others in with backdated certificates.`,
+          `  ${who} can no longer invite. If it was also allowed to revoke, it can still do so with the help of a member.`,
           `  Only the root key can stop that. On a machine that has it: agent member revoke ${printable(peerId)} --network ${shown}`,
         ]
       : []),

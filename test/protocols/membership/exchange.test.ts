@@ -156,6 +156,7 @@ describe('statements are exchanged', () => {
     ] as const
     expect(plain.map((fields) => kindOf({ ...common, ...fields }))).toEqual(Array(3).fill('revocation'))
     expect(extended.map((fields) => kindOf({ ...common, ...fields }))).toEqual(Array(4).fill('extended-revocation'))
+    expect(kindOf({ ...common, scope: 'certificates' })).toBe('certificates-revocation')
   })
 
   it('with the digests that the vectors say', () => {

@@ -81,6 +81,25 @@ describe('revocations', () => {
     expect(worth(known, { by: issuer, issued: NOW - 99 })).toBe('issuer-revoked')
   })
 
+  it("of certificates count only beside their signer's revocation of the member, until the root undoes that", () => {
+    const ending = revocation({ key: issuer.publicKey, scope: 'certificates' }, second)
+    const out = revocation({ key: issuer.publicKey }, second)
+    const kept = certified({ by: issuer })
+    expect(worthOf(knowing(ending, out), kept)).toBe('issuer-revoked')
+    expect(worthOf(knowing(ending), kept)).toBe('member')
+    expect(worthOf(knowing(ending, revocation({ key: issuer.publicKey, keeps: kept.statement.id })), kept)).toBe(
+      'member',
+    )
+    expect(worthOf(knowing(ending, out, revocation({ key: second.publicKey })), kept)).toBe('member')
+  })
+
+  it('by a delegate count by their size', () => {
+    const large = (nth: number) =>
+      revocation({ scope: 'certificates', keeps: new Uint8Array(31 * 1_024), issued: NOW - nth }, issuer)
+    const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 32 }, (_, nth) => large(nth)))
+    expect(() => known.add(revocation({}, issuer))).toThrow('more than')
+  })
+
   it('by a delegate of the root key change nothing', () => {
     expect(worth(knowing(revocation({ key: network.root.publicKey, issued: NOW - 100 }, issuer)))).toBe('member')
   })

@@ -1,0 +1,78 @@
+/** A delegate revokes another one, which keeps its key and backdates whatever it signs. */
+import { expect, it } from 'vitest'
+import { type Chain, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
+
+function makeNetwork() {
+  const root = makeFounder()
+  const { clock } = root
+  const { network, revocations } = root.net
+  const delegate = (name: string) => {
+    const home = makeHome({ clock })
+    const net = letIn(root, home, { name })
+    const wish = { may: ['issue', 'revoke'] as const, notAfter: NOW + 30 * DAY }
+    const delegation = root.issuer.delegate(root.net, home.key.publicKey, wish)
+    net.takeDelegation(delegation.bytes)
+    return { ...home, net, delegation }
+  }
+  const [guard, thief] = [delegate('guard'), delegate('thief')]
+  const kept = thief.issuer.issue(thief.net, { subject: makeKey().publicKey, name: 'kept', labels: {} })
+  clock.at += DAY
+  guard.issuer.revoke(guard.net, { key: thief.key.publicKey, scope: 'member', keeps: [kept] })
+  for (const { bytes } of guard.net.revocations.list()) root.net.takeRevocation(bytes)
+  const backdated = (subject: Uint8Array) =>
+    issueCertificate(
+      { network, subject, name: 'boss', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + 9 * DAY },
+      thief.key,
+      thief.delegation,
+    )
+  const worth = (chain: Chain) => {
+    const verdict = judgeChain(chain, { network, subject: chain.statement.subject, now: clock.at, revocations })
+    return 'member' in verdict ? 'member' : verdict.fault
+  }
+  return { root, guard, thief, kept, backdated, worth }
+}
+
+it('admits nobody, and gives no name or label to a member that was kept', () => {
+  const { root, thief, kept, backdated, worth } = makeNetwork()
+  const key = kept.statement.subject
+  expect([kept, backdated(makeKey().publicKey), backdated(key)].map(worth)).toEqual([
+    'member',
+    'issuer-revoked',
+    'issuer-revoked',
+  ])
+  const fields = { network: root.net.network, key, scope: 'labels' as const, labels: { role: 'admin' }, issued: NOW }
+  root.net.takeRevocation(issueRevocation(fields, thief.key, thief.delegation).bytes)
+  expect(root.net.labelsOf({ key, labels: {} })).toEqual({})
+})
+
+it('lets a kept member renew again and again, still depending on its issuer', () => {
+  const { root, guard, thief, kept, worth } = makeNetwork()
+  let chain = kept
+  for (const { issuer, net } of [guard, root, guard]) {
+    root.clock.at += DAY
+    chain = issuer.renew(net, kept.statement.subject, chain) as Chain
+    expect(worth(chain)).toBe('member')
+  }
+  root.issuer.revoke(root.net, { key: thief.key.publicKey, scope: 'member' })
+  expect(worth(chain)).toBe('issuer-revoked')
+})
+
+it('stays out when the root revokes the first delegate too, unless that is undone', () => {
+  const { root, guard, backdated, worth } = makeNetwork()
+  const forged = backdated(makeKey().publicKey)
+  root.issuer.revoke(root.net, { key: guard.key.publicKey, scope: 'member' })
+  expect(worth(forged)).toBe('issuer-revoked')
+  root.issuer.revoke(root.net, { key: guard.key.publicKey, scope: 'member', endsSigned: true })
+  expect(worth(forged)).toBe('member')
+})
+
+it('cannot deliver a revocation of its own in a hello', () => {
+  const { guard, thief } = makeNetwork()
+  const { network } = guard.net
+  const fields = { network, key: guard.key.publicKey, scope: 'member' as const, issued: NOW }
+  guard.networks.party(() => false).hear(network, issueRevocation(fields, thief.key, thief.delegation).bytes)
+  expect(guard.net.fault()).toBeUndefined()
+})
