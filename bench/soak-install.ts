@@ -39,6 +39,7 @@ const [refused, taken] = [[], []]
 const attempt = (socket, begin) => socket.on('error', () => refused.push(1)).on('listening', () => taken.push(1)) && begin(socket)
 setInterval(() => {
   for (const port of [7478, 7479, 7453]) attempt(require('node:net').createServer(), (one) => one.listen(port, '127.0.0.1'))
+  for (const port of [7478, 7479]) attempt(require('node:net').createServer(), (one) => one.listen(port, '::1'))
   attempt(require('node:dgram').createSocket('udp4'), (one) => one.bind(7453, '127.0.0.1'))
 }, 5)
 process.on('SIGTERM', () => process.exit(console.log('refused ' + refused.length + ', taken ' + taken.join())))

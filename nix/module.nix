@@ -91,11 +91,17 @@ let
     lib.filter (address: address != "off") [
       (builtins.replaceStrings [ "localhost" ] [ "127.0.0.1" ] (valueOf key))
     ];
-  heldStreams = builtins.concatMap held [
-    "http"
-    "proxy"
-    "dns"
-  ];
+  # `localhost` leads to ::1 first.
+  heldOnBoth =
+    key:
+    builtins.concatMap (
+      address:
+      let
+        ipv6 = builtins.replaceStrings [ "127.0.0.1:" ] [ "[::1]:" ] address;
+      in
+      if ipv6 == address then [ address ] else [ address ipv6 ]
+    ) (held key);
+  heldStreams = heldOnBoth "http" ++ heldOnBoth "proxy" ++ held "dns";
   inSystem = command: "/run/current-system/sw/bin/${command}";
   agent = "${cfg.package}/bin/agent";
   resolverAddress = "127.0.0.1:453";
@@ -453,6 +459,7 @@ in
       socketConfig = {
         ListenStream = heldStreams;
         ListenDatagram = held "dns";
+        FreeBind = true;
         TriggerLimitIntervalSec = 0;
       };
     };

@@ -51,8 +51,8 @@ export type ValuesOf<Table extends KeyTable> = {
 export type HttpAddress = {
   host: string
   port: number
-  /** Descriptors of sockets that are bound to it already: see systemd/held-sockets.ts. */
-  fds?: { tcp?: number; udp?: number }
+  /** Descriptors of sockets that are bound to it already: see systemd/held-sockets.ts. `ipv6` is for the same TCP port on ::1. */
+  fds?: { tcp?: number; udp?: number; ipv6?: number }
 }
 
 export const PORT_MAX = 65_535

@@ -6,12 +6,13 @@
  * preflight, and the request alone can cost disk space and bandwidth or reveal what is stored. `webPageFault` enforces this for all routes.
  */
 import type { IncomingHttpHeaders, Server } from 'node:http'
-import type { Socket } from 'node:net'
+import type { Server as Listener, Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import fastify, { type FastifyInstance, type FastifyReply } from 'fastify'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { reasonOf } from '../error.ts'
+import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import { parseJson } from '../json.ts'
 import type { Log } from '../log.ts'
 import { isLoopbackName } from '../loopback-names.ts'
@@ -45,11 +46,13 @@ export class HttpServer implements AsyncDisposable {
   /** The base URL, such as `http://127.0.0.1:7478`. */
   readonly url: string
   readonly #app: FastifyInstance
+  readonly #ipv6: Listener | undefined
   /** Connections whose HTTP version is not known yet. */
   readonly #undecided: ReadonlySet<Socket>
 
-  private constructor(app: FastifyInstance, url: string, undecided: ReadonlySet<Socket>) {
+  private constructor(app: FastifyInstance, ipv6: Listener | undefined, url: string, undecided: ReadonlySet<Socket>) {
     this.#app = app
+    this.#ipv6 = ipv6
     this.#undecided = undecided
     this.url = url
   }
@@ -106,7 +109,8 @@ export class HttpServer implements AsyncDisposable {
     }
     const address = app.server.address()
     const bound = typeof address === 'object' && address !== null ? address.port : port
-    return new HttpServer(app, `http://${host.includes(':') ? `[${host}]` : host}:${bound}`, undecided)
+    const ipv6 = await listenOnIpv6Too(app.server, { fd: fds?.ipv6 }, log)
+    return new HttpServer(app, ipv6, `http://${host.includes(':') ? `[${host}]` : host}:${bound}`, undecided)
   }
 
   /**
@@ -115,10 +119,11 @@ export class HttpServer implements AsyncDisposable {
    */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#app.server.close()
+    const closed = new Promise((resolve) => this.#ipv6?.close(resolve) ?? resolve(undefined))
     if (this.#undecided.size > 0) await delay(FIRST_BYTES_MS_MAX)
     const late = setTimeout(() => this.#app.server.closeAllConnections(), CLOSE_MS_MAX)
     for (const socket of this.#undecided) socket.destroy()
-    await this.#app.close()
+    await Promise.all([this.#app.close(), closed])
     clearTimeout(late)
   }
 }

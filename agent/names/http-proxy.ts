@@ -19,10 +19,10 @@ import { AgentError, reasonOf } from '../error.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import type { Log } from '../log.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
-import { readChecked } from '../routing/host-check.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { keepAlive, reset, splice } from '../routing/splice.ts'
+import { pageFault, readChecked } from '../routing/web-pages.ts'
 import { type Destinations, destinationOf, type Refusal, refusalOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
@@ -122,7 +122,8 @@ async function connect(
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
     if (head.byteLength > 0) socket.unshift(head)
     const client = socket as Socket
-    await splice(client, tunnel, readChecked(client, tunnel.instance, deps.destinations.services, [], place.port))
+    const { services } = deps.destinations
+    await splice(client, tunnel, readChecked(client, { target: tunnel.instance, services, port: place.port }))
   } catch (error) {
     refuseOn(socket, incoming.url ?? '', error, deps.log)
   }
@@ -138,7 +139,7 @@ async function forward(
   const gone = goneOf(answer, stopping)
   try {
     const { socket } = incoming
-    const place = placeOf(incoming)
+    const place = placeOf(incoming, deps)
     const reused = kept.take(socket, hostOf(place), (tunnel) => isStillUsable(tunnel, deps.destinations))
     const tunnel = reused ?? (await dial(place, socket, deps, gone))
     const abandoning = onAbort(gone, () => tunnel.destroy())
@@ -230,7 +231,7 @@ async function upgrade(
   if (head.byteLength > 0) socket.unshift(head)
   const gone = goneOf(socket, stopping)
   try {
-    const place = placeOf(incoming)
+    const place = placeOf(incoming, deps)
     const tunnel = await dial(place, socket, deps, gone)
     const abandoning = onAbort(gone, () => tunnel.destroy())
     const reply = await replyTo(requestOn(tunnel, incoming, place, upgradeOf(incoming)).end())
@@ -305,9 +306,13 @@ function isStillUsable({ instance }: Tunnel, { services }: Destinations): boolea
   return instances.some((one) => one.peerId === instance.peerId && isUsable(one))
 }
 
-function placeOf(incoming: IncomingMessage): Place {
-  const place = absoluteOf(incoming.url ?? '')
+/** @throws {AgentError} as `destinationOf` does; `not-allowed` for a request from a foreign web page */
+function placeOf({ url = '', method = '', headers }: IncomingMessage, { destinations }: HttpProxyDeps): Place {
+  const place = absoluteOf(url)
   if (place === undefined) throw new NotAProxyRequest()
+  const target = destinationOf(place, 'stream', destinations)
+  const fault = pageFault({ method, headers: { ...headers, host: place.host } }, { ...destinations, target })
+  if (fault !== undefined) throw new AgentError('not-allowed', fault)
   return place
 }
 

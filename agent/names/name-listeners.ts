@@ -22,10 +22,10 @@ import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { Target, TunnelDialer } from '../routing/dialer.ts'
-import { readChecked } from '../routing/host-check.ts'
 import { isInternal, normalName, serviceName } from '../routing/internal-names.ts'
 import type { Resolved, ServiceNames } from '../routing/services.ts'
 import { splice } from '../routing/splice.ts'
+import { readChecked } from '../routing/web-pages.ts'
 import { sendTo } from '../udp.ts'
 import type { LowPort } from './low-ports.ts'
 import type { NameAddresses } from './name-addresses.ts'
@@ -402,7 +402,7 @@ export class NameListeners implements AsyncDisposable {
         withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal),
         socket,
       )
-      await splice(socket, tunnel, readChecked(socket, entry.target, this.#init.services))
+      await splice(socket, tunnel, readChecked(socket, { target: entry.target, services: this.#init.services }))
     } catch (error) {
       if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
       const resolved = this.#resolve(entry.name)

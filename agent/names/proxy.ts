@@ -4,11 +4,11 @@
  */
 import type { Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
-import type { Server } from 'node:http'
-import type { Socket } from 'node:net'
+import type { Server, Socket } from 'node:net'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
+import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
 import type { Destinations } from './destination.ts'
@@ -29,20 +29,20 @@ type Handlers = { http: (socket: Socket) => void; socks: (socket: Socket) => voi
 export class ServiceProxy implements AsyncDisposable {
   /** `127.0.0.1:7479`. */
   readonly address: string
-  readonly #server: Server
+  readonly #servers: readonly Server[]
   readonly #stop: AbortController
   readonly #connections: ConnectionLimit
   readonly #associations: ReadonlySet<UdpSocket>
 
   private constructor(
     address: string,
-    server: Server,
+    servers: readonly Server[],
     stop: AbortController,
     connections: ConnectionLimit,
     associations: ReadonlySet<UdpSocket>,
   ) {
     this.address = address
-    this.#server = server
+    this.#servers = servers
     this.#stop = stop
     this.#connections = connections
     this.#associations = associations
@@ -85,7 +85,8 @@ export class ServiceProxy implements AsyncDisposable {
     server.on('error', (error) => init.log.warn({ reason: error.message }, 'proxy.accept_failed'))
     const bound = server.address() as { address: string; port: number }
     const shown = bound.address.includes(':') ? `[${bound.address}]` : bound.address
-    return new ServiceProxy(`${shown}:${bound.port}`, server, stop, connections, associations)
+    const ipv6 = await listenOnIpv6Too(server, { fd: fds?.ipv6 }, init.log)
+    return new ServiceProxy(`${shown}:${bound.port}`, ipv6 ? [server, ipv6] : [server], stop, connections, associations)
   }
 
   /** The ports that SOCKS clients send their datagrams to. */
@@ -95,7 +96,7 @@ export class ServiceProxy implements AsyncDisposable {
 
   /** Stops listening and resets all connections. */
   async [Symbol.asyncDispose](): Promise<void> {
-    const closed = new Promise((resolve) => this.#server.close(resolve))
+    const closed = Promise.all(this.#servers.map((server) => new Promise((resolve) => server.close(resolve))))
     this.#stop.abort()
     for (const socket of this.#connections) socket.resetAndDestroy()
     await closed

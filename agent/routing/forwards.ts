@@ -9,15 +9,16 @@ import type { Duplex } from 'node:stream'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
+import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
 import { DatagramFlows } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
-import { readChecked } from './host-check.ts'
 import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
 import { splice } from './splice.ts'
+import { readChecked } from './web-pages.ts'
 
 /** Deadline for opening a tunnel. Clients typically time out after about a minute. */
 const OPEN_MS_MAX = 30_000
@@ -50,12 +51,13 @@ export type ForwardOptions = {
 
 export class Forward implements AsyncDisposable {
   /** Kept here, so that no forward can listen without counting as a port of the agent (own-ports.ts). */
-  static readonly #listening = new Map<Forward, Place>()
+  static readonly #listening = new Map<Forward, Place[]>()
   readonly #options: ForwardOptions
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #flows: DatagramFlows
   #server: Server | undefined
+  #ipv6: Server | undefined
   #datagrams: DatagramSocket | undefined
 
   private constructor(options: ForwardOptions) {
@@ -72,13 +74,14 @@ export class Forward implements AsyncDisposable {
     } catch (error) {
       throw listenError(error, options)
     }
-    Forward.#listening.set(forward, forward.address)
+    const { address } = forward
+    Forward.#listening.set(forward, forward.#ipv6 === undefined ? [address] : [address, { ...address, host: '::1' }])
     return forward
   }
 
   /** Whether a connection to the place would reach a forward of this process. */
   static listensAt(place: Place): boolean {
-    return Forward.#listening.values().some((bound) => reaches(place, bound))
+    return Forward.#listening.values().some((all) => all.some((bound) => reaches(place, bound)))
   }
 
   get address(): { host: string; port: number; proto: 'tcp' | 'udp' } {
@@ -93,7 +96,7 @@ export class Forward implements AsyncDisposable {
     this.#stopping.abort(new AgentError('cancelled', 'the forward was closed'))
     this.#flows[Symbol.dispose]()
     for (const socket of this.#connections) socket.destroy()
-    const closed = [this.#server, this.#datagrams].map(
+    const closed = [this.#server, this.#ipv6, this.#datagrams].map(
       (one) => new Promise<void>((resolve) => (one === undefined ? resolve() : one.close(() => resolve()))),
     )
     Forward.#listening.delete(this)
@@ -107,6 +110,7 @@ export class Forward implements AsyncDisposable {
     server.on('connection', (socket) => void this.#carry(socket))
     await once(server.listen({ host, port }), 'listening')
     server.on('error', (error) => this.#refused(error))
+    this.#ipv6 = await listenOnIpv6Too(server, { pauseOnConnect: true }, this.#options.log)
   }
 
   async #listenDatagrams(): Promise<void> {
@@ -133,7 +137,7 @@ export class Forward implements AsyncDisposable {
       const { services, webHosts } = this.#options
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
-      await splice(socket, tunnel, readChecked(socket, target, services, webHosts))
+      await splice(socket, tunnel, readChecked(socket, { target, services, allowed: webHosts }))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
       socket.resetAndDestroy()

@@ -1,53 +1,55 @@
 /**
- * Protects services on local addresses from DNS rebinding. A web page can point its own name at such an address, and the browser then treats the
- * service as part of the page's site. A connection that starts with an HTTP/1 request therefore passes only if its Host names the service, cannot be
- * rebound (an IP address or a name of this machine), or was allowed by the user. The last case is for reverse proxies, which pass on their visitors'
- * Host and so look like browsers. Browsers use a connection for one host only, so checking the first request is enough.
+ * Protects services on local addresses from the pages that a browser on this machine has open. Many apps trust whoever can connect.
  *
- * The check adds no delay. Bytes are forwarded as they arrive, except for the chunk that completes a forbidden Host, so the application never sees
- * the complete head. Other protocols pass unchanged, including those in which the server speaks first.
+ * - A page can point its own name at such an address (DNS rebinding), so the Host must name the service or be impossible to rebind.
+ * - A page can send requests to the service's real name, so it must be local: on this machine, or a service of the same network. Links from
+ *   anywhere work.
+ *
+ * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
+ *
+ * The check adds no delay. Bytes are forwarded as they arrive, except for the chunk that completes a forbidden head, so the application never sees
+ * all of it. Other protocols pass unchanged, including those in which the server speaks first.
  */
 import { isIP, type Socket } from 'node:net'
 import { hostname } from 'node:os'
 import type { Duplex } from 'node:stream'
 import { isLoopbackName } from '../loopback-names.ts'
 import type { Target } from './dialer.ts'
-import { isInternal, normalName, serviceName } from './internal-names.ts'
+import { isInternal, networkOf, normalName, serviceName } from './internal-names.ts'
+import { type Head, RequestHeads } from './request-heads.ts'
 import type { ServiceNames } from './services.ts'
 
-/** Lines are truncated to this length, which fits `Host: ` and the longest name with a port. */
-const LINE_LENGTH_MAX = 300
-/** The first line of a request. Other protocols have lines like `host:/` as well: STOMP after `CONNECT`. */
-const REQUEST_LINE = /^[!#$%&'*+.^_`|~\w-]+ .+ HTTP\/1\.\d\r?$/
-/** A request line that was truncated anywhere: in its method, its target or its version. */
-const LONG_REQUEST_LINE = /^[!#$%&'*+.^_`|~\w-]+(?: |$)/
-/** The start of a header line. A truncated one may consist of the name alone. */
-const FIELD_LINE = /^[!#$%&'*+.^_`|~\w-]+(?::|$)/
+type Site = {
+  readonly target: Pick<Target, 'network' | 'service' | 'node'>
+  readonly services: Pick<ServiceNames, 'resolve'>
+  /** Additional host names, as the user wrote them. */
+  readonly allowed?: readonly string[]
+  /** The one that the client asked for. */
+  readonly port?: number | undefined
+}
 
-/**
- * A reader for `splice` that checks the Host while piping a socket to `target`. `allowed` lists additional host names as the user wrote them, and
- * `port` is the one that the client asked for.
- */
-export function readChecked(
-  socket: Socket,
-  target: Target,
-  services: Pick<ServiceNames, 'resolve'>,
-  allowed: readonly string[] = [],
-  port = socket.localPort,
-) {
+/** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
+export function readChecked(socket: Socket, { port = socket.localPort, ...rest }: Site) {
+  const site = { ...rest, port }
   return (tunnel: Duplex): void => {
-    const head = new Head()
+    const heads = new RequestHeads()
     const end = () => tunnel.end()
     const look = (chunk: Buffer) => {
-      const host = head.hostIn(chunk)
-      if (host !== undefined && !leadsTo(host, target, services, allowed)) {
-        socket.off('data', look)
-        tunnel.unpipe(socket)
-        socket.end(refusal(serviceName(target), host, port))
-        return socket.destroySoon()
+      let isProgram = false
+      for (const head of heads.read(chunk)) {
+        const response = responseTo(head, site)
+        if (response !== undefined) {
+          socket.off('data', look)
+          tunnel.unpipe(socket)
+          socket.end(response)
+          return socket.destroySoon()
+        }
+        // A page can follow a link with a form, on the same connection. A reverse proxy's visitors are the app's own concern.
+        isProgram = !isFromBrowser(head) || isAllowed(withoutPort(head.headers.host ?? ''), site)
+        if (isProgram) break
       }
       const isFull = !tunnel.write(chunk)
-      if (host !== undefined) {
+      if (isProgram || heads.isOver) {
         socket.off('data', look).off('end', end)
         socket.pipe(tunnel)
       } else if (isFull) {
@@ -59,40 +61,66 @@ export function readChecked(
   }
 }
 
-/** Incrementally parses what may be the head of an HTTP/1 request. */
-class Head {
-  #line = ''
-  #isFirst = true
-
-  /** The Host value. Empty if there will be none, undefined if more input is needed. */
-  hostIn(chunk: Buffer): string | undefined {
-    const [rest = '', ...more] = chunk.toString('latin1').split('\n')
-    this.#line = (this.#line + rest).slice(0, LINE_LENGTH_MAX)
-    for (const next of more) {
-      const first = this.#line.length < LINE_LENGTH_MAX ? REQUEST_LINE : LONG_REQUEST_LINE
-      if (!(this.#isFirst ? first : FIELD_LINE).test(this.#line)) return ''
-      if (!this.#isFirst && /^host:/i.test(this.#line)) return this.#line.slice('host:'.length).trim()
-      this.#isFirst = false
-      this.#line = next.slice(0, LINE_LENGTH_MAX)
-    }
-    return undefined
-  }
+/**
+ * Why a request that a page has sent is refused; undefined for any other request.
+ *
+ * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. At a service's name, a GET from a page therefore looks like a link, and a
+ * page that sends no referrer has the origin `null` in its forms. Such a form passes only with a cookie: the app has sessions then, as Nextcloud does.
+ */
+export function pageFault({ method, headers }: Head, site: Site): string | undefined {
+  const { origin, referer, host = '', 'sec-fetch-site': relation } = headers
+  const isWanted = headers['sec-purpose'] === undefined
+  const isLink = isWanted && method === 'GET' && headers['sec-fetch-dest'] === 'document'
+  const isTyped = isWanted && relation === 'none'
+  if (relation === 'same-origin' || isLink || isTyped || (relation ?? origin) === undefined) return undefined
+  const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
+  const isVouchedFor = relation === undefined ? headers.cookie !== undefined : relation === 'same-site'
+  // Browser extensions and desktop apps have other schemes.
+  const isLocal = (url: URL) =>
+    !/^https?:$/.test(url.protocol) || isLocalPage(withoutPort(url.host), withoutPort(host), site)
+  if (page === null ? isVouchedFor : isLocal(page)) return undefined
+  const service = serviceName(site.target)
+  const name = page === null ? undefined : normalName(page.hostname)
+  const from = name === undefined ? 'a web page that hides its address' : `a web page on ${name}`
+  const forward = `agent forward ${service}${name === undefined ? '' : ` --host ${name}`}`
+  return `${service} refused a request from ${from}. If you trust that page, use the address that this prints: ${forward}`
 }
 
-function leadsTo(
-  host: string,
-  { network, service }: Target,
-  services: Pick<ServiceNames, 'resolve'>,
-  allowed: readonly string[],
-): boolean {
-  const plain = withoutPort(host)
-  const name = normalName(plain)
-  if (plain === '' || isIP(plain) !== 0) return true
+function responseTo(head: Head, site: Site): string | undefined {
+  const host = withoutPort(head.headers.host ?? '')
+  if (isAllowed(host, site)) return undefined
+  if (!leadsTo(host, site)) return responseOf('421 Misdirected Request', hostFault(host, site))
+  const fault = pageFault(head, site)
+  return fault && responseOf('403 Forbidden', `${fault}\n`)
+}
+
+/** A page can change its User-Agent, but only after a preflight, which has an Origin. */
+function isFromBrowser({ headers }: Head): boolean {
+  return (
+    (headers.origin ?? headers['sec-fetch-site']) !== undefined ||
+    headers['user-agent']?.startsWith('Mozilla/') === true
+  )
+}
+
+function leadsTo(host: string, { target, services }: Site): boolean {
+  const name = normalName(host)
+  if (host === '' || isIP(host) !== 0) return true
   if (name === undefined) return false
   // With a search domain, users type the bare service name. No public name has a single label.
-  if (name === service || isOwnName(name) || allowed.some((one) => normalName(one) === name)) return true
+  if (name === target.service || isOwnName(name)) return true
   const found = isInternal(name) ? services.resolve(name) : undefined
-  return found?.network === network && found.service === service
+  return found?.network === target.network && found.service === target.service
+}
+
+function isLocalPage(page: string, host: string, site: Site): boolean {
+  if (page === host.toLowerCase() || page === '127.0.0.1' || page === '::1' || isAllowed(page, site)) return true
+  const name = normalName(page) ?? ''
+  return isOwnName(name) || networkOf(name) === site.target.network
+}
+
+function isAllowed(host: string, { allowed = [] }: Site): boolean {
+  const name = normalName(host)
+  return name !== undefined && allowed.some((one) => normalName(one) === name)
 }
 
 function withoutPort(host: string): string {
@@ -106,13 +134,16 @@ function isOwnName(name: string): boolean {
   return isLoopbackName(name) || [full, first, `${first}.local`].includes(name)
 }
 
-function refusal(service: string, host: string, port = 0): string {
-  const name = normalName(withoutPort(host)) ?? 'NAME'
-  const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
+function hostFault(host: string, { target, port }: Site): string {
+  const [service, name] = [serviceName(target), normalName(host) ?? 'NAME']
+  return `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
 If ${name} is a name of this machine, or a site of your own reverse proxy, allow it:
   agent forward ${service} ${port} --host ${name}
 For a forward in the configuration, add ?host=${name} to it there.
 `
+}
+
+function responseOf(status: string, text: string): string {
   const fields = ['Content-Type: text/plain', `Content-Length: ${text.length}`, 'Connection: close']
-  return `HTTP/1.1 421 Misdirected Request\r\n${fields.join('\r\n')}\r\n\r\n${text}`
+  return `HTTP/1.1 ${status}\r\n${fields.join('\r\n')}\r\n\r\n${text}`
 }

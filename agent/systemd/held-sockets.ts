@@ -52,8 +52,8 @@ export class HeldSockets {
   /** Adds the descriptors of the matching sockets to the configured addresses. */
   take({ http, proxy, dns }: Places): Places {
     return {
-      http: http && this.#withDescriptors(http, 'tcp'),
-      proxy: proxy && this.#withDescriptors(proxy, 'tcp'),
+      http: http && this.#withIpv6(this.#withDescriptors(http, 'tcp')),
+      proxy: proxy && this.#withIpv6(this.#withDescriptors(proxy, 'tcp')),
       dns: dns && this.#withDescriptors(dns, 'tcp', 'udp'),
     }
   }
@@ -89,6 +89,13 @@ export class HeldSockets {
   async refuseAll(): Promise<void> {
     this.#taken.clear()
     await this.refuse()
+  }
+
+  #withIpv6(place: HttpAddress): HttpAddress {
+    const held = this.#held.find((socket) => socket.protocol === 'tcp' && isBoundTo(socket, { ...place, host: '::1' }))
+    if (held === undefined || place.host !== '127.0.0.1') return place
+    this.#taken.add(held)
+    return { ...place, fds: { ...place.fds, ipv6: held.fd } }
   }
 
   #withDescriptors(place: HttpAddress, ...protocols: Protocol[]): HttpAddress {

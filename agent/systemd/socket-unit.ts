@@ -11,6 +11,9 @@ import { SERVICE_NAME } from './unit.ts'
 
 const [HTTP, PROXY, DNS] = ['http', 'proxy', 'dns'].map((key) => String(KEYS.get(key)?.byDefault({}, '/')))
 
+/** Where `localhost` leads first: see ipv6-loopback.ts. */
+const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
+
 /** Lists the default ports. The generator overrides them with the configured ones. */
 export function socketUnit(): string {
   return `# Holds the loopback ports of the undernet agent, so that no other user can answer there.
@@ -21,9 +24,13 @@ StartLimitIntervalSec=0
 
 [Socket]
 ListenStream=${HTTP}
+ListenStream=${onIpv6(HTTP)}
 ListenStream=${PROXY}
+ListenStream=${onIpv6(PROXY)}
 ListenStream=${DNS}
 ListenDatagram=${DNS}
+# ::1 may be switched off.
+FreeBind=yes
 # With a limit, systemd would release the ports after too many starts of the agent.
 TriggerLimitIntervalSec=0
 
@@ -44,6 +51,7 @@ hold() {
   address=$(sed -n "s/^[[:space:]]*$2[[:space:]]*=[[:space:]]*[\"']\([^\"']*\).*/\1/p" $config | sed s/localhost/127.0.0.1/)
   [ -n "$address" ] || address=$3
   [ "$address" = off ] || echo "$1=$address"
+  [ "$2" = dns ] || echo "$1=$address" | sed -n 's/=127\.0\.0\.1:/=[::1]:/p'
 }
 
 mkdir -p "$1/${SERVICE_NAME}.socket.d"

@@ -212,12 +212,13 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     const held = async (settings: object) =>
       (await systemWith(lib, { settings })).systemd.sockets?.undernet?.socketConfig
     expect(await held({ http: 'localhost:8000' })).toEqual({
-      ListenStream: ['127.0.0.1:8000', '127.0.0.1:7479', '127.0.0.1:7453'],
+      ListenStream: ['127.0.0.1:8000', '[::1]:8000', '127.0.0.1:7479', '[::1]:7479', '127.0.0.1:7453'],
+      FreeBind: true,
       ListenDatagram: ['127.0.0.1:7453'],
       TriggerLimitIntervalSec: 0,
     })
     expect(await held({ proxy: 'off', dns: 'off' })).toMatchObject({
-      ListenStream: ['127.0.0.1:7478'],
+      ListenStream: ['127.0.0.1:7478', '[::1]:7478'],
       ListenDatagram: [],
     })
     expect(await held({ http: 'off', proxy: 'off', dns: 'off' })).toBeUndefined()

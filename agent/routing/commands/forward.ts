@@ -42,7 +42,7 @@ export function addForward(line: CommandLine): void {
     .option('--sticky', 'send all connections to the same instance while it is available')
     .option(
       '--host <name>',
-      'also accept this host name, from a reverse proxy or your LAN; repeatable',
+      'also accept this host name and its web pages, such as a reverse proxy or a LAN name; repeatable',
       (one: string, all: string[]) => [...all, one],
       [],
     )

@@ -1,15 +1,16 @@
-/** What a web page can do to the loopback server in a real browser (Chromium): nothing, in any way that pages have of sending requests. */
+/** What a web page can do to the loopback server and to a forward in a real browser (Chromium): nothing, in any way that pages have of sending requests. */
 import { execFile, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { mkdtempSync, rmSync } from 'node:fs'
 import { createServer } from 'node:http'
-import type { AddressInfo } from 'node:net'
+import { type AddressInfo, connect } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { pino } from 'pino'
 import { beforeEach, expect, it } from 'vitest'
 import { HttpServer, refuseNavigation } from '../../../agent/http/server.ts'
+import { Forward } from '../../../agent/routing/forwards.ts'
 import { needs } from '../../needs.ts'
 
 const QUIET = ['gpu', 'quic', 'background-networking', 'component-update', 'sync'].map((what) => `--disable-${what}`)
@@ -43,7 +44,7 @@ beforeEach(async () => {
 function browserArguments(url: string): string[] {
   const profile = mkdtempSync(join(tmpdir(), 'undernet-browser-'))
   stack.defer(() => rmSync(profile, { recursive: true, force: true, maxRetries: 5 }))
-  const resolved = `--host-resolver-rules=MAP ${REBOUND} 127.0.0.1`
+  const resolved = `--host-resolver-rules=MAP ${REBOUND} 127.0.0.1, MAP *.internal 127.0.0.1`
   return ['--headless', '--no-sandbox', '--no-first-run', ...QUIET, resolved, `--user-data-dir=${profile}`, url]
 }
 
@@ -70,7 +71,7 @@ function hostilePage(target: string): string {
       await load('iframe', '/iframe')
       await submit()
       await upgrade()
-      await load('iframe', '/rebound', target.replace('127.0.0.1', '${REBOUND}'))
+      await load('iframe', '/rebound', target.replace(new URL(target).hostname, '${REBOUND}'))
       const rules = JSON.stringify({ prefetch: [{ urls: [target + '/prefetch'] }] })
       document.body.append(Object.assign(document.createElement('script'), { type: 'speculationrules', text: rules }))
       await fetch('/done', { method: 'POST' })
@@ -78,11 +79,11 @@ function hostilePage(target: string): string {
   </script>`
 }
 
-it('refuses every request of a web page', needs('chromium'), async () => {
+async function visitHostilePage(target: string): Promise<void> {
   const done = Promise.withResolvers<void>()
   const site = createServer((request, response) => {
     if (request.method === 'POST') done.resolve()
-    response.setHeader('content-type', 'text/html').end(request.url === '/' ? hostilePage(agent.url) : '')
+    response.setHeader('content-type', 'text/html').end(request.url === '/' ? hostilePage(target) : '')
   }).listen(0, '127.0.0.9')
   await once(site, 'listening')
   stack.defer(() => {
@@ -98,6 +99,48 @@ it('refuses every request of a web page', needs('chromium'), async () => {
     await ended
   })
   await Promise.race([done.promise, ended.then(() => Promise.reject(new Error('the browser ended')))])
+}
+
+/** A forward to an app that trusts whoever connects. Resolves to its port. */
+async function forwardToApp(): Promise<number> {
+  const app = createServer(({ method, url }, response) => {
+    came.push(`${method} ${url}`)
+    response.end()
+  }).listen(0, '127.0.0.1')
+  await once(app, 'listening')
+  stack.defer(() => void app.close())
+  const forward = await Forward.start({
+    ...{ name: 'web.home', host: '127.0.0.1', port: 0, isSticky: false, webHosts: [], self: 'me' },
+    services: { resolve: () => ({ network: 'home', service: 'web', instances: [] }) },
+    dialer: {
+      open: async () => connect((app.address() as AddressInfo).port, '127.0.0.1').on('error', () => undefined),
+      openDatagrams: () => Promise.reject(new Error('no datagrams')),
+    },
+    onRefused: () => undefined,
+    log: pino({ level: 'silent' }),
+  })
+  return stack.use(forward).address.port
+}
+
+it('lets no request of a web page through a forward', needs('chromium'), async () => {
+  const url = `http://127.0.0.1:${await forwardToApp()}`
+  await visitHostilePage(url)
+  await promisify(execFile)('chromium', ['--dump-dom', ...browserArguments(`${url}/typed`)])
+  expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /typed'])
+})
+
+it("lets only what looks like a link reach a service's name", needs('chromium'), async () => {
+  await visitHostilePage(`http://web.home.internal:${await forwardToApp()}`)
+  expect(came.filter((line) => line !== 'GET /prefetch')).toEqual([
+    'GET /fetch',
+    'GET /img',
+    'GET /script',
+    'GET /iframe',
+  ])
+})
+
+it('refuses every request of a web page', needs('chromium'), async () => {
+  await visitHostilePage(agent.url)
   await expect.poll(() => came.join()).toContain('/prefetch')
   // Browsers ask a second time after a 421.
   expect([...new Set(came)]).toEqual([

@@ -56,6 +56,16 @@ describe('a forward', () => {
     await expect(once(connect({ host, port }), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
   })
 
+  it('is at ::1 too, where `localhost` leads first, and counts as a port of the agent there', async () => {
+    const { forward } = await start()
+    const place = { host: '::1', port: forward.address.port }
+    const socket = connect({ ...place, allowHalfOpen: true }).end('hello')
+    expect(Buffer.concat((await socket.toArray()) as Buffer[]).toString()).toBe('hello')
+    expect(Forward.listensAt(place)).toBe(true)
+    await forward[Symbol.asyncDispose]()
+    await expect(once(connect(place), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
+  })
+
   it('answers to its own names, those of this machine and those that its user allows; a web page with another gets 421', async () => {
     const { forward } = await start({ webHosts: ['Wiki.example.org'] })
     const ask = async (host: string) => {

@@ -13,18 +13,19 @@ import { HeldSockets } from '../../../agent/systemd/held-sockets.ts'
 import { SOURCES } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 
-/** Its sockets are the first files that it opens, 3 to 6. For each line it runs a program, and says its pid and how it ended. */
+/** Its sockets are the first files that it opens, 3 to 7. For each line it runs a program, and says its pid and how it ended. */
 const HOLDER = `
 import json, os, socket, sys
 http, spare, dns = [socket.create_server(('127.0.0.1', 0)) for _ in range(3)]
 udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 udp.bind(dns.getsockname())
+ipv6 = socket.create_server(('::1', http.getsockname()[1]), family=socket.AF_INET6)
 print(json.dumps([one.getsockname()[1] for one in (http, spare, dns)]), flush=True)
 for line in sys.stdin:
     pid = os.fork()
     if pid == 0:
-        for fd in range(3, 7): os.set_inheritable(fd, True)
-        os.execve(json.loads(line)[0], json.loads(line), {**os.environ, 'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '4'})
+        for fd in range(3, 8): os.set_inheritable(fd, True)
+        os.execve(json.loads(line)[0], json.loads(line), {**os.environ, 'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '5'})
     print(pid, flush=True)
     print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
 `
@@ -78,7 +79,7 @@ describe('an agent whose ports are held', needs('python3'), () => {
     holder.stdin?.write(`${JSON.stringify(words)}\n`)
     return Number(await said())
   }
-  const ask = async () => (await fetch(`http://127.0.0.1:${http}/nix/nix-cache-info`)).status
+  const ask = async (host: string) => (await fetch(`http://${host}:${http}/nix/nix-cache-info`)).status
   async function bindFault(port: number): Promise<string | undefined> {
     const server = createServer()
     server.listen(port, '127.0.0.1')
@@ -93,10 +94,10 @@ describe('an agent whose ports are held', needs('python3'), () => {
   }
 
   it('answers clients that connected before it started; its ports are held when it has stopped', async () => {
-    const early = ask()
+    const early = Promise.all(['127.0.0.1', '[::1]'].map(ask))
     expect(await bindFault(http)).toBe('EADDRINUSE')
     const pid = await start()
-    expect(await early).toBe(200)
+    expect(await early).toEqual([200, 200])
     // The agent has no use for this one, so its clients must not wait.
     await closed(spare)
     process.kill(pid)

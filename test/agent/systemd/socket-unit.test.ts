@@ -32,13 +32,16 @@ describe('the socket unit', () => {
   it('holds the ports of the configuration', () => {
     const byDefault = [
       'Stream=127.0.0.1:7478',
+      'Stream=[::1]:7478',
       'Stream=127.0.0.1:7479',
+      'Stream=[::1]:7479',
       'Stream=127.0.0.1:7453',
       'Datagram=127.0.0.1:7453',
     ]
     expect(heldWith('#http = "127.0.0.1:1"\n')).toEqual(byDefault.map((one) => `Listen${one}`))
     expect(heldWith(`http="localhost:8000" # mine\nproxy = 'off'\n  dns = "[::1]:53"\n`)).toEqual([
       'ListenStream=127.0.0.1:8000',
+      'ListenStream=[::1]:8000',
       'ListenStream=[::1]:53',
       'ListenDatagram=[::1]:53',
     ])

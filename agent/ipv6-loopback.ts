@@ -1,0 +1,32 @@
+/**
+ * Makes a server on 127.0.0.1 answer on ::1 too. Most clients try ::1 first for `localhost`, so another user who listened there would get
+ * their requests, and could pose as the server.
+ */
+import { once } from 'node:events'
+import { type AddressInfo, createServer, type Server, type ServerOpts } from 'node:net'
+import { holderOf } from './bound-sockets.ts'
+import type { Log } from './log.ts'
+
+/**
+ * Passes connections on to `server`, which must be listening. `fd` is a socket that systemd has bound. Returns the second listener, for the caller
+ * to close; undefined if the server has another address, the machine has no IPv6, or the port is taken there, which is logged.
+ */
+export async function listenOnIpv6Too(
+  server: Server,
+  { fd, ...options }: ServerOpts & { fd?: number | undefined },
+  log: Log,
+): Promise<Server | undefined> {
+  const { address, port } = server.address() as AddressInfo
+  if (address !== '127.0.0.1') return undefined
+  const place = { host: '::1', port }
+  const second = createServer({ allowHalfOpen: true, noDelay: true, ...options })
+  second.on('connection', (socket) => server.emit('connection', socket))
+  try {
+    await once(second.listen({ ...place, fd }), 'listening')
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE')
+      log.warn({ ...place, holder: holderOf('tcp', place) }, 'localhost.port_taken')
+    return undefined
+  }
+  return second.on('error', (error) => log.warn({ ...place, reason: error.message }, 'localhost.accept_failed'))
+}

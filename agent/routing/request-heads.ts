@@ -1,0 +1,75 @@
+/** Finds the heads of HTTP/1 requests in what a client sends, as the bytes pass by. It keeps only what web-pages.ts needs. */
+
+/** Lines are truncated to this length, which fits `Referer: https://` and the longest name with a port. */
+const LINE_LENGTH_MAX = 300
+const NEWLINE = 0x0a
+/** The first line of a request. Other protocols have lines like `host:/` as well: STOMP after `CONNECT`. */
+const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) .+ HTTP\/1\.\d\r?$/
+/** A request line that was truncated anywhere: in its method, its target or its version. */
+const LONG_REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?: |$)/
+/** The start of a header line. A truncated one may consist of the name alone. */
+const FIELD_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?::|$)/
+const FIELDS = [
+  'host',
+  'origin',
+  'referer',
+  'cookie',
+  'user-agent',
+  'sec-fetch-site',
+  'sec-fetch-dest',
+  'sec-purpose',
+  'content-length',
+  'transfer-encoding',
+  'upgrade',
+] as const
+
+export type Head = {
+  readonly method: string
+  readonly headers: { [Name in (typeof FIELDS)[number]]?: string | undefined }
+}
+
+export class RequestHeads {
+  /** No more heads can follow: this is another protocol, or a request that browsers do not send on a connection that they reuse. */
+  isOver = false
+  #line = ''
+  #head: Head | undefined
+  #bodyBytesLeft = 0;
+
+  /** Yields the heads that end in this chunk. */
+  *read(chunk: Buffer): Generator<Head> {
+    for (let at = 0; at < chunk.byteLength && !this.isOver; ) {
+      const skipped = Math.min(this.#bodyBytesLeft, chunk.byteLength - at)
+      this.#bodyBytesLeft -= skipped
+      at += skipped
+      const newline = chunk.indexOf(NEWLINE, at)
+      const end = newline < 0 ? chunk.byteLength : newline
+      this.#line += chunk.toString('latin1', at, Math.min(end, at + LINE_LENGTH_MAX - this.#line.length))
+      if (newline < 0) return
+      at = newline + 1
+      const head = this.#take(this.#line)
+      this.#line = ''
+      if (head !== undefined) yield head
+    }
+  }
+
+  #take(line: string): Head | undefined {
+    const head = this.#head
+    if (head === undefined) {
+      const [, method] = (line.length < LINE_LENGTH_MAX ? REQUEST_LINE : LONG_REQUEST_LINE).exec(line) ?? []
+      if (method === undefined) this.isOver = true
+      else this.#head = { method, headers: {} }
+      return undefined
+    }
+    const name = FIELD_LINE.exec(line)?.[1]?.toLowerCase()
+    if (name !== undefined) {
+      const known = FIELDS.find((one) => one === name)
+      if (known !== undefined) head.headers[known] ??= line.slice(name.length + 1).trim()
+      return undefined
+    }
+    const { upgrade, 'transfer-encoding': coding, 'content-length': length = '0' } = head.headers
+    this.#head = undefined
+    this.#bodyBytesLeft = Number(length)
+    this.isOver = line.trim() !== '' || !/^\d+$/.test(length) || (upgrade ?? coding) !== undefined
+    return head
+  }
+}
