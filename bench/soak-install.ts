@@ -47,13 +47,13 @@ process.on('SIGTERM', () => process.exit(console.log('refused ' + refused.length
 /** Another user, who binds a UDP port that systemd has marked as shareable. */
 const SHARES =
   "require('node:dgram').createSocket({ type: 'udp4', reuseAddr: true }).bind(453, '127.0.0.1', process.exit)"
-/** A compromised agent, which asks the helper for the resolver's address and for a name's. Prints each errno. */
+/** A compromised agent, which asks the helper for the resolver's address and for a name's over UDP and TCP. Prints each errno. */
 const ASKS_HELPER = `
 import socket
 channel = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
 channel.bind('')
-for address in ['127.0.0.53', '0.0.0.0', '127.200.0.1']:
-    channel.sendto(bytes([2, 0, 54]) + socket.inet_aton(address), '/run/undernet-low-ports.sock')
+for kind, address in [(1, '127.0.0.53'), (1, '0.0.0.0'), (2, '127.200.0.1'), (1, '127.200.0.1')]:
+    channel.sendto(bytes([kind, 0, 54]) + socket.inet_aton(address), '/run/undernet-low-ports.sock')
     print(channel.recv(1)[0], end=' ')
 `
 const TAKER = `[Service]
@@ -398,7 +398,7 @@ async function lowPorts({ second }: Machines): Promise<string> {
     `CapEff:\t${'0'.repeat(16)}`,
   )
   const asks = (user: string) => second.run('runuser', '-u', user, '--', 'python3', '-c', ASKS_HELPER)
-  same((await asks('undernet')).stdout.trim(), '13 13 0')
+  same((await asks('undernet')).stdout.trim(), '13 13 13 0')
   same((await asks('nobody')).stderr.includes('PermissionError'), true)
   same((await second.does('resolvectl', 'dns', 'undernet-dns')).endsWith(' 127.0.0.1:453'), true)
   same(
