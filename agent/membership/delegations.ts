@@ -1,7 +1,7 @@
 /**
- * Distributes delegations, from start() until disposed. The granting node publishes them as network records, so that they arrive even if
- * both nodes are never online together. Each member stores its own; a node with the root key stores all of them, so that it can narrow them
- * later.
+ * Distributes delegations, from start() until disposed. They travel as network records, so that they arrive even if both nodes are never online
+ * together. Every member stores them all, and publishes those that nobody else does: the root key can move to any machine, and can narrow only
+ * the delegations that it knows.
  *
  * Records are only the transport: the root's signature makes a delegation valid. Specification: protocols/records/spec.md.
  */
@@ -14,17 +14,15 @@ import { LEASE_MS_MAX, type SignedRecord } from '../../protocols/records/record.
 import type { Records } from '../catalog/records.ts'
 import { reasonOf } from '../error.ts'
 import type { Membership } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 
 /** Often enough for leases that last months. */
 const CHECK_MS = 6 * 3_600_000
 
 export type DelegationsOptions = {
-  membership: Pick<
-    Membership,
-    'network' | 'self' | 'rootKey' | 'revocations' | 'delegations' | 'takeDelegation' | 'onChange'
-  >
-  records: Pick<Records, 'publisher' | 'now' | 'get' | 'list' | 'put' | 'onChange'>
+  membership: Pick<Membership, 'network' | 'revocations' | 'delegations' | 'takeDelegation' | 'onChange'>
+  records: Pick<Records, 'now' | 'list' | 'put' | 'onChange'>
   log: Log
 }
 
@@ -32,6 +30,7 @@ export class Delegations implements Disposable {
   readonly #options: DelegationsOptions
   readonly #stop: (() => void)[]
   readonly #timer: NodeJS.Timeout
+  #due: NodeJS.Immediate | undefined
   #isTaking = false
 
   private constructor(options: DelegationsOptions) {
@@ -39,12 +38,14 @@ export class Delegations implements Disposable {
     this.#options = options
     this.#stop = [
       records.onChange((changes) => {
-        for (const { kind, record } of changes) if (kind === DELEGATION_KIND && record) this.#take(record)
+        for (const { kind, record } of changes) {
+          if (kind !== DELEGATION_KIND) continue
+          if (record) this.#take(record)
+          this.#due ??= setImmediate(() => this.#publish())
+        }
       }),
       membership.onChange((what) => {
-        if (what !== 'rights') return
-        this.#takeAll()
-        this.#publish()
+        if (what === 'rights' && !this.#isTaking) this.#publish()
       }),
     ]
     this.#timer = setInterval(() => this.#publish(), CHECK_MS).unref()
@@ -52,7 +53,7 @@ export class Delegations implements Disposable {
 
   static start(options: DelegationsOptions): Delegations {
     const delegations = new Delegations(options)
-    delegations.#takeAll()
+    for (const record of options.records.list(DELEGATION_KIND)) delegations.#take(record)
     delegations.#publish()
     return delegations
   }
@@ -60,55 +61,53 @@ export class Delegations implements Disposable {
   /** Published records remain. */
   [Symbol.dispose](): void {
     clearInterval(this.#timer)
+    clearImmediate(this.#due)
     for (const stop of this.#stop) stop()
   }
 
-  #takeAll(): void {
-    // Storing a delegation fires a `rights` change, which would re-enter this method.
-    if (this.#isTaking) return
-    this.#isTaking = true
-    for (const record of this.#options.records.list(DELEGATION_KIND)) this.#take(record)
-    this.#isTaking = false
-  }
-
-  /** Stores the delegation if it concerns this node. */
   #take(record: SignedRecord): void {
     const { membership, log } = this.#options
     if (record.deleted) return
     const delegation = delegationIn(record.body, membership.network)
     if (delegation === undefined) return
-    if (membership.rootKey === 'absent' && !sameBytes(delegation.subject, membership.self.key)) return
+    this.#isTaking = true
     try {
-      if (membership.takeDelegation(delegation.bytes)) log.info({ may: delegation.may }, 'delegation.accepted')
+      if (membership.takeDelegation(delegation.bytes))
+        log.info({ peerId: peerIdOf(delegation.subject), may: delegation.may }, 'delegation.accepted')
     } catch (error) {
       // Probably a full disk. Retried at the next start.
       log.warn({ reason: reasonOf(error) }, 'delegation.store_failed')
     }
+    this.#isTaking = false
   }
 
-  /** Publishes delegations to others whose record is missing or expiring, even if the root key has since been removed. */
   #publish(): void {
     const { membership, records, log } = this.#options
-    const now = records.now()
-    for (const delegation of membership.delegations()) {
-      const name = hexOf(delegation.id)
-      if (!this.#isWanted(delegation, name, now)) continue
-      const body: DelegationBody = { v: 1, delegation: delegation.bytes }
-      try {
+    clearImmediate(this.#due)
+    this.#due = undefined
+    try {
+      const now = records.now()
+      const published = Map.groupBy(records.list(DELEGATION_KIND), ({ name }) => name)
+      for (const delegation of membership.delegations()) {
+        const name = hexOf(delegation.id)
+        if (!this.#isWanted(delegation, published.get(name) ?? [], now)) continue
+        const body: DelegationBody = { v: 1, delegation: delegation.bytes }
         records.put({ kind: DELEGATION_KIND, name, body, leaseMs: Math.min(delegation.notAfter - now, LEASE_MS_MAX) })
-      } catch (error) {
-        log.warn({ reason: reasonOf(error) }, 'delegation.publish_failed')
       }
+    } catch (error) {
+      log.warn({ reason: reasonOf(error) }, 'delegation.publish_failed')
     }
   }
 
-  #isWanted(delegation: Delegation, name: string, now: number): boolean {
-    const { membership, records } = this.#options
-    const { subject, notAfter } = delegation
-    if (notAfter <= now || sameBytes(subject, membership.self.key)) return false
-    const { revocations } = membership
-    if (revocations.endsDelegation(delegation, now) || revocations.isRevoked(subject)) return false
-    const published = records.get(records.publisher, DELEGATION_KIND, name)
-    return published === undefined || published.expires < Math.min(notAfter, now + LEASE_MS_MAX / 2)
+  /** Whether it is still valid, and all records of it are missing or expiring. */
+  #isWanted(delegation: Delegation, published: readonly SignedRecord[], now: number): boolean {
+    const { revocations } = this.#options.membership
+    const { subject, notAfter, bytes } = delegation
+    if (notAfter <= now || revocations.endsDelegation(delegation, now) || revocations.isRevoked(subject)) return false
+    const dueMs = Math.min(notAfter, now + LEASE_MS_MAX / 2)
+    return !published.some(({ expires, body }) => {
+      const held = (body as Partial<DelegationBody> | null | undefined)?.delegation
+      return expires >= dueMs && held instanceof Uint8Array && sameBytes(held, bytes)
+    })
   }
 }

@@ -1,4 +1,5 @@
 /** Delegations find the members that they are for, over records that anybody may have passed on. */
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { Records } from '../../../agent/catalog/records.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
@@ -6,6 +7,7 @@ import { Delegations } from '../../../agent/membership/delegations.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import type { StatementSigner } from '../../../protocols/membership/statement.ts'
 import { DELEGATION_KIND } from '../../../protocols/records/delegation.ts'
+import type { SignedRecord } from '../../../protocols/records/record.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
 import { keptLog } from '../catalog/catalog.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome, NOW, QUICK } from '../identity/homes.ts'
@@ -45,12 +47,20 @@ describe('a delegation', () => {
     expect(net.can('issue')).toBeUndefined()
     expect(here.records.accept(said?.bytes as Uint8Array)).toBe('new')
     expect(net.can('issue')?.delegation).toBeDefined()
-    // Nobody else says it, and a delegate takes in only its own.
     expect(here.records.own(DELEGATION_KIND)).toEqual([])
+  })
+
+  it('is kept by every member, and published again when its record is gone', async () => {
+    const { founder, guest } = makePair()
     const other = makeHome({ clock: founder.clock })
-    const otherNet = letIn(founder, other, { name: 'other' })
-    start(other, otherNet).records.accept(said?.bytes as Uint8Array)
-    expect(otherNet.delegations()).toEqual([])
+    const [there, here] = [start(founder, founder.net), start(other, letIn(founder, other, { name: 'other' }))]
+    founder.issuer.delegate(founder.net, guest.key.publicKey, wish)
+    const { bytes, name } = there.said()[0] as SignedRecord
+    here.records.accept(bytes)
+    await nextTurn()
+    expect(here.records.own(DELEGATION_KIND)).toEqual([])
+    here.records.accept(there.records.put({ kind: DELEGATION_KIND, name, body: { v: 1 }, leaseMs: 90 * DAY }).bytes)
+    await expect.poll(() => here.records.own(DELEGATION_KIND)).toMatchObject([{ name }])
   })
 
   it('that was given or came while nobody looked is said and taken in at the next start', () => {
