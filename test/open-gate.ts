@@ -10,6 +10,6 @@ export function openGate(key: Key, options: Partial<GateOptions> = {}): Gate {
 }
 
 function openParty(key: Key): Party {
-  const unrevoked = { faultOf: () => undefined, against: () => undefined, isRevoked: () => false }
+  const unrevoked = { faultOf: () => undefined, against: () => undefined, isRevoked: () => false, undoings: () => [] }
   return { key, networks: () => [], isOpen: () => true, revocations: () => unrevoked, hear() {}, now: Date.now }
 }

@@ -53,7 +53,10 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const { chain, revocations } = membership
   const own = ownIfLetIn(membership, ended.key)
   const certificates = [...own, ...ended.certificates]
-  const signed = ended.isUndone ? [] : revocations.by(ended.key)
+  // While this node is revoked, no member listens to it.
+  const isOwnEnd = ({ statement }: Revocation) =>
+    statement.scope === 'member' && sameBytes(statement.key, chain.statement.subject)
+  const signed = ended.isUndone ? [] : revocations.by(ended.key).filter((one) => !isOwnEnd(one))
   const groupsOf = (scope: 'member' | 'labels') => {
     const inScope = signed.filter(({ statement }) => statement.scope === scope)
     const groups = [...Map.groupBy(inScope, ({ statement }) => hexOf(statement.key)).values()] as Group[]

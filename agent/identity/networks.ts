@@ -316,14 +316,15 @@ export class Networks {
       .join(' ')})`
   }
 
-  /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
+  /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member, unless it is void. */
   #hear(id: string, revocation: Uint8Array): void {
     const membership = this.#all.get(id)
     if (membership === undefined) return
     try {
-      const { statement, delegation } = decodeRevocation(revocation, membership.network)
-      if (delegation === undefined || !membership.revocations.isRevoked(statement.issuer))
-        membership.takeRevocation(revocation)
+      const { revocations, network } = membership
+      const heard = decodeRevocation(revocation, network)
+      const isFromOutside = heard.delegation !== undefined && revocations.isRevoked(heard.statement.issuer)
+      if (!isFromOutside || revocations.isVoid(heard)) membership.takeRevocation(revocation)
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'revocation.refused')
     }

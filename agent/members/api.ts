@@ -358,8 +358,10 @@ const revokeResult = z.object({
   stillOut: z.array(z.object({ peerId, name: z.string().nullable() })),
   /** It had signed the current policy, so the previous one applies again. */
   policyEnded: z.boolean(),
-  /** Connected members that were notified immediately. */
+  /** Connected members that have acknowledged it. */
   announcedTo: count,
+  /** Connected members that have not, so far. */
+  unconfirmed: z.array(named),
   /** Connections that this node closed. */
   cut: count,
 })

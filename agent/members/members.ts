@@ -66,6 +66,8 @@ import { MembershipViews } from './views.ts'
 const HAND_OVER_MS_MAX = 5_000
 /** How long a join waits for other members to appear, so that its result can list them. */
 const MET_MS_MAX = 2_000
+/** How long a revocation waits for members to acknowledge it. */
+const CONFIRM_MS_MAX = 2_000
 const DAY_MS = 24 * 3_600_000
 /** A token cannot hold more addresses than this. */
 const TOKEN_ADDRESSES_MAX = 8
@@ -168,6 +170,10 @@ export class MemberRequests {
     const member = this.#views.member(membership, request.member)
     const { may, names, labels, days } = request
     const letIn = this.#views.certifiedBy(membership, member.key)
+    // What it has signed may show delegations that this node never received, and that the new one must replace too.
+    const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
+    const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
+    for (const bytes of shown.values()) membership.takeDelegation(bytes)
     const delegation = issuer.delegate(membership, member.key, {
       may,
       ...(names && { names }),
@@ -273,7 +279,7 @@ export class MemberRequests {
     }
   }
 
-  revoke(reference: string, request: RevokeRequest): RevokeResult {
+  async revoke(reference: string, request: RevokeRequest): Promise<RevokeResult> {
     const { issuer, gate } = this.#parts
     const membership = this.#parts.networks.meant(request.network)
     // A key can be revoked even if no valid certificate for it is known here.
@@ -310,6 +316,8 @@ export class MemberRequests {
       const called = issuer.known(membership, statement.key)?.name ?? named.get(hexOf(statement.key))
       return called === undefined ? [] : [{ peerId: peerIdOf(statement.key), name: called }]
     })
+    const running = this.#closed(membership)
+    const unconfirmed = (await running?.unconfirmed(CONFIRM_MS_MAX)) ?? []
     return {
       network: membership.name,
       peerId,
@@ -319,7 +327,8 @@ export class MemberRequests {
       alsoOut: alsoOut.map(({ member, labels }) => ({ ...namedView(member), labels })),
       stillOut,
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
-      announcedTo: this.#closed(membership)?.connected().length ?? 0,
+      announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
+      unconfirmed: unconfirmed.map(namedView),
       cut,
     }
   }
@@ -501,6 +510,6 @@ export class MemberRequests {
   }
 }
 
-function namedView({ key, name }: Known): { peerId: string; name: string } {
+function namedView({ key, name }: Pick<Known, 'key' | 'name'>): { peerId: string; name: string } {
   return { peerId: peerIdOf(key), name }
 }

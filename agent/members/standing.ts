@@ -22,6 +22,12 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
     .replace(/:[^:]+$/, '')
     .replace('T', ' at ')} UTC`
   const because = reason === undefined ? '' : ` ("${reason}")`
+  const undo = `agent member revoke ${peerIdOf(revocation.statement.issuer)} --network ${network} --issuer`
+  if (revocation.delegation !== undefined && membership.rootKey !== 'absent') {
+    const by = names.nameOf(id, revocation.statement.issuer) ?? 'a delegate'
+    const next = `The root key is here, so you can revoke that delegate and undo its revocations: \`${undo}\`.`
+    return { fault: refusal.fault, why: `it was ${when} by ${by}${because}`, next }
+  }
   if (!sameBytes(key, self.key)) {
     const issuer = names.nameOf(id, key) ?? peerIdOf(key)
     return { fault: refusal.fault, why: `its issuer ${issuer} was ${when}${because}`, next: again }
@@ -29,6 +35,6 @@ export function lapseOf(membership: Membership, names: Pick<GivenNames, 'nameOf'
   return {
     fault: refusal.fault,
     why: `it was ${when}${because}`,
-    next: `A revoked key cannot rejoin. \`agent network leave ${network}\` removes the remaining data. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one with all content; then install the agent again.`,
+    next: `A revoked key cannot rejoin. ${membership.rootKey === 'absent' ? '' : `First save the root key: \`agent network export-root ${network}\`. `}\`agent network leave ${network}\` removes the remaining data. To join again, this machine needs a new key: \`sudo apt purge undernet\` (without the package: \`sudo agent uninstall --purge\`) deletes the old one with all content; then install the agent again.`,
   }
 }

@@ -8,6 +8,7 @@
  * suspends exchanges with that member for a while.
  */
 
+import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
@@ -43,12 +44,11 @@ const PATIENCE_MS = 3_000
 const PAUSE_MS = 60_000
 /** Statements queued for one member. Beyond this, a comparison is cheaper. */
 const NEWS_MAX = 256
-/**
- * Concurrent outbound comparisons. Each holds about two frames in memory, and slow members must not block the rest. Offers do not count,
- * because they must not wait.
- */
+/** Concurrent outbound comparisons, each of which holds about two frames in memory. Offers do not count, because they must not wait. */
 const DRIVEN_MAX = 16
-/** Concurrent inbound streams across all members. */
+/** A comparison stops counting after this time, so that slow members cannot block the rest. */
+const DRIVEN_MS_MAX = 2_000
+/** Concurrent inbound streams across all members, except each one's first: whoever can invite could fill any shared limit, and so stay unrevoked. */
 const ANSWERED_MAX = 64
 /** Per member: a comparison and an offer, plus one of each that is closing. */
 const STREAMS_MAX = 4
@@ -86,7 +86,8 @@ type Peer = {
   readonly refused: RefusedStatements
   isCompared: boolean
   isComparing: boolean
-  isOffering: boolean
+  /** Resolves to whether the member took the offer that is under way. */
+  offering: Promise<boolean> | undefined
   /** To be offered next. */
   news: Stated[]
   isPolicyNews: boolean
@@ -109,14 +110,15 @@ export class Statements implements AsyncDisposable {
   readonly #queue = new Set<string>()
   readonly #paused = new Map<string, number>()
   readonly #listeners = new Set<Listener>()
-  readonly #work = new Set<Promise<void>>()
+  readonly #work = new Set<Promise<unknown>>()
   readonly #stopping = new AbortController()
   readonly #unlisten: (() => void)[] = []
   /** The sender of each statement that has not been forwarded yet. */
   readonly #sources = new Map<Uint8Array, string>()
   #policy: Policy | undefined
-  #driven = 0
-  #answering = 0
+  readonly #driven = new Set<Peer>()
+  /** The member behind each inbound stream. */
+  readonly #answering = new Map<Stream, string>()
   #isSpreadDue = false
 
   private constructor({ membership, scope, recheck, log, now }: StatementsOptions) {
@@ -162,6 +164,19 @@ export class Statements implements AsyncDisposable {
     return this.#peers.get(peerId)?.isCompared ?? false
   }
 
+  /** Forwards new statements now. Resolves to the connected members that have not acknowledged them within the time. */
+  async unconfirmed(msMax: number): Promise<string[]> {
+    this.#spread()
+    const left = new Set(this.#scope.connected())
+    const confirm = async (peerId: string) => {
+      const peer = this.#peers.get(peerId)
+      while (peer?.offering !== undefined) if (!(await peer.offering)) return
+      if (peer !== undefined) left.delete(peerId)
+    }
+    await Promise.race([Promise.all([...left].map(confirm)), delay(msMax, undefined, { ref: false })])
+    return [...left]
+  }
+
   async [Symbol.asyncDispose](): Promise<void> {
     this.#stopping.abort(new Error('the agent is stopping'))
     for (const unlisten of this.#unlisten) unlisten()
@@ -178,7 +193,7 @@ export class Statements implements AsyncDisposable {
       refused: new RefusedStatements(),
       isCompared: false,
       isComparing: false,
-      isOffering: false,
+      offering: undefined,
       news: [],
       isPolicyNews: false,
       failures: 0,
@@ -237,7 +252,7 @@ export class Statements implements AsyncDisposable {
   #drive(): void {
     for (const peerId of this.#queue) {
       const peer = this.#peers.get(peerId)
-      if (this.#driven >= DRIVEN_MAX) return
+      if (this.#driven.size >= DRIVEN_MAX) return
       if (peer?.isComparing) continue
       this.#queue.delete(peerId)
       if (peer === undefined) continue
@@ -246,12 +261,17 @@ export class Statements implements AsyncDisposable {
         continue
       }
       peer.isComparing = true
-      this.#driven++
+      this.#driven.add(peer)
+      const release = () => {
+        this.#driven.delete(peer)
+        this.#drive()
+      }
+      const slow = setTimeout(release, DRIVEN_MS_MAX).unref()
       this.#begin(
         this.#compare(peerId, peer).finally(() => {
           peer.isComparing = false
-          this.#driven--
-          this.#drive()
+          clearTimeout(slow)
+          release()
         }),
       )
     }
@@ -275,7 +295,7 @@ export class Statements implements AsyncDisposable {
 
   /** Offers a member its queued statements, one stream at a time. */
   #offer(peerId: string, peer: Peer): void {
-    if (peer.isOffering || (peer.news.length === 0 && !peer.isPolicyNews)) return
+    if (peer.offering !== undefined || (peer.news.length === 0 && !peer.isPolicyNews)) return
     if (peer.news.length > NEWS_MAX) {
       peer.news = []
       peer.isPolicyNews = false
@@ -286,13 +306,11 @@ export class Statements implements AsyncDisposable {
     const policy = peer.isPolicyNews ? this.#membership.policy?.bytes : undefined
     peer.news = []
     peer.isPolicyNews = false
-    peer.isOffering = true
-    this.#begin(
-      this.#send(peerId, peer, { statements, policy }).finally(() => {
-        peer.isOffering = false
-        if (this.#peers.get(peerId) === peer) this.#offer(peerId, peer)
-      }),
-    )
+    peer.offering = this.#send(peerId, peer, { statements, policy }).finally(() => {
+      peer.offering = undefined
+      if (this.#peers.get(peerId) === peer) this.#offer(peerId, peer)
+    })
+    this.#begin(peer.offering)
   }
 
   /** A comparison cannot show that the member holds a void copy of a revocation. */
@@ -301,25 +319,29 @@ export class Statements implements AsyncDisposable {
     for (const statements of statementPages(voidable)) await this.#send(peerId, peer, { statements })
   }
 
-  async #send(peerId: string, peer: Peer, offer: Offer): Promise<void> {
+  /** Resolves to whether the member has acknowledged the offer. */
+  async #send(peerId: string, peer: Peer, offer: Offer): Promise<boolean> {
     const signal = withTimeout(WAIT_MS_MAX, this.#stopping.signal)
     let frames: Frames | undefined
     try {
       frames = new Frames(await this.#scope.openStream(peerId, STATEMENTS_PROTOCOL, signal))
       await new StatementsAsker(frames).offer(offer, signal)
       await frames.close(signal)
+      return true
     } catch (error) {
       frames?.abort(error as Error)
       this.#failed(peerId, peer, error)
+      return false
     }
   }
 
   async #answer(stream: Stream, peerId: string): Promise<void> {
-    if (this.#stopping.signal.aborted || this.#isPaused(peerId) || this.#answering >= ANSWERED_MAX) {
+    const isFull = this.#answering.size >= ANSWERED_MAX && this.#answering.values().some((one) => one === peerId)
+    if (this.#stopping.signal.aborted || this.#isPaused(peerId) || isFull) {
       stream.abort(new Error('not now'))
       return
     }
-    this.#answering++
+    this.#answering.set(stream, peerId)
     const frames = new Frames(stream)
     const ours = this.#comparedBy(peerId)
     const take = async (offer: Offer) => (await ours.takeAll(offer)).taken
@@ -339,7 +361,7 @@ export class Statements implements AsyncDisposable {
       frames.abort(error as Error)
       this.#failed(peerId, this.#peers.get(peerId), error)
     } finally {
-      this.#answering--
+      this.#answering.delete(stream)
     }
   }
 
@@ -435,7 +457,7 @@ export class Statements implements AsyncDisposable {
   }
 
   /** Tracks work that disposal waits for. The promise must not reject. */
-  #begin(work: Promise<void>): void {
+  #begin(work: Promise<unknown>): void {
     const settled = work.finally(() => this.#work.delete(settled))
     this.#work.add(settled)
   }

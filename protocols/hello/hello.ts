@@ -39,6 +39,7 @@ import {
   TAG_BYTES,
   Transcript,
   tagOf,
+  UNDOINGS_MAX,
   VERSION,
   type Verdict,
 } from './messages.ts'
@@ -61,7 +62,7 @@ export type Party = {
   chains?(): readonly Chain[]
   /** Whether this node takes part in the open network. */
   isOpen(): boolean
-  revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked'>
+  revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked' | 'undoings'>
   /** Applies a valid revocation that the peer cited. Never throws, which would reveal to strangers which networks exist. */
   hear(network: Uint8Array, revocation: Uint8Array): void
   now(): number
@@ -172,19 +173,22 @@ export async function greet(
   const silence = token === undefined ? 'the peer shares no network with this node' : tokenFaultText('unknown-token')
   const reply = transcript.readReply(await readOr(options, silence))
   const open = opening.open && reply.open
+  hear(party, reply.undoings)
   const judged = judgeAll(reply.chains, credentials, options)
   const shown = credentials.filter(({ network }) => judged.members.some((one) => sameBytes(one.network, network)))
   const chains = shown.map(({ chain }) => chain.bytes)
+  const refused = refusedOf(judged.faults, chains)
   const proof = {
     chains,
-    ...(judged.faults.length > 0 && { refused: refusedOf(judged.faults, chains) }),
+    undoings: undoingsOf(party, shown, [...chains, ...refused.map(({ revocation }) => revocation)]),
+    ...(refused.length > 0 && { refused }),
     ...(token && { token: transcript.tokenProof(token), ...(wished !== undefined && { name: wished }) }),
   }
   await frames.write(transcript.sign(proof, party.key), signal)
   if (token !== undefined) return join(options, token, transcript, { open, ...judged })
   if (pass !== undefined) return visit(options, pass, transcript, { open, ...judged })
   if (!open && judged.members.length === 0) throw nothingShared(judged.faults)
-  const afterwards = readVerdict(options, transcript).then(({ refused = [] }) => refused)
+  const afterwards = readVerdict(options, transcript).then((verdict) => verdict.refused ?? [])
   // Callers that await it still get the error.
   afterwards.catch(() => undefined)
   return { open, ...judged, joined: undefined, afterwards }
@@ -213,11 +217,18 @@ export async function answer(options: ListenerOptions): Promise<Admission> {
       `the peer shares no network with this node${opening.token ? ', and its token was not issued by this node' : ''}`,
     )
   const chains = shared.map(({ chain }) => chain.bytes)
-  const reply = { v: VERSION, nonce: randomBytes(NONCE_BYTES), open: party.isOpen(), chains } as const
+  const reply = {
+    v: VERSION,
+    nonce: randomBytes(NONCE_BYTES),
+    open: party.isOpen(),
+    chains,
+    undoings: undoingsOf(party, shared, chains),
+  } as const
   await frames.write(transcript.sign(reply, party.key), signal)
 
   const expected = token && transcript.tokenProof(token)
   const proof = transcript.readProof(await readOr(options, 'the peer gave up'))
+  hear(party, proof.undoings)
   hear(party, proof.refused)
   const judged = { open, ...judgeAll(proof.chains, shared, options), ...(guest && { guest }) }
   const isProven = expected !== undefined && proof.token !== undefined && timingSafeEqual(expected, proof.token)
@@ -317,8 +328,26 @@ async function readVerdict(options: HelloOptions, transcript: Transcript): Promi
   return verdict
 }
 
-function hear(party: Party, refused: Refused = []): void {
-  for (const { network, revocation } of refused) if (revocation !== undefined) party.hear(network, revocation)
+/** As many as fit beside the message's other `parts`; undefined if there are none. */
+function undoingsOf(party: Party, networks: readonly Credentials[], parts: readonly (Uint8Array | undefined)[]) {
+  let room = parts.reduce((left, part) => left - (part?.byteLength ?? 0) - REFUSAL_BYTES_MAX, CHAINS_BYTES_MAX)
+  const all = networks.flatMap(({ network }) =>
+    party
+      .revocations(network)
+      .undoings()
+      .map(({ bytes, statement }) => ({ network, revocation: bytes, issued: statement.issued })),
+  )
+  const fitting = []
+  for (const { network, revocation } of all.sort((a, b) => b.issued - a.issued).slice(0, UNDOINGS_MAX)) {
+    if (revocation.byteLength + REFUSAL_BYTES_MAX > room) continue
+    room -= revocation.byteLength + REFUSAL_BYTES_MAX
+    fitting.push({ network, revocation })
+  }
+  return fitting.length === 0 ? undefined : fitting
+}
+
+function hear(party: Party, cited: readonly Omit<Refused[number], 'fault'>[] = []): void {
+  for (const { network, revocation } of cited) if (revocation !== undefined) party.hear(network, revocation)
 }
 
 /** The networks in which this node's certificate is within its validity period. */

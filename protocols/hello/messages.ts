@@ -20,7 +20,9 @@ export const OPENING_BYTES_MAX = 1_024
 export const CHAINS_BYTES_MAX = NETWORKS_MAX * (CHAIN_BYTES_MAX + 64)
 /** The chains plus encoding overhead. */
 export const MESSAGE_BYTES_MAX = CHAINS_BYTES_MAX + 1_024
-/** One refusal, without its revocation. */
+/** In one message. They are rare, and each costs the reader a signature check. */
+export const UNDOINGS_MAX = 8
+/** One refusal or undoing, without its revocation. */
 export const REFUSAL_BYTES_MAX = 100
 
 const SIGNATURE_BYTES = 64
@@ -41,16 +43,20 @@ const chain = z.custom<Uint8Array>(
 const chains = z.array(chain).max(NETWORKS_MAX)
 /** A code for display and logs. Later versions may add codes. */
 const word = z.string().regex(/^[a-z-]{1,32}$/, 'not a word')
+const revocation = z.custom<Uint8Array>((value) => value instanceof Uint8Array, 'not bytes')
 const refused = z
   .array(
     z.object({
       network: bytes32,
       fault: word,
       /** The endorsed revocation that justifies the refusal. */
-      revocation: z.custom<Uint8Array>((value) => value instanceof Uint8Array, 'not bytes').optional(),
+      revocation: revocation.optional(),
     }),
   )
   .max(NETWORKS_MAX)
+
+/** Revocations by the root that void those of a delegate. */
+const undoings = z.array(z.object({ network: bytes32, revocation })).max(UNDOINGS_MAX)
 
 const opening = z.object({
   v: z.int().min(VERSION),
@@ -62,9 +68,16 @@ const opening = z.object({
     .custom<Uint8Array>((value) => value instanceof Uint8Array && value.byteLength <= PASS_BYTES_MAX, 'not a pass')
     .optional(),
 })
-const reply = z.object({ v: z.literal(VERSION), nonce: bytesOf(NONCE_BYTES), open: z.boolean(), chains })
+const reply = z.object({
+  v: z.literal(VERSION),
+  nonce: bytesOf(NONCE_BYTES),
+  open: z.boolean(),
+  chains,
+  undoings: undoings.optional(),
+})
 const proof = z.object({
   chains,
+  undoings: undoings.optional(),
   refused: refused.optional(),
   token: bytes32.optional(),
   /** With a token: what the newcomer would like to be called. */

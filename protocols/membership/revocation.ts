@@ -160,6 +160,8 @@ export class Revocations {
   readonly #labels = new Map<string, Revocation[]>()
   readonly #ofSigned = new Map<string, Ending[]>()
   readonly #perDelegate = new Map<string, number>()
+  /** Cached until the next addition, since every hello reads them. */
+  #undoings: readonly Revocation[] | undefined
 
   constructor(network: Uint8Array) {
     this.network = network
@@ -195,6 +197,7 @@ export class Revocations {
       listOf(this.#ofSigned, key).push(endingOf(revocation))
     this.#labels.clear()
     this.#standing.clear()
+    this.#undoings = undefined
     return true
   }
 
@@ -208,6 +211,14 @@ export class Revocations {
     return this.list().filter(
       (one) => one.delegation && !this.isVoid(one) && this.isVoid({ ...one, delegation: { issued: 0 } }),
     )
+  }
+
+  /** The root's revocations that have let members back in, newest first. Nodes that lack one refuse those members, so a hello must carry it. */
+  undoings(): readonly Revocation[] {
+    this.#undoings ??= [
+      ...new Set([...this.#ofMembers.values()].flat().flatMap((one) => this.#voidedBy(one) ?? [])),
+    ].sort((a, b) => b.statement.issued - a.statement.issued)
+    return this.#undoings
   }
 
   /** This delegate's revocations that are in force. */

@@ -75,6 +75,7 @@ export class Attacker implements AsyncDisposable {
         },
         against: () => undefined,
         isRevoked: () => false,
+        undoings: () => [],
       }),
       hear() {},
       now: Date.now,

@@ -277,7 +277,8 @@ describe('in a network of five', () => {
       await until(() => delegate().catch(() => false), { what: 'the root knows the delegate', ms: SOON_MS_MAX })
       await until(async () => (await detail(one)).issues, { what: 'it has its delegation', ms: SOON_MS_MAX })
     }
-    const [hidden, kept] = [await newcomer(thief, stack), await join(thief, 'kept')]
+    const hidden = await newcomer(thief, stack)
+    await join(thief, 'kept')
     const isKnown = async () => (await guard.run('member', 'ls')).stdout.includes('kept')
     await until(isKnown, { what: 'the guard knows the member', ms: SOON_MS_MAX })
     const puller = new Puller(hidden, await right().address(), blob)
@@ -378,6 +379,34 @@ function addOrder(bytes: Uint8Array): Uint8Array {
   const value = BigInt(`0x${Buffer.from(bytes).reverse().toString('hex')}`) + order
   return Buffer.from(value.toString(16).padStart(64, '0'), 'hex').reverse()
 }
+
+it.each([[[]], [['--open']]])(
+  'a delegate that revokes the node with the root key cannot keep it out: %j',
+  async (more) => {
+    const flags = more.length > 0 ? [] : ['--no-open']
+    const root = await start(`nas${more.length}`, { flags })
+    await root.client.post('networks', { name: 'home' })
+    const [gate, web] = [await start(`gate${more.length}`, { flags }), await start(`web${more.length}`, { flags })]
+    for (const one of [gate, web]) await one.client.post('join', { token: (await invite(root, 'staff')).token })
+    const [rootId, gateId] = [(await root.status()).peerId, (await gate.status()).peerId]
+    const soon = (what: string, holds: () => Promise<unknown>) => until(holds, { what, ms: SOON_MS_MAX })
+    const online = async (at: RealAgent) =>
+      (await at.client.get<MemberList>('members')).members
+        .filter(({ connected }) => connected)
+        .map(({ peerId }) => peerId)
+    await root.client.post('networks/home/delegate', { member: gateId, may: ['issue', 'revoke'], days: 30 })
+    await soon('the delegate is ready', async () => (await detail(gate)).issues && (await online(gate)).length === 2)
+
+    await revoke(gate, rootId)
+    await gate.end()
+    const advice = async () => (await root.status()).warnings.find(({ code }) => code === 'membership.revoked')?.next
+    expect(await soon('the root has heard', advice)).toContain(`agent member revoke ${gateId} --network home --issuer`)
+    await revoke(root, gateId, { issuer: true })
+    await soon('the root is back', async () => (await online(web)).includes(rootId) && (await online(root)).length > 0)
+    await soon('its records are back', async () => (await detail(web)).nodes === 2)
+    await Promise.all([root.end(), web.end()])
+  },
+)
 
 describe('of two sides that do not reach each other', needs('namespaces'), () => {
   it('the one that heard nothing cuts a transfer that runs when it hears of it, before it hears anything else', async () => {

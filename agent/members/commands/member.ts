@@ -169,10 +169,14 @@ function addRevoke(line: CommandLine, parent: Command): void {
     terminal.print(`Revoked: ${who} is permanently removed from ${printable(result.network)}.`)
     const cut = result.cut > 0 ? `; ${count(result.cut, 'connection')} closed here` : ''
     terminal.print(
-      result.announcedTo > 0
+      result.announcedTo + result.unconfirmed.length > 0
         ? `  ${count(result.announcedTo, 'member')} notified${cut}.`
         : `  No other member is connected: they will be notified when they connect${cut}.`,
     )
+    if (result.unconfirmed.length > 0)
+      terminal.print(
+        `  No answer yet from ${result.unconfirmed.map(({ name }) => printable(name)).join(', ')}. The agent keeps trying.`,
+      )
     terminal.print(...consequences(result))
   })
 }

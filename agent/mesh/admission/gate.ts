@@ -124,6 +124,8 @@ export class Gate implements Disposable {
   readonly #joining = new Map<string, JoinAttempt>()
   /** When this process joined each network, by its id, from performance.now(). */
   readonly #joinedMs = new Map<string, number>()
+  /** How many undoings (protocols/hello/spec.md) the last check found, and when their number last grew, from performance.now(). */
+  #undone = { count: 0, ms: 0 }
   readonly #listeners = new Set<(peerId: string) => void>()
   /** Passes to present to relays, by the relay's peer id. */
   readonly passes = new Map<string, Pass>()
@@ -397,10 +399,19 @@ export class Gate implements Disposable {
 
   #check(): void {
     this.recheck()
-    const now = this.#options.party.now()
+    const { party } = this.#options
+    const now = party.now()
+    const count = party.networks().reduce((sum, { network }) => sum + party.revocations(network).undoings().length, 0)
+    this.#undone = { count, ms: count > this.#undone.count ? performance.now() : this.#undone.ms }
+    // A peer that a delegate's revocation had made a stranger, or that takes this node for one, may still be connected.
+    const isUndone = (live: Live) =>
+      live.greetedMs < this.#undone.ms && live.admission.members.length < party.networks().length
     const due = [...this.#live.values()]
       .flat()
-      .filter((live) => performance.now() >= live.repeatMs && (isOutdated(live, now) || this.#predatesJoin(live)))
+      .filter(
+        (live) =>
+          performance.now() >= live.repeatMs && (isOutdated(live, now) || this.#predatesJoin(live) || isUndone(live)),
+      )
     for (const live of due.slice(0, REPEATS_MAX)) void this.#repeat(live)
   }
 

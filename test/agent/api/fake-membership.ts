@@ -166,7 +166,7 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     members: () => ({ network: 'home', members }),
     member: () => pear,
     revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith: [] }),
-    revoke: (_member, { issuer = false }) => ({
+    revoke: async (_member, { issuer = false }) => ({
       network: 'home',
       peerId: pear.peerId,
       name: pear.name,
@@ -176,6 +176,7 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       stillOut: [],
       policyEnded: false,
       announcedTo: 1,
+      unconfirmed: [],
       cut: 1,
     }),
     label: async (_member, { labels }) => ({

@@ -68,7 +68,7 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     for (const key of victims) for (const issued of [NOW, NOW + 1]) gate.say({ key, scope: 'member', issued })
     ends[how](Array.from({ length: KEPT_MAX }, () => net.chain))
     const areOut = () => [thief, ...victims].map((key) => net.revocations.isRevoked(key))
-    expect(areOut().slice(0, 2)).toEqual([true, true])
+    expect(areOut()).toEqual([true, true, false])
     issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })
     expect(areOut()).toEqual([true, false, false])
   })

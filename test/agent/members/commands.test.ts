@@ -201,8 +201,8 @@ describe('agent member', () => {
     const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId }))
     const replaced: Partial<MembershipApi> = {
       revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith }),
-      revoke: (member, request) => ({
-        ...fakeMembership().revoke(member, request),
+      revoke: async (member, request) => ({
+        ...(await fakeMembership().revoke(member, request)),
         alsoOut: outWith
           .slice(0, 2)
           .map((one, nth) => ({ ...one, labels: nth === 0 ? { role: 'media', zone: 'a' } : {} })),

@@ -7,11 +7,16 @@ import { encodeCbor } from '../../../protocols/cbor.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { issueDelegation } from '../../../protocols/membership/certificate.ts'
-import { answerStatements, IDS_PAGE_MAX, STATEMENTS_PROTOCOL } from '../../../protocols/membership/exchange.ts'
+import {
+  answerStatements,
+  IDS_PAGE_MAX,
+  STATEMENTS_PROTOCOL,
+  StatementsAsker,
+} from '../../../protocols/membership/exchange.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
 import { decodeRevocation, issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { HOUR, makeKey } from '../../protocols/membership/people.ts'
-import { soon, stopwatch } from '../../waiting.ts'
+import { SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 import { join, until } from '../mesh/nodes.ts'
 import { enter, inNetwork, type MemberNode, meet, startNetwork, startNode, startStatements } from './nodes.ts'
 
@@ -104,6 +109,24 @@ describe('members that meet', () => {
 })
 
 describe('a revoked delegate', () => {
+  it('cannot keep its revocation from a member by having its own members hold streams there', async () => {
+    const [root, web, ...crowd] = await startNetwork('web', ...Array.from({ length: 17 }, (_, nth) => `ci-${nth}`))
+    if (web === undefined) throw new Error('two at least')
+    const [{ statements }] = await Promise.all([startStatements(root), startStatements(web)])
+    for (const one of crowd) {
+      await meet(one, web)
+      for (let nth = 0; nth < 4; nth++) {
+        const frames = new Frames(await one.scope.openStream(web.peerId, STATEMENTS_PROTOCOL, soon()))
+        await new StatementsAsker(frames).policy(soon()).catch(() => undefined)
+      }
+    }
+    await meet(root, web)
+    await until('they have compared', () => statements.isCompared(web.peerId))
+    root.net.takeRevocation(revocationOf(root, randomBytes(32)))
+    expect(await statements.unconfirmed(SOON_MS_MAX)).toEqual([])
+    expect(revoked(web)).toEqual(revoked(root))
+  })
+
   it('loses all that it had let in, also machines that hear only from one that is out itself', async () => {
     const [nas, laptop] = await startNetwork('laptop')
     if (laptop === undefined) throw new Error('two')

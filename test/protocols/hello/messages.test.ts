@@ -22,6 +22,7 @@ type Vectors = {
   nonce: string
   members: { messages: string[]; chains: { listener: string; dialler: string } }
   revoked: { revocation: string; messages: string[] }
+  undone: { revocation: string; messages: string[] }
   join: { token: { network: string; secret: string; id: string }; proof: string; messages: string[] }
   joinNamed: { name: string; messages: string[] }
   guest: { pass: string; messages: string[] }
@@ -86,6 +87,13 @@ describe('messages of the hello', () => {
     const proof = having(messages.slice(0, 2)).readProof(bytes(messages[2]))
     expect(proof.refused).toMatchObject([{ fault: 'revoked', revocation: bytes(revocation) }])
     expect(hex(having(messages.slice(0, 2)).sign(proof, signer(vectors.dialler)))).toBe(messages[2])
+  })
+
+  it("carry the root's revocations that let members back in", () => {
+    const { revocation, messages } = vectors.undone
+    const transcript = having(messages.slice(0, 1))
+    for (const { undoings } of [transcript.readReply(bytes(messages[1])), transcript.readProof(bytes(messages[2]))])
+      expect(undoings).toMatchObject([{ revocation: bytes(revocation) }])
   })
 
   it('prove a token, and bring what it gives', () => {
