@@ -3,6 +3,7 @@ import { execFile } from 'node:child_process'
 import { existsSync, mkdtempSync, realpathSync, rmSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join, resolve } from 'node:path'
+import { unescape as decoded } from 'node:querystring'
 import { promisify } from 'node:util'
 import { containerfileIn } from '../build/commands/image.ts'
 import { IGNORE_FILES } from '../build/context.ts'
@@ -13,6 +14,9 @@ const ADDRESS =
   /^(?<url>https?:\/\/[^\s#]+\.git|(?:git:\/\/|ssh:\/\/|git@)\w[^\s#]*)(?:#(?<ref>\w[\w./+@-]*)?(?::(?<directory>.*))?)?$/
 /** Also for submodules. The others read local files or run programs. */
 const PROTOCOLS = 'https:http:ssh:git'
+const LOGIN = /^(?<scheme>https?:\/\/)(?<user>[^/:]*)(?::(?<password>[^/]*))?@(?<host>[^/@]*)(?<path>\/.*)?$/
+/** `printf` is built into the shell, so no argument list holds the values. */
+const HELPER = `!f() { [ "$1" != get ] || printf 'password=%s\\n' "$UNDERNET_GIT_PASSWORD"; }; f`
 /** For each command. */
 const GIT_MS_MAX = 30 * 60_000
 
@@ -35,12 +39,13 @@ export async function checkOut(
   stack: DisposableStack,
   signal: AbortSignal,
 ): Promise<string> {
-  const { url, ref, directory } = repository
+  const { ref, directory } = repository
+  const { url, variables } = withoutLogin(repository)
   const root = realpathSync(mkdtempSync(join(tmpdir(), 'undernet-context-')))
   stack.defer(() => rmSync(root, { recursive: true, force: true }))
   // In a Git hook, these would point to the user's own repository.
   const inherited = Object.entries(process.env).filter(([name]) => !/^GIT_(\w*DIR\w*|WORK_TREE|INDEX_FILE)$/.test(name))
-  const env = { ...Object.fromEntries(inherited), GIT_ALLOW_PROTOCOL: PROTOCOLS }
+  const env = { ...Object.fromEntries(inherited), ...variables, GIT_ALLOW_PROTOCOL: PROTOCOLS }
   const git = (...args: string[]) => promisify(execFile)('git', args, { cwd: root, env, signal, timeout: GIT_MS_MAX })
   try {
     await git('init', '--quiet')
@@ -68,4 +73,26 @@ export async function checkOut(
   inside(resolve(context, containerfile), containerfile)
   for (const name of IGNORE_FILES) if (existsSync(join(context, name))) inside(join(context, name), name)
   return context
+}
+
+/**
+ * Moves a login from the address into the environment, because every local user can read argument lists. Git offers it only to that server,
+ * also for submodules and after a redirect. @throws {AgentError} `usage`
+ */
+function withoutLogin(repository: Repository): { url: string; variables: Record<string, string> } {
+  const { scheme, user = '', password = '', host, path = '' } = LOGIN.exec(repository.url)?.groups ?? {}
+  if (host === undefined) return { url: repository.url, variables: {} }
+  if (/\p{Cc}/u.test(decoded(user + password)))
+    throw new AgentError('usage', `the login for ${showRepository(repository)} contains a control character`)
+  const settings: [string, string][] = [['username', decoded(user)]]
+  // An empty value turns the user's own helpers off. Without a password they come first, and then the name is tried as a token.
+  if (password !== '') settings.push(['helper', ''])
+  settings.push(['helper', HELPER])
+  let count = Number(process.env.GIT_CONFIG_COUNT) || 0
+  const variables: Record<string, string> = { UNDERNET_GIT_PASSWORD: decoded(password) }
+  for (const [name, value] of settings) {
+    variables[`GIT_CONFIG_KEY_${count}`] = `credential.${scheme}${host}.${name}`
+    variables[`GIT_CONFIG_VALUE_${count++}`] = value
+  }
+  return { url: `${scheme}${host}${path}`, variables: { ...variables, GIT_CONFIG_COUNT: String(count) } }
 }
