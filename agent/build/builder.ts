@@ -27,7 +27,7 @@ export type BuilderDeps = {
   podman: Podman
   siteOf(network: string | undefined): RunSite
   content: Pick<Content, 'blobs'>
-  registry: Pick<Registry, 'places' | 'repositories' | 'tags'>
+  registry: Pick<Registry, 'parts' | 'places' | 'repositories' | 'tags'>
   passes: Pick<Passes, 'issue'>
 }
 type Job = { request: BuildRequest; site: RunSite; say: (text: string) => void; signal: AbortSignal }
@@ -57,7 +57,7 @@ export class Builder {
 
   async #build(job: Job): Promise<Built> {
     const { request, site, say, signal } = job
-    const { repositories } = this.#deps.registry
+    const { repositories, tags } = this.#deps.registry
     const { name, tag } = destinationOf(request.name, site)
     const bases = new Map<string, Image>()
     for (const [written, text] of Object.entries(request.bases)) {
@@ -67,14 +67,16 @@ export class Builder {
     }
     const filed = parseTag(`build-${hashOf(request, bases)}`) as Tag
     const found = request.rebuild ? undefined : this.#find(name, filed, job)
-    if (found === undefined) await this.#push(await this.#make(bases, name, job), name, filed, job)
+    const id = found === undefined ? await this.#make(bases, name, job) : undefined
+    this.#inheritPrivacy(bases, name, job)
+    if (id !== undefined) await this.#push(id, name, filed, job)
     // By digest, since another member may have moved the tag meanwhile.
     const held = await repositories.resolve(name, found ? { digest: found.digest } : { tag: filed }, signal)
     if (held === undefined)
       throw new AgentError('not-found', `no member that is online has ${name.text}:${filed}`, {
         next: 'Add --rebuild to build it here.',
       })
-    if (tag !== undefined && (await repositories.resolve(name, { tag }, signal))?.digest !== held.digest) {
+    if (tag !== undefined && tags.of(site.network).get(name.path, tag)?.body.digest !== held.digest) {
       this.#expectWritable(name)
       const push = { tags: [tag], bytes: await bytesOf(held, signal), mediaType: held.mediaType }
       await repositories.putManifest(name, push, signal)
@@ -85,6 +87,7 @@ export class Builder {
   #find({ path }: RepositoryName, filed: Tag, { site: { network }, say }: Job) {
     const known = this.#deps.registry.tags.of(network).get(path, filed)
     if (known === undefined) return undefined
+    if (!known.isOwn && known.body.private && network.refusal(`image:private ${path}`)) return undefined
     const node = known.nodeName ?? known.peerId
     if (known.isOwn || network.allows(known.publisher, 'content:sign'))
       return { node, digest: known.body.digest as OciDigest }
@@ -141,6 +144,16 @@ export class Builder {
     }
     if (id === undefined) throw new AgentError('failed', 'Podman ended the build without an image')
     return id
+  }
+
+  /** The result holds its bases' files, perhaps under other digests. */
+  #inheritPrivacy(bases: ReadonlyMap<string, Image>, name: RepositoryName, { site, say }: Job): void {
+    const base = bases.values().find((image) => site.images.isPrivate(image))
+    if (base === undefined) return
+    this.#deps.registry.parts.markPrivate(name)
+    say(
+      `Note: ${imageText(base)} is private, so all of ${name.text} is too. To let a member use it: \`agent allow MEMBER image:private ${name.path}\`.`,
+    )
   }
 
   async #push(id: string, name: RepositoryName, tag: Tag, { site, say, signal }: Job): Promise<void> {

@@ -406,9 +406,13 @@ export class NetworkRepositories implements Repositories {
   }
 
   async #describe(name: RepositoryName, held: HeldManifest, signal: AbortSignal): Promise<AnnouncedManifest> {
-    const { local, fetched } = this.#init
+    const { local, fetched, parts } = this.#init
     const { longDigests, ...facts } = await fetched.facts(name, held, signal)
-    return announcementOf(held, local.blobNamed(held.digest), facts, longDigests, (digest) => local.blobNamed(digest))
+    const manifest = announcementOf(held, local.blobNamed(held.digest), facts, longDigests, (one) =>
+      local.blobNamed(one),
+    )
+    // Every member can read the record, so it omits a private image's labels.
+    return parts.isPrivate(name) ? { ...manifest, private: true, labels: {} } : manifest
   }
 
   #findRecord(network: ImageNetwork, name: RepositoryName, { tag, digest }: Reference): ImageTag | undefined {

@@ -106,7 +106,7 @@ export class Parts {
     return row && { digest, blob: row.blob ?? undefined, sizeBytes: row.sizeBytes, isDisputed: row.disputed === 1 }
   }
 
-  /** Records that the repository required credentials. This covers all of its content, and is never undone. */
+  /** Records that the repository required credentials, or was built on one that did. This covers all of its content, and is never undone. */
   markPrivate({ space, path }: Place): void {
     this.#sql.hide.run(space, path, KNOWN)
   }

@@ -77,6 +77,12 @@ export class AppImages implements Supply {
     return image
   }
 
+  /** Call it after `pin` and any pull, which is when a registry asks for credentials. */
+  isPrivate(image: Image): boolean {
+    const name = this.#nameOf(image)
+    return name !== undefined && this.#deps.registry.places.isPrivate(name)
+  }
+
   check: NonNullable<Supply['check']> = async ({ app: { image }, asker }, signal) => {
     if (image === undefined) return
     const { registry, repositories, podman, signed } = this.#deps
@@ -285,7 +291,16 @@ export class AppImages implements Supply {
 
   async #manifestOf(name: RepositoryName, image: Image, signal: AbortSignal) {
     const reference = parseReference(image.digest ?? image.tag ?? 'latest')
-    const held = reference && (await this.#deps.repositories.resolve(name, reference, signal))
+    const { repositories, registry } = this.#deps
+    const explain = (cause: unknown): never => {
+      const isMissing = cause instanceof AgentError && cause.code === 'not-found' && image.registry === undefined
+      if (!isMissing || !registry.places.isPrivate(name)) throw cause
+      throw new AgentError('not-found', `${imageText(image)} is private, and no member that is online gave it out`, {
+        cause,
+        next: `To let a member use it: \`agent allow MEMBER image:private ${name.path}\`.`,
+      })
+    }
+    const held = reference && (await repositories.resolve(name, reference, signal).catch(explain))
     if (held !== undefined) return held
     throw new AgentError('not-found', `nobody has the image ${imageText(image)}`, {
       next: '`agent image ls` lists the images of your networks, and who has them.',

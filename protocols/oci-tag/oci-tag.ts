@@ -79,7 +79,7 @@ const present = z.object({
     .optional(),
   /** Resolved from an upstream registry at `moved`, rather than pushed by a member. */
   upstream: z.literal(true).optional(),
-  /** Fetched with credentials, so pulling it requires `image:private`. */
+  /** Fetched with credentials, or built on such an image, so pulling it requires `image:private`. */
   private: z.literal(true).optional(),
 })
 /** Deletes the tag, whichever member set it. */

@@ -10,7 +10,7 @@ import { Environments } from '../../agent/run/host/environments.ts'
 import type { Supplied } from '../../agent/run/host/supply.ts'
 import { Unused } from '../../agent/run/host/unused.ts'
 import { AppImages } from '../../agent/run/images.ts'
-import { run, until } from '../agents.ts'
+import { type RealAgent, run, until } from '../agents.ts'
 import { signer, WayToRegistry } from '../images.ts'
 import { needs } from '../needs.ts'
 import { PODMAN_UID, pushBusybox } from '../podman.ts'
@@ -159,7 +159,37 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(await refuses(net.nas, 'run', 'hello')).toContain('agent run --env-path hello')
   })
 
-  test('pulls an image that needs a login, enforces its own signed_images, and runs a stranger’s app only on request', async () => {
+  async function expectPrivateBuild(nas: RealAgent, member: RealAgent): Promise<void> {
+    mkdirSync(net.lab.path('derived'))
+    const lines = 'FROM team/app:1\nCOPY --from=closed.example/home/team/app:1 /bin/busybox /taken\nLABEL plan=secret'
+    writeFileSync(net.lab.path('derived/Containerfile'), lines)
+    const built = await nas.run('build', net.lab.path('derived'), '--name', 'derived:1')
+    expect(built).toMatchObject({ code: 0, stderr: expect.stringContaining('image:private derived') })
+    const job = ['run', '--image', 'derived:1', '--node', 'pi', '--', 'echo', 'hi']
+    const isKnown = async () => (await says(member, 'image', 'ls')).includes('derived')
+    await until(isKnown, { what: 'the tag arrives', ms: SOON_MS_MAX, everyMs: 100 })
+    expect(await says(member, 'image', 'show', 'home/derived:1', '--json')).not.toContain('secret')
+    expect(await refuses(member, ...job)).toContain('image:private derived')
+    await allSee([nas, net.pi], ['laptop', 'nas', 'pi'])
+    await says(member, 'allow', 'everyone', 'image:private', 'derived', '--yes')
+    await expect.poll(async () => (await member.run(...job)).stdout, { timeout: SOON_MS_MAX }).toBe('hi\n')
+    for (const one of [nas, net.pi]) {
+      const anonymous = `busybox wget -qO- ${(await one.status()).http}/v2/home/derived/manifests/1`
+      expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
+    }
+    // A member that may use the base, but not another's result, builds its own.
+    writeFileSync(net.lab.path('derived/Containerfile'), 'FROM derived:1\nENV A=1')
+    const again = ['build', net.lab.path('derived'), '--name', 'second:1']
+    await says(nas, ...again)
+    await expect.poll(() => says(net.pi, 'image', 'ls'), { timeout: SOON_MS_MAX }).toMatch(/second\W+1\b/)
+    expect(await net.pi.run(...again)).toMatchObject({
+      stdout: expect.stringMatching(/^Built/),
+      stderr: expect.stringContaining('image:private second'),
+    })
+    await net.engines.pi.api.call('POST', '/images/prune')
+  }
+
+  test('pulls an image that needs a login and keeps builds on it private, enforces its own signed_images, and runs a stranger’s app only on request', async () => {
     const { lab, engines } = net
     const laptop = await lab.restart(net.laptop, { flags: [] })
     const way = await WayToRegistry.open((await laptop.status()).http ?? '', { login: 'me:secret' })
@@ -175,6 +205,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     const anonymous = `busybox wget -qO- ${(await nas.status()).http}/v2/closed.example/home/team/app/manifests/1`
     expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
     await allSee([laptop, nas], ['laptop', 'nas', 'pi'])
+    await expectPrivateBuild(nas, laptop)
     expect(await refuses(laptop, 'run', '--image', 'site:2', '--node', 'nas')).toContain(
       'not signed by a key in image_keys',
     )
