@@ -1,5 +1,5 @@
 /**
- * Runs Nix as the user. Nix names a result after what went in, and asks the agent's cache before it builds, which offers only what a trusted key
+ * Runs Nix as the user. Nix names a result after what went in, and asks its caches before it builds; the agent's offers only what a trusted key
  * has signed. The link `result` keeps Nix's garbage collector from deleting what is published.
  */
 import { spawn } from 'node:child_process'
@@ -10,9 +10,13 @@ import { text } from 'node:stream/consumers'
 import { AgentError } from '../error.ts'
 
 /** `source` is a Nix file or a flake, with `#attribute` if needed, or a derivation. Resolves with the store path of the first output. */
-export async function buildWithNix(source: string, settings: readonly string[], signal: AbortSignal): Promise<string> {
+export async function buildWithNix(
+  source: string,
+  settings: readonly [name: string, value: string][],
+  signal: AbortSignal,
+): Promise<string> {
   const [place = '', attribute] = source.split(/#(.*)/s)
-  const options = settings.flatMap((line) => ['--option', ...line.split(' = ')])
+  const options = settings.flatMap(([name, value]) => ['--option', name, value])
   const isFlake = !existsSync(place) || existsSync(join(place, 'flake.nix'))
   if (!isFlake) {
     const words = [resolve(place), ...(attribute ? ['--attr', attribute] : []), ...options]

@@ -4,6 +4,7 @@
  * lines and commands are generated here. An agent that the calling user started is as trusted as that user, and supplies its own addresses.
  */
 import { dirname } from 'node:path'
+import { matching, validated } from '../cli/reply-form.ts'
 import { SERVICE_CONFIG, SERVICE_SOCKET, SERVICE_STATE } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { http } from '../daemon/keys.ts'
@@ -110,24 +111,8 @@ function fixed(key: 'http' | 'dns', address: HttpAddress | undefined): HttpAddre
   )
 }
 
-function validated<Conf>(path: string, make: () => Conf): Conf {
-  try {
-    return make()
-  } catch (cause) {
-    throw new AgentError('failed', `the agent sent an invalid response to ${path}`, {
-      cause,
-      next: 'If it runs a different version than this command, restart it. Otherwise do not trust it: see its log.',
-    })
-  }
-}
-
 function loopbackUrl(url: string): string {
   const address = http.read(matching(url, /^http:\/\/\S+$/).slice('http://'.length), '')
   if (address === undefined) throw new Error('it has no address')
   return `http://${String(http.show(address))}`
-}
-
-function matching(text: unknown, pattern: RegExp): string {
-  if (typeof text === 'string' && pattern.test(text)) return text
-  throw new Error(`${JSON.stringify(text)} does not match ${pattern}`)
 }

@@ -3,11 +3,15 @@ import type { NixConfView } from './api.ts'
 
 /** Takes the binary cache's URL and the agent's public key (`name:base64`). */
 export function nixConf(url: string, publicKey: string): NixConfView {
-  // By default, Nix caches a miss for an hour.
-  const negativeTtl = 'narinfo-cache-negative-ttl = 0'
-  return {
-    url,
-    publicKey,
-    lines: [`extra-substituters = ${url}`, `extra-trusted-public-keys = ${publicKey}`, negativeTtl],
-  }
+  return { url, publicKey, lines: nixSettings(url, publicKey).map(([name, value]) => `${name} = ${value}`) }
+}
+
+/** The same, as names and values. */
+export function nixSettings(url: string, publicKey: string): [string, string][] {
+  return [
+    ['extra-substituters', url],
+    ['extra-trusted-public-keys', publicKey],
+    // By default, Nix caches a miss for an hour.
+    ['narinfo-cache-negative-ttl', '0'],
+  ]
 }

@@ -1,12 +1,19 @@
 /** `agent access-token`: the credentials with which programs outside the network use the HTTPS endpoint. */
 import type { Command } from 'commander'
 import type { CommandLine } from '../cli/command-line.ts'
+import { matching, validated } from '../cli/reply-form.ts'
 import { table } from '../cli/table.ts'
 import { printable } from '../printable.ts'
 import type { NewToken, TokenList, TokenView } from './api.ts'
 
 const ENDPOINT_OFF =
   'The HTTPS endpoint is off. Set endpoint = "0.0.0.0:7443" in the configuration, and restart the agent.'
+
+/** Shells read the variables, so none of these needs quotes. */
+const URL_PATTERN = /^https:\/\/([\w.-]+|\[[\w:.%]+\]):\d{1,5}$/
+const PIN_PATTERN = /^sha256\/\/[A-Za-z0-9+/]{43}=$/
+const TOKEN_PATTERN = /^UN[0-9A-F]{24}$/
+const SECRET_PATTERN = /^[0-9a-f]{64}$/
 
 export function addAccessToken(line: CommandLine): void {
   const parent = line.command({
@@ -66,15 +73,19 @@ function addCreate(line: CommandLine, parent: Command): void {
     .option('--admin', 'also allow changes, logs and content')
   line.asks<[string], { admin?: boolean }>(command, async ({ client, terminal, isJson }, { admin }, name) => {
     const token = await client.post<NewToken>('access-tokens', { name, may: admin ? 'admin' : 'read' })
+    const variables = validated('access-tokens', () => variablesOf(token))
     if (isJson) return terminal.json(token)
-    const variables = {
-      AGENT_ENDPOINT_URL: token.endpoint?.url,
-      AGENT_ENDPOINT_PIN: token.endpoint?.pin,
-      AGENT_ACCESS_TOKEN: token.accessToken,
-      AGENT_SECRET_KEY: token.secretKey,
-    }
-    terminal.print(...Object.entries(variables).flatMap(([key, value]) => (value ? printable(`${key}=${value}`) : [])))
+    terminal.print(...variables)
     terminal.note('', 'Treat the secret key like a password. It is not shown again.')
     if (token.endpoint === null) terminal.note(ENDPOINT_OFF)
   })
+}
+
+function variablesOf({ endpoint, accessToken, secretKey }: NewToken): string[] {
+  return [
+    ...(endpoint ? [`AGENT_ENDPOINT_URL=${matching(endpoint.url, URL_PATTERN)}`] : []),
+    ...(endpoint?.pin ? [`AGENT_ENDPOINT_PIN=${matching(endpoint.pin, PIN_PATTERN)}`] : []),
+    `AGENT_ACCESS_TOKEN=${matching(accessToken, TOKEN_PATTERN)}`,
+    `AGENT_SECRET_KEY=${matching(secretKey, SECRET_PATTERN)}`,
+  ]
 }

@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { NAME_PATTERN } from '../../protocols/membership/words.ts'
 import { type Route, route } from '../api/route.ts'
 import { warning } from '../api/schemas.ts'
+import { ENDPOINT_PATTERN } from './client-conf.ts'
 import { PATH_KINDS } from './link.ts'
 import type { VpnRequests } from './requests.ts'
 
@@ -13,10 +14,7 @@ const guestName = inNetwork.extend({
 })
 const guestRequest = guestName.extend({
   /** Where the guest finds this machine: a host, with or without a port. */
-  endpoint: z
-    .string()
-    .regex(/^([\w.-]{1,253}|\[[\da-f:]{2,45}\])(:\d{1,5})?$/i, 'not a host or HOST:PORT')
-    .optional(),
+  endpoint: z.string().regex(ENDPOINT_PATTERN, 'not a host or HOST:PORT').optional(),
   /** Sends all of the guest's traffic through this machine. */
   exit: z.boolean().optional(),
 })
@@ -61,7 +59,15 @@ const vpnStatus = z.object({
 })
 const changed = z.object({ network: z.string(), member: z.string() })
 const removed = z.object({ removed: z.boolean() })
-const guestView = z.object({ name: z.string(), endpoint: z.string(), configuration: z.string() })
+/** The values of a WireGuard configuration. `publicKey` and `endpoint` are this machine's. */
+const guestView = z.object({
+  name: z.string(),
+  privateKey: z.string(),
+  addresses: z.array(z.string()),
+  publicKey: z.string(),
+  endpoint: z.string(),
+  allowedIps: z.array(z.string()),
+})
 
 export type GuestRequest = z.infer<typeof guestRequest>
 export type GuestView = z.infer<typeof guestView>

@@ -3,7 +3,7 @@ import { AgentError } from '../error.ts'
 import type { Changed, GuestRequest, GuestView, Removed, VpnStatus } from './api.ts'
 import type { Offer } from './settings.ts'
 import type { Site } from './site.ts'
-import { guestConfiguration, guestEndpoint, statusOf } from './views.ts'
+import { guestEndpoint, guestView, statusOf } from './views.ts'
 import type { Vpn } from './vpn.ts'
 
 type Network = string | undefined
@@ -62,7 +62,7 @@ export class VpnRequests {
       throw new AgentError('usage', 'this machine offers no exit', { next: 'Run `agent exit offer` first.' })
     const endpoint = guestEndpoint(this.#vpn, requested)
     const guest = await this.#vpn.addGuest(site, name)
-    return { name, endpoint, configuration: guestConfiguration(this.#vpn, site, guest, { endpoint, exit }) }
+    return guestView(this.#vpn, site, guest, { endpoint, exit })
   }
 
   async removeGuest(network: Network, name: string): Promise<Removed> {

@@ -5,7 +5,7 @@ import { IPV4_RANGE, ipv4Of, ipv6Of, VPN_PORT } from '../../protocols/vpn/addres
 import type { Check, Warning } from '../api/schemas.ts'
 import { AgentError } from '../error.ts'
 import { isPublicHost } from '../mesh/addresses.ts'
-import type { GuestRequest, RouteView, VpnStatus } from './api.ts'
+import type { GuestRequest, GuestView, RouteView, VpnStatus } from './api.ts'
 import { allows } from './net/allowed.ts'
 import type { PeerStatus } from './net/wanted.ts'
 import { diversionChecks, firewallChecks, managerChecks } from './obstacles.ts'
@@ -133,29 +133,23 @@ export function guestEndpoint({ tunnel }: Vpn, requested: string | undefined): s
   })
 }
 
-/** In the format of wg-quick, which the WireGuard apps import. */
-export function guestConfiguration(
+export function guestView(
   { tunnel, choices }: Vpn,
   site: Site,
   guest: Guest & { privateKey: string },
   { endpoint, exit }: Pick<GuestRequest, 'exit'> & { endpoint: string },
-): string {
+): GuestView {
   const { address, ipv4 } = addressesOf(site, guestOf(guest).key)
   const host = addressesOf(site, site.network.membership.self.key)
   const subnets = choices.networks[site.network.id]?.offers.map(({ subnet, as }) => as ?? subnet) ?? []
-  const allowed = exit ? ['0.0.0.0/0', '::/0'] : [`${host.address}/128`, IPV4_RANGE, ...subnets]
-  return [
-    '[Interface]',
-    `PrivateKey = ${guest.privateKey}`,
-    `Address = ${ipv4}/32, ${address}/128`,
-    '',
-    '[Peer]',
-    `PublicKey = ${Buffer.from(tunnel?.publicKey ?? []).toString('base64')}`,
-    `Endpoint = ${endpoint}`,
-    `AllowedIPs = ${allowed.join(', ')}`,
-    'PersistentKeepalive = 25',
-    '',
-  ].join('\n')
+  return {
+    name: guest.name,
+    privateKey: guest.privateKey,
+    addresses: [`${ipv4}/32`, `${address}/128`],
+    publicKey: Buffer.from(tunnel?.publicKey ?? []).toString('base64'),
+    endpoint,
+    allowedIps: exit ? ['0.0.0.0/0', '::/0'] : [`${host.address}/128`, IPV4_RANGE, ...subnets],
+  }
 }
 
 function routeViews({ tunnel, choices }: Vpn): RouteView[] {

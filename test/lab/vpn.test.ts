@@ -5,7 +5,6 @@ import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { Check } from '../../agent/api/schemas.ts'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
-import type { GuestView } from '../../agent/vpn/api.ts'
 import { until } from '../agents.ts'
 import { Dashboard, launchBrowser } from '../browser.ts'
 import { invite, joinWith, refuses, says } from '../cluster/members.ts'
@@ -253,7 +252,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
 
   test('lets a stock client in, as far as both it and its host are granted', async () => {
     const phone = nat.addHost('phone', 1, '192.168.1.50')
-    const { configuration } = await net.agents.gate.json<GuestView>('vpn', 'guest', 'phone')
+    const { configuration } = await net.agents.gate.json<{ configuration: string }>('vpn', 'guest', 'phone')
     const file = net.lab.file('phone.conf', configuration)
     await net.output(phone, `LOG_LEVEL=silent wg-quick up ${file} >/dev/null 2>&1`)
     const namesake = await net.lab.start({ name: 'phone', namespace: phone, flags: ['--no-open'] })

@@ -11,7 +11,7 @@ import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText } from './search.ts'
@@ -147,7 +147,7 @@ function report({ terminal }: Session, { artifact, files, changes }: Got, to: st
   if (terminal.isInteractive && artifact.root !== undefined)
     terminal.note(
       '',
-      `To install it on this machine (see agent nix-conf):  nix-store --realise ${printable(artifact.root)}`,
+      `To install it on this machine (see agent nix-conf):  nix-store --realise ${shellWord(printable(artifact.root))}`,
     )
 }
 

@@ -7,6 +7,7 @@ import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import type { FolderResult } from '../../folders/api.ts'
 import { waitForAgent } from '../../folders/commands/retries.ts'
+import { printable, shellWord } from '../../printable.ts'
 import type { ArtifactView, PublishResult } from '../api.ts'
 import { artifactText, audienceText } from './search.ts'
 import type { Source } from './source.ts'
@@ -96,11 +97,14 @@ export function report({ terminal, isJson }: Session, result: PublishResult, get
     `  ${audienceText(artifact.network, terminal)}`,
     `  ${artifact.cid}`,
     announcedTo > 0
-      ? `  ${count(announcedTo, 'peer')} notified; ${how} ${artifact.name}${artifact.network === 'open' ? ` ${where} open` : ''}${getFlags}`
+      ? `  ${count(announcedTo, 'peer')} notified; ${how} ${shellWord(printable(artifact.name))}${artifact.network === 'open' ? ` ${where} open` : ''}${getFlags}`
       : '  No peer is connected: peers will learn of it when they connect.',
   )
   if (artifact.root !== undefined && terminal.isInteractive)
-    terminal.note('', `To install it on a peer (see agent nix-conf):  nix-store --realise ${artifact.root}`)
+    terminal.note(
+      '',
+      `To install it on a peer (see agent nix-conf):  nix-store --realise ${shellWord(printable(artifact.root))}`,
+    )
 }
 
 function reportFolder(session: Session, result: FolderResult, isInPlace: boolean): void {

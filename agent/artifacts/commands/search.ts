@@ -41,7 +41,7 @@ export function addSearch(line: CommandLine): void {
       terminal.note(`There are more results: try --limit ${Number(limit) * 2}.`)
     const [first] = artifacts
     if (terminal.isInteractive && first !== undefined) {
-      const ref = printable(first.network === OPEN ? `${first.name} --network ${OPEN}` : first.name)
+      const ref = shellWord(printable(first.name)) + (first.network === OPEN ? ` --network ${OPEN}` : '')
       terminal.note('', `Details: agent show ${ref}    Fetch: agent get ${ref} --to DIR`)
     }
   })
@@ -126,7 +126,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     ...(artifact.type === 'app'
       ? [
           '',
-          `To see what it would get: agent run ${printable(artifact.cid)}${network === OPEN ? ' --from open' : ''} --dry-run`,
+          `To see what it would get: agent run ${shellWord(printable(artifact.cid))}${network === OPEN ? ' --from open' : ''} --dry-run`,
         ]
       : []),
     ...(signer !== undefined && !signerTrusted && !own

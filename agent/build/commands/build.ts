@@ -5,8 +5,8 @@ import type { PublishResult } from '../../artifacts/api.ts'
 import { report } from '../../artifacts/commands/publish.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
-import type { NixConfView } from '../../nix/api.ts'
-import { nixConf } from '../../nix/client-conf.ts'
+import { nixConfOf } from '../../install/said.ts'
+import { nixSettings } from '../../nix/client-conf.ts'
 import { printable } from '../../printable.ts'
 import { variableIn } from '../../run/commands/flags.ts'
 import { buildWithNix } from '../nix.ts'
@@ -22,7 +22,7 @@ export function addBuild(line: CommandLine): void {
       usage: 'build [source]',
       summary: 'build an image or a Nix derivation, unless a member has, and publish it',
       details:
-        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake or a derivation. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built.',
+        'The source is a directory with a Containerfile or Dockerfile (default: the current one), a Nix file, a flake or a derivation. Podman builds an image, which needs `sudo agent install --run`; Nix builds the others, and leaves the link ./result. If a member with the grant content:sign has built the same, nothing is built. For Nix, that needs `sudo agent install --nix`, unless you started the agent yourself.',
       examples: [
         ['build . --name team/site:1', 'an image, for `agent run --image team/site:1`'],
         ['build ./hello.nix --name hello', 'an environment, for `agent run --env-path hello`'],
@@ -51,11 +51,21 @@ export function addBuild(line: CommandLine): void {
       })
     if (Object.keys(forImages).length > 0)
       throw new AgentError('usage', '--target, --build-arg and --rebuild are for images, and this is a Nix build')
+    if (session.client.isRemote)
+      throw new AgentError('usage', 'a Nix build only works on the machine where you run it', {
+        next: 'Run it without --on or an endpoint. Members then get the result from this machine.',
+      })
     const signal = session.interrupted()
-    const { url, publicKey } = await session.client.get<NixConfView>('nix-conf')
-    const storePath = await buildWithNix(source, nixConf(url, publicKey).lines, signal)
+    const storePath = await buildWithNix(source, await cacheSettings(session), signal)
     report(session, await session.client.post<PublishResult>('publish', { storePath, name, network }, signal))
   })
+}
+
+/** Nix runs what a trusted key has signed. So another user's agent gets that trust only from nix.conf, as `agent install --nix` writes it. */
+async function cacheSettings({ client }: Session): Promise<[string, string][]> {
+  if (!(await client.isOwn())) return []
+  const { url, publicKey } = await nixConfOf(client)
+  return nixSettings(url, publicKey)
 }
 
 async function image(session: Session, context: string, options: Options): Promise<void> {

@@ -3,6 +3,7 @@
 import { type Command, Option } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { count, readCount, readDuration } from '../../cli/measures.ts'
+import { matching, validated } from '../../cli/reply-form.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
@@ -97,8 +98,10 @@ export async function inviteFirst(session: Session, network: string): Promise<vo
 
 async function invite({ client, terminal, isJson }: Session, options: Options): Promise<void> {
   const result = await client.post<InviteResult>('invitations', requestOf(options))
+  // Scripts put it into commands, also through ssh.
+  const token = validated('invitations', () => matching(result.token, /^un1[a-z2-7]+$/))
   if (isJson) return terminal.json(result)
-  terminal.print(printable(result.token))
+  terminal.print(token)
   if (result.warning !== undefined) terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(result.warning)}`)
   if (!terminal.isInteractive) return
   const { id, network, uses, expires } = result.invitation

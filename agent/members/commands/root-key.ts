@@ -9,6 +9,7 @@ import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { readCount } from '../../cli/measures.ts'
 import { knownPassphrase, newPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
+import { matching, validated } from '../../cli/reply-form.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
@@ -21,6 +22,7 @@ import { networkNamed, networkPath } from './network-named.ts'
 
 /** An age file with one key is some 500 bytes. */
 const ARMORED_BYTES_MAX = 16 * 1024
+const ARMORED_PATTERN = /^-----BEGIN AGE ENCRYPTED FILE-----\n[A-Za-z0-9+/=\n]+-----END AGE ENCRYPTED FILE-----\n?$/
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 const DAYS_DEFAULT = 90
 const DAYS_MAX = 3_650
@@ -54,7 +56,7 @@ function addExport(line: CommandLine, parent: Command): void {
     const asked = async () => {
       const passphrase = await newPassphrase(terminal, passphraseFile)
       const { armored } = await client.post<ExportedRoot>(`${networkPath(id)}/root/export`, { passphrase })
-      return armored
+      return validated('root/export', () => matching(armored, ARMORED_PATTERN))
     }
     if (to === '-') return terminal.print((await asked()).trimEnd())
     await writeNew(to, asked)

@@ -7,7 +7,7 @@ import type { Command } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { socketCandidates } from '../../cli/find-socket.ts'
 import { AgentError } from '../../error.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import type { VolumeView } from '../api.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from '../commands/moment.ts'
 import { ageOf, volumePath } from '../commands/show.ts'
@@ -50,7 +50,7 @@ export function addOpen(line: CommandLine, parent: Command): void {
     const pid = await serve({ sockets, directory, name: `${volume.name}@${snapshot}`, opened, root })
     if (isJson) return terminal.json({ ...opened, takenMs, directory, pid })
     terminal.print(printable(`Opened ${ref} as of ${showTime(takenMs)} (${ageOf(takenMs)}) in ${directory}.`))
-    terminal.note(printable(`Close it with \`agent volume close ${quoted(directory)}\`.`))
+    terminal.note(printable(`Close it with \`agent volume close ${shellWord(directory)}\`.`))
   })
 }
 
@@ -110,7 +110,7 @@ function emptyDirectory(given: string): string {
   const directory = pathOf(given, open)
   if (open.includes(directory))
     throw new AgentError('taken', `a volume is already open in ${directory}`, {
-      next: `Close it with \`agent volume close ${quoted(directory)}\`.`,
+      next: `Close it with \`agent volume close ${shellWord(directory)}\`.`,
     })
   mkdirSync(directory, { recursive: true })
   if (readdirSync(directory).length > 0)
@@ -135,8 +135,4 @@ async function serve(orders: Orders): Promise<number | undefined> {
   child.unref()
   if (failure === undefined) return child.pid
   throw new AgentError(failure.code, failure.message, failure.next === undefined ? {} : { next: failure.next })
-}
-
-function quoted(path: string): string {
-  return /^[\w./-]+$/.test(path) ? path : `'${path.replaceAll("'", `'\\''`)}'`
 }

@@ -5,6 +5,7 @@ import { count, showMs, showSize } from '../../cli/measures.ts'
 import { table } from '../../cli/table.ts'
 import { printable } from '../../printable.ts'
 import type { Changed, GuestView, PeerView, Removed, VpnStatus } from '../api.ts'
+import { guestConf } from '../client-conf.ts'
 
 export const VPN_IS_DOWN = 'The VPN is down. `agent vpn up` brings it up.'
 
@@ -140,9 +141,10 @@ function addGuest(line: CommandLine, parent: Command): void {
       return terminal.print(result.removed ? `Removed the guest ${name}.` : `There is no guest ${name}.`)
     }
     const guest = await client.post<GuestView>('vpn/guests', { name, network, endpoint, exit })
-    if (isJson) return terminal.json(guest)
+    const configuration = guestConf(guest)
+    if (isJson) return terminal.json({ name, endpoint: guest.endpoint, configuration })
     const { renderUnicodeCompact } = await import('uqr')
-    terminal.print(options.qr ? renderUnicodeCompact(guest.configuration, { border: 2 }) : guest.configuration.trim())
+    terminal.print(options.qr ? renderUnicodeCompact(configuration, { border: 2 }) : configuration.trim())
     terminal.note(
       `${name} connects to ${guest.endpoint}. If this machine is behind a router, forward that UDP port to it.`,
     )

@@ -104,7 +104,7 @@ describe('agent network', () => {
 })
 
 describe('a root key', () => {
-  const exported = { armored: 'AGE FILE\n' }
+  const exported = { armored: '-----BEGIN AGE ENCRYPTED FILE-----\nYWdl\n-----END AGE ENCRYPTED FILE-----\n' }
 
   it('is exported to a new file of its owner, with a passphrase that is asked for twice and never shown', async () => {
     const given: unknown[] = []
@@ -117,7 +117,7 @@ describe('a root key', () => {
     const { status, out, err } = await ask(words, { exportRoot }, { columns: 100, answers: [PASSPHRASE, PASSPHRASE] })
     expect([status, given]).toEqual([0, [PASSPHRASE]])
     expect(out + err).not.toContain(PASSPHRASE)
-    expect(readFileSync(to, 'utf8')).toBe('AGE FILE\n')
+    expect(readFileSync(to, 'utf8')).toBe(exported.armored)
     expect(statSync(to).mode & 0o777).toBe(0o600)
     expect(err).toMatch(/agent network remove-root home/)
   })
@@ -144,7 +144,7 @@ describe('a root key', () => {
     const words = ['network', 'export-root', 'home', '--to', '-']
     expect(await ask([...words, '--passphrase-file', file], { exportRoot })).toMatchObject({
       status: 0,
-      out: 'AGE FILE\n',
+      out: exported.armored,
       err: '',
     })
     expect(given).toEqual([PASSPHRASE])

@@ -1,0 +1,20 @@
+/** Holds values from the agent to a strict form before they reach a program, or a file that a program will read. The agent may be compromised. */
+import { AgentError } from '../error.ts'
+
+/** Runs `make`, which checks the reply to `path`. @throws {AgentError} `failed` */
+export function validated<Made>(path: string, make: () => Made): Made {
+  try {
+    return make()
+  } catch (cause) {
+    throw new AgentError('failed', `the agent sent an invalid response to ${path}`, {
+      cause,
+      next: 'If it runs a different version than this command, restart it. Otherwise do not trust it: see its log.',
+    })
+  }
+}
+
+/** For use inside `validated`. */
+export function matching(text: unknown, pattern: RegExp): string {
+  if (typeof text === 'string' && pattern.test(text)) return text
+  throw new Error(`a value does not match ${pattern}`)
+}

@@ -1,0 +1,131 @@
+/** Commands against an agent that has been taken over: nothing that it says becomes an option, or a line that a program runs. */
+import { once } from 'node:events'
+import { chownSync, existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { createServer } from 'node:http'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { needs } from '../../needs.ts'
+import { artifact } from '../api/fake-agent.ts'
+import { run } from './capture.ts'
+
+const KEY = `${'A'.repeat(43)}=`
+const NOBODY = 65_534
+const REFUSED = { status: 1, out: '', err: expect.stringContaining('invalid response') }
+
+let directory: string
+beforeEach(() => {
+  directory = mkdtempSync(join(tmpdir(), 'undernet-lying-'))
+})
+afterEach(() => {
+  vi.unstubAllEnvs()
+  rmSync(directory, { recursive: true })
+})
+
+/** The agent gives the same reply to every request. */
+async function ask(words: string[], reply: object, { owner, columns }: { owner?: number; columns?: number } = {}) {
+  const socket = join(directory, 'agent.sock')
+  await using server = createServer((request, response) => {
+    request.resume()
+    response.end(JSON.stringify(reply))
+  })
+  await once(server.listen(socket), 'listening')
+  if (owner !== undefined) chownSync(socket, owner, owner)
+  return await run(words, { socket, ...(columns && { columns }) })
+}
+
+describe('a Nix build', () => {
+  const honest = { url: 'http://127.0.0.1:9/nix', publicKey: `a:${KEY}`, artifact, announcedTo: 0 }
+  const given = () => readFileSync(join(directory, 'given'), 'utf8').trim().split('\n').slice(1)
+  let build: string[]
+  beforeEach(() => {
+    build = ['build', join(directory, 'a.nix')]
+    writeFileSync(join(directory, 'a.nix'), '')
+    writeFileSync(join(directory, 'nix-build'), `#!/bin/sh\nprintf '%s\\n' "$@" > ${directory}/given`, { mode: 0o755 })
+    vi.stubEnv('PATH', directory)
+  })
+
+  it('uses the cache of an agent that the same user started', async () => {
+    expect(await ask(build, honest)).toMatchObject({ status: 0 })
+    expect(given().join(' ')).toContain(`--option extra-trusted-public-keys a:${KEY} --option`)
+  })
+
+  it('gives another user’s agent no trust', needs('root'), async () => {
+    expect(await ask(build, honest, { owner: NOBODY })).toMatchObject({ status: 0 })
+    expect(given()).toEqual([])
+  })
+
+  it.each([
+    { publicKey: `a:${KEY} = --option = post-build-hook = /hook` },
+    { url: 'http://127.0.0.1:9 https://evil.example/nix' },
+  ])('does not start with %j', async (lie) => {
+    expect(await ask(build, { ...honest, ...lie })).toMatchObject(REFUSED)
+    expect(existsSync(join(directory, 'given'))).toBe(false)
+  })
+
+  it('does not start with --on', async () => {
+    const refused = await ask(['--on', 'nas', ...build], { peerId: 'x', name: 'nas', network: 'x', own: false })
+    expect(refused).toMatchObject({ status: 2, err: expect.stringContaining('without --on') })
+    expect(existsSync(join(directory, 'given'))).toBe(false)
+  })
+})
+
+describe('an access token', () => {
+  const create = ['access-token', 'create', 'ci']
+  const endpoint = { url: 'https://[::1]:7443', pin: `sha256//${KEY}` }
+  const honest = { accessToken: `UN${'0'.repeat(24)}`, secretKey: 'a'.repeat(64), endpoint }
+
+  it('is printed as variables', async () => {
+    expect((await ask(create, honest)).out.match(/^AGENT_\w+=/gm)).toHaveLength(4)
+  })
+
+  it.each([
+    { secretKey: 'x$(id)' },
+    { accessToken: `${honest.accessToken};id` },
+    { endpoint: { ...endpoint, url: 'https://`id`:1' } },
+    { endpoint: { ...endpoint, pin: `${endpoint.pin} id` } },
+  ])('is not printed with %j', async (lie) => {
+    expect(await ask(create, { ...honest, ...lie })).toMatchObject(REFUSED)
+  })
+})
+
+describe('a guest’s configuration', () => {
+  const guest = ['vpn', 'guest', 'phone']
+  const hook = '\n[Interface]\nPreUp = id'
+  const subnets = ['100.64.0.1/32', 'fd00::1/128']
+  const honest = { privateKey: KEY, addresses: subnets, publicKey: KEY, endpoint: 'nas:7480', allowedIps: subnets }
+
+  it('is written by the command', async () => {
+    for (const flags of [[], ['--json']]) {
+      const { out } = await ask([...guest, ...flags], { ...honest, configuration: hook })
+      expect(out).toContain('AllowedIPs = 100.64.0.1/32, fd00::1/128')
+      expect(out).not.toContain('PreUp')
+    }
+  })
+
+  it.each(Object.entries(honest))('takes no line from %s', async (name, value) => {
+    const lie = typeof value === 'string' ? value + hook : value.map((one) => one + hook)
+    expect(await ask(guest, { ...honest, [name]: lie })).toMatchObject(REFUSED)
+  })
+})
+
+it('an invitation is printed only if it looks like one', async () => {
+  expect(await ask(['invite'], { token: 'un1a;id' })).toMatchObject(REFUSED)
+})
+
+it('a root key is written only if it looks like one', async () => {
+  const [file, passphrase] = [join(directory, 'root.age'), join(directory, 'passphrase')]
+  writeFileSync(passphrase, 'correct horse battery staple', { mode: 0o600 })
+  const home = { id: 'a'.repeat(64), name: 'home' }
+  const reply = { ...home, networks: [home], open: null, armored: '#!/bin/sh\nid' }
+  const words = ['network', 'export-root', 'home', '--to', file, '--passphrase-file', passphrase]
+  expect(await ask(words, reply)).toMatchObject(REFUSED)
+  expect(existsSync(file)).toBe(false)
+})
+
+it('a store path is quoted in a suggested command', async () => {
+  const root = `/$(id)/${'0'.repeat(32)}-a`
+  writeFileSync(join(directory, 'a'), '')
+  const reply = { artifact: { ...artifact, root }, announcedTo: 0 }
+  expect((await ask(['publish', join(directory, 'a')], reply, { columns: 200 })).err).toContain(`--realise '${root}'`)
+})
