@@ -68,9 +68,9 @@ from = "*"
 to = "*"
 allow = ["content:fetch", "content:publish", "service:offer *", "service:connect *"]
 `
-/** What systemd and those who log in keep anyway, whatever is installed, and what a sysusers leaves that is killed. */
+/** What systemd, Debian's own Podman units and those who log in keep anyway, whatever is installed, and what a sysusers leaves that is killed. */
 const OF_THE_SYSTEM =
-  /^\/(var\/(log|tmp|lib\/(systemd|private))|run|tmp|root(\/\.cache)?|etc\/\.pwd\.lock|etc\/\.#(passwd|group|shadow|gshadow)\w+|etc\/(passwd|group|shadow|gshadow|subuid|subgid)-?)(\/|$)/
+  /^\/(var\/(log|tmp|lib\/(systemd|private|containers))|run|tmp|root(\/\.cache)?|etc\/\.pwd\.lock|etc\/\.#(passwd|group|shadow|gshadow)\w+|etc\/(passwd|group|shadow|gshadow|subuid|subgid)-?)(\/|$)/
 /** Gives systemd-resolved a server of its own. */
 const OTHER_DNS = '/run/systemd/resolved.conf.d/other.conf'
 const ACCOUNTS = ['/etc/passwd', '/etc/group', '/etc/shadow', '/etc/gshadow']
