@@ -379,10 +379,11 @@ export function theOne(
     return `${fullName(one)} (${age} ago)${networkOf ? ` in ${networkOf(one)}` : ''}`
   })
   const more = meanings.length > LISTED_MAX ? `, and ${meanings.length - LISTED_MAX} more` : ''
-  // Any stranger can be the newest, so none is recommended.
-  const example = first.network === OPEN_NETWORK_ID && !first.isOwn ? `PEER-ID/${first.name}` : fullName(first)
+  // Any stranger, or member of another network, can be the newest, so none is recommended.
+  const inOne = first.network === OPEN_NETWORK_ID && !first.isOwn ? `PEER-ID/${first.name}` : fullName(first)
+  const example = networkOf ? `${ref} --network NETWORK` : inOne
   throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, {
-    next: `Say which one you mean, for example \`${example}${networkOf ? ` --network ${networkOf(first)}` : ''}\`.`,
+    next: `Say which one you mean, for example \`${example}\`.`,
   })
 }
 

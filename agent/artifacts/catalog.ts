@@ -1,7 +1,6 @@
 /** Artifacts in each network: the index of what everyone publishes, and this node's own publications. The Nix cache builds on it. */
 
 import type { CID } from 'multiformats/cid'
-import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { publishersOf } from '../networks/closed-network.ts'
@@ -20,7 +19,7 @@ export type Catalog = ReturnType<typeof startCatalog>
 
 export function startCatalog(context: Context, { networks, content, paths }: CatalogDeps) {
   const earlier = new EarlierBlobs(context.db, content.blobs.index)
-  const catalogs = new Catalogs(() => networks.joined().some(({ id }) => id !== OPEN_NETWORK_ID))
+  const catalogs = new Catalogs(networks)
   const artifacts = new PerNetwork<Artifacts>()
   const publications = new PerNetwork<Publications>()
   const part: Part = {

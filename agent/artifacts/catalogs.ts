@@ -4,11 +4,13 @@
  * An artifact shared in two networks appears twice: the network it is fetched from decides which peers are asked, and which may be served.
  *
  * Members' artifacts rank above those of strangers in the open network, who can choose any name. On a member of a closed network, a name resolves to
- * a stranger's artifact only when the open network is specified.
+ * a stranger's artifact only when the open network is specified. On a member of several, it needs a network, or a publisher's name that means one machine.
  */
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, sideOf } from '../content/sides.ts'
 import { AgentError } from '../error.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
 import {
   type Artifact,
   type Artifacts,
@@ -29,16 +31,16 @@ export type NetworkArtifacts = Pick<
   'network' | 'search' | 'meanings' | 'open' | 'holders' | 'candidates' | 'count' | 'own'
 >
 
+type Joined = Pick<RunningNetworks, 'joined' | 'expectOneClosed' | 'machineCalled'>
 type Entry = { name: string; artifacts: NetworkArtifacts }
 
 export class Catalogs {
-  readonly #hasClosed: () => boolean
+  readonly #joined: Joined
   /** By the network's id in hexadecimal. */
   readonly #networks = new Map<string, Entry>()
 
-  /** `hasClosed` tells whether this node is in a closed network, running or not. */
-  constructor(hasClosed: () => boolean) {
-    this.#hasClosed = hasClosed
+  constructor(joined: Joined) {
+    this.#joined = joined
   }
 
   /** `name` is the network's local name. */
@@ -74,13 +76,17 @@ export class Catalogs {
    * @throws {AgentError} `not-found`, also when only strangers use the name and the open network was not specified; `usage` when it is ambiguous.
    */
   resolve(ref: string, network?: string): Artifact {
-    const isExact = network !== undefined || !this.#hasClosed() || cidOf(ref) !== undefined
+    const hasClosed = this.#joined.joined().some(({ id }) => id !== OPEN_NETWORK_ID)
+    const isExact = network !== undefined || !hasClosed || cidOf(ref) !== undefined
+    const at = ref.lastIndexOf('/') + 1
+    // The publisher is settled first, whoever has the artifact.
+    const peerId = isExact || at === 0 ? undefined : this.#joined.machineCalled(ref.slice(0, at - 1))
+    const isByPublisher = (one: Meaning) => peerId === undefined || peerIdOf(one.publisher) === peerId
     const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) => isExact || !isFromStranger(one)
     const lookUp = (spelled: string) => this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(spelled))
     const all = lookUp(ref)
-    let meanings = all.filter(counts)
+    let meanings = all.filter(counts).filter(isByPublisher)
     if (meanings.length === 0) {
-      const at = ref.lastIndexOf('/') + 1
       const name = ref.slice(at).toLowerCase()
       const similar = name === '' ? [] : this.search(name, SIMILAR_MAX, network).artifacts.filter(counts)
       const names = [...new Set(similar.map((one) => one.name))]
@@ -88,8 +94,10 @@ export class Catalogs {
         .filter((one) => one.toLowerCase() === name)
         .flatMap((one) => lookUp(ref.slice(0, at) + one))
         .filter(counts)
-      if (meanings.length === 0) throw all.length > 0 ? strangersOnly(ref) : unknownArtifact(ref, names)
+        .filter(isByPublisher)
+      if (meanings.length === 0) throw all.some(isFromStranger) ? strangersOnly(ref) : unknownArtifact(ref, names)
     }
+    if (!isExact && at === 0 && !meanings.some(({ isOwn }) => isOwn)) this.#joined.expectOneClosed()
     meanings.sort(
       (a, b) => Number(a.network === OPEN_NETWORK_ID) - Number(b.network === OPEN_NETWORK_ID) || b.issued - a.issued,
     )

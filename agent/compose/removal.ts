@@ -7,15 +7,11 @@ import { instancePath } from '../run/commands/ps.ts'
 
 export type Scope = { project: string; network: string | undefined }
 
-/** @throws {AgentError} `usage` if several networks have the project */
+/** @throws {AgentError} `usage` if no network is named and this machine is in several */
 export async function instancesOf({ client }: Session, { project, network }: Scope): Promise<InstanceView[]> {
-  const { instances } = await client.get<InstanceList>('instances', { network })
-  const ours = instances.filter((one) => one.project === project)
-  const networks = [...new Set(ours.map((one) => one.network))]
-  if (networks.length <= 1) return ours
-  throw new AgentError('usage', `${networks.length} networks have a project ${project}`, {
-    next: `Choose one with --network: ${networks.join(' or ')}.`,
-  })
+  const { instances } = await client.get<InstanceList>('instances', { project, network })
+  // An older agent lists every project.
+  return instances.filter((one) => one.project === project)
 }
 
 /**

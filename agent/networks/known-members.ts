@@ -92,6 +92,12 @@ export class KnownMembers {
     return this.#certifiedAs(name).some((one) => !sameBytes(one.key, key))
   }
 
+  /** Whether a member, other than `except`, announces the name or was given it by this node. */
+  isTaken(name: string, except?: Uint8Array): boolean {
+    const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#certifiedAs(name)]
+    return bearers.some(({ key }) => except === undefined || !sameBytes(key, except))
+  }
+
   #certifiedAs(name: string): Known[] {
     return this.#witnesses.issuer.subjects(this.#membership, name).flatMap((key) => this.of(key) ?? [])
   }

@@ -2,6 +2,7 @@
 import type { MemberView } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
 import type { ClosedNetwork } from './closed-network.ts'
+import type { RunningNetworks, Spelled } from './networks.ts'
 
 /** Resolves a name or peer id. Undefined unless the member has announced itself. @throws {AgentError} `usage` if it could mean more than one */
 export function findMember({ known, members }: ClosedNetwork, reference: string): MemberView | undefined {
@@ -18,10 +19,16 @@ export function memberNamed(network: ClosedNetwork, reference: string): MemberVi
   })
 }
 
-/** What `MEMBER` or `MEMBER.NETWORK` means in each network. @throws {AgentError} `usage` */
-export function findInNetworks(networks: readonly ClosedNetwork[], reference: string) {
+/** The one machine that `MEMBER` or `MEMBER.NETWORK` means, in each network where it is so called. @throws {AgentError} `usage` */
+export function findInNetworks(
+  networks: Pick<RunningNetworks, 'closed' | 'machineCalled'>,
+  reference: string,
+  spelled: Spelled,
+) {
   const [member = '', within] = reference.split(/\.(.*)/)
+  if (within === undefined) networks.machineCalled(member, spelled)
   return networks
+    .closed()
     .filter(({ name }) => within === undefined || name === within)
     .flatMap((network) => {
       const found = findMember(network, member)

@@ -7,11 +7,13 @@
 import { readdirSync } from 'node:fs'
 import { arch, availableParallelism, platform, totalmem } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
+import { fromHex } from '../../protocols/hex.ts'
 import type { PresenceOptions } from '../catalog/presence.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Networks } from '../identity/networks.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { Host } from '../mesh/host.ts'
 import type { Database } from '../state/database.ts'
 import { dropCopies, dropHistory } from '../state/database.ts'
@@ -33,6 +35,9 @@ export type NetworksOptions = Omit<ClosedNetworkDeps, 'presence'> & {
   /** Whether the owner configured that name. The default is the host name, which strangers are not told. */
   isNamePublic: boolean
 }
+
+/** What to type to mean something in the network with this name. */
+export type Spelled = (network: string) => string
 
 export class RunningNetworks {
   readonly #options: NetworksOptions
@@ -104,6 +109,35 @@ export class RunningNetworks {
     return others.length === 0 ? only : undefined
   }
 
+  /**
+   * Call before looking up a name that came without a network. In several networks, the one that has the name at the moment need not be the
+   * one that is meant. `among` limits which count, by id; `spelled` says how to name one, if not with --network.
+   *
+   * @throws {AgentError} `usage` if this node is in several closed networks, running or not
+   */
+  expectOneClosed({ among, spelled }: { among?: (id: string) => boolean; spelled?: Spelled | undefined } = {}): void {
+    const names = this.#memberships.list().flatMap(({ id, name }) => (among?.(id) === false ? [] : [name]))
+    if (names.length <= 1) return
+    throw new AgentError('usage', `this machine is in ${names.length} networks`, { next: choiceOf(names, spelled) })
+  }
+
+  /**
+   * The peer id of the machine that a name without a network means. A name's last bearer counts even if it has gone or its network does not
+   * run, so that a member of another network cannot stand in for it.
+   *
+   * @throws {AgentError} `usage` if it could mean more than one
+   */
+  machineCalled(name: string, spelled?: Spelled): string | undefined {
+    const bearers = this.#memberships.list().flatMap(({ id, name: network }) => {
+      const key = this.getClosed(id)?.known.meantBy(name)?.key ?? this.#lastBearer(id, name)
+      return key === undefined ? [] : [{ network, peerId: peerIdOf(key) }]
+    })
+    const peerId = bearers[0]?.peerId
+    if (bearers.every((one) => one.peerId === peerId)) return peerId
+    const networks = bearers.map(({ network }) => network)
+    throw new AgentError('usage', `several machines are called ${name}`, { next: choiceOf(networks, spelled) })
+  }
+
   /** Networks that this node is in and that do not run, and why. */
   failed(): { membership: Membership; reason: string }[] {
     return [...this.#failed].flatMap(([id, reason]) => {
@@ -135,14 +169,14 @@ export class RunningNetworks {
 
   /** A peer's name. In a closed network only its name there counts; elsewhere a certified name wins over a self-chosen one, which must not be a member's. */
   nameOf(peerId: string, id = OPEN_NETWORK_ID): string | null {
-    const closed = this.getClosed(id)
-    const [certified] = (closed ? [closed] : this.closed()).flatMap(({ names }) => names.nameOf(peerId) ?? [])
-    if (certified !== undefined || closed !== undefined) return certified ?? null
+    if (id !== OPEN_NETWORK_ID) return this.getClosed(id)?.names.nameOf(peerId) ?? null
+    const [certified] = this.closed().flatMap(({ names }) => names.nameOf(peerId) ?? [])
+    if (certified !== undefined) return certified
     const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
     // Other characters can look like a member's name.
     if (chosen === null || !/^[\w.-]+$/.test(chosen)) return null
     const [first = ''] = chosen.toLowerCase().split('.')
-    return this.closed().some(({ members }) => members.byName(first).length > 0) ? null : chosen
+    return this.#memberships.list().some((one) => this.#lastBearer(one.id, first) !== undefined) ? null : chosen
   }
 
   /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */
@@ -156,6 +190,11 @@ export class RunningNetworks {
   /** The peers' clocks minus ours; undefined until one is known. */
   clockOffsetMs(): number | undefined {
     return this.list().flatMap((network) => network.clockOffsetMs() ?? [])[0]
+  }
+
+  #lastBearer(id: string, name: string): Uint8Array | undefined {
+    const key = this.#options.admission.issuer.names.holderOf(id, name)
+    return key === undefined ? undefined : fromHex(key)
   }
 
   #enqueue(work: () => Promise<void>): void {
@@ -211,6 +250,12 @@ export class RunningNetworks {
       this.#running.delete(id)
     }
   }
+}
+
+function choiceOf(networks: readonly string[], spelled: Spelled | undefined): string {
+  return spelled === undefined
+    ? `Choose one with --network: ${networks.join(' or ')}.`
+    : `Choose one: ${networks.map(spelled).join(' or ')}.`
 }
 
 /** What strangers learn about this node: nothing about its hardware. */

@@ -4,26 +4,27 @@ import { looksLikeId } from '../../protocols/membership/words.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import { publisherOf } from '../identity/peer-id.ts'
-import { findMember } from '../networks/member-named.ts'
+import { findInNetworks } from '../networks/member-named.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Router } from '../routing/router.ts'
 
 export type FindPeerDeps = Pick<Router, 'services' | 'dialer'> & {
-  networks: Pick<RunningNetworks, 'closed' | 'get'>
+  networks: Pick<RunningNetworks, 'closed' | 'get' | 'machineCalled'>
   /** This node's peer id. */
   self: string
 }
 
 /**
- * Tries, in this order: a peer id, a member's name, a service (its nearest instance on another node), a node of the open network.
+ * Tries, in this order: a peer id, `MEMBER` or `MEMBER.NETWORK`, a service (its nearest instance on another node), a node of the open network whose
+ * name no member has had.
  *
  * @throws {AgentError} `not-found`; `usage` when several nodes have the name, or only this node offers the service
  */
 export function findPeer(reference: string, { networks, services, dialer, self }: FindPeerDeps): string {
   if (publisherOf(reference) !== undefined) return reference
   if (looksLikeId(reference)) throw unknown(reference)
-  const members = networks.closed().flatMap((network) => findMember(network, reference) ?? [])
-  if (members.length > 0) return onlyOne(reference, members)
+  const [member] = findInNetworks(networks, reference, (network) => `${reference}.${network}`)
+  if (member !== undefined) return member.peerId
   const service = services.resolve(reference)
   if (service !== undefined) {
     const { network, service: name, node } = service
@@ -32,6 +33,7 @@ export function findPeer(reference: string, { networks, services, dialer, self }
     if (nearest !== undefined) return nearest.peerId
     throw new AgentError('usage', `${reference} is on this node only`)
   }
+  if (networks.machineCalled(reference) !== undefined) throw unknown(reference)
   return onlyOne(
     reference,
     networks

@@ -10,22 +10,16 @@ import { connectionOn } from './member-access.ts'
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000
 
-export type Networks = Pick<RunningNetworks, 'closed' | 'getClosed'>
+export type Networks = Pick<RunningNetworks, 'closed' | 'getClosed' | 'machineCalled'>
 
 /** `reference` is a name or a peer id, optionally followed by `.NETWORK`. @throws {AgentError} `not-found`, `usage` */
 export function findTarget(networks: Networks, reference: string): Target {
-  const found = findInNetworks(networks.closed(), reference)
+  const found = findInNetworks(networks, reference, (network) => `--on ${reference}.${network}`)
   const granting = (verb: string) =>
     found.find(({ network: { membership }, ...to }) => membership.decide(membership.self, to, verb).allowed)
   const best = granting('api:admin') ?? granting('api:read') ?? found[0]
   if (best === undefined)
     throw new AgentError('not-found', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
-  if (found.some(({ peerId }) => peerId !== best.peerId)) {
-    const choices = found.map(({ network }) => `--on ${reference}.${network.name}`)
-    throw new AgentError('usage', `several machines are called ${reference}`, {
-      next: `Choose one: ${choices.join(' or ')}.`,
-    })
-  }
   return { peerId: best.peerId, name: best.name, network: best.network.id, own: best.peerId === best.network.self }
 }
 

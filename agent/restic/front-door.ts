@@ -21,7 +21,11 @@ const { request: send } = process.getBuiltinModule('node:http')
 /** Enough to dial through a relay. */
 const OPEN_MS_MAX = 20_000
 
-type Deps = { networks: Pick<RunningNetworks, 'closed'>; loopback: Pick<Loopback, 'refusal'>; server: ResticServer }
+type Deps = {
+  networks: Pick<RunningNetworks, 'closed' | 'machineCalled'>
+  loopback: Pick<Loopback, 'refusal'>
+  server: ResticServer
+}
 type Keeper = { network: ClosedNetwork; peerId: string; name: string }
 
 export function registerFrontDoor(app: FastifyInstance, { networks, loopback, server }: Deps): void {
@@ -45,7 +49,7 @@ export function registerFrontDoor(app: FastifyInstance, { networks, loopback, se
               next: 'NAME consists of lowercase letters, digits and hyphens.',
             },
           )
-        const keeper = keeperOf(networks.closed(), member)
+        const keeper = keeperOf(networks, member)
         if (keeper.peerId === keeper.network.self) await server.answer(keeper, exchange)
         else await pass(keeper, exchange)
       } catch (error) {
@@ -56,13 +60,14 @@ export function registerFrontDoor(app: FastifyInstance, { networks, loopback, se
 }
 
 /** `reference` is a name or a peer id, optionally followed by `.NETWORK`. Each network has its own repositories, so this never guesses. */
-function keeperOf(networks: readonly ClosedNetwork[], reference: string): Keeper {
-  const found = findInNetworks(networks, reference)
+function keeperOf(networks: Deps['networks'], reference: string): Keeper {
+  const spelled = (network: string) => `${reference}.${network}`
+  const found = findInNetworks(networks, reference, spelled)
   const [keeper] = found
   if (keeper === undefined)
     throw new AgentError('usage', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
   if (found.length === 1) return keeper
-  const choices = found.map(({ network }) => `${reference}.${network.name}`)
+  const choices = found.map(({ network }) => spelled(network.name))
   throw new AgentError('usage', `${reference} is ambiguous`, { next: `Write ${choices.join(' or ')} in the address.` })
 }
 

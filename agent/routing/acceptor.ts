@@ -58,6 +58,8 @@ export type AcceptorOptions = {
   }
   /** The membership that the peer proved on its connection. */
   memberOf: (peerId: string) => Member | undefined
+  /** What applications are told that a caller is called: its peer id, if the name in its certificate is also another's. */
+  nameOf: (peerId: string, member: Member) => string
   /** Calls the listener when a peer's proof of membership changes. */
   onProven: (listener: (peerId: string) => void) => () => void
   /** The source address and path of a peer's connection. */
@@ -141,7 +143,7 @@ export class Acceptor implements AsyncDisposable {
     const decided = this.#decide(peerId, request)
     if ('error' in decided) return refuse(tunnel, decided)
     const { offer, member, rule } = decided
-    const { membership, flows, linkOf } = this.#options
+    const { membership, flows, linkOf, nameOf } = this.#options
     using _room = flows.reserve()
     const link = linkOf(peerId)
     const flow = {
@@ -149,7 +151,7 @@ export class Acceptor implements AsyncDisposable {
       network: membership.name,
       service: request.service,
       peerId,
-      node: member.name,
+      node: nameOf(peerId, member),
       carrier: request.carrier,
       path: link.path,
       rule,
@@ -165,7 +167,7 @@ export class Acceptor implements AsyncDisposable {
       } else {
         const gone = new AbortController()
         tunnel.once('close', () => gone.abort(new Error('the caller disconnected')))
-        const caller = { name: member.name, peerId, network: membership.name, address: link.address }
+        const caller = { name: flow.node, peerId, network: membership.name, address: link.address }
         const { socket, readInto } = steadySocket(placeOf(offer))
         await this.#connected(socket, offer, caller, AbortSignal.any([signal, gone.signal]))
         // A tunnel that opens while the agent stops would get no grace period.

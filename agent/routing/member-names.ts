@@ -1,18 +1,17 @@
 /** Members and services share the names below `NETWORK.internal`. A member's name is its own, so no other member may offer a service under it. */
 import type { Member } from '../../protocols/membership/certificate.ts'
 import { rulesOf, selects } from '../../protocols/membership/policy.ts'
-import { sameBytes } from '../../protocols/membership/statement.ts'
-import type { Members } from '../catalog/members.ts'
 import type { Membership } from '../identity/membership.ts'
+import type { KnownMembers } from '../networks/known-members.ts'
 
 type Network = {
-  members: Pick<Members, 'byName'>
+  known: Pick<KnownMembers, 'isTaken'>
   membership: Pick<Membership, 'policy' | 'subjectOf'>
 }
 
 /** Whether the service is named after another member. A grant that spells out the name makes an exception; `service:offer *` does not. */
-export function takesName({ members, membership }: Network, offering: Member, service: string): boolean {
-  if (members.byName(service).every(({ key }) => sameBytes(key, offering.key))) return false
+export function takesName({ known, membership }: Network, offering: Member, service: string): boolean {
+  if (!known.isTaken(service, offering.key)) return false
   const subject = membership.subjectOf(offering)
   const rules = rulesOf(membership.policy?.statement.grants ?? [])
   return !rules.some(({ from, allow }) => allow.includes(`service:offer ${service}`) && selects(from, subject))

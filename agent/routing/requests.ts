@@ -239,28 +239,17 @@ export class ServiceRequests {
   }
 
   async forward(
-    { name: typed, host = '127.0.0.1', port, sticky = false, webHosts = [] }: ForwardRequest,
+    { name, host = '127.0.0.1', port, sticky = false, webHosts = [] }: ForwardRequest,
     emit: (event: ForwardEvent) => void,
     signal: AbortSignal,
   ): Promise<void> {
     const { router } = this.#deps
-    const name = this.#pinned(typed)
+    router.expectLasting(name)
     const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
     if (wanted === undefined) throw this.#missing(name)
     const options = { name, host, isSticky: sticky, webHosts }
     const ports = { asked: port, preferred: wanted }
     await forwardUntil((rest) => router.forward({ ...options, ...rest }), name, ports, emit, signal)
-  }
-
-  /** On a node in several networks, a bare name means the one that offers it now. @throws {AgentError} `not-found`, `usage` */
-  #pinned(name: string): string {
-    const { router } = this.#deps
-    if (router.lastingName(name) !== undefined || router.networks().length === 0) return name
-    const found = router.dialable.resolve(name)
-    if (found !== undefined) return serviceName(found)
-    throw new AgentError('not-found', this.#missing(name).message, {
-      next: `To wait for it, name its network: ${name}.NETWORK.`,
-    })
   }
 
   #detail(routed: Routed, name: string, found?: Resolved): ServiceDetail {

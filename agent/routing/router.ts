@@ -10,6 +10,7 @@ import type { Gate } from '../mesh/admission/gate.ts'
 import type { Link } from '../mesh/connections.ts'
 import type { Host } from '../mesh/host.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import type { KnownMembers } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { Acceptor } from './acceptor.ts'
 import { Flows } from './flows.ts'
@@ -40,7 +41,7 @@ export type RoutingDeps = {
   host: Pick<Host, 'peerId' | 'links'>
   gate: Pick<Gate, 'memberOf' | 'onProven'>
   audit: Pick<Audit, 'append'>
-  networks: Pick<RunningNetworks, 'onlyClosed'>
+  networks: Pick<RunningNetworks, 'onlyClosed' | 'expectOneClosed'>
   /** Whether another feature of the agent listens there. */
   isOwnPort: (place: Place) => boolean
   log: Log
@@ -49,15 +50,16 @@ export type RoutingDeps = {
 export type Routed = RoutedNetwork & {
   membership: Membership
   members: Members
+  known: KnownMembers
   instances: Instances
   offers: Offers
   acceptor: Acceptor
 }
 
 export class Router implements AsyncDisposable {
-  readonly services = new Services()
+  readonly services: Services
   /** For clients that connect by name: a name also resolves while its instances are away, since the dialer waits for them. */
-  readonly dialable = new Services()
+  readonly dialable: Services
   readonly dialer: ServiceDialer
   readonly flows: Flows
   readonly #deps: RoutingDeps
@@ -71,6 +73,8 @@ export class Router implements AsyncDisposable {
 
   constructor(deps: RoutingDeps) {
     this.#deps = deps
+    this.services = new Services(deps.networks)
+    this.dialable = new Services(deps.networks)
     this.flows = new Flows(deps.audit, deps.log)
     this.dialer = new ServiceDialer({
       self: deps.host.peerId,
@@ -82,7 +86,7 @@ export class Router implements AsyncDisposable {
 
   /** Serves a network until disposed. */
   async route(closed: ClosedNetwork): Promise<AsyncDisposable> {
-    const { membership, scope, db, records, members, log } = closed
+    const { membership, scope, db, records, members, known, log } = closed
     await using stack = new AsyncDisposableStack()
     const { host, gate, audit } = this.#deps
     const { name, network } = membership
@@ -99,6 +103,7 @@ export class Router implements AsyncDisposable {
         scope,
         membership,
         memberOf,
+        nameOf: (peerId, member) => members.nameOf(peerId) ?? (known.isDecoy(member) ? peerId : member.name),
         onProven: (listener) => gate.onProven(listener),
         linkOf: (peerId) => this.linkOf(peerId),
         offers,
@@ -119,7 +124,7 @@ export class Router implements AsyncDisposable {
       if (member === undefined || membership.fault() !== undefined) return false
       return membership.decide(membership.self, member, `service:connect ${service}`).allowed
     }
-    const routed: Routed = { name, membership, members, instances, offers, acceptor, zone, openStream, mayUse }
+    const routed: Routed = { name, membership, members, known, instances, offers, acceptor, zone, openStream, mayUse }
     this.#networks.set(name, routed)
     stack.defer(this.services.add(routed))
     stack.defer(this.dialable.add({ name, instances: withAway(instances) }))
@@ -189,6 +194,11 @@ export class Router implements AsyncDisposable {
     if (!isBare(name)) return name
     const network = this.#deps.networks.onlyClosed()?.name
     return network && inNetwork(name, network)
+  }
+
+  /** @throws {AgentError} `usage` for a bare name on a node that is in several networks */
+  expectLasting(name: string): void {
+    if (isBare(name)) this.#deps.networks.expectOneClosed({ spelled: (network) => inNetwork(name, network) })
   }
 
   /** The path to a connected peer, and its address if the connection is direct. */

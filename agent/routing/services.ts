@@ -1,6 +1,6 @@
 /** Resolves service names (internal-names.ts) to instances across this node's closed networks. A bare `web` works if only one network has it. */
-import { AgentError } from '../error.ts'
-import { normalName, parseServiceName, serviceName } from './internal-names.ts'
+import type { RunningNetworks } from '../networks/networks.ts'
+import { normalName, parseServiceName } from './internal-names.ts'
 
 /**
  * How long a node has to come back after it last announced an instance, and so the longest that a connection waits for it. An agent restarts in a
@@ -65,6 +65,11 @@ export type ServiceSource = {
 export class Services implements ServiceNames {
   readonly #sources = new Map<string, { source: ServiceSource; unlisten: () => void }>()
   readonly #listeners = new Set<() => void>()
+  readonly #networks: Pick<RunningNetworks, 'expectOneClosed'>
+
+  constructor(networks: Pick<RunningNetworks, 'expectOneClosed'>) {
+    this.#networks = networks
+  }
 
   /** Adds a network. Returns a function that removes it. */
   add(source: ServiceSource): () => void {
@@ -80,17 +85,15 @@ export class Services implements ServiceNames {
     }
   }
 
-  /** @throws {AgentError} `usage` for a bare name that exists in several networks */
+  /** @throws {AgentError} `usage` for a bare name of a service on a node that is in several networks */
   resolve(name: string): Resolved | undefined {
     const parts = parseServiceName(normalName(name) ?? '')
     if (parts === undefined) return undefined
     const { service } = parts
     if (parts.network !== undefined) return this.#resolved(parts.network, service, parts.node)
-    const found = [...this.#sources.keys()].flatMap((network) => this.#resolved(network, service) ?? [])
-    if (found.length <= 1) return found[0]
-    throw new AgentError('usage', `${found.length} networks have a service ${service}`, {
-      next: `Use the full name: ${found.map(serviceName).join(' or ')}.`,
-    })
+    const [found] = [...this.#sources.keys()].flatMap((network) => this.#resolved(network, service) ?? [])
+    if (found !== undefined) this.#networks.expectOneClosed({ spelled: (network) => `${service}.${network}` })
+    return found
   }
 
   list(): Resolved[] {

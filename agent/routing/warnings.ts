@@ -1,8 +1,8 @@
 /** Warnings about services and forwards that cannot work as configured. */
 
 import type { Warning } from '../api/schemas.ts'
-import type { Members } from '../catalog/members.ts'
 import type { Membership } from '../identity/membership.ts'
+import type { KnownMembers } from '../networks/known-members.ts'
 import { takenNameRefusal, takesName } from './member-names.ts'
 import type { Offer, Offers } from './offers.ts'
 
@@ -25,7 +25,7 @@ export function bareForwardWarnings(names: readonly string[]): Warning[] {
 }
 
 /** This node's services that are hidden because another member has their name. */
-export function takenNameWarnings(network: { membership: Membership; members: Members; offers: Offers }): Warning[] {
+export function takenNameWarnings(network: { membership: Membership; known: KnownMembers; offers: Offers }): Warning[] {
   const { membership, offers } = network
   return offers
     .list()

@@ -220,7 +220,7 @@ export function runRoutes(api: RunRequests): Route[] {
       remote: 'read',
       confines: true,
       summary: 'List the instances of all members',
-      input: ref.partial(),
+      input: ref.partial().extend({ project: z.string().optional() }),
       reply: instanceList,
       handle: (call) => api.list(confined(call)),
     }),

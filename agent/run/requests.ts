@@ -42,7 +42,8 @@ const READ_MS_MAX = 15_000
 const STATS_AT_ONCE = 16
 
 export type RunSite = Site & { images: AppImages; closures: Pick<AppClosures, 'pin'>; vpcs: Vpcs }
-type Filter = { ref?: string | undefined; network?: string | undefined }
+type Networks = Pick<RunningNetworks, 'find' | 'onlyClosed' | 'expectOneClosed'>
+type Filter = { ref?: string | undefined; project?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
 type ExecSocket = {
   messages: AsyncIterable<ExecMessage | Uint8Array>
@@ -51,12 +52,12 @@ type ExecSocket = {
 }
 
 export class RunRequests {
-  readonly #networks: Pick<RunningNetworks, 'find'>
+  readonly #networks: Networks
   readonly #sites: ReadonlyMap<string, RunSite>
   readonly #published: PublishedApps
 
   /** `sites` has the running closed networks, by id. */
-  constructor(networks: Pick<RunningNetworks, 'find'>, sites: ReadonlyMap<string, RunSite>, published: PublishedApps) {
+  constructor(networks: Networks, sites: ReadonlyMap<string, RunSite>, published: PublishedApps) {
     this.#published = published
     this.#networks = networks
     this.#sites = sites
@@ -113,20 +114,19 @@ export class RunRequests {
 
   async publish(asked: AppPublication, signal: AbortSignal): Promise<PublishResult> {
     const { ref } = asked
-    // `network` says where to publish, and may also tell two apps of one name apart.
+    if (asked.network === undefined) this.#networks.expectOneClosed()
+    // `network` says where to publish. On a node in several networks, a name is looked up only there.
+    const named = this.#networks.onlyClosed()?.name ?? asked.network
     const holding = [...this.#sites.values()].flatMap((site) => {
-      const one = site.directory.current(ref)[0] ?? site.directory.list().find(({ app }) => app === ref)
+      const byName = site.network.name === named ? site.directory.current(ref)[0] : undefined
+      const one = byName ?? site.directory.list().find(({ app }) => app === ref)
       return one === undefined ? [] : [{ site, one }]
     })
-    const found = holding.length > 1 ? holding.find(({ site }) => site.network.name === asked.network) : holding[0]
+    const found = holding.find(({ site }) => site.network.name === named) ?? holding[0]
     if (found === undefined)
-      throw new AgentError(
-        'not-found',
-        `${holding.length > 1 ? 'several networks have an' : 'there is no'} app ${ref}`,
-        {
-          next: '`agent ps` lists the apps, and --network chooses among them.',
-        },
-      )
+      throw new AgentError('not-found', `there is no app ${ref}${named === undefined ? '' : ` in ${named}`}`, {
+        next: '`agent ps` lists the apps. For one in another network, give the CID that `agent ps --json` shows.',
+      })
     const { site, one } = found
     const manifest = await manifestOf(site, one.app, signal)
     return await this.#published.publish(manifest, site.network, { ...asked, name: asked.name ?? one.name }, signal)
@@ -272,33 +272,31 @@ export class RunRequests {
     return await this.#published.get({ ref, network, from }, note, signal)
   }
 
-  #all({ ref, network }: Filter): Found[] {
+  #all({ ref, project, network }: Filter): Found[] {
     if (ref !== undefined) return [this.#find({ ref, network })]
-    return this.sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
+    if (project === undefined) return this.sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
+    const site = this.#meantSite(network)
+    return site ? [{ site, instances: site.directory.list().filter((one) => one.project === project) }] : []
   }
 
-  /** @throws {AgentError} `not-found`; `usage` if several networks have it */
+  /** @throws {AgentError} `not-found`; `usage` */
   #find({ ref, network }: Ref): Found {
     const matches = (one: Placed) => one.name === ref || slotName(one) === ref
     const inSite = ({ directory }: Site) =>
       ref.startsWith('bafyrei') && ref.length === 59
         ? directory.list().filter((one) => idOf(one) === ref)
         : directory.of(ref.split('.')[0] ?? '').filter(matches)
-    const [found, ...others] = this.sitesOf(network)
-      .map((site) => ({ site, instances: inSite(site) }))
-      .filter(({ instances }) => instances.length > 0)
-    if (found === undefined) {
-      const names = this.sitesOf(network).flatMap(({ directory }) => directory.list().map(({ name }) => name))
+    const site = this.#meantSite(network)
+    const instances = site === undefined ? [] : inSite(site)
+    if (site === undefined || instances.length === 0) {
+      const names = site?.directory.list().map(({ name }) => name) ?? []
       // A compose service is called PROJECT-SERVICE.
       const near = names.find((name) => name.endsWith(`-${ref}`)) ?? intended(ref, names)
       throw new AgentError('not-found', `no app ${JSON.stringify(ref)} is known`, {
         next: near === undefined ? '`agent ps` lists the apps.' : `Did you mean ${near}?`,
       })
     }
-    if (others.length === 0) return found
-    throw new AgentError('usage', `${others.length + 1} networks have an app ${ref}`, {
-      next: `Choose one with --network: ${[found, ...others].map(({ site }) => site.network.name).join(' or ')}.`,
-    })
+    return { site, instances }
   }
 
   /** The current instances. Their nodes must all be online, or with `isPartial` at least one. */
@@ -319,15 +317,18 @@ export class RunRequests {
   }
 
   onlySite(network: string | undefined): RunSite {
-    const [site, ...others] = this.sitesOf(network)
+    const site = this.#meantSite(network)
     if (site === undefined)
       throw new AgentError('usage', 'apps run in a network, and this machine is not in one yet', {
         next: 'Run `agent network create home`, or `agent join`.',
       })
-    if (others.length === 0) return site
-    throw new AgentError('usage', `this machine is in ${others.length + 1} networks`, {
-      next: `Choose one with --network: ${[site, ...others].map((one) => one.network.name).join(' or ')}.`,
-    })
+    return site
+  }
+
+  /** @throws {AgentError} `usage` if none is named and this node is in several */
+  #meantSite(network: string | undefined): RunSite | undefined {
+    if (network === undefined) this.#networks.expectOneClosed()
+    return this.sitesOf(network)[0]
   }
 }
 

@@ -44,7 +44,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   trust: 1,
   uptime: 1,
   'used-publishers': 1,
-  'volume-driver': 1,
+  'volume-driver': 2,
   'volume-leases': 1,
   volumes: 1,
   vpn: 1,

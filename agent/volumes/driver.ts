@@ -4,6 +4,9 @@
  *
  * Podman counts its containers itself: it sends one `Mount` for the first and one `Unmount` after the last. Those in force are stored, since
  * containers outlive the agent. `Remove` deletes nothing, or `podman volume prune` would destroy the copies on all machines.
+ *
+ * Podman knows a volume only by its name, so the name stays with the network in which it was first found, until Podman removes it. On a node
+ * in several networks, that takes `-o network=NAME`.
  */
 import { once } from 'node:events'
 import type { IncomingMessage, ServerResponse } from 'node:http'
@@ -39,6 +42,8 @@ const STEPS = [
   `CREATE TABLE volume_driver_mounts (
     network TEXT NOT NULL, name TEXT NOT NULL, uid INTEGER NOT NULL, boot TEXT NOT NULL, PRIMARY KEY (network, name, uid)
   ) STRICT;`,
+  `CREATE TABLE volume_driver_names (name TEXT PRIMARY KEY, network TEXT NOT NULL) STRICT;
+  INSERT OR IGNORE INTO volume_driver_names SELECT name, network FROM volume_driver_mounts;`,
 ]
 
 const named = z.object({ Name: volumeName })
@@ -83,12 +88,12 @@ export function startDriver({ config, db, log }: Context<{ socket: string }>, de
   }
 }
 
-class Driver {
+export class Driver {
   readonly #db: Database
-  readonly #deps: VolumeSites
+  readonly #deps: Pick<VolumeSites, 'siteOf'>
   readonly #sites = new Set<Volumes>()
 
-  constructor(db: Database, deps: VolumeSites) {
+  constructor(db: Database, deps: Pick<VolumeSites, 'siteOf'>) {
     this.#db = db
     this.#deps = deps
     migrate(db, 'volume-driver', STEPS)
@@ -114,8 +119,10 @@ class Driver {
         return { Implements: ['VolumeDriver'] }
       case '/VolumeDriver.Capabilities':
         return { Capabilities: { Scope: 'global' } }
-      case '/VolumeDriver.List':
-        return { Volumes: [...this.#sites].flatMap((site) => site.names().map((Name) => ({ Name }))) }
+      case '/VolumeDriver.List': {
+        const names = new Set([...this.#sites].flatMap((site) => site.names()))
+        return { Volumes: [...names].map((Name) => ({ Name })) }
+      }
       case '/VolumeDriver.Get': {
         const { name, writer, summary } = find().volume
         return { Volume: { Name: name, Status: { attached: writer?.node ?? 'nowhere', copies: summary } } }
@@ -126,8 +133,10 @@ class Driver {
       case '/VolumeDriver.Mount':
         return { Mountpoint: await this.#mount(find(), uid, signal) }
       case '/VolumeDriver.Unmount':
-      case '/VolumeDriver.Remove':
         this.#release(named.parse(body).Name, uid)
+        return {}
+      case '/VolumeDriver.Remove':
+        this.#remove(named.parse(body).Name, uid)
         return {}
       // Podman remembers what `Mount` has said.
       case '/VolumeDriver.Path':
@@ -138,14 +147,16 @@ class Driver {
   }
 
   async #create({ Name: name, Opts }: z.infer<typeof creation>): Promise<void> {
-    if (this.#all(name).length > 0) return void this.#find(name)
+    const site = this.#siteOf(name, Opts?.network ?? this.#networkOf(name))
+    if (site.find(name) !== undefined) return this.#bind(name, site)
     if (Opts?.size === undefined)
       throw new AgentError('usage', `there is no volume ${name} yet`, {
         next: 'To create it, add `-o size=1GiB -o copies=2`.',
       })
     const sizeBytes = sizeOf(Opts.size)
     const copies = readCount(Opts.copies ?? '0', 'copies', { min: 0, max: COPIES_MAX })
-    await this.#deps.siteOf(Opts.network).create({ name, sizeBytes, copies })
+    await site.create({ name, sizeBytes, copies })
+    this.#bind(name, site)
   }
 
   async #mount({ site, volume: { name } }: Found, uid: number, signal: AbortSignal): Promise<string> {
@@ -166,23 +177,38 @@ class Driver {
     this.#db.prepare('DELETE FROM volume_driver_mounts WHERE name = ? AND uid = ?').run(name, uid)
   }
 
-  #all(name: string): Found[] {
-    return [...this.#sites].flatMap((site) => {
-      const volume = site.find(name)
-      return volume === undefined ? [] : [{ site, volume }]
-    })
+  /** The name keeps its network while another user has the volume mounted. */
+  #remove(name: string, uid: number): void {
+    this.#release(name, uid)
+    this.#db
+      .prepare('DELETE FROM volume_driver_names WHERE name = ? AND name NOT IN (SELECT name FROM volume_driver_mounts)')
+      .run(name)
+  }
+
+  #networkOf(name: string): string | undefined {
+    const row = this.#db.prepare('SELECT network FROM volume_driver_names WHERE name = ?').get(name)
+    return row && String(row.network)
+  }
+
+  #bind(name: string, { network: { id } }: Volumes): void {
+    if (this.#networkOf(name) === id) return
+    durably(this.#db, () => this.#db.prepare('INSERT OR REPLACE INTO volume_driver_names VALUES (?, ?)').run(name, id))
   }
 
   /** @throws {AgentError} `not-found`, `usage` */
   #find(name: string): Found {
-    const [found, other] = this.#all(name)
-    if (found === undefined)
+    const site = this.#siteOf(name, this.#networkOf(name))
+    const volume = site.find(name)
+    if (volume === undefined)
       throw new AgentError('not-found', `there is no volume ${name}`, {
         next: `\`agent volume ls\` lists them. If it was deleted, run \`podman volume rm ${name}\`.`,
       })
-    if (other === undefined) return found
-    const networks = `${found.site.network.name} and ${other.site.network.name}`
-    throw new AgentError('usage', `both ${networks} have a volume ${name}, and Podman cannot tell them apart`)
+    this.#bind(name, site)
+    return { site, volume }
+  }
+
+  #siteOf(name: string, network: string | undefined): Volumes {
+    return this.#deps.siteOf(network, (one) => `podman volume create --driver undernet -o network=${one} ${name}`)
   }
 }
 

@@ -6,7 +6,7 @@ import { AgentError } from '../error.ts'
 import { gauge, type MetricTable, meter } from '../metric.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
-import type { RunningNetworks } from '../networks/networks.ts'
+import type { RunningNetworks, Spelled } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { type VolumeView, volumeRoutes } from './api.ts'
 import { connectDisks } from './disk/client.ts'
@@ -21,8 +21,11 @@ import { imageIdOf, Stores } from './stores.ts'
 import { warningsAbout } from './views.ts'
 import { Volumes } from './volumes.ts'
 
-type Deps = { admission: Pick<AdmissionControl, 'gate' | 'audit'>; networks: Pick<RunningNetworks, 'find'> }
-export type VolumeSites = { of(network: ClosedNetwork): Volumes; siteOf(network?: string): Volumes }
+type Deps = {
+  admission: Pick<AdmissionControl, 'gate' | 'audit'>
+  networks: Pick<RunningNetworks, 'find' | 'expectOneClosed'>
+}
+export type VolumeSites = { of(network: ClosedNetwork): Volumes; siteOf(network?: string, spelled?: Spelled): Volumes }
 
 const each = (pick: (view: VolumeView) => number | undefined) => (views: () => VolumeView[]) =>
   views().map((view) => [pick(view) ?? 0, view.network, view.ref] as const)
@@ -73,16 +76,14 @@ export function startVolumes(
 
   const sitesOf = (network?: string) => (network === undefined ? [...sites.values()] : [of(networks.find(network))])
 
-  function siteOf(network?: string): Volumes {
-    const [site, ...others] = sitesOf(network)
+  function siteOf(network?: string, spelled?: Spelled): Volumes {
+    if (network === undefined) networks.expectOneClosed({ spelled })
+    const [site] = sitesOf(network)
     if (site === undefined)
       throw new AgentError('usage', 'volumes belong to a network, and this machine is not in one yet', {
         next: 'Run `agent network create home`, or `agent join`.',
       })
-    if (others.length === 0) return site
-    throw new AgentError('usage', `this machine is in ${others.length + 1} networks`, {
-      next: `Choose one with --network: ${[site, ...others].map((one) => one.network.name).join(' or ')}.`,
-    })
+    return site
   }
 
   const attached = () =>

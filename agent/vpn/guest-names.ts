@@ -10,7 +10,7 @@ export function guestsIn({ choices }: Vpn, id: string): string[] {
 
 export function guestWarnings(vpn: Vpn, { network }: Site): Warning[] {
   return guestsIn(vpn, network.id)
-    .filter((name) => network.members.byName(name).length > 0)
+    .filter((name) => network.known.isTaken(name))
     .map((name) => ({
       code: 'vpn.guest_name_taken',
       message: `a member of ${network.name} has the name of the guest ${name}, so grants for name:${name} apply to both`,

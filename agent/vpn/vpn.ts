@@ -28,7 +28,7 @@ export const STRICT_FILTER = {
   next: 'Run `echo net.ipv4.conf.all.rp_filter=2 | sudo tee /etc/sysctl.d/90-undernet.conf && sudo sysctl --system`.',
 }
 
-export type VpnDeps = TunnelDeps & { networks: Pick<RunningNetworks, 'find'> }
+export type VpnDeps = TunnelDeps & { networks: Pick<RunningNetworks, 'find' | 'expectOneClosed'> }
 
 export class Vpn implements AsyncDisposable {
   /** Undefined while the VPN is down, or cannot start. */
@@ -74,19 +74,17 @@ export class Vpn implements AsyncDisposable {
   /** The named network, or the only one. With `isUp`, the VPN must be up in it. @throws {AgentError} */
   siteOf(network: string | undefined, { isUp }: { isUp: boolean }): Site {
     const { sites, networks } = this.#deps
+    const isMeant = (id: string) => !isUp || this.choices.networks[id] !== undefined
+    if (network === undefined) networks.expectOneClosed({ among: isMeant })
     const named = network === undefined ? [...sites.values()] : [sites.get(networks.find(network).id) ?? []].flat()
     if (named.length === 0)
       throw new AgentError('usage', 'a VPN connects the members of a closed network', {
         next: 'Run `agent network create home`, or `agent join`.',
       })
-    const [site, ...others] = named.filter((one) => !isUp || this.choices.networks[one.network.id])
+    const site = named.find((one) => isMeant(one.network.id))
     if (site === undefined)
       throw new AgentError('usage', 'the VPN is down', { next: `Run \`agent vpn up ${named[0]?.network.name}\`.` })
-    if (others.length === 0) return site
-    const names = [site, ...others].map((one) => one.network.name).join(' or ')
-    throw new AgentError('usage', `this machine is in ${others.length + 1} networks`, {
-      next: `Choose one with --network: ${names}.`,
-    })
+    return site
   }
 
   async up(site: Site, ipv4: boolean): Promise<void> {
@@ -174,7 +172,7 @@ export class Vpn implements AsyncDisposable {
 
   /** The guest's private key is not kept. */
   async addGuest(site: Site, name: string): Promise<Guest & { privateKey: string }> {
-    if (site.network.members.byName(name).length > 0)
+    if (site.network.known.isTaken(name))
       throw new AgentError('taken', `a member is called ${name}`, { next: 'Choose another name for the guest.' })
     const privateKey = randomBytes(32)
     const guest = { name, key: Buffer.from(publicKeyOf(privateKey)).toString('base64') }

@@ -187,8 +187,10 @@ describe('a folder', () => {
     await nas.client.post('unpublish', { ref: 'site' })
     await says(laptop, 'publish', write(lab.path('site'), { page: 'theirs' }))
     await findsNamed(nas, 'site')
-    expect(await refuses(nas, 'get', 'site', '--to', to, '--follow')).toContain('ask for laptop/site')
-    await says(nas, 'get', 'laptop/site', '--to', to, '--update')
+    const byKey = `${(await laptop.status()).peerId}/site`
+    expect(await refuses(nas, 'get', 'site', '--to', to, '--follow')).toContain(`ask for ${byKey}`)
+    expect(await refuses(nas, 'get', 'laptop/site', '--to', to, '--update')).toContain(`ask for ${byKey}`)
+    await says(nas, 'get', byKey, '--to', to, '--update')
     expect(textOf('site/page')).toBe('theirs')
   })
 

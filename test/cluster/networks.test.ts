@@ -159,6 +159,39 @@ describe('two networks on one agent', () => {
     for (const agent of [hub, red, blue]) expect(await says(agent, 'search', 'unsaid')).not.toContain('whose')
   })
 
+  test('a name without a network never means whichever network has it', async () => {
+    const to = ['--to', lab.path('mirror')]
+    await publish(lab, red, 'score', 'by the winds')
+    await findsNamed(hub, 'score')
+    await says(hub, 'get', 'bassoon/score', ...to)
+    await says(hub, 'get', 'score', '--network', 'crimson', ...to)
+    await says(hub, 'show', 'indigo-notes')
+    for (const words of [
+      ['get', 'score', ...to],
+      ['pin', 'score'],
+      ['logs', 'web'],
+      ['exec', 'web', 'true'],
+      ['stop', 'web'],
+      ['down', 'shop'],
+    ])
+      expect(await refuses(hub, ...words), words[0]).toContain('this machine is in 2 networks')
+
+    // The namesake in indigo is revoked, so that only crimson has a bassoon, and only crimson a score.
+    const namesake = await lab.start({ name: 'third' })
+    await joinWith(namesake, await invite(hub, '--network', 'indigo'), '--as', 'bassoon')
+    await says(hub, 'member', 'revoke', 'bassoon', '--network', 'indigo', '--yes')
+    await lab.end(namesake)
+    for (const words of [
+      ['get', 'bassoon/score', ...to],
+      ['--on', 'bassoon', 'status'],
+      ['ping', 'bassoon'],
+    ])
+      expect(await refuses(hub, ...words), words[0]).toContain('several machines are called bassoon')
+    await says(hub, 'get', 'bassoon/score', '--network', 'crimson', ...to)
+    await says(hub, 'ping', 'bassoon.crimson')
+    await says(red, 'unpublish', 'score')
+  })
+
   test('a network that is left leaves nothing behind, and the other one stays', async () => {
     const id = ids.crimson ?? ''
     const secret = secretOf(hub, id)

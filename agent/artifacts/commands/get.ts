@@ -18,11 +18,12 @@ import { artifactText } from './search.ts'
 
 /** A CID, in any of its usual encodings. */
 const CID_PATTERN = /^[0-9A-Za-z]{46,}$/
+const PEER_ID_PREFIX = /^12D3KooW\w{44}\//
 const VERSION_SUFFIX = /@\d+$/
 /** How often --follow asks the local agent for the latest version. This causes no network traffic. */
 const POLL_MS = 500
 
-type Wanted = { ref: string; network: string | undefined; to: string; update: boolean; namesPublisher: boolean }
+type Wanted = { ref: string; network: string | undefined; to: string; update: boolean; namesKey: boolean }
 /** `changes` is set if an existing folder was updated. */
 type Got = { artifact: FetchedArtifact; files: Placed[]; changes?: Changes | undefined }
 
@@ -53,7 +54,7 @@ export function addGet(line: CommandLine): void {
       )
     const signal = session.interrupted()
     try {
-      await (follow ? keepUp : get)(session, { ref, network, to, update, namesPublisher: ref.includes('/') }, signal)
+      await (follow ? keepUp : get)(session, { ref, network, to, update, namesKey: PEER_ID_PREFIX.test(ref) }, signal)
     } catch (error) {
       if (signal.aborted)
         throw new Interrupted('Interrupted. The agent keeps what it has fetched: run the command again to resume.')

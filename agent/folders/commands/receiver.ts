@@ -34,7 +34,8 @@ const BATCHES_AT_ONCE = 3
 type Receiving = {
   to: string
   update: boolean
-  namesPublisher: boolean
+  /** Whether the user gave the publisher's peer id. A name can pass to another machine. */
+  namesKey: boolean
   onKept: (kept: Kept) => void
   signal: AbortSignal
 }
@@ -44,7 +45,7 @@ export async function receiveFolder(
   session: Session,
   artifact: FetchedArtifact,
   manifest: ArtifactPart,
-  { to, update, namesPublisher, onKept, signal }: Receiving,
+  { to, update, namesKey, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
@@ -62,14 +63,15 @@ export async function receiveFolder(
   if (existing?.isDirectory() === false) throw taken(path)
   const receipts = new Receipts(folder, artifact.publisher?.peerId ?? '')
   if (!existing) receipts.begin(entries.slice(0, 1))
-  else if (receipts.load() && update && !namesPublisher) {
+  else if (receipts.load() && update && !namesKey) {
+    const { name, peerId } = artifact.publisher ?? {}
     // Strangers choose their own names.
-    const publisher = (artifact.network !== 'open' && artifact.publisher?.name) || artifact.publisher?.peerId
+    const publisher = `${(artifact.network !== 'open' && name) || peerId} in ${artifact.network}`
     throw new AgentError(
       'usage',
       `${artifact.name} is now published by ${publisher}, but ${path} came from another machine`,
       {
-        next: `Nothing was changed. To accept the new publisher, ask for ${publisher}/${artifact.name}.`,
+        next: `Nothing was changed. If you trust the new publisher, ask for ${peerId}/${artifact.name}.`,
       },
     )
   }

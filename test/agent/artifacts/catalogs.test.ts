@@ -38,7 +38,11 @@ function makeCatalogs(isMember = true) {
     return { ...store, artifacts, hear, network: Buffer.from(network).toString('hex') }
   })
   const [open, home] = made as [(typeof made)[0], (typeof made)[0]]
-  const catalogs = new Catalogs(() => isMember)
+  const catalogs = new Catalogs({
+    joined: () => (isMember ? [{ id: home.network, name: 'home' }] : []),
+    expectOneClosed() {},
+    machineCalled: () => undefined,
+  })
   catalogs.add('open', open.artifacts)
   catalogs.add('home', home.artifacts)
   const found = (words: string, network?: string, limit = 20) =>

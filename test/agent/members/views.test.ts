@@ -12,6 +12,7 @@ import { KnownMembers } from '../../../agent/networks/known-members.ts'
 import { memberNamed } from '../../../agent/networks/member-named.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
+import { takesName } from '../../../agent/routing/member-names.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
 import { isGoodName, looksLikeId } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -112,13 +113,27 @@ describe('a member that hides', () => {
     const subject = makeKey().publicKey
     const { net, issuer, network } = makeViews({ gate: publicKey, ...(isAnnounced && { other: subject }) })
     issuer.issue(net, { subject, name: 'gate', labels: {} })
-    const networks = { closed: () => [network], getClosed: () => network }
+    const networks = { closed: () => [network], getClosed: () => network, machineCalled: () => undefined }
     expect(() => findTarget(networks, 'gate.home')).toThrow(refusal)
     expect(() => memberNamed(network, 'gate')).toThrow(refusal)
     expect(() => findPeer('gate', { networks } as unknown as FindPeerDeps)).toThrow(refusal)
     expect(memberNamed(network, peerId).key).toEqual(publicKey)
     expect([publicKey, subject].map((key) => network.known.isDecoy({ key, name: 'gate' }))).toEqual([true, false])
   })
+
+  it.each([true, false])(
+    'cannot pass its name to a decoy that offers a service (announces itself: %s)',
+    (isAnnounced) => {
+      const subject = makeKey().publicKey
+      const { net, issuer, network } = makeViews({ gate: publicKey, ...(isAnnounced && { other: subject }) })
+      const decoy = { ...net.self, key: publicKey, name: 'gate' }
+      expect(takesName(network, decoy, 'gate')).toBe(false)
+      issuer.issue(net, { subject, name: 'gate', labels: {} })
+      expect(['gate', 'web'].map((service) => takesName(network, decoy, service))).toEqual([true, false])
+      issuer.revoke(net, { key: subject, scope: 'member' })
+      if (!isAnnounced) expect(takesName(network, decoy, 'gate')).toBe(false)
+    },
+  )
 
   it('cannot pass its name to a decoy, even by renewing here under another name', () => {
     const gate = makeKey()

@@ -5,6 +5,7 @@ import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Network } from '../../../agent/networks/network.ts'
 import type { RunningNetworks } from '../../../agent/networks/networks.ts'
+import { findTarget } from '../../../agent/remote/carrier.ts'
 import { makeNode } from './node.ts'
 
 const names = (running: RunningNetworks) => running.list().map(({ name }) => name)
@@ -112,6 +113,23 @@ it('runs a part in every network, the open one included, and undoes it in revers
   networks.leave(home.id, { force: true })
   await running.settled()
   expect(calls).toEqual(['withdraw', 'undo join', 'undo index', 'forget'])
+})
+
+it('lets no network stand in for one that does not run', async () => {
+  const { networks, admission, start, fileOf } = await makeNode()
+  const home = networks.create('home', { memberName: 'laptop' })
+  const club = networks.create('club', { memberName: 'nas' })
+  const nas = ephemeralNodeKey()
+  admission.issuer.issue(home, { subject: nas.publicKey, name: 'nas', labels: {} })
+  writeFileSync(fileOf(home.id), 'not a database'.repeat(100))
+  const running = await start()
+  const { self } = running.find('club')
+  expect(names(running)).toEqual(['club'])
+  expect(running.nameOf(self, home.id)).toBeNull()
+  expect(() => running.expectOneClosed()).toThrow('in 2 networks')
+  running.expectOneClosed({ among: (id) => id === club.id })
+  expect(() => findTarget(running, 'nas')).toThrow('several machines are called nas')
+  expect(findTarget(running, 'nas.club').peerId).toBe(self)
 })
 
 it('names a peer as the given network does, and by a certificate before its own choice', async () => {

@@ -42,5 +42,5 @@ export async function makeNode({ open = false } = {}) {
     await running.open(stack)
     return running
   }
-  return { networks, log, forgotten, start, fileOf: (id: string) => join(admission.directory, `${id}.db`) }
+  return { networks, admission, log, forgotten, start, fileOf: (id: string) => join(admission.directory, `${id}.db`) }
 }

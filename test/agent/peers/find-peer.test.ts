@@ -22,7 +22,9 @@ function makeNames(closed: Record<string, Called>, open: Called, offered?: { ser
   const deps = {
     self: 'self',
     networks: {
-      closed: () => Object.values(closed).map((called) => ({ known: namesOf(called), members: namesOf(called) })),
+      closed: () =>
+        Object.entries(closed).map(([name, called]) => ({ name, known: namesOf(called), members: namesOf(called) })),
+      machineCalled: (name: string) => (name === 'gone' ? nas : undefined),
       get: () => ({ nodes: namesOf(open) }),
     },
     services: {
@@ -42,12 +44,17 @@ describe('a peer', () => {
 
   it('is meant by its name as a member, then by a service, then by what a stranger calls himself', () => {
     const offered = { service: 'web', peerId: guest }
-    const { find } = makeNames({ home: { [nas]: 'nas' } }, { [stranger]: 'nas', [guest]: 'far' }, offered)
+    const { find } = makeNames(
+      { home: { [nas]: 'nas' } },
+      { [stranger]: 'nas', [guest]: 'far', other: 'gone' },
+      offered,
+    )
     expect(find('nas')).toBe(nas)
     expect(find('web')).toBe(guest)
     expect(find('far')).toBe(guest)
-    expect(() => find('nobody')).toThrow(expect.objectContaining({ code: 'not-found' }))
+    for (const name of ['nobody', 'gone'])
+      expect(() => find(name)).toThrow(expect.objectContaining({ code: 'not-found' }))
     const two = makeNames({ home: { [nas]: 'nas' }, work: { [guest]: 'nas' } }, {})
-    expect(() => two.find('nas')).toThrow(/2 nodes are named nas/)
+    expect(two.find('nas.work')).toBe(guest)
   })
 })

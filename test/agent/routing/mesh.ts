@@ -50,6 +50,7 @@ export class FakeMesh {
     }
     const acceptor = await Acceptor.start({
       self: name,
+      nameOf: (_, member) => member.name,
       scope: {
         handle: async (_protocol, handler) => void this.#handlers.set(name, handler),
         unhandle: async () => void this.#handlers.delete(name),

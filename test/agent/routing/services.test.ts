@@ -1,6 +1,7 @@
 /** Names of services, over several networks. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { AgentError } from '../../../agent/error.ts'
 import { type Instance, Services } from '../../../agent/routing/services.ts'
 import { instanceOf } from './instance.ts'
 
@@ -22,6 +23,7 @@ function source(name: string, instances: Instance[]) {
   }
 }
 
+const inOne = { expectOneClosed() {} }
 const home = source('home', [
   instanceOf({ peerId: 'nas' }),
   instanceOf({ peerId: 'pear' }),
@@ -30,7 +32,11 @@ const home = source('home', [
 const work = source('work', [instanceOf({ network: 'work', peerId: 'desk' })])
 
 describe('a name of a service', () => {
-  const services = new Services()
+  const services = new Services({
+    expectOneClosed() {
+      throw new AgentError('usage', 'several')
+    },
+  })
   services.add(home)
   services.add(work)
   const found = (name: string) => services.resolve(name)?.instances.map(({ peerId }) => peerId)
@@ -40,7 +46,9 @@ describe('a name of a service', () => {
       expect(found(name)).toEqual(['nas', 'pear'])
     expect(found('web.nas.home.internal')).toEqual(['nas'])
     expect(services.resolve('web.nas.home')).toMatchObject({ network: 'home', service: 'web', node: 'nas' })
-    expect(found('db')).toEqual(['nas'])
+    const only = new Services(inOne)
+    only.add(home)
+    expect(only.resolve('db')).toMatchObject({ network: 'home', service: 'db' })
   })
 
   it('is none when nobody offers it there', () => {
@@ -48,21 +56,21 @@ describe('a name of a service', () => {
       expect(found(name)).toBeUndefined()
   })
 
-  it('has to say its network where several have it', () => {
-    expect(() => found('web')).toThrow(expect.objectContaining({ code: 'usage' }))
+  it('has to say its network on a node in several, even if only one has it', () => {
+    for (const name of ['web', 'db']) expect(() => found(name)).toThrow(expect.objectContaining({ code: 'usage' }))
   })
 
   it('is of any text one, none, or a mistake', () => {
     fc.assert(
       fc.property(fc.string(), (name) => {
-        if (name !== 'web') expect([true, false]).toContain(services.resolve(name) === undefined)
+        if (!/^(web|db)\.?$/i.test(name)) expect([true, false]).toContain(services.resolve(name) === undefined)
       }),
     )
   })
 })
 
 it('tells of changes, of networks that come, and of those that go', () => {
-  const services = new Services()
+  const services = new Services(inOne)
   let told = 0
   services.onChange(() => {
     told++
