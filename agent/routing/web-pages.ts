@@ -15,7 +15,7 @@ import { hostname } from 'node:os'
 import type { Duplex } from 'node:stream'
 import { isLoopbackName } from '../loopback-names.ts'
 import type { Target } from './dialer.ts'
-import { isInternal, networkOf, normalName, serviceName } from './internal-names.ts'
+import { inNetwork, isBare, isInternal, networkOf, normalName, serviceName } from './internal-names.ts'
 import { type Head, RequestHeads } from './request-heads.ts'
 import type { ServiceNames } from './services.ts'
 
@@ -108,7 +108,8 @@ function leadsTo(host: string, { target, services }: Site): boolean {
   if (name === undefined) return false
   // With a search domain, users type the bare service name. No public name has a single label.
   if (name === target.service || isOwnName(name)) return true
-  const found = isInternal(name) ? services.resolve(name) : undefined
+  if (!isInternal(name)) return false
+  const found = services.resolve(isBare(name) ? inNetwork(name, target.network) : name)
   return found?.network === target.network && found.service === target.service
 }
 

@@ -5,8 +5,8 @@
  * Podman counts its containers itself: it sends one `Mount` for the first and one `Unmount` after the last. Those in force are stored, since
  * containers outlive the agent. `Remove` deletes nothing, or `podman volume prune` would destroy the copies on all machines.
  *
- * Podman knows a volume only by its name, so the name stays with the network in which it was first found, until Podman removes it. On a node
- * in several networks, that takes `-o network=NAME`.
+ * Podman knows a volume only by its name, so the name stays with the network in which it was first found. Only `Create` changes that, which
+ * Podman sends if the volume is not there. On a node in several networks, it needs `-o network=NAME`.
  */
 import { once } from 'node:events'
 import type { IncomingMessage, ServerResponse } from 'node:http'
@@ -119,10 +119,8 @@ export class Driver {
         return { Implements: ['VolumeDriver'] }
       case '/VolumeDriver.Capabilities':
         return { Capabilities: { Scope: 'global' } }
-      case '/VolumeDriver.List': {
-        const names = new Set([...this.#sites].flatMap((site) => site.names()))
-        return { Volumes: [...names].map((Name) => ({ Name })) }
-      }
+      case '/VolumeDriver.List':
+        return { Volumes: [...this.#sites].flatMap((site) => this.#namesIn(site).map((Name) => ({ Name }))) }
       case '/VolumeDriver.Get': {
         const { name, writer, summary } = find().volume
         return { Volume: { Name: name, Status: { attached: writer?.node ?? 'nowhere', copies: summary } } }
@@ -133,10 +131,8 @@ export class Driver {
       case '/VolumeDriver.Mount':
         return { Mountpoint: await this.#mount(find(), uid, signal) }
       case '/VolumeDriver.Unmount':
-        this.#release(named.parse(body).Name, uid)
-        return {}
       case '/VolumeDriver.Remove':
-        this.#remove(named.parse(body).Name, uid)
+        this.#release(named.parse(body).Name, uid)
         return {}
       // Podman remembers what `Mount` has said.
       case '/VolumeDriver.Path':
@@ -147,7 +143,7 @@ export class Driver {
   }
 
   async #create({ Name: name, Opts }: z.infer<typeof creation>): Promise<void> {
-    const site = this.#siteOf(name, Opts?.network ?? this.#networkOf(name))
+    const site = this.#siteOf(name, Opts?.network)
     if (site.find(name) !== undefined) return this.#bind(name, site)
     if (Opts?.size === undefined)
       throw new AgentError('usage', `there is no volume ${name} yet`, {
@@ -177,12 +173,8 @@ export class Driver {
     this.#db.prepare('DELETE FROM volume_driver_mounts WHERE name = ? AND uid = ?').run(name, uid)
   }
 
-  /** The name keeps its network while another user has the volume mounted. */
-  #remove(name: string, uid: number): void {
-    this.#release(name, uid)
-    this.#db
-      .prepare('DELETE FROM volume_driver_names WHERE name = ? AND name NOT IN (SELECT name FROM volume_driver_mounts)')
-      .run(name)
+  #namesIn(site: Volumes): string[] {
+    return site.names().filter((name) => this.#sites.size === 1 || this.#networkOf(name) === site.network.id)
   }
 
   #networkOf(name: string): string | undefined {

@@ -176,7 +176,7 @@ describe('two networks on one agent', () => {
     ])
       expect(await refuses(hub, ...words), words[0]).toContain('this machine is in 2 networks')
 
-    // The namesake in indigo is revoked, so that only crimson has a bassoon, and only crimson a score.
+    // The namesake in indigo is revoked, so only crimson has a bassoon now.
     const namesake = await lab.start({ name: 'third' })
     await joinWith(namesake, await invite(hub, '--network', 'indigo'), '--as', 'bassoon')
     await says(hub, 'member', 'revoke', 'bassoon', '--network', 'indigo', '--yes')

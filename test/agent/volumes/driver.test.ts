@@ -26,8 +26,7 @@ it('keeps a name in its network, and takes no other network for it unless told t
   await expect(ask('Mount', 'db')).rejects.toThrow('there is no volume db')
   for (const verb of ['Get', 'Create']) await expect(ask(verb, 'mail')).rejects.toThrow('several networks')
 
-  await ask('Remove', 'db')
-  await expect(ask('Get', 'db')).rejects.toThrow('several networks')
+  await expect(ask('Create', 'db')).rejects.toThrow('several networks')
   await ask('Create', 'db', { network: 'club' })
   expect(await ask('Get', 'db')).toMatchObject(inNetwork('club'))
 })
