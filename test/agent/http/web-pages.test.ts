@@ -110,7 +110,12 @@ async function forwardToApp(): Promise<number> {
   await once(app, 'listening')
   stack.defer(() => void app.close())
   const forward = await Forward.start({
-    ...{ name: 'web.home', host: '127.0.0.1', port: 0, isSticky: false, webHosts: [], self: 'me' },
+    name: 'web.home',
+    host: '127.0.0.1',
+    port: 0,
+    isSticky: false,
+    webHosts: [],
+    self: 'me',
     services: { resolve: () => ({ network: 'home', service: 'web', instances: [] }) },
     dialer: {
       open: async () => connect((app.address() as AddressInfo).port, '127.0.0.1').on('error', () => undefined),
