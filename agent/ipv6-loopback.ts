@@ -1,5 +1,5 @@
 /**
- * Makes a server on 127.0.0.1 answer on ::1 too. Most clients try ::1 first for `localhost`, so another user who listened there would get
+ * Makes a server on 127.0.0.1 or 0.0.0.0 answer on ::1 too. Most clients try ::1 first for `localhost`, so another user who listened there would get
  * their requests, and could pose as the server.
  */
 import { once } from 'node:events'
@@ -17,7 +17,7 @@ export async function listenOnIpv6Too(
   log: Log,
 ): Promise<Server | undefined> {
   const { address, port } = server.address() as AddressInfo
-  if (address !== '127.0.0.1') return undefined
+  if (address !== '127.0.0.1' && address !== '0.0.0.0') return undefined
   const place = { host: '::1', port }
   const second = createServer({ allowHalfOpen: true, noDelay: true, ...options })
   second.on('connection', (socket) => server.emit('connection', socket))

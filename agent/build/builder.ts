@@ -68,7 +68,7 @@ export class Builder {
     const filed = parseTag(`build-${hashOf(request, bases)}`) as Tag
     const found = request.rebuild ? undefined : this.#find(name, filed, job)
     const id = found === undefined ? await this.#make(bases, name, job) : undefined
-    this.#inheritPrivacy(bases, name, job)
+    await this.#inheritPrivacy(bases, name, job)
     if (id !== undefined) await this.#push(id, name, filed, job)
     // By digest, since another member may have moved the tag meanwhile.
     const held = await repositories.resolve(name, found ? { digest: found.digest } : { tag: filed }, signal)
@@ -147,8 +147,13 @@ export class Builder {
   }
 
   /** The result holds its bases' files, perhaps under other digests. */
-  #inheritPrivacy(bases: ReadonlyMap<string, Image>, name: RepositoryName, { site, say }: Job): void {
-    const base = bases.values().find((image) => site.images.isPrivate(image))
+  async #inheritPrivacy(
+    bases: ReadonlyMap<string, Image>,
+    name: RepositoryName,
+    { site, say, signal }: Job,
+  ): Promise<void> {
+    const images = [...new Set(bases.values())]
+    const base = images[(await Promise.all(images.map((one) => site.images.isPrivate(one, signal)))).indexOf(true)]
     if (base === undefined) return
     this.#deps.registry.parts.markPrivate(name)
     say(

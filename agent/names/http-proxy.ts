@@ -22,7 +22,7 @@ import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { keepAlive, reset, splice } from '../routing/splice.ts'
-import { pageFault, readChecked } from '../routing/web-pages.ts'
+import { type Answer, pageRefusal, readChecked } from '../routing/web-pages.ts'
 import { type Destinations, destinationOf, type Refusal, refusalOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
@@ -306,13 +306,14 @@ function isStillUsable({ instance }: Tunnel, { services }: Destinations): boolea
   return instances.some((one) => one.peerId === instance.peerId && isUsable(one))
 }
 
-/** @throws {AgentError} as `destinationOf` does; `not-allowed` for a request from a foreign web page */
+/** @throws {NotAProxyRequest | FromWebPage | AgentError} */
 function placeOf({ url = '', method = '', headers }: IncomingMessage, { destinations }: HttpProxyDeps): Place {
   const place = absoluteOf(url)
   if (place === undefined) throw new NotAProxyRequest()
   const target = destinationOf(place, 'stream', destinations)
-  const fault = pageFault({ method, headers: { ...headers, host: place.host } }, { ...destinations, target })
-  if (fault !== undefined) throw new AgentError('not-allowed', fault)
+  const head = { method, url: place.path, headers: { ...headers, host: hostOf(place) } }
+  const refusal = pageRefusal(head, { ...destinations, target })
+  if (refusal !== undefined) throw new FromWebPage(refusal)
   return place
 }
 
@@ -354,13 +355,20 @@ class NotAProxyRequest extends Error {
   }
 }
 
+class FromWebPage extends Error {
+  readonly answer: Answer
+
+  constructor(answer: Answer) {
+    super(answer.body.trim())
+    this.answer = answer
+  }
+}
+
 class BadReply extends Error {
   constructor(reason: string) {
     super(`The service sent no valid response: ${reason}`)
   }
 }
-
-type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
 
 function failureOf(error: unknown): Omit<Refusal, 'socks'> {
   if (error instanceof NotAProxyRequest) return { status: 400, proxyError: 'http_request_error', text: error.message }
@@ -369,6 +377,7 @@ function failureOf(error: unknown): Omit<Refusal, 'socks'> {
 }
 
 function answerFor(error: unknown): Answer {
+  if (error instanceof FromWebPage) return error.answer
   const { status, proxyError, text } = failureOf(error)
   const details = text.replace(/[^\x20-\x7e]/g, '?').replace(/["\\]/g, "'")
   const body = `${text}\n`

@@ -6,7 +6,7 @@ import { OCI_TAG_KIND } from '../../protocols/oci-tag/oci-tag.ts'
 import type { Holders } from '../content/holders.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
-import { reasonOf } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Network } from '../networks/network.ts'
@@ -21,7 +21,7 @@ import type { OciConfig } from './keys.ts'
 import { registryPrefix } from './keys.ts'
 import { LocalRepositories } from './local-repositories.ts'
 import { ManifestWalk } from './manifest-walk.ts'
-import { type OciDigest, parsePath, parseReference, type RepositoryPath } from './names.ts'
+import { type OciDigest, parsePath, parseReference, type Reference, type RepositoryPath } from './names.ts'
 import { type ImageNetwork, NetworkRepositories } from './network-repositories.ts'
 import { Parts, type Place } from './parts.ts'
 import type { Repositories, RepositoryName } from './repositories.ts'
@@ -137,6 +137,25 @@ export class Registry {
   /** Upstream registries, in configuration order. */
   registries(): { prefix: string; url: string; outage: string | undefined }[] {
     return this.#registries.map(({ registry: { prefix, url, outage } }) => ({ prefix, url, outage }))
+  }
+
+  /**
+   * Whether Podman would need this user's login for an image on a registry that is not mirrored.
+   *
+   * @throws {AgentError} if there is a login and the registry does not answer
+   */
+  async needsLogin(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal): Promise<boolean> {
+    const { log } = this.#deps
+    const host = prefix === 'docker.io' ? 'registry-1.docker.io' : prefix
+    const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), log)
+    if ((await auth.find([prefix, host], path)) === undefined) return false
+    try {
+      const anonymous = new UpstreamRegistry({ url: `https://${host}`, prefix, auth: undefined, log })
+      return (await anonymous.head(path, reference, signal)) === undefined
+    } catch (error) {
+      if (error instanceof AgentError && error.code === 'not-allowed') return true
+      throw error
+    }
   }
 
   /** The id of the network in which an upstream's images are shared. */

@@ -7,6 +7,7 @@ import { once } from 'node:events'
 import { createServer, isIPv6, type Server, type Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { withTimeout } from '../abort.ts'
+import { holderOf, isListenedOn } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
@@ -182,7 +183,11 @@ export async function forwardUntil(
     if (asked !== undefined || !(error instanceof AgentError)) throw error
     return start({ port: 0, onRefused })
   })
-  emit({ type: 'listening', name, ...forward.address })
+  const { address } = forward
+  emit({ type: 'listening', name, ...address })
+  const ipv6 = { host: '::1', port: address.port }
+  if (address.host === '127.0.0.1' && address.proto === 'tcp' && !Forward.listensAt(ipv6) && isListenedOn(ipv6))
+    onRefused(new Error(`localhost:${address.port} leads to ${holderOf('tcp', ipv6)}: use 127.0.0.1 instead`))
   if (!signal.aborted) await once(signal, 'abort')
 }
 

@@ -1,12 +1,14 @@
 /** Finds the heads of HTTP/1 requests in what a client sends, as the bytes pass by. It keeps only what web-pages.ts needs. */
 
-/** Lines are truncated to this length, which fits `Referer: https://` and the longest name with a port. */
-const LINE_LENGTH_MAX = 300
+/** Lines are truncated to this length. Few servers take longer cookies. */
+const LINE_LENGTH_MAX = 16 * 1024
 const NEWLINE = 0x0a
 /** The first line of a request. Other protocols have lines like `host:/` as well: STOMP after `CONNECT`. */
-const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) .+ HTTP\/1\.\d\r?$/
-/** A request line that was truncated anywhere: in its method, its target or its version. */
+const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) (.+) HTTP\/1\.\d\r?$/
+/** A request line that is incomplete, or was truncated anywhere: in its method, its target or its version. */
 const LONG_REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?: |$)/
+/** Enough of a request line to expect the rest without a reply. */
+const REQUEST_START = /^[!#$%&'*+.^_`|~\w-]+ \//
 /** The start of a header line. A truncated one may consist of the name alone. */
 const FIELD_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?::|$)/
 const FIELDS = [
@@ -25,6 +27,8 @@ const FIELDS = [
 
 export type Head = {
   readonly method: string
+  /** Empty if it was truncated. */
+  readonly url: string
   readonly headers: { [Name in (typeof FIELDS)[number]]?: string | undefined }
 }
 
@@ -33,7 +37,12 @@ export class RequestHeads {
   isOver = false
   #line = ''
   #head: Head | undefined
-  #bodyBytesLeft = 0;
+  #bodyBytesLeft = 0
+
+  /** Whether the bytes so far end within a head. */
+  get isInHead(): boolean {
+    return this.#head !== undefined || REQUEST_START.test(this.#line)
+  }
 
   /** Yields the heads that end in this chunk. */
   *read(chunk: Buffer): Generator<Head> {
@@ -44,7 +53,10 @@ export class RequestHeads {
       const newline = chunk.indexOf(NEWLINE, at)
       const end = newline < 0 ? chunk.byteLength : newline
       this.#line += chunk.toString('latin1', at, Math.min(end, at + LINE_LENGTH_MAX - this.#line.length))
-      if (newline < 0) return
+      if (newline < 0) {
+        this.isOver = this.#head === undefined && this.#line !== '' && !LONG_REQUEST_LINE.test(this.#line)
+        return
+      }
       at = newline + 1
       const head = this.#take(this.#line)
       this.#line = ''
@@ -55,9 +67,9 @@ export class RequestHeads {
   #take(line: string): Head | undefined {
     const head = this.#head
     if (head === undefined) {
-      const [, method] = (line.length < LINE_LENGTH_MAX ? REQUEST_LINE : LONG_REQUEST_LINE).exec(line) ?? []
+      const [, method, url = ''] = (line.length < LINE_LENGTH_MAX ? REQUEST_LINE : LONG_REQUEST_LINE).exec(line) ?? []
       if (method === undefined) this.isOver = true
-      else this.#head = { method, headers: {} }
+      else this.#head = { method, url, headers: {} }
       return undefined
     }
     const name = FIELD_LINE.exec(line)?.[1]?.toLowerCase()

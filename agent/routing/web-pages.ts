@@ -7,8 +7,8 @@
  *
  * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
  *
- * The check adds no delay. Bytes are forwarded as they arrive, except for the chunk that completes a forbidden head, so the application never sees
- * all of it. Other protocols pass unchanged, including those in which the server speaks first.
+ * A request's head is held back until it is complete, since some servers act on part of one. Other protocols pass without delay, including those
+ * in which the server speaks first.
  */
 import { isIP, type Socket } from 'node:net'
 import { hostname } from 'node:os'
@@ -18,6 +18,16 @@ import type { Target } from './dialer.ts'
 import { inNetwork, isBare, isInternal, networkOf, normalName, serviceName } from './internal-names.ts'
 import { type Head, RequestHeads } from './request-heads.ts'
 import type { ServiceNames } from './services.ts'
+
+/** Held back for one request. Servers take less. */
+const HEAD_BYTES_MAX = 64 * 1024
+/** Time for a refused client to finish sending, or it might not read the response. */
+const PARTING_MS_MAX = 5_000
+/** Browsers send this cookie only with requests that the same site has made. */
+const SAME_SITE_COOKIE = 'undernet-same-site=1'
+const SAME_SITE_SECONDS = 400 * 24 * 3_600
+
+export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
 
 type Site = {
   readonly target: Pick<Target, 'network' | 'service' | 'node'>
@@ -33,22 +43,42 @@ export function readChecked(socket: Socket, { port = socket.localPort, ...rest }
   const site = { ...rest, port }
   return (tunnel: Duplex): void => {
     const heads = new RequestHeads()
-    const end = () => tunnel.end()
+    let held: Buffer[] = []
+    let heldBytes = 0
+    const end = () => {
+      for (const chunk of held) tunnel.write(chunk)
+      tunnel.end()
+    }
+    const refuse = ({ status, phrase, headers, body }: Answer) => {
+      socket.off('data', look).off('end', end)
+      tunnel.unpipe(socket)
+      const fields = Object.entries(headers).map(([name, value]) => `${name}: ${value}\r\n`)
+      socket.end(`HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
+      const late = setTimeout(() => socket.destroy(), PARTING_MS_MAX).unref()
+      socket.once('close', () => {
+        clearTimeout(late)
+        tunnel.destroy()
+      })
+    }
     const look = (chunk: Buffer) => {
       let isProgram = false
       for (const head of heads.read(chunk)) {
-        const response = responseTo(head, site)
-        if (response !== undefined) {
-          socket.off('data', look)
-          tunnel.unpipe(socket)
-          socket.end(response)
-          return socket.destroySoon()
-        }
+        const refusal = hostRefusal(head, site) ?? pageRefusal(head, site)
+        if (refusal !== undefined) return refuse(refusal)
         // A page can follow a link with a form, on the same connection. A reverse proxy's visitors are the app's own concern.
         isProgram = !isFromBrowser(head) || isAllowed(withoutPort(head.headers.host ?? ''), site)
         if (isProgram) break
       }
-      const isFull = !tunnel.write(chunk)
+      held.push(chunk)
+      heldBytes += chunk.byteLength
+      if (!isProgram && heads.isInHead) {
+        if (heldBytes - chunk.byteLength > HEAD_BYTES_MAX)
+          refuse(answerOf(431, 'Request Header Fields Too Large', 'The request is too long.'))
+        return
+      }
+      const isFull = held.map((one) => tunnel.write(one)).includes(false)
+      held = []
+      heldBytes = 0
       if (isProgram || heads.isOver) {
         socket.off('data', look).off('end', end)
         socket.pipe(tunnel)
@@ -62,36 +92,48 @@ export function readChecked(socket: Socket, { port = socket.localPort, ...rest }
 }
 
 /**
- * Why a request that a page has sent is refused; undefined for any other request.
+ * The response that refuses a request from a foreign page; undefined for any other request.
  *
  * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. At a service's name, a GET from a page therefore looks like a link, and a
- * page that sends no referrer has the origin `null` in its forms. Such a form passes only with a cookie: the app has sessions then, as Nextcloud does.
+ * page that sends no referrer has the origin `null`, even in the app's own forms. A redirect with a SameSite cookie tells those apart.
  */
-export function pageFault({ method, headers }: Head, site: Site): string | undefined {
-  const { origin, referer, host = '', 'sec-fetch-site': relation } = headers
+export function pageRefusal({ method, url, headers }: Head, site: Site): Answer | undefined {
+  const { origin, referer, host = '', cookie = '', 'sec-fetch-site': relation } = headers
   const isWanted = headers['sec-purpose'] === undefined
   const isLink = isWanted && method === 'GET' && headers['sec-fetch-dest'] === 'document'
   const isTyped = isWanted && relation === 'none'
   if (relation === 'same-origin' || isLink || isTyped || (relation ?? origin) === undefined) return undefined
-  const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
-  const isVouchedFor = relation === undefined ? headers.cookie !== undefined : relation === 'same-site'
-  // Browser extensions and desktop apps have other schemes.
-  const isLocal = (url: URL) =>
-    !/^https?:$/.test(url.protocol) || isLocalPage(withoutPort(url.host), withoutPort(host), site)
-  if (page === null ? isVouchedFor : isLocal(page)) return undefined
+  if (isAllowed(withoutPort(host), site)) return undefined
   const service = serviceName(site.target)
-  const name = page === null ? undefined : normalName(page.hostname)
-  const from = name === undefined ? 'a web page that hides its address' : `a web page on ${name}`
-  const forward = `agent forward ${service}${name === undefined ? '' : ` --host ${name}`}`
-  return `${service} refused a request from ${from}. If you trust that page, use the address that this prints: ${forward}`
+  const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
+  if (page !== null) {
+    // Browser extensions and desktop apps have other schemes.
+    if (!/^https?:$/.test(page.protocol) || isLocalPage(withoutPort(page.host), withoutPort(host), site))
+      return undefined
+    const name = normalName(page.hostname) ?? 'NAME'
+    const advice = `If you trust that page, use the address that this prints: agent forward ${service} --host ${name}`
+    return answerOf(403, 'Forbidden', `${service} refused a request from a web page on ${name}. ${advice}`)
+  }
+  if (relation === undefined ? cookie.split('; ').includes(SAME_SITE_COOKIE) : relation === 'same-site')
+    return undefined
+  const location = `http://${host}${url}`
+  const advice = `To allow all pages, run \`agent forward ${service} --host localhost\` and use its port on localhost.`
+  const text = `${service} refused a request from a web page that hides its address. ${advice}`
+  if (relation !== undefined || !/^http:\/\/[\w.:[\]-]+\/[!-~]*$/.test(location))
+    return answerOf(403, 'Forbidden', text)
+  const mark = `${SAME_SITE_COOKIE}; SameSite=Strict; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`
+  return answerOf(307, 'Temporary Redirect', text, { location, 'set-cookie': mark })
 }
 
-function responseTo(head: Head, site: Site): string | undefined {
-  const host = withoutPort(head.headers.host ?? '')
-  if (isAllowed(host, site)) return undefined
-  if (!leadsTo(host, site)) return responseOf('421 Misdirected Request', hostFault(host, site))
-  const fault = pageFault(head, site)
-  return fault && responseOf('403 Forbidden', `${fault}\n`)
+function hostRefusal({ headers }: Head, site: Site): Answer | undefined {
+  const host = withoutPort(headers.host ?? '')
+  if (isAllowed(host, site) || leadsTo(host, site)) return undefined
+  const [service, name] = [serviceName(site.target), normalName(host) ?? 'NAME']
+  const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
+If ${name} is a name of this machine, or a site of your own reverse proxy, allow it:
+  agent forward ${service} ${site.port} --host ${name}
+For a forward in the configuration, add ?host=${name} to it there.`
+  return answerOf(421, 'Misdirected Request', text)
 }
 
 /** A page can change its User-Agent, but only after a preflight, which has an Origin. */
@@ -135,16 +177,8 @@ function isOwnName(name: string): boolean {
   return isLoopbackName(name) || [full, first, `${first}.local`].includes(name)
 }
 
-function hostFault(host: string, { target, port }: Site): string {
-  const [service, name] = [serviceName(target), normalName(host) ?? 'NAME']
-  return `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
-If ${name} is a name of this machine, or a site of your own reverse proxy, allow it:
-  agent forward ${service} ${port} --host ${name}
-For a forward in the configuration, add ?host=${name} to it there.
-`
-}
-
-function responseOf(status: string, text: string): string {
-  const fields = ['Content-Type: text/plain', `Content-Length: ${text.length}`, 'Connection: close']
-  return `HTTP/1.1 ${status}\r\n${fields.join('\r\n')}\r\n\r\n${text}`
+function answerOf(status: number, phrase: string, text: string, more: Answer['headers'] = {}): Answer {
+  const body = `${text}\n`
+  const headers = { 'content-type': 'text/plain', 'content-length': String(body.length), connection: 'close', ...more }
+  return { status, phrase, headers, body }
 }

@@ -33,7 +33,7 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
-  registry: Pick<Registry, 'places' | 'networkOfUpstream'>
+  registry: Pick<Registry, 'places' | 'networkOfUpstream' | 'needsLogin'>
   repositories: Pick<Repositories, 'exists' | 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
   passes: Pick<Passes, 'issue'>
@@ -78,9 +78,19 @@ export class AppImages implements Supply {
   }
 
   /** Call it after `pin` and any pull, which is when a registry asks for credentials. */
-  isPrivate(image: Image): boolean {
+  async isPrivate(image: Image, signal: AbortSignal): Promise<boolean> {
+    const { registry } = this.#deps
     const name = this.#nameOf(image)
-    return name !== undefined && this.#deps.registry.places.isPrivate(name)
+    if (name !== undefined) return registry.places.isPrivate(name)
+    const [path, reference] = [parsePath(image.repository), parseReference(image.digest ?? image.tag ?? 'latest')]
+    if (path === undefined || reference === undefined) throw notAnImage(image.repository)
+    return await registry.needsLogin(image.registry ?? DOCKER_HUB, path, reference, signal).catch((cause: unknown) => {
+      signal.throwIfAborted()
+      throw new AgentError('failed', `cannot tell whether ${imageText(image)} is private: ${reasonOf(cause)}`, {
+        cause,
+        next: `Try again, or add ${image.registry} to \`registries\`.`,
+      })
+    })
   }
 
   check: NonNullable<Supply['check']> = async ({ app: { image }, asker }, signal) => {
@@ -88,6 +98,9 @@ export class AppImages implements Supply {
     const { registry, repositories, podman, signed } = this.#deps
     const name = this.#nameOf(image)
     if (name === undefined) {
+      // Podman would lend its user's login to any asker.
+      if (await this.isPrivate(image, signal).catch(() => true))
+        asker.expect(`image:private ${image.registry}/${image.repository}`)
       if (!signed.covers(`${image.registry}/${image.repository}`)) return
       throw new AgentError('not-allowed', `signed_images requires a signature for ${imageText(image)}`, {
         next: `Add ${image.registry} to \`registries\` on that machine, so that its agent can check the signature.`,

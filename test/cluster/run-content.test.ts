@@ -194,7 +194,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     const laptop = await lab.restart(net.laptop, { flags: [] })
     const way = await WayToRegistry.open((await laptop.status()).http ?? '', { login: 'me:secret' })
     onTestFinished(() => way[Symbol.asyncDispose]())
-    const auths = { [new URL(way.url).host]: { auth: btoa('me:secret') } }
+    const auths = { [new URL(way.url).host]: { auth: btoa('me:secret') }, 'direct.invalid': { auth: btoa('me:x') } }
     const auth = lab.file('auth.json', JSON.stringify({ auths }))
     const mirror = ['--registries', `${way.url}?prefix=closed.example`, '--registry-auth', auth]
     const keys = ['--image-keys', lab.file('ci.pub', signer().publicPem), '--signed-images', 'home/site']
@@ -205,6 +205,10 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     const anonymous = `busybox wget -qO- ${(await nas.status()).http}/v2/closed.example/home/team/app/manifests/1`
     expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
     await allSee([laptop, nas], ['laptop', 'nas', 'pi'])
+    // Not mirrored, so Podman would pull it with the login.
+    expect(await refuses(laptop, 'run', '--image', 'direct.invalid/app:1', '--node', 'nas')).toContain(
+      'image:private direct.invalid/app',
+    )
     await expectPrivateBuild(nas, laptop)
     expect(await refuses(laptop, 'run', '--image', 'site:2', '--node', 'nas')).toContain(
       'not signed by a key in image_keys',

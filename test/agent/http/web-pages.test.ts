@@ -19,6 +19,8 @@ const REBOUND = 'rebound.example'
 /** What somebody published, and a browser takes for a page. */
 const PUBLISHED = '<p>published</p><script>fetch("/post", { method: "POST" })</script>'
 
+const LOGIN = '<form method="POST" action="/session"></form><script>document.forms[0].submit()</script>'
+
 let stack: AsyncDisposableStack
 let agent: HttpServer
 /** Every request that came, as `GET /path 200`. */
@@ -71,6 +73,8 @@ function hostilePage(target: string): string {
       await load('iframe', '/iframe')
       await submit()
       await upgrade()
+      document.head.append(Object.assign(document.createElement('meta'), { name: 'referrer', content: 'no-referrer' }))
+      await submit()
       await load('iframe', '/rebound', target.replace(new URL(target).hostname, '${REBOUND}'))
       const rules = JSON.stringify({ prefetch: [{ urls: [target + '/prefetch'] }] })
       document.body.append(Object.assign(document.createElement('script'), { type: 'speculationrules', text: rules }))
@@ -105,7 +109,8 @@ async function visitHostilePage(target: string): Promise<void> {
 async function forwardToApp(): Promise<number> {
   const app = createServer(({ method, url }, response) => {
     came.push(`${method} ${url}`)
-    response.end()
+    response.setHeader('set-cookie', 'lang=en').setHeader('referrer-policy', 'no-referrer')
+    response.setHeader('content-type', 'text/html').end(url === '/login' ? LOGIN : '')
   }).listen(0, '127.0.0.1')
   await once(app, 'listening')
   stack.defer(() => void app.close())
@@ -142,6 +147,12 @@ it("lets only what looks like a link reach a service's name", needs('chromium'),
     'GET /script',
     'GET /iframe',
   ])
+})
+
+it("passes an app's own form, though it hides its origin", needs('chromium'), async () => {
+  const url = `http://web.home.internal:${await forwardToApp()}/login`
+  await promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
+  expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /login', 'POST /session'])
 })
 
 it('refuses every request of a web page', needs('chromium'), async () => {

@@ -2,7 +2,7 @@
 import type { Socket } from 'node:net'
 import { PassThrough } from 'node:stream'
 import fc from 'fast-check'
-import { expect, it, vi } from 'vitest'
+import { expect, it } from 'vitest'
 import { readChecked } from '../../../agent/routing/web-pages.ts'
 
 const site = {
@@ -20,7 +20,7 @@ function requestOf(method: string, fields: string[], body = ''): string {
 /** What the service gets of these chunks, and what the client is told. */
 function sent(...chunks: string[]) {
   const [passed, told] = [[] as Buffer[], [] as string[]]
-  const socket = Object.assign(new PassThrough(), { destroySoon: vi.fn(), end: (text: string) => told.push(text) })
+  const socket = Object.assign(new PassThrough(), { end: (text: string) => told.push(text) })
   const tunnel = Object.assign(new PassThrough(), { write: (chunk: Buffer) => passed.push(chunk) > 0 })
   readChecked(socket as unknown as Socket, site)(tunnel)
   for (const chunk of chunks) socket.emit('data', Buffer.from(chunk, 'latin1'))
@@ -38,7 +38,8 @@ it.each([
   ['POST', 'Host: 192.168.1.5:8000', 'Origin: http://192.168.1.5:8000'],
   ['POST', NAME, 'Origin: http://web.home.internal'],
   ['POST', NAME, 'Origin: http://login.home.internal'],
-  ['POST', NAME, 'Origin: null', 'Cookie: session=1'],
+  ['POST', NAME, 'Origin: null', `Cookie: session=${'a'.repeat(4_000)}; undernet-same-site=1`],
+  ['GET', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['POST', NAME],
 ])('passes %s %s %s %s', (method, ...fields) => {
   const request = requestOf(method, fields)
@@ -54,7 +55,6 @@ it.each([
   ['POST', NAME, 'Origin: http://web.work.internal'],
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
   ['POST', NAME, 'Origin: http://203.0.113.7'],
-  ['POST', NAME, 'Origin: null'],
 ])('refuses %s %s %s %s', (method, ...fields) => {
   const told = expect.stringMatching(/^HTTP\/1.1 403 .*agent forward web.home.internal/s)
   expect(sent(requestOf(method, fields))).toEqual({ passed: '', told })
@@ -69,7 +69,10 @@ it('refuses a form that follows other requests on their connection, and takes no
       const before = all.map((body) => requestOf('POST', [NAME], body)).join('')
       expect(sent(...split(before))).toEqual({ passed: before, told: '' })
       const { passed, told } = sent(...split(before + form))
-      expect([passed.length < before.length + form.length, told.slice(0, 12)]).toEqual([true, 'HTTP/1.1 403'])
+      expect([passed.slice(before.length), told.slice(0, 12)]).toEqual([
+        expect.not.stringContaining('/'),
+        'HTTP/1.1 403',
+      ])
     }),
   )
 })
@@ -81,11 +84,16 @@ it.each([
   'GET / HTTP/1.1\r\nX…: 1\r\n',
   'GET / HTTP/1.1\r\nX: …\r\n',
 ])('refuses a foreign Host after %j of any length', (start) => {
-  for (let length = 0; length < 400; length++) {
-    const socket = Object.assign(new PassThrough(), { destroySoon: vi.fn() })
-    const tunnel = new PassThrough()
-    readChecked(socket as unknown as Socket, site)(tunnel)
-    socket.emit('data', Buffer.from(`${start.replace('…', 'a'.repeat(length))}Host: evil.example\r\n\r\n`, 'latin1'))
-    expect([length, tunnel.readableLength, socket.destroySoon.mock.calls.length]).toEqual([length, 0, 1])
+  const lengths = Array.from({ length: 40 }, (_, nth) => [nth, 16 * 1024 - nth]).flat()
+  for (const length of [...lengths, 40_000]) {
+    const { passed, told } = sent(`${start.replace('…', 'a'.repeat(length))}Host: evil.example\r\n\r\n`)
+    expect([length, passed, told.slice(0, 12)]).toEqual([length, '', 'HTTP/1.1 421'])
   }
+})
+
+it('passes nothing of a head that does not end, and other protocols at once', () => {
+  const padding = Array.from({ length: 3 }, () => 'a'.repeat(60_000))
+  expect(sent('POST /?', ...padding)).toEqual({ passed: '', told: expect.stringContaining('HTTP/1.1 431') })
+  for (const start of ['\x16\x03\x01', 'SSH-2.0-x', 'get key', 'GET /\r\n', padding.join('')])
+    expect(sent(start).passed).toBe(start)
 })
