@@ -10,6 +10,12 @@ export function openGate(key: Key, options: Partial<GateOptions> = {}): Gate {
 }
 
 function openParty(key: Key): Party {
-  const unrevoked = { faultOf: () => undefined, against: () => undefined, isRevoked: () => false, undoings: () => [] }
+  const unrevoked = {
+    faultOf: () => undefined,
+    against: () => undefined,
+    isRevoked: () => false,
+    undoings: () => [],
+    reprieves: 0,
+  }
   return { key, networks: () => [], isOpen: () => true, revocations: () => unrevoked, hear() {}, now: Date.now }
 }

@@ -65,19 +65,26 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     )
     return { members, unknown }
   }
-  // Only a delegate has given anything that could come back.
-  const delegates = new Set(membership.delegations().map(({ subject }) => hexOf(subject)))
   const endings = Map.groupBy(
-    signed.filter(({ statement }) => statement.scope === 'certificates' && delegates.has(hexOf(statement.key))),
+    signed.filter(({ statement }) => statement.scope === 'certificates'),
     ({ statement }) => hexOf(statement.key),
   )
   const endingsOf = ([{ statement }]: Group) => endings.get(hexOf(statement.key))?.slice(0, ENDINGS_KEPT_MAX) ?? []
   const [out, labelled] = [groupsOf('member'), groupsOf('labels')]
+  // A key may be a delegate without this node knowing. If there is no room for all, those that it knows come first.
+  const delegates = new Set(membership.delegations().map(({ subject }) => hexOf(subject)))
+  const { known: ofDelegates = [], others = [] } = Object.groupBy(
+    [...out.members, ...out.unknown],
+    ([{ statement }]) => (delegates.has(hexOf(statement.key)) ? 'known' : 'others'),
+  )
   const wanted = [
-    ...own,
-    ...out.members.flatMap((all) => [earliest(all), ...endingsOf(all)]),
-    ...ended.certificates,
-    ...out.unknown.flatMap((all) => [earliest(all), ...endingsOf(all)]),
+    ...new Set([
+      ...own,
+      ...ofDelegates.flatMap((all) => [earliest(all), ...endingsOf(all)]),
+      ...out.members.map(earliest),
+      ...ended.certificates,
+      ...others.flatMap((all) => [earliest(all), ...endingsOf(all)]),
+    ]),
   ]
   const kept = wanted.slice(0, KEPT_MAX)
   const removals: Removal[] = []
@@ -162,16 +169,17 @@ function lastingLabels(
   return revocations.labelsNow(key, Object.fromEntries(certified), Number.POSITIVE_INFINITY)
 }
 
-/** Members exempted by an earlier revocation of this key. Revoking it again does not remove them. */
+/** Members that this signer has exempted in an earlier revocation of the key. Revoking it again does not remove them. */
 export function keptBefore<T extends { readonly chain: Chain }>(
-  { revocations, rootKey }: Membership,
+  { revocations, rootKey, self }: Membership,
   key: Uint8Array,
   letIn: readonly T[],
 ): T[] {
   const scope = rootKey === 'absent' ? 'certificates' : 'member'
-  const before = revocations
-    .list()
-    .filter(({ statement }) => statement.scope === scope && sameBytes(statement.key, key))
+  // Only the root can keep members with the scope `member`. With the other, the revoked key itself could.
+  const before = (rootKey === 'absent' ? revocations.by(self.key) : revocations.list()).filter(
+    ({ statement }) => statement.scope === scope && sameBytes(statement.key, key),
+  )
   return letIn.filter(({ chain: { statement } }) =>
     before.some((one) => isKept(one, scope === 'member' ? statement.id : statement.subject)),
   )

@@ -316,7 +316,7 @@ export class Networks {
       .join(' ')})`
   }
 
-  /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member, unless it is void. */
+  /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
   #hear(id: string, revocation: Uint8Array): void {
     const membership = this.#all.get(id)
     if (membership === undefined) return
@@ -324,7 +324,7 @@ export class Networks {
       const { revocations, network } = membership
       const heard = decodeRevocation(revocation, network)
       const isFromOutside = heard.delegation !== undefined && revocations.isRevoked(heard.statement.issuer)
-      if (!isFromOutside || revocations.isVoid(heard)) membership.takeRevocation(revocation)
+      if (!revocations.noteIfVoid(heard) && !isFromOutside) membership.takeRevocation(revocation)
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'revocation.refused')
     }

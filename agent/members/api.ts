@@ -354,6 +354,8 @@ const revokeResult = z.object({
   issues: z.boolean(),
   /** Members it admitted, which lost their membership too. */
   alsoOut: z.array(named.extend({ labels: memberFields.labels })),
+  /** Those of them that hold a delegation, with which they can admit themselves again. */
+  delegates: z.array(named),
   /** Members it revoked, which stay revoked. */
   stillOut: z.array(z.object({ peerId, name: z.string().nullable() })),
   /** It had signed the current policy, so the previous one applies again. */

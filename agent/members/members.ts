@@ -325,6 +325,9 @@ export class MemberRequests {
       scopes: membership.rootKey === 'absent' ? ['member'] : ['issuer', 'member'],
       issues,
       alsoOut: alsoOut.map(({ member, labels }) => ({ ...namedView(member), labels })),
+      delegates: alsoOut
+        .filter(({ member }) => membership.delegationsOf(member.key).length > 0)
+        .map(({ member }) => namedView(member)),
       stillOut,
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
       announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),

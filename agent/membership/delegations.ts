@@ -102,8 +102,9 @@ export class Delegations implements Disposable {
   /** Whether it is still valid, and all records of it are missing or expiring. */
   #isWanted(delegation: Delegation, published: readonly SignedRecord[], now: number): boolean {
     const { revocations } = this.#options.membership
-    const { subject, notAfter, bytes } = delegation
-    if (notAfter <= now || revocations.endsDelegation(delegation, now) || revocations.isRevoked(subject)) return false
+    const { notAfter, bytes } = delegation
+    // One that only another delegate has revoked still counts for revocations.
+    if (notAfter <= now || revocations.endsDelegation(delegation, now)) return false
     const dueMs = Math.min(notAfter, now + LEASE_MS_MAX / 2)
     return !published.some(({ expires, body }) => {
       const held = (body as Partial<DelegationBody> | null | undefined)?.delegation

@@ -23,22 +23,16 @@ export class StatementIndex {
   /** Set only for sorted buckets. */
   readonly #digests: (Uint8Array | undefined)[] = []
 
-  /** Adds unknown statements and new copies of known ones, and returns them. */
-  update(statements: Iterable<Held>): Stated[] {
-    const fresh: Stated[] = []
+  /** Adds statements, or new copies of known ones. */
+  update(statements: Iterable<Held>): void {
     for (const { id, kind, bytes } of statements) {
       const name = hexOf(id)
-      const known = this.#all.get(name)
-      if (known?.bytes === bytes) continue
-      const one = { kind, bytes }
-      this.#all.set(name, one)
-      this.#hashes.add(hashOf(bytes))
       const bucket = id[0] ?? 0
-      if (known === undefined) this.#buckets[bucket]?.push(id)
+      if (!this.#all.has(name)) this.#buckets[bucket]?.push(id)
+      this.#all.set(name, { kind, bytes })
+      this.#hashes.add(hashOf(bytes))
       this.#digests[bucket] = undefined
-      fresh.push(one)
     }
-    return fresh
   }
 
   has(id: Uint8Array): boolean {

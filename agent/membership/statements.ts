@@ -42,7 +42,7 @@ const RETRY_MS = [250, 1_000, 4_000, 15_000, 60_000]
 const PATIENCE_MS = 3_000
 /** How long a member is ignored after a protocol violation. */
 const PAUSE_MS = 60_000
-/** Statements queued for one member. Beyond this, a comparison is cheaper. */
+/** Statements queued for one member. Beyond this, a comparison is cheaper for those of the busiest issuers. */
 const NEWS_MAX = 256
 /** Concurrent outbound comparisons, each of which holds about two frames in memory. Offers do not count, because they must not wait. */
 const DRIVEN_MAX = 16
@@ -61,7 +61,7 @@ const REQUESTS_MAX = 4_096
 
 /** The part of Membership used here. */
 export type StatementStore = {
-  readonly revocations: { list(): Revocation[]; voidable(): Revocation[] }
+  readonly revocations: { since(count: number): Revocation[]; voidable(): Revocation[] }
   readonly policy: Policy | undefined
   /** False when it was known. @throws {WireError} */
   takeRevocation(bytes: Uint8Array): boolean
@@ -80,6 +80,8 @@ export type StatementsOptions = {
   now?: () => number
 }
 
+type News = Stated & { readonly issuer: string }
+
 type Peer = {
   readonly direction: Direction
   /** Per peer, or a false answer would keep this node from asking honest members for the same id. */
@@ -89,7 +91,7 @@ type Peer = {
   /** Resolves to whether the member took the offer that is under way. */
   offering: Promise<boolean> | undefined
   /** To be offered next. */
-  news: Stated[]
+  news: News[]
   isPolicyNews: boolean
   failures: number
   timer: NodeJS.Timeout | undefined
@@ -120,6 +122,8 @@ export class Statements implements AsyncDisposable {
   /** The member behind each inbound stream. */
   readonly #answering = new Map<Stream, string>()
   #isSpreadDue = false
+  /** How many of the store's revocations are in the index. */
+  #indexed = 0
 
   private constructor({ membership, scope, recheck, log, now }: StatementsOptions) {
     this.#membership = membership
@@ -127,7 +131,7 @@ export class Statements implements AsyncDisposable {
     this.#recheck = recheck
     this.#log = log
     this.outOfSync = new OutOfSyncMembers(log, now)
-    this.#index.update(held(membership.revocations.list()))
+    this.#indexNew()
     this.#policy = membership.policy
   }
 
@@ -221,9 +225,16 @@ export class Statements implements AsyncDisposable {
     })
   }
 
+  #indexNew(): News[] {
+    const arrived = this.#membership.revocations.since(this.#indexed)
+    this.#indexed += arrived.length
+    this.#index.update(held(arrived))
+    return arrived.map(({ statement, bytes }) => ({ kind: kindOf(statement), bytes, issuer: hexOf(statement.issuer) }))
+  }
+
   /** Forwards new statements. */
   #spread(): void {
-    const fresh = this.#index.update(held(this.#membership.revocations.list()))
+    const fresh = this.#indexNew()
     const { policy } = this.#membership
     const isPolicyNews = idOf(policy) !== idOf(this.#policy)
     // The policy has ended with its delegation, but a member may hold it under another one.
@@ -293,18 +304,18 @@ export class Statements implements AsyncDisposable {
     }
   }
 
-  /** Offers a member its queued statements, one stream at a time. */
+  /** Offers a member its queued statements, one page at a time. Issuers with the fewest go first, so that a delegate cannot bury its own revocation. */
   #offer(peerId: string, peer: Peer): void {
-    if (peer.offering !== undefined || (peer.news.length === 0 && !peer.isPolicyNews)) return
-    if (peer.news.length > NEWS_MAX) {
-      peer.news = []
-      peer.isPolicyNews = false
-      this.#enqueue(peerId)
-      return
-    }
-    const statements = peer.news
-    const policy = peer.isPolicyNews ? this.#membership.policy?.bytes : undefined
+    const byIssuer = [...Map.groupBy(peer.news, ({ issuer }) => issuer).values()].sort((a, b) => a.length - b.length)
     peer.news = []
+    for (const all of byIssuer) {
+      if (peer.news.length + all.length <= NEWS_MAX) peer.news.push(...all)
+      else this.#enqueue(peerId)
+    }
+    if (peer.offering !== undefined || (peer.news.length === 0 && !peer.isPolicyNews)) return
+    const [statements = []] = statementPages(peer.news.map(({ kind, bytes }) => ({ kind, bytes })))
+    const policy = peer.isPolicyNews ? this.#membership.policy?.bytes : undefined
+    peer.news.splice(0, statements.length)
     peer.isPolicyNews = false
     peer.offering = this.#send(peerId, peer, { statements, policy }).finally(() => {
       peer.offering = undefined

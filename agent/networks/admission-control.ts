@@ -47,6 +47,8 @@ export class AdmissionControl implements Disposable {
   readonly directory: string
   /** Ids of the revocations that are already in the audit log. */
   readonly #revocations = new Set<string>()
+  /** How many arrivals of each network have been looked at. */
+  readonly #noted = new WeakMap<Membership['revocations'], number>()
   /** The members of each running network, by its id. */
   readonly #rolls = new Map<string, Roll>()
 
@@ -185,11 +187,14 @@ export class AdmissionControl implements Disposable {
     }
   }
 
-  /** Remembers and returns the revocations not seen before. */
+  /** Remembers the revocations not seen before, and returns those that count. */
   #noteNew(revocations: Membership['revocations']): RevocationFields[] {
-    const fresh = revocations.list().filter(({ statement }) => !this.#revocations.has(hexOf(statement.id)))
+    const noted = this.#noted.get(revocations) ?? 0
+    const arrived = revocations.since(noted)
+    this.#noted.set(revocations, noted + arrived.length)
+    const fresh = arrived.filter(({ statement }) => !this.#revocations.has(hexOf(statement.id)))
     for (const { statement } of fresh) this.#revocations.add(hexOf(statement.id))
-    return fresh.map(({ statement }) => statement)
+    return fresh.filter((one) => !revocations.isVoid(one)).map(({ statement }) => statement)
   }
 
   #memberName(membership: Membership, key: Uint8Array): string | undefined {

@@ -62,7 +62,7 @@ export type Party = {
   chains?(): readonly Chain[]
   /** Whether this node takes part in the open network. */
   isOpen(): boolean
-  revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked' | 'undoings'>
+  revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked' | 'undoings' | 'reprieves'>
   /** Applies a valid revocation that the peer cited. Never throws, which would reveal to strangers which networks exist. */
   hear(network: Uint8Array, revocation: Uint8Array): void
   now(): number
@@ -335,10 +335,10 @@ function undoingsOf(party: Party, networks: readonly Credentials[], parts: reado
     party
       .revocations(network)
       .undoings()
-      .map(({ bytes, statement }) => ({ network, revocation: bytes, issued: statement.issued })),
+      .map(({ bytes }, rank) => ({ network, revocation: bytes, rank })),
   )
   const fitting = []
-  for (const { network, revocation } of all.sort((a, b) => b.issued - a.issued).slice(0, UNDOINGS_MAX)) {
+  for (const { network, revocation } of all.sort((a, b) => a.rank - b.rank).slice(0, UNDOINGS_MAX)) {
     if (revocation.byteLength + REFUSAL_BYTES_MAX > room) continue
     room -= revocation.byteLength + REFUSAL_BYTES_MAX
     fitting.push({ network, revocation })

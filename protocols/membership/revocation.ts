@@ -160,8 +160,11 @@ export class Revocations {
   readonly #labels = new Map<string, Revocation[]>()
   readonly #ofSigned = new Map<string, Ending[]>()
   readonly #perDelegate = new Map<string, number>()
-  /** Cached until the next addition, since every hello reads them. */
-  #undoings: readonly Revocation[] | undefined
+  /** In order of arrival, with each new copy of a known one. */
+  readonly #arrived: Revocation[] = []
+  /** The root's revocations that void one which a peer has cited, the latest last. */
+  readonly #needed = new Set<Revocation>()
+  #reprieves = 0
 
   constructor(network: Uint8Array) {
     this.network = network
@@ -197,7 +200,8 @@ export class Revocations {
       listOf(this.#ofSigned, key).push(endingOf(revocation))
     this.#labels.clear()
     this.#standing.clear()
-    this.#undoings = undefined
+    this.#arrived.push(revocation)
+    if (delegation === undefined && scope !== 'labels' && this.#perDelegate.has(hexOf(key))) this.#reprieves++
     return true
   }
 
@@ -213,12 +217,28 @@ export class Revocations {
     )
   }
 
-  /** The root's revocations that have let members back in, newest first. Nodes that lack one refuse those members, so a hello must carry it. */
-  undoings(): readonly Revocation[] {
-    this.#undoings ??= [
-      ...new Set([...this.#ofMembers.values()].flat().flatMap((one) => this.#voidedBy(one) ?? [])),
-    ].sort((a, b) => b.statement.issued - a.statement.issued)
-    return this.#undoings
+  /** Those that arrived after the first `count`, including new copies of known ones. */
+  since(count: number): Revocation[] {
+    return this.#arrived.slice(count)
+  }
+
+  /** Call with a revocation that a peer has cited. Returns whether it is void, in which case that peer lacks the root's revocation. */
+  noteIfVoid(cited: Revocation): boolean {
+    const undoing = this.#voidedBy(cited)
+    if (undoing === undefined) return false
+    this.#needed.delete(undoing)
+    this.#needed.add(undoing)
+    return true
+  }
+
+  /** The root's revocations that peers lack, most recently needed first. Those peers refuse members, so a hello must carry these. */
+  undoings(): Revocation[] {
+    return [...this.#needed].reverse()
+  }
+
+  /** Grows whenever a hello that was refused might succeed now. */
+  get reprieves(): number {
+    return this.#reprieves + this.#needed.size
   }
 
   /** This delegate's revocations that are in force. */

@@ -76,6 +76,7 @@ export class Attacker implements AsyncDisposable {
         against: () => undefined,
         isRevoked: () => false,
         undoings: () => [],
+        reprieves: 0,
       }),
       hear() {},
       now: Date.now,

@@ -183,7 +183,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
 
 /** A revocation's side effects and limits, and what to do about them. */
 function consequences(result: RevokeResult): string[] {
-  const { network, peerId, scopes, issues, alsoOut, stillOut, policyEnded } = result
+  const { network, peerId, scopes, issues, alsoOut, delegates, stillOut, policyEnded } = result
   const shown = printable(network)
   const who = printable(result.name ?? peerId)
   return [
@@ -197,6 +197,10 @@ function consequences(result: RevokeResult): string[] {
               `    agent invite --network ${shown} --name ${printable(name)}${labelOptions(labels)}`,
           ),
         ]),
+    ...delegates.flatMap((one) => [
+      `  ${nameText(one)} is a delegate itself, and can still use its rights, also to let itself back in.`,
+      `  To end that: agent member revoke ${printable(one.peerId)} --network ${shown}`,
+    ]),
     ...(stillOut.length === 0
       ? []
       : [

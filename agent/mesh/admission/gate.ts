@@ -124,7 +124,7 @@ export class Gate implements Disposable {
   readonly #joining = new Map<string, JoinAttempt>()
   /** When this process joined each network, by its id, from performance.now(). */
   readonly #joinedMs = new Map<string, number>()
-  /** How many undoings (protocols/hello/spec.md) the last check found, and when their number last grew, from performance.now(). */
+  /** The networks' `reprieves` at the last check, and when they last grew, from performance.now(). */
   #undone = { count: 0, ms: 0 }
   readonly #listeners = new Set<(peerId: string) => void>()
   /** Passes to present to relays, by the relay's peer id. */
@@ -401,7 +401,7 @@ export class Gate implements Disposable {
     this.recheck()
     const { party } = this.#options
     const now = party.now()
-    const count = party.networks().reduce((sum, { network }) => sum + party.revocations(network).undoings().length, 0)
+    const count = party.networks().reduce((sum, { network }) => sum + party.revocations(network).reprieves, 0)
     this.#undone = { count, ms: count > this.#undone.count ? performance.now() : this.#undone.ms }
     // A peer that a delegate's revocation had made a stranger, or that takes this node for one, may still be connected.
     const isUndone = (live: Live) =>

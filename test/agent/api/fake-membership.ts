@@ -173,6 +173,7 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       scopes: issuer ? ['member', 'issuer'] : ['member'],
       issues: false,
       alsoOut: [],
+      delegates: [],
       stillOut: [],
       policyEnded: false,
       announcedTo: 1,

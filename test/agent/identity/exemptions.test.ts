@@ -66,7 +66,7 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     honest.say({ key: thief, scope: 'member', issued: NOW + 10 })
     const victims = [honest.key, net.self.key]
     for (const key of victims) for (const issued of [NOW, NOW + 1]) gate.say({ key, scope: 'member', issued })
-    ends[how](Array.from({ length: KEPT_MAX }, () => net.chain))
+    ends[how](Array.from({ length: KEPT_MAX }, () => ({ ...net.chain })))
     const areOut = () => [thief, ...victims].map((key) => net.revocations.isRevoked(key))
     expect(areOut()).toEqual([true, true, false])
     issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })

@@ -421,7 +421,7 @@ describe('a delegate', () => {
     const members = [join(1), join(2)]
     for (const one of members) revoke(one)
     // They leave room for one more.
-    const keeps = Array.from({ length: KEPT_MAX - 1 }, () => home.chain)
+    const keeps = Array.from({ length: KEPT_MAX - 1 }, () => ({ ...home.chain }))
     founder.issuer.revoke(home, { key: key.publicKey, scope: 'member', keeps })
     expect([key.publicKey, ...members].map((one) => home.revocations.isRevoked(one))).toEqual([true, true, true])
     expect(strangers.some((one) => home.revocations.isRevoked(one))).toBe(false)

@@ -1,5 +1,6 @@
 /** A delegate revokes another one, which keeps its key and backdates whatever it signs. */
-import { expect, it } from 'vitest'
+import { expect, it, vi } from 'vitest'
+import { keptBefore } from '../../../agent/identity/exemptions.ts'
 import { type Chain, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -75,4 +76,21 @@ it('cannot deliver a revocation of its own in a hello', () => {
   const fields = { network, key: guard.key.publicKey, scope: 'member' as const, issued: NOW }
   guard.networks.party(() => false).hear(network, issueRevocation(fields, thief.key, thief.delegation).bytes)
   expect(guard.net.fault()).toBeUndefined()
+})
+
+it('cannot choose whom a second revocation keeps', () => {
+  const { guard, thief, kept, backdated } = makeNetwork()
+  const [key, backdoor] = [thief.key.publicKey, backdated(makeKey().publicKey)]
+  const fields = { network: guard.net.network, key, scope: 'certificates' as const, issued: NOW }
+  guard.net.takeRevocation(
+    issueRevocation({ ...fields, keeps: backdoor.statement.subject }, thief.key, thief.delegation).bytes,
+  )
+  expect(keptBefore(guard.net, key, [{ chain: kept }, { chain: backdoor }])).toEqual([{ chain: kept }])
+})
+
+it('stays out when a root that never knew its delegation narrows the first delegate', () => {
+  const { root, guard, backdated, worth } = makeNetwork()
+  vi.spyOn(root.net, 'delegations').mockReturnValue([guard.delegation])
+  root.issuer.delegate(root.net, guard.key.publicKey, { may: ['issue'], notAfter: NOW + 30 * DAY })
+  expect(worth(backdated(makeKey().publicKey))).toBe('issuer-revoked')
 })

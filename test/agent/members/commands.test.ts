@@ -203,6 +203,7 @@ describe('agent member', () => {
       revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith }),
       revoke: async (member, request) => ({
         ...(await fakeMembership().revoke(member, request)),
+        delegates: outWith.slice(1, 2),
         alsoOut: outWith
           .slice(0, 2)
           .map((one, nth) => ({ ...one, labels: nth === 0 ? { role: 'media', zone: 'a' } : {} })),
@@ -213,6 +214,7 @@ describe('agent member', () => {
       /To keep them, answer n and run:\s+agent member revoke pear --keep cam,pi,tv\s+Permanently revoke pear/,
     )
     expect(plain(err)).toContain(`Permanently revoke pear (${pear.peerId}) and pi, tv? [y/N]`)
+    expect(out).toMatch(/tv .* is a delegate itself.*\n {2}To end that: agent member revoke 12D3/)
     expect(out).toContain(
       '    agent invite --network home --name pi --label role=media --label zone=a\n    agent invite --network home --name tv\n',
     )

@@ -32,7 +32,9 @@ function side(
       asked.statements += statements.length
       const refused = statements.flatMap(({ bytes }, nth) => (refuses(Buffer.from(bytes).readUInt32BE()) ? [nth] : []))
       const taken = statements.filter((_, nth) => !refused.includes(nth)).map(({ bytes }) => heldOf(bytes))
-      return { taken: index.update(taken).length, refused }
+      const fresh = taken.filter(({ id }) => !index.has(id))
+      index.update(fresh)
+      return { taken: fresh.length, refused }
     },
     names: () =>
       index

@@ -274,6 +274,25 @@ describe('who joins by a token over a connection that there is', () => {
 })
 
 describe('what is new', () => {
+  it('passes in pages when it is larger than a frame', async () => {
+    const [a, b] = await startNetwork('b')
+    const signer = a.net.can('revoke')?.signer
+    if (b === undefined || signer === undefined) throw new Error('two')
+    const [{ statements }] = await Promise.all([startStatements(a), startStatements(b)])
+    await meet(a, b)
+    await until('they have compared', () => statements.isCompared(b.peerId))
+    const fields = {
+      network: a.net.network,
+      scope: 'member' as const,
+      issued: Date.now(),
+      keeps: randomBytes(32 * 1_024),
+    }
+    for (let nth = 0; nth < 40; nth++)
+      a.net.takeRevocation(issueRevocation({ ...fields, key: randomBytes(32) }, signer).bytes)
+    expect(await statements.unconfirmed(SOON_MS_MAX)).toEqual([])
+    expect(revoked(b)).toHaveLength(40)
+  })
+
   it('reaches all members at once over others, and cuts whom it throws out, who is told nothing', async () => {
     const [a, b, c, out] = await startNetwork('b', 'c', 'out')
     if (b === undefined || c === undefined || out === undefined) throw new Error('four')

@@ -94,19 +94,23 @@ describe('strangers', () => {
 })
 
 describe('those who are no members any more', () => {
-  it.each([0, 1, 2, 3])('are members again when either side knows that the root has undone that: %i', async (nth) => {
-    const [network, gate] = [new TestNetwork(), makeKey()]
-    const [informed, misled] = [network.member(), network.member()]
-    const key = (nth % 2 === 0 ? informed : misled).key.publicKey
-    const fields = { network: network.id, key, scope: 'member' as const, issued: network.now }
-    misled.known.set(hex(network.id), new Revocations(network.id))
-    for (const party of [informed, misled])
-      party.hear(network.id, issueRevocation(fields, gate, network.delegate(gate.publicKey)).bytes)
-    network.revoke(gate.publicKey)
-    const { dialler, listener } = await (nth < 2 ? converse(informed, misled) : converse(misled, informed))
-    const admitted = { members: [expect.anything()] }
-    expect([dialler, listener]).toMatchObject([admitted, admitted])
-  })
+  it.each([0, 1, 2, 3])(
+    'are members again at the second hello if either side knows that the root has undone that: %i',
+    async (nth) => {
+      const [network, gate] = [new TestNetwork(), makeKey()]
+      const [informed, misled] = [network.member(), network.member()]
+      const key = (nth % 2 === 0 ? informed : misled).key.publicKey
+      const fields = { network: network.id, key, scope: 'member' as const, issued: network.now }
+      misled.known.set(hex(network.id), new Revocations(network.id))
+      misled.hear(network.id, issueRevocation(fields, gate, network.delegate(gate.publicKey)).bytes)
+      network.revoke(gate.publicKey)
+      const meet = () => (nth < 2 ? converse(informed, misled) : converse(misled, informed))
+      await meet()
+      const { dialler, listener } = await meet()
+      const admitted = { members: [expect.anything()] }
+      expect([dialler, listener]).toMatchObject([admitted, admitted])
+    },
+  )
 
   it('are handed the revocation by whoever knows it, and believe it', async () => {
     const network = new TestNetwork()

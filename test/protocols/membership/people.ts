@@ -10,7 +10,7 @@ import {
   issueDelegation,
 } from '../../../protocols/membership/certificate.ts'
 import { networkOf } from '../../../protocols/membership/network.ts'
-import { issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
+import { decodeRevocation, issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
 import type { StatementSigner } from '../../../protocols/membership/statement.ts'
 
 export const NOW = Date.UTC(2026, 5, 1)
@@ -113,7 +113,8 @@ export class TestParty implements Party {
   }
 
   hear(network: Uint8Array, revocation: Uint8Array): void {
-    this.known.get(hex(network))?.add(revocation)
+    const known = this.known.get(hex(network))
+    if (known?.noteIfVoid(decodeRevocation(revocation, network)) === false) known.add(revocation)
   }
 
   now(): number {
