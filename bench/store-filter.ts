@@ -9,7 +9,7 @@ import { join } from 'node:path'
 import { monitorEventLoopDelay } from 'node:perf_hooks'
 import { DatabaseSync } from 'node:sqlite'
 import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises'
-import { Records } from '../agent/catalog/records.ts'
+import { type Change, Records } from '../agent/catalog/records.ts'
 import { ephemeralNodeKey } from '../agent/identity/node-key.ts'
 import { makeLog } from '../agent/log.ts'
 import type { NixConfView } from '../agent/nix/api.ts'
@@ -271,8 +271,12 @@ class View implements Disposable {
     const read = {
       network: OPEN_NETWORK,
       publisher: this.#records.publisher,
-      list: () => all.flat(),
-      onChange: () => () => {},
+      list: () => [].values(),
+      // As changes, because a list is loaded in the background.
+      onChange: (listener: (changes: Change[]) => void) => {
+        listener(all.flat().map((record) => ({ ...record, record, cause: 'accepted' })))
+        return () => {}
+      },
     }
     this.filters = new Filters({ records: read, nodes: here })
   }

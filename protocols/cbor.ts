@@ -32,7 +32,7 @@ export function encodeCbor(value: unknown): Uint8Array {
  *   canonical, or don't fit the schema.
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX): T {
-  if (hasMoreValues(bytes, valuesMax)) throw new WireError('too-large', `more than ${valuesMax} values`)
+  if (countValues(bytes, valuesMax) > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
   let value: unknown
   let canonical: Uint8Array
   try {
@@ -58,13 +58,12 @@ function isDeeper(value: unknown, levels: number): boolean {
 }
 
 /**
- * Whether the bytes hold more than `max` values: each begins with a head, and one head follows the other, however they are nested. Stops
- * at the first one too many. Bytes that are not CBOR may be counted wrongly, but never as fewer values than the decoder would build.
+ * How many values the bytes hold: each begins with a head, and one head follows the other, however they are nested. Stops
+ * at the first one beyond `max`. Bytes that are not CBOR may be counted wrongly, but never as fewer values than the decoder would build.
  */
-function hasMoreValues(bytes: Uint8Array, max: number): boolean {
-  let at = 0
-  for (let count = 0; at < bytes.byteLength; count++) {
-    if (count === max) return true
+export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
+  let [at, count] = [0, 0]
+  for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
     // 24 to 27: the number is in the next 1, 2, 4 or 8 bytes.
@@ -74,5 +73,5 @@ function hasMoreValues(bytes: Uint8Array, max: number): boolean {
     while (at < end) number = number * 256 + (bytes[at++] ?? 0)
     if (major === BYTES || major === TEXT) at += number
   }
-  return false
+  return count
 }

@@ -13,6 +13,8 @@ import { type Database, migrate, transaction } from '../state/database.ts'
 const ROWS_MAX = 1_000
 /** Artifacts examined per store path: more than one stranger can publish. */
 const PATH_ROWS_MAX = 2_048
+/** Signing keys reported per publisher, who may name another in each artifact. Only the first few are trusted. */
+const SIGNERS_MAX = 8
 const PATH_WORD = new RegExp(`.{${2 * PATH_PREFIX_BYTES}}`, 'g')
 /** Search weights of name, description, type and publisher. */
 const WEIGHTS = '10, 3, 1, 2'
@@ -170,8 +172,10 @@ export class ArtifactIndex {
   /** The distinct signing keys of each publisher's Nix artifacts, oldest first. */
   signers(): { publisher: Uint8Array; signer: string }[] {
     return this.#statement(
-      `SELECT publisher, signer FROM artifacts WHERE type = 'nix' AND signer IS NOT NULL
-         GROUP BY signer, publisher ORDER BY min(artifact)`,
+      `SELECT publisher, signer FROM (
+         SELECT publisher, signer, min(artifact) AS first, row_number() OVER (PARTITION BY publisher ORDER BY min(artifact)) AS nth
+           FROM artifacts WHERE type = 'nix' AND signer IS NOT NULL GROUP BY signer, publisher
+       ) WHERE nth <= ${SIGNERS_MAX} ORDER BY first`,
     ).all() as { publisher: Uint8Array; signer: string }[]
   }
 

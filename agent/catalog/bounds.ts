@@ -1,11 +1,11 @@
 /**
- * Size limits of the record store: per publisher (set by protocols/records/spec.md) and in total (set by this node).
+ * Size limits of the record store: per publisher (set by protocols/records/spec.md) and in total (set by this node, and counted by cost.ts).
  *
  * In a closed network a publisher's member record is always accepted and its other records share the remaining space. Otherwise
  * publishing too much would cost a node its membership, and with it all its records. Listings have separate, much larger limits,
- * so they never displace presence or services.
+ * so they never displace presence or services. While a shelf is full, small publishers still get room: the largest loses its oldest records.
  *
- * In the open network anyone can generate keys and fill the store. Every publisher's byte share then shrinks, and publishers are
+ * In the open network anyone can generate keys and fill the store. Every publisher's share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
  * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are connected
  * or whose content this node has fetched, are never evicted. Eviction is decided at once, and carried out row by row (`nextEvicted`).
@@ -22,11 +22,14 @@ import {
   PUBLISHER_SIZE_BYTES_MAX,
   type SignedRecord,
 } from '../../protocols/records/record.ts'
-import type { RecordTables, Row, Shelf, Total } from './record-tables.ts'
+import { costOf, ROW_COST } from './cost.ts'
+import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 
 /** Limits for the whole store. */
 const PUBLISHERS_MAX = 10_000
-const TOTAL_SIZE_BYTES_MAX = { general: 256 * 1024 * 1024, listings: 2 * 1024 * 1024 * 1024 }
+const TOTAL_COST_MAX = { general: 256 * 1024 * 1024, listings: 4 * 1024 * 1024 * 1024 }
+/** More than one publisher's records can cost in the open network, so that only the protocol's limits apply. */
+const SHARE_MAX = 128 * 1024 * 1024
 /** Limits per publisher. `live` excludes deletions and applies to this node only: the gap lets a deletion free room at once. */
 const LIMITS = {
   general: { count: PUBLISHER_RECORDS_MAX, live: PUBLISHER_RECORDS_MAX, bytes: PUBLISHER_SIZE_BYTES_MAX },
@@ -60,8 +63,8 @@ export class Bounds {
   readonly #leaving = new Map<string, Uint8Array>()
   /** Publishers that may have more than their share. */
   readonly #overShare = new Map<string, Uint8Array>()
-  /** Bytes allowed per stranger. */
-  #share = PUBLISHER_SIZE_BYTES_MAX
+  /** The cost allowed per stranger. */
+  #share = SHARE_MAX
 
   constructor(
     tables: RecordTables,
@@ -77,25 +80,29 @@ export class Bounds {
   /** Why a record would be refused even though it is the newest; `held` is the row it would replace. */
   refusalOf(record: SignedRecord, held: Row | undefined): 'full' | 'bounds' | undefined {
     const { publisher } = record
-    const size = record.bytes.byteLength
-    const growth = size - (held?.size ?? 0)
     const shelf = this.#tables.shelfOf(record.kind)
-    const { count, bytes } = this.#tables.total(publisher, shelf)
+    const { count, bytes, cost } = this.#tables.total(publisher, shelf)
     if (!this.takes(publisher)) return 'full'
-    if (this.#isClosed && !this.#isOwn(publisher)) {
-      if (growth > 0 && this.#tables.totalBytes(shelf) + growth > TOTAL_SIZE_BYTES_MAX[shelf]) return 'full'
-    }
+    if (this.#isSpared(record)) return undefined
+    const growth = { bytes: record.bytes.byteLength - (held?.size ?? 0), cost: costOf(record) - (held?.cost ?? 0) }
+    if (this.#isClosed && !this.#isOwn(publisher) && !this.#mayGrow(shelf, cost, growth.cost)) return 'full'
     const max = this.#limitsOf(publisher, shelf)
-    const left = { count: count + (held ? 0 : 1), bytes: bytes + growth }
-    if (this.#isSpared(record) || fits(left.count, left.bytes, max)) return undefined
+    const left = { count: count + (held ? 0 : 1), bytes: bytes + growth.bytes, cost: cost + growth.cost }
+    if (fits(left, max)) return undefined
     // Enough rows to make room, even if one of them is the one being replaced.
-    const needed = 1 + Math.max(left.count - max.count, Math.ceil((left.bytes - max.bytes) / RECORD_BYTES_MIN))
+    const excess = [
+      left.count - max.count,
+      (left.bytes - max.bytes) / RECORD_BYTES_MIN,
+      (left.cost - max.cost) / ROW_COST,
+    ]
+    const needed = 1 + Math.ceil(Math.max(...excess))
     for (const row of this.#lowest(publisher, shelf, needed)) {
       if (compareRank(row, record) > 0) break
       if (held && compareRank(row, held) === 0) continue
       left.count -= 1
       left.bytes -= row.size
-      if (fits(left.count, left.bytes, max)) return undefined
+      left.cost -= row.cost
+      if (fits(left, max)) return undefined
     }
     return 'bounds'
   }
@@ -112,8 +119,7 @@ export class Bounds {
 
   /** The publisher's next row to evict; undefined if it is within its limits. */
   surplusOf(publisher: Uint8Array, shelf: Shelf): Row | undefined {
-    const { count, bytes } = this.#tables.total(publisher, shelf)
-    if (fits(count, bytes, this.#limitsOf(publisher, shelf))) return undefined
+    if (fits(this.#tables.total(publisher, shelf), this.#limitsOf(publisher, shelf))) return undefined
     return this.#lowest(publisher, shelf, 1)[0]
   }
 
@@ -122,16 +128,16 @@ export class Bounds {
     return this.#leaving.size > 0 && this.#leaving.has(hexOf(publisher))
   }
 
-  /** Whether the open network's store exceeds its limits. It must then not grow. */
+  /** Whether the store exceeds its limits. It must then not grow. */
   get isOverfull(): boolean {
-    return !this.#isClosed && (this.#tables.publisherCount > PUBLISHERS_MAX || this.#hasTooManyBytes)
+    return this.#tables.publisherCount > PUBLISHERS_MAX || SHELVES.some((shelf) => this.#isOverfull(shelf))
   }
 
   /** Call after storing a publisher's record. Returns the publishers that must now leave, because there are too many. */
   stored(publisher: Uint8Array): Uint8Array[] {
     if (this.#isClosed) return []
     this.#leaving.delete(hexOf(publisher))
-    if (this.#tables.totalBytes('general') < TOTAL_SIZE_BYTES_MAX.general / 4) this.#share = PUBLISHER_SIZE_BYTES_MAX
+    if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#share = SHARE_MAX
     if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))
     if (this.#tables.publisherCount - this.#leaving.size <= PUBLISHERS_MAX) return []
     const staying = this.#tables.publishers().filter((one) => !this.isLeaving(one))
@@ -154,6 +160,7 @@ export class Bounds {
 
   /** The next row to evict for the sake of the whole store. Halves every share if there is none and the store is still too large. */
   nextEvicted(): Row | undefined {
+    if (this.#isClosed) return this.#oldestOfLargest('general') ?? this.#oldestOfLargest('listings')
     for (const [key, publisher] of this.#leaving) {
       const [row] = this.#lowest(publisher, 'general', 1)
       if (row) return row
@@ -165,7 +172,7 @@ export class Bounds {
         if (row) return row
         this.#overShare.delete(key)
       }
-      if (this.#isClosed || !this.#hasTooManyBytes) return undefined
+      if (!this.#isOverfull('general')) return undefined
       this.#share /= 2
       for (const one of this.#tables.publishers()) if (this.#exceedsShare(one)) this.#overShare.set(hexOf(one), one)
     }
@@ -179,7 +186,10 @@ export class Bounds {
     if (growth <= 0 || this.#isSpared(record)) return true
     if ((!held || held.deleted) && count - deletions >= LIMITS[shelf].live) return false
     const reserved = shelf === 'general' && record.kind !== PRESENCE_KIND ? this.#reserved() : { count: 0, bytes: 0 }
-    return fits(count + (held ? 0 : 1 + reserved.count), bytes + growth + reserved.bytes, LIMITS[shelf])
+    return (
+      count + (held ? 0 : 1 + reserved.count) <= LIMITS[shelf].count &&
+      bytes + growth + reserved.bytes <= LIMITS[shelf].bytes
+    )
   }
 
   /** Whether this node has room to spare for another optional record. */
@@ -202,15 +212,39 @@ export class Bounds {
 
   /** The same for all publishers together. */
   storeFullness(shelf: Shelf): Fullness {
-    return fullness(this.#tables.totalBytes(shelf) / 2 ** 20, TOTAL_SIZE_BYTES_MAX[shelf] / 2 ** 20, 'MiB of records')
+    return fullness(
+      this.#tables.totalCost(shelf) / 2 ** 20,
+      TOTAL_COST_MAX[shelf] / 2 ** 20,
+      'MiB of records and their indexes',
+    )
   }
 
-  get #hasTooManyBytes(): boolean {
-    return this.#tables.totalBytes('general') > TOTAL_SIZE_BYTES_MAX.general
+  #isOverfull(shelf: Shelf): boolean {
+    return this.#tables.totalCost(shelf) > TOTAL_COST_MAX[shelf]
+  }
+
+  /**
+   * Whether a member whose records have this cost may add to them. On a full shelf it may reach an equal share, or half of what the largest
+   * has. The gap keeps two large members from displacing each other at every sync.
+   */
+  #mayGrow(shelf: Shelf, cost: number, growth: number): boolean {
+    if (growth <= 0 || this.#tables.totalCost(shelf) + growth <= TOTAL_COST_MAX[shelf]) return true
+    return cost + growth <= Math.max(this.#equalShare(shelf), this.#tables.largest(shelf, this.#own).cost / 2)
+  }
+
+  /** Nobody loses records within an equal share, even if this node's own keep the shelf over its limit. */
+  #oldestOfLargest(shelf: Shelf): Row | undefined {
+    if (!this.#isOverfull(shelf)) return undefined
+    const { publisher, cost } = this.#tables.largest(shelf, this.#own)
+    return cost > this.#equalShare(shelf) ? this.#lowest(publisher, shelf, 1)[0] : undefined
+  }
+
+  #equalShare(shelf: Shelf): number {
+    return TOTAL_COST_MAX[shelf] / this.#tables.publisherCount
   }
 
   #exceedsShare(publisher: Uint8Array): boolean {
-    return this.#tables.total(publisher, 'general').bytes > this.#share
+    return this.#tables.total(publisher, 'general').cost > this.#share
   }
 
   /** Room for the records that this node must always be able to publish. */
@@ -220,10 +254,9 @@ export class Bounds {
     return { count: missing.length, bytes: RESERVED_BYTES }
   }
 
-  #limitsOf(publisher: Uint8Array, shelf: Shelf): Total {
-    if (this.#share === PUBLISHER_SIZE_BYTES_MAX || this.#isOwn(publisher)) return LIMITS[shelf]
-    const shares = this.#isFavoured(publisher) ? FAVOURED_SHARES : 1
-    return { count: PUBLISHER_RECORDS_MAX, bytes: Math.min(PUBLISHER_SIZE_BYTES_MAX, this.#share * shares) }
+  #limitsOf(publisher: Uint8Array, shelf: Shelf): Load {
+    if (this.#share === SHARE_MAX || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
+    return { ...LIMITS[shelf], cost: this.#share * (this.#isFavoured(publisher) ? FAVOURED_SHARES : 1) }
   }
 
   /** 48 bits that no other node can predict. */
@@ -245,11 +278,12 @@ export class Bounds {
   }
 }
 
+const SHELVES = ['general', 'listings'] as const
 const MEMBER = { kind: MEMBER_KIND, name: MEMBER_NAME }
 const PRESENCE = { kind: PRESENCE_KIND, name: PRESENCE_NAME }
 
-function fits(count: number, bytes: number, max: Total): boolean {
-  return count <= max.count && bytes <= max.bytes
+function fits({ count, bytes, cost }: Load, max: Load): boolean {
+  return count <= max.count && bytes <= max.bytes && cost <= max.cost
 }
 
 function fullness(used: number, max: number, unit: string): Fullness {

@@ -12,6 +12,8 @@ export const STEP_BYTES = 16 * 1024
 /** No step begins after this much CPU time. */
 const SLICE_MS = 10
 const OPEN_SHARE = 0.2
+/** What `gradually` does before it returns: all there is in a small network, and a third of a second for the worst records. */
+const AT_ONCE_MAX = 128
 
 export class Chore {
   readonly #budget: CpuBudget
@@ -34,4 +36,22 @@ export class Chore {
       return false
     })
   }
+}
+
+/** Applies the first items at once, and the rest in the background, so that no store can delay the start. Returns a function that stops it. */
+export function gradually<T>(items: Iterator<T>, apply: (item: T) => void): () => void {
+  const chore = new Chore(false)
+  let timer: NodeJS.Timeout | undefined
+  const step = () => {
+    const next = items.next()
+    if (!next.done) apply(next.value)
+    return !next.done
+  }
+  const later = () => {
+    timer = setTimeout(() => chore.run(step) && later(), chore.waitMs).unref()
+  }
+  let count = 0
+  while (count < AT_ONCE_MAX && step()) count++
+  if (count === AT_ONCE_MAX) later()
+  return () => clearTimeout(timer)
 }

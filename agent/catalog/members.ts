@@ -227,7 +227,7 @@ export class Members implements Names, Disposable {
     this.#members.clear()
     this.#named = undefined
     this.#changed.clear()
-    for (const record of this.#records.list(MEMBER_KIND)) {
+    for (const record of this.#records.list(MEMBER_KIND, MEMBER_NAME)) {
       const member = this.#judge(record)
       if (member) this.#members.set(hexOf(member.key), member)
     }

@@ -13,6 +13,7 @@ import {
 } from '../../protocols/records/presence.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { dialable } from '../mesh/addresses.ts'
+import { gradually } from './chore.ts'
 import type { Change, Records } from './records.ts'
 
 /** Publisher names: self-chosen in the open network, taken from certificates in a closed one. */
@@ -37,17 +38,21 @@ export class Nodes implements Names, Disposable {
   readonly #nodes = new Map<string, NodeView>()
   readonly #renamed = new Set<(publisher: Uint8Array) => void>()
   readonly #moved = new Set<(peerId: string, addresses: readonly string[]) => void>()
+  readonly #stopLoading: () => void
   readonly #unlisten: () => void
 
   constructor(records: Pick<Records, 'list' | 'onChange' | 'now'>) {
     this.#now = records.now
-    for (const record of records.list(PRESENCE_KIND)) this.#apply({ ...record, record, cause: 'accepted' })
+    this.#stopLoading = gradually(records.list(PRESENCE_KIND, PRESENCE_NAME), (record) =>
+      this.#apply({ ...record, record, cause: 'accepted' }),
+    )
     this.#unlisten = records.onChange((changes) => {
       for (const change of changes) this.#apply(change)
     })
   }
 
   [Symbol.dispose](): void {
+    this.#stopLoading()
     this.#unlisten()
   }
 

@@ -1,6 +1,7 @@
 /**
  * Stores records in two tables: one in the state database, and one in memory for short leases, so that a network's
- * renewals never touch the disk. Records lost from memory are republished within their lease.
+ * renewals never touch the disk. Records lost from memory are republished within their lease. When the table in memory is full, the
+ * disk takes the rest.
  *
  * Each record is on a shelf, which determines its limits (bounds.ts). Listings are always on disk, since there may be many.
  *
@@ -18,23 +19,29 @@ import {
   type SignedRecord,
 } from '../../protocols/records/record.ts'
 import { type Database, migrate } from '../state/database.ts'
+import { costOf, ROW_COST } from './cost.ts'
 import { PROOFS_STEP } from './proofs.ts'
 
 /** Records with a lease up to this live in memory only. */
 const LIVE_LEASE_MS_MAX = 3_600_000
+/** The size of the table in memory: enough for 25,000 presence records. */
+const LIVE_BYTES_MAX = 32 * 1024 * 1024
 
 const STEPS = [
   `${recordTableSql('main')} ${PROOFS_STEP}
    CREATE TABLE record_counters (publisher BLOB PRIMARY KEY, seq INTEGER NOT NULL) STRICT;`,
   shelvesSql('main'),
+  costSql('main'),
 ]
 
 /** `listings` holds a closed network's artifacts and image tags, and `general` everything else. */
 export type Shelf = 'general' | 'listings'
 export type Total = { count: number; bytes: number }
+/** See cost.ts. */
+export type Load = Total & { cost: number }
 /** A publisher's records on one shelf. Those that are not `mine` are never renewed by this node. */
-export type Usage = Total & { deletions: number; unrenewed: Total }
-type Group = Total & Pick<Row, 'publisher' | 'shelf'> & { deleted: boolean | number; mine: boolean | number }
+export type Usage = Load & { deletions: number; unrenewed: Total }
+type Group = Load & Pick<Row, 'publisher' | 'shelf'> & { deleted: boolean | number; mine: boolean | number }
 
 export class RecordTables implements Disposable {
   readonly #db: Database
@@ -43,7 +50,9 @@ export class RecordTables implements Disposable {
   readonly #all: readonly RecordTable[]
   readonly #isClosed: boolean
   readonly #totals = new Map<string, Partial<Record<Shelf, Usage>>>()
-  #totalBytes = { general: 0, listings: 0 }
+  #totalCost = { general: 0, listings: 0 }
+  #totalBytes = 0
+  #liveBytes = 0
 
   constructor(db: Database, isClosed: boolean) {
     this.#db = db
@@ -51,8 +60,9 @@ export class RecordTables implements Disposable {
     db.function('shelfOf', (kind) => this.shelfOf(kind as string))
     db.function('keyTag', (kind, name) => keyTag(kind as string, name as string))
     db.function('sliceOf', (tag) => sliceOf(tag as Uint8Array))
+    db.function('costOf', (kind, bytes) => costOf({ kind: kind as string, bytes: bytes as Uint8Array }))
     migrate(db, 'catalog', STEPS)
-    db.exec(`ATTACH ':memory:' AS live; ${recordTableSql('live')} ${shelvesSql('live')}`)
+    db.exec(`ATTACH ':memory:' AS live; ${recordTableSql('live')} ${shelvesSql('live')} ${costSql('live')}`)
     this.#durable = new RecordTable(db, 'main')
     this.#live = new RecordTable(db, 'live')
     this.#all = [this.#durable, this.#live]
@@ -67,7 +77,7 @@ export class RecordTables implements Disposable {
     return this.#isClosed && LISTING_KINDS.includes(kind) ? 'listings' : 'general'
   }
 
-  /** Whether the record is held in memory only. */
+  /** Whether the record is held in memory only. Those of others also need room there. */
   isLive({ kind, issued, expires }: SignedRecord): boolean {
     return expires - issued <= LIVE_LEASE_MS_MAX && this.shelfOf(kind) === 'general'
   }
@@ -75,14 +85,18 @@ export class RecordTables implements Disposable {
   insert(record: SignedRecord, mine: boolean): void {
     const { publisher, kind, deleted, bytes } = record
     const shelf = this.shelfOf(kind)
-    const table = this.isLive(record) ? this.#live : this.#durable
-    table.insert(record, shelf, mine)
-    this.#add({ publisher, shelf, deleted, mine, count: 1, bytes: bytes.byteLength })
+    const cost = costOf(record)
+    const liveBytes = this.#liveBytes + bytes.byteLength + ROW_COST
+    const table = this.isLive(record) && (mine || liveBytes <= LIVE_BYTES_MAX) ? this.#live : this.#durable
+    table.insert(record, { shelf, mine, cost })
+    if (table === this.#live) this.#liveBytes = liveBytes
+    this.#add({ publisher, shelf, deleted, mine, count: 1, bytes: bytes.byteLength, cost })
   }
 
   remove(row: Row): void {
-    for (const table of this.#all) table.remove(row.id)
-    this.#add({ ...row, count: -1, bytes: -row.size })
+    if (this.#live.remove(row.id)) this.#liveBytes -= row.size + ROW_COST
+    else this.#durable.remove(row.id)
+    this.#add({ ...row, count: -1, bytes: -row.size, cost: -row.cost })
   }
 
   has(id: Uint8Array): boolean {
@@ -138,8 +152,8 @@ export class RecordTables implements Disposable {
     return Math.min(...this.#all.map((table) => table.nextExpiry() ?? Number.POSITIVE_INFINITY))
   }
 
-  list(kind: string, now: number): SignedRecord[] {
-    return this.#all.flatMap((table) => table.list(kind, now))
+  list(kind: string, name: string | undefined, now: () => number): IteratorObject<SignedRecord> {
+    return this.#all.values().flatMap((table) => table.list(kind, name, now))
   }
 
   mine(kind: string, { from = 0, to = Number.MAX_SAFE_INTEGER, limit = -1 }: ExpiryRange): SignedRecord[] {
@@ -161,7 +175,7 @@ export class RecordTables implements Disposable {
   /** Totals over all publishers. */
   counts(): { records: number; publishers: number; bytes: number } {
     const records = this.#totals.values().reduce((sum, shelves) => sum + countOf(shelves), 0)
-    return { records, publishers: this.#totals.size, bytes: this.#totalBytes.general + this.#totalBytes.listings }
+    return { records, publishers: this.#totals.size, bytes: this.#totalBytes }
   }
 
   publishers(): Uint8Array[] {
@@ -172,18 +186,30 @@ export class RecordTables implements Disposable {
     return this.#totals.size
   }
 
-  totalBytes(shelf: Shelf): number {
-    return this.#totalBytes[shelf]
+  totalCost(shelf: Shelf): number {
+    return this.#totalCost[shelf]
+  }
+
+  /** The publisher other than `except` whose records cost the most, among those with more than one. */
+  largest(shelf: Shelf, except: Uint8Array): { publisher: Uint8Array; cost: number } {
+    const spared = mapKeyOf(except)
+    let [largest, cost] = ['', 0]
+    for (const [name, { [shelf]: usage }] of this.#totals)
+      if (usage && usage.cost > cost && usage.count > 1 && name !== spared) [largest, cost] = [name, usage.cost]
+    return { publisher: Buffer.from(largest, 'latin1'), cost }
   }
 
   /** Recomputes the totals. */
   recount(): void {
     this.#totals.clear()
-    this.#totalBytes = { general: 0, listings: 0 }
-    for (const table of this.#all) for (const group of table.totals()) this.#add(group)
+    this.#totalCost = { general: 0, listings: 0 }
+    this.#totalBytes = 0
+    const live = this.#live.totals()
+    this.#liveBytes = live.reduce((sum, { count, bytes }) => sum + bytes + count * ROW_COST, 0)
+    for (const group of [...this.#durable.totals(), ...live]) this.#add(group)
   }
 
-  #add({ publisher, shelf, deleted, mine, count, bytes }: Group): void {
+  #add({ publisher, shelf, deleted, mine, count, bytes, cost }: Group): void {
     const name = mapKeyOf(publisher)
     const shelves = this.#totals.get(name) ?? {}
     const usage = shelves[shelf] ?? noUsage()
@@ -193,14 +219,16 @@ export class RecordTables implements Disposable {
       total.bytes += bytes
     }
     if (deleted) usage.deletions += count
-    this.#totalBytes[shelf] += bytes
+    usage.cost += cost
+    this.#totalCost[shelf] += cost
+    this.#totalBytes += bytes
     if (countOf(shelves) > 0) this.#totals.set(name, shelves)
     else this.#totals.delete(name)
   }
 }
 
 function noUsage(): Usage {
-  return { count: 0, bytes: 0, deletions: 0, unrenewed: { count: 0, bytes: 0 } }
+  return { count: 0, bytes: 0, cost: 0, deletions: 0, unrenewed: { count: 0, bytes: 0 } }
 }
 
 function countOf({ general, listings }: Partial<Record<Shelf, Total>>): number {
@@ -250,14 +278,26 @@ function shelvesSql(schema: string): string {
   `
 }
 
+/** Adds each record's cost, and an index to list records by name. */
+function costSql(schema: string): string {
+  return `
+    DROP INDEX ${schema}.records_by_rank;
+    ALTER TABLE ${schema}.records ADD COLUMN cost INTEGER;
+    UPDATE ${schema}.records SET cost = costOf(kind, bytes);
+    CREATE INDEX ${schema}.records_by_rank ON records (publisher, shelf, seq, id, size, cost, deleted, mine);
+    CREATE INDEX ${schema}.records_by_name ON records (kind, name);
+  `
+}
+
 /** Selects records by their expiry time, earliest first. */
 export type ExpiryRange = { from?: number; to?: number; limit?: number }
 /** The fields that identify a record. */
 export type Key = { publisher: Uint8Array; kind: string; name: string }
 /** A row without its bytes. */
-export type Row = Key & Rank & { shelf: Shelf; expires: number; deleted: boolean; mine: boolean; size: number }
+export type Row = Key &
+  Rank & { shelf: Shelf; expires: number; deleted: boolean; mine: boolean; size: number; cost: number }
 
-const ROW = 'publisher, kind, name, seq, id, expires, deleted, mine, size, shelf'
+const ROW = 'publisher, kind, name, seq, id, expires, deleted, mine, size, shelf, cost'
 
 /** The SQL for one table. Conflicts, limits and expiry are decided in records.ts. */
 class RecordTable {
@@ -275,11 +315,11 @@ class RecordTable {
     }
   }
 
-  insert(record: SignedRecord, shelf: Shelf, mine: boolean): void {
+  insert(record: SignedRecord, { shelf, mine, cost }: Pick<Row, 'shelf' | 'mine' | 'cost'>): void {
     const { publisher, kind, name, seq, id, expires, deleted, bytes } = record
     const tag = keyTag(kind, name)
     this.#statement(
-      `INSERT INTO RECORDS (${ROW}, tag, slice, bytes) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`,
+      `INSERT INTO RECORDS (${ROW}, tag, slice, bytes) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)`,
     ).run(
       publisher,
       kind,
@@ -291,14 +331,15 @@ class RecordTable {
       Number(mine),
       bytes.byteLength,
       shelf,
+      cost,
       tag,
       sliceOf(tag),
       bytes,
     )
   }
 
-  remove(id: Uint8Array): void {
-    this.#statement('DELETE FROM RECORDS WHERE id = ?').run(id)
+  remove(id: Uint8Array): boolean {
+    return this.#statement('DELETE FROM RECORDS WHERE id = ?').run(id).changes > 0
   }
 
   has(id: Uint8Array): boolean {
@@ -364,14 +405,19 @@ class RecordTable {
 
   totals(): Group[] {
     return this.#statement(
-      `SELECT publisher, shelf, deleted, mine, count(*) AS count, sum(size) AS bytes FROM RECORDS
+      `SELECT publisher, shelf, deleted, mine, count(*) AS count, sum(size) AS bytes, sum(cost) AS cost FROM RECORDS
          GROUP BY publisher, shelf, deleted, mine`,
     ).all() as Group[]
   }
 
-  /** Records of a kind that are neither expired nor deletions. */
-  list(kind: string, now: number): SignedRecord[] {
-    return this.#records('SELECT bytes FROM RECORDS WHERE kind = ? AND expires > ? AND deleted = 0', kind, now)
+  /** Records of a kind that are neither expired nor deletions. Each is a query of its own, so the table may change in between. */
+  *list(kind: string, name: string | undefined, now: () => number): Generator<SignedRecord> {
+    const [which, values] = name === undefined ? ['kind = ?', [kind]] : ['kind = ? AND name = ?', [kind, name]]
+    const next = this.#statement(
+      `SELECT rowid, bytes FROM RECORDS WHERE ${which} AND rowid > ? AND expires > ? AND deleted = 0 ORDER BY rowid LIMIT 1`,
+    )
+    for (let row = next.get(...values, 0, now()); row; row = next.get(...values, row.rowid as number, now()))
+      yield* readable(row.bytes as Uint8Array)
   }
 
   /** Records of a kind that were made here, expired or not. */
@@ -412,7 +458,7 @@ function toRow(row: RawRow): Row {
 }
 
 /** A record stored by an older agent may break a newer rule. It is then ignored until it expires. */
-function readable(bytes: Uint8Array): SignedRecord[] {
+export function readable(bytes: Uint8Array): SignedRecord[] {
   try {
     return [parseRecord(bytes)]
   } catch (error) {

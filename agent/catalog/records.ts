@@ -2,8 +2,8 @@
  * The catalog's store: all known records of one network, including this node's own. A closed network holds only its members' records.
  *
  * The contents depend on the records and the clock, not on arrival order: the higher rank wins for each key, expired records are dropped,
- * and a publisher over its limit keeps its newest records. Stores that see the same records therefore converge (unless strangers fill the
- * whole store: see bounds.ts).
+ * and a publisher over its limit keeps its newest records. Stores that see the same records therefore converge (unless the
+ * whole store is full: see bounds.ts).
  *
  * Others decide how many records expire or lose their place at once, so those are removed in slices (chore.ts). Reads skip expired
  * records meanwhile, though digests may still count them, which only costs a comparison.
@@ -30,10 +30,11 @@ import type { Log } from '../log.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { Bounds, type Fullness, fullest } from './bounds.ts'
 import { Chore, STEP_BYTES } from './chore.ts'
+import { costOf } from './cost.ts'
 import { Positions } from './positions.ts'
 import { type Proof, Proofs } from './proofs.ts'
 import type { ExpiryRange, Key, Row } from './record-tables.ts'
-import { RecordTables } from './record-tables.ts'
+import { RecordTables, readable } from './record-tables.ts'
 import { UsedPublishers } from './used-publishers.ts'
 
 /** A deletion outlives its target by this margin, so that a node with a slow clock cannot resurrect it. */
@@ -94,8 +95,9 @@ export class Records implements Disposable {
   readonly #received = new Map<Acceptance, number>()
   /** Keys that an index may still hold, although their records are gone. */
   #lost: Key[] = []
-  /** The size of all records removed or replaced since the start. */
+  /** The size and the cost of all records removed or replaced since the start. */
   #removedBytes = 0
+  #removedCost = 0
   /** The highest seq that this publisher is known to have used. */
   #lastSeq: number
   /** No record expires before this time. */
@@ -189,12 +191,15 @@ export class Records implements Disposable {
   get(publisher: Uint8Array, kind: string, name: string): SignedRecord | undefined {
     const held = this.#tables.at({ publisher, kind, name })
     const bytes = held && !held.deleted && held.expires > this.now() ? this.fetch(held.id) : undefined
-    return bytes && parseRecord(bytes)
+    return bytes && readable(bytes)[0]
   }
 
-  /** All live records of a kind, without deletions, in no order. */
-  list(kind: string): SignedRecord[] {
-    return this.#tables.list(kind, this.now())
+  /**
+   * The live records of a kind, or those with one name, without deletions and in no order. Each is read and decoded when it is reached.
+   * Others decide how many there are, and a decoded body can take a hundred times its size: keep only what a schema has parsed.
+   */
+  list(kind: string, name?: string): IteratorObject<SignedRecord> {
+    return this.#tables.list(kind, name, this.now)
   }
 
   /** This node's records that have not been deleted, including expired ones. */
@@ -438,19 +443,20 @@ export class Records implements Disposable {
   ) {
     const { publisher, kind, name } = record
     if (held) this.#tables.remove(held)
+    const end = { bytes: this.#removedBytes + record.bytes.byteLength, cost: this.#removedCost + costOf(record) }
     this.#removedBytes += held?.size ?? 0
+    this.#removedCost += held?.cost ?? 0
     this.#tables.insert(record, how.mine)
     this.#nextExpiry = Math.min(this.#nextExpiry, record.expires)
     this.#post({ publisher, kind, name, record, cause: how.cause }, changes)
     // A record makes room for itself, at its sender's cost, so the store cannot outgrow the sweep, which evicts the rest.
-    const end = this.#removedBytes + record.bytes.byteLength - (held?.size ?? 0)
     this.#evictUntil(end, () => this.#bounds.surplusOf(publisher, this.#tables.shelfOf(kind)), changes)
     for (const leaving of this.#bounds.stored(publisher)) this.#positions.changed(leaving)
     this.#evictUntil(end, () => (this.#bounds.isOverfull ? this.#bounds.nextEvicted() : undefined), changes)
   }
 
-  #evictUntil(removedBytes: number, next: () => Row | undefined, changes: Change[]): void {
-    while (this.#removedBytes < removedBytes) {
+  #evictUntil(removed: { bytes: number; cost: number }, next: () => Row | undefined, changes: Change[]): void {
+    while (this.#removedBytes < removed.bytes || this.#removedCost < removed.cost) {
       const row = next()
       if (!row) return
       this.#drop(row, 'evicted', changes)
@@ -461,6 +467,7 @@ export class Records implements Disposable {
     const { publisher, kind, name } = row
     this.#tables.remove(row)
     this.#removedBytes += row.size
+    this.#removedCost += row.cost
     this.#bounds.removed(publisher)
     this.#post({ publisher, kind, name, record: undefined, cause }, changes)
   }

@@ -118,7 +118,7 @@ export function roomWarnings(
     }
     // The open network makes room by itself.
     if (records.isClosed && store.share >= NEARLY_FULL) {
-      const message = `the network "${name}" is running out of room: its members have published ${store.text}`
+      const message = `the network "${name}" is running out of room: its members have published ${store.text}; when it is full, those with the most lose their oldest`
       warnings.push({ code: 'network.nearly-full', message, next })
     }
   }

@@ -11,6 +11,7 @@ import type { Delegation } from '../../protocols/membership/certificate.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { DELEGATION_KIND, type DelegationBody, delegationIn } from '../../protocols/records/delegation.ts'
 import { LEASE_MS_MAX, type SignedRecord } from '../../protocols/records/record.ts'
+import { gradually } from '../catalog/chore.ts'
 import type { Records } from '../catalog/records.ts'
 import { reasonOf } from '../error.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -53,7 +54,7 @@ export class Delegations implements Disposable {
 
   static start(options: DelegationsOptions): Delegations {
     const delegations = new Delegations(options)
-    for (const record of options.records.list(DELEGATION_KIND)) delegations.#take(record)
+    delegations.#stop.push(gradually(options.records.list(DELEGATION_KIND), (record) => delegations.#take(record)))
     delegations.#publish()
     return delegations
   }
@@ -87,10 +88,9 @@ export class Delegations implements Disposable {
     this.#due = undefined
     try {
       const now = records.now()
-      const published = Map.groupBy(records.list(DELEGATION_KIND), ({ name }) => name)
       for (const delegation of membership.delegations()) {
         const name = hexOf(delegation.id)
-        if (!this.#isWanted(delegation, published.get(name) ?? [], now)) continue
+        if (!this.#isWanted(delegation, records.list(DELEGATION_KIND, name), now)) continue
         const body: DelegationBody = { v: 1, delegation: delegation.bytes }
         records.put({ kind: DELEGATION_KIND, name, body, leaseMs: Math.min(delegation.notAfter - now, LEASE_MS_MAX) })
       }
@@ -100,7 +100,7 @@ export class Delegations implements Disposable {
   }
 
   /** Whether it is still valid, and all records of it are missing or expiring. */
-  #isWanted(delegation: Delegation, published: readonly SignedRecord[], now: number): boolean {
+  #isWanted(delegation: Delegation, published: IteratorObject<SignedRecord>, now: number): boolean {
     const { revocations } = this.#options.membership
     const { subject, notAfter, bytes } = delegation
     if (notAfter <= now || revocations.endsDelegation(delegation, now) || revocations.isRevoked(subject)) return false

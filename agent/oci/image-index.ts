@@ -170,13 +170,12 @@ export class ImageIndex {
     this.#statement('DELETE FROM image_words WHERE rowid = ?').run(row.image)
   }
 
-  /** Offers `add` the stored records that have no row, such as those that an earlier version could not read. */
-  fillMissing(add: (key: ImageKey) => void): void {
-    const sql = `SELECT publisher, name FROM main.records r WHERE kind = 'oci-tag' AND NOT EXISTS
-      (SELECT 1 FROM image_tags a WHERE a.publisher = r.publisher AND a.name = r.name)`
-    transaction(this.#db, () => {
-      for (const key of this.#statement(sql).all() as ImageKey[]) add(key)
-    })
+  /** The stored records that have no row, such as those that an earlier version could not read. Each is found on demand. */
+  *missing(): Generator<ImageKey> {
+    const next =
+      this.#statement(`SELECT rowid, publisher, name FROM main.records r WHERE kind = 'oci-tag' AND rowid > ? AND deleted = 0
+      AND NOT EXISTS (SELECT 1 FROM image_tags a WHERE a.publisher = r.publisher AND a.name = r.name) ORDER BY rowid LIMIT 1`)
+    for (let row = next.get(0); row; row = next.get(row.rowid as number)) yield row as ImageKey
   }
 
   /** Completes the rows that an earlier version wrote. */

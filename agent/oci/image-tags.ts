@@ -21,10 +21,11 @@ import {
   ociTagName,
 } from '../../protocols/oci-tag/oci-tag.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
+import { gradually } from '../catalog/chore.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
-import type { Database } from '../state/database.ts'
+import { type Database, transaction } from '../state/database.ts'
 import { ImageIndex, type ImageKey, type ImageRow } from './image-index.ts'
 
 /** Renewer renews a tag's record halfway through its lease. */
@@ -102,6 +103,7 @@ export class ImageTags implements Disposable {
   readonly #index: ImageIndex
   readonly #mayPush: ImageTagsOptions['mayPush']
   readonly #listeners = new Set<(repository: string, reference: string) => void>()
+  readonly #stopFilling: () => void
   readonly #stop: () => void
 
   constructor({ db, records, nodes, mayPush }: ImageTagsOptions) {
@@ -111,9 +113,14 @@ export class ImageTags implements Disposable {
     this.#mayPush = mayPush
     this.#index = new ImageIndex(db, (publisher, repository) => this.#isAuthorized(publisher, repository))
     this.#index.fillPrivacy((key) => this.#open(key)?.body.private === true)
-    this.#index.fillMissing((key) =>
-      this.#apply({ ...key, kind: OCI_TAG_KIND, record: records.get(key.publisher, OCI_TAG_KIND, key.name) }),
-    )
+    this.#stopFilling = gradually(this.#index.missing(), (key) => {
+      const record = records.get(key.publisher, OCI_TAG_KIND, key.name)
+      try {
+        if (record && bodyOf(record)) transaction(db, () => this.#apply({ ...record, record }))
+      } catch {
+        // Probably a full disk. The next start tries again.
+      }
+    })
     records.addIndex((change) => this.#apply(change))
     records.dropLost(this.#index.lost())
     this.#stop = records.onChange((changes) => {
@@ -127,6 +134,7 @@ export class ImageTags implements Disposable {
   }
 
   [Symbol.dispose](): void {
+    this.#stopFilling()
     this.#stop()
     this.#listeners.clear()
   }

@@ -51,6 +51,7 @@ export type InstancesOptions = {
 type Known = {
   readonly publisher: Uint8Array
   readonly peerId: string
+  /** Without the offer's unknown fields, which may be large. */
   readonly body: ServiceBody
   readonly id: string
   readonly expires: number
@@ -63,6 +64,8 @@ export class Instances implements Disposable {
   readonly #steadyMs: () => number
   /** By service, then by publisher. */
   readonly #known = new Map<string, Map<string, Known>>()
+  /** How many of them each publisher has. */
+  readonly #counts = new Map<string, number>()
   /** Caches whether a publisher may offer a service to this node. Cleared when the policy or the members change. */
   readonly #allowed = new Map<string, boolean>()
   readonly #offline = new OfflineInstances<Known>(({ peerId }) => this.#options.isConnected(peerId))
@@ -164,13 +167,15 @@ export class Instances implements Disposable {
     this.#offline.delete(`${key} ${name}`)
     const wasAway = this.#away.delete(`${key} ${name}`)
     if (body === undefined) return this.#drop(name, key, { isWithdrawn: true }) || wasAway
-    if (before === undefined && this.#countOf(key) >= OFFERS_PER_NODE_MAX) return false
+    if (before === undefined && (this.#counts.get(key) ?? 0) >= OFFERS_PER_NODE_MAX) return false
+    if (before === undefined) this.#count(key, 1)
+    const { node, service, proto, port, labels, weight, since } = body.offer
     const id = instanceCid(body.offer).toString()
     const { issued, expires } = record
     const known: Known = {
       publisher,
       peerId: peerIdOf(publisher),
-      body,
+      body: { ...body, offer: { node, service, proto, port, labels, weight, since } },
       id,
       expires,
       receivedMs: this.#steadyMs(),
@@ -183,14 +188,17 @@ export class Instances implements Disposable {
     return before?.id !== id || before.body.state !== body.state
   }
 
-  #countOf(publisher: string): number {
-    return this.#known.values().reduce((sum, all) => sum + Number(all.has(publisher)), 0)
+  #count(publisher: string, change: number): void {
+    const count = (this.#counts.get(publisher) ?? 0) + change
+    if (count === 0) this.#counts.delete(publisher)
+    else this.#counts.set(publisher, count)
   }
 
   #drop(service: string, key: string, { isWithdrawn = false, isAway = false }): boolean {
     const all = this.#known.get(service)
     const instance = all?.get(key)
     if (instance !== undefined) {
+      this.#count(key, -1)
       const seenMs = isWithdrawn ? this.#steadyMs() : instance.receivedMs
       this.#offline.add(`${key} ${service}`, { instance, seenMs, isWithdrawn })
       if (isAway && this.#away.size < AWAY_MAX) this.#away.set(`${key} ${service}`, instance)

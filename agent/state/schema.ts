@@ -10,7 +10,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'address-range': 1,
   'artifact-pins': 1,
   artifacts: 2,
-  catalog: 2,
+  catalog: 3,
   content: 5,
   'content-lies': 1,
   'content-notes': 1,

@@ -68,8 +68,8 @@ export class VolumeCatalog implements Disposable {
     this.#network = network
     this.#inventory = inventory
     this.#signer = signer
-    for (const record of [...records.own(VOLUME_KIND), ...records.list(VOLUME_KIND)])
-      this.hear(peerIdOf(record.publisher), record.name, record)
+    for (const all of [records.own(VOLUME_KIND), records.list(VOLUME_KIND)])
+      for (const record of all) this.hear(peerIdOf(record.publisher), record.name, record)
     for (const { network: id, key, entry } of inventory.list()) {
       if (id !== network.id || this.own(key) !== undefined) continue
       this.#set(self, key, { seq: 0, entry })

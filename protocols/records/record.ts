@@ -35,7 +35,7 @@ export const OPEN_NETWORK: Uint8Array = createHash('sha256').update('undernet op
 
 const VERSION = 1
 const DOMAIN = Buffer.from('undernet/record/1\0')
-const SIGNATURE_BYTES = 64
+export const SIGNATURE_BYTES = 64
 /** Keys are kept parsed, since the same publishers come again and again; making one costs a fifth of a verification. */
 const KEYS_KEPT_MAX = 1_024
 /** The 12 bytes that make a raw Ed25519 key a SubjectPublicKeyInfo (RFC 8410). */

@@ -20,6 +20,7 @@ import {
   readPart,
 } from '../../../protocols/records/filter.ts'
 import type { PublisherFilter } from '../../artifacts/artifact-index.ts'
+import { gradually } from '../../catalog/chore.ts'
 import type { Nodes } from '../../catalog/nodes.ts'
 import type { Change, Records } from '../../catalog/records.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
@@ -63,6 +64,7 @@ export class Filters implements Disposable {
   readonly #options: FiltersOptions
   /** By peer id, excluding this node. */
   readonly #stores = new Map<string, StoreOf>()
+  readonly #stopLoading: () => void
   readonly #unlisten: () => void
   #memoryBytes = 0
 
@@ -70,13 +72,14 @@ export class Filters implements Disposable {
     const { records } = options
     this.network = hexOf(records.network)
     this.#options = options
-    for (const record of records.list(FILTER_KIND)) this.#apply({ ...record, record })
+    this.#stopLoading = gradually(records.list(FILTER_KIND), (record) => this.#apply({ ...record, record }))
     this.#unlisten = records.onChange((changes) => {
       for (const change of changes) if (change.kind === FILTER_KIND) this.#apply(change)
     })
   }
 
   [Symbol.dispose](): void {
+    this.#stopLoading()
     this.#unlisten()
   }
 

@@ -40,6 +40,7 @@ const say = ({ records }: Node, name: string) => records.put({ kind: 'note', nam
 const names = ({ records }: Node) =>
   records
     .list('note')
+    .toArray()
     .map(({ name }) => name)
     .sort()
 

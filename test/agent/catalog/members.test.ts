@@ -20,7 +20,11 @@ const network = new TestNetwork(START_MS)
 const [alice, bob] = [ephemeralNodeKey(), ephemeralNodeKey()]
 const note = (key: NodeKey, said: Said = {}) => recordBy(key, { network: network.id, ...said })
 const take = ({ records }: ClosedStore, ...list: SignedRecord[]) => records.acceptAll(list.map(({ bytes }) => bytes))
-const notesOf = ({ records }: ClosedStore) => records.list('note').map(({ name }) => name)
+const notesOf = ({ records }: ClosedStore) =>
+  records
+    .list('note')
+    .toArray()
+    .map(({ name }) => name)
 
 afterEach(() => void vi.useRealTimers())
 

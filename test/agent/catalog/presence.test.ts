@@ -186,7 +186,7 @@ describe('addresses', () => {
     expect(nodes.get(store.key.peerId)?.addresses).toEqual([here])
     using open = makeStore()
     using _other = Presence.start({ ...options, records: open.records })
-    expect(open.records.list('presence')[0]?.body).not.toHaveProperty('addresses')
+    expect(open.records.list('presence').toArray()[0]?.body).not.toHaveProperty('addresses')
   })
 
   it('are told when they change, and of those who are there already; what cannot be dialled is left out', () => {
@@ -234,9 +234,9 @@ describe('renewing', () => {
     using store = makeStore()
     store.records.put({ kind: 'note', name: 'a', body: 1, leaseMs: leases.note })
     store.clock.at += 40 * DAY_MS
-    expect(store.records.list('note')).toEqual([])
+    expect(store.records.list('note').toArray()).toEqual([])
     using _renewer = Renewer.start({ records: store.records, leases, log: store.log })
-    const expires = () => store.records.list('note')[0]?.expires
+    const expires = () => store.records.list('note').toArray()[0]?.expires
     expect(expires()).toBe(store.clock.at + leases.note)
     const first = expires()
     store.clock.at += 14 * DAY_MS
@@ -254,9 +254,9 @@ describe('renewing', () => {
       store.records.put({ kind: 'note', name: `n${nth}`, body: 1, leaseMs: leases.note })
     store.clock.at += 40 * DAY_MS
     using _renewer = Renewer.start({ records: store.records, leases, log: store.log })
-    expect(store.records.list('note').length).toBeLessThan(120)
+    expect(store.records.list('note').toArray().length).toBeLessThan(120)
     vi.advanceTimersByTime(1_000)
-    expect(store.records.list('note')).toHaveLength(120)
+    expect(store.records.list('note').toArray()).toHaveLength(120)
     expect(store.log.entries).toEqual([{ event: 'records.renewed', fields: { kind: 'note', count: 120 } }])
   })
 

@@ -22,8 +22,8 @@ describe('accepting records', () => {
     expect(store.records.accept(record.bytes)).toBe('new')
     expect(store.records.accept(record.bytes)).toBe('known')
     expect(store.records.get(alice.publicKey, 'note', 'a')).toMatchObject({ body: { x: 1 }, seq: record.seq })
-    expect(store.records.list('note')).toHaveLength(1)
-    expect(store.records.list('other')).toEqual([])
+    expect(store.records.list('note').toArray()).toHaveLength(1)
+    expect(store.records.list('other').toArray()).toEqual([])
   })
 
   it('lets the higher seq win, whichever comes first', () => {
@@ -54,7 +54,7 @@ describe('accepting records', () => {
     const deletion = recordBy(alice, { seq: 2, deleted: true })
     expect(store.records.accept(deletion.bytes)).toBe('new')
     expect(store.records.get(alice.publicKey, 'note', 'a')).toBeUndefined()
-    expect(store.records.list('note')).toEqual([])
+    expect(store.records.list('note').toArray()).toEqual([])
     expect(Buffer.compare(store.records.fetch(deletion.id) ?? new Uint8Array(), deletion.bytes)).toBe(0)
   })
 
@@ -130,7 +130,7 @@ describe('equivocation', () => {
   it('is noticed between two names too, where both stay', () => {
     using store = makeStore()
     store.records.acceptAll([recordBy(alice, { seq: 5 }).bytes, recordBy(alice, { seq: 5, name: 'b' }).bytes])
-    expect(store.records.list('note')).toHaveLength(2)
+    expect(store.records.list('note').toArray()).toHaveLength(2)
     expect(store.records.proofs()).toHaveLength(1)
   })
 
@@ -159,9 +159,9 @@ describe('expiry', () => {
     const empty = stateOf(store)
     store.records.accept(recordBy(alice, { leaseMs }).bytes)
     store.clock.at += leaseMs - 1
-    expect(store.records.list('note')).toHaveLength(1)
+    expect(store.records.list('note').toArray()).toHaveLength(1)
     store.clock.at += 1
-    expect(store.records.list('note')).toEqual([])
+    expect(store.records.list('note').toArray()).toEqual([])
     expect(store.records.get(alice.publicKey, 'note', 'a')).toBeUndefined()
     expect(stateOf(store)).toBe(empty)
     expect(store.records.counts()).toEqual({ records: 0, publishers: 0, bytes: 0 })
@@ -184,7 +184,7 @@ describe('expiry', () => {
     const empty = stateOf(store)
     store.records.put({ kind: 'note', name: 'mine', body: 1, leaseMs: 2 * DAY_MS })
     store.clock.at += 3 * DAY_MS
-    expect(store.records.list('note')).toEqual([])
+    expect(store.records.list('note').toArray()).toEqual([])
     expect(stateOf(store)).toBe(empty)
     expect(store.records.own('note')).toHaveLength(1)
   })

@@ -45,7 +45,7 @@ it('records that expire together are hidden at once, and removed a few at a time
   expect(view.count('artifact_words')).toBeGreaterThan(0)
   for (const words of ['', 'wordy', 'word', 'f9']) expect(view.artifacts.search(words, 20).artifacts).toEqual([])
   expect(view.artifacts.meanings('f9')).toEqual([])
-  expect(view.records.list(ARTIFACT_KIND)).toEqual([])
+  expect(view.records.list(ARTIFACT_KIND).toArray()).toEqual([])
   expect(view.records.positions(stranger.publicKey)).toEqual([])
   await until(() => view.count('artifact_words') === 0)
   expect(view.records.counts().records).toBe(0)

@@ -37,12 +37,12 @@ describe('replication over libp2p', () => {
     await join(a.host, b.host)
     await join(c.host, b.host)
     say(a, 'first')
-    await until(() => c.records.list('note').length === 1)
+    await until(() => c.records.list('note').toArray().length === 1)
     for (let nth = 0; nth < 300; nth++) say(c, `n${nth}`, nth % 30 === 0 ? new Uint8Array(60_000) : nth)
     const late = await startNode()
     await join(late.host, a.host)
     await until(() => new Set([...nodes, late].map(stateOf)).size === 1, 30_000)
-    expect(late.records.list('note')).toHaveLength(301)
+    expect(late.records.list('note').toArray()).toHaveLength(301)
   })
 
   it('ends with a peer that sends a gigabyte for a record, or garbage, and stays up for others', async () => {

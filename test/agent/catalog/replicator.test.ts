@@ -13,6 +13,7 @@ const agree = (nodes: readonly FakeNode[]) => new Set(nodes.map(stateOf)).size =
 const names = ({ records }: FakeNode) =>
   records
     .list('note')
+    .toArray()
     .map(({ name }) => name)
     .sort()
 

@@ -40,14 +40,19 @@ it('optional records take an eighth of the room at most, stay up to date, and ex
   using store = makeClosedStore(network)
   const { records } = store
   for (let nth = 0; nth < 100; nth++) records.putOptional(tag(nth))
-  expect(records.list('oci-tag')).toHaveLength(10)
+  expect(records.list('oci-tag').toArray()).toHaveLength(10)
   records.putOptional(tag(0, 'moved'))
   expect(records.get(records.publisher, 'oci-tag', '0')?.body).toBe('moved')
   expect(records.own('oci-tag')).toEqual([])
   store.clock.at += DAY_MS
   records.sweep()
   records.putOptional(tag('new'))
-  expect(records.list('oci-tag').map(({ name }) => name)).toEqual(['new'])
+  expect(
+    records
+      .list('oci-tag')
+      .toArray()
+      .map(({ name }) => name),
+  ).toEqual(['new'])
 })
 
 it('too many listings displace only older listings, in any order', () => {
@@ -57,8 +62,11 @@ it('too many listings displace only older listings, in any order', () => {
     using store = makeClosedStore(network)
     const first = [memberRecord(network, key), recordBy(key, { seq: 0, network: network.id })]
     store.records.acceptAll([...first, ...order].map(({ bytes }) => bytes))
-    const kept = store.records.list('oci-tag').map(({ seq }) => seq)
+    const kept = store.records
+      .list('oci-tag')
+      .toArray()
+      .map(({ seq }) => seq)
     expect([kept.length, Math.min(...kept)]).toEqual([160, 41])
-    expect(store.records.list('note')).toHaveLength(1)
+    expect(store.records.list('note').toArray()).toHaveLength(1)
   }
 })

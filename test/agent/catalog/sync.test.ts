@@ -107,7 +107,7 @@ describe('one comparison', () => {
     fill(two, [recordBy(bob), recordBy(alice, { name: 'c', seq: 3 })])
     expect(await sync(one, two)).toMatchObject({ received: 2, accepted: 2, refused: 0, clockOffsetMs: 0 })
     expect(stateOf(one)).toBe(stateOf(two))
-    expect(one.records.list('note')).toHaveLength(4)
+    expect(one.records.list('note').toArray()).toHaveLength(4)
   })
 
   it('costs one small exchange when both agree', async () => {
@@ -127,7 +127,7 @@ describe('one comparison', () => {
     fill(two, [recordBy(alice, { seq: 1, body: large })])
     const { sentBytes } = await sync(one, two)
     expect(stateOf(one)).toBe(stateOf(two))
-    expect(two.records.list('note')[0]?.seq).toBe(2)
+    expect(two.records.list('note').toArray()[0]?.seq).toBe(2)
     expect(sentBytes).toBeLessThan(66_000)
     fill(one, [recordBy(alice, { seq: 3, body: large })])
     expect((await sync(two, one)).sentBytes).toBeLessThan(66_000)
@@ -140,7 +140,7 @@ describe('one comparison', () => {
     fill(one, [recordBy(alice, { seq: 1 })])
     fill(two, [recordBy(alice, { seq: 1 }), recordBy(alice, { seq: 2, deleted: true })])
     await sync(one, two)
-    expect(one.records.list('note')).toEqual([])
+    expect(one.records.list('note').toArray()).toEqual([])
     expect(stateOf(one)).toBe(stateOf(two))
   })
 
@@ -319,7 +319,7 @@ describe('stores of a closed network', () => {
     expect(await sync(two, one, { refused: two.refused })).toMatchObject({ received: 4, refused: 0 })
     expect(await sync(one, three, { refused: one.refused })).toMatchObject({ refused: 0 })
     expect([stateOf(two), stateOf(three)].map((state) => state.length)).toEqual([8_192, 8_192])
-    expect(three.records.list('note')).toHaveLength(2)
+    expect(three.records.list('note').toArray()).toHaveLength(2)
   })
 
   it('do not fetch a stranger’s records again, until the members change', async () => {
@@ -439,7 +439,7 @@ describe('a member with more listings than fit in one list', () => {
     using newcomer = makeClosedStore(network, { clock })
     list(large)
     await sync(newcomer, large)
-    expect(newcomer.records.list('artifact')).toHaveLength(COUNT)
+    expect(newcomer.records.list('artifact').toArray()).toHaveLength(COUNT)
     expect((await sync(newcomer, large)).sentBytes).toBeLessThan(5_000)
 
     large.records.remove('artifact', 'n1400')
@@ -457,7 +457,7 @@ describe('a member with more listings than fit in one list', () => {
     list(large)
     await sync(large, early, { over: { sliceDigests: () => expect.unreachable() } })
     expect(early.members.isMember(large.key.publicKey)).toBe(true)
-    expect(early.records.list('artifact')).toHaveLength(PUBLISHER_RECORDS_MAX - 1)
+    expect(early.records.list('artifact').toArray()).toHaveLength(PUBLISHER_RECORDS_MAX - 1)
   })
 
   it('loses its other records at once when revoked, and its listings in batches', async () => {
@@ -467,8 +467,8 @@ describe('a member with more listings than fit in one list', () => {
     large.records.put({ kind: 'note', name: 'a', body: 1, leaseMs: DAY_MS })
     await sync(other, large)
     other.membership.learn(revocationOf(network, large.key.publicKey))
-    expect(other.records.list('note')).toEqual([])
-    await until(() => other.records.list('artifact').length === 0)
+    expect(other.records.list('note').toArray()).toEqual([])
+    await until(() => other.records.list('artifact').toArray().length === 0)
     expect(await sync(other, large, { over: { sliceDigests: () => expect.unreachable() } })).toMatchObject({
       received: 0,
     })

@@ -25,7 +25,7 @@ function start({ db, key, clock }: Pick<Home, 'db' | 'key' | 'clock'>, membershi
     records[Symbol.dispose]()
   }
   onTestFinished(stop)
-  return { records, stop, log, said: () => records.list(DELEGATION_KIND) }
+  return { records, stop, log, said: () => records.list(DELEGATION_KIND).toArray() }
 }
 
 function makePair() {
