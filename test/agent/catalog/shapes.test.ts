@@ -21,7 +21,7 @@ it('a list reads each record when it is reached, and selects by name', () => {
   for (const name of ['a', 'b', 'c']) records.accept(recordBy(stranger, { name }).bytes)
   expect(records.list('note', 'b').toArray()).toMatchObject([{ name: 'b' }])
   const list = records.list('note')
-  expect(list.next().value?.name).toBe('a')
+  expect(list.next().value).toMatchObject({ name: 'a' })
   records.accept(recordBy(stranger, { name: 'b', seq: Date.now(), deleted: true }).bytes)
   expect(list.toArray()).toMatchObject([{ name: 'c' }])
 })

@@ -150,7 +150,7 @@ describe('a downgrade', () => {
     expect(() => openDatabase(path)).toThrow(
       expect.objectContaining({
         code: 'failed',
-        message: `the state in ${path} was written by a newer agent (catalog 7, known here: 2); this version would lose data`,
+        message: `the state in ${path} was written by a newer agent (catalog 7, known here: 3); this version would lose data`,
         next: expect.stringContaining(`\`agent restore --before-upgrade\` goes back to the state of ${day}`),
       }),
     )
