@@ -66,6 +66,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     gate,
     relays: new RelayTransport(),
     quic: undefined,
+    strangers: { hold: () => undefined, turn: async () => undefined },
     // What the open network runs is not what is measured.
     open: false,
   })

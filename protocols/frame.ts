@@ -47,6 +47,13 @@ type Duplex = Pick<
   | 'writeBufferLength'
 >
 
+const turns = new WeakMap<Duplex, () => Promise<void> | undefined>()
+
+/** Makes the stream's reader wait for `turn` before it gets each frame, so that the work that follows can be charged to the sender. */
+export function paceFrames(stream: Duplex, turn: () => Promise<void> | undefined): void {
+  turns.set(stream, turn)
+}
+
 /** Encodes one frame: varint length, then `payload`. */
 export function encodeFrame(payload: Uint8Array): Uint8Array {
   const prefix = varint.encodingLength(payload.byteLength)
@@ -91,7 +98,14 @@ export class Frames {
     const length = await this.#readPrefix(signal)
     if (length === undefined) return undefined
     if (length > bytesMax) throw new WireError('too-large', `a frame of ${length} bytes; the limit is ${bytesMax}`)
-    return this.readBytes(length, signal)
+    const frame = await this.readBytes(length, signal)
+    await turns.get(this.#stream)?.()
+    return frame
+  }
+
+  /** Yields to the event loop during long work on the peer's input, which is then charged like a frame. */
+  async turn(): Promise<void> {
+    await (turns.get(this.#stream)?.() ?? nextTurn())
   }
 
   /** Exactly `count` bytes, which the caller has bounded. @throws {WireError} `closed` */

@@ -26,7 +26,7 @@ import type { Log } from '../log.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { PeerLimits } from './peer-limits.ts'
 import type { Records } from './records.ts'
-import { acceptInTurns, isFault, RefusedIds, type SyncStore, syncWith } from './sync.ts'
+import { acceptInTurns, isDeaf, isFault, RefusedIds, type SyncStore, syncWith } from './sync.ts'
 
 /** Time between syncs with random peers. */
 const INTERVAL_MS = 30_000
@@ -51,9 +51,6 @@ const WAIT_MS_MAX = 20_000
 const SESSION_MS_MAX = 180_000
 /** Per sync: 10,000 publishers in batches of 256, plus pages of records. */
 const REQUESTS_MAX = 4_096
-
-/** A peer that refused this many offers and took none will refuse them again: see DEAF_MS. A single one may just have expired. */
-const DEAF_REFUSED_MIN = 16
 
 export type Gossip = {
   /** How many peers it was sent to. */
@@ -249,10 +246,10 @@ export class Replicator implements AsyncDisposable {
         turn: () => this.#turn(peerId),
         signal,
       })
+      if (isDeaf(result)) this.#limits.noteDeaf(peerId)
       await frames.close(signal)
       this.#limits.noteSync(peerId, true)
       const { received, accepted, refused, clockOffsetMs } = result
-      if (refused >= DEAF_REFUSED_MIN && accepted === 0) this.#limits.noteDeaf(peerId)
       if (clockOffsetMs !== undefined) this.#limits.noteClock(peerId, clockOffsetMs)
       if (received + accepted + refused > 0)
         this.#log.debug({ peerId, received, accepted, refused }, 'records.compared')

@@ -31,6 +31,13 @@ const PUBLISHERS_ASKED_MAX = 256
 const SLICES_ASKED_MAX = 16
 /** After transferring this many of a publisher's records in vain (a full store, a wrong clock), the rest can wait. */
 const WASTED_MAX = 1_024
+/** Records offered per session, apart from slices. Their ids are held in memory, and a peer can claim to lack all of them. */
+const OFFERS_MAX = 20_000
+/** A peer is deaf once it has refused this many offers, since a few may just have expired, and this many for each that it accepted. */
+const DEAF_REFUSED_MIN = 16
+const DEAF_REFUSED_PER_ACCEPTED = 3
+/** Time spent on one response before yielding to the event loop. */
+const TURN_MS = 5
 /** Records verified and stored before yielding to the event loop: about 10 ms. */
 const TURN_RECORDS = 48
 /** Large records, added or displaced, end a turn sooner: indexing the paths of the largest closure takes 20 ms. */
@@ -119,7 +126,7 @@ export class RefusedIds {
  * @throws {WireError} for what the peer did wrong.
  */
 export async function syncWith(requester: RecordsAsker, store: SyncStore, options: SyncOptions): Promise<SyncResult> {
-  const { signal } = options
+  const { turn, signal } = options
   const asked = store.now()
   const summary = await requester.summary(store.network, asked, signal)
   const rttMs = store.now() - asked
@@ -131,23 +138,30 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
 
   const session = { ...options, requester, store, result, fetchedBytes: 0, offeredBytes: 0 }
   const reported = await requester.publishers(buckets, signal)
-  const differing = differingPublishers(store, buckets, reported)
+  const differing = await differingPublishers(session, buckets, reported)
   const offers: Uint8Array[] = []
   for (let at = 0; at < differing.length && session.fetchedBytes < SESSION_BYTES_MAX; ) {
     const batch = differing.slice(at, at + PUBLISHERS_ASKED_MAX)
     const lists = await requester.positions(batch, signal)
     const wanted: Uint8Array[] = []
-    for (const [nth, theirs] of lists.entries()) {
+    await eachInTurns(lists.entries(), turn, ([nth, theirs]) => {
+      const hasRoom = options.isOffering && offers.length < OFFERS_MAX
+      if (theirs.length === 0 && !hasRoom) return
       const { newer, older } = compare(store.positions(batch[nth] ?? new Uint8Array()), theirs)
       wanted.push(...newer)
-      offers.push(...older)
-    }
+      if (hasRoom) offers.push(...older)
+    })
     at += lists.length
     await fetchAll(session, wanted)
   }
   await offerAll(session, offers)
   for (const one of reported) if (store.isClosed && one.count > POSITIONS_MAX) await syncSlices(session, one)
   return result
+}
+
+/** Whether the peer refuses most offers, because its store is full or its clock is wrong. It can still fetch what it wants. */
+export function isDeaf({ accepted, refused }: SyncResult): boolean {
+  return refused >= DEAF_REFUSED_MIN && refused > DEAF_REFUSED_PER_ACCEPTED * accepted
 }
 
 async function syncSlices(session: Session, { publisher, digest }: PublisherDigest): Promise<void> {
@@ -187,6 +201,18 @@ export async function acceptInTurns(
   return all
 }
 
+/** For lists whose length or cost a peer decides. */
+async function eachInTurns<T>(list: Iterable<T>, turn: () => Promise<void>, work: (one: T) => void): Promise<void> {
+  let startedMs = performance.now()
+  for (const one of list) {
+    if (performance.now() - startedMs >= TURN_MS) {
+      await turn()
+      startedMs = performance.now()
+    }
+    work(one)
+  }
+}
+
 function oneTurn(list: readonly Uint8Array[], from: number): Uint8Array[] {
   const batch: Uint8Array[] = []
   let sizeBytes = 0
@@ -214,7 +240,10 @@ export function isFault(acceptance: Acceptance): boolean {
 /** Fetches and stores those that are missing, page by page. Returns how many it requested. */
 async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> {
   const { requester, store, refused, turn, signal } = session
-  const wanted = newer.filter((id) => !refused.has(id, store.now()) && !store.has(id))
+  const wanted: Uint8Array[] = []
+  await eachInTurns(newer, turn, (id) => {
+    if (!refused.has(id, store.now()) && !store.has(id)) wanted.push(id)
+  })
   let at = 0
   while (at < wanted.length && session.fetchedBytes < SESSION_BYTES_MAX) {
     const ids = wanted.slice(at, at + ASKED_MAX)
@@ -223,10 +252,13 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
     const records = answered.filter((bytes) => bytes !== null)
     const { epoch } = refused
     const acceptances = await acceptInTurns(store, records, turn)
-    // By their own ids: a peer that answers with other records must not get the requested ones refused.
-    const notTaken = records.filter((_, nth) => acceptances[nth] !== 'new').map(parseRecord)
-    // Records refused before a membership change may be acceptable now.
-    if (refused.epoch === epoch) for (const { id } of notTaken) refused.add(id, store.now())
+    const notTaken = records.filter((_, nth) => acceptances[nth] !== 'new')
+    await eachInTurns(notTaken, turn, (bytes) => {
+      // Records refused before a membership change may be acceptable now.
+      if (refused.epoch !== epoch) return
+      // By their own ids: a peer that answers with other records must not get the requested ones refused.
+      refused.add(parseRecord(bytes).id, store.now())
+    })
     const received = records.filter((_, nth) => acceptances[nth] === 'new')
     session.fetchedBytes += records.reduce((sum, bytes) => sum + bytes.byteLength, 0)
     session.result.received += received.length
@@ -238,7 +270,7 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
 /** Returns how many it sent. */
 async function offerAll(session: Session, ids: Uint8Array[]): Promise<number> {
   const { requester, store, result, isOffering, signal } = session
-  if (!isOffering) return 0
+  if (!isOffering || isDeaf(result)) return 0
   let sent = 0
   const records = ids.values().flatMap((id) => [store.fetch(id)].filter((bytes) => bytes !== undefined))
   for (const page of offerPages(records)) {
@@ -248,6 +280,7 @@ async function offerAll(session: Session, ids: Uint8Array[]): Promise<number> {
     result.refused += refused
     session.offeredBytes += page.reduce((sum, bytes) => sum + bytes.byteLength, 0)
     sent += page.length
+    if (isDeaf(result)) break
   }
   return sent
 }
@@ -259,16 +292,21 @@ function differingDigests(ours: Uint8Array, theirs: Uint8Array): number[] {
   return Array.from({ length: ours.byteLength / DIGEST_BYTES }, (_, nth) => nth).filter(differs)
 }
 
-function differingPublishers(store: SyncStore, buckets: Uint8Array, theirs: PublisherDigest[]): Uint8Array[] {
-  const ours = new Map(store.publishers(buckets).map((one) => [hexOf(one.publisher), one]))
+async function differingPublishers(
+  { store, turn }: Session,
+  buckets: Uint8Array,
+  theirs: PublisherDigest[],
+): Promise<Uint8Array[]> {
+  const ours = new Map<string, PublisherDigest>()
+  await eachInTurns(store.publishers(buckets), turn, (one) => ours.set(hexOf(one.publisher), one))
   const differing = new Map<string, Uint8Array>()
-  for (const { publisher, digest } of theirs) {
+  await eachInTurns(theirs, turn, ({ publisher, digest }) => {
     const name = hexOf(publisher)
     const mine = ours.get(name)
     const isDifferent = mine ? Buffer.compare(mine.digest, digest) !== 0 : store.takes(publisher)
     if (isDifferent) differing.set(name, publisher)
     ours.delete(name)
-  }
+  })
   for (const [name, { publisher }] of ours) differing.set(name, publisher)
   return [...differing.values()]
 }

@@ -21,6 +21,7 @@ import {
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { guardIntake, Turns } from './limits/gossip-intake.ts'
+import { dropOverflow, keepStreams, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
 
 type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[string]
 
@@ -28,8 +29,6 @@ type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[stri
 export const MESSAGE_BYTES_MAX = 72 * 1024
 /** One RPC may carry several messages, or the ids of 5,000. */
 const RPC_BYTES_MAX = 4 * 1024 * 1024
-/** Waiting to be sent to one peer. A peer that falls further behind loses the stream, and catches up by replication. */
-const QUEUED_BYTES_MAX = 8 * 1024 * 1024
 /** Memory for one peer's subscriptions; each costs its name plus 1 KiB. */
 const TOPIC_BYTES_PER_PEER_MAX = 64 * 1024
 /** Ids of recent messages, 34 bytes each, offered to a peer that joins. */
@@ -102,6 +101,8 @@ export function makeGossip(components: GossipSubComponents): GossipSub {
   const pubsub = gossipsub(GOSSIP_OPTIONS)(components)
   pubsub.addEventListener('gossipsub:graft', ({ detail }) => offerRecent(pubsub, detail))
   guardIntake(pubsub, RPC_BYTES_MAX)
+  dropOverflow(pubsub, RPC_BYTES_MAX)
+  keepStreams(pubsub, (peer) => components.connectionManager.getConnections(peer))
   return pubsub
 }
 

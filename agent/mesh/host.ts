@@ -158,6 +158,7 @@ export class Host implements Streams, AsyncDisposable {
       gate,
       relays,
       quic,
+      strangers: strangersTime,
       open: options.open,
       metrics: options.metrics,
     })
@@ -299,7 +300,9 @@ export class Host implements Streams, AsyncDisposable {
     for (let tries = 1; ; tries++) {
       const connection = await this.#connect(peer, signal)
       try {
-        return await connection.newStream(protocol, { signal, runOnLimitedConnection: true })
+        const stream = await connection.newStream(protocol, { signal, runOnLimitedConnection: true })
+        this.#strangersTime.pace(stream, connection)
+        return stream
       } catch (cause) {
         signal.throwIfAborted()
         // Retry if the connection lost to a simultaneous dial, closed gracefully, or the peer restarted.

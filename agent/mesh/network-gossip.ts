@@ -16,7 +16,7 @@ import type { NetworkScope } from './network-streams.ts'
 /** One round trip on an existing connection. */
 const OPEN_MS_MAX = 10_000
 
-type Scope = Pick<NetworkScope, 'onPeer' | 'onPeerGone' | 'openStream' | 'handle' | 'unhandle'>
+type Scope = Pick<NetworkScope, 'onPeer' | 'onPeerGone' | 'connected' | 'openStream' | 'handle' | 'unhandle'>
 
 export class NetworkGossip implements AsyncDisposable {
   readonly #gossip: GossipSub
@@ -30,13 +30,15 @@ export class NetworkGossip implements AsyncDisposable {
   static async start(key: Pick<NodeKey, 'libp2pKey'>, scope: Scope): Promise<NetworkGossip> {
     const privateKey = key.libp2pKey
     const registrar = new ScopeRegistrar(scope)
-    const parts: Pick<GossipSubComponents, 'privateKey' | 'peerId' | 'logger'> & { registrar: unknown } = {
+    const parts: Pick<GossipSubComponents, 'privateKey' | 'peerId' | 'logger'> &
+      Record<'registrar' | 'connectionManager', unknown> = {
       privateKey,
       peerId: peerIdFromPrivateKey(privateKey),
       registrar,
+      connectionManager: registrar,
       logger: SILENT,
     }
-    // The peer store and the connection manager are for peers that other peers recommend: see `doPX`, which is off.
+    // The peer store and dialling are for peers that other peers recommend: see `doPX`, which is off.
     const gossip = makeGossip(parts as GossipSubComponents)
     // Not an option, but public in the class, 17.x; read when it starts.
     ;(gossip as unknown as { protocols: string[] }).protocols = [multicodec]
@@ -58,7 +60,7 @@ export class NetworkGossip implements AsyncDisposable {
 
 type Startable = { start(): Promise<void>; stop(): Promise<void> }
 
-/** Stands in for libp2p's registrar, with the scope's protocols and members. */
+/** Stands in for libp2p's registrar and connection manager, with the scope's protocols and members. */
 class ScopeRegistrar implements Disposable {
   readonly #scope: Scope
   readonly #topologies = new Map<string, Topology>()
@@ -95,6 +97,11 @@ class ScopeRegistrar implements Disposable {
 
   unregister(id: string): void {
     this.#topologies.delete(id)
+  }
+
+  getConnections(peer: PeerId): MemberConnection[] {
+    const peerId = peer.toString()
+    return this.#scope.connected().includes(peerId) ? [this.#connection(peerId)] : []
   }
 
   /** Starts reporting members, including connected ones. Gossipsub ignores reports while it is starting. */

@@ -19,8 +19,11 @@ import {
   type Peer,
   type PeerId,
   type PeerStore,
+  type Stream,
+  type StreamMiddleware,
 } from '@libp2p/interface'
 import { type KadDHT, kadDHT, MessageType, type QueryEvent } from '@libp2p/kad-dht'
+import { peerIdFromString } from '@libp2p/peer-id'
 import { type Ping, ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import type { Multiaddr } from '@multiformats/multiaddr'
@@ -32,7 +35,7 @@ import { makeGossip } from './gossip.ts'
 import { mergeInLibp2p } from './limits/chunks.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
-import { inputGuards, KAD_PROTOCOL } from './limits/stream-input.ts'
+import { inputGuards, KAD_PROTOCOL, type Strangers } from './limits/stream-input.ts'
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { withBufferLimits } from './limits/yamux-buffers.ts'
 import { BoundedDatastore } from './peering/datastore.ts'
@@ -73,6 +76,8 @@ const ASKED_MAX = 3
 const KAD_REFRESH_MS = 60 * 60_000
 /** Per response: twice what a lookup wants. They are drawn at random, so that neither the first nor the last to announce can hide the rest. */
 const PROVIDERS_LISTED_MAX = 40
+/** Peers of a response that are processed in one turn, at about a millisecond each. */
+const TURN_PEERS = 10
 
 export type Services = {
   identify: Identify
@@ -93,6 +98,8 @@ export type StackOptions = {
   relays: Pick<RelayTransport, 'factory'>
   /** Undefined on platforms without QUIC. */
   quic: Pick<Quic, 'factory'> | undefined
+  /** Charges strangers for their responses in libp2p's own protocols. */
+  strangers: Strangers
   /** Whether to take part in the open network: its DHT and its gossip. */
   open: boolean
   /** Receives libp2p's own metrics. */
@@ -156,11 +163,14 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       identifyPush: identifyPush(),
       // Each open for one round trip: the DHT, `agent ping` and its impatient user at once.
       ping: ping({ maxInboundStreams: 8, maxOutboundStreams: 8 }),
-      ...(options.open && { dht: makeDht, pubsub: makeGossip }),
+      ...(options.open && {
+        dht: (components: DhtComponents) => makeDht(components, options.strangers),
+        pubsub: makeGossip,
+      }),
     },
   })) as unknown as Libp2p<Services>
   // `node.use` does not work: libp2p appends the handler to the registered list for every inbound stream.
-  componentsOf(node).registrar.getMiddleware = inputGuards
+  componentsOf(node).registrar.getMiddleware = (protocol) => inputGuards(protocol, options.strangers)
   guardPeerStore(node)
   limitNegotiation(componentsOf(node))
   mergeInLibp2p()
@@ -238,7 +248,7 @@ export async function findNeighbours(node: Libp2p<Services>, signal: AbortSignal
 
 type DhtComponents = Parameters<ReturnType<typeof kadDHT>>[0]
 
-function makeDht(components: DhtComponents): KadDHT {
+function makeDht(components: DhtComponents, strangers: Strangers): KadDHT {
   const dht = kadDHT({
     protocol: KAD_PROTOCOL,
     // The default waits for a public address, and drops private ones.
@@ -253,18 +263,29 @@ function makeDht(components: DhtComponents): KadDHT {
   })(connectedOnly(components))
   const parts = dht as unknown as KadParts
   parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
-  filterResponses(parts, () => components.addressManager.getAddresses())
+  filterResponses(parts, components, strangers)
   limitProviders(parts)
   return dht
 }
 
-/** A lookup resolves and dials the addresses in a response directly, bypassing the peer store. */
-function filterResponses({ network }: KadParts, own: () => Multiaddr[]): void {
-  const exchange = network._writeReadMessage.bind(network)
-  network._writeReadMessage = async (...request) => {
-    const response = await exchange(...request)
-    for (const peer of [...response.closer, ...response.providers])
-      peer.multiaddrs = fromStranger(peer.multiaddrs, base58btc.baseEncode(peer.id), own).map(({ bytes }) => bytes)
+/**
+ * Filters the addresses in a response, which a lookup resolves and dials directly, bypassing the peer store. Reports the peers in the sender's turns: the
+ * library would report them all at once, which takes over half a second for the largest response.
+ */
+function filterResponses({ network }: KadParts, components: DhtComponents, strangers: Strangers): void {
+  const own = () => components.addressManager.getAddresses()
+  const exchange = network._writeReadMessage.bind({ safeDispatchEvent: () => undefined })
+  network._writeReadMessage = async (stream, ...request) => {
+    const connection = components.connectionManager.getConnections().find(({ streams }) => streams.includes(stream))
+    const response = await exchange(stream, ...request)
+    response.providers = sample(response.providers, PROVIDERS_LISTED_MAX)
+    for (const [nth, peer] of [...response.closer, ...response.providers].entries()) {
+      if (nth % TURN_PEERS === 0) await strangers.turn(connection)
+      const peerId = base58btc.baseEncode(peer.id)
+      const multiaddrs = fromStranger(peer.multiaddrs, peerId, own)
+      peer.multiaddrs = multiaddrs.map(({ bytes }) => bytes)
+      network.safeDispatchEvent('peer', { detail: { id: peerIdFromString(peerId), multiaddrs } })
+    }
     return response
   }
 }
@@ -278,7 +299,7 @@ function limitProviders({ providers, rpc }: KadParts): void {
   handler.peerStore = { get: (id) => peerStore.get(id).catch(() => ({ id, addresses: [] })) }
 }
 
-function sample(peers: PeerId[], count: number): PeerId[] {
+function sample<One>(peers: One[], count: number): One[] {
   return peers
     .map((peer) => ({ peer, rank: Math.random() }))
     .sort((a, b) => a.rank - b.rank)
@@ -345,7 +366,8 @@ type KadParts = {
 type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }
 
 type KadNetwork = {
-  _writeReadMessage(...request: unknown[]): Promise<{ closer: KadPeer[]; providers: KadPeer[] }>
+  safeDispatchEvent(type: 'peer', event: { detail: { id: PeerId; multiaddrs: Multiaddr[] } }): void
+  _writeReadMessage(stream: Stream, ...request: unknown[]): Promise<{ closer: KadPeer[]; providers: KadPeer[] }>
   sendRequest(
     to: PeerId,
     message: { type: MessageType; key: Uint8Array },
@@ -355,7 +377,7 @@ type KadNetwork = {
 
 /** libp2p's parts, which its interface does not show (public in the class, 3.x). */
 type Components = Negotiators & {
-  registrar: { getMiddleware: typeof inputGuards }
+  registrar: { getMiddleware(protocol: string): StreamMiddleware[] }
   connectionManager: { reconnectQueue: { stop(): void } }
   addressManager: { confirmObservedAddr(address: Multiaddr, options: { type: 'transport' }): void }
   transportManager: {

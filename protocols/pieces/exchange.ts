@@ -9,7 +9,7 @@ import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import { FRAME_BYTES_MAX, type Frames } from '../frame.ts'
 import { LIST_STATEMENT_BYTES_MAX } from './list-statement.ts'
-import { BLOB_BYTES_MAX, HASH_BYTES, merkleRoot, PIECE_BYTES, pieceCount, rangeBytes } from './tree.ts'
+import { BLOB_BYTES_MAX, HASH_BYTES, merkleRootInTurns, PIECE_BYTES, pieceCount, rangeBytes } from './tree.ts'
 
 export const PIECES_PROTOCOL = '/undernet/pieces/1'
 /** Digests in one question: a closure's NARs in a few round trips. */
@@ -197,7 +197,8 @@ export class PieceAsker {
     }
     const hashes = Buffer.concat(parts)
     if (hashes.byteLength !== count * HASH_BYTES) throw new WireError('malformed', 'a piece list of the wrong length')
-    if (Buffer.compare(merkleRoot(hashes), first.root) !== 0)
+    const root = await merkleRootInTurns(hashes, () => this.#frames.turn())
+    if (Buffer.compare(root, first.root) !== 0)
       throw new WireError('mismatch', 'a piece list whose root is not the one that was stated')
     return { ...first, hashes }
   }

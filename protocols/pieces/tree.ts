@@ -11,6 +11,8 @@ export const PIECE_BYTES = 256 * 1024
 export const HASH_BYTES = 32
 /** 256 GiB: the list of a blob's piece hashes is then 32 MiB, which a node can still hold in memory. */
 export const BLOB_BYTES_MAX = 2 ** 38
+/** Hashes computed in one turn of the event loop: a few milliseconds. */
+const STEP_HASHES = 2_048
 
 export function pieceCount(sizeBytes: number): number {
   return Math.ceil(sizeBytes / PIECE_BYTES)
@@ -32,6 +34,24 @@ export function pieceHash(hashes: Uint8Array, index: number): Uint8Array {
 
 /** The root of concatenated piece hashes: the hash itself if there is one, zeros if there are none. */
 export function merkleRoot(hashes: Uint8Array): Uint8Array {
+  const steps = merkleSteps(hashes)
+  for (;;) {
+    const step = steps.next()
+    if (step.done) return step.value
+  }
+}
+
+/** Like `merkleRoot`, for a peer's list: the longest takes seconds. */
+export async function merkleRootInTurns(hashes: Uint8Array, turn: () => Promise<void>): Promise<Uint8Array> {
+  const steps = merkleSteps(hashes)
+  for (;;) {
+    const step = steps.next()
+    if (step.done) return step.value
+    await turn()
+  }
+}
+
+function* merkleSteps(hashes: Uint8Array): Generator<void, Uint8Array> {
   let level = hashes
   let padding: Uint8Array = new Uint8Array(HASH_BYTES)
   if (level.byteLength === 0) return padding
@@ -39,6 +59,7 @@ export function merkleRoot(hashes: Uint8Array): Uint8Array {
     const parents = Math.ceil(level.byteLength / HASH_BYTES / 2)
     const above = new Uint8Array(parents * HASH_BYTES)
     for (let at = 0; at < parents; at++) {
+      if ((at + 1) % STEP_HASHES === 0) yield
       const pair = level.subarray(at * 2 * HASH_BYTES, (at + 1) * 2 * HASH_BYTES)
       above.set(sha256(pair.byteLength === HASH_BYTES ? Buffer.concat([pair, padding]) : pair), at * HASH_BYTES)
     }

@@ -3,7 +3,7 @@
  * stream that violates the protocol but leaves it open, so the peer can keep sending gigabytes.
  *
  * Here a peer's stream is paused while its last RPC is processed, which slows fast senders and bounds the queue. Processing yields to the event loop
- * (`Turns`), and a stream that violates the protocol is reset.
+ * (`Turns`), and a stream that violates the protocol is reset. The peer may open another.
  */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { GossipSub } from '@libp2p/gossipsub'
@@ -27,18 +27,17 @@ type Internals = {
   acceptFrom(peerId: string): boolean
   /** Verifies, validates, caches and forwards one message. */
   handleReceivedMessage(from: PeerId, message: { topic: string }): Promise<void>
-  /** Called when a peer's stream cannot be decoded. */
-  handlePeerReadStreamError(error: Error, peerId: PeerId): void
+  /** Called when a peer's stream is reset or cannot be decoded. */
+  handlePeerReadStreamError(): void
 }
 type Rpc = { subarray(): Uint8Array }
 
 /** To be called once, before it starts. Its options must have `awaitRpcHandler` and `awaitRpcMessageHandler`. */
 export function guardIntake(pubsub: GossipSub, rpcBytesMax: number): void {
   const insides = pubsub as unknown as Internals
-  const streamOf = (peerId: PeerId) => insides.streamsInbound.get(peerId.toString())?.rawStream
   const read = insides.pipePeerReadStream.bind(pubsub)
   insides.pipePeerReadStream = (peerId, rpcs) => {
-    const stream = streamOf(peerId)
+    const stream = insides.streamsInbound.get(peerId.toString())?.rawStream
     return read(peerId, stream ? oneByOne(rpcs, stream, rpcBytesMax) : rpcs)
   }
   const receive = insides.handleReceivedMessage.bind(pubsub)
@@ -51,11 +50,8 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number): void {
     await turns.take()
     if (insides.acceptFrom(from.toString())) await receive(from, message)
   }
-  const leave = insides.handlePeerReadStreamError.bind(pubsub)
-  insides.handlePeerReadStreamError = (error, peerId) => {
-    streamOf(peerId)?.abort(error)
-    leave(error, peerId)
-  }
+  // The library would forget the peer although it is still connected, which ends gossip in both directions. See gossip-output.ts.
+  insides.handlePeerReadStreamError = () => undefined
 }
 
 /** Yields one RPC at a time, pausing the stream while it is processed. */
@@ -68,15 +64,19 @@ async function* oneByOne(rpcs: AsyncIterable<Rpc>, stream: Stream, rpcBytesMax: 
   checkInput(stream, (data) => {
     queuedBytes += data.byteLength
   })
-  for await (const rpc of rpcs) {
-    setPaused(stream, true)
-    await turns.take()
-    const bytes = rpc.subarray()
-    checkRpc(bytes)
-    yield bytes
-    queuedBytes -= framed(bytes.byteLength)
-    // Resuming admits a whole window, however small this RPC was, so do it only if the next one may be incomplete.
-    if (queuedBytes < framed(rpcBytesMax)) setPaused(stream, false)
+  try {
+    for await (const rpc of rpcs) {
+      setPaused(stream, true)
+      await turns.take()
+      const bytes = rpc.subarray()
+      checkRpc(bytes)
+      yield bytes
+      queuedBytes -= framed(bytes.byteLength)
+      // Resuming admits a whole window, however small this RPC was, so do it only if the next one may be incomplete.
+      if (queuedBytes < framed(rpcBytesMax)) setPaused(stream, false)
+    }
+  } catch (error) {
+    stream.abort(error as Error)
   }
 }
 

@@ -3,11 +3,12 @@
  * rest stays unread, and flow control stops the peer.
  *
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members are never delayed.
- * Data on streams that this node opened is free, and waits only while strangers have used up their time.
+ * On streams that this node opened, each response is processed in a charged turn. Only its bytes are free, so that downloads stay fast.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interface'
+import { paceFrames } from '../../../protocols/frame.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
@@ -20,6 +21,8 @@ const PIECE_BYTES = 4 * 1024
 const BURST_MS = 1_000
 /** Charged for a TLS handshake, which native code performs later, where it cannot be measured. */
 const HANDSHAKE_MS = 2
+/** Peers that have disconnected share one range. Otherwise a stranger could leave its input behind for free. */
+const GONE = 'gone'
 
 type Work = () => void
 
@@ -42,8 +45,8 @@ export class StrangersTime {
 
   /** Resolves on this connection's turn. The caller's work is counted until it next waits, plus `laterMs` for what follows. */
   async turn(connection: Connection | undefined, laterMs = 0): Promise<void> {
-    if (connection === undefined || this.#isMember(connection)) return await nextTurn()
-    await new Promise<void>((resolve) => this.#add(groupOf(connection), resolve))
+    if (connection !== undefined && this.#isMember(connection)) return await nextTurn()
+    await new Promise<void>((resolve) => this.#add(connection === undefined ? GONE : groupOf(connection), resolve))
     this.#spend(laterMs, 0)
   }
 
@@ -69,19 +72,31 @@ export class StrangersTime {
     return promise
   }
 
+  /** For a stream that this node opened and reads with `Frames`: a stranger's responses wait for its turn. */
+  pace(stream: Stream, connection: Connection): void {
+    paceFrames(stream, () => (this.#isMember(connection) ? undefined : this.turn(connection)))
+  }
+
+  /** Holds all of a stranger's input on the stream until its turn. */
+  hold(stream: Stream, connection: Connection): void {
+    const range = groupOf(connection)
+    holdStream(
+      stream as unknown as Held,
+      () => this.#isMember(connection),
+      (work) => this.#add(range, work),
+      (work) => this.#cancel(range, work),
+    )
+  }
+
   /** Throttles unsolicited input on the connection for as long as the peer is a stranger. */
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
     const range = groupOf(connection)
-    const isMember = () => this.#isMember(connection)
-    const inTurn = (work: Work) => this.#add(range, work)
-    const cancel = (work: Work) => this.#cancel(range, work)
-    const hold = (stream: Stream) => holdStream(stream as unknown as Held, isMember, inTurn, cancel)
-    for (const stream of connection.streams) if (stream.direction === 'inbound') hold(stream)
-    muxer?.addEventListener('stream', ({ detail }) => hold(detail))
+    for (const stream of connection.streams) if (stream.direction === 'inbound') this.hold(stream, connection)
+    muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
     const account: Account = {
-      isMember,
-      inTurn,
+      isMember: () => this.#isMember(connection),
+      inTurn: (work) => this.#add(range, work),
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
       spend: (costMs, workedMs) => this.#spend(costMs, workedMs),
     }

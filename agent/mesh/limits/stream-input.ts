@@ -12,6 +12,7 @@ import {
   SIGNED_PEER_RECORD,
   VARINT,
 } from './protobuf.ts'
+import type { StrangersTime } from './strangers-time.ts'
 
 export const KAD_PROTOCOL = '/undernet/kad/1'
 
@@ -57,10 +58,23 @@ const LIMITS = new Map<string, Limits>([
   ['/ipfs/ping/1.0.0', { bytesMax: PING_BYTES_MAX }],
 ])
 
+export type Strangers = Pick<StrangersTime, 'hold' | 'turn'>
+
 /** The middleware that enforces a protocol's limits, in a new list each time. */
-export function inputGuards(protocol: string): StreamMiddleware[] {
+export function inputGuards(protocol: string, strangers: Strangers): StreamMiddleware[] {
   const limits = LIMITS.get(protocol)
-  return limits ? [(stream, connection, next) => next(guarded(stream, limits), connection)] : []
+  if (limits === undefined) return []
+  const guard: StreamMiddleware = (stream, connection, next) => {
+    // Inbound streams are held already.
+    if (limits[stream.direction] === KAD_RESPONSE) strangers.hold(stream, connection)
+    if (limits[stream.direction] === IDENTIFY) {
+      // The library closes the stream before it processes the messages, however the peer ended them.
+      const close = stream.close.bind(stream)
+      stream.close = (options) => close(options).finally(() => strangers.turn(connection))
+    }
+    next(guarded(stream, limits), connection)
+  }
+  return [guard]
 }
 
 /** Checks data on delivery rather than on arrival, because some may be buffered already. If `check` throws, the stream is reset. */

@@ -1,9 +1,9 @@
 /** One comparison between two stores over a stream, and what holds of any stores that compare with each other. */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import fc from 'fast-check'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import type { Records } from '../../../agent/catalog/records.ts'
-import { acceptInTurns, RefusedIds, type SyncResult, syncWith } from '../../../agent/catalog/sync.ts'
+import { acceptInTurns, isDeaf, RefusedIds, type SyncResult, syncWith } from '../../../agent/catalog/sync.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { answerRecords, type RecordHoldings, RecordsAsker } from '../../../protocols/records/exchange.ts'
@@ -31,7 +31,12 @@ const LINE = [
 async function sync(
   from: Pick<Store, 'records'>,
   to: Pick<Store, 'records'>,
-  options: { refused?: RefusedIds; isOffering?: boolean; over?: Partial<RecordHoldings> } = {},
+  options: {
+    refused?: RefusedIds
+    isOffering?: boolean
+    over?: Partial<RecordHoldings>
+    turn?: () => Promise<void>
+  } = {},
 ): Promise<SyncResult & { sentBytes: number }> {
   const [ours, theirs] = streamPair()
   let sentBytes = 0
@@ -57,7 +62,7 @@ async function sync(
     refused: options.refused ?? new RefusedIds(),
     isOffering: options.isOffering ?? true,
     onReceived: () => {},
-    turn: nextTurn,
+    turn: options.turn ?? nextTurn,
     signal,
   })
   await frames.close()
@@ -100,6 +105,40 @@ it('records are judged a few at a time, and others have their turn between', asy
 })
 
 describe('one comparison', () => {
+  it('yields between publishers that are slow to compare', async () => {
+    using one = makeStore()
+    using two = makeStore()
+    fill(
+      one,
+      Array.from({ length: 10 }, () => recordBy(ephemeralNodeKey())),
+    )
+    const events: string[] = []
+    vi.spyOn(one.records, 'positions').mockImplementation(() => {
+      for (const endMs = performance.now() + 6; performance.now() < endMs; );
+      events.push('compare')
+      return []
+    })
+    await sync(one, two, { turn: async () => void events.push('turn') })
+    expect(events.filter((event) => event === 'compare')).toHaveLength(10)
+    expect(events.join()).not.toContain('compare,compare')
+  })
+
+  it.each([
+    ['stops offering to a peer that refuses most', 1, true],
+    ['keeps offering to a peer that accepts a third', 12, false],
+  ])('%s', async (_what, accepted, isStopped) => {
+    using one = makeStore()
+    using two = makeStore()
+    const body = new Uint8Array(15_000)
+    fill(
+      one,
+      Array.from({ length: 100 }, () => recordBy(ephemeralNodeKey(), { body })),
+    )
+    const offer = vi.fn(async ({ length }: Uint8Array[]) => ({ accepted, refused: length - accepted }))
+    expect(isDeaf(await sync(one, two, { over: { offer } }))).toBe(isStopped)
+    expect(offer).toHaveBeenCalledTimes(isStopped ? 1 : 3)
+  })
+
   it('gives each what the other had', async () => {
     using one = makeStore()
     using two = makeStore()

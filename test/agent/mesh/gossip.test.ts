@@ -1,6 +1,7 @@
 /** Topics over real hosts on loopback: what is passed on, what is not, and what a late comer gets. */
 import { randomBytes } from 'node:crypto'
-import { describe, expect, test } from 'vitest'
+import type { Stream } from '@libp2p/interface'
+import { describe, expect, test, vi } from 'vitest'
 import { MESSAGE_BYTES_MAX, Topic, type Validate } from '../../../agent/mesh/gossip.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
@@ -14,6 +15,67 @@ function take(host: Host, validate: Validate = () => 'accept') {
   })
   return { topic, got }
 }
+
+async function gossiping() {
+  const [a, b] = await Promise.all([startHost(), startHost()])
+  const [ta, tb] = [take(a), take(b)]
+  await join(a, b)
+  await until('they gossip', () => [ta, tb].every(({ topic }) => topic.subscribers().length === 1))
+  const bothHear = async () => {
+    for (const { got } of [ta, tb]) got.length = 0
+    await until('both hear', async () => {
+      for (const { topic } of [ta, tb]) await topic.publish(randomBytes(8))
+      return [ta, tb].every(({ got }) => got.some(({ bytes }) => bytes.length === 8))
+    })
+  }
+  return { a, b, ta, tb, bothHear }
+}
+
+type Internals = {
+  streamsOutbound: Map<string, { rawStream: Stream }>
+  sendRpc(peerId: string, rpc: object): boolean
+}
+const insidesOf = (host: Host) => pubsubOf(host) as unknown as Internals
+const streamOf = (from: Host, to: Host) => insidesOf(from).streamsOutbound.get(to.peerId)?.rawStream
+
+describe('gossip to a connected peer', () => {
+  test('drops messages while the peer is behind, and keeps its stream', async () => {
+    const { a, b, ta, bothHear } = await gossiping()
+    const stream = streamOf(a, b)
+    const reached = await Promise.all(Array.from({ length: 160 }, () => ta.topic.publish(randomBytes(70_000))))
+    expect([reached[0], reached.at(-1)]).toEqual([1, 0])
+    await bothHear()
+    expect(stream?.status).toBe('open')
+  })
+
+  test('never exceeds the size of an RPC, however many messages the peer asks for', async () => {
+    const { a, b } = await gossiping()
+    const send = vi.spyOn(streamOf(a, b) as Stream, 'send').mockReturnValue(true)
+    const messages = Array(70).fill({ topic: '/test/topic', data: new Uint8Array(70_000) })
+    expect(insidesOf(a).sendRpc(b.peerId, { subscriptions: [], messages })).toBe(true)
+    expect(send.mock.calls[0]?.[0].byteLength).toBeLessThan(4 * 1024 * 1024)
+  })
+
+  test('resumes after both streams were reset', async () => {
+    const { a, b, bothHear } = await gossiping()
+    for (const stream of [streamOf(a, b), streamOf(b, a)]) stream?.abort(new Error('lost'))
+    await bothHear()
+  })
+
+  test('is retried less and less often if the peer refuses it', async () => {
+    const { a, b } = await gossiping()
+    const opened = vi.fn((stream: Stream) => stream.abort(new Error('no')))
+    await b.unhandle('/meshsub/1.2.0')
+    await b.handle('/meshsub/1.2.0', opened, { maxInboundStreams: 4 })
+    streamOf(a, b)?.abort(new Error('lost'))
+    const timesMs: number[] = []
+    for (const count of [1, 2, 3]) {
+      await until('it is retried', () => opened.mock.calls.length >= count)
+      timesMs.push(performance.now())
+    }
+    expect((timesMs[2] ?? 0) - (timesMs[0] ?? 0)).toBeGreaterThan(2_500)
+  })
+})
 
 describe('Topic', () => {
   test('a message passes over a node that accepts it, and arrives once', async () => {

@@ -1,4 +1,5 @@
 /** Gossip of a network over real hosts: it reaches members, over members, and a stranger neither hears nor says anything in it. */
+import type { Stream } from '@libp2p/interface'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { NetworkGossip } from '../../../agent/mesh/network-gossip.ts'
@@ -56,6 +57,25 @@ describe('gossip of a network', () => {
     await until('it arrives', () => gc?.got.length === 1 && heardInOpen.length === 1)
     expect([ga?.got, gb?.got, gc?.got, gs?.got, heardInOpen]).toEqual([[], ['secret'], ['secret'], [], ['public']])
     expect(gs?.subscribers()).toBe(0)
+  })
+
+  it('resumes after both streams were reset', async () => {
+    const home = makeNetwork()
+    const [a, b] = await Promise.all([startMember('a', [home]), startMember('b', [home])])
+    const both = [await gossip(a, home), await gossip(b, home)]
+    await join(a.host, b.host)
+    await until('they gossip', () => both.every((one) => one.subscribers() === 1))
+    for (const one of both) {
+      const { streamsOutbound } = one.gossip.pubsub as unknown as {
+        streamsOutbound: Map<string, { rawStream: Stream }>
+      }
+      for (const { rawStream } of streamsOutbound.values()) rawStream.abort(new Error('lost'))
+    }
+    let said = 0
+    await until('both hear', async () => {
+      for (const { topic } of both) await say(topic, String(said++))
+      return both.every(({ got }) => got.length > 0)
+    })
   })
 
   it('is not to be had by who knows its names', async () => {

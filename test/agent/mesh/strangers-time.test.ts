@@ -10,6 +10,7 @@ import type { Host } from '../../../agent/mesh/host.ts'
 import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import type { Raw } from '../../../agent/mesh/limits/held-connection.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
+import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
@@ -139,6 +140,48 @@ it('is handed on in pieces, and what a member sends as it comes', async () => {
   }
   expect(await largestOf(false)).toBeLessThanOrEqual(4_096)
   expect(await largestOf(true)).toBeGreaterThan(4_096)
+})
+
+describe('responses to this node', () => {
+  it.each([
+    ['a stranger', false, 40],
+    ['a member', true, 0],
+  ])('from %s take a turn each, or none, even when pipelined', async (_who, isMember, turns) => {
+    const key = ephemeralNodeKey()
+    const gate = Object.assign(openGate(key), { isMember: () => isMember })
+    const [host, peer] = await Promise.all([startHost({ key, gate }), startHost()])
+    const answer = (stream: Stream) => void stream.send(Buffer.concat(Array(40).fill(encodeFrame(Uint8Array.of(1)))))
+    await peer.handle('/test/ahead/1', answer, { maxInboundStreams: 1 })
+    const identified = Promise.all([host, peer].map((one) => new Promise((resolve) => one.onPeer(resolve))))
+    await join(host, peer)
+    await identified
+    const frames = new Frames(await host.openStream(peer.peerId, '/test/ahead/1', never))
+    using turn = vi.spyOn(StrangersTime.prototype, 'turn')
+    for (let nth = 0; nth < 40; nth++) await frames.read(never)
+    expect(turn.mock.calls.filter(([from]) => from?.remotePeer.toString() === peer.peerId)).toHaveLength(turns)
+  })
+
+  it('take turns in identify and in the DHT', async () => {
+    const [host, peer, other] = await Promise.all([startHost(), startHost(), startHost()])
+    using turn = vi.spyOn(StrangersTime.prototype, 'turn')
+    using hold = vi.spyOn(StrangersTime.prototype, 'hold')
+    const turns = () => turn.mock.calls.filter(([from]) => from?.remotePeer.toString() === peer.peerId).length
+    const identified = new Promise((resolve) => host.onPeer(resolve))
+    await join(host, peer)
+    await identified
+    expect(turns()).toBeGreaterThan(0)
+    await join(peer, other)
+    const found: string[] = []
+    host.onFound(({ peerId }) => found.push(peerId))
+    await until('the DHT names the third', async () => {
+      turn.mockClear()
+      await host.askPeers(never)
+      return found.includes(other.peerId)
+    })
+    expect(turns()).toBeGreaterThan(0)
+    const held = hold.mock.calls.map(([{ direction, protocol }]) => `${direction} ${protocol}`)
+    expect(held).toContain(`outbound ${KAD_PROTOCOL}`)
+  })
 })
 
 describe('the event loop goes on turning', () => {

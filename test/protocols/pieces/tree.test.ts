@@ -6,6 +6,7 @@ import {
   HASH_BYTES,
   isPiece,
   merkleRoot,
+  merkleRootInTurns,
   PIECE_BYTES,
   PieceHasher,
   pieceBytes,
@@ -107,4 +108,11 @@ describe('the piece tree', () => {
       }),
     )
   })
+})
+
+test('the root of a long list is computed in turns', async () => {
+  const hashes = Buffer.alloc(10_001 * HASH_BYTES, 'hashes!')
+  let turns = 0
+  expect(await merkleRootInTurns(hashes, async () => void turns++)).toEqual(merkleRoot(hashes))
+  expect(turns).toBe(3)
 })

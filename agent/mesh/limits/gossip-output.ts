@@ -1,0 +1,83 @@
+/**
+ * Keeps gossip flowing to each connected peer. By default gossipsub resets a stream whose queue overflows, and never opens another on the same connection.
+ *
+ * Here a peer that falls behind misses messages instead, and catches up by replication. A stream that is lost anyway is reopened with back-off.
+ */
+import type { GossipSub } from '@libp2p/gossipsub'
+import type { Connection, PeerId, Stream } from '@libp2p/interface'
+
+/** Waiting to be sent to one peer; above this the stream is reset. */
+export const QUEUED_BYTES_MAX = 8 * 1024 * 1024
+/** Messages are dropped above this, which leaves room for subscriptions and control messages. */
+const QUEUED_MESSAGE_BYTES_MAX = 6 * 1024 * 1024
+/** A message's author, signature, topic and framing. */
+const ENVELOPE_BYTES = 256
+/** The first attempt is made at the next heartbeat. The wait then doubles, until a stream has lasted for the longest wait. */
+const REOPEN_MS_MIN = 1_000
+const REOPEN_MS_MAX = 60_000
+
+/** Public in the class, though not in its interface (17.x). */
+type Internals = {
+  peers: Map<string, PeerId>
+  streamsOutbound: Map<string, { rawStream: Stream }>
+  /** False if nothing was sent. */
+  sendRpc(peerId: string, rpc: Rpc): boolean
+  /** Does nothing if there is a stream already. Never rejects. */
+  createOutboundStream(peer: PeerId, connection: Connection): Promise<void>
+  removePeer(peer: PeerId): void
+}
+type Rpc = { messages: { data?: Uint8Array }[]; control?: unknown }
+
+/** Drops the messages that do not fit in a peer's queue, or in one RPC: a peer can ask for thousands at once. */
+export function dropOverflow(pubsub: GossipSub, rpcBytesMax: number): void {
+  const insides = pubsub as unknown as Internals
+  const send = insides.sendRpc.bind(pubsub)
+  insides.sendRpc = (peerId, rpc) => {
+    const queuedBytes = insides.streamsOutbound.get(peerId)?.rawStream.writeBufferLength ?? 0
+    let roomBytes = Math.min(QUEUED_MESSAGE_BYTES_MAX - queuedBytes, rpcBytesMax / 2)
+    const messages = rpc.messages.filter(({ data }) => {
+      roomBytes -= (data?.byteLength ?? 0) + ENVELOPE_BYTES
+      return roomBytes >= 0
+    })
+    if (messages.length === rpc.messages.length) return send(peerId, rpc)
+    return (messages.length > 0 || rpc.control !== undefined) && send(peerId, { ...rpc, messages })
+  }
+}
+
+/** Reopens lost streams, and forgets peers that have no connection left. To be called once, before gossipsub starts. */
+export function keepStreams(pubsub: GossipSub, connectionsOf: (peer: PeerId) => Connection[]): void {
+  const insides = pubsub as unknown as Internals
+  const create = insides.createOutboundStream.bind(pubsub)
+  /** Peers whose stream is being opened, each with the connection to try next if one was reported meanwhile. */
+  const opening = new Map<string, Connection | undefined>()
+  const backoffs = new Map<string, { waitMs: number; dueMs: number }>()
+  const open = async (peer: PeerId, connection: Connection) => {
+    const peerId = peer.toString()
+    if (opening.has(peerId)) return void opening.set(peerId, connection)
+    for (let next: Connection | undefined = connection; next !== undefined; next = opening.get(peerId)) {
+      opening.set(peerId, undefined)
+      await create(peer, next)
+      // The library misses a reset that arrives while the stream opens.
+      if (insides.streamsOutbound.get(peerId)?.rawStream.status !== 'open') insides.streamsOutbound.delete(peerId)
+    }
+    opening.delete(peerId)
+  }
+  // The library opens one stream at a time, so a peer that stalls would hold up all others.
+  insides.createOutboundStream = async (peer, connection) => void open(peer, connection)
+  pubsub.addEventListener('gossipsub:heartbeat', () => {
+    const now = performance.now()
+    for (const [peerId, { dueMs }] of backoffs)
+      if (!insides.peers.has(peerId) || now > dueMs + REOPEN_MS_MAX) backoffs.delete(peerId)
+    for (const [peerId, peer] of insides.peers) {
+      if (insides.streamsOutbound.has(peerId) || opening.has(peerId)) continue
+      const connection = connectionsOf(peer).find(({ status }) => status === 'open')
+      const last = backoffs.get(peerId)
+      if (connection === undefined) insides.removePeer(peer)
+      else if (last === undefined || now >= last.dueMs) {
+        const waitMs = last === undefined ? REOPEN_MS_MIN : Math.min(REOPEN_MS_MAX, 2 * last.waitMs)
+        backoffs.set(peerId, { waitMs, dueMs: now + waitMs })
+        void open(peer, connection)
+      }
+    }
+  })
+}
