@@ -64,16 +64,18 @@ describe('gossip to a connected peer', () => {
 
   test('is retried less and less often if the peer refuses it', async () => {
     const { a, b } = await gossiping()
-    const opened = vi.fn((stream: Stream) => stream.abort(new Error('no')))
-    await b.unhandle('/meshsub/1.2.0')
-    await b.handle('/meshsub/1.2.0', opened, { maxInboundStreams: 4 })
-    streamOf(a, b)?.abort(new Error('lost'))
     const timesMs: number[] = []
-    for (const count of [1, 2, 3]) {
-      await until('it is retried', () => opened.mock.calls.length >= count)
-      timesMs.push(performance.now())
+    const refuse = (stream: Stream) => {
+      timesMs.unshift(performance.now())
+      stream.abort(new Error('no'))
     }
-    expect((timesMs[2] ?? 0) - (timesMs[0] ?? 0)).toBeGreaterThan(2_500)
+    await b.unhandle('/meshsub/1.2.0')
+    await b.handle('/meshsub/1.2.0', refuse, { maxInboundStreams: 4 })
+    streamOf(a, b)?.abort(new Error('lost'))
+    await until('a retry skips a heartbeat', () => {
+      const [lastMs = 0, beforeMs = lastMs] = timesMs
+      return lastMs - beforeMs > 1_900
+    })
   })
 })
 

@@ -20,7 +20,7 @@ const times = (count: number, bytes: Uint8Array) => Buffer.alloc(count * bytes.b
 
 /** Whether all of the input reaches the reader when it arrives in small chunks. */
 function passes(protocol: string, direction: string, input: Uint8Array): boolean {
-  const stream = Object.assign(new EventTarget(), { direction, abort: vi.fn() }) as unknown as Stream
+  const stream = Object.assign(new EventTarget(), { direction, close: vi.fn(), abort: vi.fn() }) as unknown as Stream
   void inputGuards(protocol, { hold: vi.fn(), turn: vi.fn() })[0]?.(stream, {} as never, vi.fn())
   let delivered = 0
   stream.addEventListener('message', ({ data }) => {
