@@ -70,7 +70,13 @@ export function inputGuards(protocol: string, strangers: Strangers): StreamMiddl
     if (limits[stream.direction] === IDENTIFY) {
       // The library closes the stream before it processes the messages, however the peer ended them.
       const close = stream.close.bind(stream)
-      stream.close = (options) => close(options).finally(() => strangers.turn(connection))
+      stream.close = async (options) => {
+        try {
+          await close(options)
+        } finally {
+          await strangers.turn(connection)
+        }
+      }
     }
     next(guarded(stream, limits), connection)
   }
