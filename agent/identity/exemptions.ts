@@ -10,11 +10,13 @@
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
 import { isKept, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
-import { sameBytes } from '../../protocols/membership/statement.ts'
+import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { hasLabels } from './issued-certificates.ts'
 import type { Membership } from './membership.ts'
 
+/** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
+export const EXEMPTED_MAX = 768
 /** How often one delegate may have revoked another, each time keeping fewer members, for all of that to survive. */
 const ENDINGS_KEPT_MAX = 4
 
@@ -77,19 +79,20 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     [...out.members, ...out.unknown],
     ([{ statement }]) => (delegates.has(hexOf(statement.key)) ? 'known' : 'others'),
   )
+  // Other members hold the first to arrive, and may have had no room for one that a thief backdated.
   const wanted = [
     ...new Set([
       ...own,
-      ...ofDelegates.flatMap((all) => [earliest(all), ...endingsOf(all)]),
-      ...out.members.map(earliest),
+      ...ofDelegates.flatMap((all) => [all[0], earliest(all), ...endingsOf(all)]),
+      ...out.members.map(([first]) => first),
       ...ended.certificates,
-      ...others.flatMap((all) => [earliest(all), ...endingsOf(all)]),
+      ...others.flatMap((all) => [all[0], earliest(all), ...endingsOf(all)]),
     ]),
   ]
-  const kept = wanted.slice(0, KEPT_MAX)
+  const kept = wanted.slice(0, EXEMPTED_MAX)
   const removals: Removal[] = []
   // A member can hide from this node, so unknown keys get their share.
-  for (const all of [...labelled.members, ...labelled.unknown.slice(0, KEPT_MAX)]) {
+  for (const all of [...labelled.members, ...labelled.unknown.slice(0, EXEMPTED_MAX)]) {
     const { key, labels = {} } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
     const lasting = lastingLabels(membership, { ...ended, certificates }, { key, labels }, chains, known.now)
@@ -97,7 +100,9 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     const isHarmless = all.every(
       (one) => hasLabels(lasting, one.statement.labels ?? {}) || isStillAllowed(membership, one, ended.limits),
     )
-    if (isHarmless && kept.length + all.length <= KEPT_MAX) kept.push(...all)
+    // One that is dated ahead would keep other delegates from changing the labels.
+    const isPast = all.every(({ statement }) => statement.issued <= known.now + SKEW_MS_MAX)
+    if (isHarmless && isPast && kept.length + all.length <= EXEMPTED_MAX) kept.push(...all)
     else removals.push({ key, labels: lasting, issued: removalDate(membership, all, known.now) })
   }
   return {

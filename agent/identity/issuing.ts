@@ -484,7 +484,8 @@ export class Issuer {
       )
       const fault = this.#faultOf(membership, chain, subject)
       if (fault === undefined) return chain
-      refusal = fault
+      const why = `"${name}" cannot get a new certificate until ten minutes after its issuer was revoked: try again then`
+      refusal = fault.fault === 'issuer-revoked' && renews.length > 0 ? { ...fault, why } : fault
     }
     return refusal
   }

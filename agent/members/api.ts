@@ -338,8 +338,8 @@ const revocationPlan = z.object({
   name: z.string().nullable(),
   /** The key is this node's. */
   own: z.boolean(),
-  /** Members it admitted, which would lose their membership too. */
-  outWith: z.array(named),
+  /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
+  outWith: z.array(named.extend({ sharesName: z.boolean() })),
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
 

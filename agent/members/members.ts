@@ -275,7 +275,9 @@ export class MemberRequests {
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       own: sameBytes(key, membership.self.key),
-      outWith: letIn.filter((one) => !kept.includes(one) && !sameBytes(one.key, key)).map(namedView),
+      outWith: letIn
+        .filter((one) => !kept.includes(one) && !sameBytes(one.key, key))
+        .map((one) => ({ ...namedView(one), sharesName: !this.#isMeant(membership, one) })),
     }
   }
 
@@ -293,7 +295,9 @@ export class MemberRequests {
     const issues =
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
     const kept =
-      request.keep === undefined ? keptBefore(membership, key, letIn) : this.#kept(letIn, request.keep, name ?? peerId)
+      request.keep === undefined
+        ? keptBefore(membership, key, letIn)
+        : this.#kept(membership, letIn, request.keep, name ?? peerId)
     const out = new Set(letIn.filter((member) => !kept.includes(member)).map((member) => hexOf(member.key)))
     const stay = certified.filter((member) => !out.has(hexOf(member.key)))
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
@@ -470,17 +474,23 @@ export class MemberRequests {
   }
 
   /** Selects which of the members that an issuer admitted are to stay. @throws {AgentError} `not-found`, `usage` */
-  #kept(letIn: readonly Known[], references: readonly string[], issuer: string): Known[] {
+  #kept(membership: Membership, letIn: readonly Known[], references: readonly string[], issuer: string): Known[] {
     if (references.includes('*')) return [...letIn]
     return references.map((reference) => {
-      const [only, ...others] = letIn.filter(({ key, name }) => name === reference || peerIdOf(key) === reference)
-      if (only === undefined)
-        throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
-      if (others.length === 0) return only
-      throw new AgentError('usage', `${issuer} admitted several members called ${reference}`, {
-        next: `Give the peer id: ${[only, ...others].map(({ key }) => peerIdOf(key)).join(' or ')}.`,
-      })
+      const { key } = this.#views.member(membership, reference)
+      const found = letIn.find((one) => sameBytes(one.key, key))
+      if (found !== undefined) return found
+      throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
     })
+  }
+
+  /** Whether the member's name means it, and nobody else. */
+  #isMeant(membership: Membership, { key, name }: Known): boolean {
+    try {
+      return sameBytes(this.#views.member(membership, name).key, key)
+    } catch {
+      return false
+    }
   }
 
   /** The notice for a name that is or was in use. */

@@ -24,6 +24,7 @@ import {
   type Form,
   isLabelValue,
   labelMap,
+  SKEW_MS_MAX,
   STATEMENT_BYTES_MAX,
   type StatementSigner,
   sameBytes,
@@ -158,6 +159,7 @@ export class Revocations {
   readonly #ofLabels = new Map<string, Revocation[]>()
   /** Caches those in force until the next addition, since every policy decision reads them. */
   readonly #labels = new Map<string, Revocation[]>()
+  /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
   readonly #perDelegate = new Map<string, number>()
   /** In order of arrival, with each new copy of a known one. */
@@ -196,8 +198,11 @@ export class Revocations {
     }
     if (scope === 'member' || scope === 'certificates') listOf(this.#ofMembers, key).push(revocation)
     if (scope === 'labels') insert(listOf(this.#ofLabels, key), revocation)
-    else if (delegation === undefined && scope !== 'certificates')
-      listOf(this.#ofSigned, key).push(endingOf(revocation))
+    else if (delegation === undefined && scope !== 'certificates') {
+      const endings = listOf(this.#ofSigned, key)
+      endings.push(endingOf(revocation))
+      endings.sort((a, b) => a.kept.size - b.kept.size)
+    }
     this.#labels.clear()
     this.#standing.clear()
     this.#arrived.push(revocation)
@@ -261,9 +266,9 @@ export class Revocations {
   against({ key, chain }: Holder): Revocation | undefined {
     const [own] = this.#inForce(key).asMember
     if (own !== undefined) return own
-    const { id, renews = [] } = chain.statement
+    const { id, issued, renews = [] } = chain.statement
     let ended = this.#endOf(chain)
-    for (const one of renews) ended ??= this.#endOf(signedOf(one, id), key)
+    for (const one of renews) ended ??= this.#endOf(signedOf(one, id), { key, issued })
     return ended
   }
 
@@ -325,17 +330,20 @@ export class Revocations {
   }
 
   /**
-   * The revocation that voids the statement, or by which another delegate has ended it. That delegate names a certificate by its id, but a
-   * renewal by the member's key: the next one has another id, and still depends on the revoked issuer.
+   * The revocation that voids the statement, or by which another delegate has ended it. That delegate names a certificate by its id, but future
+   * renewals by the member's key, since they still depend on the revoked issuer. An earlier one may be of a certificate that it never saw.
    */
-  #endOf(signed: Signed, keptAs = signed.statement.id): Revocation | undefined {
+  #endOf(signed: Signed, renewal?: { key: Uint8Array; issued: number }): Revocation | undefined {
     const { delegation, statement } = signed
     if (delegation === undefined) return undefined
     const { asMember, ofCertificates } = this.#inForce(statement.issuer)
+    // A member can have an issuer date its renewal ahead by the skew.
+    const isKeptByKey = (one: Revocation) =>
+      renewal !== undefined && renewal.issued > one.statement.issued + SKEW_MS_MAX && isKept(one, renewal.key)
     return (
       this.#voidedBy(signed) ??
       asMember.find((one) => isLate(statement, one)) ??
-      ofCertificates.find((one) => !isKept(one, keptAs))
+      ofCertificates.find((one) => !isKept(one, statement.id) && !isKeptByKey(one))
     )
   }
 

@@ -170,7 +170,10 @@ function Revoke({ network, member: { peerId, name, issues } }: Props) {
         </p>
       )}
       {value.outWith.length > 0 && (
-        <p class="caution">So do the machines that it admitted: {value.outWith.map((one) => one.name).join(', ')}.</p>
+        <p class="caution">
+          So do the machines that it admitted:{' '}
+          {value.outWith.map((one) => (one.sharesName ? one.peerId : one.name)).join(', ')}.
+        </p>
       )}
     </Form>
   )

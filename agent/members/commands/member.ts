@@ -337,11 +337,11 @@ function styleOf(member: MemberView | undefined): Style | undefined {
   return member && STATE_STYLES[member.state]
 }
 
-/** The names of the members that would be removed along with it. */
+/** What to call the members that would be removed along with it. A delegate can give its own key the name of another member. */
 function outWith({ outWith: all }: RevocationPlan, { keep }: RevokeOptions): string[] {
   const kept = keep === undefined ? [] : keptOf(keep)
   const isOut = (one: (typeof all)[number]) => !['*', one.name, one.peerId].some((word) => kept.includes(word))
-  return all.filter(isOut).map(({ name }) => printable(name))
+  return all.filter(isOut).map(({ name, peerId, sharesName }) => printable(sharesName ? peerId : name))
 }
 
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions): string {

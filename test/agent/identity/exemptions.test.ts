@@ -1,6 +1,7 @@
 /** What the root keeps, and what it signs, when it ends a delegate that has prepared for that. */
 import { describe, expect, it } from 'vitest'
-import { issueRevocation, KEPT_MAX, type RevocationFields } from '../../../protocols/membership/revocation.ts'
+import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
+import { issueRevocation, type RevocationFields } from '../../../protocols/membership/revocation.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, makeFounder, NOW } from './homes.ts'
 
@@ -60,13 +61,31 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     expect([labels, issued, reason]).toEqual([{}, NOW, undefined])
   })
 
+  it('leaves no statement dated ahead, even a harmless one', () => {
+    const { net, join, gate, ends } = makeNetwork()
+    const key = join('web', ADMIN)
+    gate.say({ key, scope: 'labels', labels: ADMIN, issued: NOW + 29 * DAY })
+    ends[how]()
+    expect(net.revocations.labelsOf(key)).toMatchObject({ labels: ADMIN, issued: NOW })
+  })
+
+  it('cannot replace an earlier revocation with a backdated one that other members lack', () => {
+    const { net, join, gate, ends } = makeNetwork()
+    const key = join('evil')
+    const honest = gate.sign({ key, scope: 'member', issued: NOW + 10 })
+    net.takeRevocation(honest.bytes)
+    gate.say({ key, scope: 'member', issued: NOW })
+    ends[how]()
+    expect(net.revocations.isVoid(honest)).toBe(false)
+  })
+
   it('never has the root revoke a member, so its revocations can be undone', () => {
     const { issuer, net, join, delegate, gate, ends } = makeNetwork()
     const [honest, thief] = [delegate('honest'), join('thief')]
     honest.say({ key: thief, scope: 'member', issued: NOW + 10 })
     const victims = [honest.key, net.self.key]
     for (const key of victims) for (const issued of [NOW, NOW + 1]) gate.say({ key, scope: 'member', issued })
-    ends[how](Array.from({ length: KEPT_MAX }, () => ({ ...net.chain })))
+    ends[how](Array.from({ length: EXEMPTED_MAX }, () => ({ ...net.chain })))
     const areOut = () => [thief, ...victims].map((key) => net.revocations.isRevoked(key))
     expect(areOut()).toEqual([true, true, false])
     issuer.revoke(net, { key: gate.key, scope: 'member', endsSigned: true })

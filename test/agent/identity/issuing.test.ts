@@ -2,6 +2,7 @@
 import { randomBytes } from 'node:crypto'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import type { Roll } from '../../../agent/identity/issuing.ts'
 import { memberNameFor, toMemberName } from '../../../agent/identity/member-names.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
@@ -9,7 +10,6 @@ import { hexOf } from '../../../protocols/hex.ts'
 import { type Chain, issueCertificate, type Refusal } from '../../../protocols/membership/certificate.ts'
 import { kindOf } from '../../../protocols/membership/exchange.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../../protocols/membership/policy.ts'
-import { KEPT_MAX } from '../../../protocols/membership/revocation.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from './homes.ts'
@@ -421,7 +421,7 @@ describe('a delegate', () => {
     const members = [join(1), join(2)]
     for (const one of members) revoke(one)
     // They leave room for one more.
-    const keeps = Array.from({ length: KEPT_MAX - 1 }, () => ({ ...home.chain }))
+    const keeps = Array.from({ length: EXEMPTED_MAX - 1 }, () => ({ ...home.chain }))
     founder.issuer.revoke(home, { key: key.publicKey, scope: 'member', keeps })
     expect([key.publicKey, ...members].map((one) => home.revocations.isRevoked(one))).toEqual([true, true, true])
     expect(strangers.some((one) => home.revocations.isRevoked(one))).toBe(false)

@@ -21,6 +21,9 @@ function makeNetwork() {
   const [guard, thief] = [delegate('guard'), delegate('thief')]
   const kept = thief.issuer.issue(thief.net, { subject: makeKey().publicKey, name: 'kept', labels: {} })
   clock.at += DAY
+  // A renewal of another certificate, which the member shows to nobody.
+  const admin = thief.issuer.issue(thief.net, { ...kept.statement, labels: { role: 'admin' } })
+  const hidden = root.issuer.renew(root.net, kept.statement.subject, admin) as Chain
   guard.issuer.revoke(guard.net, { key: thief.key.publicKey, scope: 'member', keeps: [kept] })
   for (const { bytes } of guard.net.revocations.list()) root.net.takeRevocation(bytes)
   const backdated = (subject: Uint8Array) =>
@@ -33,7 +36,7 @@ function makeNetwork() {
     const verdict = judgeChain(chain, { network, subject: chain.statement.subject, now: clock.at, revocations })
     return 'member' in verdict ? 'member' : verdict.fault
   }
-  return { root, guard, thief, kept, backdated, worth }
+  return { root, guard, thief, kept, hidden, backdated, worth }
 }
 
 it('admits nobody, and gives no name or label to a member that was kept', () => {
@@ -47,6 +50,11 @@ it('admits nobody, and gives no name or label to a member that was kept', () => 
   const fields = { network: root.net.network, key, scope: 'labels' as const, labels: { role: 'admin' }, issued: NOW }
   root.net.takeRevocation(issueRevocation(fields, thief.key, thief.delegation).bytes)
   expect(root.net.labelsOf({ key, labels: {} })).toEqual({})
+})
+
+it('leaves a kept member no renewal of a certificate that was not kept', () => {
+  const { hidden, worth } = makeNetwork()
+  expect([hidden.statement.labels, worth(hidden)]).toEqual([{ role: 'admin' }, 'issuer-revoked'])
 })
 
 it('lets a kept member renew again and again, still depending on its issuer', () => {

@@ -197,8 +197,14 @@ describe('agent member', () => {
     )
   })
 
+  it('does not offer to keep a namesake by its name', async () => {
+    const outWith = [{ name: 'web', peerId: '12D3KooWThief', sharesName: true }]
+    const revocationPlan = () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith })
+    expect((await ask(['member', 'revoke', 'pear'], { revocationPlan })).err).toContain('--keep 12D3KooWThief')
+  })
+
   it('names those who go with it, and what to type so that they stay, or come back', async () => {
-    const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId }))
+    const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId, sharesName: false }))
     const replaced: Partial<MembershipApi> = {
       revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith }),
       revoke: async (member, request) => ({
@@ -228,7 +234,7 @@ describe('agent member', () => {
   })
 
   it('asks about a key that nobody here knows, too', async () => {
-    const outWith = [{ name: 'cam', peerId: pear.peerId }]
+    const outWith = [{ name: 'cam', peerId: pear.peerId, sharesName: false }]
     const unknown = { revocationPlan: () => ({ peerId: pear.peerId, name: null, own: false, outWith }) }
     const { err, status } = await ask(['member', 'revoke', pear.peerId], unknown, { answers: ['y'] })
     expect(status).toBe(0)
