@@ -169,7 +169,9 @@ describe('redaction', () => {
       return user + system
     }
     for (const piece of pumped) {
-      const [short, long] = [microsFor(50_000, piece), microsFor(200_000, piece)]
+      // The fastest of three, since a single run may include compiling or a garbage collection.
+      const fastest = (length: number) => Math.min(...[1, 2, 3].map(() => microsFor(length, piece)))
+      const [short, long] = [fastest(50_000), fastest(200_000)]
       // Four times the text: 4 if it is in proportion, 16 if it is the square.
       expect(long, piece).toBeLessThan(10 * short + 10_000)
     }
