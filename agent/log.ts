@@ -42,6 +42,8 @@ export function makeLog(level: LogLevel, { journal, terminal = process.stderr.is
 /** Reduces a `url` field to host and port, or to the path of a local request. Credentials, queries and remote paths may contain secrets. */
 function shownUrl(url: string): string {
   const [, host, path = ''] = /^(?:[a-z]+:\/\/(?:[^/?#]*@)?([^/?#]*))?([^?#]*)/i.exec(url) ?? []
+  // With a slash in a password, what looks like the host is the login.
+  if (host !== undefined && url.slice(url.indexOf(host) + host.length).includes('@') && host.includes(':')) return '…'
   return (host ?? (path.startsWith('/') ? path : path.slice(path.lastIndexOf('@') + 1))).slice(0, URL_LENGTH_MAX)
 }
 

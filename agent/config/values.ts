@@ -271,8 +271,14 @@ export function list(kind: Kind<string>): Kind<string[]> {
   }
 }
 
+/** A refused value, for an error message. It may be a secret in the wrong place: a URL's login or path, a token, or a Nix secret key. */
 export function quoted(raw: unknown): string {
-  return JSON.stringify(raw) ?? String(raw)
+  return (JSON.stringify(raw) ?? String(raw))
+    .replace(
+      /:\/\/[^"]*/g,
+      (rest) => `://${rest.slice(Math.max(3, rest.lastIndexOf('@') + 1)).replace(/([/?]).+/, '$1…')}`,
+    )
+    .replace(/\bun1[a-z2-7]{20,}|[\w+/]{86}==/g, '…')
 }
 
 function showSize(bytes: number): string {

@@ -3,7 +3,7 @@
  * single line without spaces, so it also fits in a flag or an environment variable.
  */
 import { isGoodName, LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN } from '../../protocols/membership/words.ts'
-import type { Kind } from '../config/values.ts'
+import { type Kind, quoted } from '../config/values.ts'
 import { parseServiceName } from './internal-names.ts'
 
 export const PROTOS = ['tcp', 'udp', 'http'] as const
@@ -55,13 +55,13 @@ export const forwardText: Kind<string> = {
 /** @throws {Error} whose message completes a sentence that starts with the setting's name */
 export function parseOffer(text: string): WrittenOffer {
   const { name, host, port, query } = parts(text, OFFER_KEYS)
-  if (!isGoodName(name)) throw new Error(`has "${name}", which is not a valid service name: use a-z, 0-9 and -`)
+  if (!isGoodName(name)) throw new Error(`has ${quoted(name)}, which is not a valid service name: use a-z, 0-9 and -`)
   if (port === 0) throw new Error('needs the port of the application')
   const named = query.get('proto')
   const proto = named === null ? undefined : protoIn(named)
   const check = query.get('check') ?? (proto === 'udp' ? 'none' : 'tcp')
   if (!CHECK_PATTERN.test(check) || (proto === 'udp' && check !== 'none'))
-    throw new Error(`has the check "${check}"; use tcp, http:/path or none (UDP supports only none)`)
+    throw new Error(`has the check ${quoted(check)}; use tcp, http:/path or none (UDP supports only none)`)
   const weight = Number(query.get('weight') ?? 1)
   if (!Number.isInteger(weight) || weight < 0 || weight > WEIGHT_MAX)
     throw new Error(`has a weight that is not a whole number from 0 to ${WEIGHT_MAX}`)
@@ -74,10 +74,11 @@ export function parseOffer(text: string): WrittenOffer {
 export function parseForward(text: string): WrittenForward {
   const { name, host, port, query } = parts(text, FORWARD_KEYS)
   if (parseServiceName(name) === undefined)
-    throw new Error(`has "${name}", which is not a service name like web, web.home or web.nas.home.internal`)
+    throw new Error(`has ${quoted(name)}, which is not a service name like web, web.home or web.nas.home.internal`)
   const webHosts = query.getAll('host')
   const wrong = webHosts.find((one) => !WEB_HOST_PATTERN.test(one))
-  if (wrong !== undefined) throw new Error(`has the host "${wrong}", which is not a host name like wiki.example.org`)
+  if (wrong !== undefined)
+    throw new Error(`has the host ${quoted(wrong)}, which is not a host name like wiki.example.org`)
   const proto = protoIn(query.get('proto') ?? 'tcp')
   return { name, host, port, proto, isSticky: query.get('sticky') === 'yes', webHosts }
 }
@@ -88,7 +89,7 @@ export function labelsIn(texts: readonly string[]): Record<string, string> {
   for (const text of texts) {
     const [key = '', value = ''] = text.split(/[:=](.*)/s)
     if (!LABEL_KEY_PATTERN.test(key) || !LABEL_VALUE_PATTERN.test(value))
-      throw new Error(`has "${text}", which is not a valid label`)
+      throw new Error(`has ${quoted(text)}, which is not a valid label`)
     labels[key] = value
   }
   return labels
@@ -98,27 +99,29 @@ export function labelsIn(texts: readonly string[]): Record<string, string> {
 export function endpointIn(text: string): { host: string; port: number } {
   const [, bracketed, plain, digits] = /^(?:\[([^\]]+)\]:|([^:[\]]+):)?(\d{1,5})$/.exec(text) ?? []
   const port = Number(digits)
-  if (digits === undefined || port > PORT_MAX) throw new Error(`has "${text}", which is neither a port nor host:port`)
+  if (digits === undefined || port > PORT_MAX)
+    throw new Error(`has ${quoted(text)}, which is neither a port nor host:port`)
   return { host: bracketed ?? plain ?? '127.0.0.1', port }
 }
 
 function parts(text: string, known: readonly string[]) {
   const [, name = '', where = '', search = ''] = WRITTEN_PATTERN.exec(text) ?? []
-  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${JSON.stringify(text)}`)
+  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text)}`)
   const query = new URLSearchParams(search)
   const other = [...query.keys()].find((key) => !known.includes(key))
-  if (other !== undefined) throw new Error(`has the unknown option "${other}"; valid options are ${known.join(', ')}`)
+  if (other !== undefined)
+    throw new Error(`has the unknown option ${quoted(other)}; valid options are ${known.join(', ')}`)
   return { name, query, ...endpointIn(where) }
 }
 
 function protoIn(text: string): (typeof PROTOS)[number] {
   const proto = PROTOS.find((one) => one === text)
-  if (proto === undefined) throw new Error(`has the protocol "${text}"; valid protocols are ${PROTOS.join(', ')}`)
+  if (proto === undefined) throw new Error(`has the protocol ${quoted(text)}; valid protocols are ${PROTOS.join(', ')}`)
   return proto
 }
 
 function checked(raw: unknown, parse: (text: string) => unknown): string {
-  if (typeof raw !== 'string') throw new Error(`must be a string, not ${JSON.stringify(raw)}`)
+  if (typeof raw !== 'string') throw new Error(`must be a string, not ${quoted(raw)}`)
   parse(raw)
   return raw
 }

@@ -101,7 +101,8 @@ export function pageRefusal({ method, url, headers }: Head, site: Site): Answer 
   const { origin, referer, host = '', cookie = '', 'sec-fetch-site': relation } = headers
   const isWanted = headers['sec-purpose'] === undefined
   const isLink = isWanted && method === 'GET' && headers['sec-fetch-dest'] === 'document'
-  const isTyped = isWanted && relation === 'none'
+  // Chromium retries a page's background fetch as if it had been typed, but with its Origin.
+  const isTyped = isWanted && relation === 'none' && origin === undefined
   if (relation === 'same-origin' || isLink || isTyped || (relation ?? origin) === undefined) return undefined
   if (isAllowed(withoutPort(host), site)) return undefined
   const service = serviceName(site.target)

@@ -32,12 +32,14 @@ it('shows no more of a URL than cannot be a secret', () => {
     'http://ann:hunter2@web.home.internal:81/hunter2?hunter2#hunter2',
     'https://hooks.example/hunter2',
     '/v2/app?hunter2',
+    'http://ann:hunter/2@web.home.internal/',
   ]
   for (const url of [...urls, 'ann:hunter2@web.home.internal:81']) log.info({ url }, 'test.asked')
   expect(lines.map((one) => (JSON.parse(one) as { url: string }).url)).toEqual([
     'web.home.internal:81',
     'hooks.example',
     '/v2/app',
+    '…',
     'web.home.internal:81',
   ])
 })

@@ -55,3 +55,10 @@ describe('the form of a value', () => {
     if (kind.form.is === 'text') expect(KNOWN.some((text) => isRead(kind, text))).toBe(true)
   })
 })
+
+it('repeats no secret that was put into the wrong key', () => {
+  const secrets = ['http://u:hunter/2@corp:3128/hunter2', `un1${'hunter2'.repeat(9)}`, `k:hunter2${'A'.repeat(79)}==`]
+  for (const [name, { kind }] of KEYS)
+    for (const text of secrets.flatMap((one) => [one, `web=${one}`]).filter((one) => !isRead(kind, one)))
+      expect(() => kind.read(text, '/'), name).not.toThrow('hunter')
+})

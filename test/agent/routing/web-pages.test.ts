@@ -51,6 +51,7 @@ it.each([
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: null', 'Cookie: session=1'],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Dest: document', 'Sec-Purpose: prefetch'],
+  ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Origin: http://evil.example'],
   ['GET', NAME, 'Origin: http://evil.example', 'Upgrade: websocket'],
   ['POST', NAME, 'Origin: http://web.work.internal'],
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
