@@ -64,6 +64,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     userAgent: 'undernet/bench',
     gater: gate.gater(),
     gate,
+    newcomers: { paced: (make) => make },
     relays: new RelayTransport(),
     quic: undefined,
     strangers: { hold: () => undefined, turn: async () => undefined },
@@ -85,6 +86,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
 
 const NO_GATE: StackOptions['gate'] & Pick<Gate, 'gater'> = {
   secure: (make) => make,
+  isMember: () => false,
   service: () => ({ start: async () => undefined, stop: async () => undefined }),
   gater: () => ({ denyInboundEncryptedConnection: () => false, denyOutboundEncryptedConnection: () => false }),
 }

@@ -161,6 +161,11 @@ export function rangeOf(host: string): string {
   return [a, b, c, d & 0xff00].map((word) => word.toString(16)).join(':')
 }
 
+/** The /48 around an IPv6 range: tunnel brokers give one away, with its 256 ranges. Any other group is its own site. */
+export function siteOf(range: string): string {
+  return /^((?:[\da-f]+:){3})[\da-f]+$/.exec(range)?.[1] ?? range
+}
+
 /** The transport and port of an IPv4 address; undefined for loopback and for IPv6, which has no NAT. */
 export function portIn(address: Multiaddr): { transport: 'tcp' | 'udp'; port: number } | undefined {
   const [host, transport] = address.getComponents()

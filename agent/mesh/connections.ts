@@ -135,13 +135,6 @@ export class Connections {
     }
   }
 
-  /** How a peer is counted for quotas: strangers by address range, members individually. */
-  standingOf(connection: Connection): Standing {
-    const peerId = connection.remotePeer.toString()
-    const isMember = this.#gate.isMember(peerId)
-    return { isMember, group: isMember ? peerId : groupOf(connection) }
-  }
-
   #holderOf(connection: Connection): Holder & { connection: Connection } {
     const openedMs = connection.timeline.open - performance.timeOrigin
     const activeMs = isBusy(connection) ? performance.now() : Math.max(openedMs, this.#liveness.activeMs(connection))
@@ -162,6 +155,13 @@ export class Connections {
       busy: isBusy(connection),
     }
   }
+}
+
+/** How a peer is counted for quotas: strangers by address range, members individually. */
+export function standingOf(connection: Connection, gate: Pick<Gate, 'isMember'>): Standing {
+  const peerId = connection.remotePeer.toString()
+  const isMember = gate.isMember(peerId)
+  return { isMember, group: isMember ? peerId : groupOf(connection) }
 }
 
 /** The key for sharing slots and time: the remote address range, or the relay. */

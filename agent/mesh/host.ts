@@ -20,7 +20,7 @@ import { fromStranger, hostIn, parseAddress } from './addresses.ts'
 import { Admission } from './admission/duplicates.ts'
 import type { Gate } from './admission/gate.ts'
 import { Newcomers } from './admission/newcomers.ts'
-import { Connections, isBusy, isGone, type Link } from './connections.ts'
+import { Connections, isBusy, isGone, type Link, standingOf } from './connections.ts'
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
 import { BufferTotals } from './limits/buffer-totals.ts'
@@ -156,6 +156,7 @@ export class Host implements Streams, AsyncDisposable {
       userAgent: `undernet/${options.version ?? '0'}`,
       gater: newcomers.gater({ ...gate.gater(), ...admission.gater() }),
       gate,
+      newcomers,
       relays,
       quic,
       strangers: strangersTime,
@@ -321,7 +322,7 @@ export class Host implements Streams, AsyncDisposable {
       async (stream, connection) => {
         const peerId = connection.remotePeer.toString()
         try {
-          if (!served.admits(stream, this.#connections.standingOf(connection))) throw new Error('too many streams')
+          if (!served.admits(stream, standingOf(connection, this))) throw new Error('too many streams')
           await handler(stream, peerId)
         } catch (error) {
           this.#log.debug({ peerId, protocol, reason: reasonOf(error) }, 'stream.failed')

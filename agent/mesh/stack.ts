@@ -23,14 +23,18 @@ import {
   type StreamMiddleware,
 } from '@libp2p/interface'
 import { type KadDHT, kadDHT, MessageType, type QueryEvent } from '@libp2p/kad-dht'
-import { peerIdFromString } from '@libp2p/peer-id'
+import { peerIdFromCID, peerIdFromString } from '@libp2p/peer-id'
 import { type Ping, ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import type { Multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p, type Libp2pOptions } from 'libp2p'
+import { base32 } from 'multiformats/bases/base32'
 import { base58btc } from 'multiformats/bases/base58'
+import { CID } from 'multiformats/cid'
 import { announced, byReach, fromStranger, PEER_ADDRESSES_MAX } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
+import type { Newcomers } from './admission/newcomers.ts'
+import { standingOf } from './connections.ts'
 import { makeGossip } from './gossip.ts'
 import { mergeInLibp2p } from './limits/chunks.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
@@ -38,7 +42,7 @@ import { ADDRESSES_MAX } from './limits/protobuf.ts'
 import { inputGuards, KAD_PROTOCOL, type Strangers } from './limits/stream-input.ts'
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { withBufferLimits } from './limits/yamux-buffers.ts'
-import { BoundedDatastore } from './peering/datastore.ts'
+import { BoundedDatastore, type Owners } from './peering/datastore.ts'
 import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
 import { eager } from './transports/eager-noise.ts'
@@ -94,7 +98,8 @@ export type StackOptions = {
   listen: readonly string[]
   userAgent: string
   gater: ConnectionGater
-  gate: Pick<Gate, 'secure' | 'service'>
+  gate: Pick<Gate, 'secure' | 'service' | 'isMember'>
+  newcomers: Pick<Newcomers, 'paced'>
   relays: Pick<RelayTransport, 'factory'>
   /** Undefined on platforms without QUIC. */
   quic: Pick<Quic, 'factory'> | undefined
@@ -122,7 +127,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     // Reveals neither the Node version nor the platform.
     nodeInfo: { name: 'undernet', userAgent: options.userAgent },
     ...(options.metrics !== undefined && { metrics: options.metrics }),
-    datastore: new BoundedDatastore(() => keysInUse(node)),
+    datastore: new BoundedDatastore(ownersIn(() => node, options.gate)),
     // After an hour the default forgets the addresses of a peer that never left. The datastore is bounded by itself.
     peerStore: { maxAddressAge: Number.POSITIVE_INFINITY },
     addresses: { listen, announceFilter: (all) => announced(all).slice(0, ADDRESSES_MAX) },
@@ -135,7 +140,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       options.relays.factory,
     ],
     connectionProtector,
-    connectionEncrypters: [options.gate.secure(quick(connectionEncrypter))],
+    connectionEncrypters: [options.newcomers.paced(options.gate.secure(quick(connectionEncrypter)))],
     streamMuxers: [roomed(thrifty(endable(withBufferLimits(WINDOW_BYTES_MAX, muxer))))],
     connectionGater: {
       ...options.gater,
@@ -265,6 +270,8 @@ function makeDht(components: DhtComponents, strangers: Strangers): KadDHT {
   parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
   filterResponses(parts, components, strangers)
   limitProviders(parts)
+  // Agents store no values. Without a handler, the library resets the stream.
+  delete parts.rpc.handlers.PUT_VALUE
   return dht
 }
 
@@ -350,9 +357,17 @@ function participantsOf(peerStore: PeerStore): PeerStore {
   return withThese(peerStore, { get, getInfo })
 }
 
-/** The peer store's own entry, and those of connected peers. */
-function keysInUse(node: Libp2p<Services>): ReadonlySet<string> {
-  return new Set([node.peerId, ...node.getPeers()].map((peer) => `/peers/${peer.toCID().toString()}`))
+/** Pins the peer store's own entry, and those of connected peers. */
+function ownersIn(node: () => Libp2p<Services>, gate: Pick<Gate, 'isMember'>): Owners {
+  return {
+    pinned: () => new Set([node().peerId, ...node().getPeers()].map((peer) => `/peers/${peer.toCID().toString()}`)),
+    standingOf: (name) => {
+      const peer = name.startsWith(base32.prefix) ? peerIdFromCID(CID.parse(name)) : peerIdFromString(name)
+      if (peer.equals(node().peerId)) return { isMember: true, group: peer.toString() }
+      const [connection] = node().getConnections(peer)
+      return connection && standingOf(connection, gate)
+    },
+  }
 }
 
 /** kad-dht's parts, which its interface does not show (16.x). */
@@ -360,7 +375,12 @@ type KadParts = {
   network: KadNetwork
   routingTableRefresh: { refreshInterval: number }
   providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
-  rpc: { handlers: { GET_PROVIDERS: { peerStore: { get(id: PeerId): Promise<Pick<Peer, 'id' | 'addresses'>> } } } }
+  rpc: {
+    handlers: {
+      PUT_VALUE?: unknown
+      GET_PROVIDERS: { peerStore: { get(id: PeerId): Promise<Pick<Peer, 'id' | 'addresses'>> } }
+    }
+  }
 }
 
 type KadPeer = { id: Uint8Array; multiaddrs: Uint8Array[] }

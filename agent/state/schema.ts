@@ -34,7 +34,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'oci-fetched': 1,
   'oci-parts': 2,
   'oci-uploads': 1,
-  peers: 2,
+  peers: 3,
   'piece-lists': 1,
   'policy-history': 1,
   run: 1,

@@ -2,14 +2,25 @@
  * Limits inbound connections until they have authenticated. Anyone who reaches the port can open them, so none may lock out another:
  *
  * - A silent connection costs only a socket. When there are too many, one is evicted (limits/yielding.ts).
- * - Handshakes cost CPU and are rate-limited and charged to the strangers' time; those that prove membership are not counted. Next in line is the newest connection from the address
- *   range with the fewest under way: an honest peer speaks at once, and must not queue behind one that holds many sockets.
+ * - Handshakes cost CPU and are rate-limited and charged to the strangers' time; those that prove membership are not counted. A connection queues for one
+ *   only when its first Noise message is complete.
+ * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then the site and range that have asked least
+ *   of late, then the newest connection: an honest peer asks once and speaks at once, and must not queue behind a flood.
  *
  * libp2p's own limits are off (stack.ts), because they use one global count and refuse the latest arrival.
  */
-import type { ConnectionGater, MultiaddrConnection, StreamMessageEvent } from '@libp2p/interface'
+import type {
+  ConnectionEncrypter,
+  ConnectionGater,
+  MessageStream,
+  MultiaddrConnection,
+  SecureConnectionOptions,
+  StreamMessageEvent,
+} from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
-import { hostIn, rangeOf } from '../addresses.ts'
+import { WireError } from '../../../protocols/error.ts'
+import { untilAborted } from '../../abort.ts'
+import { hostIn, rangeOf, siteOf } from '../addresses.ts'
 import { type Holder, yielding } from '../limits/yielding.ts'
 import { relayIn } from '../relay/relay-transport.ts'
 import { isQuic } from '../transports/quic.ts'
@@ -21,26 +32,35 @@ const UNPROVEN_MAX = 1_024
 const HANDSHAKES_MAX = 64
 const HANDSHAKE_MS = 1_000
 const HANDSHAKE_CPU_MS = 2.5
-/** For one address range that no member has used: a burst, as when many nodes start, and then a rate that even a slow machine hardly notices. */
+/** For one site, apart from its ranges that members have used: a burst, as when many nodes start, and then a rate that even a slow machine hardly notices. */
 const RANGE = { burst: 128, everyMs: 100 }
 /** A dialler sends about 100 bytes and then waits for the reply. */
 const WAITING_BYTES_MAX = 64 * 1024
 /** How many recent address ranges of members are remembered. */
 const FAMILIAR_MAX = 1_024
+/** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many sites and ranges: about 1 MB. */
+const ASKED = { periodMs: 60_000, max: 16_384 }
+/** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
+const HEADER_BYTES = 20
+/** The first Noise message is an ephemeral key, after a length of two bytes. */
+const KEY_BYTES = 32
 
 type Newcomer = Holder & {
   readonly raw: MultiaddrConnection
+  /** A range that members have used is a site of its own. */
+  readonly site: string
   activeMs: number
-  /** Starts its handshake. */
-  readonly begin: () => void
+  /** True when its handshake may start, false if it closed before. */
+  readonly turn: PromiseWithResolvers<boolean>
 }
 
+type MakeEncrypter<Components> = (components: Components) => ConnectionEncrypter
 type Upgraded = Required<Pick<ConnectionGater, 'denyInboundUpgradedConnection'>>
 
 export class Newcomers {
   readonly #gate: Pick<Gate, 'isMember'>
-  readonly #all = new Map<MultiaddrConnection, Newcomer>()
-  /** Connections that have sent data and await their handshake, newest last. */
+  readonly #all = new Map<MessageStream, Newcomer>()
+  /** Connections that await their handshake, newest last. */
   readonly #waiting = new Set<Newcomer>()
   /** Handshakes started within HANDSHAKE_MS, except those of members. */
   readonly #handshakes = new Set<Newcomer>()
@@ -48,8 +68,10 @@ export class Newcomers {
   readonly #expired = new Set<Newcomer>()
   readonly #familiar = new Set<string>()
   readonly #charge: (cpuMs: number) => void
-  /** When each range's handshakes will have been paid for. Ranges that owe nothing are dropped. */
+  /** When each site's handshakes will have been paid for. Sites that owe nothing are dropped. */
   readonly #paidMs = new Map<string, number>()
+  /** Requests for a handshake by site and by range, in this period and the last. */
+  #asked = { now: new Map<string, number>(), before: new Map<string, number>(), sinceMs: performance.now() }
   #isReleasing = false
   #retry: NodeJS.Timeout | undefined
 
@@ -75,33 +97,68 @@ export class Newcomers {
     }
   }
 
-  /** Resolves when the handshake may start, or with false if the connection has closed. */
+  /** Wraps an encrypter, so that its inbound handshakes wait for their turn. */
+  paced<Components>(make: MakeEncrypter<Components>): MakeEncrypter<Components> {
+    return (components) => {
+      const inner = make(components)
+      return {
+        ...inner,
+        secureOutbound: (raw: MessageStream, options?: SecureConnectionOptions) => inner.secureOutbound(raw, options),
+        secureInbound: async (raw: MessageStream, options?: SecureConnectionOptions) => {
+          const turn = this.handshake(raw)
+          if (!(await (options?.signal ? untilAborted(turn, options.signal) : turn)))
+            throw new WireError('closed', 'the connection ended before its handshake')
+          return await inner.secureInbound(raw, options)
+        },
+      }
+    }
+  }
+
+  /** Resolves when libp2p may start to set the connection up, or with false if it has closed. */
   async admits(raw: MultiaddrConnection): Promise<boolean> {
     const host = hostIn(raw.remoteAddr)
-    const { promise, resolve } = Promise.withResolvers<boolean>()
+    // A relay can make up any number of peers, so they share one range.
+    const group = host === undefined ? `relay ${relayIn(raw.remoteAddr)}` : rangeOf(host)
+    const site = this.#familiar.has(group) ? group : siteOf(group)
+    const newcomer: Newcomer = { raw, group, site, activeMs: performance.now(), turn: Promise.withResolvers() }
     const { maxReadBufferLength } = raw
     raw.maxReadBufferLength = WAITING_BYTES_MAX
-    const newcomer: Newcomer = {
-      raw,
-      // A relay can make up any number of peers, so they share one range.
-      group: host === undefined ? `relay ${relayIn(raw.remoteAddr)}` : rangeOf(host),
-      activeMs: performance.now(),
-      begin: () => resolve(true),
-    }
-    this.#makeRoom(newcomer.group)
+    const turn = newcomer.turn.promise.finally(() => {
+      raw.maxReadBufferLength = maxReadBufferLength
+    })
+    this.#makeRoom(group)
     this.#all.set(raw, newcomer)
     const onClose = () => {
       this.#all.delete(raw)
       this.#waiting.delete(newcomer)
-      resolve(false)
+      newcomer.turn.resolve(false)
     }
     raw.addEventListener('close', onClose, { once: true })
-    // The completed QUIC handshake counts as the first data.
-    if (isQuic(raw.remoteAddr)) this.#spoke(newcomer)
-    else onFirstBytes(raw, () => this.#spoke(newcomer))
-    const isThere = await promise
-    raw.maxReadBufferLength = maxReadBufferLength
-    return isThere
+    // QUIC has completed its handshake, and has no other.
+    if (isQuic(raw.remoteAddr)) {
+      this.#enqueue(newcomer)
+      return await turn
+    }
+    const spoke = Promise.withResolvers<boolean>()
+    peek(raw, HEADER_BYTES, () => {
+      newcomer.activeMs = performance.now()
+      spoke.resolve(true)
+    })
+    return await Promise.race([spoke.promise, turn])
+  }
+
+  /** Call once Noise has been negotiated. Resolves when the handshake may start, or with false if the connection has closed. */
+  async handshake(raw: MessageStream): Promise<boolean> {
+    const newcomer = this.#all.get(raw)
+    if (newcomer === undefined) return false
+    peek(raw, 2 + KEY_BYTES, (bytes) => {
+      if (bytes.readUint16BE() === KEY_BYTES) this.#enqueue(newcomer)
+      else raw.abort(new WireError('malformed', 'the first Noise message is not a key'))
+    })
+    if ((await newcomer.turn.promise) && raw.status === 'open') return true
+    // It has cost no handshake.
+    this.#end(newcomer)
+    return false
   }
 
   /** Marks the connection as authenticated. */
@@ -123,8 +180,14 @@ export class Newcomers {
     yielding(idle, group)?.raw.abort(new Error('silent connection evicted to make room for another'))
   }
 
-  #spoke(newcomer: Newcomer): void {
-    newcomer.activeMs = performance.now()
+  #enqueue(newcomer: Newcomer): void {
+    if (!this.#all.has(newcomer.raw)) return
+    const nowMs = performance.now()
+    newcomer.activeMs = nowMs
+    if (nowMs - this.#asked.sinceMs > ASKED.periodMs || this.#asked.now.size >= ASKED.max)
+      this.#asked = { now: new Map(), before: this.#asked.now, sinceMs: nowMs }
+    for (const key of new Set([newcomer.site, newcomer.group]))
+      this.#asked.now.set(key, (this.#asked.now.get(key) ?? 0) + 1)
     this.#waiting.add(newcomer)
     this.#beginNext()
   }
@@ -137,32 +200,36 @@ export class Newcomers {
         this.#retry = setTimeout(() => this.#beginNext(), RANGE.everyMs).unref()
         return
       }
-      this.#bill(next.group)
+      this.#bill(next)
       this.#waiting.delete(next)
       this.#handshakes.add(next)
       setTimeout(() => this.#expire(next), HANDSHAKE_MS).unref()
-      next.begin()
+      next.turn.resolve(true)
     }
   }
 
   #next(): Newcomer | undefined {
     const underWay = new Map<string, number>()
-    for (const { group } of this.#handshakes) underWay.set(group, (underWay.get(group) ?? 0) + 1)
-    // Ties go to a range that members have used.
-    const rankOf = ({ group }: Newcomer) => 2 * (underWay.get(group) ?? 0) + (this.#familiar.has(group) ? 0 : 1)
+    for (const { site } of this.#handshakes) underWay.set(site, (underWay.get(site) ?? 0) + 1)
+    const asked = (key: string) => (this.#asked.now.get(key) ?? 0) + (this.#asked.before.get(key) ?? 0)
+    const compare = (a: Newcomer, b: Newcomer) =>
+      (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
+      Number(this.#familiar.has(b.group)) - Number(this.#familiar.has(a.group)) ||
+      asked(a.site) - asked(b.site) ||
+      asked(a.group) - asked(b.group)
     let next: Newcomer | undefined
     const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
     for (const one of this.#waiting) {
-      const mayBegin = this.#familiar.has(one.group) || (this.#paidMs.get(one.group) ?? 0) < dueMs
-      if (mayBegin && (next === undefined || rankOf(one) <= rankOf(next))) next = one
+      const mayBegin = this.#familiar.has(one.group) || (this.#paidMs.get(one.site) ?? 0) < dueMs
+      if (mayBegin && (next === undefined || compare(one, next) <= 0)) next = one
     }
     return next
   }
 
-  #bill(group: string): void {
+  #bill({ group, site }: Newcomer): void {
     const nowMs = performance.now()
     for (const [one, paidMs] of this.#paidMs) if (paidMs <= nowMs) this.#paidMs.delete(one)
-    if (!this.#familiar.has(group)) this.#paidMs.set(group, (this.#paidMs.get(group) ?? nowMs) + RANGE.everyMs)
+    if (!this.#familiar.has(group)) this.#paidMs.set(site, (this.#paidMs.get(site) ?? nowMs) + RANGE.everyMs)
   }
 
   #expire(newcomer: Newcomer): void {
@@ -187,12 +254,15 @@ export class Newcomers {
   }
 }
 
-/** Calls back when data arrives, without consuming it. */
-function onFirstBytes(raw: MultiaddrConnection, heard: () => void): void {
+/** Calls back when at least `count` bytes have arrived, without consuming them. */
+function peek(raw: MessageStream, count: number, heard: (bytes: Buffer) => void): void {
+  let bytes = Buffer.alloc(0)
   const onMessage = ({ data }: StreamMessageEvent) => {
+    bytes = Buffer.concat([bytes, data.subarray()])
+    if (bytes.byteLength < count) return
     raw.removeEventListener('message', onMessage)
-    raw.unshift(data)
-    heard()
+    raw.unshift(bytes)
+    heard(bytes)
   }
   raw.addEventListener('message', onMessage)
 }

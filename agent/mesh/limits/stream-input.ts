@@ -18,7 +18,7 @@ export const KAD_PROTOCOL = '/undernet/kad/1'
 
 /** The library accepts 4 MiB, which may hold two million peers. A typical response takes 3 KB. */
 const KAD_BYTES_MAX = 128 * 1024
-/** The only values in the DHT are public keys. */
+/** Agents store no values, but other implementations may answer with a public key. */
 const KAD_RECORD_BYTES_MAX = 4_096
 /** A response lists about twenty. */
 const CLOSER_PEERS_MAX = 64

@@ -1,7 +1,8 @@
 /**
  * Fair eviction. Slots are shared by group (an address range or a peer), so a greedy group evicts only itself: the victim is the longest idle holder in
- * the largest group.
+ * the largest group. IPv6 ranges are compared by site first.
  */
+import { siteOf } from '../addresses.ts'
 
 export type Holder = {
   readonly group: string
@@ -14,9 +15,35 @@ export function yielding<One extends Holder>(holders: Iterable<One>, newcomersGr
   const all = [...holders]
   const counts = new Map([[newcomersGroup, 1]])
   for (const { group } of all) counts.set(group, (counts.get(group) ?? 0) + 1)
-  const most = Math.max(...counts.values())
+  const sites = [...Map.groupBy(counts, ([group]) => siteOf(group)).values()]
+  const fullest = largest(sites, (groups) => groups.reduce((sum, [, count]) => sum + count, 0)).flat()
+  const groups = new Set(largest(fullest, ([, count]) => count).map(([group]) => group))
   let idlest: One | undefined
   for (const one of all)
-    if (counts.get(one.group) === most && (idlest === undefined || one.activeMs < idlest.activeMs)) idlest = one
+    if (groups.has(one.group) && (idlest === undefined || one.activeMs < idlest.activeMs)) idlest = one
   return idlest
+}
+
+/**
+ * Reorders a list that has the most valuable first, so that groups take turns: cutting off its end takes from those that hold the most. `held` is the
+ * size of an item and of those before it in its group.
+ */
+export function inTurns<One>(
+  all: readonly One[],
+  groupOf: (one: One) => string,
+  sizeOf: (one: One) => number = () => 1,
+): { one: One; held: number }[] {
+  const totals = new Map<string, number>()
+  const ranked = all.map((one) => {
+    const group = groupOf(one)
+    const held = (totals.get(group) ?? 0) + sizeOf(one)
+    totals.set(group, held)
+    return { one, held }
+  })
+  return ranked.sort((a, b) => a.held - b.held)
+}
+
+function largest<One>(all: readonly One[], sizeOf: (one: One) => number): One[] {
+  const most = Math.max(...all.map(sizeOf))
+  return all.filter((one) => sizeOf(one) === most)
 }

@@ -2,8 +2,8 @@
  * Keeps this node connected: dials bootstraps, discovered peers and remembered peers until there are enough, and closes surplus connections.
  *
  * The node dials up to half of `maxPeers` and accepts inbound connections up to all of it, so every node of a large network finds room; a small network
- * is a full mesh. Surplus connections close after a grace period, in which a new node can learn of others from its bootstrap. We never close bootstraps
- * or connections in use. A bootstrap that disconnects us is not redialled while there are enough other peers.
+ * is a full mesh. Surplus connections close after a grace period, in which a new node can learn of others from its bootstrap. Bootstraps stay, and so do
+ * connections in use, except those of strangers whose address range is above its share. A bootstrap that disconnects us is not redialled while there are enough other peers.
  *
  * Members and strangers are counted separately, so strangers never displace members. Some strangers are always dialled, because all inbound ones could
  * belong to one attacker. Address ranges with few peers are dialled first, and those with the most are trimmed first.
@@ -14,13 +14,13 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
-import { withPeer } from '../addresses.ts'
+import { siteOf, withPeer } from '../addresses.ts'
 import type { Link } from '../connections.ts'
 import type { Direction, Found, Host } from '../host.ts'
-import { yielding } from '../limits/yielding.ts'
+import { inTurns } from '../limits/yielding.ts'
 import { Bootstraps, type BootstrapView } from './bootstraps.ts'
 import { addressesToDial, type Candidate, Candidates, spread } from './candidates.ts'
-import type { PeerBook } from './peer-book.ts'
+import type { PeerBook, Sighting } from './peer-book.ts'
 
 const TICK_MS = 1_000
 /** The share of maxPeers that the node dials; the rest is for inbound connections. */
@@ -34,6 +34,8 @@ const DIALS_MAX = 4
 const DIAL_MS_MAX = 10_000
 /** A younger surplus connection stays, since the peer is still discovering others. Shorter than LASTED_MS in candidates.ts. */
 const GRACE_MS = 30_000
+/** An address range's share of connections is never smaller: a household's machines may all arrive at once. */
+const SHARE_MIN = 4
 /** Closed in one tick: both ends may have a surplus, and should not both act on the same one. */
 const TRIMMED_PER_TICK_MAX = 2
 /** After either side trims a connection, the peer is not redialled for this long ... */
@@ -42,6 +44,8 @@ const DISMISSED_MS = 10 * 60_000
 const PEERS_ENOUGH = 4
 /** Remembered peers loaded at startup; the DHT supplies the rest. */
 const REMEMBERED_MAX = 64
+/** Head start for remembered peers that this node has dialled. Longer than SECOND_MS in candidates.ts. */
+const DIALLED_AHEAD_MS = 3_000
 /** While more peers are needed: how soon a new peer is asked for others, and the longest interval when none turn up. */
 const ASK_FIRST_MS = 500
 const ASK_MAX_MS = 30 * 60_000
@@ -87,6 +91,8 @@ export type ConnectionManagerOptions = {
   random?: () => number
 }
 
+type Arrival = Pick<Link, 'group' | 'direction' | 'connectedMs'>
+
 export class ConnectionManager implements AsyncDisposable {
   readonly #host: KeptHost
   readonly #book: PeerBook
@@ -99,7 +105,7 @@ export class ConnectionManager implements AsyncDisposable {
   readonly #bootstraps: Bootstraps
   readonly #stopping = new AbortController()
   readonly #dialling = new Set<string>()
-  readonly #since = new Map<string, number>()
+  readonly #arrivals = new Map<string, Arrival>()
   readonly #unlisten: (() => void)[] = []
   /** Work begun by a tick and not awaited by it. */
   readonly #work = new Set<Promise<void>>()
@@ -172,14 +178,16 @@ export class ConnectionManager implements AsyncDisposable {
     clearInterval(this.#timer)
     for (const unlisten of this.#unlisten) unlisten()
     this.#stopping.abort()
-    for (const { peerId } of this.#host.links()) await this.#remember(peerId)
+    for (const link of this.#host.links()) await this.#remember(link.peerId, link)
     await Promise.all(this.#work)
   }
 
   #recall(): void {
     const now = Date.now()
-    for (const { peerId, addresses } of this.#book.recent(REMEMBERED_MAX)) {
-      this.#candidates.hear(peerId, addresses.map(multiaddr), 'book', now)
+    const known = this.#book.recent(REMEMBERED_MAX)
+    const othersMs = known.some(({ isMember, wasDialled }) => wasDialled && !isMember) ? now + DIALLED_AHEAD_MS : now
+    for (const { peerId, addresses, isMember, wasDialled } of known) {
+      this.#candidates.hear(peerId, addresses.map(multiaddr), 'book', isMember || wasDialled ? now : othersMs)
     }
   }
 
@@ -189,20 +197,28 @@ export class ConnectionManager implements AsyncDisposable {
   }
 
   #connected(peerId: string, direction: Direction): void {
-    this.#since.set(peerId, Date.now())
+    const links = this.#host.links()
+    const arrival = {
+      group: links.find((link) => link.peerId === peerId)?.group ?? '',
+      direction,
+      connectedMs: Date.now(),
+    }
+    this.#arrivals.set(peerId, arrival)
     this.#log.info({ peerId, direction }, 'peer.connected')
-    this.#begin(this.#remember(peerId))
-    if (this.#host.links().length >= this.#wanted) return
+    this.#begin(this.#remember(peerId, arrival))
+    if (links.length >= this.#wanted) return
     this.#askMs = ASK_FIRST_MS
     this.#askDueMs = Math.min(this.#askDueMs, Date.now() + ASK_FIRST_MS)
   }
 
   #gone(peerId: string, wasGraceful: boolean): void {
     const now = Date.now()
-    const sinceMs = this.#since.get(peerId)
+    const arrival = this.#arrivals.get(peerId)
     // Do not log connections that never completed identify: any stranger can cause those.
-    if (sinceMs === undefined) return
-    this.#since.delete(peerId)
+    if (arrival === undefined) return
+    this.#arrivals.delete(peerId)
+    const sinceMs = arrival.connectedMs
+    this.#begin(Promise.try(() => this.#book.credit(peerId, now - sinceMs)))
     this.#log.info({ peerId, seconds: Math.round((now - sinceMs) / 1_000) }, 'peer.gone')
     this.#candidates.lost(peerId, now - sinceMs, now)
     if (wasGraceful && this.#host.links().length >= PEERS_ENOUGH) {
@@ -294,29 +310,45 @@ export class ConnectionManager implements AsyncDisposable {
     }
   }
 
+  /** Members may fill all of `maxPeers`. Strangers get the rest, but at least as many places as the node dials. */
   #trim(now: number, links: readonly Link[]): void {
-    const surplus = Math.min(links.length - this.#maxPeers, TRIMMED_PER_TICK_MAX)
-    if (surplus <= 0) return
+    if (links.length <= this.#maxPeers) return
+    const members = links.filter(({ peerId }) => this.#isMember(peerId))
     const strangers = links.filter(({ peerId }) => !this.#isMember(peerId))
-    const chosen = this.#chosen(strangers)
-    const spare = (strangers.length > this.#wanted ? strangers : links)
-      .filter((link) => {
-        const isSettled = !link.busy && now - link.connectedMs > GRACE_MS
-        return isSettled && !chosen.includes(link) && !this.#bootstraps.has(link.peerId) && !this.#wants(link.peerId)
-      })
-      // Both ends may have a surplus, so choose randomly within a range.
-      .map(({ peerId, group }) => ({ peerId, group, activeMs: this.#random() }))
-    for (let nth = 0; nth < surplus; nth++) {
-      const leaving = yielding(spare, '')
-      if (leaving === undefined) return
-      spare.splice(spare.indexOf(leaving), 1)
-      this.#log.debug({ peerId: leaving.peerId }, 'peer.trimmed')
-      this.#begin(
-        this.#host
-          .hangUp(leaving.peerId)
-          .then(() => this.#candidates.dismiss(leaving.peerId, Date.now() + DISMISSED_MS)),
-      )
+    const room = Math.max(this.#maxPeers - members.length, this.#wanted)
+    const sites = new Set(strangers.map(({ group }) => siteOf(group))).size
+    // A range that is alone takes nothing from others.
+    const share = sites > 1 ? Math.max(SHARE_MIN, room / sites) : Number.POSITIVE_INFINITY
+    const leaving = [
+      ...this.#surplus(now, strangers, { room, share, chosen: this.#chosen(strangers) }),
+      ...this.#surplus(now, members, { room: this.#maxPeers, share: Number.POSITIVE_INFINITY, chosen: [] }),
+    ]
+    for (const { peerId } of leaving.slice(0, TRIMMED_PER_TICK_MAX)) {
+      this.#log.debug({ peerId }, 'peer.trimmed')
+      this.#begin(this.#host.hangUp(peerId).then(() => this.#candidates.dismiss(peerId, Date.now() + DISMISSED_MS)))
     }
+  }
+
+  /** The links to close, from the fullest ranges. A busy or young one is spared within its range's share, and no other range pays for that. */
+  #surplus(now: number, links: readonly Link[], limits: { room: number; share: number; chosen: Link[] }): Link[] {
+    const { room, share, chosen } = limits
+    if (links.length <= room) return []
+    const isKept = (link: Link) =>
+      chosen.includes(link) || this.#bootstraps.has(link.peerId) || this.#wants(link.peerId)
+    const isSettled = (link: Link) => !link.busy && now - link.connectedMs > GRACE_MS
+    const byWorth = links
+      // Both ends may have a surplus, so choose randomly among equals.
+      .map((link) => ({
+        link,
+        worth: (isKept(link) ? 4 : Number(!isSettled(link)) + Number(link.busy)) + this.#random(),
+      }))
+      .sort((a, b) => b.worth - a.worth)
+      .map(({ link }) => link)
+    return inTurns(byWorth, ({ group }) => siteOf(group))
+      .filter(({ one }) => !isKept(one))
+      .reverse()
+      .slice(0, links.length - room)
+      .flatMap(({ one, held }) => (isSettled(one) || held > share ? [one] : []))
   }
 
   #lookAround(now: number, connected: number): void {
@@ -351,11 +383,12 @@ export class ConnectionManager implements AsyncDisposable {
     this.#candidates.forgive(Date.now())
   }
 
-  async #remember(peerId: string): Promise<void> {
-    const isMember = this.#isMember(peerId)
+  async #remember(peerId: string, { group, direction, connectedMs }: Arrival): Promise<void> {
+    const sighting: Sighting = { isMember: this.#isMember(peerId), wasDialled: direction === 'outbound', group }
     const addresses = await this.#host.addressesOf(peerId)
     this.#candidates.hear(peerId, addresses, 'book', Date.now())
-    this.#book.remember(peerId, addresses.map(String), isMember, Date.now())
+    this.#book.remember(peerId, addresses.map(String), sighting, Date.now())
+    this.#book.credit(peerId, Date.now() - connectedMs)
   }
 
   /** Runs work that the tick does not wait for, and dispose does. */

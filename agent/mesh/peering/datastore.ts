@@ -1,6 +1,7 @@
 /**
- * A bounded in-memory datastore for libp2p's peer store and the DHT's provider records. Strangers can write to it, so its limits hold for any input: the
- * least recently used entry is evicted first, and essential entries are pinned.
+ * A bounded in-memory datastore for libp2p's peer store and the DHT's provider records. Strangers can write to it, so its limits hold for any input.
+ * Peers and provider records have separate limits. When one is reached, the address range that holds the most loses entries: those of its key that holds
+ * the most, least recently used first.
  *
  * Entries are indexed by parent path, so a provider query reads only one content id's entries, whereas datastore-core's MemoryDatastore scans them all.
  * Nothing survives a restart: useful peers are in the peer book, and this node announces its content again.
@@ -8,41 +9,51 @@
 import { NotFoundError } from '@libp2p/interface'
 import { BaseDatastore } from 'datastore-core/base'
 import { Key, type KeyQuery, type Pair, type Query } from 'interface-datastore'
+import { siteOf } from '../addresses.ts'
+import type { Standing } from '../limits/served-streams.ts'
+import { inTurns } from '../limits/yielding.ts'
 
-/** A peer takes about 600 bytes, a provider record 80: some 20 MB at the very worst. */
-const ENTRIES_MAX = 50_000
-const BYTES_MAX = 16 * 1024 * 1024
+/** For peers, and again for provider records: about 14,000 of the former and 38,000 of the latter. */
+const BYTES_MAX = 12 * 1024 * 1024
+/** What an entry takes besides its name and value. */
+const OVERHEAD_BYTES = 200
+/** A member may hold this many times as much as a range of strangers, so even the largest entry of a member outlasts the smallest of a stranger. */
+const MEMBER_SHARES = 100
+/** Peers that we have only heard of share one group. */
+const HEARSAY: Standing = { isMember: false, group: '' }
 /** An honest peer entry is 1 to 3 KB; libp2p takes up to 80 KB of addresses from a stranger. */
 const ENTRY_BYTES_MAX = 16 * 1024
 /** Providers of one content id. A finder asks for 20. */
 const CHILDREN_MAX = 500
-/** Evicting in batches amortises the search for unpinned entries. */
+/** Evicting in batches amortises the ranking of all entries. */
 const EVICT_SHARE = 0.02
 /** Queries below these paths name a parent path, as libp2p 3 makes them. */
 const LISTED = ['/peers/', '/dht/provider/']
 
-export type DatastoreBounds = { entries?: number; bytes?: number }
+/** Peers are named as in the keys: by peer id, or by its CID. */
+export type Owners = {
+  /** Undefined unless the peer is connected, or is this node. */
+  standingOf(peer: string): Standing | undefined
+  /** The keys that are never evicted; called only during eviction. */
+  pinned(): ReadonlySet<string>
+}
+
+type Entry = { name: string; value: Uint8Array; peer: string; standing: Standing }
+/** Its entries are in order of last use: one that is read or written moves to the end. */
+type Section = { entries: Map<string, Entry>; bytes: number }
 
 export class BoundedDatastore extends BaseDatastore {
-  /** In order of last use: a key that is read or written moves to the end. */
-  readonly #values = new Map<string, Uint8Array>()
-  /** Parent path -> full keys below it. */
-  readonly #children = new Map<string, Set<string>>()
-  readonly #pinned: () => ReadonlySet<string>
-  readonly #entriesMax: number
+  readonly #peers: Section = { entries: new Map(), bytes: 0 }
+  readonly #providers: Section = { entries: new Map(), bytes: 0 }
+  /** Parent path -> the entries below it, oldest first. */
+  readonly #children = new Map<string, Set<Entry>>()
+  readonly #owners: Owners
   readonly #bytesMax: number
-  #bytes = 0
 
-  /** `pinned` returns the keys that are never evicted; it is called only during eviction. */
-  constructor(pinned: () => ReadonlySet<string> = () => new Set(), bounds: DatastoreBounds = {}) {
+  constructor(owners: Owners, bytesMax = BYTES_MAX) {
     super()
-    this.#pinned = pinned
-    this.#entriesMax = bounds.entries ?? ENTRIES_MAX
-    this.#bytesMax = bounds.bytes ?? BYTES_MAX
-  }
-
-  get size(): number {
-    return this.#values.size
+    this.#owners = owners
+    this.#bytesMax = bytesMax
   }
 
   override put(key: Key, value: Uint8Array): Key {
@@ -50,32 +61,36 @@ export class BoundedDatastore extends BaseDatastore {
       throw new RangeError(`an entry of ${value.byteLength} bytes; the limit is ${ENTRY_BYTES_MAX}`)
     }
     const name = key.toString()
-    const parent = parentOf(name)
+    if (!LISTED.some((path) => name.startsWith(path))) throw new RangeError(`${name} is neither a peer nor a provider`)
+    const [section, parent] = [this.#sectionOf(name), parentOf(name)]
+    // The DHT accepts a provider record only from the provider itself.
+    const peer = name.slice(parent.length + 1)
+    const standing = this.#owners.standingOf(peer) ?? section.entries.get(name)?.standing ?? HEARSAY
+    const entry = { name, value, peer, standing: { ...standing, group: siteOf(standing.group) } }
     this.#remove(name)
-    const siblings = this.#children.get(parent)
-    if (siblings === undefined) this.#children.set(parent, new Set([name]))
-    else {
-      if (isProvider(name) && siblings.size >= CHILDREN_MAX) this.#remove(first(siblings))
-      siblings.add(name)
-      this.#children.set(parent, siblings)
-    }
-    this.#values.set(name, value)
-    this.#bytes += name.length + value.byteLength
-    if (this.#values.size > this.#entriesMax || this.#bytes > this.#bytesMax) this.#evict()
+    const siblings = (this.#children.get(parent) ?? new Set()).add(entry)
+    this.#children.set(parent, siblings)
+    section.entries.set(name, entry)
+    section.bytes += bytesOf(entry)
+    if (section === this.#providers && siblings.size > CHILDREN_MAX)
+      this.#remove(evictionOrder(siblings)[0]?.name ?? name)
+    if (section.bytes > this.#bytesMax) this.#evict(section)
     return key
   }
 
   override get(key: Key): Uint8Array {
     const name = key.toString()
-    const value = this.#values.get(name)
-    if (value === undefined) throw new NotFoundError()
-    this.#values.delete(name)
-    this.#values.set(name, value)
-    return value
+    const { entries } = this.#sectionOf(name)
+    const entry = entries.get(name)
+    if (entry === undefined) throw new NotFoundError()
+    entries.delete(name)
+    entries.set(name, entry)
+    return entry.value
   }
 
   override has(key: Key): boolean {
-    return this.#values.has(key.toString())
+    const name = key.toString()
+    return this.#sectionOf(name).entries.has(name)
   }
 
   override delete(key: Key): void {
@@ -84,7 +99,7 @@ export class BoundedDatastore extends BaseDatastore {
 
   override *_all(query: Query): Generator<Pair> {
     for (const name of this.#namesUnder(query.prefix)) {
-      const value = this.#values.get(name)
+      const value = this.#sectionOf(name).entries.get(name)?.value
       if (value !== undefined) yield { key: new Key(name, false), value }
     }
   }
@@ -95,41 +110,48 @@ export class BoundedDatastore extends BaseDatastore {
 
   /** A snapshot, so that a reader may write while it reads. The base class filters by prefix once more. */
   #namesUnder(prefix: string | undefined): string[] {
-    if (prefix === undefined || !LISTED.some((path) => prefix.startsWith(path))) return [...this.#values.keys()]
-    return [...(this.#children.get(prefix.replace(/\/$/, '')) ?? [])]
+    if (prefix === undefined || !LISTED.some((path) => prefix.startsWith(path)))
+      return [...this.#peers.entries.keys(), ...this.#providers.entries.keys()]
+    return Array.from(this.#children.get(prefix.replace(/\/$/, '')) ?? [], ({ name }) => name)
+  }
+
+  #sectionOf(name: string): Section {
+    return name.startsWith('/peers/') ? this.#peers : this.#providers
   }
 
   #remove(name: string): void {
-    const value = this.#values.get(name)
-    if (value === undefined) return
-    this.#values.delete(name)
-    this.#bytes -= name.length + value.byteLength
+    const section = this.#sectionOf(name)
+    const entry = section.entries.get(name)
+    if (entry === undefined) return
+    section.entries.delete(name)
+    section.bytes -= bytesOf(entry)
     const parent = parentOf(name)
     const siblings = this.#children.get(parent)
-    siblings?.delete(name)
+    siblings?.delete(entry)
     if (siblings?.size === 0) this.#children.delete(parent)
   }
 
-  #evict(): void {
-    const pinned = this.#pinned()
-    const entries = this.#entriesMax * (1 - EVICT_SHARE)
-    const bytes = this.#bytesMax * (1 - EVICT_SHARE)
-    for (const name of this.#values.keys()) {
-      if (this.#values.size <= entries && this.#bytes <= bytes) return
+  #evict(section: Section): void {
+    const pinned = this.#owners.pinned()
+    for (const { name } of evictionOrder(section.entries.values())) {
+      if (section.bytes <= this.#bytesMax * (1 - EVICT_SHARE)) return
       if (!pinned.has(name)) this.#remove(name)
     }
   }
 }
 
+function evictionOrder(oldestFirst: Iterable<Entry>): Entry[] {
+  const byKey = inTurns([...oldestFirst].reverse(), ({ peer }) => peer).map(({ one }) => one)
+  const weightOf = (entry: Entry) => bytesOf(entry) / (entry.standing.isMember ? MEMBER_SHARES : 1)
+  return inTurns(byKey, ({ standing }) => standing.group, weightOf)
+    .map(({ one }) => one)
+    .reverse()
+}
+
+function bytesOf({ name, value }: Entry): number {
+  return OVERHEAD_BYTES + name.length + value.byteLength
+}
+
 function parentOf(name: string): string {
   return name.slice(0, Math.max(name.lastIndexOf('/'), 0))
-}
-
-function isProvider(name: string): boolean {
-  return name.startsWith('/dht/provider/')
-}
-
-function first(names: Set<string>): string {
-  for (const name of names) return name
-  return ''
 }

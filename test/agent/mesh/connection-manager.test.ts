@@ -10,6 +10,7 @@ import { LOOPBACK, memoryDatabase, type Node, quiet, startNode, until } from './
 const connectedTo = (node: Node, other: Node) => node.host.connected().includes(other.host.peerId)
 const addressesOf = (node: Node) => node.host.addresses().map((address) => multiaddr(address))
 const portOf = (node: Node) => Number(node.host.addresses()[0]?.split('/')[4])
+const idsOf = (links: Link[]) => links.map(({ peerId }) => peerId)
 const newId = () => ephemeralNodeKey().peerId
 
 /** Peers that dialled the node a minute ago. */
@@ -19,7 +20,10 @@ function arrived(count: number, group: string, direction: Link['direction'] = 'i
 }
 
 /** A connection manager that has these connections and remembers who was at these addresses: whom it dials, and whom it lets go. */
-function keep(links: Link[], { members = [] as string[], known = new Map<string, string>() }) {
+function keep(
+  links: Link[],
+  { members = [] as string[], visitors = [] as string[], known = new Map<string, string>() },
+) {
   const [dialled, closed]: [string[], string[]] = [[], []]
   const nothing = () => () => undefined
   const host: KeptHost = {
@@ -42,7 +46,10 @@ function keep(links: Link[], { members = [] as string[], known = new Map<string,
     onPeerGone: nothing,
   }
   const book = new PeerBook(memoryDatabase())
-  for (const [peerId, address] of known) book.remember(peerId, [`/ip4/${address}/tcp/7477`], false, Date.now())
+  for (const [peerId, address] of known) {
+    const sighting = { isMember: false, wasDialled: !visitors.includes(peerId), group: address }
+    book.remember(peerId, [`/ip4/${address}/tcp/7477`], sighting, Date.now())
+  }
   const isMember = (peerId: string) => members.includes(peerId)
   const connectionManager = ConnectionManager.start({ host, book, bootstrap: [], maxPeers: 24, isMember, log: quiet })
   onTestFinished(() => connectionManager[Symbol.asyncDispose]())
@@ -77,6 +84,35 @@ describe('however many strangers dial a node', () => {
     })
     expect(closed).toHaveLength(2)
     expect(many.map(({ peerId }) => peerId)).toEqual(expect.arrayContaining(closed))
+  })
+
+  test('members go only when they alone are too many', () => {
+    const closedOf = (memberCount: number, strangerCount: number) => {
+      const members = arrived(memberCount, '192.168.1')
+      const { closed } = keep([...members, ...arrived(strangerCount, '45.9.0')], { members: idsOf(members) })
+      return closed.map((peerId) => (idsOf(members).includes(peerId) ? 'member' : 'stranger'))
+    }
+    expect([closedOf(24, 8), closedOf(24, 9), closedOf(25, 8)]).toEqual([[], ['stranger'], ['member']])
+  })
+
+  test.each([{ busy: true }, { connectedMs: Date.now() }])('%o protects no range above its share', (state) => {
+    const honest = [1, 2, 3, 4].flatMap((nth) => arrived(1, `45.8.${nth}`))
+    const hold = (links: Link[]) => links.map((link) => ({ ...link, ...state }))
+    const oneSite = Array.from({ length: 26 }, (_, nth) => arrived(1, `2001:db8:1:${nth}00`)).flat()
+    for (const greedy of [hold(arrived(26, '45.9.0')), hold(oneSite)]) {
+      const { closed } = keep([...greedy, ...honest], {})
+      expect(closed.map((peerId) => idsOf(greedy).includes(peerId))).toEqual([true, true])
+    }
+    const modest = hold([1, 2, 3, 4, 5, 6, 7].flatMap((nth) => arrived(4, `45.9.${nth}`)))
+    expect(keep([...modest, ...honest], {}).closed).toEqual([])
+    expect(keep(hold(arrived(26, '45.9.0')), {}).closed).toEqual([])
+  })
+
+  test('after a restart it first dials those that it had dialled before', () => {
+    const visitors = Array.from({ length: 64 }, newId)
+    const honest = newId()
+    const known = new Map([honest, ...visitors].map((peerId, nth) => [peerId, `45.10.${nth}.1`]))
+    expect(keep([], { known, visitors }).dialled).toEqual([honest])
   })
 })
 

@@ -8,19 +8,20 @@ import { relayedAddress } from '../../../agent/mesh/relay/relay-transport.ts'
 
 const SOCKETS_MAX = 1_024
 const HANDSHAKES_MAX = 64
-const WORD = new TextEncoder().encode('hello')
+/** A first Noise message. */
+const WORD = Uint8Array.of(0, 32, ...new Uint8Array(32))
 
 class Socket extends AbstractMultiaddrConnection {
   constructor(host: string) {
     const log = Object.assign(() => undefined, { enabled: false, error() {}, trace() {}, newScope: () => log })
     super({
-      remoteAddr: multiaddr(host.startsWith('/') ? host : `/ip4/${host}/tcp/1`),
+      remoteAddr: multiaddr(host.startsWith('/') ? host : `/ip${host.includes(':') ? 6 : 4}/${host}/tcp/1`),
       direction: 'inbound',
       log: log as never,
     })
   }
-  say(): this {
-    this.onData(WORD)
+  say(bytes = WORD): this {
+    this.onData(bytes)
     return this
   }
   override sendData(data: Parameters<AbstractMultiaddrConnection['sendData']>[0]) {
@@ -37,7 +38,9 @@ function arrive(newcomers: Newcomers, host: string, count: number) {
   const begun: Socket[] = []
   const sockets = Array.from({ length: count }, () => {
     const socket = new Socket(host)
-    void newcomers.admits(socket).then((isThere) => isThere && begun.push(socket))
+    void newcomers
+      .admits(socket)
+      .then(async (isThere) => isThere && (await newcomers.handshake(socket)) && begun.push(socket))
     return socket
   })
   return { sockets, begun }
@@ -59,7 +62,7 @@ describe('newcomers', () => {
     const heard: Uint8Array[] = []
     speaker?.addEventListener('message', ({ data }) => heard.push(data.subarray()))
     await settled()
-    expect(heard).toEqual([WORD])
+    expect(Buffer.concat(heard)).toEqual(Buffer.from(WORD))
   })
 
   test('of too many sockets one of the range that holds most goes, which said nothing, and not the one that speaks', async () => {
@@ -78,7 +81,9 @@ describe('newcomers', () => {
   test('handshakes that come to nothing are so many a second; other ranges go first, then the newest', async () => {
     const newcomers = new Newcomers({ isMember: () => false }, charge)
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX + 10)
-    for (const socket of flood.sockets) socket.say().abort(new Error('that was all'))
+    for (const socket of flood.sockets) socket.say()
+    await settled()
+    for (const socket of flood.sockets) socket.abort(new Error('that was all'))
     const more = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
     for (const socket of more.sockets) socket.say()
     const honest = arrive(newcomers, '192.0.2.1', 1)
@@ -94,6 +99,52 @@ describe('newcomers', () => {
     expect(more.begun).toEqual(more.sockets.slice(1).reverse())
   })
 
+  test.each([
+    ['all but one byte', (socket: Socket) => socket.say(WORD.slice(-3))],
+    [
+      'a message and close before its handshake',
+      (socket: Socket) => socket.say(WORD.slice(-4)).abort(new Error('gone')),
+    ],
+  ])('sockets that send %s hold no slot', async (_what, act) => {
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
+    const honest = arrive(newcomers, '192.0.2.1', 1)
+    for (const socket of flood.sockets) socket.say(WORD.slice(0, -4))
+    await settled()
+    flood.sockets.forEach(act)
+    for (const byte of WORD) honest.sockets[0]?.say(Uint8Array.of(byte))
+    await settled()
+    expect([flood.begun.length, honest.begun.length]).toEqual([0, 1])
+  })
+
+  test('a socket that sends something other than a Noise message is closed', async () => {
+    const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }, charge), '192.0.2.1', 1)
+    sockets[0]?.say(new Uint8Array(64))
+    await settled()
+    expect([sockets[0]?.status, begun]).toEqual(['aborted', []])
+  })
+
+  test.each([
+    ['ranges that have asked before', (nth: number) => `198.51.${nth % 128}.1`, '192.0.2.1'],
+    ['fresh ranges of one IPv6 /48', (nth: number) => `2001:db8:1:${nth.toString(16)}00::1`, '2001:db8:2::1'],
+  ])('a fresh range goes before a flood from %s', async (_what, hostOf, host) => {
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const honest = arrive(newcomers, host, 1)
+    for (let nth = 0; nth < 256; nth++) {
+      if (nth === 100) honest.sockets[0]?.say()
+      arrive(newcomers, hostOf(nth), 1).sockets[0]?.say()
+    }
+    await vi.advanceTimersByTimeAsync(1_000)
+    expect(honest.begun).toHaveLength(1)
+  })
+
+  test('of too many sockets, one of the fullest IPv6 /48 goes', () => {
+    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const honest = arrive(newcomers, '2001:db8:2::1', 8)
+    for (let nth = 0; nth < 256; nth++) arrive(newcomers, `2001:db8:1:${nth.toString(16)}00::1`, 4)
+    expect(honest.sockets.filter(({ status }) => status !== 'open')).toEqual([])
+  })
+
   test('relayed handshakes are limited too, and all peers behind one relay count as one range', async () => {
     const newcomers = new Newcomers({ isMember: () => false }, charge)
     const behind = (relay: string) => relayedAddress(relay, ephemeralNodeKey().peerId).toString()
@@ -101,6 +152,7 @@ describe('newcomers', () => {
     const flood = Array.from({ length: HANDSHAKES_MAX + 1 }, () => arrive(newcomers, behind(relay), 1))
     const honest = arrive(newcomers, behind(other), 1)
     for (const { sockets } of flood.toSpliced(HANDSHAKES_MAX, 0, honest)) sockets[0]?.say()
+    await settled()
     newcomers.proven(flood[0]?.sockets[0] as Socket, true)
     await settled()
     expect([honest.begun.length, flood.at(-1)?.begun.length]).toEqual([1, 0])
@@ -114,6 +166,7 @@ describe('newcomers', () => {
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
     const [familiar, other] = [arrive(newcomers, '192.0.2.1', 1), arrive(newcomers, '203.0.113.1', 1)]
     for (const socket of [...flood.sockets, ...familiar.sockets, ...other.sockets]) socket.say()
+    await settled()
     newcomers.proven(flood.sockets[0] as Socket, true)
     await settled()
     expect([familiar.begun.length, other.begun.length]).toEqual([1, 0])
@@ -123,6 +176,7 @@ describe('newcomers', () => {
     const newcomers = new Newcomers({ isMember: () => false }, charge)
     const { sockets, begun } = arrive(newcomers, '192.0.2.1', HANDSHAKES_MAX + 2)
     for (const socket of sockets) socket.say()
+    await settled()
     const [member, stranger] = sockets
     if (member === undefined || stranger === undefined) throw new Error('there are more')
     newcomers.proven(stranger, false)
@@ -146,10 +200,11 @@ describe('newcomers', () => {
     expect(await begunIn(['/ip4/192.0.2.9/tcp/7477'])).toBeGreaterThan(50)
   })
 
-  test('strangers are charged for their handshakes, and members are not', () => {
+  test('strangers are charged for their handshakes, and members are not', async () => {
     const newcomers = new Newcomers({ isMember: () => false }, charge.mockClear())
     const { sockets } = arrive(newcomers, '192.0.2.1', 3)
     for (const socket of sockets) socket.say()
+    await settled()
     newcomers.proven(sockets[0] as Socket, true)
     vi.advanceTimersByTime(2_000)
     expect(charge).toHaveBeenCalledTimes(2)

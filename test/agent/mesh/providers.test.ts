@@ -108,6 +108,17 @@ describe('The DHT', () => {
     expect(response).toContain(hexOf(honest.key.publicKey))
   })
 
+  test('refuses to store a value', async () => {
+    const [server, stranger] = await Promise.all([startMember('server', []), startMember('stranger', [])])
+    await join(stranger.host, server.host)
+    const publicKey = Buffer.concat([Buffer.from('08011220', 'hex'), stranger.key.publicKey])
+    const key = Buffer.concat([Buffer.from('/pk/'), Buffer.of(0, 36), publicKey])
+    const record = field(3, field(1, key), field(2, publicKey), field(5, Buffer.from('2026-01-01T00:00:00.000000000Z')))
+    await expect(ask(stranger, server, Buffer.concat([Buffer.of(8, 0), field(2, key), record]))).rejects.toMatchObject({
+      code: 'closed',
+    })
+  })
+
   test('tells nobody of peers that take no part in it, and are here as members of a closed network', async () => {
     const home = makeNetwork()
     const [between, hidden, open, stranger] = await Promise.all([
