@@ -56,11 +56,17 @@ export function acceptingOnLoopback(): BoundSocket[] {
   )
 }
 
+/** The sockets that keep others from binding this loopback address and port. */
+export function socketsOn(protocol: Protocol, place: { host: string; port: number }): BoundSocket[] {
+  const isWide = (address: string) => ALL_PATTERN.test(address) && address.length >= addressInTable(place.host).length
+  return boundSockets(protocol).filter(
+    (socket) => isListenedOn(place, [socket]) || (socket.port === place.port && isWide(socket.address)),
+  )
+}
+
 /** Describes the owner of a port that is in use: `a program of user alice`. */
 export function holderOf(protocol: Protocol, place: { host: string; port: number }): string {
-  const holder = boundSockets(protocol).find(
-    (socket) => isBoundTo(socket, place) || (socket.port === place.port && ALL_PATTERN.test(socket.address)),
-  )
+  const [holder] = socketsOn(protocol, place)
   return holder === undefined ? 'another program' : `a program of user ${userName(holder.uid)}`
 }
 

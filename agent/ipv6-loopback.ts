@@ -9,7 +9,7 @@ import type { Log } from './log.ts'
 
 /**
  * Passes connections on to `server`, which must be listening. `fd` is a socket that systemd has bound. Returns the second listener, for the caller
- * to close; undefined if the server has another address, the machine has no IPv6, or the port is taken there, which is logged.
+ * to close; undefined if the server has another address, the machine has no IPv6, or the port is taken there, which is logged (and reported by daemon/warnings.ts).
  */
 export async function listenOnIpv6Too(
   server: Server,

@@ -101,7 +101,14 @@ let
       in
       if ipv6 == address then [ address ] else [ address ipv6 ]
     ) (held key);
-  heldStreams = heldOnBoth "http" ++ heldOnBoth "proxy" ++ held "dns";
+  isIpv6 = address: builtins.substring 0 1 address == "[";
+  portsWhere = isWanted: {
+    ListenStream = lib.filter isWanted (heldOnBoth "http" ++ heldOnBoth "proxy" ++ held "dns");
+    ListenDatagram = lib.filter isWanted (held "dns");
+    TriggerLimitIntervalSec = 0;
+  };
+  ipv4Ports = portsWhere (address: !isIpv6 address);
+  ipv6Ports = portsWhere isIpv6;
   inSystem = command: "/run/current-system/sw/bin/${command}";
   agent = "${cfg.package}/bin/agent";
   resolverAddress = "127.0.0.1:453";
@@ -452,15 +459,22 @@ in
       };
     };
 
-    systemd.sockets.undernet = mkIf (heldStreams != [ ]) {
+    # Explained in agent/systemd/socket-unit.ts.
+    systemd.sockets.undernet = mkIf (ipv4Ports.ListenStream != [ ]) {
       description = "undernet agent: its loopback ports";
       wantedBy = [ "sockets.target" ];
+      wants = [ "undernet-ipv6.socket" ];
       unitConfig.StartLimitIntervalSec = 0;
-      socketConfig = {
-        ListenStream = heldStreams;
-        ListenDatagram = held "dns";
+      socketConfig = ipv4Ports;
+    };
+    systemd.sockets.undernet-ipv6 = mkIf (ipv6Ports.ListenStream != [ ]) {
+      description = "undernet agent: its loopback ports on ::1";
+      wantedBy = [ "sockets.target" ];
+      partOf = [ "undernet.socket" ];
+      unitConfig.StartLimitIntervalSec = 0;
+      socketConfig = ipv6Ports // {
+        Service = "undernet.service";
         FreeBind = true;
-        TriggerLimitIntervalSec = 0;
       };
     };
 

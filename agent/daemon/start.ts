@@ -1,5 +1,6 @@
 /** The daemon's own part: the configuration in force, reloading it, and the local API, which serves the routes of all parts. */
 
+import type { Warning } from '../api/schemas.ts'
 import { ApiServer } from '../api/server.ts'
 import type { LoadedConfig } from '../config/config.ts'
 import { changedKeys } from '../config/config.ts'
@@ -11,7 +12,7 @@ import { diskError } from '../state/disk.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { configRoutes } from './api.ts'
 import type { DaemonConfig } from './keys.ts'
-import { configWarning, portWarnings } from './warnings.ts'
+import { configWarning, localhostWarnings, portWarnings } from './warnings.ts'
 
 /** A person's socket is for that person only; the service's socket is also for its group. */
 const SOCKET_MODE_PERSON = 0o600
@@ -21,6 +22,7 @@ type DaemonDeps = { loaded: LoadedConfig<Config>; sockets: HeldSockets; isShared
 
 export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, sockets, isShared, parts }: DaemonDeps) {
   let current = loaded
+  let taken: Warning[] = []
 
   /** The configuration that the next start would use, or the error that would stop it. */
   const readAgain = () => {
@@ -61,9 +63,14 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
     ),
     warnings() {
       const next = readAgain()
-      return [...(next instanceof AgentError ? [configWarning(next)] : []), ...portWarnings(sockets.unreserved)]
+      return [
+        ...(next instanceof AgentError ? [configWarning(next)] : []),
+        ...portWarnings(sockets.unreserved),
+        ...taken,
+      ]
     },
     async open(stack) {
+      taken = localhostWarnings([loaded.values.http, loaded.values.proxy])
       const mode = isShared ? SOCKET_MODE_SERVICE : SOCKET_MODE_PERSON
       const routes = parts.flatMap((one) => one.routes ?? [])
       const explain = (error: unknown) => diskError(error, config.state)

@@ -1,6 +1,8 @@
-/** Warnings about how the agent runs as a service. */
+/** Warnings about the agent's ports and configuration. */
 
 import type { Warning } from '../api/schemas.ts'
+import { holderOf, socketsOf, socketsOn } from '../bound-sockets.ts'
+import type { HttpAddress } from '../config/values.ts'
 
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
 export function portWarnings(unreserved: readonly string[]): Warning[] {
@@ -12,6 +14,21 @@ export function portWarnings(unreserved: readonly string[]): Warning[] {
       next: 'Run `sudo systemctl daemon-reload`, then `sudo systemctl restart undernet.socket`.',
     },
   ]
+}
+
+/** Ports that another program has on ::1 (see ipv6-loopback.ts). Call once the agent listens: it does not try again until it restarts. */
+export function localhostWarnings(places: readonly (HttpAddress | undefined)[]): Warning[] {
+  const own = new Set(socketsOf('self', 'tcp').map(({ inode }) => inode))
+  return places.flatMap((place) => {
+    if (place?.host !== '127.0.0.1' && place?.host !== 'localhost') return []
+    const ipv6 = { host: '::1', port: place.port }
+    if (socketsOn('tcp', ipv6).every(({ inode }) => own.has(inode))) return []
+    return {
+      code: 'ports.localhost-taken',
+      message: `${holderOf('tcp', ipv6)} had [::1]:${place.port} when the agent started: it can impersonate the agent to clients of localhost:${place.port}`,
+      next: `Find it with \`sudo ss -ltnp 'sport = :${place.port}'\`, stop it, and restart the agent.`,
+    }
+  })
 }
 
 export function configWarning({ message }: Error): Warning {

@@ -26,7 +26,12 @@ export function withoutBlock(text: string): string | undefined {
   return there && `${there.before}${there.after}`
 }
 
-type Found = { before: string; after: string; isBroken: boolean }
+/** The lines between the markers. Undefined if there is no block. */
+export function linesInBlock(text: string): string[] | undefined {
+  return find(text)?.lines
+}
+
+type Found = { before: string; lines: string[]; after: string; isBroken: boolean }
 
 /** Finds the last end marker and the last begin marker before it. Unpaired markers are ignored. */
 function find(text: string): Found | undefined {
@@ -38,7 +43,8 @@ function find(text: string): Found | undefined {
   // With this marker, the preceding newline is part of the block.
   if (isBroken && at === 0) return undefined
   const after = text.slice(end + END.length + 1)
-  return { before: text.slice(0, isBroken ? at - 1 : at), after, isBroken }
+  const lines = text.slice(at, end).split('\n').slice(1, -1)
+  return { before: text.slice(0, isBroken ? at - 1 : at), lines, after, isBroken }
 }
 
 /** The offset of the last line that matches exactly, or -1. */

@@ -8,7 +8,7 @@
 import { mkdirSync } from 'node:fs'
 import { dirname } from 'node:path'
 import { AgentError } from '../error.ts'
-import { withBlock, withoutBlock } from './block.ts'
+import { linesInBlock, withBlock, withoutBlock } from './block.ts'
 import type { Before, FileEntry, Manifest, Part } from './manifest.ts'
 import { copyProgram, isWhole, type Program } from './program.ts'
 import { hashOf, type Root } from './root.ts'
@@ -53,15 +53,25 @@ export function planChanges(wanted: readonly Wanted[], root: Root, manifest: Man
   )
 }
 
-/** Skips files and blocks that the user has removed. For parts that were not explicitly requested again. */
+/** Skips what the user has removed, and blocks that the user has edited. For parts that were not explicitly requested again. */
 export function withoutTakenOut(steps: readonly Step[], manifest: Manifest): Step[] {
   return steps.map((step) => {
-    const { wanted, action, before } = step
-    if (manifest.isUnfinished || manifest.file(wanted.path) === undefined) return step
-    const isGone = action === 'create' || (wanted.kind === 'block' && withoutBlock(before ?? '') === undefined)
-    if (!isGone || action === 'same' || action === 'keep') return step
-    return { wanted, action: 'keep', note: `removed manually; --${wanted.part} adds it again` }
+    const { wanted, action, before = '' } = step
+    if (manifest.wasInterrupted || manifest.get(wanted.path) === undefined) return step
+    if (action === 'same' || action === 'keep') return step
+    if (action === 'create' || (wanted.kind === 'block' && withoutBlock(before) === undefined))
+      return { wanted, action: 'keep', note: `removed manually; --${wanted.part} adds it again` }
+    if (wanted.kind !== 'block' || isOurBlock(wanted.path, before, manifest)) return step
+    return { wanted, action: 'keep', note: `modified since installation; --${wanted.part} replaces the undernet block` }
   })
+}
+
+/** The manifest has hashes of whole files only, so the block is also tried in the file as it was before. */
+function isOurBlock(path: string, text: string, manifest: Manifest): boolean {
+  const known = manifest.file(path)
+  const original = known?.before ? manifest.kept(known.before.hash).toString('latin1') : ''
+  const versions = [text, withBlock(original, linesInBlock(text) ?? [])]
+  return versions.some((version) => known?.ours.includes(hashOf(Buffer.from(version, 'latin1'))))
 }
 
 /** Undefined on a conflict. */
@@ -166,7 +176,7 @@ function entryFor(
   const how = kind === 'block' ? 'block' : 'whole'
   if (known !== undefined && (isOurs || there === undefined)) {
     const ours = [...known.ours.filter((hash) => hash !== hashOf(bytes)), hashOf(bytes)].slice(-HASHES_MAX)
-    return { ...known, before: there === undefined ? null : known.before, ours }
+    return { kind: 'file', path, part, how, before: there === undefined ? null : known.before, ours }
   }
   // If the file already contains the block, save it without the block.
   const old =

@@ -5,8 +5,8 @@
 
 import { SERVICE_CONFIG, UNIT_FILE } from '../config/paths.ts'
 import { YOUNG_HEAP_FLAG } from '../memory.ts'
-import { portsGenerator, socketUnit } from '../systemd/socket-unit.ts'
-import { SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
+import { ipv6SocketUnit, portsGenerator, socketUnit } from '../systemd/socket-unit.ts'
+import { IPV6_SOCKET_UNIT, SERVICE_NAME, serviceUnit, sysusersConf } from '../systemd/unit.ts'
 import type { Wanted } from './change.ts'
 import { commentedConfig } from './commented-config.ts'
 import { MAIN, NODE, type Program } from './program.ts'
@@ -20,6 +20,7 @@ export const PROGRAMS = `/usr/local/lib/${SERVICE_NAME}`
 const CURRENT = `${PROGRAMS}/current`
 export const LAUNCHER = '/usr/local/bin/agent'
 export const SOCKET_FILE = `/etc/systemd/system/${SOCKET_UNIT}`
+export const IPV6_SOCKET_FILE = `/etc/systemd/system/${IPV6_SOCKET_UNIT}`
 export const GENERATOR = `/etc/systemd/system-generators/${SERVICE_NAME}`
 const COMPLETIONS = {
   bash: '/usr/local/share/bash-completion/completions/agent',
@@ -48,6 +49,7 @@ export function agentFiles({ program, systemdVersion, completion }: Given): Want
     { kind: 'file', part, path: SERVICE_CONFIG, text: commentedConfig(), mode: 0o644, isYours: true },
     { kind: 'file', part, path: `/etc/sysusers.d/${SYSUSERS}`, text: sysusersConf(), mode: 0o644 },
     { kind: 'file', part, path: GENERATOR, text: portsGenerator(), mode: 0o755 },
+    { kind: 'file', part, path: IPV6_SOCKET_FILE, text: ipv6SocketUnit(), mode: 0o644 },
     { kind: 'file', part, path: SOCKET_FILE, text: socketUnit(), mode: 0o644 },
     { kind: 'file', part, path: UNIT_FILE, text: unit, mode: 0o644 },
     // The links that `systemctl enable` creates. This also works without a running systemd.

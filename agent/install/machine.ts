@@ -40,6 +40,12 @@ export async function must(run: Run, command: Command, next?: string): Promise<s
   throw new AgentError('failed', `${command.join(' ')} failed:\n${output || `status ${status}`}`, next ? { next } : {})
 }
 
+/** Runs a `systemctl stop`. A unit may be missing: an earlier version did not install it. @throws {AgentError} `failed` */
+export async function stopUnits(run: Run, stop: Command): Promise<void> {
+  const outcome = await run(stop)
+  if (outcome.status !== NO_SUCH_UNIT) await must(async () => outcome, stop)
+}
+
 /** For example, 252. @throws {AgentError} `failed` without systemd */
 export async function systemdVersion(run: Run): Promise<number> {
   const { status, output } = await run(['systemctl', '--version'])

@@ -31,6 +31,8 @@ export type FileEntry = {
   before: Before | null
   /** Hashes of the versions written, newest last. Any other hash means that the file was edited. */
   ours: string[]
+  /** `agent uninstall` left it, because it was edited. */
+  isLeft?: true
 }
 export type Entry =
   | FileEntry
@@ -45,11 +47,14 @@ export class Manifest {
   readonly #root: Root
   readonly #entries: Map<string, Entry>
   #isUnfinished: boolean
+  /** Whether it was unfinished when it was loaded. */
+  readonly wasInterrupted: boolean
 
   private constructor(root: Root, entries: readonly Entry[], isUnfinished: boolean) {
     this.#root = root
     this.#entries = new Map(entries.map((entry) => [entry.path, entry]))
     this.#isUnfinished = isUnfinished
+    this.wasInterrupted = isUnfinished
   }
 
   /** Only root can read an existing manifest. */
@@ -100,6 +105,11 @@ export class Manifest {
   file(path: string): FileEntry | undefined {
     const entry = this.#entries.get(path)
     return entry?.kind === 'file' ? entry : undefined
+  }
+
+  /** Whether a part is installed. What `agent uninstall` had to leave does not count. */
+  has(part: Part): boolean {
+    return this.entries.some((entry) => entry.part === part && entry.kind === 'file' && !entry.isLeft)
   }
 
   /** Call before making the change. */
@@ -171,7 +181,7 @@ export function parseManifest(raw: unknown): { entries: Entry[]; isUnfinished: b
 }
 
 function parseEntry(raw: unknown): Entry {
-  const { kind, path, part, target, how, before, ours } = record(raw)
+  const { kind, path, part, target, how, before, ours, isLeft } = record(raw)
   if (typeof path !== 'string' || path.includes('\0')) throw new Error('an entry has no path')
   const isName = kind === 'user'
   if (isName ? !/^[a-z_][a-z0-9_-]{0,30}$/.test(path) : !isPlain(path))
@@ -182,7 +192,14 @@ function parseEntry(raw: unknown): Entry {
   if (kind === 'link' && typeof target === 'string') return { kind, ...common, target }
   if (kind !== 'file' || (how !== 'whole' && how !== 'block')) throw new Error(`${path} is of an unknown kind`)
   if (!Array.isArray(ours) || !ours.every(isHash)) throw new Error(`${path} has no hashes`)
-  return { kind, ...common, how, before: before === null ? null : parseBefore(before), ours }
+  return {
+    kind,
+    ...common,
+    how,
+    before: before === null ? null : parseBefore(before),
+    ours,
+    ...(isLeft === true && { isLeft }),
+  }
 }
 
 function parseBefore(raw: unknown): Before {

@@ -39,7 +39,7 @@ const NIX_CONF = '/etc/nix/nix.conf'
 const CONTAINERD_CONF = '/etc/containerd/config.toml'
 /** Written by earlier versions, or by hand from `agent dns-conf`. */
 const RESOLVED_CONF = '/etc/systemd/resolved.conf.d/undernet.conf'
-const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
+export const DNS_UNIT_FILE = `/etc/systemd/system/${DNS_UNIT}`
 const DNS_UNIT_LINK = `/etc/systemd/system/${RESOLVED_UNIT}.wants/${DNS_UNIT}`
 const ZONES_PATH_FILE = `/etc/systemd/system/${ZONES_UNIT}.path`
 const ZONES_UNIT_FILE = `/etc/systemd/system/${ZONES_UNIT}.service`
@@ -116,16 +116,7 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   }
   if (part === 'dns') {
     checkDnsIsOn(config)
-    const wanted: Wanted[] = [
-      wholeFile(part, DNS_UNIT_FILE, dnsUnit()),
-      wholeFile(part, ZONES_PATH_FILE, zonesPathUnit()),
-      wholeFile(part, ZONES_UNIT_FILE, zonesUnit()),
-      { kind: 'link', part, path: DNS_UNIT_LINK, target: DNS_UNIT_FILE },
-      wholeFile(part, RESOLVER_FILE, resolverSocketUnit()),
-      wholeFile(part, LOW_PORTS_SOCKET_FILE, lowPortsSocketUnit()),
-      wholeFile(part, LOW_PORTS_UNIT_FILE, lowPortsServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER)),
-      wholeFile(part, LOW_PORTS_CONF, lowPortsDropIn()),
-    ]
+    const wanted = dnsFiles(root)
     if (!isHere(part, root)) return { wanted, notes: [WITHOUT_RESOLVED] }
     const obsolete = `${RESOLVED_CONF} is no longer needed: delete it, then restart systemd-resolved.`
     return { wanted, notes: root.stat(RESOLVED_CONF) === undefined ? [] : [obsolete] }
@@ -146,6 +137,20 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
     else if (planned !== undefined) all.wanted.push(planned)
   }
   return all
+}
+
+export function dnsFiles(root: Root): Wanted[] {
+  const part = 'dns'
+  return [
+    wholeFile(part, DNS_UNIT_FILE, dnsUnit()),
+    wholeFile(part, ZONES_PATH_FILE, zonesPathUnit()),
+    wholeFile(part, ZONES_UNIT_FILE, zonesUnit()),
+    { kind: 'link', part, path: DNS_UNIT_LINK, target: DNS_UNIT_FILE },
+    wholeFile(part, RESOLVER_FILE, resolverSocketUnit()),
+    wholeFile(part, LOW_PORTS_SOCKET_FILE, lowPortsSocketUnit()),
+    wholeFile(part, LOW_PORTS_UNIT_FILE, lowPortsServiceUnit(isPackaged(root) ? PACKAGE_LAUNCHER : LAUNCHER)),
+    wholeFile(part, LOW_PORTS_CONF, lowPortsDropIn()),
+  ]
 }
 
 /**

@@ -2,10 +2,20 @@
 import { existsSync } from 'node:fs'
 import { UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
-import { SERVICE_NAME } from '../systemd/unit.ts'
+import { IPV6_SOCKET_UNIT, SERVICE_NAME } from '../systemd/unit.ts'
 import type { Step } from './change.ts'
-import { GENERATOR, LAUNCHER, PROGRAMS, SOCKET_FILE, SOCKET_UNIT, STATE_DIRECTORIES, SYSUSERS, UNIT } from './layout.ts'
-import { type Command, must, NO_SUCH_UNIT, type Run } from './machine.ts'
+import {
+  GENERATOR,
+  IPV6_SOCKET_FILE,
+  LAUNCHER,
+  PROGRAMS,
+  SOCKET_FILE,
+  SOCKET_UNIT,
+  STATE_DIRECTORIES,
+  SYSUSERS,
+  UNIT,
+} from './layout.ts'
+import { type Command, must, type Run, stopUnits } from './machine.ts'
 import type { Manifest } from './manifest.ts'
 import type { Root } from './root.ts'
 
@@ -36,8 +46,10 @@ export function startCommands(
   if (!root.isMachine) return user
   // New files inherit their directory's SELinux label until they are relabelled.
   const label: Command[] =
-    isNew && hasSelinux() ? [['restorecon', '-R', PROGRAMS, LAUNCHER, GENERATOR, SOCKET_FILE, UNIT_FILE]] : []
-  const isOther = [UNIT_FILE, SOCKET_FILE, GENERATOR].some(isChanged) || isUnfinished
+    isNew && hasSelinux()
+      ? [['restorecon', '-R', PROGRAMS, LAUNCHER, GENERATOR, SOCKET_FILE, IPV6_SOCKET_FILE, UNIT_FILE]]
+      : []
+  const isOther = [UNIT_FILE, SOCKET_FILE, IPV6_SOCKET_FILE, GENERATOR].some(isChanged) || isUnfinished
   const reload: Command[] = isOther || state.needsReload ? [['systemctl', 'daemon-reload']] : []
   if (!state.isActive) return [...user, ...label, ...reload, ['systemctl', 'start', UNIT]]
   return [...user, ...label, ...reload, ...(isOther || isNew ? [['systemctl', 'restart', UNIT] as const] : [])]
@@ -86,9 +98,7 @@ export function stateDirectories(root: Root): string[] {
 /** Stops the agent. Succeeds if it is not running. */
 export async function stopService(root: Root, run: Run): Promise<void> {
   if (!root.isMachine) return
-  const stop: Command = ['systemctl', 'stop', SOCKET_UNIT, UNIT]
-  const { status, output } = await run(stop)
-  if (status !== 0 && status !== NO_SUCH_UNIT) await must(async () => ({ status, output }), stop)
+  await stopUnits(run, ['systemctl', 'stop', SOCKET_UNIT, IPV6_SOCKET_UNIT, UNIT])
 }
 
 /** Call after removing the unit. */
@@ -96,7 +106,7 @@ export async function forgetService(root: Root, run: Run): Promise<void> {
   if (!root.isMachine) return
   await must(run, ['systemctl', 'daemon-reload'])
   // This fails harmlessly if there is nothing to reset.
-  await run(['systemctl', 'reset-failed', SOCKET_UNIT, UNIT])
+  await run(['systemctl', 'reset-failed', SOCKET_UNIT, IPV6_SOCKET_UNIT, UNIT])
 }
 
 /** Removes a user with its group and subordinate ids, if the installer created them. */

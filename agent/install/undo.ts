@@ -71,6 +71,7 @@ function planFile(entry: FileEntry, root: Root, manifest: Manifest, isPurge: boo
 /** Kept files stay in the manifest, so that a later purge can remove them. */
 export function applyUndo({ entry, action, after, savedAs }: Undoing, root: Root, manifest: Manifest): void {
   const { path } = entry
+  if (action === 'keep' && entry.kind === 'file') manifest.record({ ...entry, isLeft: true })
   if (action === 'keep') return
   if (savedAs !== undefined) root.write(savedAs, root.read(path) ?? Buffer.alloc(0), root.attributes(path))
   if (entry.kind === 'file') root.sweep(path)

@@ -43,10 +43,10 @@ const UNMANAGED = {
 
 /** The tunnel stays up. */
 export const RESTART_VPN: Command = ['systemctl', 'try-restart', SERVICE]
-export const START_VPN: Command[] = [
-  ['systemctl', 'daemon-reload'],
-  ['systemctl', 'restart', SERVICE],
-]
+const RELOAD: Command = ['systemctl', 'daemon-reload']
+export const START_VPN: Command[] = [RELOAD, ['systemctl', 'restart', SERVICE]]
+/** A stopped helper stays stopped. */
+export const REFRESH_VPN = [RELOAD, RESTART_VPN]
 export const IS_VPN_RUNNING: Command = ['systemctl', 'is-active', SERVICE]
 /** Removes the device, the routes, the rules and the helper's state. rm follows no symlinks. */
 export const STOP_VPN: Command[] = [

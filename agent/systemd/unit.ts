@@ -10,6 +10,8 @@ import { KEYS } from '../keys.ts'
 
 /** Names the unit, the user, the group and the directories under /etc, /var/lib, /var/cache and /run. */
 export const SERVICE_NAME = 'undernet'
+/** See socket-unit.ts. */
+export const IPV6_SOCKET_UNIT = `${SERVICE_NAME}-ipv6.socket`
 
 /** The first systemd version that supports restart backoff. */
 const BACKS_OFF_SINCE = 254
@@ -99,8 +101,8 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
     { key: 'NotifyAccess', value: 'main' },
     {
       key: 'Sockets',
-      value: `${SERVICE_NAME}.socket`,
-      comment: 'Holds the loopback ports while the agent is down.',
+      value: `${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT}`,
+      comment: 'These hold the loopback ports while the agent is down.',
     },
     { key: 'ExecStart', value: [...program, 'start', ...flags].map(quoted).join(' ') },
     { key: 'ExecReload', value: [...program, 'config', 'reload'].map(quoted).join(' ') },

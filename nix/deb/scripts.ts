@@ -3,7 +3,6 @@
  * The service keeps running while its files are replaced and restarts afterwards. Disabled or masked units stay that way. Removal keeps
  * the state; purge deletes the state and the user.
  */
-import { LOW_PORTS_CONF } from '../../agent/config/paths.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/systemd/volumes-unit.ts'
@@ -82,9 +81,9 @@ case "$1" in
       done
       if [ -n "$2" ]; then action=restart; else action=start; fi
       deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
-      # Earlier versions gave the agent a capability when they set up names.
-      if grep -qs ^AmbientCapabilities= ${LOW_PORTS_CONF}; then
-        agent install --dns >/dev/null || echo "Warning: to take CAP_NET_BIND_SERVICE from the agent, run: sudo agent install --dns" >&2
+      # What 'agent install' wrote for an earlier version may have holes that this one closes.
+      if [ "$1" = configure ]; then
+        agent install --refresh >/dev/null || echo "Warning: fix that, then run: sudo agent install --refresh" >&2
       fi
       if [ "$1" = configure ] && [ -z "$2" ]; then
         if [ "\${SUDO_USER:-root}" != root ] && usermod -aG ${SERVICE_NAME} -- "$SUDO_USER"; then
@@ -100,13 +99,28 @@ esac
   prerm: `#!/bin/sh
 set -e
 
-if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
+[ "$1" = remove ] || exit 0
+record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
+
+undo() {
+  [ -d "$record" ] || return 0
+  said=$(agent uninstall "$@") || return
+  echo "$said" | sed '/^Nothing to remove/d; /^$/d'
+}
+
+if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   # Other programs must stop trusting the agent's ports before those are released.
-  if [ -d /var/lib/${SERVICE_NAME}-install ]; then
-    agent uninstall --nix --containers --dns --run --volumes --vpn ||
-      echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can now take the ports that they name." >&2
+  if ! undo --nix --containers --dns; then
+    echo "${SERVICE_NAME}: not removed, because Nix or a container engine may still trust its ports, which any user could then take." >&2
+    echo "Fix the error above, and remove the package again." >&2
+    exit 1
   fi
+  for part in run volumes vpn; do
+    undo --$part || echo "Warning: the setup for --$part is left. To remove it, fix that, then install and remove the package again." >&2
+  done
   deb-systemd-invoke stop ${UNITS} >/dev/null || true
+elif [ -d "$record" ]; then
+  echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can take the ports that they name." >&2
 fi
 `,
   postrm: `#!/bin/sh

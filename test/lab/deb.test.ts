@@ -19,7 +19,7 @@ import { basename, dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { commentedConfig } from '../../agent/install/commented-config.ts'
-import { socketUnit } from '../../agent/systemd/socket-unit.ts'
+import { ipv6SocketUnit, socketUnit } from '../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../agent/systemd/unit.ts'
 import { VERSION } from '../../agent/version.ts'
 import type { Outcome } from '../agents.ts'
@@ -78,6 +78,7 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
     const text = (path: string) => readFileSync(at('unpacked', path), 'utf8')
     expect(text('usr/lib/systemd/system/undernet.service')).toBe(serviceUnit({ program: ['/usr/bin/agent'] }))
     expect(text('usr/lib/systemd/system/undernet.socket')).toBe(socketUnit())
+    expect(text('usr/lib/systemd/system/undernet-ipv6.socket')).toBe(ipv6SocketUnit())
     expect(text('etc/undernet/agent.toml')).toBe(commentedConfig())
     const sums = spawnSync('md5sum', ['--check', '--quiet', 'DEBIAN/md5sums'], { cwd: at('unpacked') })
     expect([sums.status, String(sums.stderr)]).toEqual([0, ''])
@@ -106,6 +107,22 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
   it('has scripts that a shell can read', () => {
     for (const script of ['preinst', 'postinst', 'prerm', 'postrm'])
       expect(spawnSync('sh', ['-n', at('unpacked', 'DEBIAN', script)]).status, script).toBe(0)
+  })
+
+  it('keeps its ports unless Nix and container engines have stopped trusting them', () => {
+    const prerm = readFileSync(at('unpacked', 'DEBIAN', 'prerm'), 'utf8').replace(
+      /\/run\/systemd\/system|\/var\/lib\/undernet-install/g,
+      directory,
+    )
+    const removed = (failing: string) => {
+      const programs = `agent() { [ "$2" != ${failing} ] && echo "$*"; }; say() { echo "$*" >&3; }; alias deb-systemd-invoke=say; exec 3>&1`
+      const { status, stdout } = spawnSync('sh', ['-c', `${programs}\n${prerm}`, 'prerm', 'remove'], {
+        encoding: 'utf8',
+      })
+      return [status, stdout.includes('uninstall --vpn'), stdout.includes('stop undernet.socket')]
+    }
+    expect(removed('--nix')).toEqual([1, false, false])
+    expect(removed('--volumes')).toEqual([0, true, true])
   })
 
   it('is refused for an architecture that there is no Node of', async () => {

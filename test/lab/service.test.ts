@@ -39,6 +39,28 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     expect(await prints('curl -fsS http://127.0.0.1:7478/')).toContain('agent dashboard')
   })
 
+  it('undoes what Nix trusts even if a helper cannot be stopped, and a refresh does not bring it back', async () => {
+    const manifest = '/var/lib/undernet-install/manifest.json'
+    const run = `{ "kind": "file", "path": "/etc/x", "part": "run", "how": "whole", "before": null, "ours": [] },`
+    await prints(`agent install --nix && sed -i 's|"entries": \\[|&${run}|' ${manifest}`)
+    // The setup for --run is removed with rm.
+    const broken = 'mkdir -p /tmp/broken && ln -sf /bin/false /tmp/broken/rm && PATH=/tmp/broken:$PATH'
+    expect(await prints(`${broken} agent uninstall`, 1)).toContain('rm -rf')
+    await prints('agent install --refresh && ! grep -s 7478 /etc/nix/nix.conf')
+  })
+
+  it('points no client at a port that another user has, and warns of one on ::1', async () => {
+    const listen = (host: string, port: number) =>
+      `${AS_ANN} ${process.execPath} -e "net.createServer().listen(${port}, '${host}')" &>/dev/null & echo $! >>/tmp/ann; until ss -Hltn 'sport = :${port}' | grep -q .; do sleep 0.05; done`
+    await prints(`systemctl stop undernet; ${listen('::1', 7479)}; systemctl start undernet`)
+    expect(await prints('agent status --json')).toMatch(/ports.localhost-taken[^}]*user ann had \[::1]:7479/)
+    box.file('/etc/undernet/agent.toml', 'http = "127.0.0.1:8000"\n')
+    expect(await prints('agent install --nix', 1)).toContain('systemd does not hold 127.0.0.1:8000')
+    await prints(listen('127.0.0.1', 8000))
+    expect(await prints('agent install --containers', 1)).toContain('a program of user ann listens there')
+    await prints('kill $(cat /tmp/ann) && ! grep -rs :8000 /etc/nix /etc/containers')
+  })
+
   it('refuses to reload a broken configuration, and warns until it is corrected', async () => {
     box.file('/etc/undernet/agent.toml', 'quota = "lots"\n')
     expect(await prints('agent status --json')).toContain('config.invalid')

@@ -209,16 +209,20 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
   })
 
   it('has systemd hold the loopback ports of the configuration', async () => {
-    const held = async (settings: object) =>
-      (await systemWith(lib, { settings })).systemd.sockets?.undernet?.socketConfig
-    expect(await held({ http: 'localhost:8000' })).toEqual({
-      ListenStream: ['127.0.0.1:8000', '[::1]:8000', '127.0.0.1:7479', '[::1]:7479', '127.0.0.1:7453'],
+    const held = async (settings: object, unit = 'undernet') =>
+      (await systemWith(lib, { settings })).systemd.sockets?.[unit]?.socketConfig
+    expect(await held({ http: 'localhost:8000' }, 'undernet-ipv6')).toMatchObject({
+      ListenStream: ['[::1]:8000', '[::1]:7479'],
+      Service: 'undernet.service',
       FreeBind: true,
+    })
+    expect(await held({ http: 'localhost:8000' })).toEqual({
+      ListenStream: ['127.0.0.1:8000', '127.0.0.1:7479', '127.0.0.1:7453'],
       ListenDatagram: ['127.0.0.1:7453'],
       TriggerLimitIntervalSec: 0,
     })
     expect(await held({ proxy: 'off', dns: 'off' })).toMatchObject({
-      ListenStream: ['127.0.0.1:7478', '[::1]:7478'],
+      ListenStream: ['127.0.0.1:7478'],
       ListenDatagram: [],
     })
     expect(await held({ http: 'off', proxy: 'off', dns: 'off' })).toBeUndefined()
@@ -280,7 +284,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     ])
     expect(systemd.services.undernet.serviceConfig).toMatchObject({
       AmbientCapabilities: '',
-      Sockets: 'undernet.socket undernet-resolver.socket',
+      Sockets: 'undernet.socket undernet-ipv6.socket undernet-resolver.socket',
     })
     for (const [name, lines] of [
       ['undernet-resolver', resolverSocketUnit()],

@@ -6,6 +6,8 @@ import { count } from '../../cli/measures.ts'
 import { textWidth, wrap } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
+import { checkInstallation } from '../../install/outdated.ts'
+import { Root } from '../../install/root.ts'
 import { printable } from '../../printable.ts'
 import type { DoctorResult } from '../api.ts'
 import { checkConfig, checkPorts, checkSilence, checkState } from './checks.ts'
@@ -41,6 +43,7 @@ export async function allChecks({ client }: Pick<Session, 'client'>, machine = t
     throw error
   })
   const { checks, config } = checkConfig()
+  checks.push(...checkInstallation(new Root(), (path) => machine.read(path)))
   if (running instanceof AgentError) {
     checks.push(checkSilence(running))
     if (config !== undefined && running.code === 'not-running')

@@ -7,8 +7,8 @@ import { Client } from '../../api/client.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { completionScript } from '../../completion/command.ts'
 import { socketInFile } from '../../config/config.ts'
-import { SERVICE_CONFIG, SERVICE_SOCKET, UNIT_FILE } from '../../config/paths.ts'
-import { AgentError } from '../../error.ts'
+import { hasService, SERVICE_CONFIG, SERVICE_SOCKET, UNIT_FILE } from '../../config/paths.ts'
+import { AgentError, reasonOf } from '../../error.ts'
 import type { Status } from '../../status/api.ts'
 import { statusScreen } from '../../status/command.ts'
 import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
@@ -28,6 +28,7 @@ import {
 } from '../machine.ts'
 import { Manifest, type Part } from '../manifest.ts'
 import { CREATE_USER, checkPodman, podmanCommands, podmanFiles, podmanState, SYSUSERS_FILE } from '../podman.ts'
+import { takenPorts, unheldPort } from '../ports.ts'
 import { runningProgram } from '../program.ts'
 import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
@@ -44,7 +45,16 @@ import {
   VOLUMES_SERVICE_FILE,
   volumesFiles,
 } from '../volumes.ts'
-import { checkAllowFile, checkVpn, IS_VPN_RUNNING, RESTART_VPN, START_VPN, VPN_SERVICE_FILE, vpnFiles } from '../vpn.ts'
+import {
+  checkAllowFile,
+  checkVpn,
+  IS_VPN_RUNNING,
+  REFRESH_VPN,
+  RESTART_VPN,
+  START_VPN,
+  VPN_SERVICE_FILE,
+  vpnFiles,
+} from '../vpn.ts'
 import { doneLine, planLines, shownSteps, summarized } from './changes.ts'
 import { rerunAsRoot, rerunFromBundle } from './rerun.ts'
 
@@ -52,6 +62,7 @@ type Options = {
   dryRun?: boolean
   root?: string
   force?: boolean
+  refresh?: boolean
   verbose?: boolean
   run?: boolean
   volumes?: true | string
@@ -101,6 +112,7 @@ export function addInstall(line: CommandLine): void {
       'let the agent mount volumes, with a root helper that keeps them in this directory',
     )
     .option('--vpn', 'let the agent set up a VPN, with a helper that may only change network settings')
+    .option('--refresh', 'only update what is already set up, without prompts, as a package upgrade does')
     .option('--force', 'replace conflicting files, keeping backups')
     .option('--root <directory>', 'install into this root directory instead of the running system')
   line.asks<[], Options>(command, async (session, options) => install(line, session, options))
@@ -120,9 +132,10 @@ type Work = {
 async function install(line: CommandLine, session: Session, options: Options): Promise<void> {
   const { dryRun: isDryRun = false } = options
   const root = new Root(options.root)
-  const asked = askedParts(options, root)
+  checkFlags(options, root)
   const version = await systemdVersion(runCommand)
-  checkOwner(root)
+  // Even while the package's unit is masked, other programs go on using their settings.
+  if (!(options.refresh && isPackaged(root))) checkOwner(root)
   const status = rerunFromBundle() ?? rerunAsRoot(root, isDryRun, session.terminal)
   if (status !== undefined) return line.endWith(status)
   checkMachine(root, isDryRun)
@@ -135,18 +148,21 @@ async function install(line: CommandLine, session: Session, options: Options): P
   const manifest = Manifest.load(root)
   const client = new Client(async () => [serviceSocket()])
   const work: Work = { session, options, root, manifest, client, steps: [], commands: [] }
-  const wasInterrupted = manifest.isUnfinished
   const isUpgrade = manifest.get(UNIT_FILE) !== undefined && !manifest.isUnfinished
+  if (options.refresh && !isPackaged(root) && !manifest.has('agent'))
+    throw new AgentError('not-found', 'the agent is not installed here', { next: 'Run `sudo agent install`.' })
   if (!isPackaged(root)) await installAgent(line, version, work)
-  else if (asked.length === 0 && !options.run && !images && !options.vpn && !session.isJson)
+  else if (isPlain(options) && !session.isJson)
     session.terminal.note('The agent is already installed by a package, so this only sets up other programs.')
-  if (root.isMachine) await installParts(asked, isUpgrade, work)
-  if (root.isMachine && (options.run || manifest.file(SYSUSERS_FILE))) await installPodman(wasInterrupted, work)
-  if (root.isMachine && (images || manifest.file(VOLUMES_SERVICE_FILE)))
-    await installVolumes(images || imageDirectory(root), wasInterrupted, work)
-  if (root.isMachine && (options.vpn || manifest.file(VPN_SERVICE_FILE))) await installVpn(wasInterrupted, work)
+  const isDone = !root.isMachine || (await installParts(isUpgrade, images || undefined, work))
+  if (!isDone) return line.endWith(1)
   if (!isDryRun && manifest.isUnfinished) manifest.finish()
   await conclude(work)
+}
+
+/** Whether the command names no part, and may therefore offer them. */
+function isPlain(options: Options): boolean {
+  return !([...OTHER_PARTS, 'run', 'volumes', 'vpn', 'refresh'] as const).some((flag) => options[flag])
 }
 
 /** Installs the agent's own files and starts it. */
@@ -184,8 +200,8 @@ async function installAgent(line: CommandLine, version: number, work: Work): Pro
   for (const path of oldTrees(manifest, steps)) removeTree(path, work)
 }
 
-/** The parts requested by flags. They need a running machine. */
-function askedParts(options: Options, root: Root): OtherPart[] {
+/** The parts need a running machine. @throws {AgentError} `usage` */
+function checkFlags(options: Options, root: Root): void {
   const asked = OTHER_PARTS.filter((part) => options[part])
   const flag = (['run', 'volumes', 'vpn'] as const).find((part) => options[part])
   if (flag !== undefined && !root.isMachine)
@@ -200,23 +216,40 @@ function askedParts(options: Options, root: Root): OtherPart[] {
         next: `Install with --root alone, then run this on the target machine: ${MORE[asked[0] as OtherPart]}`,
       },
     )
-  return asked
 }
 
-/** Installs the requested and previously installed parts; on a terminal, offers the others. */
-async function installParts(asked: readonly OtherPart[], isUpgrade: boolean, work: Work): Promise<void> {
+/**
+ * Installs the requested and previously installed parts; on a terminal, offers the clients. With --refresh, a part that fails does not hold up the
+ * others, and the result is false.
+ */
+async function installParts(isUpgrade: boolean, images: string | undefined, work: Work): Promise<boolean> {
   const { session, options, root, manifest } = work
-  const chosen = new Set<Part>([...asked, ...manifest.entries.map(({ part }) => part)])
-  const isPlain = asked.length === 0 && !options.run && !options.volumes && !options.vpn
-  const canAsk = isPlain && !options.dryRun && !session.isJson && session.terminal.canAsk
+  const { terminal } = session
+  const canAsk = isPlain(options) && !options.dryRun && !session.isJson && terminal.canAsk
   // Names are the default, but an upgrade must not give the agent more rights than it had.
-  const wantsNames = isPlain && !isUpgrade && options.dns !== false
-  if (wantsNames && isHere('dns', root)) chosen.add('dns')
+  const wantsNames = isPlain(options) && !isUpgrade && options.dns !== false
+  const isChosen = (part: OtherPart) =>
+    options[part] || manifest.has(part) || (part === 'dns' && wantsNames && isHere(part, root))
+  const hasHelper = (part: Part, marker: string) => manifest.has(part) && manifest.file(marker) !== undefined
+  const jobs: (() => Promise<void>)[] = []
   for (const part of OTHER_PARTS.filter((one) => options[one] !== false))
-    if (chosen.has(part)) await installPart(part, work)
-    else if (canAsk && isHere(part, root)) await installPart(part, work, QUESTIONS[part])
+    if (isChosen(part)) jobs.push(() => installPart(part, work))
+    else if (canAsk && isHere(part, root)) jobs.push(() => installPart(part, work, QUESTIONS[part]))
+  if (options.run || hasHelper('run', SYSUSERS_FILE)) jobs.push(() => installPodman(work))
+  if (images || hasHelper('volumes', VOLUMES_SERVICE_FILE))
+    jobs.push(() => installVolumes(images ?? imageDirectory(root), work))
+  if (options.vpn || hasHelper('vpn', VPN_SERVICE_FILE)) jobs.push(() => installVpn(work))
+  if (options.refresh) jobs.push(async () => terminal.note(...(await takenPorts(root))))
+  let isDone = true
+  for (const job of jobs)
+    await job().catch((error: unknown) => {
+      if (!options.refresh) throw error
+      terminal.note(`agent: ${reasonOf(error)}`)
+      isDone = false
+    })
   // Last, so that the questions do not bury it.
-  if (wantsNames && !chosen.has('dns')) session.terminal.note(WITHOUT_RESOLVED)
+  if (wantsNames && !isChosen('dns')) terminal.note(WITHOUT_RESOLVED)
+  return isDone
 }
 
 /** Shows and applies the settings for another program. With a `question`, applies them only if the user agrees. */
@@ -224,10 +257,15 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const { session, options, root, manifest, client } = work
   const { terminal, isJson } = session
   let files: Awaited<ReturnType<typeof filesOf>>
+  // An update of the resolver's files names no new address, and a preview may come before the service exists.
+  const needsPort = !(part === 'dns' && manifest.has(part) && !options.dns) && (!options.dryRun || hasService())
+  let unheld: AgentError | undefined
   try {
+    unheld = needsPort ? await unheldPort(part, root, runCommand) : undefined
+    if (unheld) throw unheld
     files = await filesOf(part, client, root)
   } catch (error) {
-    if (!(error instanceof AgentError)) throw error
+    if (!(error instanceof AgentError) || (unheld && options[part])) throw error
     // Skip the part silently if it was only going to be offered.
     if (question === undefined)
       terminal.note(`agent: skipped --${part}: ${error.message}`, `       ${error.next ?? ''} Then: ${MORE[part]}`)
@@ -236,10 +274,11 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
   const planned = planChanges(files.wanted, root, manifest, options.force)
   const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
   const changed = steps.filter(({ action }) => action !== 'same' && action !== 'keep').map(({ wanted }) => wanted.path)
-  const commands = commandsFor(manifest.isUnfinished ? files.wanted.map(({ path }) => path) : changed)
+  const commands = commandsFor(manifest.wasInterrupted ? files.wanted.map(({ path }) => path) : changed)
   if (question !== undefined && changed.length === 0) return
   const isBrief = part === 'dns' && !options.verbose && changed.length === steps.length
   if (!isJson) terminal.print(...(isBrief ? [DNS_SUMMARY] : planLines(shownSteps(steps), commands)))
+  noteKept(steps, work)
   for (const note of files.notes) terminal.note(note)
   if (question !== undefined && !(await terminal.confirm(question))) return
   work.steps.push(...steps)
@@ -252,13 +291,15 @@ async function installPart(part: OtherPart, work: Work, question?: string): Prom
 }
 
 /** Sets up the Podman that runs the agent's containers. Without --run, only updates its files. */
-async function installPodman(isUnfinished: boolean, work: Work): Promise<void> {
+async function installPodman(work: Work): Promise<void> {
   const { options, root, manifest } = work
+  const isUnfinished = manifest.wasInterrupted
   const plan = () => {
     const planned = planChanges(podmanFiles(root), root, manifest, options.force)
     return options.run ? planned : withoutTakenOut(planned, manifest)
   }
   let steps = plan()
+  noteKept(steps, work)
   if (!options.run && !isUnfinished && shownSteps(steps).every(({ action }) => action === 'keep')) return
   if (!options.dryRun) {
     checkWritable(
@@ -277,27 +318,29 @@ async function installPodman(isUnfinished: boolean, work: Work): Promise<void> {
 }
 
 /** Sets up the root helper for volumes. Without --volumes, only updates it. */
-async function installVolumes(directory: string, isUnfinished: boolean, work: Work): Promise<void> {
+async function installVolumes(directory: string, work: Work): Promise<void> {
   const { options, root } = work
-  const { steps, isChanged } = beginHelper('volumes', volumesFiles(root, directory), isUnfinished, work)
+  const { steps, isChanged } = beginHelper('volumes', volumesFiles(root, directory), work)
   const isDown = options.volumes && (await runCommand(IS_LISTENING)).status !== 0
   if (!options.dryRun && options.volumes) makeDirectory(root, directory)
   await apply(steps, isChanged || isDown ? START_VOLUMES : isNewProgram(work) ? [RESTART_HELPER] : [], work)
 }
 
 /** Sets up the helper for the VPN. Without --vpn, only updates it. */
-async function installVpn(isUnfinished: boolean, work: Work): Promise<void> {
-  const { steps, isChanged } = beginHelper('vpn', vpnFiles(work.root), isUnfinished, work)
+async function installVpn(work: Work): Promise<void> {
+  const { steps, isChanged } = beginHelper('vpn', vpnFiles(work.root), work)
   const isDown = work.options.vpn && (await runCommand(IS_VPN_RUNNING)).status !== 0
-  await apply(steps, isChanged || isDown ? START_VPN : isNewProgram(work) ? [RESTART_VPN] : [], work)
+  const start = work.options.refresh && !isDown ? REFRESH_VPN : START_VPN
+  await apply(steps, isChanged || isDown ? start : isNewProgram(work) ? [RESTART_VPN] : [], work)
 }
 
 /** Plans a helper's files, and marks the installation as unfinished if any of them changes. */
-function beginHelper(part: 'volumes' | 'vpn', files: readonly Wanted[], isUnfinished: boolean, work: Work) {
+function beginHelper(part: 'volumes' | 'vpn', files: readonly Wanted[], work: Work) {
   const { options, root, manifest } = work
   const planned = planChanges(files, root, manifest, options.force)
   const steps = options[part] ? planned : withoutTakenOut(planned, manifest)
-  const isChanged = isUnfinished || shownSteps(steps).some(({ action }) => action !== 'keep')
+  noteKept(steps, work)
+  const isChanged = manifest.wasInterrupted || shownSteps(steps).some(({ action }) => action !== 'keep')
   if (!options.dryRun && isChanged) {
     checkWritable(
       root,
@@ -306,6 +349,14 @@ function beginHelper(part: 'volumes' | 'vpn', files: readonly Wanted[], isUnfini
     manifest.begin()
   }
   return { steps, isChanged }
+}
+
+/** A package upgrade hides the plan, but must say what stays out of date. */
+function noteKept(steps: readonly Step[], { session, options, manifest }: Work): void {
+  if (!options.refresh) return
+  for (const { wanted, action, note } of steps)
+    if (action === 'keep' && manifest.get(wanted.path) && !(wanted.kind === 'file' && wanted.isYours))
+      session.terminal.note(`agent: did not update ${wanted.path} (${note})`)
 }
 
 function isNewProgram({ steps }: Work): boolean {

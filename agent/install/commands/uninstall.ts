@@ -18,11 +18,11 @@ import {
 } from '../machine.ts'
 import { Manifest, PARTS, type Part } from '../manifest.ts'
 import { stopPodmanCommands } from '../podman.ts'
-import { commandsFor, restartPrograms } from '../programs.ts'
+import { commandsFor, OTHER_PARTS, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
 import { forgetService, removeUser, stateDirectories, stopService } from '../service.ts'
 import { applyUndo, planUndo, removeDirectories, removeLastDirectories, type Undoing } from '../undo.ts'
-import { hasImages, imageDirectory, removeImages, STOP_VOLUMES, VOLUMES_SERVICE_FILE } from '../volumes.ts'
+import { hasImages, imageDirectory, removeImages, STOP_VOLUMES, stopVolumes, VOLUMES_SERVICE_FILE } from '../volumes.ts'
 import { STOP_VPN, stopVpn, VPN_SERVICE_FILE } from '../vpn.ts'
 import { doneLine, planLines, shownUndoing } from './changes.ts'
 import { rerunAsRoot } from './rerun.ts'
@@ -89,9 +89,9 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
   const hasUnit = (path: string) =>
     root.isMachine && undoing.some(({ entry, action }) => entry.path === path && action !== 'gone')
-  if (hasUnit(VOLUMES_SERVICE_FILE)) stops.push(...STOP_VOLUMES)
+  const hasHelper = hasUnit(VOLUMES_SERVICE_FILE)
   const hasVpn = hasUnit(VPN_SERVICE_FILE)
-  const allStops = [...stops, ...(hasVpn ? STOP_VPN : [])]
+  const allStops = [...stops, ...(hasHelper ? STOP_VOLUMES : []), ...(hasVpn ? STOP_VPN : [])]
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
@@ -99,7 +99,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     session.terminal.print(`Nothing to remove: \`agent install${what}\` was not run here, or has already been undone.`)
     return
   }
-  const commands = commandsAfter(undoing)
+  const clients = undoing.filter(({ entry }) => OTHER_PARTS.some((part) => part === entry.part))
+  const rest = undoing.filter((one) => !clients.includes(one))
   if (!isDryRun) {
     checkWritable(
       root,
@@ -111,14 +112,22 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       ...(images ? [`this machine’s volumes and copies (${images})`] : []),
     ]
     await agreed(session, !isPurge || lost.length === 0, `This deletes ${lost.join(', and ')}. Continue?`)
+    const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
+    // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
+    await undo(clients, work)
     for (const command of stops) await must(runCommand, command)
+    if (hasHelper) await stopVolumes(runCommand)
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
-    await takeAway({ session, root, manifest, undoing, commands, parts, isPurge, isWhole, state })
+    if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
+    await takeAway(work)
   } else if (!session.isJson)
-    session.terminal.print(...planLines([], allStops), ...planLines(shownUndoing(undoing), commands))
+    session.terminal.print(
+      ...planLines(shownUndoing(clients), [...commandsAfter(clients), ...allStops]),
+      ...planLines(shownUndoing(rest), commandsAfter(rest)),
+    )
   tell(session, {
     undoing,
-    commands: [...allStops, ...commands],
+    commands: [...commandsAfter(clients), ...allStops, ...commandsAfter(rest)],
     state,
     isPurge,
     isWhole,
@@ -133,28 +142,30 @@ type Work = {
   root: Root
   manifest: Manifest
   undoing: readonly Undoing[]
-  commands: readonly Command[]
   parts: readonly Part[]
   isPurge: boolean
   isWhole: boolean
   state: readonly string[]
 }
 
-async function takeAway(work: Work): Promise<void> {
-  const { session, root, manifest, undoing, commands, parts, isPurge, isWhole, state } = work
-  const undoPart = (isOwn: boolean) => {
-    for (const one of undoing.filter(({ entry }) => (entry.part === 'agent') === isOwn)) {
-      applyUndo(one, root, manifest)
-      if (!session.isJson) for (const shown of shownUndoing([one])) session.terminal.print(doneLine(shown))
-    }
+/** Undoes the changes, and makes the programs that they concern notice. */
+async function undo(undoing: readonly Undoing[], { session, root, manifest }: Work): Promise<void> {
+  for (const one of undoing) {
+    applyUndo(one, root, manifest)
+    if (!session.isJson) for (const shown of shownUndoing([one])) session.terminal.print(doneLine(shown))
   }
-  // Other programs first: once the agent stops, any user could bind its ports, and they would trust that user.
-  undoPart(false)
-  session.terminal.note(...(await restartPrograms(commands)))
+  session.terminal.note(...(await restartPrograms(commandsAfter(undoing))))
+}
+
+async function takeAway(work: Work): Promise<void> {
+  const { root, manifest, undoing, parts, isPurge, isWhole, state } = work
+  const own = undoing.filter(({ entry }) => entry.part === 'agent')
+  const helpers = undoing.filter((one) => !own.includes(one))
+  await undo(helpers, work)
   if (parts.includes('run') && root.stat(RUN_HOME) === undefined) await removeUser(root, runCommand, manifest, RUN_USER)
   if (parts.includes('volumes') && isPurge) removeImages(root)
   if (isWhole) await stopService(root, runCommand)
-  undoPart(true)
+  await undo(own, work)
   if (isWhole) {
     await forgetService(root, runCommand)
     // rm follows no symlinks, even if one replaces a directory while it runs.
@@ -163,7 +174,9 @@ async function takeAway(work: Work): Promise<void> {
     if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest, SERVICE_NAME)
   }
   if (isPurge) for (const { entry } of undoing) manifest.forget(entry.path)
-  removeDirectories(root, manifest, parts)
+  // A part that was removed earlier may have created a directory that these shared.
+  const absent = PARTS.filter((part) => parts.includes(part) || !manifest.has(part))
+  removeDirectories(root, manifest, absent)
   if (manifest.entries.some(({ kind }) => kind !== 'directory')) return manifest.finish()
   const left = manifest.entries.map(({ path }) => path).toReversed()
   manifest.remove()
@@ -187,7 +200,8 @@ function tell(
     isDryRun,
     hasVolumes,
     images,
-  }: Pick<Work, 'undoing' | 'commands' | 'state' | 'isPurge' | 'isWhole'> & {
+  }: Pick<Work, 'undoing' | 'state' | 'isPurge' | 'isWhole'> & {
+    commands: readonly Command[]
     isDryRun: boolean
     hasVolumes: boolean
     images: string | undefined

@@ -220,6 +220,11 @@ describe('a later installation', () => {
     }
     const newer = { ...CONF, lines: ['extra = 2'] } as Wanted
     expect(steps([newer, other, fresh])).toEqual(['edit', 'same', 'create'])
+    const written = tree.read('etc/nix/nix.conf')
+    tree.put('etc/nix/nix.conf', `${written}b = 2\n`)
+    expect(steps([newer])).toEqual(['edit'])
+    tree.put('etc/nix/nix.conf', written.replace('# undernet: end', 'mine = 1\n$&'))
+    expect(steps([newer])).toEqual(['keep'])
     tree.put('etc/nix/nix.conf', 'a = 1\nb = 2\n')
     rmSync(join(tree.directory, 'usr/local/share/x'))
     expect(steps([newer, other, fresh])).toEqual(['keep', 'keep', 'create'])

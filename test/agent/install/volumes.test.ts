@@ -3,9 +3,17 @@ import { chmodSync, mkdirSync, mkdtempDisposableSync, readdirSync, writeFileSync
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, it } from 'vitest'
+import { checkInstallation } from '../../../agent/install/outdated.ts'
 import { Root } from '../../../agent/install/root.ts'
-import { checkVolumes, chooseDirectory, makeDirectory, removeImages } from '../../../agent/install/volumes.ts'
+import {
+  checkVolumes,
+  chooseDirectory,
+  makeDirectory,
+  removeImages,
+  volumesFiles,
+} from '../../../agent/install/volumes.ts'
 import { needs } from '../../needs.ts'
+import { Tree } from './tree.ts'
 
 describe('the setup for volumes', () => {
   it('says what to install, and what works without it', async () => {
@@ -13,6 +21,18 @@ describe('the setup for volumes', () => {
       message: expect.stringContaining('btrfs-progs'),
       next: expect.stringContaining('volume_room'),
     })
+  })
+
+  it('is reported while a file is as an earlier version wrote it', () => {
+    using tree = new Tree()
+    tree.put('var/lib/undernet-install/manifest.json', '')
+    const root = new Root(tree.directory)
+    const wanted = volumesFiles(root, '/var/lib/undernet-volumes')
+    const files = new Map(wanted.flatMap((one) => (one.kind === 'file' ? [[one.path, one.text]] : [])))
+    const messages = () => checkInstallation(root, (path) => files.get(path)).map(({ message }) => message)
+    expect(messages()).toEqual([])
+    files.set('/etc/containers/containers.conf.d/undernet.conf', 'undernet = "/run/undernet/agent-volumes.sock"')
+    expect(messages()).toEqual([expect.stringMatching(/--volumes is out of date.*containers\.conf\.d/)])
   })
 
   it('remembers a directory of root’s own, and purges only images', needs('root'), () => {
