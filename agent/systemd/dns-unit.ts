@@ -55,6 +55,8 @@ export function dnsUnit(): string[] {
     `ExecStart=resolvectl dnssec ${LINK} no`,
     `ExecStart=resolvectl dnsovertls ${LINK} no`,
     `ExecStart=resolvectl dns ${LINK} ${RESOLVER_ADDRESS}`,
+    `# ${ZONES_UNIT}.service would not run again if it is still finishing.`,
+    ...applyZones(),
     `ExecStopPost=-ip link delete ${LINK}`,
   ]
 }
@@ -71,12 +73,7 @@ export function zonesPathUnit(): string[] {
   ]
 }
 
-/**
- * The agent may be compromised, so its file is read without following a link or waiting on a pipe, and the content is filtered. This does not run as
- * the agent's user, since the agent could leave its sandbox through such a process.
- */
 export function zonesUnit(): string[] {
-  const read = `{ mv -T ${NEW_ZONES} ${ZONES}; dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES}; } 2>/dev/null`
   return [
     '[Unit]',
     'Description=undernet agent: route the names of its networks to it',
@@ -86,9 +83,20 @@ export function zonesUnit(): string[] {
     '[Service]',
     'Type=oneshot',
     'TimeoutStartSec=30s',
-    'Environment=LC_ALL=C',
-    `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,
+    ...applyZones(),
     '# At most once a second.',
     'ExecStopPost=sleep 1',
+  ]
+}
+
+/**
+ * The agent may be compromised, so its file is read without following a link or waiting on a pipe, and the content is filtered. This does not run as
+ * the agent's user, since the agent could leave its sandbox through such a process.
+ */
+function applyZones(): string[] {
+  const read = `{ mv -T ${NEW_ZONES} ${ZONES}; dd iflag=nofollow,nonblock bs=${ZONES_BYTES_MAX} count=1 if=${ZONES}; } 2>/dev/null`
+  return [
+    'Environment=LC_ALL=C',
+    `ExecStart=sh -c 'set -- $$(${read} | ${ZONES_FILTER} | sed s/^/~/); resolvectl domain ${LINK} "$\${@:-}"'`,
   ]
 }
