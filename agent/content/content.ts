@@ -27,6 +27,8 @@ export type BlobSource = {
 export type BlobHolder = {
   /** The blob, or undefined when it is not here. The caller closes it. */
   open(digest: Digest): Promise<BlobSource | undefined>
+  /** For holders that have an index: the blob's size, without any waiting. `open` may still find it gone. */
+  sizeOf?(digest: Digest): number | undefined
   /** For holders that must read a lot to open a blob: its size, without reading. Undefined when it is not here. `open` may still find it changed. */
   peek?(digest: Digest): Promise<number | undefined>
   /**

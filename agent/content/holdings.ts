@@ -17,6 +17,14 @@ export class Holdings implements BlobHolder {
     return undefined
   }
 
+  sizeOf(digest: Digest): number | undefined {
+    for (const holder of this.#holders) {
+      const sizeBytes = holder.sizeOf?.(digest)
+      if (sizeBytes !== undefined) return sizeBytes
+    }
+    return undefined
+  }
+
   async peek(digest: Digest): Promise<number | undefined> {
     for (const holder of this.#holders) {
       const sizeBytes = await holder.peek?.(digest)

@@ -5,6 +5,7 @@ import { fromHex } from '../../protocols/hex.ts'
 import { signList } from '../../protocols/pieces/list-statement.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import type { Context } from '../context.ts'
+import { rangeOf } from '../mesh/addresses.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import type { Host } from '../mesh/host.ts'
 import { RecentWarnings } from '../recent-warnings.ts'
@@ -76,9 +77,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const holdings = new Holdings(holders(blobs))
   const pins = new Pins({ db, index, blobs })
   stack.use(index.notes)
-  const uploads = stack.use(new Uploads({ rateBytes: config.uploadRateBytes, isMember }))
-
   const hostOf = (peerId: string) => host.hostOf(peerId)
+  const rangeOfPeer = (peerId: string) => rangeOf(hostOf(peerId) ?? '')
+  const uploads = stack.use(new Uploads({ rateBytes: config.uploadRateBytes, isMember, rangeOf: rangeOfPeer }))
+
   const bulk = port === undefined ? undefined : stack.use(new BulkConnections({ streams, hostOf, log }))
   const mayAsk = access.mayAsk.bind(access)
   const downloads = new Downloads()
@@ -107,7 +109,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     recipients,
     onServed,
     sign,
-    turn,
+    pay: (peerId: string, costMs: number) => (isMember(peerId) ? undefined : turn(peerId, costMs)),
     log,
   }
   const pieces = stack.use(await PieceServer.start(server))

@@ -322,6 +322,7 @@ export class Host implements Streams, AsyncDisposable {
         const peerId = connection.remotePeer.toString()
         try {
           if (!served.admits(stream, this.#connections.standingOf(connection))) throw new Error('too many streams')
+          this.#strangersTime.pace(stream, connection)
           await handler(stream, peerId)
         } catch (error) {
           this.#log.debug({ peerId, protocol, reason: reasonOf(error) }, 'stream.failed')

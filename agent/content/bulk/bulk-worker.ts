@@ -67,15 +67,19 @@ const READ_BYTES = 64 * 1024
 const ANSWER_BYTES_MAX = 1024 * 1024
 /** A varint of a length below 2^28. */
 const PREFIX_BYTES_MAX = 4
-const NOTHING = Buffer.alloc(0)
 /** Far longer than writing a piece takes, so the thread that held the lock must be gone. */
 const TURN_MS_MAX = 250
 
 /** A third of the normal CPU share, so that the main thread and whatever unpacks the data come first. Free if a core is idle. */
 const NICER_BY = 5
 
-/** How often connections are checked for stalls. */
-const LOOK_MS = 1_000
+/** How often connections are checked for stalls and overhead. */
+const LOOK_MS = 250
+/**
+ * What TLS may add to the data between two looks; full records add 1/700. Tiny records and key updates would otherwise keep a thread busy that other
+ * peers' connections share.
+ */
+const OVERHEAD = { bytes: 32 * 1024, share: 1 / 16, bytesPerRequest: 128 }
 
 /** Per-file write locks, shared between threads. */
 const turns = new Int32Array(workerData as SharedArrayBuffer)
@@ -202,7 +206,10 @@ class Connection {
   #prefix = { value: 0, bytes: 0 }
   #payload: { bytes: Uint8Array; filled: number } | undefined
   /** Bytes buffered while the main thread inspects a response. */
-  #held: Buffer | undefined
+  #held: Buffer[] = []
+  /** Bytes on the wire at the last look, and how many more the data and requests since then account for. */
+  #wireBytes = 0
+  #earnedBytes = 0
   #isHeld = false
   #isOpen = false
   #isClosed = false
@@ -213,7 +220,10 @@ class Connection {
     // Node's types omit `onread` for TLS.
     const onread = {
       buffer: Buffer.allocUnsafeSlow(READ_BYTES),
-      callback: (count: number, bytes: Uint8Array) => this.#read(bytes.subarray(0, count)),
+      callback: (count: number, bytes: Uint8Array) => {
+        this.#earnedBytes += count * (1 + OVERHEAD.share)
+        return this.#read(bytes.subarray(0, count))
+      },
     }
     const options: ConnectionOptions & { noDelay: boolean; onread: typeof onread } = {
       host,
@@ -234,7 +244,10 @@ class Connection {
     this.#socket = connect(options)
     this.#socket.once('secureConnect', () => this.#opened(quietMs))
     this.#socket.on('timeout', () => this.#quiet())
-    this.#looking = setInterval(() => this.#checkStalled(pieceMs), LOOK_MS)
+    this.#looking = setInterval(() => {
+      this.#checkOverhead()
+      this.#checkStalled(pieceMs)
+    }, LOOK_MS)
     this.#socket.on('error', (error) => this.close({ why: 'lost', reason: error.message }))
     this.#socket.on('close', () => this.close({ why: 'lost', reason: 'the peer closed it' }))
   }
@@ -258,10 +271,10 @@ class Connection {
   }
 
   #release(): void {
-    const held = this.#held
+    const held = Buffer.concat(this.#held)
     this.#isHeld = false
-    this.#held = undefined
-    if (held === undefined || this.#read(held)) this.#socket.resume()
+    this.#held = []
+    if (this.#read(held)) this.#socket.resume()
   }
 
   /** Reports the end once. Nothing is written to any file afterwards. */
@@ -301,7 +314,19 @@ class Connection {
     if (isLate && this.#asked.length > 0 && !this.#isHeld) this.close({ why: 'lost', reason: 'the peer is too slow' })
   }
 
+  #checkOverhead(): void {
+    if (this.#isHeld) return
+    // Private in Node: the TCP handle below TLS.
+    const tcp = (this.#socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent
+    const wireBytes = tcp?.bytesRead ?? this.#wireBytes
+    if (wireBytes - this.#wireBytes > this.#earnedBytes + OVERHEAD.bytes)
+      this.close({ why: 'lost', reason: 'the peer sends too many TLS records for its data' })
+    this.#wireBytes = wireBytes
+    this.#earnedBytes = 0
+  }
+
   #write(request: Uint8Array, run: Get | undefined): void {
+    this.#earnedBytes += OVERHEAD.bytesPerRequest
     if (this.#asked.length === 0) this.#movedMs = performance.now()
     this.#asked.push(run)
     this.#socket.write(request)
@@ -322,7 +347,7 @@ class Connection {
     for (let at = 0; at < bytes.byteLength; ) {
       if (this.#isHeld) {
         // TLS delivers already decrypted data even when paused.
-        this.#held = Buffer.concat([this.#held ?? NOTHING, bytes.subarray(at)])
+        this.#held.push(Buffer.from(bytes.subarray(at)))
         return false
       }
       if (this.#isClosed) return false

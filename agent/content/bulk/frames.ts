@@ -15,7 +15,9 @@ const NOTHING = Buffer.alloc(0)
 export class BulkFrames {
   readonly #socket: TLSSocket
   readonly #turn: (() => Promise<void> | undefined) | undefined
+  /** Unread input, and the free space that follows it in the same allocation. */
   #buffered: Buffer = NOTHING
+  #room: Buffer = NOTHING
   #isEnded = false
   #wake: (() => void) | undefined
   #sentBytes = 0
@@ -25,7 +27,7 @@ export class BulkFrames {
     this.#turn = turn
     this.#socket = socket
     socket.on('data', (chunk: Buffer) => {
-      this.#buffered = this.#buffered.byteLength === 0 ? chunk : Buffer.concat([this.#buffered, chunk])
+      this.#append(chunk)
       if (this.#buffered.byteLength > READ_AHEAD_BYTES) socket.pause()
       this.#wake?.()
     })
@@ -81,6 +83,20 @@ export class BulkFrames {
 
   abort(): void {
     this.#socket.destroy()
+  }
+
+  /** Doubles the allocation when it is full, so that tiny chunks take linear time. Frames that were handed on are never overwritten. */
+  #append(chunk: Buffer): void {
+    const unreadBytes = this.#buffered.byteLength
+    if (chunk.byteLength > this.#room.byteLength) {
+      const larger = Buffer.allocUnsafe(2 * (unreadBytes + chunk.byteLength))
+      larger.set(this.#buffered)
+      this.#room = larger.subarray(unreadBytes)
+    }
+    const room = this.#room
+    room.set(chunk)
+    this.#buffered = Buffer.from(room.buffer, room.byteOffset - unreadBytes, unreadBytes + chunk.byteLength)
+    this.#room = room.subarray(chunk.byteLength)
   }
 
   /** Takes a whole frame from what is buffered, if there is one. */

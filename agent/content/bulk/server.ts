@@ -34,6 +34,7 @@ import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { PieceServer, PieceServerInit } from '../serve/server.ts'
 import { BulkFrames } from './frames.ts'
+import { MeteredSocket } from './metered-socket.ts'
 
 /** Offers plus connections per peer: two in use, and two opening while those close. */
 const CONNECTIONS_PER_PEER_MAX = 4
@@ -58,8 +59,8 @@ export type BulkServerInit = {
   isMember: (peerId: string) => boolean
   /** The peer's IP address, unless it is relayed. */
   hostOf?: (peerId: string) => string | undefined
-  /** Resolves when the peer's next request may be processed, so that its cost is charged as it is on streams. */
-  turn?: (peerId: string) => Promise<void>
+  /** Resolves when more of the peer's input may be processed, so that its cost is charged as it is on streams. */
+  turn?: (peerId: string, costMs?: number) => Promise<void>
   /** Calls `begin` on the address range's turn, and charges strangers for a handshake. Returns a function that cancels it. */
   handshake?: (range: string, begin: () => void) => () => void
   /** Hosts to listen on. */
@@ -76,7 +77,7 @@ type Offer = {
   key: Buffer
   control: ControlStream
   untilMs: number
-  /** A member's address range, until a connection comes from there. That one does not wait behind strangers. */
+  /** A member's address range, until a connection comes from there. That one is not metered, and does not wait behind strangers. */
   expected: string | undefined
 }
 
@@ -153,7 +154,9 @@ export class BulkServer implements AsyncDisposable {
   /** @returns whether the port is taken, in which case nothing is left listening. */
   async #listenOn(hosts: readonly string[], port: number): Promise<boolean> {
     for (const host of hosts) {
-      const server = createServer({ pauseOnConnect: true }, (socket) => this.#onConnection(socket))
+      // Sockets do not read ahead: see MeteredSocket.
+      const options = { pauseOnConnect: true, noDelay: true, highWaterMark: 1 }
+      const server = createServer(options, (socket) => this.#onConnection(socket))
       server.listen({ host, port: this.#port || port, ipv6Only: host.includes(':'), exclusive: true })
       try {
         await once(server, 'listening')
@@ -248,11 +251,15 @@ export class BulkServer implements AsyncDisposable {
     if (this.#handshakes.size >= HANDSHAKES_MAX) yielding(this.#handshakes.values(), group)?.socket.destroy()
     this.#handshakes.set(socket, { socket, group, activeMs: performance.now() })
     socket.once('close', () => this.#handshakes.delete(socket))
-    const begin = () => void (socket.destroyed || tls.emit('connection', socket))
-    const { handshake } = this.#init
     const offer = this.#offers.values().find(({ expected }) => expected === group)
-    if (offer !== undefined) offer.expected = undefined
-    if (offer !== undefined || handshake === undefined) begin()
+    if (offer !== undefined) {
+      offer.expected = undefined
+      tls.emit('connection', socket)
+      return
+    }
+    const begin = () => void (socket.destroyed || tls.emit('connection', new MeteredSocket(socket)))
+    const { handshake } = this.#init
+    if (handshake === undefined) begin()
     else socket.once('close', handshake(group, begin))
   }
 
@@ -267,12 +274,12 @@ export class BulkServer implements AsyncDisposable {
       // A session ticket would be a key that was never offered.
       secureOptions: constants.SSL_OP_NO_TICKET,
       handshakeTimeout: HANDSHAKE_MS_MAX,
-      noDelay: true,
       pskCallback: (socket, identity) => this.#take(socket, identity),
     })
     server.on('secureConnection', (socket) => this.#secured(socket))
     server.on('tlsClientError', (error, socket) => {
-      this.#init.log.debug({ from: socket.remoteAddress, reason: reasonOf(error) }, 'bulk.handshake_failed')
+      const from = (MeteredSocket.below(socket)?.socket ?? socket).remoteAddress
+      this.#init.log.debug({ from, reason: reasonOf(error) }, 'bulk.handshake_failed')
       socket.destroy()
     })
     return server
@@ -284,6 +291,11 @@ export class BulkServer implements AsyncDisposable {
     if (offer === undefined) return null
     this.#offers.delete(identity)
     if (offer.untilMs < performance.now() || offer.control.isOver) return null
+    const { peerId } = offer.control
+    const metered = MeteredSocket.below(socket)
+    if (metered !== undefined) metered.turn = (costMs) => this.#init.turn?.(peerId, costMs)
+    // A stranger has taken the place of a member in its address range.
+    else if (!this.#init.isMember(peerId)) return null
     this.#used.set(socket, offer.control)
     // The handshake takes the offer's place in the quotas.
     offer.control.sockets.add(socket)
@@ -292,7 +304,7 @@ export class BulkServer implements AsyncDisposable {
   }
 
   #secured(socket: TLSSocket): void {
-    const { remoteAddress, remotePort } = socket
+    const { remoteAddress, remotePort } = MeteredSocket.below(socket)?.socket ?? socket
     for (const raw of this.#handshakes.keys())
       if (raw.remotePort === remotePort && raw.remoteAddress === remoteAddress) this.#handshakes.delete(raw)
     const control = this.#used.get(socket)

@@ -3,6 +3,8 @@
  *
  * A piece is sent on a stream only if it matches the hash advertised to the peer. For a partial blob that hash comes
  * from the current piece list, which may be replaced at any time.
+ *
+ * After each wait for the disk, a stranger waits for its turn again, so that what follows is charged to it.
  */
 
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
@@ -27,6 +29,8 @@ const STATED_MAX = 16
 
 /** What a stranger is charged for opening a blob that must be read for it (BlobHolder.peek). The limit is for the largest block of a folder. */
 const OPENING = { bytesPerMs: 256 * 1024, msMax: 16 }
+/** What a stranger is charged for a trip through the thread pool, which cannot be measured in its turn. */
+const DISK_MS = 0.1
 
 const NO_HASHES = new Uint8Array(0)
 
@@ -58,11 +62,18 @@ export type StreamBlobSourceInit = {
 export type Outgoing = { digest: Digest; network: string; from: number; pieces: AsyncIterable<Uint8Array> }
 
 type IsSound = (piece: Uint8Array, hashes: Uint8Array, index: number) => boolean
+type Pay = StreamBlobSourceInit['pay']
 type Range = { from: number; count: number; isSound: IsSound }
 
 type Pieces = Pick<PieceList, 'sizeBytes' | 'hashes'>
-/** A complete blob. One that is costly to open has no source until its bytes are needed. */
-type Whole = { digest: Digest; sizeBytes: number; source?: BlobSource | undefined; list?: PieceList | undefined }
+/** A complete blob. It has no source until its bytes are needed; opening it then costs `openingMs`. */
+type Whole = {
+  digest: Digest
+  sizeBytes: number
+  openingMs?: number
+  source?: BlobSource | undefined
+  list?: PieceList | undefined
+}
 
 /** Keeps the last requested blob open, since the next request is probably for it too. */
 export class StreamBlobSource implements PieceHolder, AsyncDisposable {
@@ -124,7 +135,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const isSound: IsSound = this.#init.isUnchecked ? () => true : isPiece
     const pieces =
       'part' in held
-        ? arrivedPieces(held.part, held.list, { from, count, isSound })
+        ? arrivedPieces(held.part, held.list, { from, count, isSound }, this.#init.pay)
         : await this.#piecesOf(held.whole, networkId(network), { from, count, isSound }, signal)
     if (!pieces) return { error: 'absent' }
     const chunks = this.#init.give({ digest: hexOf(digest), network: networkId(network), from, pieces })
@@ -156,8 +167,9 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   /** Undefined if the blob turns out to be gone. */
   async #sourceOf(whole: Whole): Promise<BlobSource | undefined> {
     if (whole.source) return whole.source
-    await this.#init.pay(Math.min(OPENING.msMax, whole.sizeBytes / OPENING.bytesPerMs))
-    whole.source = await this.#init.holdings.open(whole.digest)
+    const { holdings, pay } = this.#init
+    if (whole.openingMs !== undefined) await pay(whole.openingMs)
+    whole.source = await openCharged(holdings, whole.digest, pay)
     return whole.source
   }
 
@@ -167,6 +179,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (whole.list) return whole.list
     const source = await this.#sourceOf(whole)
     whole.list = source && (await deadline.hold(lists.of(whole.digest, source, signal, network)))
+    // It may have been computed for another peer.
+    await this.#init.pay(0)
     return whole.list
   }
 
@@ -191,18 +205,40 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (mayGet === 'whole' && this.#last?.digest === digest) return { whole: this.#last }
     await this[Symbol.asyncDispose]()
     if (mayGet === undefined) return undefined
-    this.#last = mayGet === 'whole' ? await wholeIn(this.#init.holdings, digest) : undefined
+    this.#last = mayGet === 'whole' ? await wholeIn(this.#init.holdings, digest, this.#init.pay) : undefined
     if (this.#last) return { whole: this.#last }
     const part = this.#init.arriving(digest, id)
     return part && { part }
   }
 }
 
-async function wholeIn(holdings: BlobHolder, digest: Digest): Promise<Whole | undefined> {
+async function wholeIn(holdings: BlobHolder, digest: Digest, pay: Pay): Promise<Whole | undefined> {
+  const indexedBytes = holdings.sizeOf?.(digest)
+  if (indexedBytes !== undefined) return { digest, sizeBytes: indexedBytes }
   const sizeBytes = await holdings.peek?.(digest)
-  if (sizeBytes !== undefined) return { digest, sizeBytes }
-  const source = await holdings.open(digest)
+  await pay(DISK_MS)
+  if (sizeBytes !== undefined)
+    return { digest, sizeBytes, openingMs: Math.min(OPENING.msMax, sizeBytes / OPENING.bytesPerMs) }
+  const source = await openCharged(holdings, digest, pay)
   return source && { digest, sizeBytes: source.sizeBytes, source }
+}
+
+/** Opens a blob. The opening and each chunk that is read are followed by a turn. */
+async function openCharged(holdings: BlobHolder, digest: Digest, pay: Pay): Promise<BlobSource | undefined> {
+  const source = await holdings.open(digest)
+  await pay(DISK_MS)
+  if (source === undefined) return undefined
+  return {
+    sizeBytes: source.sizeBytes,
+    async *read(offset, length, signal) {
+      for await (const chunk of source.read(offset, length, signal)) {
+        await pay(DISK_MS)
+        yield chunk
+      }
+    },
+    close: async () => await source.close?.(),
+    reportCorrupt: () => source.reportCorrupt?.(),
+  }
 }
 
 /** Yields pieces of a partial blob. */
@@ -210,6 +246,7 @@ async function* arrivedPieces(
   part: PartSource,
   list: Pieces,
   { from, count, isSound }: Range,
+  pay: Pay,
 ): AsyncIterable<Uint8Array> {
   part.retain()
   try {
@@ -220,6 +257,7 @@ async function* arrivedPieces(
         continue
       }
       const piece = await part.read(index * PIECE_BYTES, pieceBytes(list.sizeBytes, index))
+      await pay(DISK_MS)
       if (!isSound(piece, list.hashes, index))
         throw new AgentError('corrupt', `piece ${index} of a partial blob is corrupt on disk`)
       yield piece

@@ -7,12 +7,14 @@
  * start().
  */
 
+import type { Stream } from '@libp2p/interface'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { answerPieces, PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { reportedActivity } from '../../mesh/limits/served-streams.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import type { BulkFrames } from '../bulk/frames.ts'
 import type { BlobHolder, PartSource } from '../content.ts'
@@ -42,8 +44,8 @@ export type PieceServerInit = {
   onAsked?: (peerId: string, digest: Digest, network: string) => void
   /** Signs a list that this node advertises. */
   sign?: StreamBlobSourceInit['sign']
-  /** Waits for the peer's turn, and charges a stranger for work that is to follow. */
-  turn?: (peerId: string, costMs: number) => Promise<void>
+  /** Waits for a stranger's turn, and charges it `costMs` on top of the work that follows. Members do not wait. */
+  pay?: (peerId: string, costMs: number) => Promise<void> | undefined
   log: Log
   quietMsMax?: number
   /** Shared with whatever else sends pieces to peers. */
@@ -63,7 +65,7 @@ export class PieceServer implements AsyncDisposable {
 
   static async start(init: PieceServerInit): Promise<PieceServer> {
     const server = new PieceServer(init)
-    await init.streams.handle(PIECES_PROTOCOL, (stream, peerId) => server.#admit(new Frames(stream), peerId), {
+    await init.streams.handle(PIECES_PROTOCOL, (stream, peerId) => server.#accept(stream, peerId), {
       maxInboundStreams: STREAMS_PER_PEER_MAX,
       maxStreams: STREAMS_MAX,
     })
@@ -98,7 +100,15 @@ export class PieceServer implements AsyncDisposable {
     await this.#admit(connection, peerId, onSent)
   }
 
-  async #admit(frames: Frames | BulkFrames, peerId: string, onSent?: (bytes: number) => void): Promise<void> {
+  async #accept(stream: Stream, peerId: string): Promise<void> {
+    // Questions are cheap, so only pieces keep a stream from being evicted.
+    const onActive = reportedActivity(stream)
+    await this.#admit(new Frames(stream), peerId, (bytes) => {
+      if (bytes > 0) onActive()
+    })
+  }
+
+  async #admit(frames: Frames | BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
     if (this.#stopping.signal.aborted) {
       frames.abort(new WireError('closed', 'this node is stopping'))
       return
@@ -130,6 +140,7 @@ export class PieceServer implements AsyncDisposable {
     let isBegin = from === 0
     const wait = (turn: Promise<() => void>) => deadline.hold(turn)
     for await (const piece of this.#uploads.paced(peerId, pieces, wait, deadline.signal)) {
+      await this.#init.pay?.(peerId, 0)
       // Read the length first: sending frees the buffer.
       const { byteLength } = piece
       yield piece
@@ -139,15 +150,14 @@ export class PieceServer implements AsyncDisposable {
     }
   }
 
-  /** `onSent` is given for bulk connections. */
-  async #serve(frames: Frames | BulkFrames, peerId: string, onSent?: (bytes: number) => void): Promise<void> {
+  async #serve(frames: Frames | BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
     const { holdings, lists, arriving = () => undefined, sign, log, quietMsMax = QUIET_MS_MAX } = this.#init
     using deadline = new Deadline(quietMsMax, this.#stopping.signal)
     const mayGet: StreamBlobSourceInit['mayGet'] = (...asked) => this.#mayGet(peerId, ...asked)
     const give: StreamBlobSourceInit['give'] = (pieces) => this.#give(peerId, pieces, deadline)
     const isBusy = () => this.#uploads.isBusy(peerId)
     const asked: StreamBlobSourceInit['asked'] = (digest, network) => this.#asked(peerId, digest, network)
-    const isUnchecked = onSent !== undefined
+    const isUnchecked = !(frames instanceof Frames)
     await using source = new StreamBlobSource({
       holdings,
       lists,
@@ -158,13 +168,13 @@ export class PieceServer implements AsyncDisposable {
       sign,
       give,
       isBusy,
-      pay: (costMs) => this.#init.turn?.(peerId, costMs),
+      pay: (costMs) => this.#init.pay?.(peerId, costMs),
       isUnchecked,
     })
     try {
       await answerPieces(frames, source, deadline.signal, (writtenBytes) => {
         this.#servedBytes += writtenBytes
-        onSent?.(writtenBytes)
+        onSent(writtenBytes)
         deadline.wind()
       })
       await frames.close(deadline.signal)

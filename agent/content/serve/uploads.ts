@@ -3,7 +3,8 @@
  *
  * Each piece is sent in a turn. The waiting peer that has received the fewest bytes goes next (start-time fair
  * queueing, Goyal et al. 1996), so sixteen streams gain nothing over one. Idle peers earn no credit. Members of closed
- * networks go before strangers. Under contention a peer has one piece in flight; otherwise one per stream.
+ * networks go before strangers and have their own slots. Strangers share by address range first, so sixty keys gain
+ * nothing either. Under contention a peer has one piece in flight; otherwise one per stream.
  *
  * The rate limit is exceeded by at most one piece. A new peer that would wait too long is told that this node is busy,
  * so that it tries another. Slow readers lose their slot quickly and do not hold up the others.
@@ -12,11 +13,14 @@
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { onAbort } from '../../abort.ts'
 
-/** Peers served concurrently; each costs a piece of memory and a share of the link. */
+/**
+ * Concurrent turns, for members and strangers separately; each costs a piece of memory and a share of the link. An address range that has none gets
+ * one regardless.
+ */
 const SLOTS_MAX = 32
 /** A longer turn is stalled by its peer, so its slot is freed. */
 const SLOT_MS_MAX = 1_000
-/** Waiting turns over all peers; equal to the stream limit. */
+/** Waiting turns over all peers; equal to the stream limit. Beyond it, only groups below their even share are served. */
 const WAITING_MAX = 128
 /** The longest acceptable wait per piece for a new peer. Requesters time out after about 20 s. */
 const WAIT_MS_MAX = 8_000
@@ -24,12 +28,18 @@ const WAIT_MS_MAX = 8_000
 const PRESENT_MS = 100
 /** The most credit such a peer can build up. */
 const OWED_BYTES_MAX = 4 * PIECE_BYTES
+/** How long an absent peer is remembered, so that reconnecting does not reset its count. */
+const REMEMBERED_MS = 10_000
 /** The most idle time that can be made up in a burst. */
 const BURST_MS = 250
 
 type Turn = { bytes: number; begin: (end: () => void) => void }
+/** Virtual time: `givenBytes` of the last one served, at the start of its turn. */
+type Clock = { clockBytes: number }
+/** A member, or the strangers of one address range. Its clock is for its peers. */
+type Group = Clock & { readonly isMember: boolean; readonly name: string; givenBytes: number }
 type PeerQueue = {
-  isMember: boolean
+  group: Group
   waiting: Set<Turn>
   /** Turns that have begun and not ended. */
   sending: Set<{ bytes: number; sinceMs: number }>
@@ -43,6 +53,8 @@ export type UploadsInit = {
   rateBytes?: number | undefined
   /** Whether the peer shares a closed network with this node. */
   isMember?: (peerId: string) => boolean
+  /** A stranger's address range. By default, each has its own. */
+  rangeOf?: (peerId: string) => string
   now?: () => number
   /** Sets a timer and returns a function that cancels it. */
   after?: (ms: number, work: () => void) => () => void
@@ -51,20 +63,22 @@ export type UploadsInit = {
 export class Uploads implements Disposable {
   readonly #now: () => number
   readonly #isMember: NonNullable<UploadsInit['isMember']>
+  readonly #rangeOf: NonNullable<UploadsInit['rangeOf']>
   readonly #after: NonNullable<UploadsInit['after']>
   readonly #peers = new Map<string, PeerQueue>()
   #rateBytes: number | undefined
   /** The token bucket's level at #filledMs; negative while over the rate. */
   #budgetBytes = 0
   #filledMs: number
-  /** Virtual time: `givenBytes` of the last peer served, at the start of its turn. */
-  #clockBytes = 0
+  readonly #clocks = { members: { clockBytes: 0 }, strangers: { clockBytes: 0 } }
   #waitingCount = 0
   #stopTimer: (() => void) | undefined
   /** Whether scheduling is deferred to the next event loop iteration. */
   #isNextTurn = false
 
-  constructor({ rateBytes, isMember = () => false, now = () => performance.now(), after = timer }: UploadsInit = {}) {
+  constructor(init: UploadsInit = {}) {
+    const { rateBytes, isMember = () => false, now = () => performance.now(), after = timer } = init
+    this.#rangeOf = init.rangeOf ?? ((peerId) => peerId)
     this.#now = now
     this.#isMember = isMember
     this.#after = after
@@ -84,11 +98,13 @@ export class Uploads implements Disposable {
   isBusy(peerId: string): boolean {
     const now = this.#now()
     // Members never wait for strangers.
-    const isMember = this.#isMember(peerId)
-    const ahead = this.#present().filter((peer) => peer.isMember || !isMember)
-    if (ahead.reduce((sum, { waiting }) => sum + waiting.size, 0) >= WAITING_MAX) return true
+    const group = this.#groupOf(peerId)
+    const ahead = this.#present().filter((peer) => peer.group.isMember || !group.isMember)
+    const own = ahead.filter((peer) => peer.group === group)
+    const groups = new Set([group, ...ahead.map((peer) => peer.group)]).size
+    if (waitingOf(ahead) >= WAITING_MAX && waitingOf(own) * groups >= WAITING_MAX) return true
     if (this.#rateBytes === undefined || this.#isPresent(this.#peers.get(peerId), now)) return false
-    const wantedBytes = (ahead.length + 1) * PIECE_BYTES
+    const wantedBytes = groups * (own.length + 1) * PIECE_BYTES
     return (wantedBytes * 1_000) / this.#rateBytes > WAIT_MS_MAX
   }
 
@@ -108,9 +124,10 @@ export class Uploads implements Disposable {
           resolve(end)
         },
       }
+      const { group } = peer
       const owedBytesMax = this.#isPresent(peer, this.#now()) ? OWED_BYTES_MAX : 0
-      peer.givenBytes = Math.max(peer.givenBytes, this.#clockBytes - owedBytesMax)
-      peer.isMember = this.#isMember(peerId)
+      peer.givenBytes = Math.max(peer.givenBytes, group.clockBytes - owedBytesMax)
+      group.givenBytes = Math.max(group.givenBytes, this.#clockOf(group).clockBytes - owedBytesMax)
       peer.waiting.add(turn)
       this.#waitingCount++
       this.#begin()
@@ -149,25 +166,39 @@ export class Uploads implements Disposable {
   }
 
   #peerOf(peerId: string): PeerQueue {
+    const group = this.#groupOf(peerId)
     const known = this.#peers.get(peerId)
-    if (known) return known
+    if (known?.group === group) return known
+    // It has joined, left or moved.
+    if (known) return Object.assign(known, { group, givenBytes: group.clockBytes })
     this.#forgetOthers()
     const peer: PeerQueue = {
-      isMember: false,
+      group,
       waiting: new Set(),
       sending: new Set(),
-      givenBytes: this.#clockBytes,
+      givenBytes: group.clockBytes,
       endedMs: Number.NEGATIVE_INFINITY,
     }
     this.#peers.set(peerId, peer)
     return peer
   }
 
-  /** Peers that are ahead of the others are remembered, so that reconnecting does not reset their count. */
+  /** A group lasts as long as one of its peers is remembered. */
+  #groupOf(peerId: string): Group {
+    const isMember = this.#isMember(peerId)
+    const name = isMember ? peerId : this.#rangeOf(peerId)
+    for (const { group } of this.#peers.values()) if (group.isMember === isMember && group.name === name) return group
+    return { isMember, name, givenBytes: 0, clockBytes: 0 }
+  }
+
+  #clockOf({ isMember }: Group): Clock {
+    return isMember ? this.#clocks.members : this.#clocks.strangers
+  }
+
   #forgetOthers(): void {
     const now = this.#now()
     for (const [peerId, peer] of this.#peers)
-      if (!this.#isPresent(peer, now) && peer.givenBytes <= this.#clockBytes) this.#peers.delete(peerId)
+      if (!this.#isPresent(peer, now) && now - peer.endedMs > REMEMBERED_MS) this.#peers.delete(peerId)
   }
 
   #remove(peer: PeerQueue, turn: Turn): void {
@@ -218,8 +249,8 @@ export class Uploads implements Disposable {
     const [turn] = peer.waiting
     if (turn === undefined) return
     this.#remove(peer, turn)
-    this.#clockBytes = Math.max(this.#clockBytes, peer.givenBytes)
-    peer.givenBytes += turn.bytes
+    advance(peer.group, peer, turn.bytes)
+    advance(this.#clockOf(peer.group), peer.group, turn.bytes)
     if (this.#rateBytes !== undefined) this.#budgetBytes -= turn.bytes
     const sending = { bytes: turn.bytes, sinceMs: this.#now() }
     peer.sending.add(sending)
@@ -234,21 +265,13 @@ export class Uploads implements Disposable {
   #next(): { peer: PeerQueue; isAlone: boolean } | undefined {
     const now = this.#now()
     const present = this.#present()
-    const bytesMax = present.length > 1 ? PIECE_BYTES : Number.POSITIVE_INFINITY
-    let taken = 0
-    let best: PeerQueue | undefined
-    for (const peer of present) {
-      let sendingBytes = 0
-      for (const { bytes, sinceMs } of peer.sending) {
-        if (now - sinceMs >= SLOT_MS_MAX) continue
-        sendingBytes += bytes
-        taken++
-      }
-      const [turn] = peer.waiting
-      const mayBegin = turn !== undefined && (sendingBytes === 0 || sendingBytes + turn.bytes <= bytesMax)
-      if (mayBegin && (best === undefined || isBefore(peer, best))) best = peer
-    }
-    return best !== undefined && taken < SLOTS_MAX ? { peer: best, isAlone: present.length === 1 } : undefined
+    const members = present.filter(({ group }) => group.isMember)
+    // Strangers are no contention for a member.
+    const member = nextOf(members, members.length === 1, now)
+    if (member !== undefined) return { peer: member, isAlone: members.length === 1 }
+    const strangers = present.filter(({ group }) => !group.isMember)
+    const stranger = nextOf(strangers, present.length === 1, now)
+    return stranger && { peer: stranger, isAlone: present.length === 1 }
   }
 
   /** Until the rate allows another turn. */
@@ -269,8 +292,42 @@ export class Uploads implements Disposable {
   }
 }
 
+/** The next eligible one among the members or the strangers that are present. */
+function nextOf(peers: readonly PeerQueue[], isAlone: boolean, now: number): PeerQueue | undefined {
+  const eligible: PeerQueue[] = []
+  const holding = new Set<Group>()
+  let taken = 0
+  for (const peer of peers) {
+    let sendingBytes = 0
+    for (const { bytes, sinceMs } of peer.sending) {
+      if (now - sinceMs >= SLOT_MS_MAX) continue
+      sendingBytes += bytes
+      holding.add(peer.group)
+      taken++
+    }
+    const [turn] = peer.waiting
+    if (turn !== undefined && (isAlone || sendingBytes === 0 || sendingBytes + turn.bytes <= PIECE_BYTES))
+      eligible.push(peer)
+  }
+  let best: PeerQueue | undefined
+  for (const peer of eligible) {
+    const hasSlot = taken < SLOTS_MAX || !(peer.group.isMember || holding.has(peer.group))
+    if (hasSlot && (best === undefined || isBefore(peer, best))) best = peer
+  }
+  return best
+}
+
 function isBefore(one: PeerQueue, other: PeerQueue): boolean {
-  return one.isMember === other.isMember ? one.givenBytes < other.givenBytes : one.isMember
+  return one.group === other.group ? one.givenBytes < other.givenBytes : one.group.givenBytes < other.group.givenBytes
+}
+
+function advance(clock: Clock, served: { givenBytes: number }, bytes: number): void {
+  clock.clockBytes = Math.max(clock.clockBytes, served.givenBytes)
+  served.givenBytes += bytes
+}
+
+function waitingOf(peers: readonly PeerQueue[]): number {
+  return peers.reduce((sum, { waiting }) => sum + waiting.size, 0)
 }
 
 /** Suppresses the unhandled rejection of a promise that may never be awaited. */

@@ -26,7 +26,8 @@ const SCHEMA = [
 
 export class PieceLists {
   readonly #sql
-  readonly #reading = new Map<Digest, Promise<PieceList>>()
+  /** A stranger's read waits for its turns, so members do not share it. */
+  readonly #reading = new Sides(() => new Map<Digest, Promise<PieceList>>())
   readonly #slots = new Sides(() => new Slots(READING_MAX))
   readonly #bytesMax: number
   #bytes: number
@@ -71,19 +72,18 @@ export class PieceLists {
    * @throws {AgentError} `corrupt` on a digest mismatch, after notifying the blob's holder.
    */
   async of(digest: Digest, source: BlobSource, signal: AbortSignal, network?: string): Promise<PieceList> {
+    const readings = this.#reading.of(network)
     for (;;) {
       signal.throwIfAborted()
       const known = this.get(digest, source.sizeBytes)
       if (known) return known
-      const reading = this.#reading.get(digest)
+      const reading = readings.get(digest)
       if (!reading) break
       // The other reader may be cancelled, in which case we take over.
       await reading.catch(() => undefined)
     }
-    const reading = this.#read(digest, source, this.#slots.of(network), signal).finally(() =>
-      this.#reading.delete(digest),
-    )
-    this.#reading.set(digest, reading)
+    const reading = this.#read(digest, source, this.#slots.of(network), signal).finally(() => readings.delete(digest))
+    readings.set(digest, reading)
     return reading
   }
 

@@ -1,6 +1,7 @@
 /**
  * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
- * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range holds far more.
+ * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range holds far more
+ * or a stranger's range holds none.
  */
 import type { Stream } from '@libp2p/interface'
 import { type Holder, yielding } from './yielding.ts'
@@ -19,7 +20,9 @@ export type HandleOptions = {
 
 /** How a peer is counted for quotas. */
 export type Standing = { readonly isMember: boolean; readonly group: string }
-type Served = Holder & Standing & { readonly stream: Stream; activeMs: number }
+type Served = Holder & Standing & { readonly stream: Stream; activeMs: number; isReported: boolean }
+
+const servedOf = new WeakMap<Stream, Served>()
 
 export class ServedStreams {
   readonly #max: number | undefined
@@ -35,15 +38,16 @@ export class ServedStreams {
     if (this.#max === undefined) return true
     const alike = [...this.#all].filter((one) => one.isMember === isMember)
     if (alike.length >= this.#max) {
-      const leaving = leavingFor(group, alike)
+      const leaving = leavingFor({ isMember, group }, alike)
       if (leaving === undefined) return false
       this.#all.delete(leaving)
       leaving.stream.abort(new Error('stream evicted to make room for another'))
     }
-    const served: Served = { stream, isMember, group, activeMs: performance.now() }
+    const served: Served = { stream, isMember, group, activeMs: performance.now(), isReported: false }
+    servedOf.set(stream, served)
     const send = stream.send.bind(stream)
     stream.send = (data) => {
-      served.activeMs = performance.now()
+      if (!served.isReported) served.activeMs = performance.now()
       return send(data)
     }
     this.#all.add(served)
@@ -52,7 +56,17 @@ export class ServedStreams {
   }
 }
 
-function leavingFor(group: string, alike: readonly Served[]): Served | undefined {
+/** Returns a function that marks the stream as active. On a stranger's stream, nothing else that is sent does so from now on. */
+export function reportedActivity(stream: Stream): () => void {
+  const served = servedOf.get(stream)
+  if (served === undefined) return () => undefined
+  served.isReported = !served.isMember
+  return () => {
+    served.activeMs = performance.now()
+  }
+}
+
+function leavingFor({ isMember, group }: Standing, alike: readonly Served[]): Served | undefined {
   const now = performance.now()
   const quiet = yielding(
     alike.filter(({ activeMs }) => now - activeMs > QUIET_MS),
@@ -61,5 +75,6 @@ function leavingFor(group: string, alike: readonly Served[]): Served | undefined
   if (quiet !== undefined) return quiet
   const countOf = (one: string) => alike.filter((other) => other.group === one).length
   const busy = yielding(alike, group)
+  if (!isMember && countOf(group) === 0) return busy
   return busy !== undefined && countOf(busy.group) > UNFAIR_FACTOR * (countOf(group) + 1) ? busy : undefined
 }

@@ -3,7 +3,8 @@
  * rest stays unread, and flow control stops the peer.
  *
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members are never delayed.
- * On streams that this node opened, each response is processed in a charged turn. Only its bytes are free, so that downloads stay fast.
+ * Each request and response is processed in a charged turn, which ends when its handler first waits: a handler that goes on must take another. Only the
+ * bytes of responses are free, so that downloads stay fast.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -72,7 +73,7 @@ export class StrangersTime {
     return promise
   }
 
-  /** For a stream that this node opened and reads with `Frames`: a stranger's responses wait for its turn. */
+  /** For a stream that is read with `Frames`: each frame of a stranger waits for its turn, even if it was buffered while the reader was busy. */
   pace(stream: Stream, connection: Connection): void {
     paceFrames(stream, () => (this.#isMember(connection) ? undefined : this.turn(connection)))
   }

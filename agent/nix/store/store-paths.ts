@@ -96,7 +96,7 @@ export class StorePaths implements AsyncDisposable {
   readonly #backoffs = new Sides(() => new Map<string, { untilMs: number; times: number }>())
   readonly #stopping = new AbortController()
   #workedMs = 0
-  #pause: Promise<void> = Promise.resolve()
+  #pause: Promise<void> | undefined
 
   constructor(init: Init) {
     this.#init = init
@@ -249,7 +249,11 @@ export class StorePaths implements AsyncDisposable {
       return judged.isAllowed
     }
     try {
-      await answerPaths(frames, (hashPart) => this.#factsFor(hashPart, mayFetch, network, cached), signal)
+      const factsOf = async (hashPart: string) => {
+        await this.#rest(frames)
+        return this.#factsFor(hashPart, mayFetch, network, cached)
+      }
+      await answerPaths(frames, factsOf, signal)
       await frames.close(signal())
     } catch (error) {
       frames.abort(error instanceof Error ? error : new Error(reasonOf(error)))
@@ -257,17 +261,21 @@ export class StorePaths implements AsyncDisposable {
     }
   }
 
-  async #factsFor(
-    hashPart: string,
-    mayFetch: () => boolean,
-    network: string,
-    cached?: CachedPaths,
-  ): Promise<PathFacts | null> {
+  async #rest(frames: Frames): Promise<void> {
     if (this.#workedMs >= REST_MS_MIN) {
-      this.#pause = delay(this.#workedMs)
+      const pause = delay(this.#workedMs).then(() => {
+        if (this.#pause === pause) this.#pause = undefined
+      })
+      this.#pause = pause
       this.#workedMs = 0
     }
+    if (this.#pause === undefined) return
     await this.#pause
+    // The wait has ended the turn in which a stranger's request was charged.
+    await frames.turn()
+  }
+
+  #factsFor(hashPart: string, mayFetch: () => boolean, network: string, cached?: CachedPaths): PathFacts | null {
     const { index, isShared, storeDirectory, key } = this.#init
     const startMs = performance.now()
     const stored = isShared(network) && mayFetch() ? index.byHashPart(hashPart) : undefined

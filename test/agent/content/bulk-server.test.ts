@@ -5,7 +5,7 @@ import { Duplex } from 'node:stream'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import type { Stream } from '@libp2p/interface'
 import { describe, expect, onTestFinished, test } from 'vitest'
-import { BulkServer } from '../../../agent/content/bulk/server.ts'
+import { BulkServer, type BulkServerInit } from '../../../agent/content/bulk/server.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { askLanes, identityOf, LANE_GROUP, LANE_PROTOCOL, LANE_SUITES } from '../../../protocols/lane/lane.ts'
 import { decodeGetAnswer, encodeRequest } from '../../../protocols/pieces/exchange.ts'
@@ -291,6 +291,63 @@ test("handshakes wait for their address range's turn, except one for each offer 
   for (const begin of waiting) begin()
   ;(await late).destroy()
   await until(() => waiting.size === 0)
+})
+
+describe("a stranger's input", () => {
+  async function started(more: Partial<BulkServerInit> = {}) {
+    const accepted = Promise.withResolvers<(stream: Stream, peerId: string) => Promise<void> | void>()
+    const received: Uint8Array[] = []
+    const bulk = await BulkServer.start({
+      streams: { handle: async (_protocol, handler) => accepted.resolve(handler), unhandle: async () => undefined },
+      pieces: {
+        mayGive: () => true,
+        serveBulk: async (frames) => {
+          const read = () => frames.read(never).catch(() => undefined)
+          for (let frame = await read(); frame; frame = await read()) received.push(frame)
+        },
+      },
+      isMember: (peerId) => peerId === 'member',
+      hostOf: () => '127.0.0.1',
+      hosts: ['127.0.0.1'],
+      port: 0,
+      log: recordingLog().log,
+      ...more,
+    })
+    onTestFinished(() => bulk?.[Symbol.asyncDispose]())
+    const offerTo = async (peerId: string) => {
+      const [ours, theirs] = streamPair()
+      void (await accepted.promise)(theirs, peerId)
+      return await offerOf(new Frames(ours))
+    }
+    return { offerTo, received }
+  }
+
+  test.each(['stranger', 'member'])("takes turns below TLS, unlike a member's: %s", async (peerId) => {
+    let fees = 0
+    const { offerTo, received } = await started({ turn: async (_peerId, costMs) => void (costMs && fees++) })
+    const socket = await connection(await offerTo(peerId))
+    const payloads = [1, 2].map((nth) => Buffer.alloc(1_000, nth))
+    // One record of 23 bytes for each.
+    for (const byte of Buffer.concat(payloads.map(encodeFrame)))
+      await new Promise((resolve) => socket.write(Uint8Array.of(byte), resolve))
+    await until(() => received.length === 2)
+    expect(received).toEqual(payloads)
+    if (peerId === 'member') expect(fees).toBe(0)
+    else expect(fees).toBeGreaterThan((2_000 * 23) / 4_096)
+  })
+
+  test("is refused in a member's place, which is not metered", async () => {
+    const { offerTo } = await started()
+    await offerTo('member')
+    expect(await opened(await offerTo('stranger'))).toBeInstanceOf(Error)
+    await connection(await offerTo('stranger'))
+  })
+
+  test('is limited before it names an offer', async () => {
+    const { offerTo } = await started()
+    const ALPNProtocols = Array.from({ length: 40 }, () => 'x'.repeat(200))
+    expect(await opened(await offerTo('stranger'), { ALPNProtocols })).toBeInstanceOf(Error)
+  })
 })
 
 describe('the port', () => {

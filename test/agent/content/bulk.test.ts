@@ -1,5 +1,6 @@
 /** Large blobs over bulk connections, between real nodes of libp2p: that they are used, and that whatever goes wrong on one costs nothing but time. */
 import { openSync, writeSync } from 'node:fs'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { describe, expect, onTestFinished, test } from 'vitest'
 import type { BulkFrames } from '../../../agent/content/bulk/frames.ts'
 import type { BulkServer } from '../../../agent/content/bulk/server.ts'
@@ -8,7 +9,7 @@ import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { Uploads } from '../../../agent/content/serve/uploads.ts'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { decodeRequest } from '../../../protocols/pieces/exchange.ts'
-import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
+import { PIECE_BYTES, rangeBytes } from '../../../protocols/pieces/tree.ts'
 import { needs } from '../../needs.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { bulkNode, bulkPeer, type Holders, NEVER_OPEN } from './bulk-peer.ts'
@@ -196,6 +197,20 @@ describe('a wrong piece on a bulk connection', () => {
     await fetchedBy(getter, peer.peerId)
     expect(getter.fetcher.bulkBytes).toBeGreaterThan(0)
     expect(logged(getter, 'bulk.closed')).toEqual([])
+  })
+
+  test('is not waited for when it comes in tiny TLS records', async () => {
+    const crumbs = async (frames: BulkFrames) => {
+      const request = decodeRequest((await frames.read(never)) ?? new Uint8Array())
+      if (request === 'unknown' || request.op !== 'get') return
+      await frames.write(encodeCbor({ lengthBytes: rangeBytes(BLOB.byteLength, request.from, request.count) }), never)
+      // Each turn of the event loop makes one record.
+      for (;;) await Promise.all([frames.writeBytes(Uint8Array.of(0), never), nextTurn()])
+    }
+    const [peer, getter] = [await two(truth, crumbs), await node()]
+    await fetchedBy(getter, peer.peerId)
+    const reason = expect.stringContaining('too many TLS records')
+    expect(logged(getter, 'bulk.closed')).toContainEqual(expect.objectContaining({ reason }))
   })
 
   test('is asked for on the stream, and where it is right there nobody is blamed', async () => {

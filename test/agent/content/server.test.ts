@@ -127,7 +127,7 @@ describe('a server', () => {
       holdings: new Holdings([store.blobs, inPlace]),
       lists: store.lists,
       mayFetch: () => true,
-      turn: async (_peerId, costMs) => void costs.push(costMs),
+      pay: async (_peerId, costMs) => void (costMs >= 1 && costs.push(costMs)),
       log: store.log,
     })
     const { requester } = await ask(peer)
@@ -146,6 +146,30 @@ describe('a server', () => {
     expect(costs.map(Math.round)).toEqual([5, 5])
   })
 
+  test('answers questions from the index, and takes a turn after each wait for the disk and before each piece', async () => {
+    using store = new Store()
+    await using peer = await Peer.start(known)
+    await store.publish(BLOB)
+    const steps: string[] = []
+    const open = store.blobs.open.bind(store.blobs)
+    vi.spyOn(store.blobs, 'open').mockImplementation((digest) => open(digest).finally(() => steps.push('open')))
+    await using _server = await PieceServer.start({
+      streams: peer.streams,
+      holdings: new Holdings([store.blobs]),
+      lists: store.lists,
+      mayFetch: () => true,
+      pay: async (_peerId, costMs) => void steps.push(costMs > 0 ? 'fee' : 'turn'),
+      log: store.log,
+    })
+    const { requester } = await ask(peer)
+    expect(await requester.have([NAME], never)).toEqual([{ sizeBytes: BLOB.byteLength, pieces: 'all' }])
+    await requester.hashes(NAME, { sizeBytesMax: 2 ** 30 }, never)
+    expect(steps).toEqual([])
+    await requester.askGet(NAME, 5, 1, never)
+    await requester.readInto(new Uint8Array(await requester.readGet(never)), never)
+    expect(steps).toEqual(['open', 'fee', 'fee', 'turn'])
+  })
+
   test('lists a blob for members while strangers keep it reading', async () => {
     using store = new Store()
     const disk = Promise.withResolvers<void>()
@@ -156,7 +180,7 @@ describe('a server', () => {
         yield BLOB
       },
     })
-    const slow = ['a', 'b'].map((digest) => store.lists.of(digest, blobAfter(disk.promise), never, OPEN_NETWORK_ID))
+    const slow = ['a', DIGEST].map((digest) => store.lists.of(digest, blobAfter(disk.promise), never, OPEN_NETWORK_ID))
     await store.lists.of(DIGEST, blobAfter(), never, 'ab'.repeat(32))
     disk.resolve()
     await Promise.allSettled(slow)

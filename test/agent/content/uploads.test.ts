@@ -65,9 +65,12 @@ function peerOf(
   return counts
 }
 
+/** Peers are named `RANGE/NTH` where that matters. */
+const rangeOf = (peerId: string) => peerId.split('/')[0] ?? ''
+
 function uploadsAt(rateBytes: number | undefined, isMember = (_peerId: string) => false) {
   const clock = new Clock()
-  const uploads = new Uploads({ rateBytes, isMember, now: clock.now, after: clock.after })
+  const uploads = new Uploads({ rateBytes, isMember, rangeOf, now: clock.now, after: clock.after })
   return { clock, uploads }
 }
 
@@ -222,6 +225,35 @@ test('a member waits for no stranger, however many there are', async () => {
   await clock.pass(10_000)
   expect(member.bytes).toBeGreaterThan(4 * MIB)
   for (const { leave } of [member, ...strangers]) leave()
+})
+
+test.each([
+  ['a member', 'member', 16],
+  ['a stranger in another range', 'other', 1],
+])('strangers that stall in every slot leave %s its turns', async (_who, peerId, atOnce) => {
+  const { clock, uploads } = uploadsAt(undefined, (one) => one === 'member')
+  const stalling = Array.from({ length: 60 }, (_, nth) =>
+    peerOf(uploads, clock, { streams: 3, takesMs: 1_000 }, `evil/${nth}`),
+  )
+  await clock.pass(100)
+  expect([uploads.isBusy('evil/new'), uploads.isBusy(peerId)]).toEqual([true, false])
+  const good = peerOf(uploads, clock, { streams: 16, takesMs: 10 }, peerId)
+  await clock.pass(100)
+  expect([good.atOnceMax, good.bytes / PIECE_BYTES]).toEqual([atOnce, 10 * atOnce])
+  for (const { leave } of [good, ...stalling]) leave()
+})
+
+test('strangers share the rate by address range, and evenly within one', async () => {
+  const { clock, uploads } = uploadsAt(MIB)
+  const many = Array.from({ length: 40 }, (_, nth) => peerOf(uploads, clock, { streams: 1 + (nth % 2) }, `many/${nth}`))
+  await clock.pass(1_000)
+  expect([uploads.isBusy('many/new'), uploads.isBusy('one')]).toEqual([true, false])
+  const one = peerOf(uploads, clock, {}, 'one')
+  await clock.pass(60_000)
+  expect(one.bytes / MIB).toBeCloseTo(30, -0.5)
+  const sent = many.map(({ bytes }) => bytes)
+  expect(Math.max(...sent) - Math.min(...sent)).toBeLessThanOrEqual(PIECE_BYTES)
+  for (const { leave } of [one, ...many]) leave()
 })
 
 test('as many wait as there may be streams, and no more are taken in', () => {

@@ -1,7 +1,7 @@
 /** Who may have a stream answered when many want one. */
 import type { Stream } from '@libp2p/interface'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
-import { ServedStreams } from '../../../agent/mesh/limits/served-streams.ts'
+import { reportedActivity, ServedStreams } from '../../../agent/mesh/limits/served-streams.ts'
 import { streamPair } from '../../stream-pair.ts'
 
 const MAX = 8
@@ -39,6 +39,24 @@ describe('streams of one protocol', () => {
     const many = ask(served, 'a', MAX)
     const few = ask(served, 'b', MAX)
     expect([many.open(), few.open()]).toEqual([6, 2])
+  })
+
+  test("make room for one stream of a range that has none, though not at a member's expense", () => {
+    for (const isMember of [false, true]) {
+      const served = new ServedStreams(MAX)
+      for (let nth = 0; nth < MAX; nth++) ask(served, `${nth}`, 1, isMember)
+      expect(ask(served, 'new', 2, isMember).open()).toBe(isMember ? 0 : 1)
+    }
+  })
+
+  test('whose handler reports activity are idle whatever else they send', () => {
+    const served = new ServedStreams(MAX)
+    const { admitted } = ask(served, 'a', MAX)
+    const reports = admitted.map(reportedActivity)
+    vi.advanceTimersByTime(QUIET_MS)
+    for (const stream of admitted) use(stream)
+    for (const report of reports.slice(2)) report()
+    expect(ask(served, 'a', 3).admitted).toHaveLength(2)
   })
 
   test('that are closed leave their room', () => {

@@ -142,6 +142,28 @@ it('is handed on in pieces, and what a member sends as it comes', async () => {
   expect(await largestOf(true)).toBeGreaterThan(4_096)
 })
 
+describe('requests to this node', () => {
+  it.each([
+    ['a stranger', false, 40],
+    ['a member', true, 0],
+  ])('from %s take a turn each, or none, even when they were buffered', async (_who, isMember, turns) => {
+    const key = ephemeralNodeKey()
+    const gate = Object.assign(openGate(key), { isMember: () => isMember })
+    const [host, peer] = await Promise.all([startHost({ key, gate }), startHost()])
+    const accepted = Promise.withResolvers<Frames>()
+    await host.handle('/test/ahead/1', (stream) => accepted.resolve(new Frames(stream)), { maxInboundStreams: 1 })
+    const identified = Promise.all([host, peer].map((one) => new Promise((resolve) => one.onPeer(resolve))))
+    await join(peer, host)
+    await identified
+    const stream = await peer.openStream(host.peerId, '/test/ahead/1', never)
+    stream.send(Buffer.concat(Array(40).fill(encodeFrame(Uint8Array.of(1)))))
+    const frames = await accepted.promise
+    using turn = vi.spyOn(StrangersTime.prototype, 'turn')
+    for (let nth = 0; nth < 40; nth++) await frames.read(never)
+    expect(turn.mock.calls.filter(([from]) => from?.remotePeer.toString() === peer.peerId)).toHaveLength(turns)
+  })
+})
+
 describe('responses to this node', () => {
   it.each([
     ['a stranger', false, 40],
