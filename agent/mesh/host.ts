@@ -323,6 +323,7 @@ export class Host implements Streams, AsyncDisposable {
         const peerId = connection.remotePeer.toString()
         try {
           if (!served.admits(stream, standingOf(connection, this))) throw new Error('too many streams')
+          this.#strangersTime.pace(stream, connection)
           await handler(stream, peerId)
         } catch (error) {
           this.#log.debug({ peerId, protocol, reason: reasonOf(error) }, 'stream.failed')
