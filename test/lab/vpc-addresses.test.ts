@@ -79,7 +79,10 @@ describe('VPCs in the VPN', needs('namespaces', 'wireguard', 'rootless podman'),
     await Promise.all([start('web', 'nas', 'lab'), start('db', 'pi', 'lab')])
     await net.up('nas')
     at.web = await addressOf('web')
-    await expect.poll(() => inside('web', 'nc -w 1 db 5432 </dev/null; grep -c db /etc/hosts')).toBe('db\n1')
+    // Addresses are hexadecimal, so they may contain the name too.
+    await expect
+      .poll(() => inside('web', 'nc -w 1 db 5432 </dev/null; grep -c "[[:space:]]db" /etc/hosts'))
+      .toBe('db\n1')
     await net.up('pi')
     await Promise.all([start('cache', 'pi', 'lab'), start('other', 'pi', 'vault')])
     for (const app of ['db', 'cache', 'other'] as const) at[app] = await addressOf(app)
@@ -281,7 +284,10 @@ for version in 5, 6:
     const addresses = async () =>
       (await net.agents.nas.client.get<InstanceList>('instances')).instances.flatMap((one) => one.addresses)
     await expect.poll(addresses).toEqual([])
-    await expect.poll(() => inside('web', 'nc -w 1 db 5432 </dev/null; grep -c db /etc/hosts')).toBe('db\n1')
+    // Addresses are hexadecimal, so they may contain the name too.
+    await expect
+      .poll(() => inside('web', 'nc -w 1 db 5432 </dev/null; grep -c "[[:space:]]db" /etc/hosts'))
+      .toBe('db\n1')
   })
 })
 
