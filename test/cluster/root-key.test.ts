@@ -166,7 +166,7 @@ describe('the root key', () => {
     expect(await stateOf('web')).toBe('here')
 
     expect(await refuses(founder, 'member', 'revoke', 'gate', '--keep', 'db', '--yes')).toContain(
-      'gate did not admit anyone called "db"',
+      'no member "db" of home is known here',
     )
     expect(await says(founder, 'member', 'revoke', 'gate', '--keep', 'web', '--yes')).not.toContain('Also removed')
     await until(async () => (await stateOf('gate')) === undefined, { what: 'the delegate is out', ms: SOON_MS_MAX })

@@ -300,7 +300,8 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     })
     const script = systemd.services['undernet-dns']?.script ?? ''
     const commands = dnsUnit().flatMap((line) => /^ExecStart=(.*)/.exec(line)?.[1] ?? [])
-    // On NixOS the domains are declared.
+    // On NixOS the domains are declared, instead of read from the agent's file.
+    commands.pop()
     commands.splice(-1, 0, 'resolvectl domain undernet-dns ~home.internal ~lab.internal')
     // NixOS always has dummy interfaces, so its first command needs no fallback.
     expect(script.replaceAll("'", '').split('\n').slice(1)).toEqual(commands.slice(1))
