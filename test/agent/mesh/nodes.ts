@@ -99,7 +99,8 @@ export async function lay(port: number): Promise<{ port: number; cut(): void }> 
   let isCut = false
   const server = createServer((near) => {
     const far = connect(port, '127.0.0.1')
-    ends.push(near, far)
+    // Otherwise the kernel holds small writes back, and delivers them after the cut.
+    ends.push(near.setNoDelay(), far.setNoDelay())
     for (const [from, to] of [
       [near, far],
       [far, near],
