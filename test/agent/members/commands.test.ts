@@ -197,6 +197,14 @@ describe('agent member', () => {
     )
   })
 
+  it('names the members that have not acknowledged a revocation', async () => {
+    const revoke: MembershipApi['revoke'] = async (member, request) => ({
+      ...(await fakeMembership().revoke(member, request)),
+      unconfirmed: [{ name: 'web', peerId: pear.peerId }],
+    })
+    expect((await ask(['member', 'revoke', 'pear', '--yes'], { revoke })).out).toContain('No answer yet from web.')
+  })
+
   it('does not offer to keep a namesake by its name', async () => {
     const outWith = [{ name: 'web', peerId: '12D3KooWThief', sharesName: true }]
     const revocationPlan = () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith })

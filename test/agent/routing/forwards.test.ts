@@ -56,8 +56,8 @@ describe('a forward', () => {
     await expect(once(connect({ host, port }), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
   })
 
-  it('is at ::1 too, where `localhost` leads first, and counts as a port of the agent there', async () => {
-    const { forward } = await start()
+  it.each(['127.0.0.1', '0.0.0.0'])('on %s is at ::1 too, and counts as a port of the agent there', async (host) => {
+    const { forward } = await start({ host })
     const place = { host: '::1', port: forward.address.port }
     const socket = connect({ ...place, allowHalfOpen: true }).end('hello')
     expect(Buffer.concat((await socket.toArray()) as Buffer[]).toString()).toBe('hello')
