@@ -42,7 +42,7 @@ import {
   stopStack,
 } from './stack.ts'
 import type { StreamHandler, Streams } from './streams.ts'
-import { Dialler } from './transports/dialler.ts'
+import { Dialler, type DiallerOptions } from './transports/dialler.ts'
 import { Quic } from './transports/quic.ts'
 import { QuicIntake } from './transports/quic-intake.ts'
 
@@ -109,6 +109,7 @@ export class Host implements Streams, AsyncDisposable {
   readonly #bufferTotals: BufferTotals
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
+  #announced: DiallerOptions['announced'] = () => []
 
   private constructor(
     node: Libp2p<Services>,
@@ -129,7 +130,8 @@ export class Host implements Streams, AsyncDisposable {
     const isPunched = (connection: Connection) => quic?.isPunched(connection) === true
     this.#connections = new Connections({ node, liveness, gate, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
-    this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, log })
+    const announced = (peerId: string) => this.#announced(peerId)
+    this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, announced, log })
     this.#strangersTime = strangersTime
     this.#bufferTotals = new BufferTotals(gate, log)
     this.#log = log
@@ -258,6 +260,11 @@ export class Host implements Streams, AsyncDisposable {
   /** Sets the relays for peers that cannot be dialled directly. */
   useRelays(relays: Pick<Relays, 'knows' | 'reach'>): void {
     this.#relays = relays
+  }
+
+  /** Sets where to look up a peer that is needed before the connection manager has dialled it. */
+  useAnnounced(announced: DiallerOptions['announced']): void {
+    this.#announced = announced
   }
 
   /** For Relays: ensures a direct connection. */

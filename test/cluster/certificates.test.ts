@@ -203,7 +203,6 @@ describe('labels', () => {
   })
 
   test('decide by the policy what happens, as soon as it is set, and explain says the same', async () => {
-    await until(() => isConnected(web, 'db'), { what: 'web has met db since its restart', ms: SOON_MS_MAX })
     const cid = await publish(lab, db, 'table', 'rows', '--network', 'home')
     await findsNamed(web, 'table')
     const policy = lab.file(

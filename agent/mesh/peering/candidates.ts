@@ -89,6 +89,11 @@ export class Candidates {
     }
   }
 
+  /** The addresses that the peer itself gave. */
+  ownAddresses(peerId: string): readonly Multiaddr[] {
+    return this.#known.get(peerId)?.own ?? []
+  }
+
   /** The peers to dial now, best first: nearest source, fewest failures, then at random. */
   due(nowMs: number, alone: boolean, skip: (candidate: Candidate) => boolean): Candidate[] {
     const ready = [...this.#known.values()].filter(

@@ -76,6 +76,7 @@ export type KeptHost = Pick<
   | 'onPeer'
   | 'onPeerGone'
   | 'refreshAddresses'
+  | 'useAnnounced'
 >
 
 export type ConnectionManagerOptions = {
@@ -136,6 +137,7 @@ export class ConnectionManager implements AsyncDisposable {
     const connectionManager = new ConnectionManager(options)
     connectionManager.#bootstraps.set(options.bootstrap)
     connectionManager.#recall()
+    options.host.useAnnounced((peerId) => connectionManager.#candidates.ownAddresses(peerId))
     connectionManager.#unlisten.push(
       connectionManager.#host.onFound((found) => connectionManager.#found(found)),
       connectionManager.#host.onPeer((peerId, direction) => connectionManager.#connected(peerId, direction)),

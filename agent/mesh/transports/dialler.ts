@@ -40,6 +40,8 @@ export type DiallerOptions = {
   /** Whether this node can dial QUIC. */
   hasQuic: boolean
   isDirect: (peer: PeerId) => boolean
+  /** The addresses that a peer itself gave. libp2p has none for a member that this node has not met since its start. */
+  announced: (peerId: string) => readonly Multiaddr[]
   log: Log
 }
 
@@ -88,18 +90,17 @@ export class Dialler {
       this.#options.log.info({ peerId, hint: 'the path may drop large packets' }, 'tcp.stalling')
   }
 
-  /** The addresses that the peer was last seen with, then those that the DHT knows. */
+  /** The addresses that the peer gave or was last seen with, then those that the DHT knows. */
   async dialKnown(peer: PeerId, signal: AbortSignal): Promise<void> {
-    const { node, isDirect } = this.#options
+    const { node, isDirect, announced } = this.#options
     const limited = withTimeout(DIAL_MS_MAX, signal)
     try {
       const isKnown = await node.peerStore.has(peer)
-      const known = isKnown ? (await node.peerStore.get(peer)).addresses.map(({ multiaddr }) => multiaddr) : []
-      if (known.some(isQuic))
-        await this.dial(
-          known.map((address) => withPeer(address, peer.toString())),
-          limited,
-        )
+      const seen = isKnown ? (await node.peerStore.get(peer)).addresses.map(({ multiaddr }) => multiaddr) : []
+      const given = announced(peer.toString())
+      const named = [...given, ...seen].map((address) => withPeer(address, peer.toString()))
+      if (given.length > 0 || seen.some(isQuic))
+        await this.dial([...new Map(named.map((address) => [String(address), address])).values()], limited)
       else await node.dial(peer, { signal: limited })
     } catch (error) {
       signal.throwIfAborted()

@@ -5,6 +5,7 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Link } from '../../../agent/mesh/connections.ts'
 import { ConnectionManager, type KeptHost } from '../../../agent/mesh/peering/connection-manager.ts'
 import { PeerBook } from '../../../agent/mesh/peering/peer-book.ts'
+import { soon } from '../../waiting.ts'
 import { LOOPBACK, memoryDatabase, type Node, quiet, startNode, until } from './nodes.ts'
 
 const connectedTo = (node: Node, other: Node) => node.host.connected().includes(other.host.peerId)
@@ -34,6 +35,7 @@ function keep(
     dial: async () => '',
     reach: async (peerId) => void dialled.push(peerId),
     dropSpare() {},
+    useAnnounced() {},
     hangUp: async (peerId) => void closed.push(peerId),
     isConnected: () => false,
     isDirect: () => true,
@@ -172,6 +174,14 @@ describe('ConnectionManager', () => {
     node.connectionManager.hear(member.host.peerId, addressesOf(member))
     await until('the member is connected', () => connectedTo(node, member))
     expect(connectedTo(node, other)).toBe(false)
+  })
+
+  test('a member that has not been dialled is reached at its announced address when it is needed', async () => {
+    const [bootstrap, member] = await Promise.all([startNode(), startNode()])
+    const node = await startNode({ maxPeers: 1, bootstrap: bootstrap.host.addresses(), isMember: () => true })
+    await until('it has all the peers that it may have', () => connectedTo(node, bootstrap))
+    node.connectionManager.hear(member.host.peerId, addressesOf(member))
+    await expect(node.host.ping(member.host.peerId, soon())).resolves.toMatchObject({ peerId: member.host.peerId })
   })
 
   test('a member of whom only the id is known is looked for where it was seen; that this fails is no harm', async () => {

@@ -14,7 +14,13 @@ const QUIC = multiaddr(`/ip4/192.0.2.1/udp/7477/quic-v1/p2p/${remotePeer.toStrin
 it('prefers QUIC after two new TCP connections have stalled, and still falls back to TCP', async () => {
   const dial = vi.fn(async (_to: Multiaddr | Multiaddr[]) => ({ remotePeer }))
   const node = { dial, components: { transportManager: { dial } }, peerStore: { merge: async () => undefined } }
-  const dialler = new Dialler({ node: node as never, hasQuic: true, isDirect: () => false, log: quiet })
+  const dialler = new Dialler({
+    node: node as never,
+    hasQuic: true,
+    isDirect: () => false,
+    announced: () => [],
+    log: quiet,
+  })
   const stall = (ageMs: number) =>
     dialler.noteStalled({ remotePeer, remoteAddr: TCP, timeline: { open: Date.now() - ageMs } }, false)
   const tried = async () => {
@@ -34,7 +40,13 @@ it('prefers QUIC after two new TCP connections have stalled, and still falls bac
 })
 
 it("remembers a member's stalls, and lists them first, however many strangers stall", () => {
-  const dialler = new Dialler({ node: {} as never, hasQuic: true, isDirect: () => false, log: quiet })
+  const dialler = new Dialler({
+    node: {} as never,
+    hasQuic: true,
+    isDirect: () => false,
+    announced: () => [],
+    log: quiet,
+  })
   const stall = (peerId: string, isMember: boolean) => {
     const connection = { remotePeer: peerId as never, remoteAddr: TCP, timeline: { open: Date.now() } }
     for (const _ of [1, 2]) dialler.noteStalled(connection, isMember)
