@@ -66,6 +66,8 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
   const { bootstrap, maxPeers, mdns } = config
   /** Dials nobody until the networks run. */
   let connections: ConnectionManager | undefined
+  const hear = (peerId: string, addresses: readonly string[] = []) =>
+    connections?.hear(peerId, addresses.map(multiaddr))
   const bootstraps = () => connections?.bootstraps() ?? []
   const list = (confinedTo?: Caller['confinedTo']) =>
     confinedTo === undefined ? listPeers(deps) : confined(listPeers(deps), confinedTo, networks)
@@ -104,8 +106,6 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
       await relayIn(network, deps, stack)
       // Peers that refused this node as a stranger may be members of this network.
       connections?.retry()
-      const hear = (peerId: string, addresses: readonly string[] = []) =>
-        connections?.hear(peerId, addresses.map(multiaddr))
       stack.defer(nodes.onAddresses(hear))
       const providers = networks.get(OPEN_NETWORK_ID)?.providers
       const connectedCount = () => network.connected().length
@@ -117,6 +117,9 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
         admission.gate.isMember(peerId) || networks.closed().some(({ members }) => members.get(peerId) !== undefined)
       connections = stack.use(ConnectionManager.start({ host, book, bootstrap, maxPeers, wants, isMember, log }))
       reach.onNetworkChange(connections)
+      // The networks have started already.
+      for (const { nodes } of networks.closed())
+        for (const { peerId, addresses } of nodes.list()) hear(peerId, addresses)
     },
     validate(next) {
       for (const address of next.bootstrap) parseAddress(address)
