@@ -3,7 +3,7 @@ import { withTimeout } from '../abort.ts'
 import { AgentError } from '../error.ts'
 import type { NameList } from '../names/api.ts'
 import { answersByName } from '../names/by-name.ts'
-import { parseServiceName } from '../routing/internal-names.ts'
+import { forwardedName, parseServiceName } from '../routing/internal-names.ts'
 import type { ServiceRequests } from '../routing/requests.ts'
 import type { Opened } from './api.ts'
 
@@ -25,11 +25,12 @@ export class Openings implements Disposable {
 
   /** @throws {AgentError} `usage`, `not-found`, `limit` */
   async open(address: string): Promise<Opened> {
-    if (parseServiceName(address)?.network === undefined)
+    const { network, ...parts } = parseServiceName(address) ?? { service: '' }
+    if (network === undefined)
       throw new AgentError('usage', `${address} is not the full name of a service, such as web.home.internal`)
     if (await answersByName(address, this.#deps.names)) return { url: `http://${address}/`, isForward: false }
     const port = await (this.#ports.get(address) ?? this.#forward(address))
-    return { url: `http://127.0.0.1:${port}/`, isForward: true }
+    return { url: `http://${forwardedName({ ...parts, network })}:${port}/`, isForward: true }
   }
 
   [Symbol.dispose](): void {
@@ -45,7 +46,7 @@ export class Openings implements Disposable {
     this.#ports.set(name, promise)
     const signal = withTimeout(FORWARD_MS, this.#stopping.signal)
     this.#deps
-      .forward({ name, port: 0 }, (event) => event.type === 'listening' && resolve(event.port), signal)
+      .forward({ name, port: 0, isolated: true }, (event) => event.type === 'listening' && resolve(event.port), signal)
       .catch(reject)
       .finally(() => this.#ports.delete(name))
     return promise

@@ -2,11 +2,14 @@
  * Maps a proxy client's destination to a service in one of this node's networks, by name or by the name's loopback address. This is not an open
  * proxy: any other destination is refused with an explanation.
  */
+
 import { AgentError, type AgentErrorCode } from '../error.ts'
+import type { Log } from '../log.ts'
 import { printable } from '../printable.ts'
 import type { Target } from '../routing/dialer.ts'
 import { domainOf, networkOf, normalName, serviceName } from '../routing/internal-names.ts'
 import type { ServiceNames } from '../routing/services.ts'
+import type { Site } from '../routing/web-pages.ts'
 
 /** URLs without a port imply these, so they match any TCP service. */
 const DEFAULT_PORTS = [80, 443]
@@ -17,6 +20,18 @@ export type Destinations = {
   networks: () => readonly string[]
   /** Reverse lookup. */
   nameAt: (address: string) => string | undefined
+  /** The configuration's `web_hosts`. */
+  webHosts: () => readonly string[]
+}
+
+/** The rules for web requests to a service by its name. */
+export function siteOf(
+  target: Site['target'],
+  { services, webHosts }: Pick<Destinations, 'services' | 'webHosts'>,
+  log: Log,
+): Site {
+  const onRefused = (reason: string) => log.info({ name: serviceName(target), reason }, 'web_request.refused')
+  return { target, services, allowed: webHosts(), onRefused }
 }
 
 /** @throws {AgentError} `not-allowed` for a name outside this node's networks, `not-found` if no member offers it, `usage` for a wrong port. */

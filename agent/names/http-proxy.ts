@@ -18,12 +18,13 @@ import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import type { Log } from '../log.ts'
+import { readChecked } from '../routing/checked-reader.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { isUsable } from '../routing/services.ts'
 import { keepAlive, reset, splice } from '../routing/splice.ts'
-import { type Answer, pageRefusal, readChecked } from '../routing/web-pages.ts'
-import { type Destinations, destinationOf, type Refusal, refusalOf } from './destination.ts'
+import { type Answer, pageRefusal } from '../routing/web-pages.ts'
+import { type Destinations, destinationOf, type Refusal, refusalOf, siteOf } from './destination.ts'
 import { KeptTunnels } from './kept-tunnels.ts'
 import { DIAL_MS_MAX } from './socks-session.ts'
 
@@ -122,8 +123,7 @@ async function connect(
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
     if (head.byteLength > 0) socket.unshift(head)
     const client = socket as Socket
-    const { services } = deps.destinations
-    await splice(client, tunnel, readChecked(client, { target: tunnel.instance, services, port: place.port }))
+    await splice(client, tunnel, readChecked(client, siteOf(tunnel.instance, deps.destinations, deps.log)))
   } catch (error) {
     refuseOn(socket, incoming.url ?? '', error, deps.log)
   }
@@ -307,12 +307,12 @@ function isStillUsable({ instance }: Tunnel, { services }: Destinations): boolea
 }
 
 /** @throws {NotAProxyRequest | FromWebPage | AgentError} */
-function placeOf({ url = '', method = '', headers }: IncomingMessage, { destinations }: HttpProxyDeps): Place {
+function placeOf({ url = '', method = '', headers }: IncomingMessage, { destinations, log }: HttpProxyDeps): Place {
   const place = absoluteOf(url)
   if (place === undefined) throw new NotAProxyRequest()
   const target = destinationOf(place, 'stream', destinations)
   const head = { method, url: place.path, headers: { ...headers, host: hostOf(place) } }
-  const refusal = pageRefusal(head, { ...destinations, target })
+  const refusal = pageRefusal(head, siteOf(target, destinations, log))
   if (refusal !== undefined) throw new FromWebPage(refusal)
   return place
 }
@@ -397,9 +397,9 @@ function answerFor(error: unknown): Answer {
 
 function refuse(answer: ServerResponse, url: string, error: unknown, log: Log): void {
   if (answer.destroyed) return
-  log.info({ way: 'http', url, reason: reasonOf(error) }, 'proxy.refused')
-  if (answer.headersSent) return void answer.destroy()
   const { status, phrase, headers, body } = answerFor(error)
+  if (status >= 400) log.info({ way: 'http', url, reason: reasonOf(error) }, 'proxy.refused')
+  if (answer.headersSent) return void answer.destroy()
   answer.writeHead(status, phrase, headers).end(body)
 }
 

@@ -1,5 +1,6 @@
 /** Configuration keys for reaching services by name: the proxy and the DNS server. */
-import { type KeyTable, type Kind, loopback, quoted, type ValuesOf } from '../config/values.ts'
+import { type KeyTable, type Kind, list, loopback, quoted, type ValuesOf } from '../config/values.ts'
+import { WEB_HOST_PATTERN } from '../routing/service-values.ts'
 
 const RANGE_PATTERN = /^(auto|127\.\d{1,3}\.\d{1,3}\.0\/(16|24))$/
 
@@ -27,6 +28,15 @@ export const addressRange: Kind<AddressRange | undefined> = {
   },
 }
 
+const webHost: Kind<string> = {
+  form: { is: 'text', what: 'a host name like wiki.example.org', pattern: /^[0-9A-Za-z_.-]+$/ },
+  read(raw) {
+    if (typeof raw === 'string' && WEB_HOST_PATTERN.test(raw)) return raw
+    throw new Error(`must be a host name like wiki.example.org, not ${quoted(raw)}`)
+  },
+  show: (value) => value,
+}
+
 export const NAMES_KEYS = {
   proxy: {
     field: 'proxy',
@@ -47,6 +57,15 @@ export const NAMES_KEYS = {
     help: 'loopback range that service names resolve to, like 127.77.0.0/16, or auto',
     details:
       'Each agent on a machine needs its own range; `auto` picks a free one. Names answer on TCP ports below 1024 only at 127.64.0.0 and up.',
+  },
+  web_hosts: {
+    field: 'webHosts',
+    kind: list(webHost),
+    byDefault: () => [],
+    reloads: true,
+    help: 'host name whose web pages may use services by their names, such as a sign-in site or a reverse proxy',
+    details:
+      'Services also answer to it. The name of a service allows all pages to use that service. Forwards have `--host` instead.',
   },
 } as const satisfies KeyTable
 

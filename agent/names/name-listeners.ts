@@ -20,13 +20,14 @@ import { type BoundSocket, boundSockets, isListenedOn } from '../bound-sockets.t
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
+import { readChecked } from '../routing/checked-reader.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { Target, TunnelDialer } from '../routing/dialer.ts'
 import { isInternal, normalName, serviceName } from '../routing/internal-names.ts'
 import type { Resolved, ServiceNames } from '../routing/services.ts'
 import { splice } from '../routing/splice.ts'
-import { readChecked } from '../routing/web-pages.ts'
 import { sendTo } from '../udp.ts'
+import { siteOf } from './destination.ts'
 import type { LowPort } from './low-ports.ts'
 import type { NameAddresses } from './name-addresses.ts'
 
@@ -80,6 +81,7 @@ export type Listed = { address: string; port: number }
 type Init = {
   addresses: NameAddresses
   services: ServiceNames
+  webHosts: () => readonly string[]
   dialer: TunnelDialer
   /** The application's address, if this node offers the service from this machine on that port. */
   ownHost: (network: string, service: string, port: number) => string | undefined
@@ -402,7 +404,7 @@ export class NameListeners implements AsyncDisposable {
         withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal),
         socket,
       )
-      await splice(socket, tunnel, readChecked(socket, { target: entry.target, services: this.#init.services }))
+      await splice(socket, tunnel, readChecked(socket, siteOf(entry.target, this.#init, log)))
     } catch (error) {
       if (!gone.signal.aborted) log.info({ name: entry.name, reason: reasonOf(error) }, 'names.refused')
       const resolved = this.#resolve(entry.name)

@@ -22,6 +22,7 @@ type Init = {
   db: Database
   router: Pick<Router, 'dialable' | 'dialer' | 'get'>
   config: Pick<NamesConfig, 'addresses'>
+  webHosts: () => readonly string[]
   /** This node's peer id. */
   self: string
   log: Log
@@ -124,7 +125,15 @@ export class LoopbackNames implements AsyncDisposable {
     return {
       range,
       addresses,
-      listeners: NameListeners.start({ addresses, services, dialer, ownHost, bindLowPort: lowPort, log }),
+      listeners: NameListeners.start({
+        addresses,
+        services,
+        dialer,
+        ownHost,
+        webHosts: this.#init.webHosts,
+        bindLowPort: lowPort,
+        log,
+      }),
     }
   }
 }

@@ -7,7 +7,7 @@ import { showInBrowser } from '../cli/browser.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { AgentError } from '../error.ts'
 import { runForward, usableService } from '../routing/commands/forward.ts'
-import { parseServiceName, serviceName } from '../routing/internal-names.ts'
+import { forwardedName, parseServiceName, serviceName } from '../routing/internal-names.ts'
 import type { NameList } from './api.ts'
 import { answersByName } from './by-name.ts'
 
@@ -24,7 +24,8 @@ export function addOpen(line: CommandLine): void {
     const { service, network } = parseServiceName(address) ?? {}
     if (service === undefined || network === undefined || proto === 'udp')
       throw new AgentError('usage', `${typed} is not a web app`, { next: `Use it with \`agent forward ${typed}\`.` })
-    const name = serviceName({ service, network, node: parseServiceName(typed.toLowerCase())?.node })
+    const parts = { service, network, node: parseServiceName(typed.toLowerCase())?.node }
+    const name = serviceName(parts)
     if (proto !== 'http') session.terminal.note(`${name} is not known to speak HTTP, so the page may not load.`)
     if (instances.every(({ state }) => state === 'ill'))
       session.terminal.note(`${name} is unhealthy, so the page may not load. \`agent trace ${typed}\` shows why.`)
@@ -32,8 +33,8 @@ export function addOpen(line: CommandLine): void {
       return void showInBrowser(session, `http://${name}/`)
     // A forward on the port of a local application could keep it from restarting.
     const local = instances.some(({ own }) => own) ? { port: 0 } : {}
-    await runForward(session, { name, ...local }, ({ port }) => {
-      showInBrowser(session, `http://127.0.0.1:${Number(port)}/`)
+    await runForward(session, { name, isolated: true, ...local }, ({ port }) => {
+      showInBrowser(session, `http://${forwardedName(parts)}:${Number(port)}/`)
       session.terminal.note(
         'This address works until you press Ctrl-C. `agent doctor` shows how to get a permanent one.',
       )

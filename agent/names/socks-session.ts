@@ -9,12 +9,12 @@ import { once } from 'node:events'
 import type { Socket } from 'node:net'
 import { onAbort, withTimeout } from '../abort.ts'
 import type { Log } from '../log.ts'
+import { readChecked } from '../routing/checked-reader.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
 import { splice } from '../routing/splice.ts'
-import { readChecked } from '../routing/web-pages.ts'
 import { sendTo } from '../udp.ts'
-import { type Destinations, destinationOf, refusalOf } from './destination.ts'
+import { type Destinations, destinationOf, refusalOf, siteOf } from './destination.ts'
 import {
   NO_AUTHENTICATION,
   NO_METHOD,
@@ -64,11 +64,7 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
     const target = destinationOf(request, 'stream', deps.destinations)
     const tunnel = await deps.dialer.open(target, withTimeout(DIAL_MS_MAX, gone), socket)
     socket.write(writeReply(SUCCEEDED))
-    await splice(
-      socket,
-      tunnel,
-      readChecked(socket, { target, services: deps.destinations.services, port: request.port }),
-    )
+    await splice(socket, tunnel, readChecked(socket, siteOf(target, deps.destinations, deps.log)))
   } catch (error) {
     if (gone.aborted) return void socket.destroy()
     const { socks, text } = error instanceof SocksFault ? { socks: error.reply, text: error.message } : refusalOf(error)

@@ -21,10 +21,15 @@ export function startNames(
   { router, machine }: { router: Router; machine: Zones['machine'] },
   resolver: HttpAddress | undefined,
 ) {
-  const names = new LoopbackNames({ db, router, config, self: key.peerId, log })
+  let current = config
+  const webHosts = () => current.webHosts
+  const names = new LoopbackNames({ db, router, config, webHosts, self: key.peerId, log })
   let proxy: ServiceProxy | undefined
   let dns: DnsServer | undefined
   const part: Part = {
+    configure(next) {
+      current = next
+    },
     hasAddress: (address) => names.hasAddress(address),
     routes: nameRoutes({ list: () => names.list(), dnsConf: () => resolverConf(dns, router, names) }),
     warnings: () => names.warnings(),
@@ -41,7 +46,7 @@ export function startNames(
       const { dialable: services, dialer } = router
       const networks = () => router.networks().map(({ name }) => name)
       const nameAt = (address: string) => names.nameAt(address)
-      const destinations = { services, networks, nameAt }
+      const destinations = { services, networks, nameAt, webHosts }
       proxy = config.proxy && stack.use(await ServiceProxy.start(config.proxy, { destinations, dialer, log }))
       const zones = {
         networks,

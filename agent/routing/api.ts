@@ -62,6 +62,8 @@ export const forwardRequest = z.strictObject({
   /** Defaults to the service's port, or any free one. */
   port: z.int().min(0).max(65_535).exactOptional(),
   sticky: z.boolean().exactOptional(),
+  /** Redirects browsers to SERVICE.NETWORK.localhost, which shares no cookies with other apps. */
+  isolated: z.boolean().exactOptional(),
   /** Names that a reverse proxy sends in the Host header. */
   webHosts: z
     .array(z.string().regex(WEB_HOST_PATTERN, 'not a name like wiki.example.org'))

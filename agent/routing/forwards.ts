@@ -14,12 +14,12 @@ import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
+import { readChecked } from './checked-reader.ts'
 import { DatagramFlows } from './datagram-flows.ts'
 import type { Target, TunnelDialer } from './dialer.ts'
 import { type Place, reaches } from './own-ports.ts'
 import type { Proto, ServiceNames } from './services.ts'
 import { splice } from './splice.ts'
-import { readChecked } from './web-pages.ts'
 
 /** Deadline for opening a tunnel. Clients typically time out after about a minute. */
 const OPEN_MS_MAX = 30_000
@@ -40,6 +40,8 @@ export type ForwardOptions = {
   isSticky: boolean
   /** Additional host names that web clients may use, such as those of a reverse proxy. */
   webHosts: readonly string[]
+  /** Browsers must use the forward's own name (`forwardedName`). */
+  isIsolated?: boolean
   /** This node's peer id. */
   self: string
   /** Asked for `name` at each connection. It must never answer with another network than before. */
@@ -135,10 +137,15 @@ export class Forward implements AsyncDisposable {
     socket.on('error', () => undefined)
     const signal = withTimeout(OPEN_MS_MAX, this.#stopping.signal, gone.signal)
     try {
-      const { services, webHosts } = this.#options
+      const { services, webHosts, isIsolated = false, name, log } = this.#options
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
-      await splice(socket, tunnel, readChecked(socket, { target, services, allowed: webHosts }))
+      const onRefused = (reason: string) => {
+        log.info({ name, reason }, 'web_request.refused')
+        this.#options.onRefused(new Error(reason))
+      }
+      const forward = { port: this.address.port, isIsolated }
+      await splice(socket, tunnel, readChecked(socket, { target, services, allowed: webHosts, forward, onRefused }))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
       socket.resetAndDestroy()

@@ -29,6 +29,17 @@ export function parseServiceName(name: string): NameParts | undefined {
   return { service, node: rest.at(-2), network: rest.at(-1) }
 }
 
+/** `web.home.localhost`, for a forward. Browsers resolve it to loopback, and keep its cookies apart from those of other apps there. */
+export function forwardedName(parts: NameParts & { network: string }): string {
+  return serviceName(parts).replace(/internal$/, 'localhost')
+}
+
+/** The service and network in such a name. Undefined for any other, including `web.localhost`. */
+export function parseForwardedName(host: string): NameParts | undefined {
+  const [service = '', ...rest] = normalName(host)?.split('.') ?? []
+  return rest.length >= 2 && rest.at(-1) === 'localhost' ? { service, network: rest.at(-2) } : undefined
+}
+
 /** Whether it names a service but no network. */
 export function isBare(name: string): boolean {
   const parts = parseServiceName(normalName(name) ?? '')

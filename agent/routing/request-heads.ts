@@ -4,11 +4,11 @@
 const LINE_LENGTH_MAX = 16 * 1024
 const NEWLINE = 0x0a
 /** The first line of a request. Other protocols have lines like `host:/` as well: STOMP after `CONNECT`. */
-const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) (.+) HTTP\/1\.\d\r?$/
+const REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+) (.+) HTTP\/1\.\d\r$/
 /** A request line that is incomplete, or was truncated anywhere: in its method, its target or its version. */
 const LONG_REQUEST_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?: |$)/
-/** Enough of a request line to expect the rest without a reply. */
-const REQUEST_START = /^[!#$%&'*+.^_`|~\w-]+ \//
+/** Enough of a request line to expect the rest without a reply. Browsers escape spaces and control characters in the path. */
+const REQUEST_START = /^[!#$%&'*+.^_`|~\w-]+ \/[!-\xff]*( [HTP/.\d]*\r?)?$/
 /** The start of a header line. A truncated one may consist of the name alone. */
 const FIELD_LINE = /^([!#$%&'*+.^_`|~\w-]+)(?::|$)/
 const FIELDS = [
@@ -19,6 +19,9 @@ const FIELDS = [
   'user-agent',
   'sec-fetch-site',
   'sec-fetch-dest',
+  'sec-fetch-mode',
+  'accept-language',
+  'upgrade-insecure-requests',
   'sec-purpose',
   'content-length',
   'transfer-encoding',

@@ -239,7 +239,7 @@ export class ServiceRequests {
   }
 
   async forward(
-    { name, host = '127.0.0.1', port, sticky = false, webHosts = [] }: ForwardRequest,
+    { name, host = '127.0.0.1', port, sticky = false, webHosts = [], isolated = false }: ForwardRequest,
     emit: (event: ForwardEvent) => void,
     signal: AbortSignal,
   ): Promise<void> {
@@ -247,7 +247,7 @@ export class ServiceRequests {
     router.expectLasting(name)
     const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
     if (wanted === undefined) throw this.#missing(name)
-    const options = { name, host, isSticky: sticky, webHosts }
+    const options = { name, host, isSticky: sticky, webHosts, isIsolated: isolated }
     const ports = { asked: port, preferred: wanted }
     await forwardUntil((rest) => router.forward({ ...options, ...rest }), name, ports, emit, signal)
   }

@@ -6,149 +6,145 @@
  *   anywhere work.
  *
  * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
- *
- * A request's head is held back until it is complete, since some servers act on part of one. Other protocols pass without delay, including those
- * in which the server speaks first.
  */
-import { isIP, type Socket } from 'node:net'
-import { hostname } from 'node:os'
-import type { Duplex } from 'node:stream'
+import { isIP } from 'node:net'
+import { hostname, networkInterfaces } from 'node:os'
 import { isLoopbackName } from '../loopback-names.ts'
 import type { Target } from './dialer.ts'
-import { inNetwork, isBare, isInternal, networkOf, normalName, serviceName } from './internal-names.ts'
-import { type Head, RequestHeads } from './request-heads.ts'
+import {
+  forwardedName,
+  inNetwork,
+  isBare,
+  isInternal,
+  networkOf,
+  normalName,
+  parseForwardedName,
+  serviceName,
+} from './internal-names.ts'
+import type { Head } from './request-heads.ts'
 import type { ServiceNames } from './services.ts'
 
-/** Held back for one request. Servers take less. */
-const HEAD_BYTES_MAX = 64 * 1024
-/** Time for a refused client to finish sending, or it might not read the response. */
-const PARTING_MS_MAX = 5_000
-/** Browsers send this cookie only with requests that the same site has made. */
+/** Browsers send this cookie only with links, and with requests that the same site has made. */
 const SAME_SITE_COOKIE = 'undernet-same-site=1'
 const SAME_SITE_SECONDS = 400 * 24 * 3_600
+/** They send this one with other sites' forms, too. It shows that the redirect was tried. */
+const REDIRECTED_COOKIE = 'undernet-redirected=1'
+const REDIRECTED_SECONDS = 10
+const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
 
-export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
+export type Answer = { status: number; phrase: string; headers: Record<string, string | string[]>; body: string }
 
-type Site = {
+export type Site = {
   readonly target: Pick<Target, 'network' | 'service' | 'node'>
   readonly services: Pick<ServiceNames, 'resolve'>
   /** Additional host names, as the user wrote them. */
-  readonly allowed?: readonly string[]
-  /** The one that the client asked for. */
-  readonly port?: number | undefined
+  readonly allowed: readonly string[]
+  /** `isIsolated`: browsers must use its own name, so that the service gets no cookies of other apps on this machine. */
+  readonly forward?: { port: number; isIsolated: boolean }
+  /** Browsers rarely show why a request failed. */
+  readonly onRefused: (advice: string) => void
 }
 
-/** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
-export function readChecked(socket: Socket, { port = socket.localPort, ...rest }: Site) {
-  const site = { ...rest, port }
-  return (tunnel: Duplex): void => {
-    const heads = new RequestHeads()
-    let held: Buffer[] = []
-    let heldBytes = 0
-    const end = () => {
-      for (const chunk of held) tunnel.write(chunk)
-      tunnel.end()
-    }
-    const refuse = ({ status, phrase, headers, body }: Answer) => {
-      socket.off('data', look).off('end', end)
-      tunnel.unpipe(socket)
-      const fields = Object.entries(headers).map(([name, value]) => `${name}: ${value}\r\n`)
-      socket.end(`HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
-      const late = setTimeout(() => socket.destroy(), PARTING_MS_MAX).unref()
-      socket.once('close', () => {
-        clearTimeout(late)
-        tunnel.destroy()
-      })
-    }
-    const look = (chunk: Buffer) => {
-      let isProgram = false
-      for (const head of heads.read(chunk)) {
-        const refusal = hostRefusal(head, site) ?? pageRefusal(head, site)
-        if (refusal !== undefined) return refuse(refusal)
-        // A page can follow a link with a form, on the same connection. A reverse proxy's visitors are the app's own concern.
-        isProgram = !isFromBrowser(head) || isAllowed(withoutPort(head.headers.host ?? ''), site)
-        if (isProgram) break
-      }
-      held.push(chunk)
-      heldBytes += chunk.byteLength
-      if (!isProgram && heads.isInHead) {
-        if (heldBytes - chunk.byteLength > HEAD_BYTES_MAX)
-          refuse(answerOf(431, 'Request Header Fields Too Large', 'The request is too long.'))
-        return
-      }
-      const isFull = held.map((one) => tunnel.write(one)).includes(false)
-      held = []
-      heldBytes = 0
-      if (isProgram || heads.isOver) {
-        socket.off('data', look).off('end', end)
-        socket.pipe(tunnel)
-      } else if (isFull) {
-        socket.pause()
-        tunnel.once('drain', () => socket.resume())
-      }
-    }
-    socket.on('data', look).once('end', end).resume()
-  }
+/** The network that each local port last led to. Entries stay, because a page outlives the forward that loaded it. */
+const networkByPort = new Map<number, string>()
+
+export function noteForward(port: number, network: string): void {
+  networkByPort.set(port, network)
+}
+
+/** The response that refuses a request from a foreign page; undefined for any other request. */
+export function pageRefusal(head: Head, site: Site): Answer | undefined {
+  const { origin, referer, host = '', 'sec-fetch-site': relation } = head.headers
+  if (relation === 'same-origin' || isAllowed(host, site) || isNavigation(head)) return undefined
+  const isUnmarked = (relation ?? origin) === undefined
+  if (isUnmarked && !couldBeFromPage(head)) return undefined
+  const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
+  // Browser extensions and desktop apps have other schemes.
+  if (page !== null && (!/^https?:$/.test(page.protocol) || isLocalPage(page, host, site))) return undefined
+  if (relation === undefined && (page === null || isUnmarked)) return cookieRefusal(head, page, site)
+  // The ports of one host are one site, whichever networks they lead to.
+  const isOneNetwork =
+    parseForwardedName(withoutPort(host)) !== undefined ||
+    networkByPort.values().every((network) => network === site.target.network)
+  return page === null && relation === 'same-site' && isOneNetwork ? undefined : forbidden(page, host, site)
 }
 
 /**
- * The response that refuses a request from a foreign page; undefined for any other request.
- *
- * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. At a service's name, a GET from a page therefore looks like a link, and a
- * page that sends no referrer has the origin `null`, even in the app's own forms. A redirect with a SameSite cookie tells those apart.
+ * Browsers send Sec-Fetch-Site only to HTTPS and `localhost` addresses. Elsewhere, a page's frame looks like a link, and a page that sends no
+ * referrer looks the same whether it is the app's own or not. A redirect with a SameSite cookie tells those apart.
  */
-export function pageRefusal({ method, url, headers }: Head, site: Site): Answer | undefined {
-  const { origin, referer, host = '', cookie = '', 'sec-fetch-site': relation } = headers
-  const isWanted = headers['sec-purpose'] === undefined
-  const isLink = isWanted && method === 'GET' && headers['sec-fetch-dest'] === 'document'
-  // Chromium retries a page's background fetch as if it had been typed, but with its Origin.
-  const isTyped = isWanted && relation === 'none' && origin === undefined
-  if (relation === 'same-origin' || isLink || isTyped || (relation ?? origin) === undefined) return undefined
-  if (isAllowed(withoutPort(host), site)) return undefined
-  const service = serviceName(site.target)
-  const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
-  if (page !== null) {
-    // Browser extensions and desktop apps have other schemes.
-    if (!/^https?:$/.test(page.protocol) || isLocalPage(withoutPort(page.host), withoutPort(host), site))
-      return undefined
-    const name = normalName(page.hostname) ?? 'NAME'
-    const advice = `If you trust that page, use the address that this prints: agent forward ${service} --host ${name}`
-    return answerOf(403, 'Forbidden', `${service} refused a request from a web page on ${name}. ${advice}`)
-  }
-  if (relation === undefined ? cookie.split('; ').includes(SAME_SITE_COOKIE) : relation === 'same-site')
-    return undefined
-  const location = `http://${host}${url}`
-  const advice = `To allow all pages, run \`agent forward ${service} --host localhost\` and use its port on localhost.`
-  const text = `${service} refused a request from a web page that hides its address. ${advice}`
-  if (relation !== undefined || !/^http:\/\/[\w.:[\]-]+\/[!-~]*$/.test(location))
-    return answerOf(403, 'Forbidden', text)
-  const mark = `${SAME_SITE_COOKIE}; SameSite=Strict; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`
-  return answerOf(307, 'Temporary Redirect', text, { location, 'set-cookie': mark })
+function cookieRefusal({ url, headers }: Head, page: URL | null, site: Site): Answer | undefined {
+  const { host = '', cookie = '', 'upgrade-insecure-requests': navigates } = headers
+  const cookies = cookie.split('; ')
+  const refusal = forbidden(page, host, site)
+  if (headers['sec-purpose'] !== undefined) return refusal
+  if (cookies.includes(SAME_SITE_COOKIE)) return undefined
+  if (cookies.includes(REDIRECTED_COOKIE) || (page !== null && navigates === undefined)) return refusal
+  const marks = [
+    `${SAME_SITE_COOKIE}; SameSite=Lax; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`,
+    `${REDIRECTED_COOKIE}; HttpOnly; Path=/; Max-Age=${REDIRECTED_SECONDS}`,
+  ]
+  // Relative, because a reverse proxy may have replaced the Host. The dot keeps a path like `//example.org` from naming another one.
+  return redirect('/.', url, refusal, { 'set-cookie': marks })
 }
 
-function hostRefusal({ headers }: Head, site: Site): Answer | undefined {
-  const host = withoutPort(headers.host ?? '')
-  if (isAllowed(host, site) || leadsTo(host, site)) return undefined
-  const [service, name] = [serviceName(site.target), normalName(host) ?? 'NAME']
+export function hostRefusal(head: Head, site: Site): Answer | undefined {
+  const { target, forward } = site
+  const host = withoutPort(head.headers.host ?? '')
+  if (isAllowed(host, site)) return undefined
+  const service = serviceName(target)
+  if (forward?.isIsolated && isFromBrowser(head) && parseForwardedName(host) === undefined) {
+    const address = `http://${forwardedName(target)}:${forward.port}`
+    return redirect(address, head.url, answerOf(421, 'Misdirected Request', `${service} is at ${address}.`))
+  }
+  if (leadsTo(host, site)) return undefined
+  const name = normalName(host) ?? 'NAME'
   const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
-If ${name} is a name of this machine, or a site of your own reverse proxy, allow it:
-  agent forward ${service} ${site.port} --host ${name}
-For a forward in the configuration, add ?host=${name} to it there.`
+If ${name} is a name of this machine, or a site of your own reverse proxy, ${howToAllow(name, site)}`
   return answerOf(421, 'Misdirected Request', text)
 }
 
 /** A page can change its User-Agent, but only after a preflight, which has an Origin. */
-function isFromBrowser({ headers }: Head): boolean {
+export function isFromBrowser({ headers }: Head): boolean {
   return (
     (headers.origin ?? headers['sec-fetch-site']) !== undefined ||
     headers['user-agent']?.startsWith('Mozilla/') === true
   )
 }
 
+export function isAllowed(host: string, { allowed }: Site): boolean {
+  const name = normalName(withoutPort(host))
+  return name !== undefined && allowed.some((one) => normalName(one) === name)
+}
+
+export function answerOf(status: number, phrase: string, text: string, more: Answer['headers'] = {}): Answer {
+  const body = `${text}\n`
+  const headers = { 'content-type': 'text/plain', 'content-length': String(body.length), connection: 'close', ...more }
+  return { status, phrase, headers, body }
+}
+
+/** Whether the browser says that the user followed a link or typed the address. */
+function isNavigation({ method, headers }: Head): boolean {
+  const { origin, 'sec-fetch-site': relation, 'sec-fetch-mode': mode, 'sec-fetch-dest': dest } = headers
+  if (headers['sec-purpose'] !== undefined) return false
+  // In Chromium, a link loses its destination when the app's service worker passes it on.
+  if (method === 'GET' && (dest === 'document' || (dest === 'empty' && mode === 'navigate'))) return true
+  // Chromium retries a page's background fetch as if it had been typed, but with its Origin.
+  return relation === 'none' && origin === undefined
+}
+
+/** Many programs call themselves Mozilla, and need not keep cookies. Few name an engine and a language as well. */
+function couldBeFromPage({ headers }: Head): boolean {
+  return headers['accept-language'] !== undefined && / (AppleWebKit|Gecko)\//.test(headers['user-agent'] ?? '')
+}
+
 function leadsTo(host: string, { target, services }: Site): boolean {
   const name = normalName(host)
   if (host === '' || isIP(host) !== 0) return true
   if (name === undefined) return false
+  // Cookies ignore ports, so another service's name would bring its cookies.
+  const forwarded = parseForwardedName(name)
+  if (forwarded !== undefined) return forwarded.network === target.network && forwarded.service === target.service
   // With a search domain, users type the bare service name. No public name has a single label.
   if (name === target.service || isOwnName(name)) return true
   if (!isInternal(name)) return false
@@ -156,15 +152,42 @@ function leadsTo(host: string, { target, services }: Site): boolean {
   return found?.network === target.network && found.service === target.service
 }
 
-function isLocalPage(page: string, host: string, site: Site): boolean {
-  if (page === host.toLowerCase() || page === '127.0.0.1' || page === '::1' || isAllowed(page, site)) return true
-  const name = normalName(page) ?? ''
-  return isOwnName(name) || networkOf(name) === site.target.network
+/** The LAN's DNS server can answer for any name but `localhost`, so other names count only if the request itself relies on their kind. */
+function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
+  const { network } = site.target
+  const [name, host] = [withoutPort(page.host), withoutPort(hostHeader).toLowerCase()]
+  const forwarded = parseForwardedName(name)
+  if (isAllowed(name, site) || page.host === hostHeader.toLowerCase()) return true
+  if (forwarded !== undefined) return forwarded.network === network
+  if (isInternal(name) && isInternal(host) && networkOf(name) === network) return true
+  if (![name, host].some((one) => /[.:]/.test(one)) && site.services.resolve(inNetwork(name, network))) return true
+  const isHere = name === host || /(^|\.)localhost$/.test(name) || isOwnAddress(name)
+  return isHere && (networkByPort.get(Number(page.port || 80)) ?? network) === network
 }
 
-function isAllowed(host: string, { allowed = [] }: Site): boolean {
-  const name = normalName(host)
-  return name !== undefined && allowed.some((one) => normalName(one) === name)
+function forbidden(page: URL | null, host: string, site: Site): Answer {
+  const refused = `${serviceName(site.target)} refused a request from a web page`
+  const name = normalName(page?.hostname ?? '')
+  if (name !== undefined)
+    return answerOf(403, 'Forbidden', `${refused} on ${name}. If you trust that page, ${howToAllow(name, site)}`)
+  const own = normalName(withoutPort(host)) ?? 'localhost'
+  return answerOf(
+    403,
+    'Forbidden',
+    `${refused} that has no name. To allow all pages at ${own}, ${howToAllow(own, site)}`,
+  )
+}
+
+function howToAllow(name: string, { target, forward }: Site): string {
+  if (forward === undefined) return `add "${name}" to web_hosts in the configuration, and run \`agent config reload\`.`
+  const command = `agent forward ${serviceName(target)} ${forward.port} --host ${name}`
+  return `stop this forward and run \`${command}\`. For a forward in the configuration, add ?host=${name} to it there.`
+}
+
+/** Repeats a request at `start`. A path that was truncated or cannot go into a header gets the refusal. */
+function redirect(start: string, path: string, refusal: Answer, headers: Answer['headers'] = {}): Answer {
+  if (!/^\/[!-~]*$/.test(path)) return refusal
+  return answerOf(307, 'Temporary Redirect', refusal.body.trim(), { location: start + path, ...headers })
 }
 
 function withoutPort(host: string): string {
@@ -178,8 +201,9 @@ function isOwnName(name: string): boolean {
   return isLoopbackName(name) || [full, first, `${first}.local`].includes(name)
 }
 
-function answerOf(status: number, phrase: string, text: string, more: Answer['headers'] = {}): Answer {
-  const body = `${text}\n`
-  const headers = { 'content-type': 'text/plain', 'content-length': String(body.length), connection: 'close', ...more }
-  return { status, phrase, headers, body }
+function isOwnAddress(host: string): boolean {
+  if (LOOPBACK_HOSTS.includes(host)) return true
+  return (
+    isIP(host) !== 0 && Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === host))
+  )
 }

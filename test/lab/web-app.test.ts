@@ -43,7 +43,7 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
     const asUser = 'setpriv --reuid=65534 --inh-caps=+dac_override --ambient-caps=+dac_override'
     await laptop.goOn(
       `chmod +x xdg-open; PATH=/root:$PATH DISPLAY=:0 ${asUser} agent open web`,
-      /http:\/\/127.0.0.1:8080\//,
+      /http:\/\/web.home.localhost:8080\//,
     )
     await expect.poll(async () => (await laptop.type('cat opened')).stdout).toBe(PAGE)
   })
@@ -60,7 +60,7 @@ describe('a web app', needs('namespaces', 'python3', 'curl', 'chromium'), () => 
   it('is not opened by name where that leads to another server on port 80', async () => {
     const stop = await nas.goOn('python3 -u -m http.server 80 --bind 127.0.0.1', /Serving/)
     expect(await agent(nas, 'status')).toContain(`${URL} leads to another program`)
-    await nas.goOn('agent open web', /http:\/\/127.0.0.1:/)
+    await nas.goOn('agent open web', /http:\/\/web.home.localhost:/)
     await stop()
   })
 

@@ -106,22 +106,25 @@ async function visitHostilePage(target: string): Promise<void> {
 }
 
 /** A forward to an app that trusts whoever connects. Resolves to its port. */
-async function forwardToApp(): Promise<number> {
-  const app = createServer(({ method, url }, response) => {
-    came.push(`${method} ${url}`)
+async function forwardToApp(service = 'web', isIsolated = false): Promise<number> {
+  const app = createServer(({ method, url = '', headers }, response) => {
+    if (url.startsWith('/go/'))
+      return void response.writeHead(302, { location: url.slice(4), 'set-cookie': 'secret=1; Path=/' }).end()
+    came.push(`${method} ${url}${headers.cookie?.includes('secret') ? ' with the secret' : ''}`)
     response.setHeader('set-cookie', 'lang=en').setHeader('referrer-policy', 'no-referrer')
     response.setHeader('content-type', 'text/html').end(url === '/login' ? LOGIN : '')
   }).listen(0, '127.0.0.1')
   await once(app, 'listening')
   stack.defer(() => void app.close())
   const forward = await Forward.start({
-    name: 'web.home',
+    name: `${service}.home`,
+    isIsolated,
     host: '127.0.0.1',
     port: 0,
     isSticky: false,
     webHosts: [],
     self: 'me',
-    services: { resolve: () => ({ network: 'home', service: 'web', instances: [] }) },
+    services: { resolve: () => ({ network: 'home', service, instances: [] }) },
     dialer: {
       open: async () => connect((app.address() as AddressInfo).port, '127.0.0.1').on('error', () => undefined),
       openDatagrams: () => Promise.reject(new Error('no datagrams')),
@@ -139,14 +142,32 @@ it('lets no request of a web page through a forward', needs('chromium'), async (
   expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /typed'])
 })
 
-it("lets only what looks like a link reach a service's name", needs('chromium'), async () => {
-  await visitHostilePage(`http://web.home.internal:${await forwardToApp()}`)
-  expect(came.filter((line) => line !== 'GET /prefetch')).toEqual([
-    'GET /fetch',
-    'GET /img',
-    'GET /script',
-    'GET /iframe',
-  ])
+it.each(['web.home.internal', '0.0.0.0'])(
+  'lets no request of a web page reach a service at %s',
+  needs('chromium'),
+  async (host) => {
+    await visitHostilePage(`http://${host}:${await forwardToApp()}`)
+    expect(came.filter((line) => line !== 'GET /prefetch')).toEqual([])
+  },
+)
+
+it("lets a link from another site reach a service's name", needs('chromium'), async () => {
+  const link = `http://web.home.internal:${await forwardToApp()}/linked`
+  const site = createServer((_request, response) => {
+    response.setHeader('content-type', 'text/html').end(`<script>location = '${link}'</script>`)
+  }).listen(0, '127.0.0.9')
+  await once(site, 'listening')
+  stack.defer(() => void site.close())
+  const url = `http://127.0.0.9:${(site.address() as AddressInfo).port}/`
+  await promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
+  expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /linked'])
+})
+
+it('gives an app that the agent opened no cookies of other apps on 127.0.0.1', needs('chromium'), async () => {
+  const [other, opened] = [await forwardToApp('admin'), await forwardToApp('web', true)]
+  const url = `http://127.0.0.1:${other}/go/http://127.0.0.1:${opened}/page`
+  await promisify(execFile)('chromium', ['--dump-dom', ...browserArguments(url)])
+  expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /page'])
 })
 
 it("passes an app's own form, though it hides its origin", needs('chromium'), async () => {

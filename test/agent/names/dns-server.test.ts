@@ -30,7 +30,15 @@ beforeAll(async () => {
   const dialer = new FakeDialer(services, { web: echo.port })
   const ownHost = (_: string, service: string) => (service === 'own' ? '127.0.0.1' : undefined)
   const listeners = stack.use(
-    NameListeners.start({ addresses, services, dialer, ownHost, bindLowPort: async () => undefined, log }),
+    NameListeners.start({
+      addresses,
+      services,
+      dialer,
+      ownHost,
+      webHosts: () => [],
+      bindLowPort: async () => undefined,
+      log,
+    }),
   )
   const zones = {
     networks: () => ['home'],

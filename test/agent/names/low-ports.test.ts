@@ -82,6 +82,7 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
       services,
       dialer: new FakeDialer(services, { web: echo.port, time: echo.port }),
       ownHost: () => undefined,
+      webHosts: () => [],
       bindLowPort: (wanted) => bindLowPort(helper, wanted),
       log: pino({ level: 'silent' }),
     })

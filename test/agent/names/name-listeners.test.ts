@@ -44,6 +44,7 @@ function start(ownHost?: string): NameListeners {
     services,
     dialer,
     ownHost: () => ownHost,
+    webHosts: () => [],
     bindLowPort: async () => undefined,
     now: () => nowMs,
     log,

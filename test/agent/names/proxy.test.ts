@@ -84,6 +84,7 @@ beforeAll(async () => {
     services,
     networks: () => ['home'],
     nameAt: (address: string) => (address === '127.77.0.9' ? 'web.home.internal' : undefined),
+    webHosts: () => [],
   }
   proxy = stack.use(await ServiceProxy.start({ host: '127.0.0.1', port: 0 }, { destinations, dialer, log }))
   port = Number(proxy.address.split(':')[1])
@@ -273,7 +274,11 @@ describe('hostile clients', () => {
   })
 
   it('that say nothing, or do not end what they say, are not waited for', async () => {
-    const init = { destinations: { services, networks: () => [], nameAt: () => undefined }, dialer, handshakeMs: 100 }
+    const init = {
+      destinations: { services, networks: () => [], nameAt: () => undefined, webHosts: () => [] },
+      dialer,
+      handshakeMs: 100,
+    }
     await using impatient = await ServiceProxy.start({ host: '127.0.0.1', port: 0 }, { ...init, log })
     const said = async (bytes: Uint8Array | string) => {
       const socket = connect(Number(impatient.address.split(':')[1]), '127.0.0.1')

@@ -81,7 +81,7 @@ describe('a forward', () => {
       expect(await ask(host)).toContain(`Host: ${host}`)
     for (const host of ['evil.example', 'other.example.org', `${own}.evil.example`, 'evil.example.wiki.example.org'])
       expect(await ask(`${host}:8000`)).toMatch(/^HTTP\/1.1 421 /)
-    const toType = `agent forward web.home.internal ${forward.address.port} --host other.example.org\n`
+    const toType = `agent forward web.home.internal ${forward.address.port} --host other.example.org\``
     expect(await ask('other.example.org')).toContain(toType)
   })
 

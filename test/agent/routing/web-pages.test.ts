@@ -1,29 +1,35 @@
 /** What reaches a service from a browser. A web page chooses the method, path, headers and body of its requests, and how they are split. */
 import type { Socket } from 'node:net'
+import { hostname } from 'node:os'
 import { PassThrough } from 'node:stream'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { readChecked } from '../../../agent/routing/web-pages.ts'
+import { readChecked } from '../../../agent/routing/checked-reader.ts'
+import { noteForward } from '../../../agent/routing/web-pages.ts'
 
 const site = {
   target: { network: 'home', service: 'web' },
   services: { resolve: () => ({ network: 'home', service: 'web', instances: [] }) },
   allowed: ['wiki.example.org'],
+  forward: { port: 8000, isIsolated: false },
 }
+noteForward(8001, 'work')
+const BROWSER = ['User-Agent: Mozilla/5.0 (X11) Gecko/20100101', 'Accept-Language: en']
 const [FORWARD, NAME] = ['Host: 127.0.0.1:8000', 'Host: web.home.internal']
 
 function requestOf(method: string, fields: string[], body = ''): string {
-  const all = ['User-Agent: Mozilla/5.0', ...fields, `Content-Length: ${body.length}`]
+  const all = [...fields, ...BROWSER, `Content-Length: ${body.length}`]
   return `${method} / HTTP/1.1\r\n${all.join('\r\n')}\r\n\r\n${body}`
 }
 
 /** What the service gets of these chunks, and what the client is told. */
 function sent(...chunks: string[]) {
-  const [passed, told] = [[] as Buffer[], [] as string[]]
+  const [passed, told, logged] = [[] as Buffer[], [] as string[], [] as string[]]
   const socket = Object.assign(new PassThrough(), { end: (text: string) => told.push(text) })
   const tunnel = Object.assign(new PassThrough(), { write: (chunk: Buffer) => passed.push(chunk) > 0 })
-  readChecked(socket as unknown as Socket, site)(tunnel)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: (advice) => logged.push(advice) })(tunnel)
   for (const chunk of chunks) socket.emit('data', Buffer.from(chunk, 'latin1'))
+  expect(logged.length).toBe(told.filter((text) => !text.startsWith('HTTP/1.1 307')).length)
   return { passed: Buffer.concat(passed).toString('latin1'), told: told.join() }
 }
 
@@ -31,7 +37,14 @@ it.each([
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: document', 'Referer: https://news.example/'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-origin', 'Origin: null'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://localhost:3000'],
-  ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Referer: http://start.home.internal/'],
+  ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Referer: http://start.home.localhost:8002/'],
+  ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Mode: navigate', 'Sec-Fetch-Dest: empty'],
+  ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://0.0.0.0:3000'],
+  ['POST', 'Host: web', 'Origin: http://api'],
+  ['GET', NAME, 'Referer: http://web.home.internal/'],
+  ['GET', NAME, 'Referer: https://news.example/', 'Cookie: undernet-same-site=1'],
+  ['GET', NAME, 'User-Agent: Mozilla/5.0 (Linux) mirall/3.13'],
+  ['CONNECT', 'Host: example.org:443'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: https://wiki.example.org'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: moz-extension://0a1b'],
   ['POST', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Origin: https://login.example'],
@@ -40,7 +53,7 @@ it.each([
   ['POST', NAME, 'Origin: http://login.home.internal'],
   ['POST', NAME, 'Origin: null', `Cookie: session=${'a'.repeat(4_000)}; undernet-same-site=1`],
   ['GET', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
-  ['POST', NAME],
+  ['POST', NAME, 'User-Agent: curl/8'],
 ])('passes %s %s %s %s', (method, ...fields) => {
   const request = requestOf(method, fields)
   expect(sent(request)).toEqual({ passed: request, told: '' })
@@ -56,9 +69,31 @@ it.each([
   ['POST', NAME, 'Origin: http://web.work.internal'],
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
   ['POST', NAME, 'Origin: http://203.0.113.7'],
+  ['POST', NAME, 'Origin: http://127.0.0.1:8001'],
+  ['POST', NAME, 'Origin: http://wiki.work.localhost:8002'],
+  ['POST', FORWARD, 'Sec-Fetch-Site: same-site', 'Origin: http://127.0.0.1:8001'],
+  ['POST', FORWARD, 'Sec-Fetch-Site: same-site', 'Origin: null'],
+  ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://host.docker.internal'],
+  ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', `Origin: http://${hostname()}.local`],
+  ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://forged.home.internal'],
+  ['GET', NAME, 'Referer: http://evil.example/'],
+  ['GET', 'Host: 0.0.0.0:8000', 'Referer: http://evil.example/'],
+  ['POST', NAME, 'Origin: null', 'Cookie: undernet-redirected=1'],
 ])('refuses %s %s %s %s', (method, ...fields) => {
   const told = expect.stringMatching(/^HTTP\/1.1 403 .*agent forward web.home.internal/s)
   expect(sent(requestOf(method, fields))).toEqual({ passed: '', told })
+})
+
+it('passes requests to a service that is a proxy', () => {
+  const request = requestOf('GET', ['Host: example.org']).replace('/', 'http://example.org/')
+  expect(sent(request)).toEqual({ passed: request, told: '' })
+})
+
+it("gives no service the cookies of another's name, and redirects to no other host", () => {
+  expect(sent(requestOf('GET', ['Host: admin.work.localhost:8000'])).told).toMatch(/^HTTP\/1.1 421 /)
+  const { told } = sent(requestOf('GET', [NAME]).replace('/', '//evil.example/'))
+  const [, location = ''] = /location: (.*)\r/.exec(told) ?? []
+  expect(new URL(location, 'http://web.home.internal').href).toBe('http://web.home.internal//evil.example/')
 })
 
 it('refuses a form that follows other requests on their connection, and takes no body for a request', () => {
@@ -67,7 +102,7 @@ it('refuses a form that follows other requests on their connection, and takes no
   fc.assert(
     fc.property(bodies, fc.integer({ min: 1, max: 400 }), (all, size) => {
       const split = (text: string) => text.match(new RegExp(`.{1,${size}}`, 'gs')) ?? []
-      const before = all.map((body) => requestOf('POST', [NAME], body)).join('')
+      const before = all.map((body) => requestOf('POST', [NAME, 'Origin: http://web.home.internal'], body)).join('')
       expect(sent(...split(before))).toEqual({ passed: before, told: '' })
       const { passed, told } = sent(...split(before + form))
       expect([passed.slice(before.length), told.slice(0, 12)]).toEqual([
@@ -95,6 +130,15 @@ it.each([
 it('passes nothing of a head that does not end, and other protocols at once', () => {
   const padding = Array.from({ length: 3 }, () => 'a'.repeat(60_000))
   expect(sent('POST /?', ...padding)).toEqual({ passed: '', told: expect.stringContaining('HTTP/1.1 431') })
-  for (const start of ['\x16\x03\x01', 'SSH-2.0-x', 'get key', 'GET /\r\n', padding.join('')])
+  for (const start of [
+    '\x16\x03\x01',
+    'SSH-2.0-x',
+    'get key',
+    'GET /\r\n',
+    'zSCAN /x\0',
+    'LOAD /a\r',
+    'GET / HTTP/1.1\n',
+    padding.join(''),
+  ])
     expect(sent(start).passed).toBe(start)
 })

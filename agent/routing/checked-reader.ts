@@ -1,0 +1,79 @@
+/**
+ * Applies web-pages.ts to a connection. A request's head is held back until it is complete, since some servers act on part of one. Other protocols
+ * pass without delay, including those in which the server speaks first.
+ */
+import type { Socket } from 'node:net'
+import type { Duplex } from 'node:stream'
+import { RequestHeads } from './request-heads.ts'
+import {
+  type Answer,
+  answerOf,
+  hostRefusal,
+  isAllowed,
+  isFromBrowser,
+  noteForward,
+  pageRefusal,
+  type Site,
+} from './web-pages.ts'
+
+/** Held back for one request. Servers take less. */
+const HEAD_BYTES_MAX = 64 * 1024
+/** Time for a refused client to finish sending, or it might not read the response. */
+const PARTING_MS_MAX = 5_000
+
+/** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
+export function readChecked(socket: Socket, site: Site) {
+  if (site.forward !== undefined) noteForward(site.forward.port, site.target.network)
+  return (tunnel: Duplex): void => {
+    const heads = new RequestHeads()
+    let held: Buffer[] = []
+    let heldBytes = 0
+    const end = () => {
+      for (const chunk of held) tunnel.write(chunk)
+      tunnel.end()
+    }
+    const refuse = ({ status, phrase, headers, body }: Answer) => {
+      if (status >= 400) site.onRefused(body.trim())
+      socket.off('data', look).off('end', end)
+      tunnel.unpipe(socket)
+      const fields = Object.entries(headers).flatMap(([name, all]) => [all].flat().map((one) => `${name}: ${one}\r\n`))
+      socket.end(`HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
+      const late = setTimeout(() => socket.destroy(), PARTING_MS_MAX).unref()
+      socket.once('close', () => {
+        clearTimeout(late)
+        tunnel.destroy()
+      })
+    }
+    const look = (chunk: Buffer) => {
+      let isProgram = false
+      for (const head of heads.read(chunk)) {
+        // The service is a proxy. Pages cannot make such requests, and the host is not the service's.
+        isProgram = head.method === 'CONNECT' || /^[a-z]+:\/\//i.test(head.url)
+        if (isProgram) break
+        const refusal = hostRefusal(head, site) ?? pageRefusal(head, site)
+        if (refusal !== undefined) return refuse(refusal)
+        // A page can follow a link with a form, on the same connection. A reverse proxy's visitors are the app's own concern.
+        isProgram = !isFromBrowser(head) || isAllowed(head.headers.host ?? '', site)
+        if (isProgram) break
+      }
+      held.push(chunk)
+      heldBytes += chunk.byteLength
+      if (!isProgram && heads.isInHead) {
+        if (heldBytes - chunk.byteLength > HEAD_BYTES_MAX)
+          refuse(answerOf(431, 'Request Header Fields Too Large', 'The request is too long.'))
+        return
+      }
+      const isFull = held.map((one) => tunnel.write(one)).includes(false)
+      held = []
+      heldBytes = 0
+      if (isProgram || heads.isOver) {
+        socket.off('data', look).off('end', end)
+        socket.pipe(tunnel)
+      } else if (isFull) {
+        socket.pause()
+        tunnel.once('drain', () => socket.resume())
+      }
+    }
+    socket.on('data', look).once('end', end).resume()
+  }
+}
