@@ -6,7 +6,6 @@
  * job, and pinging over streams (see liveness.ts).
  */
 import { randomBytes } from 'node:crypto'
-import { noise } from '@chainsafe/libp2p-noise'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import type { GossipSub } from '@libp2p/gossipsub'
 import { type Identify, type IdentifyPush, identify, identifyPush } from '@libp2p/identify'
@@ -38,7 +37,9 @@ import { standingOf } from './connections.ts'
 import { makeGossip } from './gossip.ts'
 import { mergeInLibp2p } from './limits/chunks.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
+import { limitedNoise } from './limits/noise-limits.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
+import { readOnlyEd25519Keys } from './limits/public-keys.ts'
 import { inputGuards, KAD_PROTOCOL, type Strangers } from './limits/stream-input.ts'
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { withBufferLimits } from './limits/yamux-buffers.ts'
@@ -47,7 +48,6 @@ import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
 import { eager } from './transports/eager-noise.ts'
 import { endable } from './transports/last-words.ts'
-import { noiseCrypto } from './transports/noise-cipher.ts'
 import type { Quic } from './transports/quic.ts'
 import { quick, thrifty, WINDOW_BYTES_MAX } from './transports/quick-channel.ts'
 
@@ -114,7 +114,7 @@ export type StackOptions = {
 /** Builds the host, not started yet. */
 export async function makeStack(options: StackOptions): Promise<Libp2p<Services>> {
   const listen = options.listen.filter((address) => options.quic !== undefined || !address.includes('/quic-v1'))
-  const { connectionEncrypter, connectionProtector } = eager(noise({ crypto: noiseCrypto }))
+  const { connectionEncrypter, connectionProtector } = eager(limitedNoise)
   const muxer = yamux({
     enableKeepAlive: false,
     maxInboundStreams: STREAMS_MAX,
@@ -179,6 +179,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
   guardPeerStore(node)
   limitNegotiation(componentsOf(node))
   mergeInLibp2p()
+  readOnlyEd25519Keys()
   return node
 }
 

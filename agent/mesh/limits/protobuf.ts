@@ -18,8 +18,8 @@ const UINT64: Field = { varintBytesMax: 10 }
 export const BYTES: Field = {}
 /** A peer id, message id or DHT key; ours take about 40 bytes. */
 export const ID: Field = { bytesMax: 256 }
-/** Fits the largest RSA key that libp2p accepts; ours take 36 bytes. */
-export const PUBLIC_KEY: Field = { bytesMax: 2_048 }
+/** See public-keys.ts. */
+export const PUBLIC_KEY: Field = { bytesMax: 36 }
 
 /** The longest DNS name with a port, a relay and a peer id takes 346 bytes. */
 const ADDRESS_BYTES_MAX = 384

@@ -31,8 +31,6 @@ const ESTABLISHED = 3
 const READ_MS_MAX = 5
 /** Once all sockets together have read for this long in one turn, each gets only one more read. */
 const ALL_READS_MS_MAX = 50
-/** Per connection. Empty Noise messages cost time but count against no byte limit, and no known implementation sends them. */
-const EMPTY_MESSAGES_MAX = 64
 
 type Bytes = Parameters<MessageStream['send']>[0]
 /** Private in their types. */
@@ -116,12 +114,7 @@ function openAtOnce(connection: MessageStream): void {
   const secured = connection as unknown as Secured
   const { handshake } = secured
   if (handshake === undefined || typeof secured.decrypt !== 'function') return
-  let emptyMessages = 0
-  secured.decrypt = (sealed) => {
-    const opened = handshake.decrypt(sealed)
-    if (opened.byteLength === 0 && ++emptyMessages > EMPTY_MESSAGES_MAX) throw new RangeError('too many empty messages')
-    return opened
-  }
+  secured.decrypt = (sealed) => handshake.decrypt(sealed)
 }
 
 /** Node reads up to 2 MiB from a socket in one event loop turn, which takes seconds if it consists of tiny messages or a hundred sockets are full. */
