@@ -31,11 +31,14 @@ export class AgentError extends Error {
   readonly code: AgentErrorCode
   /** What the user can do now, as a sentence; shown on a line of its own. */
   readonly next: string | undefined
+  /** For a name that the default network lacks: the other networks that have it. */
+  readonly elsewhere: string[] | undefined
 
-  constructor(code: AgentErrorCode, message: string, options?: ErrorOptions & { next?: string }) {
+  constructor(code: AgentErrorCode, message: string, options?: ErrorOptions & { next?: string; elsewhere?: string[] }) {
     super(message, options)
     this.code = code
     this.next = options?.next
+    this.elsewhere = options?.elsewhere
   }
 }
 

@@ -390,6 +390,6 @@ function interrupted(cause?: unknown): AgentError {
 }
 
 function errorOf({ error }: ErrorBody): AgentError {
-  const { code, message, next } = error
-  return new AgentError(code as AgentErrorCode, message, next === undefined ? {} : { next })
+  const { code, message, ...advice } = error
+  return new AgentError(code as AgentErrorCode, message, advice)
 }

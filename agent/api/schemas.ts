@@ -28,6 +28,8 @@ export const errorBody = z.object({
     message: z.string(),
     /** What the user can do about it. */
     next: z.string().exactOptional(),
+    /** For a name that the default network lacks: the other networks that have it. */
+    elsewhere: z.array(z.string()).exactOptional(),
   }),
 })
 export type ErrorBody = z.infer<typeof errorBody>

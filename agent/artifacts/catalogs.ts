@@ -4,7 +4,8 @@
  * An artifact shared in two networks appears twice: the network it is fetched from decides which peers are asked, and which may be served.
  *
  * Members' artifacts rank above those of strangers in the open network, who can choose any name. On a member of a closed network, a name resolves to
- * a stranger's artifact only when the open network is specified. On a member of several, it needs a network, or a publisher's name that means one machine.
+ * a stranger's artifact only when the open network is specified. A bare name means the default network, never another closed one; `publisher/name` means
+ * one machine, in any of them.
  */
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, sideOf } from '../content/sides.ts'
@@ -31,7 +32,7 @@ export type NetworkArtifacts = Pick<
   'network' | 'search' | 'meanings' | 'open' | 'holders' | 'candidates' | 'count' | 'own'
 >
 
-type Joined = Pick<RunningNetworks, 'joined' | 'expectOneClosed' | 'machineCalled'>
+type Joined = Pick<RunningNetworks, 'joined' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
 type Entry = { name: string; artifacts: NetworkArtifacts }
 
 export class Catalogs {
@@ -76,13 +77,16 @@ export class Catalogs {
    * @throws {AgentError} `not-found`, also when only strangers use the name and the open network was not specified; `usage` when it is ambiguous.
    */
   resolve(ref: string, network?: string): Artifact {
-    const hasClosed = this.#joined.joined().some(({ id }) => id !== OPEN_NETWORK_ID)
-    const isExact = network !== undefined || !hasClosed || cidOf(ref) !== undefined
+    const byDefault = this.#joined.byDefault()
+    const isExact = network !== undefined || byDefault === undefined || cidOf(ref) !== undefined
     const at = ref.lastIndexOf('/') + 1
     // The publisher is settled first, whoever has the artifact.
     const peerId = isExact || at === 0 ? undefined : this.#joined.machineCalled(ref.slice(0, at - 1))
     const isByPublisher = (one: Meaning) => peerId === undefined || peerIdOf(one.publisher) === peerId
-    const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) => isExact || !isFromStranger(one)
+    const isBare = !isExact && at === 0
+    const places = [OPEN_NETWORK_ID, byDefault?.id]
+    const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) =>
+      isExact || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
     const lookUp = (spelled: string) => this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(spelled))
     const all = lookUp(ref)
     let meanings = all.filter(counts).filter(isByPublisher)
@@ -95,9 +99,12 @@ export class Catalogs {
         .flatMap((one) => lookUp(ref.slice(0, at) + one))
         .filter(counts)
         .filter(isByPublisher)
-      if (meanings.length === 0) throw all.some(isFromStranger) ? strangersOnly(ref) : unknownArtifact(ref, names)
+      if (meanings.length === 0) {
+        const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
+        const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
+        throw missing ?? (all.some(isFromStranger) ? strangersOnly(ref) : this.#unknown(ref, names))
+      }
     }
-    if (!isExact && at === 0 && !meanings.some(({ isOwn }) => isOwn)) this.#joined.expectOneClosed()
     meanings.sort(
       (a, b) => Number(a.network === OPEN_NETWORK_ID) - Number(b.network === OPEN_NETWORK_ID) || b.issued - a.issued,
     )
@@ -132,6 +139,16 @@ export class Catalogs {
   /** What this node shares. */
   own(network?: string): Artifact[] {
     return this.#of(network).flatMap(({ artifacts }) => artifacts.own())
+  }
+
+  /** Services have their network in the name, so people try that with artifacts too. */
+  #unknown(ref: string, similar: readonly string[]): AgentError {
+    const unknown = unknownArtifact(ref, similar)
+    const [, name, network] = /^(.+)\.([^.]+)$/.exec(ref) ?? []
+    if (!this.#joined.joined().some((one) => one.name === network)) return unknown
+    return new AgentError(unknown.code, unknown.message, {
+      next: `To name the network, write \`${name} --network ${network}\`.`,
+    })
   }
 
   #of(network: string | undefined): Entry[] {

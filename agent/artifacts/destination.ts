@@ -4,8 +4,9 @@ import { AgentError } from '../error.ts'
 import { OPEN_NETWORK_NAME } from '../networks/admission-control.ts'
 import type { Network } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import { cidOf } from './artifacts.ts'
 
-export type Destinations = Pick<RunningNetworks, 'joined' | 'onlyClosed' | 'find' | 'list'>
+export type Destinations = Pick<RunningNetworks, 'joined' | 'onlyClosed' | 'find' | 'list' | 'expectDefault'>
 
 const OPEN_IS_PUBLIC = `Anyone can read what is in "${OPEN_NETWORK_NAME}".`
 
@@ -36,7 +37,11 @@ export function networkToPush(networks: Destinations, reference: string | undefi
   })
 }
 
-/** Where this node publishes `ref`; if nowhere, any network, which will report that. @throws {AgentError} `usage`, `not-found` */
+/**
+ * Where this node publishes `ref`; if nowhere, any network, which will report that. A name means no closed network but the default one.
+ *
+ * @throws {AgentError} `usage`, `not-found`
+ */
 export function networkToWithdraw(
   networks: Destinations,
   reference: string | undefined,
@@ -50,7 +55,9 @@ export function networkToWithdraw(
       next: `Choose one with --network: ${sharing.map(({ name }) => name).join(' or ')}.`,
     })
   }
-  const network = sharing[0] ?? networks.list()[0]
+  const [only] = sharing
+  if (only !== undefined && cidOf(ref) === undefined) networks.expectDefault(only.id, `shares ${ref}`)
+  const network = only ?? networks.list()[0]
   if (network === undefined) throw noNetwork()
   return network
 }

@@ -83,7 +83,7 @@ export type FetchArtifactDeps = {
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
   content: Pick<Content, 'blobs' | 'holdings' | 'fetcher' | 'downloads'>
-  networks: Pick<RunningNetworks, 'find' | 'get' | 'nameOf' | 'withNames'>
+  networks: Pick<RunningNetworks, 'find' | 'get' | 'nameOf' | 'withNames' | 'absenceFrom'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
 }
@@ -151,6 +151,12 @@ function explainFailure(
   networks: FetchByRefDeps['networks'],
 ): AgentError {
   const { code, next } = cause
+  const absence = code === 'not-found' ? networks.absenceFrom(networks.find(network)) : undefined
+  if (absence !== undefined)
+    return new AgentError(code, `cannot fetch ${name}: ${absence.message}`, {
+      cause,
+      ...(absence.next && { next: absence.next }),
+    })
   if (code === 'not-found' && !isOwn && !networks.find(network).connected().includes(peerId)) {
     const publisher = networks.nameOf(peerId, network) ?? 'its publisher'
     const id = network === OPEN_NETWORK_ID ? ` (${peerId})` : ''

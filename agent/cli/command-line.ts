@@ -18,6 +18,7 @@ import {
   localOnly,
   withoutDestination,
 } from './destination.ts'
+import { withCommandElsewhere } from './elsewhere.ts'
 import { explained } from './explained.ts'
 import { socketCandidates } from './find-socket.ts'
 import { Interrupted, Interruption } from './interruption.ts'
@@ -101,6 +102,7 @@ export class CommandLine {
   /** The commands that talk to an agent. */
   readonly #asking = new Set<Command>()
   #leading: DestinationFlags = {}
+  #given: readonly string[] = []
   #isJson = false
   #status = 0
 
@@ -197,8 +199,12 @@ export class CommandLine {
           isJson: json,
           interrupted: () => interruption.begin(),
         }
-        // Commander adds its options and itself to the arguments.
-        await work(session, withoutDestination(options) as Options, ...(given.slice(0, -2) as Arguments))
+        try {
+          // Commander adds its options and itself to the arguments.
+          await work(session, withoutDestination(options) as Options, ...(given.slice(0, -2) as Arguments))
+        } catch (error) {
+          throw withCommandElsewhere(error, command, this.#given)
+        }
       })
   }
 
@@ -212,6 +218,7 @@ export class CommandLine {
     try {
       const { flags, words: typed } = leadingFlags(given)
       this.#leading = flags
+      this.#given = given
       const next = this.#commands.hints.get(typed[0] ?? '')
       if (next !== undefined) throw new AgentError('usage', `unknown command '${typed[0]}'`, { next })
       const named = /^\w/.test(typed[1] ?? '') ? this.#commands.withArgument.get(typed[0] ?? '') : undefined

@@ -45,7 +45,7 @@ export class Directory {
     return found.sort((a, b) => (a.name < b.name ? -1 : 1))
   }
 
-  /** Accepts any form of the name. Undefined if no member offers the service or the name is bare on a node in several networks. */
+  /** Accepts any form of the name. Undefined if no member offers the service. */
   find(name: string): Service | undefined {
     try {
       const lasting = this.#init.lastingName(name)

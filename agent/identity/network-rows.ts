@@ -45,8 +45,9 @@ export class NetworkRows {
     this.#db = db
   }
 
+  /** In the order in which this node joined them. */
   all(): NetworkRow[] {
-    const rows = this.#db.prepare('SELECT * FROM networks ORDER BY name').all() as {
+    const rows = this.#db.prepare('SELECT * FROM networks ORDER BY rowid').all() as {
       id: string
       name: string
       secret: Uint8Array
@@ -65,7 +66,7 @@ export class NetworkRows {
     return this.#db.prepare('SELECT 1 FROM networks WHERE name = ? AND id != ?').get(name, id) !== undefined
   }
 
-  /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements. */
+  /** Adds a network and its initial policy. Replaces an unreadable row but keeps its statements and its place. */
   add({ id, name, secret, chain }: Omit<NetworkRow, 'rootExportedMs'>, policy?: StatementRow): void {
     durably(this.#db, () => {
       this.#db
@@ -76,6 +77,12 @@ export class NetworkRows {
         .run(id, name, secret, chain)
       if (policy !== undefined) this.putStatement(id, policy, true)
     })
+  }
+
+  moveLast(id: string): void {
+    durably(this.#db, () =>
+      this.#db.prepare('UPDATE networks SET rowid = (SELECT max(rowid) + 1 FROM networks) WHERE id = ?').run(id),
+    )
   }
 
   remove(id: string): void {

@@ -72,6 +72,8 @@ export class Networks {
   readonly #rows: NetworkRows
   readonly #roots: RootKeys
   readonly #all = new Map<string, Membership>()
+  /** Names by id, in the order of joining. Includes networks whose certificate is damaged, so that the next one does not take their place. */
+  readonly #joined = new Map<string, string>()
   /** Networks whose local root key has been exported. */
   readonly #exported = new Set<string>()
   readonly #listeners = new Set<(change: NetworkChange) => void>()
@@ -87,9 +89,12 @@ export class Networks {
       try {
         const name = this.#freeName(row.name, row.id)
         if (name !== row.name) this.#rows.rename(row.id, name)
+        this.#joined.set(row.id, name)
         const chain = decodeChain(row.chain)
-        if (!sameBytes(chain.statement.subject, key.publicKey))
+        if (!sameBytes(chain.statement.subject, key.publicKey)) {
+          this.#joined.delete(row.id)
           throw new WireError('refused', 'the certificate does not match the current node key')
+        }
         this.#keep({ ...row, name, chain })
       } catch (error) {
         if (!(error instanceof WireError)) throw error
@@ -101,6 +106,12 @@ export class Networks {
   /** Sorted by name. */
   list(): Membership[] {
     return [...this.#all.values()].sort((a, b) => (a.name < b.name ? -1 : 1))
+  }
+
+  /** The network that this node has been in longest, whatever its standing there. Only leaving it changes that. */
+  first(): { id: string; name: string } | undefined {
+    const [first] = this.#joined
+    return first && { id: first[0], name: first[1] }
   }
 
   get(id: string): Membership | undefined {
@@ -193,6 +204,8 @@ export class Networks {
     const local = this.#freeName(name, id)
     const bytes = Uint8Array.from(secret)
     this.#rows.add({ id, name: local, secret: bytes, chain: chain.bytes })
+    // The row may date from an earlier key of this node.
+    if (!this.#joined.has(id)) this.#rows.moveLast(id)
     return this.#enter({ id, name: local, secret: bytes, chain, rootExportedMs: undefined })
   }
 
@@ -219,6 +232,7 @@ export class Networks {
       throw error
     }
     this.#all.delete(membership.id)
+    this.#joined.delete(membership.id)
     this.#roots.remove(membership.id)
     this.#notify({ id: membership.id, what: 'left' })
   }
@@ -363,6 +377,7 @@ export class Networks {
 
   #enter(row: Kept): Membership {
     const membership = this.#keep(row)
+    this.#joined.set(row.id, row.name)
     this.#notify({ id: row.id, what: 'joined' })
     return membership
   }

@@ -246,6 +246,8 @@ export type InvitationView = z.infer<typeof invitation>
 const networkDetail = z.object({
   ...networkFields,
   kind: z.literal('closed'),
+  /** Names without a network mean this one. Hidden from callers that may see only one network. */
+  isDefault: z.literal(true).exactOptional(),
   member: ownMembership,
   share: shareMode.exactOptional(),
   members: count,
@@ -431,8 +433,9 @@ export function memberRoutes(api: MembershipApi): Route[] {
   return [...networkRoutes(api), ...invitationRoutes(api), ...certificateRoutes(api), ...policyRoutes(api)]
 }
 
-function shownTo({ kind }: Caller, network: NetworkDetail): NetworkDetail {
-  return kind === 'local' ? network : { ...network, invitations: [] }
+function shownTo({ kind, confinedTo }: Caller, network: NetworkDetail): NetworkDetail {
+  const { isDefault: _, ...confined } = network
+  return kind === 'local' ? network : { ...(confinedTo === undefined ? network : confined), invitations: [] }
 }
 
 function networkRoutes(api: MembershipApi): Route[] {

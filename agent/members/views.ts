@@ -21,7 +21,7 @@ import { iso } from './times.ts'
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 
 export type ViewsDeps = {
-  networks: Pick<Networks, 'get'>
+  networks: Pick<Networks, 'get' | 'first'>
   running: Pick<RunningNetworks, 'getClosed'>
   invitations: Pick<Invitations, 'list'>
   host: Pick<Host, 'isConnected'>
@@ -98,6 +98,7 @@ export class MembershipViews {
       id: membership.id,
       name: membership.name,
       kind: 'closed',
+      ...(this.#parts.networks.first()?.id === membership.id && { isDefault: true }),
       nodes: running?.nodes.list().filter(({ peerId }) => running.stateOf(peerId) === 'here').length ?? 0,
       member: ownMembership(membership, this.#parts.issuer.names),
       members: running?.members.list().filter(({ peerId }) => running.stateOf(peerId) !== 'left').length ?? 0,

@@ -6,7 +6,7 @@
 import { showInBrowser } from '../cli/browser.ts'
 import type { CommandLine } from '../cli/command-line.ts'
 import { AgentError } from '../error.ts'
-import { runForward, usableService } from '../routing/commands/forward.ts'
+import { NETWORK_IN_NAME, runForward, usableService } from '../routing/commands/forward.ts'
 import { parseServiceName, serviceName } from '../routing/internal-names.ts'
 import type { NameList } from './api.ts'
 import { answersByName } from './by-name.ts'
@@ -17,6 +17,7 @@ export function addOpen(line: CommandLine): void {
     summary: 'open a web app in your browser',
     details:
       'Uses the service’s name if it works on this machine (`sudo agent install --dns` sets that up). Otherwise, it forwards a local port until you press Ctrl-C. As root or without a desktop, it only prints the URL.',
+    flagHints: [NETWORK_IN_NAME],
     examples: [['open web', 'open the app that was added with `agent service add web 8080`']],
   })
   line.asks<[string]>(command, async (session, _options, typed) => {

@@ -103,15 +103,62 @@ export class RunningNetworks {
     return [...this.#memberships.list(), ...open]
   }
 
-  /** The closed network that is meant when none is named: undefined unless this node is in exactly one. */
+  /** Where a name without a network is looked up, and nowhere else: the closed network that this node has been in longest, running or not. */
+  byDefault(): { id: string; name: string } | undefined {
+    return this.#memberships.first()
+  }
+
+  /**
+   * The error for a name without a network that the default network lacks: which others have it, or else why the default one is out of reach.
+   * Undefined if there is nothing of the kind to say. `what` is like `service web`.
+   */
+  missingByDefault(what: string, has: (network: ClosedNetwork) => boolean, spelled?: Spelled): AgentError | undefined {
+    const meant = this.byDefault()
+    if (meant === undefined) return undefined
+    const absence = this.absenceFrom(meant)
+    const elsewhere = this.closed().flatMap((one) => (one.id !== meant.id && has(one) ? one.name : []))
+    if (elsewhere.length === 0) return absence
+    const others = `${elsewhere.join(' and ')} ${elsewhere.length === 1 ? 'has' : 'have'}`
+    const message = absence
+      ? `${absence.message}; ${others} another ${what}`
+      : `${meant.name} has no ${what}, but ${others} one`
+    return notHere(message, elsewhere, spelled)
+  }
+
+  /**
+   * Call when a name without a network has matched something of this node's own, in the network with this id. `what` is like `offers web`.
+   *
+   * @throws {AgentError} `not-found` if that is a closed network other than the default one
+   */
+  expectDefault(id: string, what: string): void {
+    const meant = this.byDefault()
+    if (meant === undefined || id === meant.id || id === OPEN_NETWORK_ID) return
+    const name = this.localName(id)
+    throw notHere(`this machine ${what} in ${name}, not in ${meant.name}`, [name])
+  }
+
+  /** Why nothing can be found in a network, if the cause is on this machine: it does not run, or this node is no longer a member. */
+  absenceFrom({ id, name }: { id: string; name: string }): AgentError | undefined {
+    if (this.get(id) === undefined)
+      return new AgentError('not-found', `the network "${name}" is not running`, { next: '`agent status` shows why.' })
+    const lapse = this.#memberships.get(id)?.fault()
+    if (lapse === undefined) return undefined
+    const message =
+      lapse.fault === 'revoked'
+        ? `this machine was revoked from ${name}`
+        : `this machine is not a member of ${name} now: ${lapse.why}`
+    return new AgentError('not-found', message, { next: `\`agent network show ${name}\` explains how to rejoin.` })
+  }
+
+  /** The closed network that something is put into when none is named: undefined unless this node is in exactly one. */
   onlyClosed(): { id: string; name: string } | undefined {
     const [only, ...others] = this.#memberships.list()
     return others.length === 0 ? only : undefined
   }
 
   /**
-   * Call before looking up a name that came without a network. In several networks, the one that has the name at the moment need not be the
-   * one that is meant. `among` limits which count, by id; `spelled` says how to name one, if not with --network.
+   * Call before creating, changing or deleting something in a network that was not named. In several networks, a forgotten flag would hit the
+   * wrong one. `among` limits which count, by id; `spelled` says how to name one, if not with --network.
    *
    * @throws {AgentError} `usage` if this node is in several closed networks, running or not
    */
@@ -250,6 +297,11 @@ export class RunningNetworks {
       this.#running.delete(id)
     }
   }
+}
+
+function notHere(message: string, elsewhere: string[], spelled: Spelled = (one) => `--network ${one}`): AgentError {
+  const next = `If you mean that one, use ${elsewhere.map(spelled).join(' or ')}.`
+  return new AgentError('not-found', message, { next, elsewhere })
 }
 
 function choiceOf(networks: readonly string[], spelled: Spelled | undefined): string {

@@ -180,6 +180,8 @@ const trace = z.object({
       text: z.string(),
     }),
   ),
+  /** What the user can do about the step that failed. */
+  next: z.string().exactOptional(),
 })
 export type TraceResult = z.infer<typeof trace>
 export type TraceStep = TraceResult['steps'][number]

@@ -6,6 +6,7 @@ import { acceptingOnLoopback, userName } from '../bound-sockets.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import type { RunningNetworks, Spelled } from '../networks/networks.ts'
 import type {
   AddServiceRequest,
   ConnectionList,
@@ -38,6 +39,7 @@ const PORTS_MAX = 100
 
 export type RoutingApiDeps = {
   router: Router
+  networks: Pick<RunningNetworks, 'joined' | 'byDefault' | 'missingByDefault' | 'absenceFrom' | 'expectDefault'>
   self: string
   /** Resolves user input to a network's local name. @throws {AgentError} `not-found` */
   networkName: (network: string | undefined) => string | undefined
@@ -81,7 +83,7 @@ export class ServiceRequests {
     const found = this.#deps.router.services.resolve(only === undefined ? name : `${name}.${only}`)
     const routed = found && this.#deps.router.get(found.network)
     if (found !== undefined && routed !== undefined) return this.#detail(routed, found.service, found)
-    const offering = this.#offering(name, only)
+    const offering = this.#offering(name, only ?? this.#deps.networks.byDefault()?.name)
     if (offering !== undefined) return this.#detail(offering, name)
     throw this.#missing(name, only)
   }
@@ -185,7 +187,7 @@ export class ServiceRequests {
     } catch (error) {
       signal.throwIfAborted()
       if (steps.at(-1)?.ok !== false) throw error
-      return { name, ok: false, steps }
+      return { name, ok: false, steps, ...(error instanceof AgentError && error.next && { next: error.next }) }
     }
   }
 
@@ -197,7 +199,7 @@ export class ServiceRequests {
     const { router, ping, self } = this.#deps
     const found = await step('resolve', () => {
       const resolved = router.services.resolve(name)
-      if (resolved === undefined) throw this.#missing(name)
+      if (resolved === undefined) throw this.#missing(name, undefined, (full) => `\`agent trace ${full}\``)
       const states = resolved.instances.map(({ node, state }) => `${node} ${showState(state)}`).join(', ')
       return [resolved, `${serviceName({ ...resolved, node: undefined })}: ${states}`]
     })
@@ -244,7 +246,6 @@ export class ServiceRequests {
     signal: AbortSignal,
   ): Promise<void> {
     const { router } = this.#deps
-    router.expectLasting(name)
     const wanted = port ?? router.services.resolve(name)?.instances[0]?.port
     if (wanted === undefined) throw this.#missing(name)
     const options = { name, host, isSticky: sticky, webHosts }
@@ -265,20 +266,27 @@ export class ServiceRequests {
     }
   }
 
-  /** The error for a name that does not resolve. */
-  #missing(name: string, only?: string): AgentError {
-    const { service, node, network = only } = parseServiceName(name) ?? {}
-    const offline = this.#deps.router
-      .networks()
-      .flatMap((one) => (network === undefined || one.name === network ? one.instances.offline() : []))
+  /** The error for a name that does not resolve. `typed` says what to type for a full name. */
+  #missing(name: string, only?: string, typed = (full: string) => full): AgentError {
+    const { router, networks } = this.#deps
+    const { service, node, network: named = only } = parseServiceName(name) ?? {}
+    const meant = named === undefined ? networks.byDefault() : networks.joined().find((one) => one.name === named)
+    if (service === undefined || meant === undefined) return notFound(name)
+    const absence = networks.absenceFrom(meant)
+    const offline = router
+      .get(meant.name)
+      ?.instances.offline()
       .find((one) => one.service === service && (node === undefined || one.node === node))
-    if (offline === undefined) {
-      const known = this.services().services.map((one) => one.name)
-      return notFound(name, service === undefined || known.includes(service) ? undefined : intended(service, known))
-    }
-    return new AgentError('not-found', `${service} runs on ${offline.node}, which is offline`, {
-      next: `Check that ${offline.node} is switched on and its agent is running.`,
-    })
+    if (offline !== undefined && absence === undefined)
+      return new AgentError('not-found', `${service} runs on ${offline.node}, which is offline`, {
+        next: `Check that ${offline.node} is switched on and its agent is running.`,
+      })
+    const all = this.services().services
+    const has = (network: { name: string }) => all.some((one) => one.network === network.name && one.name === service)
+    const spelled: Spelled = (network) => typed(`${service}.${network}`)
+    const known = all.flatMap((one) => (one.network === meant.name ? one.name : []))
+    const missing = named === undefined ? networks.missingByDefault(`service ${service}`, has, spelled) : absence
+    return missing ?? notFound(name, known.includes(service) ? undefined : intended(service, known))
   }
 
   #view(routed: Routed, name: string): ServiceView | undefined {
@@ -327,6 +335,8 @@ export class ServiceRequests {
 
   #offeringOf(name: string, network: string | undefined): Routed {
     const routed = this.#offering(name, this.#deps.networkName(network))
+    if (routed !== undefined && network === undefined)
+      this.#deps.networks.expectDefault(routed.membership.id, `offers ${name}`)
     if (routed !== undefined) return routed
     throw new AgentError('not-found', `this node offers no service ${JSON.stringify(name)}`, {
       next: '`agent service ls` shows what it offers.',

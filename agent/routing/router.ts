@@ -26,7 +26,6 @@ import { type RoutedNetwork, ServiceDialer } from './service-dialer.ts'
 import { parseForward, parseOffer, type WrittenOffer } from './service-values.ts'
 import { type ServiceSource, Services } from './services.ts'
 import {
-  bareForwardWarnings,
   forwardWarnings,
   noNetworkWarnings,
   ownPortWarnings,
@@ -41,7 +40,7 @@ export type RoutingDeps = {
   host: Pick<Host, 'peerId' | 'links'>
   gate: Pick<Gate, 'memberOf' | 'onProven'>
   audit: Pick<Audit, 'append'>
-  networks: Pick<RunningNetworks, 'onlyClosed' | 'expectOneClosed'>
+  networks: Pick<RunningNetworks, 'onlyClosed' | 'byDefault'>
   /** Whether another feature of the agent listens there. */
   isOwnPort: (place: Place) => boolean
   log: Log
@@ -174,7 +173,7 @@ export class Router implements AsyncDisposable {
     }
   }
 
-  /** Forwards a local port to a service until disposed. A bare name means the only closed network, and stays in it if this node joins others. */
+  /** Forwards a local port to a service until disposed. A bare name means the default network, and stays in it even if this node leaves it. */
   forward(options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'log'>): Promise<Forward> {
     const { host, log } = this.#deps
     let pinned: string | undefined
@@ -187,18 +186,13 @@ export class Router implements AsyncDisposable {
   }
 
   /**
-   * The name to use for something that resolves it again and again. A bare one would lead to whichever network offers it at the time, so it is
-   * completed with the only closed network. Undefined if there is no such network.
+   * The name to use for something that resolves it again and again. A bare one is completed with the default network, which changes if this node
+   * leaves it. Undefined if there is no such network.
    */
   lastingName(name: string): string | undefined {
     if (!isBare(name)) return name
-    const network = this.#deps.networks.onlyClosed()?.name
+    const network = this.#deps.networks.byDefault()?.name
     return network && inNetwork(name, network)
-  }
-
-  /** @throws {AgentError} `usage` for a bare name on a node that is in several networks */
-  expectLasting(name: string): void {
-    if (isBare(name)) this.#deps.networks.expectOneClosed({ spelled: (network) => inNetwork(name, network) })
   }
 
   /** The path to a connected peer, and its address if the connection is direct. */
@@ -219,9 +213,6 @@ export class Router implements AsyncDisposable {
     const failed = [...this.#forwards].flatMap(([text, forward]) =>
       typeof forward === 'string' ? [{ text, reason: forward }] : [],
     )
-    const bare = [...this.#forwards.keys()]
-      .map((text) => parseForward(text).name)
-      .filter((name) => this.lastingName(name) === undefined)
     const withoutNetwork = this.#declared.map(parseOffer).filter(({ network }) => this.#placeOf(network) === undefined)
     const offered = [
       ...this.#declared.map(parseOffer),
@@ -230,7 +221,6 @@ export class Router implements AsyncDisposable {
     const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
     return [
       ...forwardWarnings(failed),
-      ...bareForwardWarnings(this.#networks.size > 0 ? bare : []),
       ...noNetworkWarnings(withoutNetwork, this.#networks.size),
       ...this.networks().flatMap(takenNameWarnings),
       ...ownPortWarnings([...own]),

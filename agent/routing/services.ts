@@ -1,4 +1,4 @@
-/** Resolves service names (internal-names.ts) to instances across this node's closed networks. A bare `web` works if only one network has it. */
+/** Resolves service names (internal-names.ts) to instances across this node's closed networks. A bare `web` means the default network. */
 import type { RunningNetworks } from '../networks/networks.ts'
 import { normalName, parseServiceName } from './internal-names.ts'
 
@@ -65,9 +65,9 @@ export type ServiceSource = {
 export class Services implements ServiceNames {
   readonly #sources = new Map<string, { source: ServiceSource; unlisten: () => void }>()
   readonly #listeners = new Set<() => void>()
-  readonly #networks: Pick<RunningNetworks, 'expectOneClosed'>
+  readonly #networks: Pick<RunningNetworks, 'byDefault'>
 
-  constructor(networks: Pick<RunningNetworks, 'expectOneClosed'>) {
+  constructor(networks: Pick<RunningNetworks, 'byDefault'>) {
     this.#networks = networks
   }
 
@@ -85,15 +85,11 @@ export class Services implements ServiceNames {
     }
   }
 
-  /** @throws {AgentError} `usage` for a bare name of a service on a node that is in several networks */
   resolve(name: string): Resolved | undefined {
     const parts = parseServiceName(normalName(name) ?? '')
     if (parts === undefined) return undefined
-    const { service } = parts
-    if (parts.network !== undefined) return this.#resolved(parts.network, service, parts.node)
-    const [found] = [...this.#sources.keys()].flatMap((network) => this.#resolved(network, service) ?? [])
-    if (found !== undefined) this.#networks.expectOneClosed({ spelled: (network) => `${service}.${network}` })
-    return found
+    const { service, node, network = this.#networks.byDefault()?.name } = parts
+    return network === undefined ? undefined : this.#resolved(network, service, node)
   }
 
   list(): Resolved[] {

@@ -46,6 +46,7 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
   const router = stack.use(new Router({ host, gate, audit, networks, isOwnPort: isOwn, log }))
   const api = new ServiceRequests({
     router,
+    networks,
     self: host.peerId,
     networkName: (network) => network && admission.networks.find(network).name,
     ping: (peerId, signal) => host.ping(peerId, signal),

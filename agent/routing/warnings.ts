@@ -15,15 +15,6 @@ export function forwardWarnings(failed: readonly { text: string; reason: string 
   }))
 }
 
-/** Configured forwards that name no network, on a node that is in several. */
-export function bareForwardWarnings(names: readonly string[]): Warning[] {
-  return names.map((name) => ({
-    code: 'forward.no-network',
-    message: `the configured forward ${name} names no network: it cannot be used once the agent starts in several`,
-    next: `Write ${name}.NETWORK in the configuration.`,
-  }))
-}
-
 /** This node's services that are hidden because another member has their name. */
 export function takenNameWarnings(network: { membership: Membership; known: KnownMembers; offers: Offers }): Warning[] {
   const { membership, offers } = network

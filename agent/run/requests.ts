@@ -42,7 +42,7 @@ const READ_MS_MAX = 15_000
 const STATS_AT_ONCE = 16
 
 export type RunSite = Site & { images: AppImages; closures: Pick<AppClosures, 'pin'>; vpcs: Vpcs }
-type Networks = Pick<RunningNetworks, 'find' | 'onlyClosed' | 'expectOneClosed'>
+type Networks = Pick<RunningNetworks, 'find' | 'onlyClosed' | 'expectOneClosed' | 'byDefault' | 'missingByDefault'>
 type Filter = { ref?: string | undefined; project?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
 type ExecSocket = {
@@ -84,6 +84,7 @@ export class RunRequests {
   /** Deploys one replica again, as it is, on another node. */
   async move(request: MoveRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
     const { node, force } = request
+    this.#expectNamed(request.network)
     const { site, instances } = this.reachable(request)
     const { name, slot, peerId, app: cid, project, failover, state } = instances[0] as Placed
     if (instances.length > 1)
@@ -114,7 +115,7 @@ export class RunRequests {
 
   async publish(asked: AppPublication, signal: AbortSignal): Promise<PublishResult> {
     const { ref } = asked
-    if (asked.network === undefined) this.#networks.expectOneClosed()
+    this.#expectNamed(asked.network)
     // `network` says where to publish. On a node in several networks, a name is looked up only there.
     const named = this.#networks.onlyClosed()?.name ?? asked.network
     const holding = [...this.#sites.values()].flatMap((site) => {
@@ -138,6 +139,7 @@ export class RunRequests {
 
   /** One replica after the other, so that the others go on serving. */
   async change(op: 'start' | 'stop' | 'rollback', ref: Ref, signal: AbortSignal): Promise<InstanceList> {
+    this.#expectNamed(ref.network)
     const { site, instances } = this.reachable(ref)
     const first = instances.find(({ earlier }) => earlier === undefined)
     if (op === 'rollback' && first !== undefined)
@@ -154,6 +156,7 @@ export class RunRequests {
 
   /** Removes what it can reach before it reports an offline node. */
   async remove(ref: Ref & { volumes: boolean }, signal: AbortSignal): Promise<InstanceList> {
+    this.#expectNamed(ref.network)
     const { site, instances } = this.#find(ref)
     const removed = online(site, instances)
     const views = removed.map((one) => viewOf(site, one))
@@ -228,6 +231,7 @@ export class RunRequests {
 
   /** In the first replica that serves, unless the reference names one. */
   async exec(ref: Ref, { messages, send, signal }: ExecSocket): Promise<void> {
+    this.#expectNamed(ref.network)
     const { site, instances } = this.reachable(ref, { isPartial: true })
     const { name, slot, peerId } = instances.find(isServing) ?? (instances[0] as Placed)
     const rest = messages[Symbol.asyncIterator]()
@@ -275,20 +279,25 @@ export class RunRequests {
   #all({ ref, project, network }: Filter): Found[] {
     if (ref !== undefined) return [this.#find({ ref, network })]
     if (project === undefined) return this.sitesOf(network).map((site) => ({ site, instances: site.directory.list() }))
+    // `agent up` and `agent down` act on this list.
     const site = this.#meantSite(network)
     return site ? [{ site, instances: site.directory.list().filter((one) => one.project === project) }] : []
   }
 
-  /** @throws {AgentError} `not-found`; `usage` */
+  /** Without a network, looks in the default one. @throws {AgentError} `not-found`; `usage` */
   #find({ ref, network }: Ref): Found {
     const matches = (one: Placed) => one.name === ref || slotName(one) === ref
     const inSite = ({ directory }: Site) =>
       ref.startsWith('bafyrei') && ref.length === 59
         ? directory.list().filter((one) => idOf(one) === ref)
         : directory.of(ref.split('.')[0] ?? '').filter(matches)
-    const site = this.#meantSite(network)
+    const site =
+      network === undefined ? this.#sites.get(this.#networks.byDefault()?.id ?? '') : this.sitesOf(network)[0]
     const instances = site === undefined ? [] : inSite(site)
     if (site === undefined || instances.length === 0) {
+      const has = ({ id }: { id: string }) => this.sitesOf(id).flatMap(inSite).length > 0
+      const missing = network === undefined ? this.#networks.missingByDefault(`app ${ref}`, has) : undefined
+      if (missing !== undefined) throw missing
       const names = site?.directory.list().map(({ name }) => name) ?? []
       // A compose service is called PROJECT-SERVICE.
       const near = names.find((name) => name.endsWith(`-${ref}`)) ?? intended(ref, names)
@@ -327,8 +336,13 @@ export class RunRequests {
 
   /** @throws {AgentError} `usage` if none is named and this node is in several */
   #meantSite(network: string | undefined): RunSite | undefined {
-    if (network === undefined) this.#networks.expectOneClosed()
+    this.#expectNamed(network)
     return this.sitesOf(network)[0]
+  }
+
+  /** For whatever changes an app. @throws {AgentError} `usage` if no network is named and this node is in several */
+  #expectNamed(network: string | undefined): void {
+    if (network === undefined) this.#networks.expectOneClosed()
   }
 }
 

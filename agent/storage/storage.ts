@@ -36,7 +36,7 @@ const UPLOAD_PIN = 'upload'
 export type StorageDeps = Omit<FetchByRefDeps, 'content'> & {
   content: Content
   nixStore: Pick<SharedStore, 'published' | 'pathOf' | 'sharedCount' | 'held'>
-  networks: Pick<RunningNetworks, 'idOf' | 'localName'>
+  networks: Pick<RunningNetworks, 'idOf' | 'localName' | 'expectDefault'>
   registry: { parts: { placesOf(blob: Digest): { path: string }[] } }
   log: Log
 }
@@ -97,7 +97,9 @@ export class Storage {
 
   pinned(ref: string, network?: string): PinView {
     const { content, networks } = this.#deps
-    return this.#pinView(content.pins.resolve(ref, networks.idOf(network)))
+    const pinned = content.pins.resolve(ref, networks.idOf(network))
+    if (network === undefined && ref === pinned.name) networks.expectDefault(pinned.network, `has pinned ${ref}`)
+    return this.#pinView(pinned)
   }
 
   async content({ ref, network, sort, limit }: ContentRequest, signal: AbortSignal): Promise<ContentList> {

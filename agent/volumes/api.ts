@@ -73,11 +73,19 @@ export type VolumeView = z.infer<typeof volumeView>
 export type VolumeEvent = z.infer<typeof volumeEvent>
 export type VolumeDone = Extract<VolumeEvent, { type: 'done' }>
 
-type Sites = { siteOf: (network: string | undefined) => Volumes; sitesOf: (network: string | undefined) => Volumes[] }
+type Sites = {
+  /** The named network, or the only one. */
+  siteOf: (network: string | undefined) => Volumes
+  /** The named network, or the default one: for what neither creates, moves nor discards anything. */
+  siteWith: (ref: string, network: string | undefined) => Volumes
+  sitesOf: (network: string | undefined) => Volumes[]
+}
 type Work = Parameters<Volumes['copy']>[1]
 
-export function volumeRoutes({ siteOf, sitesOf }: Sites): Route[] {
+export function volumeRoutes({ siteOf, siteWith, sitesOf }: Sites): Route[] {
   const at = (caller: Caller, input: { network?: string | undefined }) => siteOf(networkFor(caller, input.network))
+  const having = (caller: Caller, input: { ref: string; network?: string | undefined }) =>
+    siteWith(input.ref, networkFor(caller, input.network))
   const action = <Shape extends z.ZodRawShape>(
     verb: string,
     summary: string,
@@ -98,7 +106,7 @@ export function volumeRoutes({ siteOf, sitesOf }: Sites): Route[] {
       answers: 'events',
       reply: volumeEvent,
       async handle({ input, caller, emit, signal }) {
-        const volumes = at(caller, input)
+        const volumes = verb === 'save' || verb === 'snapshot' ? having(caller, input) : at(caller, input)
         const { key } = volumes.volumeOf(input.ref)
         const done = await act(
           volumes,
@@ -130,7 +138,7 @@ export function volumeRoutes({ siteOf, sitesOf }: Sites): Route[] {
       summary: 'Show a volume with its copies, snapshots and branches',
       input: z.strictObject({ ref, network }),
       reply: volumeView,
-      handle: ({ input, caller }) => at(caller, input).view(input.ref),
+      handle: ({ input, caller }) => having(caller, input).view(input.ref),
     }),
     route({
       method: 'POST',

@@ -23,7 +23,7 @@ import { Volumes } from './volumes.ts'
 
 type Deps = {
   admission: Pick<AdmissionControl, 'gate' | 'audit'>
-  networks: Pick<RunningNetworks, 'find' | 'expectOneClosed'>
+  networks: Pick<RunningNetworks, 'find' | 'expectOneClosed' | 'byDefault' | 'missingByDefault'>
 }
 export type VolumeSites = { of(network: ClosedNetwork): Volumes; siteOf(network?: string, spelled?: Spelled): Volumes }
 
@@ -86,6 +86,15 @@ export function startVolumes(
     return site
   }
 
+  function siteWith(ref: string, network: string | undefined): Volumes {
+    if (network !== undefined) return siteOf(network)
+    const meant = networks.byDefault()?.id
+    const has = ({ id }: { id: string }) => sites.get(id)?.find(ref) !== undefined
+    const missing = has({ id: meant ?? '' }) ? undefined : networks.missingByDefault(`volume ${ref}`, has)
+    if (missing !== undefined) throw missing
+    return siteOf(meant)
+  }
+
   const attached = () =>
     sitesOf().flatMap((site) => site.list().filter(({ writer }) => writer?.peerId === site.network.self))
 
@@ -93,7 +102,7 @@ export function startVolumes(
     of,
     siteOf,
     routes: [
-      ...volumeRoutes({ siteOf, sitesOf }),
+      ...volumeRoutes({ siteOf, sitesOf, siteWith }),
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
     metrics: meter(METRICS, attached),

@@ -129,7 +129,7 @@ describe('a household', () => {
     await type(late, 'network create home --strict')
     await type(late, 'policy explain attic attic content:fetch', 4)
     expect(await type(late, `join ${token}`)).toMatch(
-      /attic is taken.*agent member rename attic-\w+ NAME.*called home-2 here/s,
+      /attic is taken.*agent member rename attic-\w+ NAME.*called home-2 here.*still mean home\. For home-2/s,
     )
     await soon(() => type(late, 'member ls')).toMatch(/Network home\n.*Network home-2\n.*kids/s)
     await type(late, 'member show kids')

@@ -159,19 +159,32 @@ describe('two networks on one agent', () => {
     for (const agent of [hub, red, blue]) expect(await says(agent, 'search', 'unsaid')).not.toContain('whose')
   })
 
-  test('a name without a network never means whichever network has it', async () => {
+  test('a name without a network means the first network, never whichever has it', async () => {
     const to = ['--to', lab.path('mirror')]
     await publish(lab, red, 'score', 'by the winds')
     await findsNamed(hub, 'score')
     await says(hub, 'get', 'bassoon/score', ...to)
     await says(hub, 'get', 'score', '--network', 'crimson', ...to)
-    await says(hub, 'show', 'indigo-notes')
+    await publish(lab, blue, 'score', 'by the strings')
+    await publish(lab, blue, 'solo', 'by the cello')
+    await findsNamed(hub, 'solo')
+    await says(hub, 'get', 'score', '--to', lab.path('bare'))
+    expect(readFileSync(lab.path('bare/score'), 'utf8')).toBe('by the winds')
+    expect(await says(hub, 'network', 'ls')).toMatch(/^crimson \(default\) .*\nindigo +viola/m)
+    for (const typed of ['get solo', 'history solo', 'pin solo', 'show indigo-notes', 'unpublish indigo-notes'])
+      expect(await refuses(hub, ...typed.split(' '))).toContain(`\`agent ${typed} --network indigo\``)
+    await says(hub, 'pin', 'solo', '--network', 'indigo')
+    expect(await refuses(hub, 'pin', 'rm', 'solo')).toContain('has pinned solo in indigo, not in crimson')
+    await says(hub, 'pin', 'rm', 'solo', '--network', 'indigo')
+    expect(await refuses(hub, 'get', 'score.indigo')).toContain('`score --network indigo`')
+    expect(await refuses(hub, 'logs', 'web')).toContain('no app "web" is known')
+    expect(await refuses(hub, 'volume', 'show', 'db')).toContain('there is no volume db')
+    await says(hub, 'volume', 'ls')
     for (const words of [
-      ['get', 'score', ...to],
-      ['pin', 'score'],
-      ['logs', 'web'],
       ['exec', 'web', 'true'],
       ['stop', 'web'],
+      ['volume', 'rm', 'db', '--yes'],
+      ['volume', 'attach', 'db'],
       ['down', 'shop'],
     ])
       expect(await refuses(hub, ...words), words[0]).toContain('this machine is in 2 networks')
@@ -196,7 +209,9 @@ describe('two networks on one agent', () => {
     const id = ids.crimson ?? ''
     const secret = secretOf(hub, id)
     expect(await refuses(hub, 'network', 'leave', 'crimson')).toContain('the only copy of the root key')
-    await says(hub, 'network', 'leave', 'crimson', '--force')
+    const left = await hub.run('network', 'leave', 'crimson', '--force')
+    expect(left.stderr).toContain('From now on, names without a network mean indigo.')
+    await says(hub, 'show', 'indigo-notes')
     await expectNoCrimson(hub, id, secret)
     // Who stays notices, and gets nothing more.
     const { peerId } = await hub.status()
@@ -216,7 +231,7 @@ describe('two networks on one agent', () => {
     expect(await refuses(agent, 'member', 'list', '--network', 'crimson')).toContain('not in a closed network named')
     expect(await says(agent, 'search')).not.toContain('crimson')
     const { blobs } = await agent.client.get<{ content: { blobs: number } }>('status').then(({ content }) => content)
-    expect(blobs, 'blobs of indigo only').toBe(1)
+    expect(blobs, 'blobs of indigo only').toBe(2)
     // The audit log says for good that this network was here.
     const needles = {
       id: Buffer.from(id, 'hex'),

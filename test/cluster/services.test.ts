@@ -159,13 +159,20 @@ describe('a service of a network', needs('curl'), () => {
     const late = await forward(client, 'db.home')
     await offer(mallory, 'db', await apps.http('club'))
     await sees(client, 'db.club', ['mallory healthy'])
-    for (const port of [early, late, bare]) expect(await textAt(port)).toBe('one')
-    expect((await client.status()).warnings.map(({ code }) => code)).toContain('forward.no-network')
+    const ports = [early, late, bare, await forward(client, 'db')]
+    for (const port of ports) expect(await textAt(port)).toBe('one')
     await first.client.delete('services/db')
     await sees(client, 'db.home', [])
-    for (const port of [early, late, bare]) expect(await failureOf(connect(port, '127.0.0.1'))).toBe('ECONNRESET')
-    await expect(forward(client, 'db')).rejects.toMatchObject({ next: expect.stringContaining('db.home') })
-    await expect(client.client.get('services/db')).rejects.toThrow('in 2 networks')
+    for (const port of ports) expect(await failureOf(connect(port, '127.0.0.1'))).toBe('ECONNRESET')
+    for (const [typed, advice] of [
+      ['forward db', '`agent forward db.club`'],
+      ['open db', '`agent open db.club`'],
+      ['trace db', '`agent trace db.club`'],
+      ['service show db', '`agent service show db --network club`'],
+      ['forward wiki', '`agent service ls`'],
+      ['forward db --network club', 'Put the network after the name'],
+    ] as const)
+      expect(await refuses(client, ...typed.split(' ')), typed).toContain(advice)
     await says(client, 'network', 'leave', 'club', '--yes')
     await mallory.end()
   })

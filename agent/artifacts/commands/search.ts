@@ -4,6 +4,7 @@ import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
+import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { imageTable } from '../../oci/commands/image.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { ArtifactDetail, ArtifactView, FetchedArtifact, SearchResult } from '../api.ts'
@@ -41,7 +42,8 @@ export function addSearch(line: CommandLine): void {
       terminal.note(`There are more results: try --limit ${Number(limit) * 2}.`)
     const [first] = artifacts
     if (terminal.isInteractive && first !== undefined) {
-      const ref = shellWord(printable(first.name)) + (first.network === OPEN ? ` --network ${OPEN}` : '')
+      const isBare = first.network !== OPEN && first.network === (await defaultNetwork(client))
+      const ref = shellWord(printable(first.name)) + (isBare ? '' : ` --network ${shellWord(printable(first.network))}`)
       terminal.note('', `Details: agent show ${ref}    Fetch: agent get ${ref} --to DIR`)
     }
   })

@@ -2,6 +2,7 @@
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { readCount } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
+import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceList, InstanceView } from '../../run/api.ts'
 import { type Reading, replicaLabel, showLogs } from '../../run/commands/logs.ts'
@@ -31,9 +32,17 @@ export function addLogs(line: CommandLine): void {
     const reading = { network, follow, tail: lines }
     const project = ref ?? (await projectHere())
     const { instances: all } = await session.client.get<InstanceList>('instances', { network })
-    const isProject = all.some((one) => one.project === ref) && !all.some((one) => one.name === ref)
-    if (ref === undefined || isProject)
-      return await showProject(session, project, await instancesOf(session, { project, network }), reading)
+    const meant = network === undefined ? await defaultNetwork(session.client) : undefined
+    const here = all.filter((one) => meant === undefined || one.network === meant)
+    const having = [...new Set(all.flatMap((one) => (one.project === project ? one.network : [])))]
+    if (ref === undefined || (having.length > 0 && !here.some((one) => one.name === ref))) {
+      if (meant !== undefined && having.length > 0 && !having.includes(meant))
+        throw new AgentError('not-found', `${project} runs in ${having.join(' and ')}, not in ${meant}`, {
+          elsewhere: having,
+        })
+      const instances = await instancesOf(session, { project, network: network ?? meant })
+      return await showProject(session, project, instances, reading)
+    }
     const { instances } = await session.client.get<InstanceList>('instances', { ref, network })
     await showLogs(session, ref, { ...reading, label: replicaLabel(instances) }, session.interrupted())
   })

@@ -9,6 +9,7 @@ import { addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../
 import { printable } from '../../printable.ts'
 import type { JoinResult, NetworkDetail, NetworkList } from '../api.ts'
 import { readName } from './labels.ts'
+import { furtherNetworkNotice } from './network-named.ts'
 
 /** Leaves room for comments, or for a token that was sent by mail. */
 const FILE_BYTES_MAX = 64 * 1024
@@ -49,6 +50,7 @@ export function addJoin(line: CommandLine): void {
     terminal.print(`This machine is ${printable(member.name)} in network ${printable(network.name)}${others}.`)
     terminal.note(
       ...[...memberNameNotice(network, name !== undefined), ...networkNameNotice(network, before)].map(printable),
+      ...(await furtherNetworkNotice(client, network)),
     )
     if (shareStore !== undefined || !before.some(({ id }) => id === network.id))
       await offerStore(session, network, shareStore)

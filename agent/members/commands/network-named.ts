@@ -1,6 +1,7 @@
 /** Selects the network for a command: the named one, or else the only one. */
 import type { Client } from '../../api/client.ts'
 import { AgentError } from '../../error.ts'
+import { printable } from '../../printable.ts'
 import type { MemberList, NetworkDetail, NetworkList } from '../api.ts'
 
 /** @throws {AgentError} `usage` if there are no networks or several; the agent's error for a bad name */
@@ -16,6 +17,23 @@ export async function networkNamed(client: Client, name: string | undefined): Pr
   throw new AgentError('usage', `this machine is in ${networks.length} networks`, {
     next: `Specify one: ${networks.map((one) => one.name).join(', ')}.`,
   })
+}
+
+/** The network that a name without one means. */
+export async function defaultNetwork(client: Client): Promise<string | undefined> {
+  const { networks } = await client.get<NetworkList>('networks')
+  return networks.find(({ isDefault }) => isDefault)?.name
+}
+
+/** What to say after joining or creating a network: nothing if it is the first. */
+export async function furtherNetworkNotice(client: Client, { name, isDefault }: NetworkDetail): Promise<string[]> {
+  const first = isDefault ? undefined : await defaultNetwork(client)
+  if (first === undefined || first === name) return []
+  return [
+    printable(
+      `Names without a network still mean ${first}. For ${name}, write web.${name} or add --network ${name}. To publish, offer, run or delete, always name the network.`,
+    ),
+  ]
 }
 
 /** The API path for a network name or id prefix. */

@@ -11,7 +11,7 @@ import type { NetworkDetail, NetworkList, NetworkView } from '../api.ts'
 import { invitationTable, inviteFirst } from './invite.ts'
 import { labelsText, readName } from './labels.ts'
 import { endingOf, endingText, renewalText } from './lifetime.ts'
-import { networkNamed, networkPath } from './network-named.ts'
+import { defaultNetwork, furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 import { addRootKey } from './root-key.ts'
 
 /** Enough of a network id to refer to it. */
@@ -22,7 +22,7 @@ export function addNetwork(line: CommandLine): void {
     usage: 'network',
     summary: 'manage closed networks, which only members can see or reach',
     details:
-      'Create a network on one machine, then invite the others. A machine can be in several networks, which are isolated from each other.',
+      'Create a network on one machine, then invite the others. A machine can be in several networks, which are isolated from each other. A name without a network means the default one, which it has been in longest.',
     examples: [
       ['network create home', 'create a network with this machine as its first member'],
       ['network ls', 'list this machine’s networks'],
@@ -60,6 +60,7 @@ function addCreate(line: CommandLine, parent: Command): void {
     if (isJson) return terminal.json(await offerStore(session, created, shareStore))
     const shown = printable(created.name)
     terminal.print(`This machine is ${printable(created.member.name)} in the new network ${shown}.`)
+    terminal.note(...(await furtherNetworkNotice(client, created)))
     if (terminal.isInteractive)
       terminal.note(
         strict
@@ -142,8 +143,10 @@ function addLeave(line: CommandLine, parent: Command): void {
       `Remove this machine (${printable(before.member.name)}) from the network ${printable(before.name)}?`,
     )
     const left = await client.delete<NetworkDetail>(networkPath(before.id), { force: String(force) })
-    if (isJson) terminal.json(left)
-    else terminal.print(`This machine is no longer in ${printable(left.name)}.`)
+    if (isJson) return terminal.json(left)
+    terminal.print(`This machine is no longer in ${printable(left.name)}.`)
+    const next = left.isDefault && (await defaultNetwork(client))
+    if (next) terminal.note(`From now on, names without a network mean ${printable(next)}.`)
   })
 }
 
@@ -176,7 +179,7 @@ export function networksScreen(
     { title: 'ID' },
   ]
   const rows = networks.map((network) => [
-    network.name,
+    network.isDefault && networks.length > 1 ? `${network.name} (default)` : network.name,
     network.member.name,
     presentText(network),
     network.member.state === 'member' ? renewalText(endingOf(network.member, nowMs)) : stateText(network.member.state),

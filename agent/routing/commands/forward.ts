@@ -18,6 +18,9 @@ import type {
 } from '../api.ts'
 import { endpointIn } from '../service-values.ts'
 
+/** For the commands that take the network in a service's name. */
+export const NETWORK_IN_NAME = [/^--network/, 'Put the network after the name, as in web.home.'] as const
+
 const EXIT_FAILED = 1
 const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|::1)$/
 
@@ -30,6 +33,7 @@ export function addForward(line: CommandLine): void {
       summary: 'forward a local port to a service or an app until Ctrl-C',
       details:
         'The name is web, web.NETWORK or web.NODE.NETWORK, with or without .internal. APP:PORT or APP.NETWORK:PORT is any TCP port of an app, offered or not, and needs the grant `run:exec APP`. Local is [HOST:]PORT and defaults to the service’s port on 127.0.0.1, or a free port if that one is in use. Anyone who can connect to it uses the service as this node. For a permanent forward, see `forwards` in the configuration.',
+      flagHints: [NETWORK_IN_NAME],
       examples: [
         ['forward web 8000', 'then: curl http://127.0.0.1:8000'],
         [
@@ -57,7 +61,9 @@ export function addForward(line: CommandLine): void {
     }
     await usableService(session, name).catch((error: unknown) => {
       if (local === undefined || !(error instanceof AgentError) || error.code !== 'not-found') throw error
-      if (!isJson) warn(`${error.message}; the forward will work once it is available`, terminal)
+      if (isJson) return
+      warn(`${error.message}; the forward will work once it is available`, terminal)
+      if (error.elsewhere !== undefined) terminal.note(`  ${printable(error.next ?? '')}`)
     })
     await runForward(session, { name, ...listen, ...(sticky === true && { sticky }) }, onListening)
   })
@@ -110,6 +116,7 @@ export function addTrace(line: CommandLine): void {
     usage: 'trace <name>',
     summary: 'trace a connection to a service, timing each step and showing where it fails',
     details: 'Opens a connection to the application, and closes it at once.',
+    flagHints: [NETWORK_IN_NAME],
     examples: [['trace web.home', 'find out why web does not respond']],
   })
   line.asks<[string]>(command, async ({ client, terminal, isJson }, _options, name) => {
@@ -124,6 +131,7 @@ export function addTrace(line: CommandLine): void {
       { title: 'WHAT' },
     ]
     terminal.print(...table(columns, rows))
+    if (traced.next !== undefined) terminal.note(printable(traced.next))
   })
 }
 

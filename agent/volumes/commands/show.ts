@@ -4,6 +4,7 @@ import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { showShortDuration, showSize } from '../../cli/measures.ts'
 import { table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
+import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { printable } from '../../printable.ts'
 import type { VolumeList } from '../../run/volumes/api.ts'
 import type { VolumeView } from '../api.ts'
@@ -22,9 +23,10 @@ export function addList(line: CommandLine, parent: Command): void {
     .option('--node <name>', 'only those that are on this member')
     .option(...IN_NETWORK)
   line.asks<[], Options>(command, async ({ client, terminal, isJson }, { network, node }) => {
+    const meant = network ?? (await defaultNetwork(client))
     const [all, { volumes: plain, skipped }] = await Promise.all([
       client.get<{ volumes: VolumeView[] }>('volumes', { network }),
-      client.get<VolumeList>('plain-volumes', { network, node }),
+      client.get<VolumeList>('plain-volumes', { network: meant, node }),
     ])
     const isThere = ({ writer, holders }: VolumeView) =>
       node === undefined || [writer, ...holders].some((one) => one?.node === node || one?.peerId === node)

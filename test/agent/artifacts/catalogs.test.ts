@@ -40,7 +40,8 @@ function makeCatalogs(isMember = true) {
   const [open, home] = made as [(typeof made)[0], (typeof made)[0]]
   const catalogs = new Catalogs({
     joined: () => (isMember ? [{ id: home.network, name: 'home' }] : []),
-    expectOneClosed() {},
+    byDefault: () => (isMember ? { id: home.network, name: 'home' } : undefined),
+    missingByDefault: () => undefined,
     machineCalled: () => undefined,
   })
   catalogs.add('open', open.artifacts)

@@ -56,7 +56,8 @@ it('withdraws from the network that has the artifact, and asks when several do',
   const networks = await nodeIn('home', 'work', 'open')
   const from = (reference: string | undefined, ...having: string[]) =>
     networkToWithdraw(networks, reference, 'notes', ({ name }) => having.includes(name)).name
-  expect(from(undefined, 'work')).toBe('work')
+  for (const name of ['home', 'open']) expect(from(undefined, name)).toBe(name)
+  expect(() => from(undefined, 'work')).toThrow('this machine shares notes in work, not in home')
   expect(from('home', 'home', 'open')).toBe('home')
   expect(from(undefined)).toBe('home')
   expect(() => from(undefined, 'home', 'open')).toThrow('this node shares notes in 2 networks')

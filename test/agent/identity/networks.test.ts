@@ -41,6 +41,16 @@ describe('a new network', () => {
     expect(again.fault()).toBeUndefined()
   })
 
+  it('comes after those that the node is in already, whatever their names, also after a restart', () => {
+    const home = makeFounder()
+    for (const name of ['zoo', 'art']) home.networks.create(name, { memberName: 'x' })
+    expect(home.networks.first()?.name).toBe('lab')
+    home.networks.leave(home.net.id, { force: true })
+    home.networks.create('lab', { memberName: 'x' })
+    expect(home.networks.first()?.name).toBe('zoo')
+    expect(home.restart().networks.first()?.name).toBe('zoo')
+  })
+
   it.each([
     '',
     'Lab',

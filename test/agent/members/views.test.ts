@@ -33,7 +33,7 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
   }
   const running = { getClosed: () => ({ members }) } as unknown as ViewsDeps['running']
   const deps = {
-    networks: { get: () => net },
+    networks: { first: () => undefined, get: () => net },
     running,
     invitations: { list: () => [] },
     host: { isConnected: () => false },

@@ -127,6 +127,11 @@ it('lets no network stand in for one that does not run', async () => {
   expect(names(running)).toEqual(['club'])
   expect(running.nameOf(self, home.id)).toBeNull()
   expect(() => running.expectOneClosed()).toThrow('in 2 networks')
+  expect(running.byDefault()?.name).toBe('home')
+  expect(running.missingByDefault('app web', () => true)).toMatchObject({
+    message: 'the network "home" is not running; club has another app web',
+    elsewhere: ['club'],
+  })
   running.expectOneClosed({ among: (id) => id === club.id })
   expect(() => findTarget(running, 'nas')).toThrow('several machines are called nas')
   expect(findTarget(running, 'nas.club').peerId).toBe(self)

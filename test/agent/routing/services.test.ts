@@ -1,7 +1,6 @@
 /** Names of services, over several networks. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
-import { AgentError } from '../../../agent/error.ts'
 import { type Instance, Services } from '../../../agent/routing/services.ts'
 import { instanceOf } from './instance.ts'
 
@@ -23,7 +22,7 @@ function source(name: string, instances: Instance[]) {
   }
 }
 
-const inOne = { expectOneClosed() {} }
+const fromHome = { byDefault: () => ({ id: '', name: 'home' }) }
 const home = source('home', [
   instanceOf({ peerId: 'nas' }),
   instanceOf({ peerId: 'pear' }),
@@ -32,13 +31,9 @@ const home = source('home', [
 const work = source('work', [instanceOf({ network: 'work', peerId: 'desk' })])
 
 describe('a name of a service', () => {
-  const services = new Services({
-    expectOneClosed() {
-      throw new AgentError('usage', 'several')
-    },
-  })
-  services.add(home)
+  const services = new Services(fromHome)
   services.add(work)
+  services.add(home)
   const found = (name: string) => services.resolve(name)?.instances.map(({ peerId }) => peerId)
 
   it('is good with its network, with a node, and with or without the end', () => {
@@ -46,9 +41,6 @@ describe('a name of a service', () => {
       expect(found(name)).toEqual(['nas', 'pear'])
     expect(found('web.nas.home.internal')).toEqual(['nas'])
     expect(services.resolve('web.nas.home')).toMatchObject({ network: 'home', service: 'web', node: 'nas' })
-    const only = new Services(inOne)
-    only.add(home)
-    expect(only.resolve('db')).toMatchObject({ network: 'home', service: 'db' })
   })
 
   it('is none when nobody offers it there', () => {
@@ -56,8 +48,11 @@ describe('a name of a service', () => {
       expect(found(name)).toBeUndefined()
   })
 
-  it('has to say its network on a node in several, even if only one has it', () => {
-    for (const name of ['web', 'db']) expect(() => found(name)).toThrow(expect.objectContaining({ code: 'usage' }))
+  it('means the default network if it names none, even while only another has it', () => {
+    expect(found('web')).toEqual(['nas', 'pear'])
+    const withoutHome = new Services(fromHome)
+    withoutHome.add(work)
+    expect(withoutHome.resolve('web')).toBeUndefined()
   })
 
   it('is of any text one, none, or a mistake', () => {
@@ -70,7 +65,7 @@ describe('a name of a service', () => {
 })
 
 it('tells of changes, of networks that come, and of those that go', () => {
-  const services = new Services(inOne)
+  const services = new Services(fromHome)
   let told = 0
   services.onChange(() => {
     told++
