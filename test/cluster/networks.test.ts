@@ -226,6 +226,20 @@ describe('two networks on one agent', () => {
     expect(await says(hub, 'search')).toContain('indigo-notes')
   })
 
+  test('a machine that was revoked is told so, and its names stay in that network', async () => {
+    await publish(lab, hub, 'encore', 'never fetched')
+    await findsNamed(blue, 'encore')
+    expect((await blue.run('network', 'create', 'band')).stderr).toContain('Names without a network still mean indigo.')
+    await publish(lab, blue, 'encore', 'by the band', '--network', 'band')
+    await says(hub, 'member', 'revoke', 'cello', '--yes')
+    await until(async () => (await says(blue, 'network', 'ls')).includes('revoked'), {
+      what: 'blue knows that it is revoked',
+      ms: SOON_MS_MAX,
+    })
+    for (const typed of [`get encore --to ${lab.path('late')}`, 'get nothing', 'forward web'])
+      expect(await refuses(blue, ...typed.split(' ')), typed).toContain('this machine was revoked from indigo')
+  })
+
   async function expectNoCrimson(agent: RealAgent, id: string, secret: Uint8Array): Promise<void> {
     expect(JSON.stringify(await agent.client.get('networks'))).not.toContain('crimson')
     expect(await refuses(agent, 'member', 'list', '--network', 'crimson')).toContain('not in a closed network named')

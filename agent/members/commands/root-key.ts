@@ -18,7 +18,7 @@ import type { DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.
 import { collect, readLabelLists, readNamePattern } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
-import { networkNamed, networkPath } from './network-named.ts'
+import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 
 /** An age file with one key is some 500 bytes. */
 const ARMORED_BYTES_MAX = 16 * 1024
@@ -115,6 +115,7 @@ function addRestore(line: CommandLine, parent: Command): void {
     const network = await client.post<NetworkDetail>('networks/restore', { ...exported, ...(as && { as }) })
     if (isJson) return terminal.json(network)
     terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
+    terminal.note(...(await furtherNetworkNotice(client, network)))
   })
 }
 
