@@ -112,6 +112,19 @@ describe('compose', needs('rootless podman'), () => {
     await until(hasAll, { what: () => `all services are followed: ${seen}`, ms: SOON_MS_MAX })
   })
 
+  test('is still read by its bare name on a machine in two networks, but not changed', async () => {
+    await says(net.laptop, 'network', 'create', 'club')
+    expect(await says(net.laptop, 'logs', 'blog', '--tail', '1')).toContain('migrate | once')
+    expect(await says(net.laptop, 'logs', 'blog-migrate')).toBe('once')
+    for (const words of [
+      ['down', 'blog'],
+      ['rm', 'blog-web'],
+      ['up', net.lab.path('blog')],
+    ])
+      expect(await refuses(net.laptop, ...words), words[0]).toContain('this machine is in 2 networks')
+    await says(net.laptop, 'network', 'leave', 'club', '--force')
+  })
+
   test('reports services that left the file, and removes them on request', async () => {
     const project = write('blog', { 'less.yaml': 'services: { web: !reset null }' })
     const up = ['up', project, '-f', join(project, 'less.yaml')]

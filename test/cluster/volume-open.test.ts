@@ -73,6 +73,17 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
     for (const helper of helpers) await helper[Symbol.asyncDispose]()
   })
 
+  it('finds a volume by its bare name on a machine in two networks, but does not delete it', async () => {
+    await says(laptop, 'network', 'create', 'club')
+    expect(await says(laptop, 'volume', 'show', 'films')).toContain('before')
+    for (const words of [
+      ['rm', 'films', '--yes'],
+      ['restore', 'films@before', '--yes'],
+    ])
+      expect(await refuses(laptop, 'volume', ...words), words[0]).toContain('this machine is in 2 networks')
+    await says(laptop, 'network', 'leave', 'club', '--force')
+  })
+
   it('shows a snapshot on a member without a copy', async () => {
     ;({ pid } = await laptop.json<{ pid: number }>('volume', 'open', 'films', lab.path('old'), '--at', 'before'))
     expect(await readAt('old/film', 18 * GIB)).toBe('at18')
