@@ -184,7 +184,7 @@ describe('--on', () => {
     await allSee([nas], ['nas', 'laptop'], 'secret')
     expect(await failure(onNas.delete('services/payroll'))).toMatchObject({ code: 'not-allowed' })
     await allow('api:admin', 'secret')
-    await onNas.delete('services/payroll')
+    await onNas.delete('services/payroll', { network: 'secret' })
   })
 
   it('cuts a member that is revoked', async () => {
