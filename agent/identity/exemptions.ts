@@ -9,8 +9,10 @@
 
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
+import { ENDS_MAX, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
 import { isKept, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { hasLabels } from './issued-certificates.ts'
 import type { Membership } from './membership.ts'
@@ -19,8 +21,6 @@ import type { Membership } from './membership.ts'
 export const EXEMPTED_MAX = 768
 /** How often one delegate may have revoked another, each time keeping fewer members, for all of that to survive. */
 const ENDINGS_KEPT_MAX = 4
-
-type Labels = Readonly<Record<string, string>>
 
 export type Ended = {
   /** The delegate. */
@@ -47,7 +47,12 @@ type Exemptions = {
   readonly removals: readonly Removal[]
 }
 
-type Removal = { readonly key: Uint8Array; readonly labels: Labels; readonly issued: number }
+type Removal = {
+  readonly key: Uint8Array
+  readonly labels: Labels
+  readonly ends?: LabelChanges
+  readonly issued: number
+}
 /** A delegate's statements of one scope about one key. */
 type Group = [Revocation, ...Revocation[]]
 
@@ -93,9 +98,9 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const removals: Removal[] = []
   // A member can hide from this node, so unknown keys get their share.
   for (const all of [...labelled.members, ...labelled.unknown.slice(0, EXEMPTED_MAX)]) {
-    const { key, labels = {} } = all[0].statement
+    const { key } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
-    const lasting = lastingLabels(membership, { ...ended, certificates }, { key, labels }, chains, known.now)
+    const lasting = lastingLabels(membership, { ...ended, certificates }, key, chains, known.now)
     // Each statement must be harmless by itself, so it does not matter which of them a reader applies.
     const isHarmless = all.every(
       (one) => hasLabels(lasting, one.statement.labels ?? {}) || isStillAllowed(membership, one, ended.limits),
@@ -103,7 +108,7 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     // One that is dated ahead would keep other delegates from changing the labels.
     const isPast = all.every(({ statement }) => statement.issued <= known.now + SKEW_MS_MAX)
     if (isHarmless && isPast && kept.length + all.length <= EXEMPTED_MAX) kept.push(...all)
-    else removals.push({ key, labels: lasting, issued: removalDate(membership, all, known.now) })
+    else removals.push({ key, ...removalOf(all, lasting), issued: removalDate(membership, all, known.now) })
   }
   return {
     keeps: kept.length === 0 ? undefined : Buffer.concat(kept.map(({ statement }) => statement.id)),
@@ -144,6 +149,15 @@ function earliest(all: Group): Revocation {
   return all.reduce((first, one) => (one.statement.issued < first.statement.issued ? one : first))
 }
 
+/** Ends what the delegate's statements ended and gives nothing. If they are about too many labels to name, it lists those that stay instead. */
+function removalOf(all: Group, lasting: Labels): Pick<Removal, 'labels' | 'ends'> {
+  const named = new Set(all.flatMap(({ statement }) => namedIn(statement) ?? []))
+  const spared = new Map(Object.entries(lasting))
+  if (named.size > ENDS_MAX || all.some(({ statement }) => statement.ends === undefined))
+    return { labels: Object.fromEntries(spared.entries().take(LABELS_MAX)) }
+  return { labels: {}, ends: Object.fromEntries(named.values().map((label) => [label, spared.get(label) ?? null])) }
+}
+
 /**
  * No later than the delegate's last statement, so that later changes stay in force. No further ahead than it takes to override the other issuers,
  * or the delegate could have the root lock them out.
@@ -155,11 +169,11 @@ function removalDate({ revocations }: Membership, all: Group, now: number): numb
   return Math.min(latest(all), Math.max(now, latest(others) + 1))
 }
 
-/** Those of a statement's labels that depend on no delegate, that have not expired, and that no delegate has removed. */
+/** Those of a key's labels that depend on no delegate, that have not expired, and that no delegate has removed. */
 function lastingLabels(
   { revocations }: Membership,
   { key: delegate, limits, certificates }: Ended,
-  { key, labels }: { key: Uint8Array; labels: Labels },
+  key: Uint8Array,
   chains: readonly Chain[],
   now: number,
 ): Labels {
@@ -168,10 +182,8 @@ function lastingLabels(
   const vouched = [...chains, ...certificates]
     .filter((one) => sameBytes(one.statement.subject, key) && one.statement.notAfter > now)
     .filter((one) => revocations.renewedBy(one).every(({ issuer }) => isAdopted(one) && sameBytes(issuer, delegate)))
-  const certified = Object.entries(labels).filter(([label, value]) =>
-    vouched.some(({ statement }) => statement.labels[label] === value),
-  )
-  return revocations.labelsNow(key, Object.fromEntries(certified), Number.POSITIVE_INFINITY)
+  const certified = [{}, ...vouched.map(({ statement }) => statement.labels)]
+  return Object.assign({}, ...certified.map((labels) => revocations.labelsNow(key, labels, Number.POSITIVE_INFINITY)))
 }
 
 /** Members that this signer has exempted in an earlier revocation of the key. Revoking it again does not remove them. */

@@ -122,7 +122,7 @@ export function isSame(a: Omit<Dated, 'issued'>, b: Omit<Dated, 'issued'>): bool
   return a.name === b.name && isSameLabels(a.labels, b.labels)
 }
 
-export function isSameLabels(a: Dated['labels'], b: Dated['labels']): boolean {
+function isSameLabels(a: Dated['labels'], b: Dated['labels']): boolean {
   return hasLabels(a, b) && hasLabels(b, a)
 }
 

@@ -18,6 +18,7 @@ import {
   type Renewed,
   type Right,
 } from '../../protocols/membership/certificate.ts'
+import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
@@ -27,7 +28,7 @@ import type { Database } from '../state/database.ts'
 import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames } from './given-names.ts'
-import { type Dated, hasLabels, IssuedCertificates, isSame, isSameLabels } from './issued-certificates.ts'
+import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels, memberNameFor } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { missingRight } from './missing-right.ts'
@@ -80,6 +81,8 @@ export type RevocationWish = {
 /** A revocation without its issuer and time. */
 type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
 
+type Stated = { readonly changes: LabelChanges; readonly by: Issuing }
+
 export type IssuerOptions = {
   readonly db: Database
   readonly now?: () => number
@@ -104,19 +107,20 @@ export class Issuer {
   }
 
   /**
-   * Issues a certificate to a new or existing member. Its earlier certificates stay valid, so dropping one of their labels takes a
-   * statement. If this node may not make one, the member keeps its labels.
+   * Issues a certificate to a new or existing member. Its earlier certificates stay valid, so replacing their labels takes a statement. If
+   * this node may not make one, the member keeps its labels.
    *
    * @throws {AgentError} `not-allowed` if this node lacks the right, `usage` if the request is invalid
    */
   issue(membership: Membership, wanted: Wanted): Chain {
     const { subject, labels } = wanted
     const held = this.#held(membership, subject).filter(({ chain }) => chain.statement.notAfter > this.#now())
-    const isOverridden = !isSameLabels(membership.labelsOf({ key: subject, labels }), labels)
-    if (!isOverridden && held.every((one) => hasLabels(labels, one.labels)))
+    if (held.length === 0 && membership.revocations.labelsOf(subject) === undefined)
       return this.#issue(membership, wanted, held)
-    const statedBy = membership.labeller(labels)
-    if (statedBy !== undefined) return this.#issue(membership, wanted, held, { statedBy })
+    const had = [...held.map((one) => one.labels), membership.labelsOf({ key: subject, labels: {} })]
+    const changes = { ...Object.fromEntries(had.flatMap(Object.keys).map((label) => [label, null])), ...labels }
+    const by = membership.labeller(labels)
+    if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
     const kept = remaining(membership, subject, { ...labels, ...held[0]?.labels })
     return this.#issue(membership, { ...wanted, labels: kept }, held)
@@ -186,24 +190,28 @@ export class Issuer {
   }
 
   /**
-   * Issues a certificate with exactly these labels, which is owed until the member is seen using it. Removals are announced to all members,
-   * so that no other certificate for the key can restore them. `isRemoval` forces that, since the label may be in a certificate unknown here.
+   * Assigns or removes (null) the labels that are named, and no others. A statement tells all members, whatever this node believes the
+   * member has, since it may hold a certificate that is unknown here. The new certificate is owed until the member is seen using it.
    *
    * @throws {AgentError} as `issue` does; `not-allowed` if this node may only add labels
    */
   relabel(
     membership: Membership,
     member: Pick<Member, 'key' | 'name'> & { readonly chain?: Chain },
-    labels: Readonly<Record<string, string>>,
-    { isRemoval = false } = {},
+    changes: LabelChanges,
   ): Chain {
     const { key, name } = member
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
-    const held = this.#held(membership, key, member.chain)
-    const isStated = membership.revocations.labelsOf(key) !== undefined
-    const isAddition = !isRemoval && !isStated && held.every((one) => hasLabels(labels, one.labels))
-    const by = isAddition ? undefined : membership.labeller(labels)
-    if (!isAddition && by === undefined)
+    const held = this.#sources(membership, key, member.chain)
+    const certified = held[0]?.labels ?? {}
+    checkLabels(assignedBy({ ...membership.labelsOf({ key, labels: certified }), ...changes }))
+    const labels = assignedBy({ ...remaining(membership, key, certified), ...changes })
+    const by = membership.labeller(assignedBy(changes))
+    const isAddition = () =>
+      !Object.values(changes).includes(null) &&
+      hasLabels(remaining(membership, key, labels), labels) &&
+      held.every((one) => hasLabels(labels, remaining(membership, key, one.labels)))
+    if (by === undefined && !isAddition())
       throw new AgentError(
         'not-allowed',
         `this node is not allowed to change or remove labels in "${membership.name}"`,
@@ -212,7 +220,7 @@ export class Issuer {
         },
       )
     return this.#issue(membership, { subject: key, name, labels, lifetimeMs }, held, {
-      statedBy: by,
+      stated: by && { changes, by },
       replaces: member.chain,
       isOwed: true,
     })
@@ -408,24 +416,29 @@ export class Issuer {
     })
   }
 
-  /** `statedBy` also signs the labels as a statement. Without one, they apply only if the member gives up `replaces` for the result. */
+  /** `stated` is also signed as a statement. Without one, the labels apply only if the member gives up `replaces` for the result. */
   #issue(
     membership: Membership,
     wanted: Wanted,
     held: readonly Held[],
     {
-      statedBy,
+      stated,
       replaces,
       isOwed = false,
-    }: { statedBy?: Issuing | undefined; replaces?: Chain | undefined; isOwed?: boolean } = {},
+    }: { stated?: Stated | undefined; replaces?: Chain | undefined; isOwed?: boolean } = {},
   ): Chain {
     way(membership, 'issue')
-    const { subject: key, name, labels, lifetimeMs } = wanted
+    const { subject: key, name, lifetimeMs } = wanted
     const chain = this.#certify(membership, wanted, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
-    if (statedBy !== undefined) {
-      const issued = this.#dateAfter(membership.revocations.labelsOf(key)?.issued ?? 0, statedBy.delegation?.notAfter)
-      this.#revoke(membership, { key, scope: 'labels', labels: { ...labels }, issued }, statedBy)
+    if (stated !== undefined && Object.keys(stated.changes).length > 0) {
+      const { changes, by } = stated
+      const replaced = membership.revocations
+        .statedFor(key)
+        .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
+      const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
+      const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
+      this.#revoke(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued }, by)
     } else if (replaces !== undefined && isCutShort(chain, replaces, this.#now()))
       throw new AgentError(
         'not-allowed',

@@ -11,6 +11,7 @@ import { fromHex, hexOf } from '../../protocols/hex.ts'
 import {
   type Chain,
   type Delegation,
+  decodeChain,
   excessIn,
   judgeChain,
   type Member,
@@ -115,6 +116,7 @@ export class Membership {
       if (other === undefined || comparePolicies(policy, other) > 0) this.#policies.set(slot, policy)
     })
     this.#policy = this.#newestPolicy()
+    this.#fallBack()
   }
 
   /** Known to all current and former members. */
@@ -246,6 +248,7 @@ export class Membership {
     this.#noteEnd(revocation)
     this.#options.rows.putStatement(this.id, { kind: 'revocation', key, bytes }, isOwn)
     this.#stored.set(key, delegatedAt(revocation))
+    this.#fallBack()
     this.#notify('revocations')
     this.#settlePolicy()
     return true
@@ -303,6 +306,10 @@ export class Membership {
       throw new WireError(verdict.fault === 'bad-signature' ? 'bad-signature' : 'refused', verdict.why)
     if (sameBytes(chain.bytes, this.#chain.bytes)) return false
     if (chain.statement.issued <= this.#chain.statement.issued && this.fault() === undefined) return false
+    const { issuer, renews } = this.#chain.statement
+    // For #fallBack. One per issuer, so the root's delegations limit their number.
+    if (renews === undefined && this.fault() === undefined)
+      rows.putStatement(this.id, { kind: 'certificate', key: hexOf(issuer), bytes: this.#chain.bytes }, true)
     rows.setChain(this.id, chain.bytes)
     this.#chain = chain
     this.#notify('certificate')
@@ -335,6 +342,19 @@ export class Membership {
 
   [inspect.custom](): string {
     return `Membership(${this.name} ${this.id.slice(0, 8)})`
+  }
+
+  /** Returns to the newest valid certificate if the current one has ended with a delegate, which may only have labelled or renewed this node. */
+  #fallBack(): void {
+    const { network, revocations } = this
+    const subject = this.#options.key.publicKey
+    if (revocations.faultOf({ key: subject, chain: this.#chain }) !== 'issuer-revoked') return
+    const earlier: Chain[] = []
+    this.#load('certificate', (bytes) => earlier.push(decodeChain(bytes)))
+    const chain = earlier
+      .sort((a, b) => b.statement.issued - a.statement.issued)
+      .find((one) => 'member' in judgeChain(one, { network, subject, now: this.#options.now(), revocations }))
+    if (chain !== undefined) this.takeChain(chain)
   }
 
   #noteEnd({ statement, delegation }: Revocation): void {

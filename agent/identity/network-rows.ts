@@ -34,7 +34,8 @@ export type NetworkRow = {
   readonly rootExportedMs: number | undefined
 }
 
-export type StatementKind = 'revocation' | 'policy' | 'delegation'
+/** `certificate` is an earlier one of this node. */
+export type StatementKind = 'revocation' | 'policy' | 'delegation' | 'certificate'
 type StatementRow = { readonly kind: StatementKind; readonly key: string; readonly bytes: Uint8Array }
 
 export class NetworkRows {

@@ -174,14 +174,23 @@ export class MemberRequests {
     const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
     const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
     for (const bytes of shown.values()) membership.takeDelegation(bytes)
+    const limits = { ...(names && { names }), ...(labels && { labels }) }
+    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
+    const isUndone = ({ key, chain }: Known) =>
+      sameBytes(key, member.key) &&
+      this.#isOwn(membership, key) &&
+      !issuer.gave(membership, key, chain.statement) &&
+      excessIn(chain.statement, limits) !== undefined
+    const stay = letIn.filter((one) => !isUndone(one))
     const delegation = issuer.delegate(membership, member.key, {
       may,
-      ...(names && { names }),
-      ...(labels && { labels }),
+      ...limits,
       notAfter: Date.now() + days * DAY_MS,
-      keeps: letIn.map(({ chain }) => chain),
+      keeps: stay.map(({ chain }) => chain),
     })
-    const beyond = letIn.filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, delegation))
+    const beyond = stay
+      .map(asCertified)
+      .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, delegation))
     const peerId = peerIdOf(member.key)
     audit.append({
       event: 'issuer.delegated',
@@ -276,7 +285,8 @@ export class MemberRequests {
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       own: sameBytes(key, membership.self.key),
       outWith: letIn
-        .filter((one) => !kept.includes(one) && !sameBytes(one.key, key))
+        .filter((one) => !kept.includes(one))
+        .map(asCertified)
         .map((one) => ({ ...namedView(one), sharesName: !this.#isMeant(membership, one) })),
     }
   }
@@ -291,15 +301,17 @@ export class MemberRequests {
     const { policy, revocations } = membership
     const certified = this.#views.certifiedBy(membership, key)
     const before = certified.map((member) => ({ member, labels: { ...membership.labelsOf(member) } }))
-    const letIn = this.#onlyBy(membership, key)
     const issues =
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
     const kept =
       request.keep === undefined
-        ? keptBefore(membership, key, letIn)
-        : this.#kept(membership, letIn, request.keep, name ?? peerId)
-    const out = new Set(letIn.filter((member) => !kept.includes(member)).map((member) => hexOf(member.key)))
-    const stay = certified.filter((member) => !out.has(hexOf(member.key)))
+        ? keptBefore(membership, key, certified)
+        : this.#kept(membership, key, request.keep, name ?? peerId)
+    // The certificate is what gets exempted, so its claims count, not those that are displayed.
+    const stay = certified.filter(
+      (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
+    )
+    const letIn = this.#onlyBy(membership, key)
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
     issuer.revoke(membership, {
       key,
@@ -311,7 +323,7 @@ export class MemberRequests {
     })
     const cut = gate.recheck()
     const alsoOut = before.filter(
-      ({ member }) => revocations.faultOf(member) !== undefined && !sameBytes(member.key, key),
+      ({ member }) => revocations.faultOf(member) !== undefined && letIn.some((one) => sameBytes(one.key, member.key)),
     )
     const named = issuer.names.byKey(membership.id)
     const revoked = request.issuer ? [] : revocations.by(key).filter(({ statement }) => statement.scope === 'member')
@@ -344,17 +356,12 @@ export class MemberRequests {
     const { issuer, audit } = this.#parts
     const membership = this.#parts.networks.meant(request.network)
     const member = this.#views.member(membership, reference)
-    const known = issuer.known(membership, member.key)?.labels ?? membership.labelsOf(member)
-    const labels = Object.fromEntries(
-      Object.entries({ ...known, ...request.labels }).filter((pair): pair is [string, string] => pair[1] !== null),
-    )
-    const chain = issuer.relabel(membership, member, labels, {
-      isRemoval: Object.values(request.labels).includes(null),
-    })
-    const delivered = await this.#handOver(membership, chain)
     const { name, key } = member
+    const stated = membership.revocations.labelsOf(key)
+    const chain = issuer.relabel(membership, member, request.labels)
+    const labels = { ...membership.labelsOf({ key, labels: chain.statement.labels }) }
     // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
-    if (membership.revocations.labelsOf(key) === undefined)
+    if (membership.revocations.labelsOf(key) === stated)
       audit.append({
         event: 'member.labelled',
         network: membership.name,
@@ -362,6 +369,7 @@ export class MemberRequests {
         name,
         labels: labelsText(labels),
       })
+    const delivered = await this.#handOver(membership, chain)
     return { member: { ...this.#views.memberView(membership, member), labels }, delivered }
   }
 
@@ -467,21 +475,34 @@ export class MemberRequests {
       .map((one) => ({ ...one, current: issuer.known(membership, one.key)?.name ?? peerIdOf(one.key) }))
   }
 
-  /** Members whose name and labels came from this issuer alone, unlike those that this node admitted and the issuer only renewed. */
+  /** Other members that depend on this issuer. One that this node admitted does not: it returns to this node's certificate. */
   #onlyBy(membership: Membership, key: Uint8Array): Known[] {
-    const { issuer } = this.#parts
-    return this.#views.certifiedBy(membership, key).filter((member) => !issuer.gave(membership, member.key, member))
+    return this.#views
+      .certifiedBy(membership, key)
+      .filter((member) => !sameBytes(member.key, key) && !this.#isOwn(membership, member.key))
   }
 
-  /** Selects which of the members that an issuer admitted are to stay. @throws {AgentError} `not-found`, `usage` */
-  #kept(membership: Membership, letIn: readonly Known[], references: readonly string[], issuer: string): Known[] {
-    if (references.includes('*')) return [...letIn]
-    return references.map((reference) => {
-      const { key } = this.#views.member(membership, reference)
-      const found = letIn.find((one) => sameBytes(one.key, key))
-      if (found !== undefined) return found
+  /** Whether the key has a valid certificate from this node that depends on no other issuer. */
+  #isOwn(membership: Membership, key: Uint8Array): boolean {
+    return this.#parts.issuer.gave(membership, key, { labels: {} })
+  }
+
+  /** Selects the members whose certificates from an issuer are to stay. @throws {AgentError} `not-found`, `usage` */
+  #kept(membership: Membership, key: Uint8Array, references: readonly string[], issuer: string): Known[] {
+    const certified = this.#views.certifiedBy(membership, key)
+    const select = (reference: string) => {
+      const member = this.#views.member(membership, reference)
+      if (certified.some((one) => sameBytes(one.key, member.key))) return member
       throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
-    })
+    }
+    const kept = references.includes('*') ? this.#onlyBy(membership, key) : references.map(select)
+    const renamed = kept.find((one) => one.name !== asCertified(one).name && !references.includes(peerIdOf(one.key)))
+    if (renamed === undefined) return kept
+    throw new AgentError(
+      'usage',
+      `${renamed.name} uses a certificate from ${issuer} with the name ${asCertified(renamed).name}, which would stay valid`,
+      { next: `Leave it out of --keep, or keep that certificate by adding the peer id: ${peerIdOf(renamed.key)}.` },
+    )
   }
 
   /** Whether the member's name means it, and nobody else. */
@@ -521,6 +542,11 @@ export class MemberRequests {
   #closed({ id }: Membership): ClosedNetwork | undefined {
     return this.#parts.running.getClosed(id)
   }
+}
+
+/** A member under the name in its certificate. After a rename, it is displayed under another. */
+function asCertified(member: Known): Known {
+  return { ...member, name: member.chain.statement.name }
 }
 
 function namedView({ key, name }: Pick<Known, 'key' | 'name'>): { peerId: string; name: string } {

@@ -2,6 +2,7 @@
 import { join } from 'node:path'
 import type { Admission } from '../../protocols/hello/hello.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import type { LabelChanges, Labels } from '../../protocols/membership/labels.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import type { RevocationFields } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
@@ -174,12 +175,12 @@ export class AdmissionControl implements Disposable {
       this.audit.append({ event: 'policy.changed', network, version, by: signerName(issuer) })
     }
     if (what !== 'revocations') return
-    for (const { key, scope, reason, issuer, labels } of this.#noteNew(membership.revocations)) {
+    for (const { key, scope, reason, issuer, labels, ends } of this.#noteNew(membership.revocations)) {
       const peerId = peerIdOf(key)
       const name = this.#memberName(membership, key)
       const by = signerName(issuer)
       if (labels !== undefined)
-        this.audit.append({ event: 'member.labelled', network, peerId, name, by, labels: labelsText(labels) })
+        this.audit.append({ event: 'member.labelled', network, peerId, name, by, labels: labelsText(labels, ends) })
       else if (scope !== 'certificates') {
         const event = scope === 'issuer' ? 'issuer.revoked' : 'member.revoked'
         this.audit.append({ event, network, peerId, name, by, why: reason })
@@ -212,8 +213,9 @@ export class AdmissionControl implements Disposable {
 }
 
 /** For the audit log. */
-export function labelsText(labels: Readonly<Record<string, string>>): string {
-  return Object.entries(labels)
-    .map(([key, value]) => `${key}=${value}`)
+export function labelsText(labels: Labels, ends: LabelChanges = {}): string {
+  return Object.entries(ends)
+    .map(([key, spared]) => (spared === null ? `no ${key}` : `no ${key} but ${spared}`))
+    .concat(Object.entries(labels).map(([key, value]) => `${key}=${value}`))
     .join(', ')
 }

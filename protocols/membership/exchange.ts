@@ -34,6 +34,7 @@ const PAGE_BYTES_MAX = 512 * 1024
 const REVOCATION = 'revocation'
 const EXTENDED_REVOCATION = 'extended-revocation'
 const CERTIFICATES_REVOCATION = 'certificates-revocation'
+const LABEL_CHANGE = 'label-change'
 
 /** Identifies a node's current policy. Early versions order by `version` and omit `issued`. */
 export type PolicyPosition = { version: number; issued?: number | undefined; id: Uint8Array }
@@ -216,7 +217,8 @@ function found(holdings: StatementHoldings, id: Uint8Array): Stated {
 }
 
 /** A revocation's kind on the wire. */
-export function kindOf({ scope, issuedAfter, delegatedBefore, keeps }: RevocationFields): string {
+export function kindOf({ scope, issuedAfter, delegatedBefore, keeps, ends }: RevocationFields): string {
+  if (ends !== undefined) return LABEL_CHANGE
   if (scope === 'certificates') return CERTIFICATES_REVOCATION
   const isPlain =
     scope !== 'labels' &&
@@ -227,7 +229,7 @@ export function kindOf({ scope, issuedAfter, delegatedBefore, keeps }: Revocatio
 }
 
 export function isRevocation(kind: string): boolean {
-  return kind === REVOCATION || kind === EXTENDED_REVOCATION || kind === CERTIFICATES_REVOCATION
+  return [REVOCATION, EXTENDED_REVOCATION, CERTIFICATES_REVOCATION, LABEL_CHANGE].includes(kind)
 }
 
 /** Cuts a list of statements into offers that fit a frame. */

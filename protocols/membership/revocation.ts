@@ -18,6 +18,7 @@ import {
   type Renewed,
   type Signed,
 } from './certificate.ts'
+import { ENDS_MAX, type Labels, mergeLabels } from './labels.ts'
 import {
   bytes32,
   encodeStatement,
@@ -69,8 +70,10 @@ const revocationFields = z
         'not ids',
       )
       .optional(),
-    /** Overrides the labels in its certificates. */
+    /** The labels that it is given, in place of their other values. */
     labels: labelMap(isLabelValue).optional(),
+    /** The other labels that end, each with the value that is spared, if any. If absent, all others end. */
+    ends: labelMap((value) => value === null || isLabelValue(value), ENDS_MAX).optional(),
     /** For people; printable. */
     reason: z
       .string()
@@ -80,6 +83,7 @@ const revocationFields = z
     issuer: bytes32,
   })
   .refine(({ scope, labels }) => (scope === 'labels') === (labels !== undefined), 'labels go with the scope labels')
+  .refine(({ scope, ends }) => scope === 'labels' || ends === undefined, 'ends go with the scope labels')
   .refine((fields) => fields.scope !== 'labels' || !hasExemptions(fields), 'exemptions are for what a key signed')
   .refine(
     ({ scope, issuedAfter, delegatedBefore }) =>
@@ -157,8 +161,8 @@ export class Revocations {
   readonly #standing = new Map<string, Standing>()
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
-  /** Caches those in force until the next addition, since every policy decision reads them. */
-  readonly #labels = new Map<string, Revocation[]>()
+  /** Caches their effect until the next addition, or until a delegation ends, since every policy decision reads it. */
+  readonly #labels = new Map<string, { apply: (certified: Labels) => Labels; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
   readonly #perDelegate = new Map<string, number>()
@@ -307,26 +311,26 @@ export class Revocations {
    * and not once another delegate has revoked its issuer. Backdating cannot be detected, so neither date may bring a label back.
    */
   labelsNow(key: Uint8Array, certified: Labels, now: number): Labels {
-    const limits: Labels[] = []
-    for (const one of this.statedFor(key)) {
-      const { labels = {} } = one.statement
-      const isGranting = one.delegation === undefined || (now < one.delegation.notAfter && !this.#endOf(one))
-      if (isGranting) return intersect(labels, limits)
-      limits.push(labels)
-    }
-    return intersect(certified, limits)
+    const name = hexOf(key)
+    if (!this.#ofLabels.has(name)) return certified
+    const known = this.#labels.get(name)
+    if (known !== undefined && known.from <= now && now < known.until) return known.apply(certified)
+    let until = Number.POSITIVE_INFINITY
+    const apply = mergeLabels(
+      this.statedFor(key).map((one) => {
+        const { statement, delegation } = one
+        const isGranting = delegation === undefined || (now < delegation.notAfter && !this.#endOf(one))
+        if (isGranting) until = Math.min(until, delegation?.notAfter ?? until)
+        return { labels: statement.labels ?? {}, ends: statement.ends, isGranting }
+      }),
+    )
+    this.#labels.set(name, { apply, from: now, until })
+    return apply(certified)
   }
 
   /** The statements of labels for the key that are not void, newest first. */
   statedFor(key: Uint8Array): readonly Revocation[] {
-    const name = hexOf(key)
-    const stated = this.#ofLabels.get(name)
-    if (stated === undefined) return []
-    const known = this.#labels.get(name)
-    if (known !== undefined) return known
-    const holding = stated.filter((one) => !this.isVoid(one))
-    this.#labels.set(name, holding)
-    return holding
+    return this.#ofLabels.get(hexOf(key))?.filter((one) => !this.isVoid(one)) ?? []
   }
 
   /**
@@ -390,16 +394,6 @@ export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): bo
 /** Ranks the copies of one revocation. The root's needs no delegation. */
 export function delegatedAt({ delegation }: Revocation): number {
   return delegation?.issued ?? Number.POSITIVE_INFINITY
-}
-
-type Labels = Readonly<Record<string, string>>
-
-/** The labels that also appear in every limit. */
-function intersect(labels: Labels, limits: readonly Labels[]): Labels {
-  if (limits.length === 0) return labels
-  const isAllowed = ([key, value]: [string, string]) =>
-    limits.every((limit) => Object.hasOwn(limit, key) && limit[key] === value)
-  return Object.fromEntries(Object.entries(labels).filter(isAllowed))
 }
 
 function signedOf({ issuer, issued, delegated }: Renewed, id: Uint8Array): Signed {

@@ -33,14 +33,12 @@ export const memberName = z.string().regex(NAME_PATTERN, 'not a name')
 /**
  * A map of labels whose values pass. (z.record leaves out a key that is called __proto__, so what was signed would not be what is read.)
  */
-export function labelMap<T>(isValue: (value: unknown) => value is T): ZodType<Record<string, T>> {
+export function labelMap<T>(isValue: (value: unknown) => value is T, max = LABELS_MAX): ZodType<Record<string, T>> {
   return z.custom<Record<string, T>>((map) => {
     if (typeof map !== 'object' || map === null || Array.isArray(map) || map instanceof Uint8Array) return false
     const entries = Object.entries(map)
-    return (
-      entries.length <= LABELS_MAX && entries.every(([key, value]) => LABEL_KEY_PATTERN.test(key) && isValue(value))
-    )
-  }, `not a map of at most ${LABELS_MAX} labels`)
+    return entries.length <= max && entries.every(([key, value]) => LABEL_KEY_PATTERN.test(key) && isValue(value))
+  }, `not a map of at most ${max} labels`)
 }
 
 export function isLabelValue(value: unknown): value is string {

@@ -11,8 +11,17 @@ import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import { readKeyFile } from '../../agent/identity/key-file.ts'
-import { ephemeralNodeKey } from '../../agent/identity/node-key.ts'
-import type { AuditEntry, InvitationList, MemberList, NetworkDetail, PolicyView } from '../../agent/members/api.ts'
+import { ephemeralNodeKey, loadNodeKey } from '../../agent/identity/node-key.ts'
+import type {
+  AuditEntry,
+  InvitationList,
+  LabelResult,
+  MemberList,
+  MemberView,
+  NetworkDetail,
+  PolicyView,
+  RevokeResult,
+} from '../../agent/members/api.ts'
 import { blobOf } from '../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { type Chain, decodeChain, issueCertificate, issueDelegation } from '../../protocols/membership/certificate.ts'
@@ -267,6 +276,42 @@ describe('in a network of five', () => {
     await first.ended
     expectInTime('issued before', await cutOff(right(), early.peerId, 'member.revoked', peerId))
     await expectOut(early, [root, right()])
+  })
+
+  it('of a delegate leaves the members that the root invited, without the labels and names that it gave them', async () => {
+    const laptop = await join(root, 'laptop')
+    const member = (await laptop.status()).peerId
+    await root.client.post('networks/home/delegate', { member, may: ['issue'], days: 30 })
+    await until(async () => (await detail(laptop)).issues, { what: 'it has its delegation', ms: SOON_MS_MAX })
+    const { peerId } = await right().status()
+    const label = () => laptop.json<LabelResult>('member', 'label', peerId, 'room=den').catch(() => undefined)
+    await until(async () => (await label())?.delivered, { what: 'a member has the label', ms: SOON_MS_MAX })
+    const seen = () => root.client.get<MemberView>(`members/${peerId}`)
+    await until(async () => (await seen()).labels.room === 'den', { what: 'the root knows that', ms: SOON_MS_MAX })
+
+    // The root displays its own name for an accomplice that presents the delegate's.
+    const accomplice = await newcomer(root, stack)
+    const first = accomplice.credentials[0] ?? never()
+    const { chain: given } = (await newcomer(laptop, stack)).credentials[0] ?? never()
+    const issued = Date.now()
+    const fields = { network: first.network, subject: accomplice.key.publicKey, name: 'boss', labels: {} }
+    const times = { issued, notBefore: issued, notAfter: issued + DAY_MS }
+    const chain = issueCertificate(
+      { ...fields, ...times },
+      loadNodeKey(path(laptop.state, 'node.key')),
+      given.delegation,
+    )
+    accomplice.credentials[0] = { ...first, chain }
+    await accomplice.sayAgain(await root.address())
+    await root.json('member', 'rename', accomplice.peerId, 'kiosk')
+    expect((await root.run('member', 'revoke', member, '--keep', 'kiosk', '--yes')).stderr).toContain('the name boss')
+
+    const { alsoOut } = await root.json<RevokeResult>('member', 'revoke', member, '--yes')
+    expect(alsoOut.map((one) => one.peerId)).not.toContain(peerId)
+    await until(async () => (await seen()).state === 'here', { what: 'the member is back', ms: SOON_MS_MAX })
+    expect((await detail(right())).member).toMatchObject({ state: 'member' })
+    expect((await seen()).labels).toEqual({ role: 'staff' })
+    await expectOut(accomplice, [root])
   })
 
   it('by a delegate covers what the other delegate gave, except for the members that are kept', async () => {

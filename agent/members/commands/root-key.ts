@@ -210,7 +210,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       if (first === undefined) return
       const names = made.beyond.map(({ name }) => printable(name)).join(', ')
       terminal.print(
-        `  Members it had already let in stay: ${names}.`,
+        `  Members that already have a certificate from it stay: ${names}.`,
         `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(made.network)}`,
       )
     },

@@ -105,7 +105,7 @@ function act({ root, delegates, nodes, people, isValid }: ReturnType<typeof make
     )
   } else if (action === 'label' && shown) {
     const member = { key, name: shown.statement.name, chain: shown }
-    receive(issuer.relabel(net, member, labels, { isRemoval: pick < 4 }), ...pairs(labels))
+    receive(issuer.relabel(net, member, { ...(pick < 4 && { role: null, zone: null }), ...labels }), ...pairs(labels))
   } else if (action === 'rename' && shown) receive(issuer.rename(net, { key, chain: shown }, wished), `name:${wished}`)
   else if (action === 'renew' && shown) {
     const chain = issuer.renew(net, key, shown)

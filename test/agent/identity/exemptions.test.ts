@@ -1,7 +1,9 @@
 /** What the root keeps, and what it signs, when it ends a delegate that has prepared for that. */
 import { describe, expect, it } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
+import { ENDS_MAX } from '../../../protocols/membership/labels.ts'
 import { issueRevocation, type RevocationFields } from '../../../protocols/membership/revocation.ts'
+import { LABELS_MAX } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, makeFounder, NOW } from './homes.ts'
 
@@ -50,6 +52,16 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     gate.say({ key, scope: 'labels', labels: { ...ADMIN, x: 'y' }, issued: clock.at })
     ends[how]([expired])
     expect(net.labelsOf({ key, labels: {} })).toEqual({})
+  })
+
+  it('leaves no label behind by naming more than a member can have, or the root can end one by one', () => {
+    const { net, join, gate, ends } = makeNetwork()
+    const key = join('web', { zone: 'a' })
+    for (let nth = 0; nth <= ENDS_MAX; nth++)
+      gate.say({ key, scope: 'labels', labels: { [`l${nth}`]: 'x' }, ends: {}, issued: NOW })
+    expect(Object.keys(net.labelsOf({ key, labels: { zone: 'a' } }))).toHaveLength(LABELS_MAX)
+    ends[how]()
+    expect(net.labelsOf({ key, labels: { zone: 'a', l0: 'x' } })).toEqual({ zone: 'a' })
   })
 
   it('does not choose the date or the words of what the root signs', () => {

@@ -125,7 +125,7 @@ describe('an invitation', () => {
     const token = invite(founder, { labels: { role: 'admin' } })
     const key = makeKey().publicKey
     const { name } = given(invitations.redeem(idOf(token), key))
-    issuer.relabel(net, { key, name }, {})
+    issuer.relabel(net, { key, name }, { role: null })
     expect(given(invitations.redeem(idOf(token), key)).labels).toEqual({})
   })
 

@@ -438,7 +438,7 @@ describe('a delegate', () => {
     }
     const subjects = [label('admin'), label('ci')]
     for (const { bytes } of net.revocations.list()) home.takeRevocation(bytes)
-    const stated = () => subjects.map((one) => home.revocations.labelsOf(one)?.labels)
+    const stated = () => subjects.map((key) => home.labelsOf({ key, labels: { role: 'web' } }))
     expect(stated()).toEqual([{ role: 'admin' }, { role: 'ci' }])
     const wish = { may: ['issue', 'revoke'] as const, labels: { role: ['ci'] }, notAfter: NOW + 30 * DAY }
     founder.issuer.delegate(home, key.publicKey, wish)
@@ -466,9 +466,9 @@ describe('a delegate', () => {
       const member = { key: makeKey().publicKey, name: 'web' }
       issuer.issue(net, { subject: member.key, name: 'web', labels: { role: 'admin' } })
       expect(issuer.relabel(net, member, { role: 'admin', zone: 'a' }).statement.labels.zone).toBe('a')
-      const take = () => issuer.relabel(net, member, {})
+      const take = () => issuer.relabel(net, member, { role: null })
       if (may.length === 1) expect(take).toThrow(/not allowed to change or remove labels/)
-      else expect(take().statement.labels).toEqual({})
+      else expect(take().statement.labels).toEqual({ zone: 'a' })
     }
   })
 
@@ -479,7 +479,7 @@ describe('a delegate', () => {
     const policy = issuer.setPolicy(net, [{ from: 'label:role=admin', to: '*', allow: ['api:admin'] }])
     for (const role of ['guest', 'admin']) issuer.relabel(net, { key: friend, name: 'friend' }, { role })
     issuer.issue(net, { subject: web, name: 'web', labels: { role: 'admin' } })
-    issuer.relabel(net, { key: web, name: 'web' }, {})
+    issuer.relabel(net, { key: web, name: 'web' }, { role: null })
     founder.clock.at = NOW + 29 * DAY
     for (const { bytes } of net.revocations.list()) founder.net.takeRevocation(bytes)
     expect(founder.net.takePolicy(policy.bytes)).toBe(true)
@@ -502,7 +502,7 @@ describe('a delegate', () => {
     const first = founder.issuer.issue(founder.net, { subject, name: 'web', labels: { role: 'admin' } })
     const before = issuer.renew(net, subject, first) as Chain
     expect(before.statement.labels).toEqual({ role: 'admin' })
-    founder.issuer.relabel(founder.net, { key: subject, name: 'web' }, {})
+    founder.issuer.relabel(founder.net, { key: subject, name: 'web' }, { role: null })
     for (const { bytes } of founder.net.revocations.list()) net.takeRevocation(bytes)
     for (const shown of [first, before]) expect(chainOf(issuer.renew(net, subject, shown)).labels).toEqual({})
     // The certificate that says otherwise is good, and its labels count for nobody.
@@ -580,7 +580,7 @@ describe('what is learned', () => {
     const guest = makeHome({ clock: founder.clock })
     const net: Membership = letIn(founder, guest, { name: 'web', labels: { zone: 'a' } })
     const first = net.chain
-    const second = founder.issuer.relabel(founder.net, net.self, {})
+    const second = founder.issuer.relabel(founder.net, net.self, { zone: null })
     expect(net.takeChain(second)).toBe(true)
     expect(net.takeChain(second)).toBe(false)
     expect(net.takeChain(first)).toBe(false)

@@ -100,7 +100,7 @@ describe('a label in an older certificate', () => {
   it('ends on removal, even if this node has never seen it', () => {
     const { root, gate, member, isAdmin } = makeNetwork(['issue'])
     const hidden = gate.issuer.relabel(gate.net, member, ADMIN)
-    root.issuer.relabel(root.net, member, {}, { isRemoval: true })
+    root.issuer.relabel(root.net, member, { role: null })
     expect(isAdmin(hidden)).toBe(false)
   })
 
@@ -108,7 +108,7 @@ describe('a label in an older certificate', () => {
     const { root, gate, member, first, sync, isAdmin } = makeNetwork(['issue', 'revoke'], ADMIN)
     const backdate = () => {
       root.clock.at = NOW + 29 * DAY
-      gate.issuer.relabel(gate.net, member, {}, { isRemoval: true })
+      gate.issuer.relabel(gate.net, member, { role: null })
       root.clock.at = NOW + 31 * DAY
       sync()
     }
@@ -122,8 +122,8 @@ describe('a label in an older certificate', () => {
 
 describe('a label in an expired certificate', () => {
   it.each(['renew', 'redeem'] as const)('is not copied by a call to %s', (way) => {
-    const { root, key, isAdmin, [way]: again } = makeNetwork(['issue'])
-    root.issuer.issue(root.net, { subject: key, name: 'web', labels: ADMIN, lifetimeMs: DAY })
+    const { root, gate, key, record, isAdmin, [way]: again } = makeNetwork(['issue'])
+    record.chain = gate.issuer.issue(gate.net, { subject: key, name: 'web', labels: ADMIN, lifetimeMs: DAY })
     root.clock.at += 2 * DAY
     expect(isAdmin(again())).toBe(false)
   })
@@ -137,6 +137,22 @@ describe('a label in an expired certificate', () => {
     expect(isAdmin(renewed)).toBe(true)
     revokeGate()
     expect(isAdmin(renewed)).toBe(false)
+  })
+})
+
+describe.each([[['issue']], [['issue', 'revoke']]] as Right[][][])('a label from a delegate that may %j', (may) => {
+  it('is all that a member loses when the delegate is revoked', () => {
+    const { root, gate, sync, revokeGate } = makeNetwork(may)
+    const home = makeHome({ clock: root.clock })
+    const tv = letIn(root, home, { name: 'tv', labels: { zone: 'a' } })
+    for (const labels of [{ room: 'den' }, { size: 'big' }])
+      tv.takeChain(gate.issuer.relabel(gate.net, tv.self, labels))
+    expect(tv.self.labels).toEqual({ room: 'den', size: 'big', zone: 'a' })
+    sync()
+    revokeGate()
+    const again = home.restart().networks.find('lab')
+    for (const { bytes } of root.net.revocations.list()) again.takeRevocation(bytes)
+    expect([again.fault(), again.self.labels]).toEqual([undefined, { zone: 'a' }])
   })
 })
 
@@ -162,7 +178,7 @@ describe("a delegate's label change", () => {
 
   it('is reported once when it expires, like its policy, so that open tunnels are checked again', () => {
     const { root, gate, member, sync } = makeNetwork(['issue', 'revoke', 'policy'])
-    gate.issuer.relabel(gate.net, member, ADMIN, { isRemoval: true })
+    gate.issuer.relabel(gate.net, member, ADMIN)
     sync()
     root.net.takePolicy(gate.issuer.setPolicy(gate.net, []).bytes)
     const heard: string[] = []

@@ -138,6 +138,9 @@ describe('admission control', () => {
     const { admission, audited } = await start()
     const home = admission.networks.create('home', { memberName: 'founder' })
     home.takeChain(admission.issuer.relabel(home, home.self, { zone: 'a' }))
-    expect(await audited()).toMatchObject([{ event: 'certificate.renewed', network: 'home', name: 'founder' }])
+    expect(await audited()).toMatchObject([
+      { event: 'member.labelled', labels: 'zone=a' },
+      { event: 'certificate.renewed', network: 'home', name: 'founder' },
+    ])
   })
 })

@@ -157,6 +157,7 @@ describe('statements are exchanged', () => {
     expect(plain.map((fields) => kindOf({ ...common, ...fields }))).toEqual(Array(3).fill('revocation'))
     expect(extended.map((fields) => kindOf({ ...common, ...fields }))).toEqual(Array(4).fill('extended-revocation'))
     expect(kindOf({ ...common, scope: 'certificates' })).toBe('certificates-revocation')
+    expect(kindOf({ ...common, scope: 'labels', labels: {}, ends: { role: null } })).toBe('label-change')
   })
 
   it('with the digests that the vectors say', () => {

@@ -1,0 +1,62 @@
+/**
+ * Merges the statements about a key's labels, one label at a time. See spec.md, "Labels".
+ *
+ * A statement says nothing about a label that it does not name, so neither it nor any certificate can undo a removal in passing.
+ */
+import { LABELS_MAX } from './words.ts'
+
+export type Labels = Readonly<Record<string, string>>
+/** For each label that is named, the only value that it may have, or null for none. */
+export type LabelChanges = Readonly<Record<string, string | null>>
+
+/** Labels in one statement's `ends`: enough for all that an issuer can know of one member. */
+export const ENDS_MAX = 128
+
+/** A statement that is not void. Without `ends`, it ends every label that it does not list. */
+type LabelStatement = {
+  readonly labels: Labels
+  readonly ends: LabelChanges | undefined
+  /** Whether its issuer can still give labels. It ends them regardless. */
+  readonly isGranting: boolean
+}
+
+/** Takes a key's statements, newest first. Returns the function from the labels in a certificate to those that count. */
+export function mergeLabels(statements: readonly LabelStatement[]): (certified: Labels) => Labels {
+  const named = new Set(statements.flatMap((one) => namedIn(one) ?? []))
+  /** Labels that no older statement or certificate can change. */
+  const settled = new Map<string, string | null>()
+  /** Labels that can have only this value, if something older gives it. */
+  const open = new Map<string, string>()
+  let areOthersEnded = false
+  const fits = (label: string, value: string) => (open.has(label) ? open.get(label) === value : !areOthersEnded)
+  for (const { labels, ends, isGranting } of statements) {
+    const ended = ends ?? Object.fromEntries(open.keys().map((label) => [label, null]))
+    for (const [label, value] of Object.entries({ ...ended, ...labels })) {
+      if (settled.has(label)) continue
+      // A statement of all labels may just repeat this one, unaware that it was removed.
+      const isGiven = isGranting && Object.hasOwn(labels, label) && (ends !== undefined || !named.has(label))
+      if (value === null || !fits(label, value)) settled.set(label, null)
+      else (isGiven ? settled : open).set(label, value)
+      if (settled.has(label)) open.delete(label)
+    }
+    areOthersEnded ||= ends === undefined
+  }
+  const given = [...settled].filter((pair): pair is [string, string] => pair[1] !== null).slice(0, LABELS_MAX)
+  return (certified) => {
+    const left = Object.entries(certified).filter(([label, value]) => !settled.has(label) && fits(label, value))
+    return Object.fromEntries([...given, ...left].slice(0, LABELS_MAX).sort(([a], [b]) => (a < b ? -1 : 1)))
+  }
+}
+
+/** The labels that a statement is about; undefined if it is about all. */
+export function namedIn(statement: {
+  labels?: Labels | undefined
+  ends?: LabelChanges | undefined
+}): string[] | undefined {
+  return statement.ends && Object.keys({ ...statement.ends, ...statement.labels })
+}
+
+/** The labels to which the changes give a value. */
+export function assignedBy(changes: LabelChanges): Labels {
+  return Object.fromEntries(Object.entries(changes).filter((pair): pair is [string, string] => pair[1] !== null))
+}
