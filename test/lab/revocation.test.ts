@@ -298,7 +298,7 @@ describe('in a network of five', () => {
     const times = { issued, notBefore: issued, notAfter: issued + DAY_MS }
     const chain = issueCertificate(
       { ...fields, ...times },
-      loadNodeKey(path(laptop.state, 'node.key')),
+      loadNodeKey(path(laptop.state, 'node.key')) ?? never(),
       given.delegation,
     )
     accomplice.credentials[0] = { ...first, chain }
