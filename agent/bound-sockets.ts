@@ -1,5 +1,6 @@
 /** Lists this machine's listening sockets and their owners from the Linux kernel's tables. On other systems the list is empty. */
 import { readdirSync, readFileSync, readlinkSync } from 'node:fs'
+import { isIPv4, isIPv6 } from 'node:net'
 import { AgentError, reasonOf } from './error.ts'
 
 /** Below /proc/self they can be read even where the rest of /proc is hidden. */
@@ -39,7 +40,7 @@ export function socketsOf(pid: number | 'self', protocol: Protocol): BoundSocket
   return sockets.filter(({ inode }) => links.includes(`socket:[${inode}]`))
 }
 
-/** Whether a socket is bound to exactly this loopback address and port. */
+/** Whether a socket is bound to exactly this address and port. */
 export function isBoundTo({ address, port }: BoundSocket, place: { host: string; port: number }): boolean {
   return port === place.port && address === addressInTable(place.host)
 }
@@ -56,11 +57,13 @@ export function acceptingOnLoopback(): BoundSocket[] {
   )
 }
 
-/** The sockets that keep others from binding this loopback address and port. */
+/** The sockets that keep others from binding this address and port. */
 export function socketsOn(protocol: Protocol, place: { host: string; port: number }): BoundSocket[] {
-  const isWide = (address: string) => ALL_PATTERN.test(address) && address.length >= addressInTable(place.host).length
+  const wanted = addressInTable(place.host)
+  const covers = (wide: string, other: string) => ALL_PATTERN.test(wide) && wide.length >= other.length
+  const overlaps = (address: string) => covers(address, wanted) || covers(wanted, address.replace(MAPPED_PATTERN, ''))
   return boundSockets(protocol).filter(
-    (socket) => isListenedOn(place, [socket]) || (socket.port === place.port && isWide(socket.address)),
+    (socket) => isListenedOn(place, [socket]) || (socket.port === place.port && overlaps(socket.address)),
   )
 }
 
@@ -89,7 +92,8 @@ export function listenError({ what, flag, host, port }: Wish, cause: unknown): A
   })
 }
 
-function readTable(name: string): string {
+/** One of the kernel's network tables. */
+export function readTable(name: string): string {
   try {
     return readFileSync(`/proc/self/net/${name}`, 'latin1')
   } catch {
@@ -98,11 +102,21 @@ function readTable(name: string): string {
   }
 }
 
-/** The tables print an address as 32-bit words in host byte order. */
+/** The tables print an address as 32-bit words in host byte order. Empty for a host name. */
 export function addressInTable(host: string): string {
-  if (host === '::1') return '00000000000000000000000001000000'
+  if (isIPv6(host)) return ipv6Bytes(host).swap32().toString('hex').toUpperCase()
+  if (host !== 'localhost' && !isIPv4(host)) return ''
   const bytes = (host === 'localhost' ? '127.0.0.1' : host).split('.').map(Number)
   return Buffer.from(bytes.reverse()).toString('hex').toUpperCase()
+}
+
+function ipv6Bytes(host: string): Buffer {
+  // The URL parser rewrites a dotted ending in hexadecimal.
+  const halves = new URL(`http://[${host.replace(/%.*/, '')}]`).hostname.slice(1, -1).split('::')
+  const [head = '', tail = ''] = halves.map((half) =>
+    half.replace(/(\w+):?/g, (_, group: string) => group.padStart(4, '0')),
+  )
+  return Buffer.from(head + tail.padStart(32 - head.length, '0'), 'hex')
 }
 
 export function userName(uid: number): string {

@@ -2,8 +2,17 @@
  * The agent's own ports, including forwards and the addresses of names, must never back a service. Tunnelled connections come from the agent's own
  * user, so a member with a grant for such a service could push images or use other services with this node's identity.
  */
-import { isIP, SocketAddress } from 'node:net'
+import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
+import { readTable } from '../bound-sockets.ts'
+
+/** In fib_trie: an IPv4 address, and below it a line for each of its routes. */
+const LEAF_PATTERN = /\|-- (\S+)\n((?: +\/.*\n)+)/g
+const LOCAL_PATTERN = /\/(\d+) \S+ LOCAL/g
+/** In ipv6_route: the destination, its prefix length, and six fields later the flags. */
+const ROUTE_PATTERN = /^(\w{32}) (\w\w)(?: \w+){6} (\w{8}) /gm
+/** RTF_LOCAL and RTF_ANYCAST. */
+const LOCAL_FLAGS = 0x8010_0000
 
 export type Place = { host: string; port: number; proto?: string | undefined }
 
@@ -33,5 +42,21 @@ export function ownPortReason({ host, port }: Place): string {
 
 function isThisMachine(host: string): boolean {
   if (host === '::1' || host.startsWith('127.')) return true
-  return Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === host))
+  return isIP(host) !== 0 && localAddresses().check(host, isIP(host) === 4 ? 'ipv4' : 'ipv6')
+}
+
+/** What the kernel delivers to this machine. networkInterfaces() alone omits devices without a carrier, and ranges (`ip route add local`). */
+function localAddresses(): BlockList {
+  const local = new BlockList()
+  // A UDP socket on all addresses also receives multicast.
+  local.addSubnet('224.0.0.0', 4)
+  local.addSubnet('ff00::', 8, 'ipv6')
+  for (const [, address = '', routes = ''] of readTable('fib_trie').matchAll(LEAF_PATTERN))
+    for (const [, bits] of routes.matchAll(LOCAL_PATTERN)) local.addSubnet(address, Number(bits))
+  for (const [, hex = '', bits, flags] of readTable('ipv6_route').matchAll(ROUTE_PATTERN))
+    if (Number(`0x${flags}`) & LOCAL_FLAGS) local.addSubnet(hex.replace(/.{4}\B/g, '$&:'), Number(`0x${bits}`), 'ipv6')
+  // Only Linux has those tables.
+  for (const { address, family } of Object.values(networkInterfaces()).flatMap((all) => all ?? []))
+    local.addAddress(address, family === 'IPv4' ? 'ipv4' : 'ipv6')
+  return local
 }
