@@ -7,6 +7,9 @@
  * the application from starting. A local web app gets a second address for port 80; clients try it when the first refuses them. While
  * the app listens on 127.0.0.1 alone, the agent holds the app's port at the second address too, since any user could take it there.
  *
+ * Programs cache addresses, so a listener whose offer is withdrawn or moves stays and refuses connections: any user could take its place otherwise.
+ * It gives way only to an application on this machine that offers the name on that port.
+ *
  * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed instance gets a separate address,
  * where the agent listens on LISTED_PORT only.
  *
@@ -64,6 +67,10 @@ type Entry = {
   readonly target: Target
   readonly address: string
   listeners: Map<string, Listener>
+  /** The keys of the listeners that only refuse, and when each was last needed. */
+  readonly refusing: Map<string, number>
+  /** Whether the name has led to another machine, so that programs were given this address for all ports. */
+  wasRemote?: boolean
   faults: Fault[]
   /** The running attempt to bind the ports that failed. All lookups share it, so that a burst cannot fill the queue. */
   retry?: Promise<void> | undefined
@@ -71,7 +78,7 @@ type Entry = {
   /** The value of `usedMs` on disk. */
   notedMs: number
   open: number
-  /** The web app on this machine that the name leads to, and whether it was last seen listening on exactly that address. */
+  /** The application on this machine that the name leads to, and whether it was last seen listening on exactly that address. */
   app?: (Listed & { isListening: boolean }) | undefined
 }
 
@@ -157,7 +164,7 @@ export class NameListeners implements AsyncDisposable {
       await entry.retry
     }
     // If another program holds the port, the address would lead to that program.
-    const fault = entry.faults.find(({ code }) => code === 'used' || entry.listeners.size === 0)
+    const fault = entry.faults.find(({ code }) => code === 'used' || entry.listeners.size === entry.refusing.size)
     return fault === undefined ? { address: entry.address } : { fault: fault.reason }
   }
 
@@ -177,7 +184,7 @@ export class NameListeners implements AsyncDisposable {
     return [{ port: HTTP_PORT, code: 'failed', reason }]
   }
 
-  /** The names currently in use. */
+  /** The names currently in use, with all ports that they occupy. */
   list(): { name: string; address: string; ports: number[]; connections: number }[] {
     return [...this.#entries.values()].map(({ name, address, listeners, open }) => ({
       name,
@@ -235,7 +242,8 @@ export class NameListeners implements AsyncDisposable {
     const { network, service, node } = resolved
     const target = { network, service, ...(node !== undefined && { node }) }
     const address = this.#init.addresses.use(name, usedMs)
-    const entry: Entry = { name, target, address, listeners: new Map(), faults: [], usedMs, notedMs: usedMs, open: 0 }
+    const [listeners, refusing] = [new Map<string, Listener>(), new Map<string, number>()]
+    const entry: Entry = { name, target, address, listeners, refusing, faults: [], usedMs, notedMs: usedMs, open: 0 }
     await this.#listen(entry, resolved)
     this.#entries.set(name, entry)
     return entry
@@ -254,13 +262,12 @@ export class NameListeners implements AsyncDisposable {
   #watchOwnApps(): void {
     let sockets: BoundSocket[] | undefined
     for (const entry of this.#entries.values()) {
-      const { name, app, listeners } = entry
-      if (app === undefined || !listeners.has(HTTP_KEY)) continue
+      const { name, app } = entry
+      if (app === undefined || !isGivenOut(entry)) continue
       sockets ??= boundSockets('tcp')
       if (isListenedOn({ host: app.address, port: app.port }, sockets) === app.isListening) continue
       void this.#enqueue(async () => {
-        const resolved = this.#resolve(name)
-        if (resolved !== undefined && this.#entries.get(name) === entry) await this.#listen(entry, resolved)
+        if (this.#entries.get(name) === entry) await this.#listen(entry, this.#resolve(name))
       })
     }
   }
@@ -270,11 +277,10 @@ export class NameListeners implements AsyncDisposable {
     for (const { name, usedMs } of this.#init.addresses.usedSince(this.#now() - HOLD_MS)) {
       const resolved = this.#resolve(isListed(name) ? name.slice(LISTED_PREFIX.length) : name)
       const entry = this.#entries.get(name)
-      if (resolved === undefined || !this.#needsListeners(name, resolved)) {
-        this.#entries.delete(name)
-        if (entry !== undefined) await this.#closeAll(entry)
-      } else if (entry !== undefined) await this.#listen(entry, resolved)
-      else {
+      if (entry !== undefined) {
+        await this.#listen(entry, resolved)
+        if (resolved === undefined && entry.listeners.size === 0) this.#entries.delete(name)
+      } else if (resolved !== undefined && this.#needsListeners(name, resolved)) {
         // Keep the old timestamp: an agent restart does not count as a use.
         await this.#add(name, resolved, usedMs)
       }
@@ -297,6 +303,7 @@ export class NameListeners implements AsyncDisposable {
       if ([...ports.values()].every((wantedMs) => wantedMs < this.#now() - HOLD_MS)) this.#recentPorts.delete(key)
     for (const entry of this.#entries.values()) {
       if (entry.open > 0) this.#use(entry)
+      for (const [key, neededMs] of entry.refusing) if (neededMs < this.#now() - HOLD_MS) await this.#close(entry, key)
       if (entry.usedMs >= this.#now() - HOLD_MS) continue
       this.#entries.delete(entry.name)
       await this.#closeAll(entry)
@@ -304,39 +311,42 @@ export class NameListeners implements AsyncDisposable {
   }
 
   /** The listeners that a name needs. Adds a fault for each port that is refused. */
-  #wanted(entry: Entry, resolved: Resolved, faults: Fault[]) {
+  #wanted(entry: Entry, resolved: Resolved | undefined, faults: Fault[]) {
     const wanted = new Map<string, { port: number; isUdp: boolean; isExtra: boolean }>()
     if (isListed(entry.name))
-      return wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false })
-    const own = this.#ownPlace(resolved)
+      return resolved ? wanted.set(`tcp ${LISTED_PORT}`, { port: LISTED_PORT, isUdp: false, isExtra: false }) : wanted
+    // An application that is no longer offered may still move to all addresses.
+    const own = resolved ? this.#ownPlace(resolved) : entry.app
+    entry.wasRemote ||= own === undefined
     entry.app = own && { ...own, isListening: isListenedOn({ host: own.address, port: own.port }) }
-    const instances = own === undefined ? resolved.instances : []
+    const instances = own === undefined && resolved ? resolved.instances : []
     for (const { port, proto, peerId, node } of instances) {
       const isUdp = proto === 'udp'
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`
       if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
       else faults.push(movedFault(entry.name, port, node))
     }
-    if (isWeb(resolved) && !wanted.has(HTTP_KEY)) wanted.set(HTTP_KEY, { port: HTTP_PORT, isUdp: false, isExtra: true })
+    if (resolved && isWeb(resolved) && own?.port !== HTTP_PORT && !wanted.has(HTTP_KEY))
+      wanted.set(HTTP_KEY, { port: HTTP_PORT, isUdp: false, isExtra: true })
     // An app that listens on all addresses holds its port here itself.
     if (entry.app?.isListening)
       wanted.set(`tcp ${entry.app.port}`, { port: entry.app.port, isUdp: false, isExtra: false })
     return wanted
   }
 
-  async #listen(entry: Entry, resolved: Resolved): Promise<void> {
+  /** `resolved` is undefined if no member offers the name any longer. */
+  async #listen(entry: Entry, resolved: Resolved | undefined): Promise<void> {
     // The old faults stay until the end, or a lookup meanwhile would get an address at which another program listens.
     const faults: Fault[] = []
     const wanted = this.#wanted(entry, resolved, faults)
-    for (const [key, listener] of entry.listeners) {
-      if (wanted.has(key)) continue
-      entry.listeners.delete(key)
-      await listener[Symbol.asyncDispose]()
+    for (const [key, { port }] of entry.listeners) {
+      if (wanted.has(key)) entry.refusing.delete(key)
+      else if (port === entry.app?.port) await this.#close(entry, key)
+      else if (!entry.refusing.has(key)) entry.refusing.set(key, this.#now())
     }
     for (const [key, { port, isUdp, isExtra }] of wanted) {
       if (entry.listeners.has(key)) continue
-      // Without port 80, nobody is given a local app's second address.
-      if (port === entry.app?.port && key !== HTTP_KEY && !entry.listeners.has(HTTP_KEY)) continue
+      if (port === entry.app?.port && !isGivenOut(entry)) continue
       try {
         entry.listeners.set(key, isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port))
       } catch (error) {
@@ -349,6 +359,21 @@ export class NameListeners implements AsyncDisposable {
       }
     }
     entry.faults = faults
+  }
+
+  async #close({ listeners, refusing }: Entry, key: string): Promise<void> {
+    const listener = listeners.get(key)
+    listeners.delete(key)
+    refusing.delete(key)
+    await listener?.[Symbol.asyncDispose]()
+  }
+
+  /** Whether a listener only refuses. A program that still tries it has the address cached, so it stays for longer. */
+  #refuses(entry: Entry, key: string): boolean {
+    if (!entry.refusing.has(key)) return false
+    entry.refusing.set(key, this.#now())
+    this.#use(entry)
+    return true
   }
 
   async #closeAll({ listeners }: Entry): Promise<void> {
@@ -371,7 +396,9 @@ export class NameListeners implements AsyncDisposable {
 
   async #listenTcp(entry: Entry, port: number): Promise<Listener> {
     const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, (socket) => {
-      void this.#accept(entry, socket)
+      socket.on('error', () => undefined)
+      if (this.#refuses(entry, `tcp ${port}`)) socket.resetAndDestroy()
+      else void this.#accept(entry, socket)
     })
     const { address } = entry
     await this.#bind({ address, port }, (fd) =>
@@ -388,7 +415,6 @@ export class NameListeners implements AsyncDisposable {
 
   async #accept(entry: Entry, socket: Socket): Promise<void> {
     const { log, dialer } = this.#init
-    socket.on('error', () => undefined)
     this.#connections.add(socket, socket)
     this.#connections.use(socket, socket)
     entry.open += 1
@@ -419,6 +445,7 @@ export class NameListeners implements AsyncDisposable {
     const socket = await bindUdp(address, port)
     const flows = new DatagramFlows((error) => log.info({ name: entry.name, reason: error.message }, 'names.refused'))
     socket.on('message', (bytes, from) => {
+      if (this.#refuses(entry, `udp ${port}`)) return
       this.#use(entry)
       const open = (signal: AbortSignal) => dialer.openDatagrams(entry.target, signal)
       flows.send(`${from.address} ${from.port}`, bytes, open, (reply) => sendTo(socket, reply, from))
@@ -458,6 +485,11 @@ function sendErrorPage(socket: Socket, error: unknown): void {
 
 function isWeb({ instances }: Resolved): boolean {
   return instances.some(({ proto }) => proto === 'http')
+}
+
+/** Without port 80, nobody is given a local app's second address. */
+function isGivenOut({ wasRemote, listeners }: Entry): boolean {
+  return wasRemote || listeners.has(HTTP_KEY)
 }
 
 function isListed(name: string): boolean {

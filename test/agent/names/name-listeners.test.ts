@@ -20,6 +20,8 @@ let addresses: NameAddresses
 let dialer: FakeDialer
 let nowMs = 1_000 * HOUR_MS
 let port: number
+/** Where the application listens, if this node offers the service. */
+let ownHost: string | undefined
 
 beforeEach(async () => {
   stack = new AsyncDisposableStack()
@@ -37,7 +39,8 @@ afterEach(async () => {
   await stack.disposeAsync()
 })
 
-function start(ownHost?: string): NameListeners {
+function start(host?: string): NameListeners {
+  ownHost = host
   const log = pino({ level: 'silent' })
   const init = {
     addresses,
@@ -51,6 +54,8 @@ function start(ownHost?: string): NameListeners {
   }
   return stack.use(NameListeners.start(init))
 }
+
+const application = (host: string) => TcpServer.start((socket) => socket.end('app'), host, port)
 
 /** `echo`, or how it failed. */
 async function knock(address: string, at = port): Promise<string> {
@@ -125,9 +130,12 @@ describe('a name', () => {
     expect(await knock(address)).toBe('echo')
     const next = await freePort()
     services.set(instance({ port: next }), instance({ port: next, node: 'board', proto: 'udp' }))
-    await until(() => listeners.list()[0]?.ports.join() === String(next), { what: 'it listens at the new port' })
-    expect(await knock(address)).toBe('ECONNREFUSED')
+    await until(() => listeners.list()[0]?.ports.includes(next), { what: 'it listens at the new port' })
+    expect(await knock(address)).toBe('ECONNRESET')
+    nowMs += HOUR_MS + 1
     expect(await knock(address, next)).toBe('echo')
+    vi.advanceTimersByTime(61_000)
+    await until(() => listeners.list()[0]?.ports.join() === String(next), { what: 'the old port is given back' })
     await until(() => listeners.list()[0]?.connections === 0, { what: 'the connections end' })
     nowMs += HOUR_MS + 1
     vi.advanceTimersByTime(61_000)
@@ -135,27 +143,63 @@ describe('a name', () => {
     expect(await addressOf(listeners), 'the same when it is wanted again').toBe(address)
   })
 
+  it('that is withdrawn refuses connections for as long as programs try it, so that nobody else answers them', async () => {
+    vi.useFakeTimers({ toFake: ['setInterval'] })
+    const listeners = start()
+    const address = await addressOf(listeners)
+    const passes = (ms: number) => {
+      nowMs += ms
+      vi.advanceTimersByTime(61_000)
+    }
+    services.set()
+    for (let nth = 0; nth < 3; nth++) {
+      passes(HOUR_MS - 1)
+      expect(await knock(address)).toBe('ECONNRESET')
+      await expect(application(address)).rejects.toThrow('EADDRINUSE')
+    }
+    expect([await listeners.hold('web.home.internal'), dialer.targets]).toEqual([undefined, []])
+    services.set(instance({ port }))
+    expect(await knock(address)).toBe('echo')
+    await until(() => listeners.list()[0]?.connections === 0, { what: 'the connection ends' })
+    services.set()
+    passes(HOUR_MS + 1)
+    await until(() => listeners.list().length === 0, { what: 'it is given back' })
+    stack.use(await application('0.0.0.0'))
+  })
+
+  it('that moves to this machine keeps its old address while the app has only 127.0.0.1', async () => {
+    const listeners = start()
+    const address = await addressOf(listeners)
+    const first = await application('127.0.0.1')
+    ownHost = '127.0.0.1'
+    services.set(instance({ port }))
+    expect([await addressOf(listeners), await knock(address)]).toEqual(['127.0.0.1', 'echo'])
+    await expect(application(address)).rejects.toThrow('EADDRINUSE')
+    await first[Symbol.asyncDispose]()
+    await until(() => listeners.list()[0]?.ports.length === 0, { what: 'it gives way' })
+    stack.use(await application('0.0.0.0'))
+  })
+
   it('takes a few ports at most for a member that moves its instance from one to the next', async () => {
     const listeners = start()
     const address = await addressOf(listeners)
-    const taken = new Set<string>()
     for (let nth = 0; nth < 12; nth++) {
       // The offer may be taken back in between.
       services.set()
-      await until(() => listeners.list().length === 0, { what: 'nobody offers it' })
-      services.set(instance({ port: await freePort() }))
-      await until(() => listeners.list().length === 1, { what: 'it is followed' })
-      taken.add(String(listeners.list()[0]?.ports))
+      const next = await freePort()
+      services.set(instance({ port: next }))
+      const ports = () => [...(listeners.list()[0]?.ports ?? []), listeners.faults()[0]?.port]
+      await until(() => ports().includes(next), { what: 'it is followed' })
     }
-    expect(taken.delete('')).toBe(true)
-    expect(taken.size).toBe(7)
+    expect(listeners.list()[0]?.ports).toHaveLength(8)
     expect(listeners.faults()).toMatchObject([
       { code: 'moved', reason: expect.stringContaining('nas has moved the service') },
     ])
     // Others are not held to it.
-    services.set(instance({ port, peerId: '12D3KooWboard', node: 'board' }))
-    await until(() => listeners.list()[0]?.ports.join() === String(port), { what: 'it is listened on there' })
-    expect(await knock(address)).toBe('echo')
+    const other = await freePort()
+    services.set(instance({ port: other, peerId: '12D3KooWboard', node: 'board' }))
+    await until(() => listeners.list()[0]?.ports.includes(other), { what: 'it is listened on there' })
+    expect(await knock(address, other)).toBe('echo')
   })
 
   it('is listened on again after a restart when it was in use, and not for longer than that', async () => {
@@ -196,7 +240,6 @@ describe('a name', () => {
 
 describe('the second address of a web app on this machine', needs('root'), () => {
   const NAME = 'web.home.internal'
-  const application = (host: string) => TcpServer.start((socket) => socket.end('app'), host, port)
   beforeEach(() => services.set(instance({ port, proto: 'http' })))
 
   it('cannot be taken on the app’s port, and does not keep the app from moving to all addresses', async () => {
@@ -214,6 +257,18 @@ describe('the second address of a web app on this machine', needs('root'), () =>
     await second[Symbol.asyncDispose]()
     stack.use(await application('::ffff:127.0.0.1'))
     await ports(80, port)
+  })
+
+  it('stays held when the offer is withdrawn, but still lets the app move to all addresses', async () => {
+    const listeners = start('127.0.0.1')
+    const first = await application('127.0.0.1')
+    const { webAddress = '' } = (await listeners.hold(NAME)) as { webAddress?: string }
+    services.set()
+    expect(await knock(webAddress, 80)).toBe('ECONNRESET')
+    await expect(application(webAddress)).rejects.toThrow('EADDRINUSE')
+    await first[Symbol.asyncDispose]()
+    await until(() => String(listeners.list()[0]?.ports) === '80', { what: 'it gives way' })
+    stack.use(await application('0.0.0.0'))
   })
 
   it('is not given out while another program has that port', async () => {
