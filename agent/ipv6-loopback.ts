@@ -7,6 +7,11 @@ import { type AddressInfo, createServer, type Server, type ServerOpts } from 'no
 import { holderOf } from './bound-sockets.ts'
 import type { Log } from './log.ts'
 
+/** Whether a server on this address needs the port on ::1 as well. */
+export function isOnIpv6Too(address: string): boolean {
+  return address === '127.0.0.1' || address === '0.0.0.0'
+}
+
 /**
  * Passes connections on to `server`, which must be listening. `fd` is a socket that systemd has bound. Returns the second listener, for the caller
  * to close; undefined if the server has another address, the machine has no IPv6, or the port is taken there, which is logged (and reported by daemon/warnings.ts).
@@ -17,7 +22,7 @@ export async function listenOnIpv6Too(
   log: Log,
 ): Promise<Server | undefined> {
   const { address, port } = server.address() as AddressInfo
-  if (address !== '127.0.0.1' && address !== '0.0.0.0') return undefined
+  if (!isOnIpv6Too(address)) return undefined
   const place = { host: '::1', port }
   const second = createServer({ allowHalfOpen: true, noDelay: true, ...options })
   second.on('connection', (socket) => server.emit('connection', socket))

@@ -202,6 +202,7 @@ async function ports({ first }: Machines): Promise<string> {
     [],
   )
   await followsConfiguration(first)
+  await holdsForwards(first)
   return tries.join('; ')
 }
 
@@ -228,6 +229,32 @@ async function followsConfiguration(machine: Machine): Promise<void> {
   same(await property(machine, 'ActiveState'), 'inactive')
   await machine.does('systemctl', 'start', UNIT)
   same([await unreserved(), await machine.does('systemctl', 'is-active', 'undernet.socket')], [0, 'active'])
+}
+
+/** A forward is held once its warning is followed, and a port that another user has costs no other port. */
+async function holdsForwards(machine: Machine): Promise<void> {
+  const shell = (line: string) => machine.does('sh', '-ec', line)
+  const warnings = async () => (await statusOf(machine)).warnings.filter(({ code }) => /^(forward|ports)\./.test(code))
+  await shell(`systemd-run -p User=nobody --unit rival ${BROUGHT[0]} -e "net.createServer().listen(8001, '127.0.0.1')"
+    until ss -Hltn 'sport = :8001' | grep -q .; do sleep 0.1; done
+    echo 'forwards = ["web.home=8000", "db.home=8001"]' >>/etc/undernet/agent.toml; systemctl reload ${UNIT}`)
+  same(
+    (await warnings()).map(({ code }) => code),
+    ['forward.not-reserved', 'forward.failed'],
+  )
+  await shell(`systemctl daemon-reload; systemctl restart ${UNIT}`)
+  same(
+    (await warnings()).map(({ message }) => message.endsWith('a program of user nobody')),
+    [true],
+  )
+  await shell(`systemctl stop rival; systemctl restart ${UNIT}`)
+  same(await warnings(), [])
+  const count = "ss -Hltn 'sport = :8000 or sport = :8001' | wc -l"
+  same(await shell(`systemctl stop ${UNIT}; ${count}`), '4')
+  await shell(
+    "sed -i '/^forwards = /d' /etc/undernet/agent.toml; systemctl daemon-reload; systemctl restart undernet.socket",
+  )
+  same(await shell(`systemctl start ${UNIT}; ${count}`), '0')
 }
 
 async function group({ first }: Machines): Promise<string> {

@@ -85,30 +85,68 @@ let
       ];
 
   httpAddress = valueOf "http";
-  # Loopback ports that programs trust: systemd holds them, so that no other user can answer there.
-  held =
-    key:
-    lib.filter (address: address != "off") [
-      (builtins.replaceStrings [ "localhost" ] [ "127.0.0.1" ] (valueOf key))
-    ];
+  # Ports that programs trust: systemd holds them, so that no other user can answer there. See agent/systemd/socket-unit.ts.
+  numeric =
+    text:
+    let
+      isPort = builtins.match "[0-9]+" text != null;
+      address = if isPort then "127.0.0.1:${text}" else builtins.replaceStrings [ "localhost" ] [ "127.0.0.1" ] text;
+    in
+    lib.optional (builtins.match "([0-9.]+|[[][0-9A-Fa-f:.]+]):[1-9][0-9]*" address != null) address;
   # `localhost` leads to ::1 first.
-  heldOnBoth =
-    key:
-    builtins.concatMap (
-      address:
-      let
-        ipv6 = builtins.replaceStrings [ "127.0.0.1:" ] [ "[::1]:" ] address;
-      in
-      if ipv6 == address then [ address ] else [ address ipv6 ]
-    ) (held key);
-  isIpv6 = address: builtins.substring 0 1 address == "[";
-  portsWhere = isWanted: {
-    ListenStream = lib.filter isWanted (heldOnBoth "http" ++ heldOnBoth "proxy" ++ held "dns");
-    ListenDatagram = lib.filter isWanted (held "dns");
-    TriggerLimitIntervalSec = 0;
+  onIpv6 =
+    address:
+    let
+      found = builtins.match "(127[.]0[.]0[.]1|0[.]0[.]0[.]0):(.*)" address;
+    in
+    if found == null then [ ] else [ "[::1]:${builtins.elemAt found 1}" ];
+  onBoth = texts: builtins.concatMap (address: [ address ] ++ onIpv6 address) (builtins.concatMap numeric texts);
+  forwarded = map (text: builtins.head (builtins.match "[^=]+=([^?]+).*" text)) (
+    lib.filter (text: builtins.match ".*[?&]proto=udp.*" text == null) (valueOf "forwards")
+  );
+  heldDns = numeric (valueOf "dns");
+  streams = lib.unique (
+    onBoth [
+      httpAddress
+      (valueOf "proxy")
+    ]
+    ++ heldDns
+    ++ onBoth forwarded
+  );
+  # A unit that cannot bind one address releases all, so each has its own.
+  portUnit = protocol: setting: address: {
+    name =
+      if protocol == "tcp" && address == builtins.head streams then
+        "undernet"
+      else if protocol == "tcp" && [ address ] == onIpv6 (builtins.head streams) then
+        "undernet-ipv6"
+      else
+        "undernet-${protocol}-${builtins.replaceStrings [ "[" "]" ] [ "" "" ] address}";
+    value = {
+      description = "undernet agent: its port ${address}";
+      wantedBy = [ "sockets.target" ];
+      unitConfig.StartLimitIntervalSec = 0;
+      socketConfig = {
+        ${setting} = address;
+        Service = "undernet.service";
+        FreeBind = true;
+        TriggerLimitIntervalSec = 0;
+      };
+    };
   };
-  ipv4Ports = portsWhere (address: !isIpv6 address);
-  ipv6Ports = portsWhere isIpv6;
+  portUnits = map (portUnit "tcp" "ListenStream") streams ++ map (portUnit "udp" "ListenDatagram") heldDns;
+  portUnitNames = map ({ name, ... }: "${name}.socket") portUnits;
+  portSockets = builtins.listToAttrs (
+    map (
+      { name, value }:
+      {
+        inherit name;
+        value =
+          value
+          // (if name == "undernet" then { wants = builtins.tail portUnitNames; } else { partOf = [ "undernet.socket" ]; });
+      }
+    ) portUnits
+  );
   inSystem = command: "/run/current-system/sw/bin/${command}";
   agent = "${cfg.package}/bin/agent";
   resolverAddress = "127.0.0.1:453";
@@ -247,6 +285,8 @@ in
       };
     };
   };
+
+  imports = [ { config = mkIf cfg.enable { systemd.sockets = portSockets; }; } ];
 
   config = mkIf cfg.enable {
     assertions = [
@@ -459,25 +499,6 @@ in
       };
     };
 
-    # Explained in agent/systemd/socket-unit.ts.
-    systemd.sockets.undernet = mkIf (ipv4Ports.ListenStream != [ ]) {
-      description = "undernet agent: its loopback ports";
-      wantedBy = [ "sockets.target" ];
-      wants = [ "undernet-ipv6.socket" ];
-      unitConfig.StartLimitIntervalSec = 0;
-      socketConfig = ipv4Ports;
-    };
-    systemd.sockets.undernet-ipv6 = mkIf (ipv6Ports.ListenStream != [ ]) {
-      description = "undernet agent: its loopback ports on ::1";
-      wantedBy = [ "sockets.target" ];
-      partOf = [ "undernet.socket" ];
-      unitConfig.StartLimitIntervalSec = 0;
-      socketConfig = ipv6Ports // {
-        Service = "undernet.service";
-        FreeBind = true;
-      };
-    };
-
     systemd.services.undernet = {
       description = unit.Unit.Description;
       # sshd must get its port before a service name does.
@@ -501,8 +522,8 @@ in
         ) unit.Service.LoadCredential;
       }
       // lib.optionalAttrs cfg.run.enable run.agent.serviceConfig
-      // lib.optionalAttrs cfg.dns.enable {
-        Sockets = "${unit.Service.Sockets} undernet-resolver.socket";
+      // {
+        Sockets = builtins.concatStringsSep " " (portUnitNames ++ lib.optional cfg.dns.enable "undernet-resolver.socket");
       };
       # With stop and start, NixOS would release the ports in between.
       stopIfChanged = false;

@@ -228,7 +228,7 @@ function readLoopback(raw: unknown, example: number): HttpAddress | undefined {
   return { host, port }
 }
 
-function showHttp({ host, port }: HttpAddress): string {
+export function showHttp({ host, port }: HttpAddress): string {
   return `${isIPv6(host) ? `[${host}]` : host}:${port}`
 }
 

@@ -75,7 +75,7 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
       const routes = parts.flatMap((one) => one.routes ?? [])
       const explain = (error: unknown) => diskError(error, config.state)
       stack.use(await ApiServer.start({ socket: config.socket, mode, routes, log, explain }))
-      await sockets.refuse()
+      await stack.use(sockets).refuse()
     },
   }
   return { reload, configFile: () => current.file, part }

@@ -1,10 +1,13 @@
 /** Checks who has the service's loopback ports. Root's programs trust whatever answers there, so only systemd may. */
 import { existsSync } from 'node:fs'
 import { isBoundTo, type Protocol, socketsOn, userName } from '../bound-sockets.ts'
-import type { HttpAddress } from '../config/values.ts'
+import { type HttpAddress, showHttp } from '../config/values.ts'
 import { AgentError } from '../error.ts'
+import { isOnIpv6Too } from '../ipv6-loopback.ts'
 import { RESOLVER_PLACE } from '../loopback-names.ts'
-import { IPV6_SOCKET_UNIT, SERVICE_NAME } from '../systemd/unit.ts'
+import { parseForward } from '../routing/service-values.ts'
+import { listsAddress, SOCKET_UNITS } from '../systemd/socket-unit.ts'
+import { SERVICE_NAME } from '../systemd/unit.ts'
 import { SOCKET_UNIT } from './layout.ts'
 import type { Run } from './machine.ts'
 import type { OtherPart } from './programs.ts'
@@ -29,8 +32,9 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
 
 /** Warns of each port of the service that a user other than root and the agent's own has. */
 export async function takenPorts(root: Root): Promise<string[]> {
-  const { http, proxy, dns } = await serviceConfig(root)
-  const streams = [http, proxy].flatMap((place) => (place ? [numeric(place), { ...place, host: '::1' }] : []))
+  const { http, proxy, dns, forwards } = await serviceConfig(root)
+  const forwarded = forwards.map(parseForward).filter(({ proto }) => proto !== 'udp')
+  const streams = [http, proxy, ...forwarded].flatMap((place) => (place ? withLocalhost(numeric(place)) : []))
   const bound = [
     ...streams.map((place) => ['tcp', place] as const),
     ...(dns ? PROTOCOLS.map((protocol) => [protocol, numeric(dns)] as const) : []),
@@ -44,16 +48,15 @@ export async function takenPorts(root: Root): Promise<string[]> {
 
 /** After a reload, a unit lists addresses that it has not bound yet, so the kernel must agree. */
 async function isHeld(place: HttpAddress, run: Run): Promise<boolean> {
-  const unit = place.host === '::1' ? IPV6_SOCKET_UNIT : SOCKET_UNIT
-  const lines = (await run(['systemctl', 'show', '--property=ActiveState,Listen', unit])).output.split('\n')
-  const isListed = lines.includes('ActiveState=active') && lines.includes(`Listen=${shown(place)} (Stream)`)
+  const { output } = await run(['systemctl', 'show', '--property=ActiveState,Listen', SOCKET_UNITS])
+  const isListed = listsAddress(output, showHttp(place))
   return isListed && socketsOn('tcp', place).some((socket) => socket.uid === 0 && isBoundTo(socket, place))
 }
 
 function refusal(place: HttpAddress, uid: number | undefined): AgentError {
-  const fault = `systemd does not hold ${shown(place)} for the agent`
-  // Restarting the service starts the unit for ::1, without releasing the other ports.
-  const unit = place.host === '::1' && uid !== undefined ? SERVICE_NAME : SOCKET_UNIT
+  const fault = `systemd does not hold ${showHttp(place)} for the agent`
+  // Restarting the service starts the unit that failed, without releasing the other ports.
+  const unit = uid === undefined || userName(uid) === SERVICE_NAME ? SOCKET_UNIT : SERVICE_NAME
   const hold = `sudo systemctl daemon-reload && sudo systemctl restart ${unit}`
   if (uid === undefined || userName(uid) === SERVICE_NAME)
     return new AgentError('failed', `${fault}, so any user could answer there`, { next: `Run \`${hold}\`.` })
@@ -66,6 +69,6 @@ function numeric(place: HttpAddress): HttpAddress {
   return place.host === 'localhost' ? { ...place, host: '127.0.0.1' } : place
 }
 
-function shown({ host, port }: HttpAddress): string {
-  return host === '::1' ? `[::1]:${port}` : `${host}:${port}`
+function withLocalhost(place: HttpAddress): HttpAddress[] {
+  return isOnIpv6Too(place.host) ? [place, { ...place, host: '::1' }] : [place]
 }

@@ -2,6 +2,7 @@
 import { existsSync } from 'node:fs'
 import { UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { SOCKET_UNITS } from '../systemd/socket-unit.ts'
 import { IPV6_SOCKET_UNIT, SERVICE_NAME } from '../systemd/unit.ts'
 import type { Step } from './change.ts'
 import {
@@ -106,7 +107,7 @@ export async function forgetService(root: Root, run: Run): Promise<void> {
   if (!root.isMachine) return
   await must(run, ['systemctl', 'daemon-reload'])
   // This fails harmlessly if there is nothing to reset.
-  await run(['systemctl', 'reset-failed', SOCKET_UNIT, IPV6_SOCKET_UNIT, UNIT])
+  await run(['systemctl', 'reset-failed', SOCKET_UNITS, UNIT])
 }
 
 /** Removes a user with its group and subordinate ids, if the installer created them. */

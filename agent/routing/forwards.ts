@@ -4,13 +4,14 @@
  */
 import { createSocket, type Socket as DatagramSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { createServer, isIPv6, type Server, type Socket } from 'node:net'
+import { type AddressInfo, createServer, isIPv6, type Server, type Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { withTimeout } from '../abort.ts'
-import { holderOf, isListenedOn } from '../bound-sockets.ts'
+import { holderOf, isListenedOn, type Protocol } from '../bound-sockets.ts'
+import { showHttp } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
-import { listenOnIpv6Too } from '../ipv6-loopback.ts'
+import { isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
@@ -47,6 +48,8 @@ export type ForwardOptions = {
   /** Asked for `name` at each connection. It must never answer with another network than before. */
   services: Pick<ServiceNames, 'resolve'>
   dialer: Pick<TunnelDialer, 'openDatagrams'> & { open(...args: Parameters<TunnelDialer['open']>): Promise<Duplex> }
+  /** The server for an address that systemd holds, if any: see systemd/held-sockets.ts. */
+  borrow?: (place: Place) => Server | undefined
   /** Receives the error when a connection cannot be forwarded. */
   onRefused: (error: Error) => void
   log: Log
@@ -59,6 +62,10 @@ export class Forward implements AsyncDisposable {
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #flows: DatagramFlows
+  readonly #borrowed = new Set<Server>()
+  readonly #onConnection = (socket: Socket) => void this.#carry(socket)
+  /** Kept, because a borrowed server closes before the forward does. */
+  #bound: AddressInfo | undefined
   #server: Server | undefined
   #ipv6: Server | undefined
   #datagrams: DatagramSocket | undefined
@@ -75,7 +82,7 @@ export class Forward implements AsyncDisposable {
     try {
       await (proto === 'udp' ? forward.#listenDatagrams() : forward.#listen())
     } catch (error) {
-      throw listenError(error, options)
+      throw listenError(error, proto === 'udp' ? 'udp' : 'tcp', options)
     }
     const { address } = forward
     Forward.#listening.set(forward, forward.#ipv6 === undefined ? [address] : [address, { ...address, host: '::1' }])
@@ -88,10 +95,22 @@ export class Forward implements AsyncDisposable {
   }
 
   get address(): { host: string; port: number; proto: 'tcp' | 'udp' } {
-    const address = this.#server?.address() ?? this.#datagrams?.address()
-    if (address === undefined || address === null || typeof address === 'string')
-      throw new Error('the forward is not listening')
+    this.#bound ??= (this.#server ?? this.#datagrams)?.address() as AddressInfo
+    const address = this.#bound
     return { host: address.address, port: address.port, proto: this.#datagrams === undefined ? 'tcp' : 'udp' }
+  }
+
+  /** Whether systemd holds its address. */
+  get isHeld(): boolean {
+    return this.#server !== undefined && this.#borrowed.has(this.#server)
+  }
+
+  /** Who gets the connections to `localhost` in its place: `a program of user alice`. */
+  get rival(): string | undefined {
+    const { host, port, proto } = this.address
+    const ipv6 = { host: '::1', port }
+    const isTaken = isOnIpv6Too(host) && proto === 'tcp' && !Forward.listensAt(ipv6) && isListenedOn(ipv6)
+    return isTaken ? holderOf('tcp', ipv6) : undefined
   }
 
   /** Stops listening and closes all connections. */
@@ -99,7 +118,9 @@ export class Forward implements AsyncDisposable {
     this.#stopping.abort(new AgentError('cancelled', 'the forward was closed'))
     this.#flows[Symbol.dispose]()
     for (const socket of this.#connections) socket.destroy()
-    const closed = [this.#server, this.#ipv6, this.#datagrams].map(
+    for (const server of this.#borrowed) server.off('connection', this.#onConnection)
+    const own = [this.#server, this.#ipv6].filter((server) => server && !this.#borrowed.has(server))
+    const closed = [...own, this.#datagrams].map(
       (one) => new Promise<void>((resolve) => (one === undefined ? resolve() : one.close(() => resolve()))),
     )
     Forward.#listening.delete(this)
@@ -107,13 +128,23 @@ export class Forward implements AsyncDisposable {
   }
 
   async #listen(): Promise<void> {
+    const { host, log } = this.#options
+    this.#server = this.#borrow(host) ?? (await this.#bind())
+    const held = isOnIpv6Too(this.address.host) ? this.#borrow('::1') : undefined
+    this.#ipv6 = held ?? (await listenOnIpv6Too(this.#server, { pauseOnConnect: true }, log))
+  }
+
+  #borrow(host: string): Server | undefined {
+    const server = this.#options.borrow?.({ host, port: this.#options.port })
+    if (server !== undefined) this.#borrowed.add(server.on('connection', this.#onConnection))
+    return server
+  }
+
+  async #bind(): Promise<Server> {
     const { host, port } = this.#options
-    const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true })
-    this.#server = server
-    server.on('connection', (socket) => void this.#carry(socket))
+    const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, this.#onConnection)
     await once(server.listen({ host, port }), 'listening')
-    server.on('error', (error) => this.#refused(error))
-    this.#ipv6 = await listenOnIpv6Too(server, { pauseOnConnect: true }, this.#options.log)
+    return server.on('error', (error) => this.#refused(error))
   }
 
   async #listenDatagrams(): Promise<void> {
@@ -190,19 +221,17 @@ export async function forwardUntil(
     if (asked !== undefined || !(error instanceof AgentError)) throw error
     return start({ port: 0, onRefused })
   })
-  const { address } = forward
+  const { address, rival } = forward
   emit({ type: 'listening', name, ...address })
-  const ipv6 = { host: '::1', port: address.port }
-  if (address.host === '127.0.0.1' && address.proto === 'tcp' && !Forward.listensAt(ipv6) && isListenedOn(ipv6))
-    onRefused(new Error(`localhost:${address.port} leads to ${holderOf('tcp', ipv6)}: use 127.0.0.1 instead`))
+  if (rival !== undefined) onRefused(new Error(`localhost:${address.port} leads to ${rival}: use 127.0.0.1 instead`))
   if (!signal.aborted) await once(signal, 'abort')
 }
 
-function listenError(error: unknown, { host, port }: ForwardOptions): unknown {
+function listenError(error: unknown, protocol: Protocol, { host, port }: ForwardOptions): unknown {
   const { code } = error as NodeJS.ErrnoException
-  const where = `${isIPv6(host) ? `[${host}]` : host}:${port}`
+  const where = showHttp({ host, port })
   if (code === 'EADDRINUSE') {
-    return new AgentError('taken', `${where} is in use by another program`, {
+    return new AgentError('taken', `${where} is in use by ${holderOf(protocol, { host, port })}`, {
       cause: error,
       next: 'Choose another port.',
     })

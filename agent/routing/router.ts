@@ -12,6 +12,7 @@ import type { Host } from '../mesh/host.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { Acceptor } from './acceptor.ts'
 import { Flows } from './flows.ts'
 import { Forward, type ForwardOptions } from './forwards.ts'
@@ -41,6 +42,7 @@ export type RoutingDeps = {
   gate: Pick<Gate, 'memberOf' | 'onProven'>
   audit: Pick<Audit, 'append'>
   networks: Pick<RunningNetworks, 'onlyClosed' | 'byDefault'>
+  sockets: Pick<HeldSockets, 'borrow' | 'hasIdle' | 'isService'>
   /** Whether another feature of the agent listens there. */
   isOwnPort: (place: Place) => boolean
   log: Log
@@ -63,8 +65,8 @@ export class Router implements AsyncDisposable {
   readonly flows: Flows
   readonly #deps: RoutingDeps
   readonly #networks = new Map<string, Routed>()
-  /** Configured forwards by their text; a string is the reason why one failed to start. */
-  readonly #forwards = new Map<string, Forward | string>()
+  /** Configured forwards by their text, or why they failed to start. */
+  readonly #forwards = new Map<string, Forward | Error>()
   #declared: readonly string[] = []
   #work: Promise<void> = Promise.resolve()
   #links = new Map<string, Link>()
@@ -160,14 +162,15 @@ export class Router implements AsyncDisposable {
     for (const [text, forward] of this.#forwards) {
       if (forwards.includes(text)) continue
       this.#forwards.delete(text)
-      if (typeof forward !== 'string') await forward[Symbol.asyncDispose]()
+      if (forward instanceof Forward) await forward[Symbol.asyncDispose]()
     }
+    const borrow = (place: Place) => this.#deps.sockets.borrow(place)
     for (const text of forwards) {
-      if (typeof this.#forwards.get(text) === 'object') continue
+      if (this.#forwards.get(text) instanceof Forward) continue
       try {
-        this.#forwards.set(text, await this.forward({ ...parseForward(text), onRefused: () => undefined }))
+        this.#forwards.set(text, await this.forward({ ...parseForward(text), borrow, onRefused: () => undefined }))
       } catch (error) {
-        this.#forwards.set(text, reasonOf(error))
+        this.#forwards.set(text, error as Error)
         this.#deps.log.error({ forward: text, reason: reasonOf(error) }, 'forward.failed')
       }
     }
@@ -210,9 +213,6 @@ export class Router implements AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    const failed = [...this.#forwards].flatMap(([text, forward]) =>
-      typeof forward === 'string' ? [{ text, reason: forward }] : [],
-    )
     const withoutNetwork = this.#declared.map(parseOffer).filter(({ network }) => this.#placeOf(network) === undefined)
     const offered = [
       ...this.#declared.map(parseOffer),
@@ -220,7 +220,7 @@ export class Router implements AsyncDisposable {
     ]
     const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
     return [
-      ...forwardWarnings(failed),
+      ...[...this.#forwards].flatMap(([text, forward]) => forwardWarnings(text, forward, this.#deps.sockets)),
       ...noNetworkWarnings(withoutNetwork, this.#networks.size),
       ...this.networks().flatMap(takenNameWarnings),
       ...ownPortWarnings([...own]),
@@ -230,7 +230,7 @@ export class Router implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.#work
-    for (const forward of this.#forwards.values()) if (typeof forward !== 'string') await forward[Symbol.asyncDispose]()
+    for (const forward of this.#forwards.values()) if (forward instanceof Forward) await forward[Symbol.asyncDispose]()
     this.#forwards.clear()
     this.dialer[Symbol.dispose]()
     this.flows[Symbol.dispose]()

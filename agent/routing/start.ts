@@ -13,9 +13,15 @@ import type { Flows } from './flows.ts'
 import type { RoutingConfig } from './keys.ts'
 import { addressOf, isOwnPort, type Place } from './own-ports.ts'
 import { ServiceRequests } from './requests.ts'
-import { Router } from './router.ts'
+import { Router, type RoutingDeps } from './router.ts'
 
-type Deps = { host: Host; admission: AdmissionControl; networks: RunningNetworks; parts: readonly Part[] }
+type Deps = {
+  host: Host
+  admission: AdmissionControl
+  networks: RunningNetworks
+  sockets: RoutingDeps['sockets']
+  parts: readonly Part[]
+}
 type Metered = { flows: Flows; api: ServiceRequests }
 
 export const METRICS: MetricTable<Metered> = {
@@ -34,7 +40,7 @@ export const METRICS: MetricTable<Metered> = {
 }
 
 export function startRouting({ config, log, stack }: Context<RoutingConfig>, deps: Deps) {
-  const { host, admission, networks, parts } = deps
+  const { host, admission, networks, sockets, parts } = deps
   const { gate, audit } = admission
   const isOwn = (place: Place) =>
     parts.some(
@@ -43,7 +49,7 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
         (place.proto === 'udp' && isOwnPort(place, one.udpPorts?.() ?? [])) ||
         one.hasAddress?.(addressOf(place.host)),
     )
-  const router = stack.use(new Router({ host, gate, audit, networks, isOwnPort: isOwn, log }))
+  const router = stack.use(new Router({ host, gate, audit, networks, sockets, isOwnPort: isOwn, log }))
   const api = new ServiceRequests({
     router,
     networks,

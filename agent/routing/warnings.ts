@@ -1,18 +1,56 @@
 /** Warnings about services and forwards that cannot work as configured. */
 
+import { isIP } from 'node:net'
 import type { Warning } from '../api/schemas.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { KnownMembers } from '../networks/known-members.ts'
+import type { HeldSockets } from '../systemd/held-sockets.ts'
+import type { Forward } from './forwards.ts'
 import { takenNameRefusal, takesName } from './member-names.ts'
 import type { Offer, Offers } from './offers.ts'
+import { parseForward, type WrittenForward } from './service-values.ts'
 
-/** Configured forwards that failed to start. */
-export function forwardWarnings(failed: readonly { text: string; reason: string }[]): Warning[] {
-  return failed.map(({ text, reason }) => ({
-    code: 'forward.failed',
-    message: `the forward ${text} failed to start: ${reason}`,
-    next: 'Correct it in the configuration.',
-  }))
+/** Unlike a restart of undernet.socket, this releases no other port. */
+const HOLD = '`sudo systemctl daemon-reload && sudo systemctl restart undernet`'
+
+type Systemd = Pick<HeldSockets, 'hasIdle' | 'isService'>
+
+/** A configured forward that failed to start, or in whose place another user can answer. */
+export function forwardWarnings(text: string, forward: Forward | Error, systemd: Systemd): Warning[] {
+  if (forward instanceof Error) {
+    const message = `the forward ${text} failed to start: ${reasonOf(forward)}`
+    return [{ code: 'forward.failed', message, next: afterFailure(parseForward(text), forward, systemd) }]
+  }
+  const { address, rival, isHeld } = forward
+  const warnings: Warning[] = []
+  if (rival !== undefined) {
+    warnings.push({
+      code: 'ports.localhost-taken',
+      message: `${rival} has [::1]:${address.port}: it can impersonate the forward ${text} to clients of localhost:${address.port}`,
+      next: `Find it with \`sudo ss -ltnp 'sport = :${address.port}'\`, stop it, and restart the agent.`,
+    })
+  }
+  if (systemd.isService && address.proto === 'tcp' && !isHeld) {
+    const { host, port } = parseForward(text)
+    const isFixed = port !== 0 && (host === 'localhost' || isIP(host) !== 0)
+    warnings.push({
+      code: 'forward.not-reserved',
+      message: `systemd does not hold the port of the forward ${text}: while the agent restarts, any local user can listen there and impersonate the service`,
+      next: isFixed ? `Run ${HOLD}.` : `Give it an IP address and a fixed port in the configuration, then run ${HOLD}.`,
+    })
+  }
+  return warnings
+}
+
+function afterFailure({ port, proto }: WrittenForward, error: Error, systemd: Systemd): string {
+  const code = error instanceof AgentError ? error.code : undefined
+  if (code === 'not-allowed' && systemd.isService && proto !== 'udp') return `To have systemd bind it, run ${HOLD}.`
+  if (code !== 'taken') return 'Correct it in the configuration.'
+  if (systemd.hasIdle(port))
+    return 'systemd still holds that port at another address. Run `sudo systemctl daemon-reload && sudo systemctl restart undernet.socket`.'
+  const retry = systemd.isService ? HOLD : '`agent config reload`'
+  return `Find it with \`sudo ss -ltunp 'sport = :${port}'\`, stop it, and run ${retry}. Or choose another port.`
 }
 
 /** This node's services that are hidden because another member has their name. */

@@ -1,12 +1,12 @@
 /**
- * The loopback ports that systemd holds and passes to the agent as descriptors (sd_listen_fds(3)). No other process can take them before the agent
+ * The ports that systemd holds and passes to the agent as descriptors (sd_listen_fds(3)). No other process can take them before the agent
  * starts or while it restarts, and clients that connect in the meantime wait.
  *
  * The sockets belong to systemd. The agent only closes its descriptors when it stops: shutdown(2) would break the sockets for the next start too.
  */
 import { createSocket } from 'node:dgram'
 import { readlinkSync } from 'node:fs'
-import { createServer } from 'node:net'
+import { createServer, type Server } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { type BoundSocket, boundSockets, isBoundTo, type Protocol } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
@@ -22,16 +22,19 @@ type Environment = Record<string, string | undefined>
 type Held = BoundSocket & { fd: number }
 type Places = Pick<Config, 'http' | 'proxy' | 'dns'>
 
-export class HeldSockets {
+export class HeldSockets implements Disposable {
+  /** Whether the agent runs as a service, whose ports systemd should hold. */
+  readonly isService: boolean
   readonly #held: readonly Held[]
   /** In use by a part of the agent. */
   readonly #taken = new Set<Held>()
-  readonly #isService: boolean
+  /** The other TCP sockets. They stay open, since a descriptor cannot be had again, and a reload may add or remove their forwards. */
+  readonly #servers = new Map<Held, Server>()
   readonly #unreserved: string[] = []
 
   private constructor(held: readonly Held[], isService: boolean) {
     this.#held = held
-    this.#isService = isService
+    this.isService = isService
   }
 
   /** Removes the variables from the environment, so that child processes do not inherit them. */
@@ -64,6 +67,17 @@ export class HeldSockets {
     return isFree ? this.#withDescriptors(RESOLVER_PLACE, 'tcp', 'udp') : undefined
   }
 
+  /** The server for an address that systemd holds and nothing uses. Listen for its `connection` events, which come paused, but never close it. */
+  borrow(place: { host: string; port: number }): Server | undefined {
+    const held = this.#idle().find((socket) => isBoundTo(socket, place))
+    return held && this.#serverOf(held)
+  }
+
+  /** Whether systemd holds a TCP port, at any address, that nothing uses. */
+  hasIdle(port: number): boolean {
+    return this.#idle().some((socket) => socket.port === port)
+  }
+
   /** The service's addresses that systemd does not hold. Another user can take them while the agent is down. */
   get unreserved(): readonly string[] {
     return this.#unreserved
@@ -75,12 +89,13 @@ export class HeldSockets {
    */
   async refuse(): Promise<void> {
     const unused = this.#held.filter((held) => !this.#taken.has(held) && inodeOf(held.fd) === held.inode)
-    for (const { fd, protocol } of unused) {
-      const socket =
-        protocol === 'tcp'
-          ? createServer((connection) => connection.destroy()).listen({ fd })
-          : createSocket('udp4').bind({ fd })
-      socket.on('error', () => undefined).unref()
+    for (const held of unused) {
+      if (held.protocol === 'tcp') this.#serverOf(held)
+      else
+        createSocket('udp4')
+          .bind({ fd: held.fd })
+          .on('error', () => undefined)
+          .unref()
     }
     if (unused.length > 0) await delay(REFUSE_MS)
   }
@@ -89,6 +104,30 @@ export class HeldSockets {
   async refuseAll(): Promise<void> {
     this.#taken.clear()
     await this.refuse()
+  }
+
+  /** Stops accepting, so that the clients of forwards wait for the next start. */
+  [Symbol.dispose](): void {
+    for (const server of this.#servers.values()) server.close()
+  }
+
+  #idle(): Held[] {
+    const isBorrowed = (held: Held) => (this.#servers.get(held)?.listenerCount('connection') ?? 0) > 1
+    return this.#held.filter((held) => held.protocol === 'tcp' && !this.#taken.has(held) && !isBorrowed(held))
+  }
+
+  /** It closes connections unless it is borrowed. */
+  #serverOf(held: Held): Server {
+    const known = this.#servers.get(held)
+    if (known !== undefined) return known
+    const server = createServer({ allowHalfOpen: true, pauseOnConnect: true, noDelay: true }, (connection) => {
+      if (server.listenerCount('connection') === 1) connection.destroy()
+    })
+    this.#servers.set(held, server)
+    return server
+      .listen({ fd: held.fd })
+      .on('error', () => undefined)
+      .unref()
   }
 
   #withIpv6(place: HttpAddress): HttpAddress {
@@ -107,7 +146,7 @@ export class HeldSockets {
       fds[protocol] = held.fd
     }
     const isHeld = protocols.every((protocol) => fds[protocol] !== undefined)
-    if (!isHeld && this.#isService) this.#unreserved.push(`${place.host}:${place.port}`)
+    if (!isHeld && this.isService) this.#unreserved.push(`${place.host}:${place.port}`)
     // A name may stand for several addresses.
     return { ...place, ...(fds.tcp !== undefined && place.host === 'localhost' && { host: '127.0.0.1' }), fds }
   }

@@ -1,10 +1,12 @@
 /**
- * Generates the systemd socket units that hold the agent's loopback ports. Clients trust whatever answers there, and any user could bind them first,
+ * Generates the systemd socket units that hold the agent's loopback ports and its TCP forwards. Clients trust whatever answers there, and any user could bind them first,
  * so systemd holds them from early boot, even while the agent is restarting or has failed. held-sockets.ts takes them over.
  *
  * As with any socket unit, a connection starts a stopped service. `systemctl stop undernet.socket` stops both and releases the ports.
  *
- * A unit that cannot bind one address releases all of them, so those on ::1 have a unit of their own, which starts and stops with the first.
+ * A unit that cannot bind one address releases all of them, so each address has its own. undernet.socket and undernet-ipv6.socket hold the first
+ * port, normally that of HTTP. The others are instances such as undernet-tcp@127.0.0.1:7479.socket, which start and stop with undernet.socket.
+ * An instance outlives its line in the configuration until it is stopped. A plain unit would lose its socket then, yet count as active for good.
  */
 
 import { SERVICE_CONFIG } from '../config/paths.ts'
@@ -13,10 +15,13 @@ import { IPV6_SOCKET_UNIT, SERVICE_NAME } from './unit.ts'
 
 const [HTTP, PROXY, DNS] = ['http', 'proxy', 'dns'].map((key) => String(KEYS.get(key)?.byDefault({}, '/')))
 
+/** Matches all units that hold a port, in `systemctl` commands. */
+export const SOCKET_UNITS = `${SERVICE_NAME}*.socket`
+
 /** Where `localhost` leads first: see ipv6-loopback.ts. */
 const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
 
-/** Lists the default ports. The generator overrides them with the configured ones. */
+/** Has the default address. The generator overrides it with the configured one. */
 export function socketUnit(): string {
   return `# Holds the loopback ports of the undernet agent, so that no other user can answer there.
 # The ports are configured in ${SERVICE_CONFIG}. To stop the agent: systemctl stop ${SERVICE_NAME}.socket
@@ -27,9 +32,6 @@ StartLimitIntervalSec=0
 
 [Socket]
 ListenStream=${HTTP}
-ListenStream=${PROXY}
-ListenStream=${DNS}
-ListenDatagram=${DNS}
 # With a limit, systemd would release the ports after too many starts of the agent.
 TriggerLimitIntervalSec=0
 
@@ -40,13 +42,12 @@ WantedBy=sockets.target
 
 export function ipv6SocketUnit(): string {
   return `[Unit]
-Description=undernet agent: its loopback ports on ::1
+Description=undernet agent: its HTTP port on ::1
 PartOf=${SERVICE_NAME}.socket
 StartLimitIntervalSec=0
 
 [Socket]
 ListenStream=${onIpv6(HTTP)}
-ListenStream=${onIpv6(PROXY)}
 Service=${SERVICE_NAME}.service
 # ::1 may be switched off.
 FreeBind=yes
@@ -58,30 +59,86 @@ TriggerLimitIntervalSec=0
 export function portsGenerator(): string {
   return String.raw`#!/bin/sh
 # systemd runs this at boot and at each daemon-reload, to give the agent's socket units the ports configured in ${SERVICE_CONFIG}.
+set -f
 config=${SERVICE_CONFIG}
-grep -Eqs '^[[:space:]]*(http|proxy|dns)[[:space:]]*=' $config || exit 0
+units=$1
 
-# hold SETTING KEY DEFAULT
-hold() {
-  address=$(sed -n "s/^[[:space:]]*$2[[:space:]]*=[[:space:]]*[\"']\([^\"']*\).*/\1/p" $config | sed s/localhost/127.0.0.1/)
-  [ -n "$address" ] || address=$3
-  [ "$address" = off ] || echo "$1=$address"
-  [ "$2" = dns ] || echo "$1=$address" | sed -n 's/=127\.0\.0\.1:/=[::1]:/p'
+# words KEY: the words of a value, which may span lines.
+words() {
+  [ -r $config ] || return 0
+  sed -nE "s/#.*//; /^[[:space:]]*([a-z_]+|[\"'][a-z_]+[\"'])[[:space:]]*=/h; G; /\n[[:space:]]*[\"']?$1[\"']?[[:space:]]*=/P" $config |
+    tr -s "\"',[:space:]" '\n'
 }
 
-all=$(
-  hold ListenStream http ${HTTP}
-  hold ListenStream proxy ${PROXY}
-  hold ListenStream dns ${DNS}
-  hold ListenDatagram dns ${DNS}
+# Keeps the numeric addresses with a fixed port.
+numeric() {
+  sed -E 's/^[0-9]+$/127.0.0.1:&/; s/^localhost:/127.0.0.1:/' | grep -Ex '([0-9]+(\.[0-9]+){3}|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}'
+}
+
+# address KEY DEFAULT
+address() {
+  value=$(words "$1")
+  [ -n "$value" ] || value=$2
+  echo "$value" | numeric
+}
+
+# Adds ::1, where localhost leads first.
+both() { sed -E 'p; s/^(127\.0\.0\.1|0\.0\.0\.0):/[::1]:/' | uniq; }
+
+dns=$(address dns ${DNS})
+streams=$(
+  { address http ${HTTP}; address proxy ${PROXY}; } | both
+  echo "$dns"
+  words forwards | grep -v '[?&]proto=udp' | sed -nE 's/^[^=?]+=([^?]+).*/\1/p' | numeric | both
 )
+first=$(echo "$streams" | grep . | head -n 1)
+second=$(echo "$first" | both | sed -n 2p)
 
-# write UNIT GREP_OPTIONS
-write() {
-  mkdir -p "$1.d"
-  { echo '[Socket]'; echo ListenStream=; echo "$all" | grep "$2" '=[::1]:' || true; } >"$1.d/ports.conf"
+# override UNIT ADDRESS
+override() {
+  mkdir -p "$units/$1.d"
+  printf '[Socket]\nListenStream=\nListenStream=%s\n' "$2" >"$units/$1.d/ports.conf"
 }
-write "$1/${SERVICE_NAME}.socket" -vF
-write "$1/${IPV6_SOCKET_UNIT}" -F
+override ${SERVICE_NAME}.socket "$first"
+override ${IPV6_SOCKET_UNIT} "$second"
+
+cat >"$units/${SERVICE_NAME}-tcp@.socket" <<'END'
+${templateUnit('ListenStream')}END
+cat >"$units/${SERVICE_NAME}-udp@.socket" <<'END'
+${templateUnit('ListenDatagram')}END
+
+# hold PROTOCOL ADDRESS
+hold() {
+  instance=$(echo "$2" | sed 's/\[/\\x5b/; s/]/\\x5d/')
+  for wants in "$units/${SERVICE_NAME}.socket.wants" "$units/${SERVICE_NAME}.service.wants"; do
+    mkdir -p "$wants"
+    ln -sf "../${SERVICE_NAME}-$1@.socket" "$wants/${SERVICE_NAME}-$1@$instance.socket"
+  done
+}
+for one in $streams; do
+  [ "$one" = "$first" ] || [ "$one" = "$second" ] || hold tcp "$one"
+done
+[ -z "$dns" ] || hold udp "$dns"
+`
+}
+
+/** Whether one of the units is active and lists a TCP address, by the output of `systemctl show --property=ActiveState,Listen`. */
+export function listsAddress(shown: string, address: string): boolean {
+  const units = shown.split('\n\n').map((unit) => unit.split('\n'))
+  return units.some((lines) => lines.includes('ActiveState=active') && lines.includes(`Listen=${address} (Stream)`))
+}
+
+function templateUnit(setting: 'ListenStream' | 'ListenDatagram'): string {
+  return `[Unit]
+Description=undernet agent: its port %I
+PartOf=${SERVICE_NAME}.socket
+StartLimitIntervalSec=0
+
+[Socket]
+${setting}=%I
+Service=${SERVICE_NAME}.service
+# The machine may get the address later.
+FreeBind=yes
+TriggerLimitIntervalSec=0
 `
 }

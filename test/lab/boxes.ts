@@ -34,7 +34,7 @@ start() {
 stop() { if running; then kill "$(cat $pid)"; while running; do sleep 0.05; done; fi; }
 case "$*" in
   --version) echo 'systemd 252 (a box)' ;;
-  show*.socket) running && echo ActiveState=active && sed -n 's/^ListenStream=\\(.*\\)/Listen=\\1 (Stream)/p' "/etc/systemd/system/$3" ;;
+  show*.socket) running && echo ActiveState=active && printf 'Listen=%s (Stream)\\n' 127.0.0.1:{7478,7479,7453} '[::1]':{7478,7479} ;;
   show*) echo "ActiveState=$(running && echo active || echo inactive)"; echo NeedDaemonReload=no ;;
   *undernet-dns* | 'stop undernet-'* | 'start undernet-'* | 'restart undernet-'*) ;;
   'start undernet'*) running || start ;;

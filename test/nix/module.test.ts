@@ -159,7 +159,8 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       .filter(({ key }) => key !== 'Also')
       .map(({ key, value }) => `${key}=${value}`)
       .map((one) => (one === 'LoadCredential=undernet.join' ? `${one}:/run/secrets/token` : one))
-    expect(settings.sort()).toEqual(installed.sort())
+    // Elsewhere, a generator adds the units of the other ports.
+    expect(settings.map((one) => one.replace(/ undernet-(tcp|udp)-\S+/g, '')).sort()).toEqual(installed.sort())
   })
 
   it('gives the agent a Podman under its own user, only if asked', async () => {
@@ -208,24 +209,30 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     })
   })
 
-  it('has systemd hold the loopback ports of the configuration', async () => {
-    const held = async (settings: object, unit = 'undernet') =>
-      (await systemWith(lib, { settings })).systemd.sockets?.[unit]?.socketConfig
-    expect(await held({ http: 'localhost:8000' }, 'undernet-ipv6')).toMatchObject({
-      ListenStream: ['[::1]:8000', '[::1]:7479'],
-      Service: 'undernet.service',
-      FreeBind: true,
+  it('has systemd hold the ports of the configuration, each in a unit of its own', async () => {
+    const held = async (settings: object) => {
+      const { sockets = {}, services } = (await systemWith(lib, { settings })).systemd
+      const units = Object.keys(sockets).map((name) => `${name}.socket`)
+      expect(String(services.undernet.serviceConfig.Sockets).split(' ').filter(Boolean).sort()).toEqual(units.sort())
+      return sockets
+    }
+    const forwards = ['web=81?sticky=yes', 'six=[fd00::7]:82', 'no=1?proto=udp', 'no=nas.lan:2', 'no=0']
+    const on = (ListenStream: string) => ({
+      socketConfig: { ListenStream, Service: 'undernet.service', FreeBind: true },
     })
-    expect(await held({ http: 'localhost:8000' })).toEqual({
-      ListenStream: ['127.0.0.1:8000', '127.0.0.1:7479', '127.0.0.1:7453'],
-      ListenDatagram: ['127.0.0.1:7453'],
-      TriggerLimitIntervalSec: 0,
+    const part = (address: string) => ({ ...on(address), partOf: ['undernet.socket'] })
+    const sockets = await held({ http: 'localhost:8000', proxy: 'off', forwards })
+    expect(Object.keys(sockets)).toHaveLength(7)
+    expect(sockets).toMatchObject({
+      undernet: on('127.0.0.1:8000'),
+      'undernet-ipv6': part('[::1]:8000'),
+      'undernet-tcp-127.0.0.1:7453': part('127.0.0.1:7453'),
+      'undernet-udp-127.0.0.1:7453': { socketConfig: { ListenDatagram: '127.0.0.1:7453' } },
+      'undernet-tcp-127.0.0.1:81': part('127.0.0.1:81'),
+      'undernet-tcp-::1:81': part('[::1]:81'),
+      'undernet-tcp-fd00::7:82': part('[fd00::7]:82'),
     })
-    expect(await held({ proxy: 'off', dns: 'off' })).toMatchObject({
-      ListenStream: ['127.0.0.1:7478'],
-      ListenDatagram: [],
-    })
-    expect(await held({ http: 'off', proxy: 'off', dns: 'off' })).toBeUndefined()
+    expect(await held({ http: 'off', proxy: 'off', dns: 'off' })).toEqual({})
   })
 
   it('restarts for what a running agent cannot take over, and reloads for the rest', async () => {
@@ -284,7 +291,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     ])
     expect(systemd.services.undernet.serviceConfig).toMatchObject({
       AmbientCapabilities: '',
-      Sockets: 'undernet.socket undernet-ipv6.socket undernet-resolver.socket',
+      Sockets: expect.stringMatching(/^undernet\.socket .* undernet-resolver\.socket$/),
     })
     for (const [name, lines] of [
       ['undernet-resolver', resolverSocketUnit()],

@@ -8,7 +8,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import type { Config } from '../../keys.ts'
 import { loadConfig } from '../../keys.ts'
 import { workOnState } from '../../state-work.ts'
-import { SERVICE_NAME } from '../../systemd/unit.ts'
+import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import { thisMachine } from './machine.ts'
 
 export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> } {
@@ -45,9 +45,7 @@ export async function checkState(directory: string): Promise<Check[]> {
 /** Checks that a stopped agent could bind its ports. */
 export async function checkPorts({ listen, http, proxy, dns }: Config, machine = thisMachine): Promise<Check[]> {
   const checks: Check[] = []
-  const unit =
-    (await machine.run('systemctl', ['show', '--property=ActiveState,Listen', `${SERVICE_NAME}.socket`])) ?? ''
-  const isHeld = (place: string) => /^ActiveState=active$/m.test(unit) && unit.includes(`Listen=${place} (Stream)`)
+  const units = (await machine.run('systemctl', ['show', '--property=ActiveState,Listen', SOCKET_UNITS])) ?? ''
   for (const address of listen) {
     const [, , host = '', , port = '0'] = address.split('/')
     checks.push(await checkPort(address, host, Number(port), '--listen'))
@@ -55,7 +53,7 @@ export async function checkPorts({ listen, http, proxy, dns }: Config, machine =
   for (const [what, place] of Object.entries({ http, proxy, dns })) {
     if (place === undefined) continue
     const address = `${place.host}:${place.port}`
-    if (isHeld(address))
+    if (listsAddress(units, address))
       checks.push({
         id: 'port',
         name: 'port',

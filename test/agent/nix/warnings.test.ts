@@ -21,7 +21,7 @@ describe('warnings of parts', () => {
     ],
     [
       'forward.failed',
-      () => forwardWarnings([{ text: 'web.home=127.0.0.1:80', reason: 'taken' }]),
+      () => forwardWarnings('web.home=127.0.0.1:80', new Error('taken'), { isService: false, hasIdle: () => false }),
       /web\.home.* taken/,
     ],
     ['service.no-network', () => noNetworkWarnings([{ name: 'web' }], 2), /web .* in 2 closed networks/],
@@ -48,7 +48,6 @@ describe('warnings of parts', () => {
     expect([
       ...pushWarnings([]),
       ...registryWarnings([{ prefix: 'docker.io', outage: undefined }]),
-      ...forwardWarnings([]),
       ...noNetworkWarnings([], 0),
       ...shareWarnings({ ...well, isSharing: true }),
       ...rangeWarnings(undefined),

@@ -1,15 +1,18 @@
 /** Ports of this machine that lead to services. */
 import { once } from 'node:events'
 import { connect, createServer } from 'node:net'
-import { hostname, networkInterfaces } from 'node:os'
+import { hostname, networkInterfaces, userInfo } from 'node:os'
 import { type Duplex, PassThrough } from 'node:stream'
 import pino from 'pino'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import type { Target, Tunnel } from '../../../agent/routing/dialer.ts'
 import { Forward, type ForwardOptions } from '../../../agent/routing/forwards.ts'
+import { forwardWarnings } from '../../../agent/routing/warnings.ts'
 import { freePort, until } from '../../agents.ts'
 import { instanceOf } from './instance.ts'
+
+const SERVICE = { isService: true, hasIdle: () => false }
 
 /** Every service sends back what it is sent. */
 async function start(more: Partial<ForwardOptions> = {}) {
@@ -54,6 +57,34 @@ describe('a forward', () => {
     await forward[Symbol.asyncDispose]()
     await closed
     await expect(once(connect({ host, port }), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
+  })
+
+  it('answers on a borrowed server, and leaves it open', async () => {
+    await using server = createServer({ allowHalfOpen: true, pauseOnConnect: true })
+    const port = await freePort()
+    await once(server.listen(port, '127.0.0.1'), 'listening')
+    const { forward } = await start({ port, borrow: ({ host }) => (host === '::1' ? undefined : server) })
+    for (const host of ['127.0.0.1', '::1'])
+      expect(String(await connect({ host, port, allowHalfOpen: true }).end('hello').toArray())).toBe('hello')
+    expect(forwardWarnings(`web=${port}`, forward, SERVICE)).toEqual([])
+    await forward[Symbol.asyncDispose]()
+    expect([server.listening, server.listenerCount('connection')]).toEqual([true, 0])
+  })
+
+  it('of the service says how to have systemd hold it, and who has its port', async () => {
+    const port = await freePort()
+    await using rival = createServer()
+    await once(rival.listen(port, '::1'), 'listening')
+    const { forward } = await start({ port })
+    const user = `a program of user ${userInfo().username}`
+    expect(forwardWarnings(`web=${port}`, forward, SERVICE)).toMatchObject([
+      { code: 'ports.localhost-taken', message: expect.stringContaining(user) },
+      { code: 'forward.not-reserved', next: expect.stringContaining('systemctl daemon-reload') },
+    ])
+    const error = await start({ host: '0.0.0.0', port }).then(String, (thrown: unknown) => thrown)
+    expect(forwardWarnings(`web=0.0.0.0:${port}`, error as Error, SERVICE)).toMatchObject([
+      { message: expect.stringContaining(user), next: expect.stringContaining(`sport = :${port}`) },
+    ])
   })
 
   it.each(['127.0.0.1', '0.0.0.0'])('on %s is at ::1 too, and counts as a port of the agent there', async (host) => {

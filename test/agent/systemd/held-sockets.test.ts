@@ -1,8 +1,8 @@
 /** An agent whose ports somebody else holds, as systemd does: a Python program that binds them and starts agents, since Node would accept on them itself. */
-import { type ChildProcess, spawn } from 'node:child_process'
+import { type ChildProcess, execFileSync, spawn } from 'node:child_process'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { mkdtempSync, rmSync } from 'node:fs'
+import { existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { connect, createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -10,7 +10,7 @@ import { createInterface } from 'node:readline'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { portWarnings } from '../../../agent/daemon/warnings.ts'
 import { HeldSockets } from '../../../agent/systemd/held-sockets.ts'
-import { SOURCES } from '../../agents.ts'
+import { SOURCES, until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 
 /** Its sockets are the first files that it opens, 3 to 7. For each line it runs a program, and says its pid and how it ended. */
@@ -105,6 +105,30 @@ describe('an agent whose ports are held', needs('python3'), () => {
     await using rival = createSocket({ type: 'udp4', reuseAddr: true })
     await expect(once(rival.bind(dns, '127.0.0.1'), 'listening')).rejects.toThrow('EADDRINUSE')
     expect(await bindFault(http)).toBe('EADDRINUSE')
+  })
+
+  it('lends a port to one forward after another, and refuses its clients in between', async () => {
+    const config = join(state, 'agent.toml')
+    const agent = (...words: string[]) =>
+      execFileSync(process.execPath, [SOURCES, ...words], {
+        encoding: 'utf8',
+        env: { ...process.env, UNDERNET_SOCKET: join(state, 's') },
+      })
+    const forward = (...texts: string[]) => writeFileSync(config, `forwards = ${JSON.stringify(texts)}`)
+    forward(`web.home=${spare}`)
+    const pid = await start('--config', config)
+    await until(() => existsSync(join(state, 's')), { what: 'the agent has started' })
+    expect(agent('status', '--json')).not.toContain('forward.failed')
+    forward(`web.home=0.0.0.0:${spare}`)
+    agent('config', 'reload')
+    await closed(spare)
+    expect(agent('status', '--json')).toContain('systemd still holds that port')
+    forward(`wiki.home=localhost:${spare}`)
+    agent('config', 'reload')
+    expect(agent('status', '--json')).not.toContain('forward.failed')
+    process.kill(pid)
+    expect(await said()).toBe('0')
+    expect(await bindFault(spare)).toBe('EADDRINUSE')
   })
 
   it('turns clients away when it cannot start', async () => {

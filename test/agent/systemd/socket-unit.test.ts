@@ -1,11 +1,11 @@
-/** The unit that holds the loopback ports, judged by systemd; and its generator, run by a shell. */
+/** The units that hold the ports, judged by systemd; and their generator, run by a shell. */
 import { execFileSync, spawnSync } from 'node:child_process'
-import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SERVICE_CONFIG } from '../../../agent/config/paths.ts'
-import { ipv6SocketUnit, portsGenerator, socketUnit } from '../../../agent/systemd/socket-unit.ts'
+import { ipv6SocketUnit, listsAddress, portsGenerator, socketUnit } from '../../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../../agent/systemd/unit.ts'
 import { needs } from '../../needs.ts'
 
@@ -17,37 +17,66 @@ beforeAll(() => {
 })
 afterAll(() => rmSync(directory, { recursive: true, force: true }))
 
-/** The ports that systemd holds for a configuration, by unit: its own, unless the generator says others. */
-function heldWith(config: string): string[][] {
-  const file = join(directory, 'agent.toml')
+/** Runs the generator, and returns the directory of its output. */
+function generate(config: string): string {
+  const output = mkdtempSync(join(directory, 'units-'))
+  const file = join(output, 'agent.toml')
   writeFileSync(file, config)
-  execFileSync('sh', ['-c', portsGenerator().replaceAll(SERVICE_CONFIG, file), 'generator', directory])
-  return Object.entries(UNITS).map(([name, unit]) => {
-    const dropIn = join(directory, `${name}.d/ports.conf`)
-    const text = `${unit}\n${existsSync(dropIn) ? readFileSync(dropIn, 'utf8') : ''}`
-    rmSync(dropIn, { force: true })
-    const lines = text.split('\n').filter((line) => line.startsWith('Listen'))
-    // As systemd reads them: an empty value takes back all that came before.
-    return lines.slice(lines.lastIndexOf('ListenStream=') + 1).map((line) => line.slice('Listen'.length))
-  })
+  execFileSync('sh', ['-c', portsGenerator().replaceAll(SERVICE_CONFIG, file), 'generator', output])
+  return output
 }
 
-describe('the socket unit', () => {
-  it('holds the ports of the configuration, and leaves those on ::1 to a unit that can fail alone', () => {
-    expect(heldWith('#http = "127.0.0.1:1"\n')).toEqual([
-      ['Stream=127.0.0.1:7478', 'Stream=127.0.0.1:7479', 'Stream=127.0.0.1:7453', 'Datagram=127.0.0.1:7453'],
-      ['Stream=[::1]:7478', 'Stream=[::1]:7479'],
-    ])
-    expect(heldWith(`http="localhost:8000" # mine\nproxy = 'off'\n  dns = "[::1]:53"\n`)).toEqual([
-      ['Stream=127.0.0.1:8000'],
-      ['Stream=[::1]:8000', 'Stream=[::1]:53', 'Datagram=[::1]:53'],
-    ])
+/** The addresses of the two fixed units, then the instances. */
+function heldWith(config: string): string[] {
+  const output = generate(config)
+  const fixed = Object.keys(UNITS).map((name) => readFileSync(join(output, `${name}.d/ports.conf`), 'utf8'))
+  const instances = readdirSync(join(output, 'undernet.socket.wants')).sort()
+  expect(readdirSync(join(output, 'undernet.service.wants')).sort()).toEqual(instances)
+  return [
+    ...fixed.map((text) => text.trim().split('=').at(-1) ?? ''),
+    ...instances.map((name) => name.slice('undernet-'.length, -'.socket'.length).replace(/\\x5b(.*)\\x5d/, '[$1]')),
+  ]
+}
+
+describe('the socket units', () => {
+  it('hold the ports of the configuration, each in a unit that can fail alone', () => {
+    expect(heldWith('#http = "127.0.0.1:1"\n').join(' ')).toBe(
+      '127.0.0.1:7478 [::1]:7478 tcp@127.0.0.1:7453 tcp@127.0.0.1:7479 tcp@[::1]:7479 udp@127.0.0.1:7453',
+    )
+    expect(heldWith(`http="localhost:8000" # mine\nproxy = 'off'\n  dns = "[::1]:53"\n`).join(' ')).toBe(
+      '127.0.0.1:8000 [::1]:8000 tcp@[::1]:53 udp@[::1]:53',
+    )
+    expect(heldWith('http = false\nproxy = "127.0.0.2:1"\n').slice(0, 2)).toEqual(['127.0.0.2:1', ''])
   })
 
-  it('has nothing that systemd finds wrong', needs('systemd'), () => {
+  it('hold TCP forwards with a fixed address, and nothing else of the configuration', () => {
+    const config = `proxy = "off"
+dns = "off"
+forwards = [ # "no=1"
+  "web.home=127.0.0.1:8000?sticky=yes&host=a.example", 'db=5432',
+  # "no=2",
+  "all=0.0.0.0:81", "lan=192.0.2.7:82", "six=[fd00::7]:83", "twice=localhost:7478",
+  "no=3?sticky=yes&proto=udp", "no=nas.lan:4", "no=0", "no=../../x:5",
+]
+"services" = [
+  "no=127.0.0.1:6",
+]`
+    expect(heldWith(config).slice(2).join(' ').replaceAll('tcp@', '')).toBe(
+      '0.0.0.0:81 127.0.0.1:5432 127.0.0.1:8000 192.0.2.7:82 [::1]:5432 [::1]:8000 [::1]:81 [fd00::7]:83',
+    )
+    expect(heldWith('forwards="web=8000 db=5432"')).toContain('tcp@127.0.0.1:5432')
+  })
+
+  it('do not list an address whose own unit has failed', () => {
+    const shown = 'Listen=[::1]:1 (Stream)\nActiveState=active\n\nListen=[::1]:2 (Stream)\nActiveState=failed\n'
+    expect([listsAddress(shown, '[::1]:1'), listsAddress(shown, '[::1]:2')]).toEqual([true, false])
+  })
+
+  it('have nothing that systemd finds wrong', needs('systemd'), () => {
+    const output = generate('')
     const files = { ...UNITS, 'undernet.service': serviceUnit({ program: ['/bin/true'] }) }
-    for (const [name, text] of Object.entries(files)) writeFileSync(join(directory, name), text)
-    const words = ['verify', '--man=no', ...Object.keys(files).map((name) => join(directory, name))]
+    for (const [name, text] of Object.entries(files)) writeFileSync(join(output, name), text)
+    const words = ['verify', '--man=no', ...Object.keys(files).map((name) => join(output, name))]
     const { status, stdout, stderr } = spawnSync('systemd-analyze', words, { encoding: 'utf8' })
     expect({ status, stdout, stderr }).toEqual({ status: 0, stdout: '', stderr: '' })
   })
