@@ -6,7 +6,7 @@
  *
  * A unit that cannot bind one address releases all of them, so each address has its own. undernet.socket and undernet-ipv6.socket hold the first
  * port, normally that of HTTP. The others are instances such as undernet-tcp@127.0.0.1:7479.socket, which start and stop with undernet.socket.
- * An instance outlives its line in the configuration until it is stopped. A plain unit would lose its socket then, yet count as active for good.
+ * An instance outlives its line in the configuration until it is stopped or restarted. A plain unit would lose its socket then, yet count as active for good.
  */
 
 import { SERVICE_CONFIG } from '../config/paths.ts'
@@ -102,9 +102,9 @@ override() {
 override ${SERVICE_NAME}.socket "$first"
 override ${IPV6_SOCKET_UNIT} "$second"
 
-cat >"$units/${SERVICE_NAME}-tcp@.socket" <<'END'
+cat >"$units/${SERVICE_NAME}-tcp@.socket" <<END
 ${templateUnit('ListenStream')}END
-cat >"$units/${SERVICE_NAME}-udp@.socket" <<'END'
+cat >"$units/${SERVICE_NAME}-udp@.socket" <<END
 ${templateUnit('ListenDatagram')}END
 
 # hold PROTOCOL ADDRESS
@@ -128,10 +128,13 @@ export function listsAddress(shown: string, address: string): boolean {
   return units.some((lines) => lines.includes('ActiveState=active') && lines.includes(`Listen=${address} (Stream)`))
 }
 
+/** For the generator, which fills in `$units`. */
 function templateUnit(setting: 'ListenStream' | 'ListenDatagram'): string {
   return `[Unit]
 Description=undernet agent: its port %I
 PartOf=${SERVICE_NAME}.socket
+# A restart releases an address that is no longer configured.
+ConditionPathIsSymbolicLink=$units/${SERVICE_NAME}.socket.wants/%n
 StartLimitIntervalSec=0
 
 [Socket]
