@@ -125,7 +125,7 @@ describe('dig', needs('dig'), () => {
     expect(await status('web.home.internal')).toBe('NXDOMAIN aa SOA')
     const socket = connect(port, before)
     const [error] = (await once(socket, 'error')) as [NodeJS.ErrnoException]
-    expect(error.code).toBe('ECONNREFUSED')
+    expect(error.code).toBe('ECONNRESET')
     services.set(instance({ port }))
     expect(await dig('+short', '+answer', 'web.home.internal')).toBe(before)
   })
