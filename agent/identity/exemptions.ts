@@ -9,7 +9,7 @@
 
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
-import { isKept, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
+import { isKept, isSelfRevocation, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 import { hasLabels } from './issued-certificates.ts'
@@ -58,7 +58,9 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   // While this node is revoked, no member listens to it.
   const isOwnEnd = ({ statement }: Revocation) =>
     statement.scope === 'member' && sameBytes(statement.key, chain.statement.subject)
-  const signed = ended.isUndone ? [] : revocations.by(ended.key).filter((one) => !isOwnEnd(one))
+  const signed = ended.isUndone
+    ? []
+    : revocations.by(ended.key).filter((one) => !isOwnEnd(one) && !isSelfRevocation(one))
   const groupsOf = (scope: 'member' | 'labels') => {
     const inScope = signed.filter(({ statement }) => statement.scope === scope)
     const groups = [...Map.groupBy(inScope, ({ statement }) => hexOf(statement.key)).values()] as Group[]
@@ -122,7 +124,7 @@ export function keptByDelegate(membership: Membership, key: Uint8Array, chains: 
 }
 
 /** This node stays a member even if the revoked key admitted it. */
-function ownIfLetIn({ chain }: Membership, key: Uint8Array): Chain[] {
+export function ownIfLetIn({ chain }: Membership, key: Uint8Array): Chain[] {
   return [chain.statement, ...(chain.statement.renews ?? [])].some(({ issuer }) => sameBytes(issuer, key))
     ? [chain]
     : []

@@ -1,15 +1,15 @@
 /**
- * Remembers the last known key for each name in each network, so that a departed member's name is not handed to anyone who asks. Users,
- * grants and DNS still associate the name with its previous holder.
+ * Remembers every key that this node has seen under each name, and which of them it gave the name to. Users, grants and DNS still associate a
+ * name with its previous bearer, so it is not handed to anyone who asks, and an issuer cannot quietly make it mean another key.
  */
 
-import { hexOf } from '../../protocols/hex.ts'
+import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { namesIn } from '../../protocols/membership/policy.ts'
-import { fitsName } from '../../protocols/membership/statement.ts'
+import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import type { Membership } from './membership.ts'
 
-/** Per network. An issuer that invents members evicts old names instead of filling the disk. */
+/** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node assigned. */
 const NAMES_MAX = 100_000
 
 /** Runs after the Networks and Issuer migrations, and imports the names of members already certified here. */
@@ -21,6 +21,19 @@ const SCHEMA = [
      UNIQUE (network, name)
    ) STRICT;
    INSERT OR REPLACE INTO given_names SELECT network, name, subject FROM issued_certificates ORDER BY not_after_ms;`,
+  `ALTER TABLE given_names RENAME TO last_names;
+   CREATE TABLE given_names (
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     name TEXT NOT NULL,
+     key TEXT NOT NULL,
+     is_assigned INTEGER NOT NULL,
+     UNIQUE (network, name, key)
+   ) STRICT;
+   CREATE INDEX given_names_by_key ON given_names (network, key);
+   INSERT INTO given_names SELECT network, name, key, 0 FROM last_names ORDER BY rowid;
+   INSERT OR REPLACE INTO given_names SELECT network, name, subject, 1 FROM issued_certificates
+     WHERE not_after_ms > unixepoch() * 1000 ORDER BY not_after_ms;
+   DROP TABLE last_names;`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -35,18 +48,44 @@ export class GivenNames {
 
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Named[]): void {
-    const fresh = members.filter(({ key, name }) => this.holderOf(network, name) !== hexOf(key))
+    const known = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ?')
+    const fresh = members.filter(({ key, name }) => known.get(network, name, hexOf(key)) === undefined)
     if (fresh.length === 0) return
     durably(this.#db, () => {
-      const put = this.#db.prepare('INSERT OR REPLACE INTO given_names VALUES (?, ?, ?)')
+      const put = this.#db.prepare('INSERT OR IGNORE INTO given_names VALUES (?, ?, ?, 0)')
       for (const { key, name } of fresh) put.run(network, name, hexOf(key))
       this.#db
         .prepare(
-          `DELETE FROM given_names WHERE network = $network AND rowid <=
+          `DELETE FROM given_names WHERE network = $network AND NOT is_assigned AND rowid <=
              (SELECT rowid FROM given_names WHERE network = $network ORDER BY rowid DESC LIMIT 1 OFFSET ${NAMES_MAX})`,
         )
         .run({ network })
     })
+  }
+
+  /** Records that this node chose the name for the key, rather than copying it from a certificate. The name's earlier bearers are forgotten. */
+  assign(network: string, { key, name }: Named): void {
+    durably(this.#db, () => {
+      this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
+      this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
+      this.#db.prepare('INSERT INTO given_names VALUES (?, ?, ?, 1)').run(network, name, hexOf(key))
+    })
+  }
+
+  /** The key that this node gave the name to, unless it has renamed that key since. */
+  assigneeOf(network: string, name: string): Uint8Array | undefined {
+    const row = this.#db
+      .prepare('SELECT key FROM given_names WHERE network = ? AND name = ? AND is_assigned ORDER BY rowid DESC')
+      .get(network, name)
+    return row && fromHex(row.key as string)
+  }
+
+  /** Every key seen under the name since this node last assigned it, earliest first. */
+  bearersOf(network: string, name: string): Uint8Array[] {
+    const rows = this.#db
+      .prepare('SELECT key FROM given_names WHERE network = ? AND name = ? ORDER BY rowid')
+      .all(network, name)
+    return rows.map(({ key }) => fromHex(key as string))
   }
 
   /**
@@ -54,8 +93,7 @@ export class GivenNames {
    * every name of the `invited` pattern do not count: the inviter has granted those.
    */
   isKept({ id, policy }: Pick<Membership, 'id' | 'policy'>, key: Uint8Array, name: string, invited?: string): boolean {
-    const holder = this.holderOf(id, name)
-    if (holder !== undefined && holder !== hexOf(key)) return true
+    if (this.bearersOf(id, name).some((one) => !sameBytes(one, key))) return true
     return namesIn(policy?.statement.grants ?? []).some(
       (pattern) => fitsName(pattern, name) && !(invited !== undefined && fitsName(pattern, invited)),
     )
@@ -75,9 +113,11 @@ export class GivenNames {
     return new Map((rows as { key: string; name: string }[]).map(({ key, name }) => [key, name]))
   }
 
-  /** Returns the key in hexadecimal. */
+  /** The name's latest bearer, in hexadecimal. */
   holderOf(network: string, name: string): string | undefined {
-    const row = this.#db.prepare('SELECT key FROM given_names WHERE network = ? AND name = ?').get(network, name)
+    const row = this.#db
+      .prepare('SELECT key FROM given_names WHERE network = ? AND name = ? ORDER BY rowid DESC')
+      .get(network, name)
     return row && (row as { key: string }).key
   }
 }

@@ -26,13 +26,11 @@ const SCHEMA = [
    CREATE INDEX issued_certificates_by_name ON issued_certificates (network, name);`,
 ]
 
-type Row = { name: string; lifetime_ms: number | null; is_owed: number; chain: Uint8Array }
+type Row = { lifetime_ms: number | null; is_owed: number; chain: Uint8Array }
 /** A certificate's claims and issue time. */
 export type Dated = Pick<Member, 'name' | 'labels' | 'issued'>
 export type Issued = {
   readonly chain: Chain
-  /** The name on record here; see `put`. */
-  readonly name: string
   readonly isOwed: boolean
   readonly lifetimeMs: number | undefined
 }
@@ -54,7 +52,7 @@ export class IssuedCertificates {
       .get(id, hexOf(key)) as Row | undefined
     const chain = row && readable(row.chain)
     if (row === undefined || chain === undefined) return undefined
-    return { chain, name: row.name, isOwed: row.is_owed === 1, lifetimeMs: row.lifetime_ms ?? undefined }
+    return { chain, isOwed: row.is_owed === 1, lifetimeMs: row.lifetime_ms ?? undefined }
   }
 
   /** Whether this node assigned the name and labels itself, without relying on another issuer, in a certificate that has not expired. */
@@ -64,15 +62,8 @@ export class IssuedCertificates {
     return (name ?? given.name) === given.name && hasLabels(given.labels, labels)
   }
 
-  /** Unless `isNewName`, the key stays on record under its earlier name, so that a rename by another issuer does not erase it. */
-  put(
-    id: string,
-    chain: Chain,
-    { lifetimeMs, isOwed }: Pick<Issued, 'lifetimeMs' | 'isOwed'>,
-    isNewName = false,
-  ): void {
-    const { subject, notAfter } = chain.statement
-    const name = (isNewName ? undefined : this.get(id, subject)?.name) ?? chain.statement.name
+  put(id: string, chain: Chain, { lifetimeMs, isOwed }: Pick<Issued, 'lifetimeMs' | 'isOwed'>): void {
+    const { subject, name, notAfter } = chain.statement
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM issued_certificates WHERE not_after_ms < ?').run(this.#now() - KEPT_MS)
       this.#db

@@ -8,6 +8,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import {
   type Chain,
   type Delegation,
+  excessIn,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -77,6 +78,11 @@ export type RevocationWish = {
   readonly keeps?: readonly Chain[]
 }
 
+/** Whether something would lose the name if the member with this key took it. */
+export type NameUse = (name: string, key: Uint8Array) => boolean
+
+type NameRefusal = { readonly fault: 'name-taken'; readonly why: string }
+
 /** A revocation without its issuer and time. */
 type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
 
@@ -93,7 +99,7 @@ export class Issuer {
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
-  readonly #reserved = new Set<{ id: string; isInUse: (name: string) => boolean }>()
+  readonly #reserved = new Set<{ id: string; isInUse: NameUse }>()
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
@@ -137,6 +143,14 @@ export class Issuer {
   /** A dry run of `issue`. @throws {AgentError} as `issue` does */
   check(membership: Membership, wanted: Wanted): void {
     way(membership, 'issue')
+    if (membership.revocations.isRevoked(membership.self.key))
+      throw new AgentError(
+        'not-allowed',
+        `this machine was revoked from "${membership.name}", so it cannot invite others`,
+        {
+          next: '`agent status` shows who revoked it, and what to do.',
+        },
+      )
     const chain = this.#certify(membership, wanted)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
   }
@@ -145,7 +159,7 @@ export class Issuer {
    * Renews a current member's certificate, or returns why it cannot. `shown` proves membership and defaults to the latest certificate
    * issued here. This node may renew its own even after expiry, since it may certify anyone else.
    */
-  renew(membership: Membership, subject: Uint8Array, shown?: Chain): Chain | Refusal {
+  renew(membership: Membership, subject: Uint8Array, shown?: Chain): Chain | Refusal | NameRefusal {
     const isOwn = sameBytes(subject, membership.self.key)
     const chain = shown ?? (isOwn ? membership.chain : this.#certificates.get(membership.id, subject)?.chain)
     if (chain === undefined) return { fault: 'foreign', why: 'no certificate of this key is known here' }
@@ -155,6 +169,10 @@ export class Issuer {
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
     const { name, labels: certified } = held[0] ?? present
+    const vouchers = membership.revocations.renewedBy(held[0]?.chain ?? chain)
+    const isCopied = vouchers.some(({ issuer }) => !sameBytes(issuer, membership.self.key))
+    if (!isOwn && isCopied && this.#isAnothers(membership, subject, name))
+      return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
     const labels = remaining(membership, subject, certified)
     if (
       issued !== undefined &&
@@ -230,6 +248,14 @@ export class Issuer {
       throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
         next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
       })
+    if (this.#isReserved(id, key, name))
+      throw new AgentError(
+        'taken',
+        `${name} is the name of a service or VPN guest in "${membership.name}", which would stop working`,
+        {
+          next: 'Choose another name, or first remove that service or guest.',
+        },
+      )
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
     const labels = remaining(membership, key, held[0]?.labels ?? {})
@@ -237,8 +263,8 @@ export class Issuer {
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
     for (const former of new Set(held.map((one) => one.name))) this.formerNames.add(id, { key, name: former, untilMs })
-    this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) }, true)
-    this.names.note(id, [{ key, name }])
+    this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
+    this.names.assign(id, { key, name })
     return chain
   }
 
@@ -253,13 +279,12 @@ export class Issuer {
     if (present !== undefined) return present.name
     const isTaken = (name: string) => this.#isTaken(membership, key, name)
     const isKept = (name: string) =>
-      this.names.isKept(membership, key, name, pattern) ||
-      this.#reserved.values().some(({ id, isInUse }) => id === membership.id && isInUse(name))
+      this.names.isKept(membership, key, name, pattern) || this.#isReserved(membership.id, key, name)
     return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
   }
 
-  /** Until disposed, names that something other than a member uses are given only to invitations that specify them. */
-  reserve(id: string, isInUse: (name: string) => boolean): Disposable {
+  /** Until disposed, names that something other than a member uses are given only to invitations that specify them, and never by a rename. */
+  reserve(id: string, isInUse: NameUse): Disposable {
     const reservation = { id, isInUse }
     this.#reserved.add(reservation)
     return { [Symbol.dispose]: () => void this.#reserved.delete(reservation) }
@@ -307,7 +332,8 @@ export class Issuer {
         {
           network,
           subject,
-          may: [...may],
+          // A delegation lists at least one word, and an unknown one grants nothing.
+          may: may.length > 0 ? [...may] : ['none'],
           ...(names && { names: [...names] }),
           ...(labels && { labels: Object.fromEntries(Object.entries(labels).map(([key, list]) => [key, [...list]])) }),
           lifetimeMsMax,
@@ -434,13 +460,9 @@ export class Issuer {
           next: 'Do this on a node that has the root key, or extend the delegation from there: `agent network delegate`.',
         },
       )
-    this.#certificates.put(
-      membership.id,
-      chain,
-      { lifetimeMs, isOwed },
-      held.every((one) => one.name !== name),
-    )
-    this.names.note(membership.id, [{ key, name }])
+    this.#certificates.put(membership.id, chain, { lifetimeMs, isOwed })
+    if (held.some((one) => one.name === name)) this.names.note(membership.id, [{ key, name }])
+    else this.names.assign(membership.id, { key, name })
     return chain
   }
 
@@ -466,6 +488,10 @@ export class Issuer {
         delegation?.notAfter ?? Number.POSITIVE_INFINITY,
       )
       if (notAfter <= issued) continue
+      if (delegation !== undefined && excessIn(wanted, delegation) !== undefined) {
+        refusal = { fault: 'exceeds', why: `this machine may only assign ${assignable(wanted, delegation)}` }
+        continue
+      }
       const renews = vouchers.filter(({ issuer }) => !sameBytes(issuer, signer.publicKey))
       if (renews.length > RENEWED_MAX) {
         refusal = {
@@ -538,6 +564,18 @@ export class Issuer {
     return this.#certificates.holdersOf(id, name).some((one) => !sameBytes(one, key) && !revocations.isRevoked(one))
   }
 
+  #isReserved(network: string, key: Uint8Array, name: string): boolean {
+    return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key))
+  }
+
+  /** Unlike `#isTaken`, this ignores what other issuers gave, or one of them could keep any member from renewing. */
+  #isAnothers(membership: Membership, key: Uint8Array, name: string): boolean {
+    const { id, self, revocations } = membership
+    const owner = name === self.name ? self.key : this.names.assigneeOf(id, name)
+    if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
+    return owner === self.key || this.#sources(membership, owner).length > 0
+  }
+
   #root(membership: Membership, does: string): Issuing {
     const found = membership.ways('issue').find(({ delegation }) => delegation === undefined)
     if (found !== undefined) return found
@@ -566,6 +604,14 @@ function vouchersFor({ revocations }: Membership, { name, labels }: Wanted, held
   ]
   const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))
   return [...new Map(all.map((one) => [`${hexOf(one.issuer)} ${one.issued} ${one.delegated}`, one])).values()]
+}
+
+/** The limit of the delegation that the wanted name or labels exceed. */
+function assignable({ name }: Wanted, delegation: Delegation): string {
+  const { names = [], labels = {} } = delegation
+  if (excessIn({ name, labels: {} }, delegation) !== undefined) return `the names ${names.join(', ')}`
+  const pairs = Object.entries(labels).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
+  return pairs.join(', ') || 'names, not labels'
 }
 
 /** Voiding a policy would end its denials, and signing it again would adopt its grants, so the user must decide. */

@@ -98,7 +98,8 @@ export type RestoreRequest = z.infer<typeof restoreRequest>
 const delegateRequest = z.strictObject({
   network,
   member,
-  may: z.array(right).min(1).max(right.options.length),
+  /** Empty to end its delegation. */
+  may: z.array(right).max(right.options.length),
   /** Patterns for the names it may assign; unrestricted if omitted. */
   names: z.array(namePattern).min(1).max(LISTED_MAX).exactOptional(),
   /** The labels and values (`*` for any) it may assign; unrestricted if omitted. */
@@ -188,6 +189,15 @@ const named = z.object({ peerId, name: z.string() })
 /** `published`: only what was published in the network. `store`: the whole Nix store, except for private paths. */
 export const shareMode = z.enum(['published', 'store'])
 
+const delegatedRights = z.object({
+  may: z.array(right),
+  names: z.array(z.string()).exactOptional(),
+  labels: listedLabelsView.exactOptional(),
+  issued: time,
+  expires: time,
+})
+export type DelegatedRights = z.infer<typeof delegatedRights>
+
 const ownMembership = z.object({
   name: z.string(),
   labels: labelsView,
@@ -253,6 +263,7 @@ const networkDetail = z.object({
   may: z.array(right),
   /** `may` includes `issue`: this node can invite and renews certificates. */
   issues: z.boolean(),
+  delegation: delegatedRights.exactOptional(),
   /** `here`: never exported, so this node has the only copy. */
   rootKey: z.enum(['here', 'exported', 'absent']),
   /** null until a policy has been received. */
@@ -278,15 +289,10 @@ export type NetworkList = z.infer<typeof networkList>
 const exportedRoot = z.object({ armored: z.string() })
 export type ExportedRoot = z.infer<typeof exportedRoot>
 
-const delegation = z.object({
+const delegation = delegatedRights.extend({
   network: z.string(),
   peerId,
   name: z.string().nullable(),
-  may: z.array(right),
-  names: z.array(z.string()).exactOptional(),
-  labels: listedLabelsView.exactOptional(),
-  issued: time,
-  expires: time,
   /** Members it admitted earlier but could not admit under this delegation. They remain members. */
   beyond: z.array(named),
 })
@@ -309,6 +315,7 @@ const signer = z.object({
   root: z.boolean(),
   peerId: peerId.nullable(),
   name: z.string().nullable(),
+  revoked: z.boolean().exactOptional(),
 })
 export type SignerView = z.infer<typeof signer>
 
@@ -322,6 +329,7 @@ const memberFields = {
   connected: z.boolean(),
   /** It can invite and renews certificates. */
   issues: z.boolean(),
+  delegation: delegatedRights.exactOptional(),
   issued: time,
   expires: time,
   issuer: signer,
@@ -338,6 +346,8 @@ const revocationPlan = z.object({
   name: z.string().nullable(),
   /** The key is this node's. */
   own: z.boolean(),
+  /** It seems to have the root key, and this node does not. */
+  hasRootKey: z.boolean(),
   /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
   outWith: z.array(named.extend({ sharesName: z.boolean() })),
 })
@@ -352,6 +362,10 @@ const revokeResult = z.object({
   scopes: z.array(z.enum(['member', 'issuer'])),
   /** It was known to be an issuer. */
   issues: z.boolean(),
+  /** It was given the right to revoke, which only the root key can end. */
+  canRevoke: z.boolean(),
+  /** Members it admitted that stay, by name, or by peer id if the name is ambiguous. */
+  kept: z.array(z.string()),
   /** Members it admitted, which lost their membership too. */
   alsoOut: z.array(named.extend({ labels: memberFields.labels })),
   /** Those of them that hold a delegation, with which they can admit themselves again. */
@@ -386,6 +400,8 @@ const policyView = z.object({
   text: z.string(),
   /** The policy that it replaced, if that change was made on this node. */
   previous: z.string().exactOptional(),
+  /** If it undoes changes that were made on this node: the policy with those changes made again. */
+  redone: z.string().exactOptional(),
   issued: time,
   issuer: signer,
 })
@@ -635,6 +651,14 @@ function policyRoutes(api: MembershipApi): Route[] {
       input: setPolicyRequest,
       reply: policyView,
       handle: ({ input }) => api.setPolicy(input),
+    }),
+    route({
+      method: 'POST',
+      path: 'policy/accept',
+      summary: 'Accept that the policy undoes changes that were made on this node',
+      input: ofNetworkRequest,
+      reply: policyView,
+      handle: ({ input }) => api.acceptPolicy(input.network),
     }),
     route({
       method: 'POST',

@@ -10,7 +10,7 @@ import { encodeToken } from '../../protocols/membership/token.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
-import { keptBefore } from '../identity/exemptions.ts'
+import { keptBefore, ownIfLetIn } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import { toMemberName } from '../identity/member-names.ts'
@@ -57,10 +57,11 @@ import type {
   SetPolicyRequest,
 } from './api.ts'
 import type { Joining } from './joining.ts'
+import { redone } from './lost-changes.ts'
 import type { PolicyHistory } from './policy-history.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
 import { iso } from './times.ts'
-import { MembershipViews } from './views.ts'
+import { MembershipViews, rightsView } from './views.ts'
 
 /** Time to deliver a certificate to a connected member. */
 const HAND_OVER_MS_MAX = 5_000
@@ -188,17 +189,13 @@ export class MemberRequests {
       network: membership.name,
       peerId,
       name: member.name,
-      why: may.join(', '),
+      why: may.join(', ') || 'none',
     })
     return {
       network: membership.name,
       peerId,
       name: member.name,
-      may,
-      ...(names && { names }),
-      ...(labels && { labels }),
-      issued: iso(delegation.issued),
-      expires: iso(delegation.notAfter),
+      ...rightsView(delegation),
       beyond: beyond.map(namedView),
     }
   }
@@ -275,6 +272,7 @@ export class MemberRequests {
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       own: sameBytes(key, membership.self.key),
+      hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
       outWith: letIn
         .filter((one) => !kept.includes(one) && !sameBytes(one.key, key))
         .map((one) => ({ ...namedView(one), sharesName: !this.#isMeant(membership, one) })),
@@ -328,9 +326,13 @@ export class MemberRequests {
       name,
       scopes: membership.rootKey === 'absent' ? ['member'] : ['issuer', 'member'],
       issues,
+      canRevoke: membership.delegationsOf(key).some(({ may }) => may.includes('revoke')),
+      kept: [...kept, ...(ownIfLetIn(membership, key).length > 0 ? [membership.self] : [])].map((one) =>
+        this.#isMeant(membership, one) ? one.name : peerIdOf(one.key),
+      ),
       alsoOut: alsoOut.map(({ member, labels }) => ({ ...namedView(member), labels })),
       delegates: alsoOut
-        .filter(({ member }) => membership.delegationsOf(member.key).length > 0)
+        .filter(({ member }) => membership.delegationsOf(member.key).some((one) => rightsView(one).may.length > 0))
         .map(({ member }) => namedView(member)),
       stillOut,
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
@@ -387,7 +389,10 @@ export class MemberRequests {
         },
       )
     const chain = issuer.rename(membership, member, name)
-    if (grants !== undefined) issuer.setPolicy(membership, grants)
+    if (grants !== undefined) {
+      issuer.setPolicy(membership, grants)
+      this.#parts.history.push(membership.id, before, grants)
+    }
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
     const delivered = await this.#handOver(membership, chain)
     return {
@@ -401,12 +406,14 @@ export class MemberRequests {
     const membership = this.#parts.networks.meant(network)
     const { version, grants, issued, issuer } = this.#policyOf(membership)
     const previous = this.#parts.history.before(membership.id, grants)
+    const lost = this.#parts.history.lost(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => this.#closed(membership)?.members.get(peerId)?.name)
     return {
       network: membership.name,
       version,
       text,
       ...(previous && { previous: formatPolicy(previous) }),
+      ...(lost && { redone: formatPolicy(redone(grants, lost)) }),
       issued: iso(issued),
       issuer: this.#views.signer(membership, issuer),
     }
@@ -427,6 +434,16 @@ export class MemberRequests {
     issuer.setPolicy(membership, grants)
     if (undo) history.pop(membership.id)
     else if (before !== undefined) history.push(membership.id, before, grants)
+    return this.policy(membership.id)
+  }
+
+  /** Records the loss of this node's changes as if it had taken them back itself. */
+  acceptPolicy(network?: string): PolicyView {
+    const { networks, history } = this.#parts
+    const membership = networks.meant(network)
+    const { grants } = this.#policyOf(membership)
+    const lost = history.lost(membership.id, grants)
+    if (lost !== undefined) history.push(membership.id, redone(grants, lost), grants)
     return this.policy(membership.id)
   }
 
@@ -501,7 +518,7 @@ export class MemberRequests {
     const key = this.#parts.issuer.names.holderOf(membership.id, name)
     return key === undefined
       ? undefined
-      : `${name} was another machine (${peerIdOf(Buffer.from(key, 'hex'))}). The new machine inherits everything that the policy grants to that name.`
+      : `${name} was the name of ${peerIdOf(Buffer.from(key, 'hex'))}. If another machine uses this token, it inherits everything that the policy grants to that name.`
   }
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */

@@ -1,6 +1,7 @@
-/** The policy changes made on this node, so that `agent policy undo` can take them back, newest first. */
+/** The policy changes made on this node, so that `agent policy undo` can take them back, newest first, and so that their loss is noticed. */
 import type { Grant } from '../../protocols/membership/policy.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
+import { type Lost, lostIn } from './lost-changes.ts'
 
 /** Per network; each change holds two policies of at most 48 KiB. */
 const CHANGES_MAX = 20
@@ -39,6 +40,16 @@ export class PolicyHistory {
       .prepare(`SELECT old_grants FROM policy_changes WHERE id = (${LATEST}) AND new_grants = $current`)
       .get({ network, current: textOf(current) })
     return row && (JSON.parse(row.old_grants as string) as Grant[])
+  }
+
+  /** What `current` has undone of the changes made here. */
+  lost(network: string, current: readonly Grant[]): Lost | undefined {
+    const rows = this.#db.prepare('SELECT * FROM policy_changes WHERE network = ? ORDER BY id').all(network)
+    const grantsIn = (text: unknown) => JSON.parse(text as string) as Grant[]
+    return lostIn(
+      current,
+      rows.map((row) => ({ before: grantsIn(row.old_grants), after: grantsIn(row.new_grants) })),
+    )
   }
 
   pop(network: string): void {

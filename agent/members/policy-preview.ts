@@ -14,7 +14,7 @@ import { intended } from '../config/nearest.ts'
 
 /** Members named in one line. */
 const NAMED_MAX = 5
-/** Rules evaluated for one preview: about a second's work. */
+/** Comparisons of two verbs for one preview: a few seconds' work at most. */
 const EVALUATIONS_MAX = 5_000_000
 /** Ports of a range that are compared. */
 const SAMPLES_MAX = 16
@@ -30,7 +30,9 @@ export function effectsOf(before: Grant[], after: Grant[], members: readonly Sub
   const groups = [
     ...Map.groupBy(members, (member) => selectors.filter((one) => selects(one, member)).join(' ')).values(),
   ]
-  if (groups.length ** 2 * verbs.length * rules.length > EVALUATIONS_MAX)
+  const entries = rules.reduce((sum, { allow, deny }) => sum + allow.length + deny.length, 0)
+  // Each verb's samples are compared with all verbs, and then it is decided for each pair of groups.
+  if (verbs.length * (SAMPLES_MAX * verbs.length + groups.length ** 2 * entries) > EVALUATIONS_MAX)
     return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
   const samples = new Map(verbs.map((verb) => [verb, sampleOf(verb, verbs)]))
   const may = (grants: Grant[], [from]: Subject[], [to]: Subject[], verb: string) =>

@@ -17,7 +17,7 @@ import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
 import { permissionRoutes } from './permissions/api.ts'
 import { PolicyHistory } from './policy-history.ts'
-import { networkWarnings, rightsWarnings, roomWarnings, syncWarnings } from './warnings.ts'
+import { lostWarning, networkWarnings, rightsWarnings, roomWarnings, syncWarnings } from './warnings.ts'
 
 type MembersDeps = Pick<Mesh, 'host' | 'traversal'> &
   Pick<MembershipParts, 'reach' | 'shareOf'> & { admission: AdmissionControl; networks: RunningNetworks }
@@ -57,6 +57,7 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
   const { networks, issuer, invitations, audit, gate } = admission
   const { name, joinFile } = config
   const joining = new Joining({ gate, host, guests: traversal.guests, networks, name, log })
+  const history = new PolicyHistory(db)
   const api = new MemberRequests({
     ...deps,
     name,
@@ -67,7 +68,7 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
     joining,
     audit,
     gate,
-    history: new PolicyHistory(db),
+    history,
   })
   /** For `agent status`. */
   const overview = (): NetworkView[] => {
@@ -86,6 +87,7 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
         now: Date.now(),
       }),
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
+      ...networks.list().flatMap((membership) => lostWarning(membership, history, issuer.names) ?? []),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),

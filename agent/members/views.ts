@@ -1,4 +1,5 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
+import type { Delegation } from '../../protocols/membership/certificate.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { intended } from '../config/nearest.ts'
@@ -14,7 +15,15 @@ import type { Host } from '../mesh/host.ts'
 import { type Known, KnownMembers } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { ShareMode } from '../nix/api.ts'
-import type { InvitationView, MemberView, NetworkDetail, OwnMembership, Right, SignerView } from './api.ts'
+import type {
+  DelegatedRights,
+  InvitationView,
+  MemberView,
+  NetworkDetail,
+  OwnMembership,
+  Right,
+  SignerView,
+} from './api.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
 
@@ -55,17 +64,20 @@ export class MembershipViews {
   /**
    * Resolves a peer id or name to a member.
    *
-   * @throws {AgentError} `not-found`; `usage` when several members have the name, or when it could be either a name or a peer id
+   * @throws {AgentError} `not-found`; `usage` when several keys have or had the name, or when it could be either a name or a peer id
    */
   member(membership: Membership, reference: string): Known {
-    const found = this.#known(membership).meantBy(reference)
+    const known = this.#known(membership)
+    const found = known.soleBearer(reference)
     if (found !== undefined) return found
+    const former = known.formerText(reference)
     const near = intended(
       reference,
       this.roll(membership).map(({ name }) => name),
     )
+    const hint = near === undefined ? '`agent member ls` lists the known members.' : `Did you mean ${near}?`
     throw new AgentError('not-found', `no member "${reference.slice(0, 80)}" of ${membership.name} is known here`, {
-      next: near === undefined ? '`agent member ls` lists the known members.' : `Did you mean ${near}?`,
+      next: former === '' ? hint : `That was the name of ${former}.`,
     })
   }
 
@@ -104,6 +116,7 @@ export class MembershipViews {
       share: this.#parts.shareOf?.(membership.id) ?? 'published',
       may,
       issues: may.includes('issue'),
+      ...delegationOf(membership, membership.self.key),
       rootKey: membership.rootKey,
       policyVersion: membership.policy?.statement.version ?? null,
       invitations: this.invitations(membership.id),
@@ -136,6 +149,7 @@ export class MembershipViews {
       state: isStanding(fault) ? fault : state,
       connected: !isOwn && this.#parts.host.isConnected(peerId),
       issues: isOwn ? membership.can('issue') !== undefined : (member.issues ?? false),
+      ...delegationOf(membership, key),
       issued: iso(issued),
       expires: iso(notAfter),
       issuer: this.signer(membership, issuer),
@@ -144,9 +158,35 @@ export class MembershipViews {
 
   signer(membership: Membership, key: Uint8Array): SignerView {
     if (sameBytes(networkOf(key), membership.network)) return { root: true, peerId: null, name: null }
-    const name = this.#known(membership).of(key)?.name
-    return { root: false, peerId: peerIdOf(key), name: name ?? null }
+    const peerId = peerIdOf(key)
+    if (!membership.revocations.isRevoked(key))
+      return { root: false, peerId, name: this.#known(membership).of(key)?.name ?? null }
+    return { root: false, peerId, name: this.#parts.issuer.names.nameOf(membership.id, key) ?? null, revoked: true }
   }
+
+  /** A guess: the member says that it can invite, and no delegation lets it. */
+  hasRootKey(membership: Membership, key: Uint8Array): boolean {
+    const isDelegated = delegationOf(membership, key).delegation?.may.includes('issue')
+    return this.#known(membership).of(key)?.issues === true && !isDelegated
+  }
+}
+
+export function rightsView({ may, names, labels, issued, notAfter }: Delegation): DelegatedRights {
+  return {
+    may: RIGHTS.filter((right) => may.includes(right)),
+    ...(names && { names }),
+    ...(labels && { labels }),
+    issued: iso(issued),
+    expires: iso(notAfter),
+  }
+}
+
+/** The key's latest delegation, while it gives any right. */
+function delegationOf(membership: Membership, key: Uint8Array): { delegation?: DelegatedRights } {
+  const [latest] = membership.delegationsOf(key).sort((a, b) => b.issued - a.issued)
+  if (latest === undefined || latest.notAfter <= Date.now() || membership.revocations.isRevoked(key)) return {}
+  const delegation = rightsView(latest)
+  return delegation.may.length === 0 ? {} : { delegation }
 }
 
 /** This node's own membership in a network. */

@@ -1,15 +1,16 @@
 /** Warnings about closed networks: expiring certificates and policies, orphaned root keys, failed networks and incompatible members. */
 
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
-import { rulesOf, selects } from '../../protocols/membership/policy.ts'
+import { rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
 import type { Warning } from '../api/schemas.ts'
 import { NEARLY_FULL } from '../catalog/bounds.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { type Records, roomAdvice } from '../catalog/records.ts'
 import type { GivenNames } from '../identity/given-names.ts'
 import type { Membership } from '../identity/membership.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import type { PolicyHistory } from './policy-history.ts'
 import { lapseOf } from './standing.ts'
 
 const HOUR_MS = 3_600_000
@@ -20,7 +21,7 @@ const ENDING_SHARE = 0.2
 const POLICY_ENDING_MS = 14 * DAY_MS
 /** A machine that has just joined learns of the other members within this time. */
 const JOINING_MS = 60_000
-/** Members listed in one warning. */
+/** Members or rules listed in one warning. */
 const NAMED_MAX = 5
 /** Warning codes, by the reason why this node is no longer a member. */
 const CODES: Partial<Record<Fault, string>> = {
@@ -87,6 +88,33 @@ export function rightsWarnings(membership: Membership, members: readonly MemberV
       next: `On a machine that can change the policy, grant access with \`agent allow\`, or take back a mistake with \`agent policy undo\`.`,
     })
   return warnings
+}
+
+/** A policy from elsewhere has undone changes that were made here, perhaps because its author had not received them. */
+export function lostWarning(
+  { id, name, policy }: Membership,
+  history: Pick<PolicyHistory, 'lost'>,
+  names: Pick<GivenNames, 'nameOf'>,
+): Warning | undefined {
+  const lost = policy && history.lost(id, policy.statement.grants)
+  if (policy === undefined || lost === undefined) return undefined
+  const nameOf = (key: Uint8Array | undefined) => key && names.nameOf(id, key)
+  const all = [
+    ...lost.missing.map((one) => `"${ruleText(one)}" is gone`),
+    ...lost.back.map((one) => `"${ruleText(one)}" is back`),
+  ]
+  const listed = all
+    .slice(0, NAMED_MAX)
+    .join('; ')
+    .replaceAll(/peer:(\w+)/g, (selector, peerId) => nameOf(publisherOf(peerId)) ?? selector)
+  const more = all.length > NAMED_MAX ? `; and ${all.length - NAMED_MAX} more` : ''
+  const { issuer } = policy.statement
+  const author = policy.delegation === undefined ? 'the root key' : (nameOf(issuer) ?? peerIdOf(issuer))
+  return {
+    code: 'policy.changes-lost',
+    message: `the policy of "${name}" that ${author} signed undoes changes made on this machine: ${listed}${more}`,
+    next: `To make them again: \`agent policy redo --network ${name}\`. If that was intended: \`agent policy accept --network ${name}\`.`,
+  }
 }
 
 export function syncWarnings(

@@ -9,6 +9,7 @@ import type { Members } from '../catalog/members.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { reasonOf } from '../error.ts'
 import { Audit } from '../identity/audit.ts'
+import type { Named } from '../identity/given-names.ts'
 import { Invitations } from '../identity/invitations.ts'
 import type { Roll } from '../identity/issuing.ts'
 import { Issuer } from '../identity/issuing.ts'
@@ -78,7 +79,11 @@ export class AdmissionControl implements Disposable {
         const membership = this.networks.join(joined)
         this.audit.append({ event: 'network.joined', network: membership.name, name: membership.self.name })
       },
-      onAdmitted: (peerId, admission) => this.#auditAdmitted(peerId, admission),
+      onAdmitted: (peerId, admission) => {
+        // A member can withhold its record.
+        for (const member of admission.members) this.#noteNames(hexOf(member.network), [member], log)
+        this.#auditAdmitted(peerId, admission)
+      },
       onRefused: ({ peerId, address, wasIn, why }) =>
         this.audit.append({ event: wasIn ? 'peer.cut' : 'peer.refused', peerId, address, why }),
       log,
@@ -92,15 +97,12 @@ export class AdmissionControl implements Disposable {
 
   /** Keeps the issuer informed of a network's members and their names, until disposed. */
   follow(id: string, members: Members, log: Log): Disposable {
-    const noteNames = (peerIds: readonly string[]) => {
-      const known = peerIds.flatMap((peerId) => members.get(peerId) ?? [])
-      try {
-        this.issuer.names.note(id, known)
-      } catch (error) {
-        // The disk is full: they are saved at the next start.
-        log.warn({ reason: reasonOf(error) }, 'member_names.save_failed')
-      }
-    }
+    const noteNames = (peerIds: readonly string[]) =>
+      this.#noteNames(
+        id,
+        peerIds.flatMap((peerId) => members.get(peerId) ?? []),
+        log,
+      )
     noteNames(members.list().map(({ peerId }) => peerId))
     this.#rolls.set(id, {
       holderOf: (name) => members.byName(name)[0]?.key,
@@ -161,6 +163,15 @@ export class AdmissionControl implements Disposable {
   [Symbol.dispose](): void {
     this.gate[Symbol.dispose]()
     this.audit[Symbol.dispose]()
+  }
+
+  #noteNames(id: string, members: readonly Named[], log: Log): void {
+    try {
+      this.issuer.names.note(id, members)
+    } catch (error) {
+      // The disk is full: they are saved when they are next seen.
+      log.warn({ reason: reasonOf(error) }, 'member_names.save_failed')
+    }
   }
 
   /** Audits a change, whether it was made here or on another node. */

@@ -1,6 +1,9 @@
 /**
  * The members that this node knows of, and which of them a user means: the only place where a name becomes a key. A member can withhold its record,
  * so connections and the certificates issued here count too.
+ *
+ * A delegate can certify any key under any name, its own included, and can revoke the name's bearer. So a name that has meant two keys grants and
+ * revokes nothing (`soleBearer`). Reaching a member (`meantBy`) goes by current members only, so that a replaced machine can be reached by name.
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
@@ -21,7 +24,7 @@ export type Known = Member & { readonly issues?: boolean }
 
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'formerNames' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'formerNames' | 'subjects' | 'certified'>
 }
 
 export class KnownMembers {
@@ -69,37 +72,81 @@ export class KnownMembers {
       throw new AgentError('usage', `"${reference.slice(0, 80)}" could be a name or part of a peer id`, {
         next: 'Give the whole peer id, which begins with 12D3KooW: `agent member ls --json` shows them.',
       })
-    // A delegate can rename itself and pass its name to another key, which a command must not then act on in its place.
-    const renamed = this.#certifiedAs(reference).find(({ name }) => name !== reference)
-    if (renamed !== undefined)
-      throw new AgentError(
-        'usage',
-        `the member that this node certified as ${reference} is now called ${renamed.name}`,
-        {
-          next: `Give the peer id: ${peerIdOf(renamed.key)} for that member, or another from \`agent member ls\`.`,
-        },
-      )
     const found = this.#all(reference).filter(({ name }) => name === reference)
-    if (found.length <= 1) return found[0]
-    const ids = found.slice(0, NAMED_MAX).map((one) => peerIdOf(one.key))
-    throw new AgentError('usage', `${found.length} members are called ${reference}`, {
-      next: `Give the peer id: ${ids.join(' or ')}.`,
-    })
+    const claimants = distinct([...this.#assignedAs(reference), ...found].map((one) => one.key))
+    if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
+    return found[0]
+  }
+
+  /** As `meantBy`, for commands that grant or revoke. @throws {AgentError} `usage` also if the name has meant another key before */
+  soleBearer(reference: string): Known | undefined {
+    const found = this.meantBy(reference)
+    if (found?.name !== reference) return found
+    const claimants = distinct([...this.#bearers(reference), found.key])
+    if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
+    return found
+  }
+
+  /** The keys that had a name, and what became of them; empty if none did. */
+  formerText(name: string): string {
+    return this.#listed(name, this.#bearers(name))
   }
 
   /** Whether this node gave the member's name to another key that is still a member. */
   isDecoy({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    return this.#certifiedAs(name).some((one) => !sameBytes(one.key, key))
+    return this.#assignedAs(name).some((one) => !sameBytes(one.key, key))
   }
 
   /** Whether a member, other than `except`, announces the name or was given it by this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
-    const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#certifiedAs(name)]
+    const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]
     return bearers.some(({ key }) => except === undefined || !sameBytes(key, except))
   }
 
-  #certifiedAs(name: string): Known[] {
-    return this.#witnesses.issuer.subjects(this.#membership, name).flatMap((key) => this.of(key) ?? [])
+  /**
+   * The member that this node gave the name to, whatever it is called now. A node without the root key cannot tell whether the root renamed it,
+   * so it insists only while it vouches for that member.
+   */
+  #assignedAs(name: string): Known[] {
+    const membership = this.#membership
+    const { issuer } = this.#witnesses
+    const key = issuer.names.assigneeOf(membership.id, name)
+    if (key === undefined || (membership.rootKey === 'absent' && !issuer.certified(membership, key))) return []
+    const member = this.of(key)
+    return member === undefined ? [] : [member]
+  }
+
+  /** The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick. */
+  #bearers(name: string): Uint8Array[] {
+    const { id, self, revocations } = this.#membership
+    const isReleased = (key: Uint8Array) =>
+      revocations
+        .asMember(key)
+        .some(({ statement, delegation }) => !delegation || sameBytes(statement.issuer, self.key))
+    return this.#witnesses.issuer.names.bearersOf(id, name).filter((key) => !isReleased(key))
+  }
+
+  #ambiguity(name: string, current: readonly Uint8Array[]): AgentError {
+    const keys = distinct([...this.#bearers(name), ...current])
+    return new AgentError('usage', `${keys.length} machines are or were called ${name}`, {
+      next: `Give the peer id instead. In the order in which they got the name here: ${this.#listed(name, keys)}.`,
+    })
+  }
+
+  #listed(name: string, keys: readonly Uint8Array[]): string {
+    const stateOf = (key: Uint8Array) => {
+      if (this.#membership.revocations.isRevoked(key)) return 'revoked by a delegate'
+      const called = this.of(key)?.name
+      if (called === undefined) return 'not seen lately'
+      return called === name ? `called ${name}` : `now called ${called}`
+    }
+    const more = keys.length > NAMED_MAX ? ` and ${keys.length - NAMED_MAX} more` : ''
+    return (
+      keys
+        .slice(0, NAMED_MAX)
+        .map((key) => `${peerIdOf(key)} (${stateOf(key)})`)
+        .join(', ') + more
+    )
   }
 
   /** With `name`, only those that have it in some certificate. */
@@ -110,6 +157,10 @@ export class KnownMembers {
     const keys = [...(this.#announced?.list() ?? []), ...connected, membership.self]
       .flatMap((one) => (name === undefined || one.name === name ? [one.key] : []))
       .concat(issuer.subjects(membership, name))
-    return [...new Map(keys.map((key) => [hexOf(key), key])).values()].flatMap((key) => this.of(key) ?? [])
+    return distinct(keys).flatMap((key) => this.of(key) ?? [])
   }
+}
+
+function distinct(keys: readonly Uint8Array[]): Uint8Array[] {
+  return [...new Map(keys.map((key) => [hexOf(key), key])).values()]
 }

@@ -5,6 +5,7 @@ import type { Members } from '../catalog/members.ts'
 import { reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import type { Membership } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import type { Link } from '../mesh/connections.ts'
@@ -94,7 +95,9 @@ export class Router implements AsyncDisposable {
     const isConnected = (peerId: string) => this.#knownLinks().has(peerId)
     const takes = (member: Member, service: string) => takesName(closed, member, service)
     const instances = stack.use(new Instances({ records, members, membership, takesName: takes, rttMs, isConnected }))
-    stack.use(closed.reserveNames((wished) => instances.of(wished).length + instances.away(wished).length > 0))
+    const isOffered = (service: string, except: Uint8Array) =>
+      [...instances.of(service), ...instances.away(service)].some(({ peerId }) => peerId !== peerIdOf(except))
+    stack.use(closed.reserveNames(isOffered))
     const offers = stack.use(new Offers({ db, records, instanceCount: () => instances.count, log }))
     const memberOf = (peerId: string): Member | undefined => gate.memberOf(network, peerId)
     const acceptor = stack.use(

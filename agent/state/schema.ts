@@ -20,7 +20,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   failover: 1,
   folders: 1,
   'former-names': 1,
-  'given-names': 1,
+  'given-names': 2,
   images: 3,
   invitations: 1,
   issuing: 1,

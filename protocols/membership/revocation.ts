@@ -256,6 +256,11 @@ export class Revocations {
     return this.#inForce(key).asMember.length > 0
   }
 
+  /** The revocations that bar the key. */
+  asMember(key: Uint8Array): readonly Revocation[] {
+    return this.#inForce(key).asMember
+  }
+
   /** Checks the member's key, its certificate's issuer, and the issuers of certificates that it renews. */
   faultOf(member: Holder): 'revoked' | 'issuer-revoked' | undefined {
     if (this.isRevoked(member.key)) return 'revoked'
@@ -342,7 +347,7 @@ export class Revocations {
       renewal !== undefined && renewal.issued > one.statement.issued + SKEW_MS_MAX && isKept(one, renewal.key)
     return (
       this.#voidedBy(signed) ??
-      asMember.find((one) => isLate(statement, one)) ??
+      asMember.find((one) => isLate(statement, one) || isSelfRevocation(one)) ??
       ofCertificates.find((one) => !isKept(one, statement.id) && !isKeptByKey(one))
     )
   }
@@ -430,6 +435,11 @@ function endingOf(by: Revocation): Ending {
     hexOf(keeps.subarray(nth * ID_BYTES, (nth + 1) * ID_BYTES)),
   )
   return { issuedAfter, delegatedBefore, kept: new Set(ids), by }
+}
+
+/** It ends all of the delegate's certificates, or dating it ahead would hide the delegate and leave it its rights. */
+export function isSelfRevocation({ statement, delegation }: Revocation): boolean {
+  return delegation !== undefined && statement.scope === 'member' && sameBytes(statement.key, statement.issuer)
 }
 
 /** Only for a delegate's revocation: the root's voids everything the key signed, except what it exempts. */

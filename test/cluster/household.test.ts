@@ -104,6 +104,7 @@ describe('a household', () => {
     expect(await type(nas, 'member rename pi admin-1', 2)).toContain(
       'would gain what the policy grants to name:admin-*',
     )
+    expect(await type(nas, 'member rename pi web', 1)).toContain('web is the name of a service')
     expect(await type(pi, 'member rename pi mine', 4)).toContain('only the root key')
     expect(await type(nas, 'member rename laptop kids')).toContain('The policy now uses the new name')
     await type(nas, 'member rename nas attic')
@@ -164,6 +165,39 @@ describe('a household', () => {
     await type(nas, 'deny kids web --yes')
     await type(nas, 'member rename garage everyone')
     expect(await type(nas, 'allow everyone web', 2)).toContain('ambiguous')
+  })
+
+  test('notices a change that another machine’s policy undoes, and makes it again or gives it up', async () => {
+    const stale = lab.file('stale.toml', await type(nas, 'policy show'))
+    const lose = async (verb: string) => {
+      await type(nas, `deny kids ${verb} --yes`)
+      await soon(() => type(laptop, 'policy show')).toBe(await type(nas, 'policy show'))
+      await type(laptop, `policy set ${stale}`)
+      await soon(() => warningsOf(nas)).toContain('policy.changes-lost')
+    }
+    await lose('relay:use')
+    expect(await type(nas, 'status')).toMatch(/kids signed.*"kids -> \*: deny relay:use" is gone.*agent policy redo/s)
+    expect(await type(nas, 'policy redo', 2)).toContain('kids set the current policy')
+    expect(await type(nas, 'policy redo --yes')).toContain('kids loses relay:use')
+    expect(await warningsOf(nas)).not.toContain('policy.changes-lost')
+    await lose('net:ping')
+    await type(nas, 'policy accept')
+    expect(await warningsOf(nas)).not.toContain('policy.changes-lost')
+    await type(nas, `policy set ${stale}`)
+  })
+
+  test('shows the limits of a delegation, and ends it without losing the member', async () => {
+    await type(nas, 'network delegate home kids --may issue,revoke --labels role=ci --days 7')
+    const shown = /Delegation +issue, revoke; only the labels role=ci; expires in 7 d/
+    expect(await type(nas, 'member show kids')).toMatch(shown)
+    await soon(() => type(laptop, 'network show')).toMatch(shown)
+    expect(await type(laptop, 'invite --label role=admin', 4)).toContain('this machine may only assign role=ci')
+    expect(await type(laptop, 'member revoke nas', 2)).toContain('seems to hold the root key')
+    expect(await type(nas, 'network delegate home kids --may none')).toContain('no longer a delegate')
+    await soon(() => type(laptop, 'network show')).toContain('cannot invite, revoke or set the policy')
+    expect(await type(nas, 'member show kids')).not.toContain('Delegation')
+    await type(nas, 'network delegate home kids')
+    await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue/)
   })
 
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {

@@ -143,7 +143,7 @@ describe('a token', () => {
     await allSee([founder], [...members, 'gone'])
     await says(founder, 'member', 'revoke', 'gone', '--yes')
     const { warning } = await founder.json<InviteResult>('invite', '--name', 'gone')
-    expect(warning).toMatch(/^gone was another machine \(12D3KooW/)
+    expect(warning).toMatch(/^gone was the name of 12D3KooW/)
     expect(warning).toContain('only loopback addresses')
     await says(gone, 'network', 'leave', 'home')
     expect(await refusalOf(gone, await invite(founder))).toContain("this node's key was revoked in that network")

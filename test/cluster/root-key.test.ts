@@ -97,7 +97,7 @@ describe('the root key', () => {
   test('once removed is nowhere on the node; its delegate lets others in, within its limits', async () => {
     const limits = ['--may', 'issue,revoke', '--names', 'w*', '--labels', 'zone=a', '--days', '30']
     expect(await says(founder, 'network', 'delegate', 'home', 'gate', ...limits)).toMatch(
-      /^gate \(.*\) may issue, revoke/,
+      /^gate \(.*\) may invite machines to \S+ and revoke members/,
     )
     const delegated = async () => (await gate.client.get<NetworkDetail>('networks/home')).may
     await until(async () => (await delegated()).join() === 'issue,revoke', { what: 'gate knows', ms: SOON_MS_MAX })
@@ -173,7 +173,7 @@ describe('the root key', () => {
     await allSee([founder, web], ['founder', 'web'])
     const { peerId } = await gate.status()
     const plan = await founder.client.get(`members/${peerId}/revoke`)
-    expect(plan).toEqual({ peerId, name: 'gate', own: false, outWith: [] })
+    expect(plan).toEqual({ peerId, name: 'gate', own: false, hasRootKey: false, outWith: [] })
     expect(await says(founder, 'member', 'revoke', peerId, '--issuer', '--yes')).not.toContain('Also removed')
     await allSee([founder, web], ['founder', 'web'])
   })

@@ -149,8 +149,7 @@ function Label({ network, member }: Props) {
   )
 }
 
-function Revoke({ network, member: { peerId, name, issues } }: Props) {
-  const hasRootKey = useNetwork(network)?.rootKey !== 'absent'
+function Revoke({ network, member: { peerId, name } }: Props) {
   const path = at`members/${peerId}/revoke`
   const { value, error } = useLoaded(() => call<RevocationPlan>('GET', path, { query: { network } }), [])
   if (value === undefined) return error ? <Failure error={error} /> : null
@@ -164,10 +163,8 @@ function Revoke({ network, member: { peerId, name, issues } }: Props) {
       <p>
         {name} loses access to {network} at once, and its key can never join again.
       </p>
-      {issues && !hasRootKey && (
-        <p class="caution">
-          It can still admit other machines until you also revoke it on the machine with the root key.
-        </p>
+      {value.hasRootKey && (
+        <p class="caution">It seems to hold the root key, and will stop inviting machines and renewing certificates.</p>
       )}
       {value.outWith.length > 0 && (
         <p class="caution">

@@ -18,6 +18,7 @@ import type {
   RevokeResult,
   SignerView,
 } from '../api.ts'
+import { delegationFields } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
 import { memberPath, networkOfMember, severalNetworks } from './network-named.ts'
@@ -162,7 +163,13 @@ function addRevoke(line: CommandLine, parent: Command): void {
           next: `Add --keep ${others.join(',')} to keep them, or --yes to remove them.`,
         },
       )
-    await agreed(session, options.yes === true, revokeQuestion(ref, plan, options))
+    if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
+      throw new AgentError('usage', rootKeyText(plan), { next: 'Add --yes to revoke it anyway.' })
+    await agreed(
+      session,
+      options.yes === true,
+      (plan.hasRootKey ? `${rootKeyText(plan)}.\n` : '') + revokeQuestion(ref, plan, options),
+    )
     const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, { ...request, network })
     if (isJson) return terminal.json(result)
     const who = result.name === null ? printable(result.peerId) : nameText(result)
@@ -183,7 +190,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
 
 /** A revocation's side effects and limits, and what to do about them. */
 function consequences(result: RevokeResult): string[] {
-  const { network, peerId, scopes, issues, alsoOut, delegates, stillOut, policyEnded } = result
+  const { network, peerId, canRevoke, kept, alsoOut, delegates, stillOut, policyEnded } = result
   const shown = printable(network)
   const who = printable(result.name ?? peerId)
   return [
@@ -212,10 +219,10 @@ function consequences(result: RevokeResult): string[] {
           `  The policy it had set no longer applies. The previous one is in force: agent policy show --network ${shown}`,
         ]
       : []),
-    ...(issues && !scopes.includes('issuer')
+    ...(canRevoke
       ? [
-          `  ${who} can no longer invite. If it was also allowed to revoke, it can still do so with the help of a member.`,
-          `  Only the root key can stop that. On a machine that has it: agent member revoke ${printable(peerId)} --network ${shown}`,
+          `  ${who} can still revoke members if one of them helps it.`,
+          `  Only the root key can stop that. On a machine that has it: agent member revoke ${printable(peerId)} --network ${shown}${kept.length === 0 ? '' : ` --keep ${printable(kept.join(','))}`}`,
         ]
       : []),
   ]
@@ -312,13 +319,14 @@ function memberScreen(member: MemberView, terminal: Terminal, nowMs: number): st
     ['Renewal', ending.isOver ? '' : 'automatic, when it is online together with a machine that can invite'],
     ['Issued by', signerText(member.issuer)],
     ['Can invite', member.issues ? 'yes, and it renews certificates' : 'no'],
+    ...delegationFields(member.delegation, nowMs),
   ]
   return [terminal.style('bold', printable(member.name)), '', ...fields(entries.filter(([, value]) => value !== ''))]
 }
 
 /** `root key`, or a delegate's name. */
-export function signerText({ root, name, peerId }: SignerView): string {
-  return root ? 'root key' : printable(name ?? peerId ?? '-')
+export function signerText({ root, name, peerId, revoked }: SignerView): string {
+  return root ? 'root key' : printable(name ?? peerId ?? '-') + (revoked ? ' (revoked)' : '')
 }
 
 /** `pear (12D3KooW…iLiFq7q)`. */
@@ -342,6 +350,10 @@ function outWith({ outWith: all }: RevocationPlan, { keep }: RevokeOptions): str
   const kept = keep === undefined ? [] : keptOf(keep)
   const isOut = (one: (typeof all)[number]) => !['*', one.name, one.peerId].some((word) => kept.includes(word))
   return all.filter(isOut).map(({ name, peerId, sharesName }) => printable(sharesName ? peerId : name))
+}
+
+function rootKeyText({ name, peerId }: RevocationPlan): string {
+  return `${printable(name ?? peerId)} seems to hold the root key: revoking it stops it from inviting machines and renewing certificates, and only the root key can undo that`
 }
 
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions): string {

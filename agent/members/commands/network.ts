@@ -8,6 +8,7 @@ import type { Terminal } from '../../cli/terminal.ts'
 import { addShare, addShareStoreOptions, offerStore, type ShareStoreOptions } from '../../nix/commands/share.ts'
 import { printable } from '../../printable.ts'
 import type { NetworkDetail, NetworkList, NetworkView } from '../api.ts'
+import { delegationFields } from './delegation.ts'
 import { invitationTable, inviteFirst } from './invite.ts'
 import { labelsText, readName } from './labels.ts'
 import { endingOf, endingText, renewalText } from './lifetime.ts'
@@ -197,6 +198,7 @@ function networkScreen(network: NetworkDetail, terminal: Terminal, nowMs: number
     ['Certificate', styled(terminal, ending.style, endingText(ending))],
     ['Members', `${presentText(network)} online: agent member ls --network ${shown}`],
     ['Rights', network.may.join(', ') || 'cannot invite, revoke or set the policy'],
+    ...delegationFields(network.delegation, nowMs),
     ['Shares', network.share === 'store' ? 'the Nix store of this machine' : 'what it published there'],
     ['Root key', rootKeyText(network)],
     [

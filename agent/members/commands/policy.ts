@@ -37,6 +37,8 @@ export function addPolicy(line: CommandLine): void {
   addShowPolicy(line, parent)
   addSet(line, parent)
   addUndo(line, parent)
+  addRedo(line, parent)
+  addAccept(line, parent)
   addCheck(line, parent)
   addExplain(line, parent)
 }
@@ -113,6 +115,41 @@ function addUndo(line: CommandLine, parent: Command): void {
       })
     const { changePolicy } = await import('./policy-change.ts')
     await changePolicy(session, { network, before, text: before.previous, yes, kind: 'undo' })
+  })
+}
+
+function addRedo(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'redo',
+      summary: 'restore changes that another machine’s policy has undone',
+      details:
+        'If two machines change the policy while out of contact, the later change replaces the earlier. `agent status` warns on the machine whose change was lost: run this there to keep both.',
+      examples: [['policy redo', 'shows who gains and loses what']],
+    })
+    .option(...IN_NETWORK)
+    .option('-y, --yes', 'do not ask, even if a delegate set the policy')
+  line.asks<[], InNetwork & { yes?: boolean }>(command, async (session, { network, yes = false }) => {
+    const before = await session.client.get<PolicyView>('policy', { network })
+    const { changePolicy } = await import('./policy-change.ts')
+    await changePolicy(session, { network, before, text: before.redone ?? before.text, yes, kind: 'edit' })
+  })
+}
+
+function addAccept(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'accept',
+      summary: 'give up changes that another machine’s policy has undone',
+      examples: [['policy accept', 'ends the warning, and leaves the policy as it is']],
+    })
+    .option(...IN_NETWORK)
+  line.asks<[], InNetwork>(command, async ({ client, terminal, isJson }, { network }) => {
+    const policy = await client.post<PolicyView>('policy/accept', { network })
+    if (isJson) return terminal.json(policy)
+    terminal.print(`Version ${policy.version} stays in force in ${printable(policy.network)}.`)
   })
 }
 

@@ -15,6 +15,7 @@ import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
+import { limitsText, rightsText } from './delegation.ts'
 import { collect, readLabelLists, readNamePattern } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
@@ -170,7 +171,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       usage: 'delegate <network> <member>',
       summary: 'allow a member to invite, revoke or set the policy for a limited time',
       details:
-        'Needs the root key. A new delegation replaces the previous one; to end one at once, revoke the member. Members already let in stay. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
+        'Needs the root key. A new delegation replaces the previous one; --may none ends it. Members already let in stay. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
       examples: [
         ['network delegate home gate', 'gate may invite, for 90 days'],
         [
@@ -180,7 +181,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
         ["network delegate home builder --names 'ci-*' --labels role=ci", 'only machines of one kind'],
       ],
     })
-    .option('--may <rights>', `comma-separated rights: ${RIGHTS.join(', ')}`, 'issue')
+    .option('--may <rights>', `comma-separated rights: ${RIGHTS.join(', ')}; or none`, 'issue')
     .option('--names <pattern>', 'only names that match, such as ci-*; repeatable', collect)
     .option('--labels <k=v>', 'only these labels, k=* for any value; repeatable', collect)
     .option('--days <number>', 'how many days the delegation lasts', String(DAYS_DEFAULT))
@@ -197,11 +198,14 @@ function addDelegate(line: CommandLine, parent: Command): void {
       const { id } = await networkNamed(client, named)
       const made = await client.post<DelegationView>(`${networkPath(id)}/delegate`, request)
       if (isJson) return terminal.json(made)
+      if (made.may.length === 0)
+        return terminal.print(
+          `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`,
+        )
       terminal.print(
-        `${nameText(made)} may ${made.may.join(', ')} in ${printable(made.network)}; this expires ${endingOf(made, Date.now()).text}.`,
+        `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
       )
-      const limits = [...(made.names ?? []), ...limitsOf(made)]
-      if (limits.length > 0) terminal.print(`  only: ${printable(limits.join(', '))}`)
+      if (limitsText(made) !== '') terminal.print(`  It may only assign ${limitsText(made)}.`)
       if (made.labels === undefined && made.may.includes('issue'))
         terminal.print(
           'It can give any label to any member, including itself, and labels carry grants. Limit that with --labels.',
@@ -217,17 +221,14 @@ function addDelegate(line: CommandLine, parent: Command): void {
   )
 }
 
-function limitsOf({ labels = {} }: DelegationView): string[] {
-  return Object.entries(labels).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
-}
-
 function readRights(text: string): Right[] {
+  if (text === 'none') return []
   const words = [...new Set(text.split(',').map((word) => word.trim()))]
   const rights = RIGHTS.filter((right) => words.includes(right))
   const unknown = words.filter((word) => !(RIGHTS as readonly string[]).includes(word))
   if (unknown.length === 0) return rights
   throw new AgentError('usage', `--may: ${JSON.stringify(unknown[0])} is not a known right`, {
-    next: `Choose from ${RIGHTS.join(', ')}.`,
+    next: `Choose from ${RIGHTS.join(', ')}, or give none.`,
   })
 }
 

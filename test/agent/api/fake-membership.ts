@@ -165,13 +165,15 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     }),
     members: () => ({ network: 'home', members }),
     member: () => pear,
-    revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith: [] }),
+    revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, hasRootKey: false, outWith: [] }),
     revoke: async (_member, { issuer = false }) => ({
       network: 'home',
       peerId: pear.peerId,
       name: pear.name,
       scopes: issuer ? ['member', 'issuer'] : ['member'],
       issues: false,
+      canRevoke: false,
+      kept: [],
       alsoOut: [],
       delegates: [],
       stillOut: [],
@@ -192,6 +194,7 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     rename: async (_member, { name }) => ({ member: { ...pear, name }, delivered: true, policyChanged: false }),
     policy: () => policy,
     setPolicy: ({ text }) => ({ ...policy, version: 2, text }),
+    acceptPolicy: () => policy,
     checkPolicy: () => ({ grants: [], mistakes: [] }),
     explain: ({ verb }) =>
       verb.startsWith('content:')

@@ -7,7 +7,7 @@ import type { Roll } from '../../../agent/identity/issuing.ts'
 import { memberNameFor, toMemberName } from '../../../agent/identity/member-names.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { hexOf } from '../../../protocols/hex.ts'
-import { type Chain, issueCertificate, type Refusal } from '../../../protocols/membership/certificate.ts'
+import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { kindOf } from '../../../protocols/membership/exchange.ts'
 import { DEFAULT_GRANTS, issuePolicy } from '../../../protocols/membership/policy.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
@@ -17,7 +17,7 @@ import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from './homes.ts'
 const notAllowed = expect.objectContaining({ code: 'not-allowed' })
 const nobody = () => false
 
-function chainOf(given: Chain | Refusal | undefined): Chain['statement'] {
+function chainOf(given: Chain | { fault: string; why: string } | undefined): Chain['statement'] {
   if (given === undefined || 'fault' in given) throw new Error(given?.why ?? 'nothing was given')
   return given.statement
 }
@@ -597,4 +597,16 @@ describe('what is learned', () => {
       /not printable/,
     )
   })
+})
+
+it('still knows which names it assigned after an upgrade', () => {
+  const founder = makeFounder()
+  const { net, issuer, db, clock } = founder
+  clock.at = Date.now()
+  const subject = makeKey().publicKey
+  issuer.issue(net, { subject, name: 'web', labels: {} })
+  db.exec(`DROP INDEX given_names_by_key;
+    ALTER TABLE given_names DROP COLUMN is_assigned;
+    UPDATE schema_versions SET version = 1 WHERE part = 'given-names'`)
+  expect(founder.restart().issuer.names.assigneeOf(net.id, 'web')).toEqual(Buffer.from(subject))
 })

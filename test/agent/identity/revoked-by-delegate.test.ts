@@ -102,3 +102,29 @@ it('stays out when a root that never knew its delegation narrows the first deleg
   root.issuer.delegate(root.net, guard.key.publicKey, { may: ['issue'], notAfter: NOW + 30 * DAY })
   expect(worth(backdated(makeKey().publicKey))).toBe('issuer-revoked')
 })
+
+it('ends all its certificates by revoking itself, whatever the date, but none that the root key keeps', () => {
+  const { root, guard, worth } = makeNetwork()
+  const kid = guard.issuer.issue(guard.net, { subject: makeKey().publicKey, name: 'kid', labels: {} })
+  const key = guard.key.publicKey
+  const fields = { network: root.net.network, key, scope: 'member' as const, issued: guard.delegation.notAfter - 1 }
+  root.net.takeRevocation(issueRevocation(fields, guard.key, guard.delegation).bytes)
+  expect(worth(kid)).toBe('issuer-revoked')
+  root.issuer.revoke(root.net, { key, scope: 'member', keeps: [kid] })
+  expect(worth(kid)).toBe('member')
+})
+
+it('tells the node with the root key that it was revoked when it tries to invite', () => {
+  const { root, guard } = makeNetwork()
+  root.net.takeRevocation(guard.issuer.revoke(guard.net, { key: root.key.publicKey, scope: 'member' }).bytes)
+  expect(() => letIn(root, makeHome())).toThrow('this machine was revoked from "lab"')
+})
+
+it('renews a name that it gave to one member and the root key has passed to another', () => {
+  const { root, guard } = makeNetwork()
+  const first = guard.issuer.issue(guard.net, { subject: makeKey().publicKey, name: 'web', labels: {} })
+  root.issuer.rename(root.net, { key: first.statement.subject, chain: first }, 'www')
+  const subject = makeKey().publicKey
+  const second = root.issuer.issue(root.net, { subject, name: 'web', labels: {} })
+  expect(guard.issuer.renew(guard.net, subject, second)).toMatchObject({ statement: { name: 'web' } })
+})

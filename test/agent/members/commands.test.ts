@@ -205,16 +205,30 @@ describe('agent member', () => {
     expect((await ask(['member', 'revoke', 'pear', '--yes'], { revoke })).out).toContain('No answer yet from web.')
   })
 
+  it('advises the root key only against a member that may revoke, and keeps the same members there', async () => {
+    const revoked = async (canRevoke: boolean) => {
+      const revoke: MembershipApi['revoke'] = async (member, request) => ({
+        ...(await fakeMembership().revoke(member, request)),
+        issues: true,
+        canRevoke,
+        kept: ['kid'],
+      })
+      return (await ask(['member', 'revoke', 'pear', '--keep', 'kid'], { revoke })).out
+    }
+    expect(await revoked(true)).toContain(`agent member revoke ${pear.peerId} --network home --keep kid`)
+    expect(await revoked(false)).not.toContain('root key')
+  })
+
   it('does not offer to keep a namesake by its name', async () => {
     const outWith = [{ name: 'web', peerId: '12D3KooWThief', sharesName: true }]
-    const revocationPlan = () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith })
+    const revocationPlan = () => ({ peerId: pear.peerId, name: pear.name, own: false, hasRootKey: false, outWith })
     expect((await ask(['member', 'revoke', 'pear'], { revocationPlan })).err).toContain('--keep 12D3KooWThief')
   })
 
   it('names those who go with it, and what to type so that they stay, or come back', async () => {
     const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId, sharesName: false }))
     const replaced: Partial<MembershipApi> = {
-      revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, outWith }),
+      revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, hasRootKey: false, outWith }),
       revoke: async (member, request) => ({
         ...(await fakeMembership().revoke(member, request)),
         delegates: outWith.slice(1, 2),
@@ -243,7 +257,9 @@ describe('agent member', () => {
 
   it('asks about a key that nobody here knows, too', async () => {
     const outWith = [{ name: 'cam', peerId: pear.peerId, sharesName: false }]
-    const unknown = { revocationPlan: () => ({ peerId: pear.peerId, name: null, own: false, outWith }) }
+    const unknown = {
+      revocationPlan: () => ({ peerId: pear.peerId, name: null, own: false, hasRootKey: false, outWith }),
+    }
     const { err, status } = await ask(['member', 'revoke', pear.peerId], unknown, { answers: ['y'] })
     expect(status).toBe(0)
     expect(plain(err)).toMatch(/the unknown machine \w+ and cam\?/)

@@ -98,7 +98,7 @@ describe('agent network', () => {
       { member: 'pear', may: ['issue', 'policy'], days: 7, names: ['ci-*'], labels: { zone: ['a', 'b'], role: ['*'] } },
     ])
     expect(out).toMatch(
-      /^pear \(12D3KooW.*\) may issue, policy in home; this expires in 7 d\.\n {2}only: ci-\*, zone=a, zone=b, role=\*\n$/,
+      /^pear \(12D3KooW.*\) may invite machines to home and set the policy of home; this expires in 7 d\.\n {2}It may only assign the names ci-\* and the labels zone=a, zone=b, role=\*\.\n$/,
     )
   })
 })

@@ -14,6 +14,7 @@ import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
 import { takesName } from '../../../agent/routing/member-names.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { isGoodName, looksLikeId } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, makeFounder, NOW } from '../identity/homes.ts'
@@ -49,6 +50,7 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
 }
 
 const usage = expect.objectContaining({ code: 'usage' })
+const listing = (text: string) => expect.objectContaining({ next: expect.stringContaining(text) })
 const notFound = expect.objectContaining({ code: 'not-found' })
 
 describe('a member', () => {
@@ -72,7 +74,7 @@ describe('a member', () => {
 
   it('is not meant by a name that two have, nor by part of a peer id', () => {
     const { net, views } = makeViews({ web: publicKey, 'web again': makeKey().publicKey })
-    expect(() => views.keyOf(net, 'web')).toThrow(/2 members are called web/)
+    expect(() => views.keyOf(net, 'web')).toThrow(/2 machines are or were called web/)
     expect(() => views.member(net, peerId.slice(0, 12))).toThrow(usage)
   })
 
@@ -106,20 +108,21 @@ describe('a member that hides', () => {
     },
   )
 
-  it.each([
-    [true, /is now called other/],
-    [false, /2 members are called gate/],
-  ])('cannot pass its name to a decoy for --on, --node or ping (announces itself: %s)', (isAnnounced, refusal) => {
-    const subject = makeKey().publicKey
-    const { net, issuer, network } = makeViews({ gate: publicKey, ...(isAnnounced && { other: subject }) })
-    issuer.issue(net, { subject, name: 'gate', labels: {} })
-    const networks = { closed: () => [network], getClosed: () => network, machineCalled: () => undefined }
-    expect(() => findTarget(networks, 'gate.home')).toThrow(refusal)
-    expect(() => memberNamed(network, 'gate')).toThrow(refusal)
-    expect(() => findPeer('gate', { networks } as unknown as FindPeerDeps)).toThrow(refusal)
-    expect(memberNamed(network, peerId).key).toEqual(publicKey)
-    expect([publicKey, subject].map((key) => network.known.isDecoy({ key, name: 'gate' }))).toEqual([true, false])
-  })
+  it.each([true, false])(
+    'cannot pass its name to a decoy for --on, --node or ping (announces itself: %s)',
+    (isAnnounced) => {
+      const refusal = /2 machines are or were called gate/
+      const subject = makeKey().publicKey
+      const { net, issuer, network } = makeViews({ gate: publicKey, ...(isAnnounced && { other: subject }) })
+      issuer.issue(net, { subject, name: 'gate', labels: {} })
+      const networks = { closed: () => [network], getClosed: () => network, machineCalled: () => undefined }
+      expect(() => findTarget(networks, 'gate.home')).toThrow(refusal)
+      expect(() => memberNamed(network, 'gate')).toThrow(refusal)
+      expect(() => findPeer('gate', { networks } as unknown as FindPeerDeps)).toThrow(refusal)
+      expect(memberNamed(network, peerId).key).toEqual(publicKey)
+      expect([publicKey, subject].map((key) => network.known.isDecoy({ key, name: 'gate' }))).toEqual([true, false])
+    },
+  )
 
   it.each([true, false])(
     'cannot pass its name to a decoy that offers a service (announces itself: %s)',
@@ -140,7 +143,7 @@ describe('a member that hides', () => {
     const subject = gate.publicKey
     const { net, issuer, views } = makeViews({ gate: publicKey, other: subject })
     issuer.issue(net, { subject, name: 'gate', labels: {} })
-    expect(() => views.keyOf(net, 'gate')).toThrow(/is now called other/)
+    expect(() => views.keyOf(net, 'gate')).toThrow(listing('(now called other)'))
     const delegation = issuer.delegate(net, subject, { may: ['issue'], notAfter: NOW + DAY })
     const times = { issued: NOW + 1, notBefore: NOW + 1, notAfter: NOW + DAY }
     const renamed = issueCertificate(
@@ -149,8 +152,68 @@ describe('a member that hides', () => {
       delegation,
     )
     expect(issuer.renew(net, subject, renamed)).toMatchObject({ statement: { name: 'other' } })
-    expect(() => views.keyOf(net, 'gate')).toThrow(/is now called other/)
+    expect(() => views.keyOf(net, 'gate')).toThrow(listing('(now called other)'))
     expect(views.member(net, peerId).name).toBe('gate')
+  })
+})
+
+describe('a name that has meant two keys', () => {
+  /** A delegate that this node named laptop, and a puppet that announces that name. */
+  function makeStandIn() {
+    const laptop = makeKey()
+    const made = makeViews({ laptop: publicKey })
+    const { net, issuer, clock } = made
+    const { network } = net
+    issuer.issue(net, { subject: laptop.publicKey, name: 'laptop', labels: {} })
+    const delegation = issuer.delegate(net, laptop.publicKey, { may: ['issue', 'revoke'], notAfter: NOW + 365 * DAY })
+    const certify = (subject: Uint8Array, name: string) => {
+      const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + DAY }
+      return issueCertificate({ network, subject, name, labels: {}, ...times }, laptop, delegation)
+    }
+    const revoke = (key: Uint8Array) =>
+      net.takeRevocation(
+        issueRevocation({ network, key, scope: 'member', issued: NOW + 300 * DAY }, laptop, delegation).bytes,
+      )
+    return { ...made, laptop: laptop.publicKey, certify, revoke }
+  }
+
+  it('revokes neither, long after the first certificate has expired', () => {
+    const { net, views, clock, laptop } = makeStandIn()
+    clock.at += 200 * DAY
+    const both = `${peerIdOf(laptop)} (not seen lately), ${peerId} (called laptop)`
+    expect(() => views.keyOf(net, 'laptop')).toThrow(listing(both))
+  })
+
+  it('is released by a revocation made here, but not by a delegate’s', () => {
+    const { net, issuer, views, network, laptop, revoke } = makeStandIn()
+    revoke(laptop)
+    expect(() => views.keyOf(net, 'laptop')).toThrow(listing('(revoked by a delegate)'))
+    expect(memberNamed(network, 'laptop').key).toEqual(publicKey)
+    expect(views.signer(net, laptop)).toMatchObject({ name: 'laptop', revoked: true })
+    issuer.revoke(net, { key: laptop, scope: 'member' })
+    expect(views.keyOf(net, 'laptop').key).toEqual(publicKey)
+  })
+
+  it('is noticed by a node that certified neither, until it assigns the name itself', () => {
+    const { net, issuer, views } = makeViews({ tv: publicKey })
+    issuer.names.note(net.id, [{ key: makeKey().publicKey, name: 'tv' }])
+    expect(() => views.keyOf(net, 'tv')).toThrow(usage)
+    issuer.issue(net, { subject: publicKey, name: 'tv', labels: {} })
+    expect(views.keyOf(net, 'tv').key).toEqual(publicKey)
+  })
+
+  it('is not renewed for the second key, which does not keep the first from renewing or being reached', () => {
+    const { net, issuer, views, network, certify } = makeStandIn()
+    const [db, puppet] = [makeKey().publicKey, makeKey().publicKey]
+    const real = issuer.issue(net, { subject: db, name: 'db1', labels: {} })
+    issuer.names.note(net.id, [{ key: puppet, name: 'db1' }])
+    expect(issuer.renew(net, puppet, certify(puppet, 'db1'))).toMatchObject({ fault: 'name-taken' })
+    expect(issuer.renew(net, puppet, certify(puppet, 'founder'))).toMatchObject({ fault: 'name-taken' })
+    expect(issuer.renew(net, puppet, certify(puppet, 'db-1'))).toHaveProperty('statement')
+    expect(issuer.renew(net, db, real)).toHaveProperty('statement')
+    expect(network.known.meantBy('db1')?.chain.statement.subject).toEqual(real.statement.subject)
+    expect(network.known.isDecoy({ key: db, name: 'db1' })).toBe(false)
+    expect(() => views.keyOf(net, 'db1')).toThrow(listing(`${peerIdOf(db)} (called db1), ${peerIdOf(puppet)} (now`))
   })
 })
 

@@ -1,0 +1,30 @@
+/** Describes what a delegate may do. */
+import { printable } from '../../printable.ts'
+import type { DelegatedRights } from '../api.ts'
+import { endingOf, endingText } from './lifetime.ts'
+
+/** `invite machines to home and revoke members of home`. */
+export function rightsText({ may }: DelegatedRights, network: string): string {
+  const words = {
+    issue: `invite machines to ${network}`,
+    revoke: `revoke members of ${network}`,
+    policy: `set the policy of ${network}`,
+  }
+  const all = may.map((right) => words[right] ?? printable(right))
+  return all.length <= 1 ? all.join('') : `${all.slice(0, -1).join(', ')} and ${all.at(-1)}`
+}
+
+/** `the names ci-* and the labels role=ci`, or empty if it may assign any. */
+export function limitsText({ names, labels }: DelegatedRights): string {
+  const pairs = Object.entries(labels ?? {}).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
+  const limits = [names && `the names ${names.join(', ')}`, labels && `the labels ${pairs.join(', ') || '(none)'}`]
+  return printable(limits.filter(Boolean).join(' and '))
+}
+
+/** For `agent member show` and `agent network show`. */
+export function delegationFields(rights: DelegatedRights | undefined, nowMs: number): [string, string][] {
+  if (rights === undefined) return []
+  const limits = limitsText(rights)
+  const only = limits === '' ? '' : `; only ${limits}`
+  return [['Delegation', `${printable(rights.may.join(', '))}${only}; ${endingText(endingOf(rights, nowMs))}`]]
+}
