@@ -19,7 +19,7 @@ import { limitsText, rightsText } from './delegation.ts'
 import { collect, readLabelLists, readNamePattern } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
-import { networkNamed, networkPath } from './network-named.ts'
+import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 
 /** An age file with one key is some 500 bytes. */
 const ARMORED_BYTES_MAX = 16 * 1024
@@ -116,6 +116,7 @@ function addRestore(line: CommandLine, parent: Command): void {
     const network = await client.post<NetworkDetail>('networks/restore', { ...exported, ...(as && { as }) })
     if (isJson) return terminal.json(network)
     terminal.print(`This machine is ${printable(network.member.name)} in network ${printable(network.name)}.`)
+    terminal.note(...(await furtherNetworkNotice(client, network)))
   })
 }
 
@@ -214,7 +215,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       if (first === undefined) return
       const names = made.beyond.map(({ name }) => printable(name)).join(', ')
       terminal.print(
-        `  Members it had already let in stay: ${names}.`,
+        `  Members that already have a certificate from it stay: ${names}.`,
         `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(made.network)}`,
       )
     },
