@@ -331,7 +331,7 @@ describe('in a network of five', () => {
 
     expect((await guard.run('member', 'revoke', 'thief')).stderr).toContain('--keep kept')
     expect((await guard.run('member', 'revoke', 'thief', '--keep', 'kept', '--yes')).stdout).toContain(
-      'no longer invite',
+      '--network home --keep kept',
     )
     await puller.ended
     await expectOut(hidden, [right(), guard])
