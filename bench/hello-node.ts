@@ -68,6 +68,7 @@ async function makeNode(key: NodeKey, kind: Kind, listens: boolean, membership: 
     relays: new RelayTransport(),
     quic: undefined,
     strangers: { hold: () => undefined, turn: async () => undefined },
+    heard: { note: () => undefined, dial: async () => undefined },
     // What the open network runs is not what is measured.
     open: false,
   })

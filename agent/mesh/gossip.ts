@@ -38,7 +38,8 @@ const SCORE_KEPT_MS = 10 * 60_000
 
 /**
  * Only invalid messages count. Low-traffic topics must not count deliveries (P3): a quiet peer is not a bad one. Squared and times
- * 10: three rejects are -90, below the graylist threshold of -80; forgotten by half in 69 s.
+ * 10: three rejects are -90, below the graylist threshold of -80; forgotten by half in 69 s. No score is ever positive, so gossipsub dials none of the peers
+ * that others recommend when they prune us.
  */
 const TOPIC_SCORE: TopicScoreParams = {
   topicWeight: 1,

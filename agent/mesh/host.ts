@@ -16,7 +16,7 @@ import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { NodeKey } from '../identity/node-key.ts'
 import type { Log } from '../log.ts'
-import { fromStranger, hostIn, parseAddress } from './addresses.ts'
+import { fromStranger, hostIn, parseAddress, siteOf } from './addresses.ts'
 import { Admission } from './admission/duplicates.ts'
 import type { Gate } from './admission/gate.ts'
 import { Newcomers } from './admission/newcomers.ts'
@@ -27,6 +27,7 @@ import { BufferTotals } from './limits/buffer-totals.ts'
 import { type HandleOptions, ServedStreams } from './limits/served-streams.ts'
 import { StrangersTime } from './limits/strangers-time.ts'
 import { closedGracefully, Liveness } from './liveness.ts'
+import { Hearsay } from './peering/hearsay.ts'
 import { Lan } from './peering/lan.ts'
 import { RelayTransport, relayedAddress } from './relay/relay-transport.ts'
 import type { Relays } from './relay/relays.ts'
@@ -92,6 +93,7 @@ export class Host implements Streams, AsyncDisposable {
   readonly #liveness: Liveness
   readonly #connections: Connections
   readonly #dialler: Dialler
+  readonly #hearsay = new Hearsay()
   /** For Relays. */
   readonly relayTransport: RelayTransport
   /** For hole punching; undefined if QUIC is unavailable. */
@@ -109,7 +111,7 @@ export class Host implements Streams, AsyncDisposable {
   readonly #bufferTotals: BufferTotals
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
-  #announced: DiallerOptions['announced'] = () => []
+  #announced: DiallerOptions['announced'] = () => undefined
 
   private constructor(
     node: Libp2p<Services>,
@@ -131,7 +133,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#connections = new Connections({ node, liveness, gate, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
-    this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, announced, log })
+    this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, hearsay: this.#hearsay, announced, log })
     this.#strangersTime = strangersTime
     this.#bufferTotals = new BufferTotals(gate, log)
     this.#log = log
@@ -152,7 +154,7 @@ export class Host implements Streams, AsyncDisposable {
     const strangersTime = new StrangersTime(gate)
     const quic = await Quic.load(gate, new QuicIntake(() => strangersTime.urgentTurn()), log)
     const newcomers = new Newcomers(gate, (cpuMs) => strangersTime.charge(cpuMs), options.seen)
-    const node = await makeStack({
+    const node: Libp2p<Services> = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,
       userAgent: `undernet/${options.version ?? '0'}`,
@@ -162,6 +164,10 @@ export class Host implements Streams, AsyncDisposable {
       relays,
       quic,
       strangers: strangersTime,
+      heard: {
+        note: (from, peerId, addresses) => host.#noteClaim(from, peerId, addresses),
+        dial: (peer, signal) => host.#dialler.dialQueried(peer, signal),
+      },
       open: options.open,
       metrics: options.metrics,
     })
@@ -262,7 +268,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#relays = relays
   }
 
-  /** Sets where to look up a peer that is needed before the connection manager has dialled it. */
+  /** Sets where to look up whether a peer that is not connected is a member, and the addresses that it gave. */
   useAnnounced(announced: DiallerOptions['announced']): void {
     this.#announced = announced
   }
@@ -348,20 +354,27 @@ export class Host implements Streams, AsyncDisposable {
   /** Measures the round trip to a peer id or multiaddr, dialling it if needed. */
   async ping(target: string, signal: AbortSignal): Promise<{ peerId: string; address: string; rttMs: number }> {
     const peerId = target.startsWith('/') ? await this.dial([parseAddress(target)], signal) : target
+    await this.#connect(peerIdFromString(peerId), signal, true)
     const stream = await this.openStream(peerId, PING_PROTOCOL, signal)
     const rttMs = await pingOn(stream, signal)
     const address = this.links().find((link) => link.peerId === peerId)?.address ?? ''
     return { peerId, address, rttMs }
   }
 
-  /** Dials one peer by its addresses, and resolves with its peer id, also when it was connected before. */
+  /** Dials one peer by addresses from the user or a token, and resolves with its peer id, also when it was connected before. */
   dial(addresses: readonly Multiaddr[], signal: AbortSignal): Promise<string> {
     return this.#dialler.dial(addresses, signal)
   }
 
-  /** Like dial(), but falls back to a relay, if one may reach the peer, when dialling is slow or fails. */
-  async reach(peerId: string, addresses: Multiaddr[], signal: AbortSignal): Promise<void> {
-    await this.#reach(peerId, (limited) => this.dial(addresses, limited), signal)
+  /** Dials a peer of which others gave these addresses. Falls back to a relay, if one may reach the peer, when dialling is slow or fails. */
+  async reach(peerId: string, heard: readonly Multiaddr[], signal: AbortSignal): Promise<void> {
+    const dial = (limited: AbortSignal) => this.#dialler.dialHeard(peerIdFromString(peerId), heard, limited)
+    await (this.isConnected(peerId) ? dial(signal) : this.#reach(peerId, dial, signal))
+  }
+
+  /** Who named a peer first: see peering/hearsay.ts. */
+  sourceOf(peerId: string): string {
+    return this.#hearsay.sourceOf(peerId)
   }
 
   /** The addresses that a peer has announced. */
@@ -412,7 +425,12 @@ export class Host implements Streams, AsyncDisposable {
       this.#strangersTime.watch(detail)
       this.#bufferTotals.watch(detail)
     })
-    node.addEventListener('peer:identify', ({ detail }) => this.#reportPeer(detail))
+    node.addEventListener('peer:identify', ({ detail }) => {
+      const peerId = detail.peerId.toString()
+      const addresses = fromStranger(detail.listenAddrs, peerId, () => node.getMultiaddrs())
+      this.#noteClaim(detail.connection, peerId, addresses)
+      this.#reportPeer(detail)
+    })
     node.addEventListener('peer:disconnect', ({ detail }) => {
       const peerId = detail.toString()
       const connection = this.#latest.get(peerId)
@@ -449,14 +467,19 @@ export class Host implements Streams, AsyncDisposable {
   #reportFound(found: Found): void {
     const addresses = fromStranger(found.addresses, found.peerId, () => this.#node.getMultiaddrs())
     if (found.peerId === this.peerId || addresses.length === 0) return
+    if (found.by === 'lan') this.#hearsay.note('lan', found.peerId, addresses)
     for (const listener of this.#onFound) listener({ ...found, addresses })
   }
 
-  async #connect(peer: PeerId, signal: AbortSignal): Promise<Connection> {
+  #noteClaim(from: Connection | undefined, peerId: string, addresses: Multiaddr[]): void {
+    this.#hearsay.note(from === undefined ? 'gone' : siteOf(standingOf(from, this).group), peerId, addresses)
+  }
+
+  async #connect(peer: PeerId, signal: AbortSignal, isNeeded = false): Promise<Connection> {
     const open = this.#open(peer)
     if (open !== undefined) return open
     try {
-      await this.#reach(peer.toString(), (limited) => this.#dialler.dialKnown(peer, limited), signal)
+      await this.#reach(peer.toString(), (limited) => this.#dialler.dialKnown(peer, limited, isNeeded), signal)
       const connection = this.#open(peer)
       if (connection !== undefined) return connection
       throw new Error('the connection closed immediately')

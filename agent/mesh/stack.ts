@@ -56,13 +56,13 @@ const UNLIMITED = Number.POSITIVE_INFINITY
 /** Noise, the hello and yamux take three round trips. A peer that sends garbage or nothing is dropped after this. */
 const UPGRADE_MS_MAX = 5_000
 /** A dead address must not use up the dial; TCP alone would wait two minutes. */
-const DIAL_ADDRESS_MS_MAX = 4_000
+export const DIAL_ADDRESS_MS_MAX = 4_000
 const DIAL_MS_MAX = 10_000
-/** A handshake costs 10 ms of CPU: sixteen at once leave the event loop usable. */
+/** A handshake costs 10 ms of CPU: sixteen at once leave the event loop usable. Hearsay never enters this queue (transports/dialler.ts). */
 const DIALS_MAX = 16
 const DIALS_WAITING_MAX = 200
 /** A peer on several networks has a handful of addresses; one that claims hundreds is not worth the time. */
-const ADDRESSES_PER_PEER_MAX = 16
+export const ADDRESSES_PER_PEER_MAX = 16
 /** Nothing heard on the socket for this long: liveness is off or broken, and the connection dead. */
 const SOCKET_IDLE_MS = 120_000
 
@@ -105,10 +105,17 @@ export type StackOptions = {
   quic: Pick<Quic, 'factory'> | undefined
   /** Charges strangers for their responses in libp2p's own protocols. */
   strangers: Strangers
+  /** Takes the addresses in the DHT's responses, and dials for its queries. */
+  heard: Heard
   /** Whether to take part in the open network: its DHT and its gossip. */
   open: boolean
   /** Receives libp2p's own metrics. */
   metrics?: Libp2pOptions['metrics'] | undefined
+}
+
+type Heard = {
+  note(from: Connection | undefined, peerId: string, addresses: Multiaddr[]): void
+  dial(peer: PeerId, signal: AbortSignal): Promise<void>
 }
 
 /** Builds the host, not started yet. */
@@ -169,7 +176,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       // Each open for one round trip: the DHT, `agent ping` and its impatient user at once.
       ping: ping({ maxInboundStreams: 8, maxOutboundStreams: 8 }),
       ...(options.open && {
-        dht: (components: DhtComponents) => makeDht(components, options.strangers),
+        dht: (components: DhtComponents) => makeDht(components, options),
         pubsub: makeGossip,
       }),
     },
@@ -253,7 +260,7 @@ export async function findNeighbours(node: Libp2p<Services>, signal: AbortSignal
 
 type DhtComponents = Parameters<ReturnType<typeof kadDHT>>[0]
 
-function makeDht(components: DhtComponents, strangers: Strangers): KadDHT {
+function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
   const dht = kadDHT({
     protocol: KAD_PROTOCOL,
     // The default waits for a public address, and drops private ones.
@@ -265,10 +272,10 @@ function makeDht(components: DhtComponents, strangers: Strangers): KadDHT {
     initialQuerySelfInterval: KAD_SELF_QUERY_MS,
     // Alpha 10 asks half of a small network at once; 3 is what Kademlia was designed with.
     alpha: 3,
-  })(connectedOnly(components))
+  })(connectedOnly(components, options.heard))
   const parts = dht as unknown as KadParts
   parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
-  filterResponses(parts, components, strangers)
+  filterResponses(parts, components, options)
   limitProviders(parts)
   // Agents store no values. Without a handler, the library resets the stream.
   delete parts.rpc.handlers.PUT_VALUE
@@ -279,7 +286,8 @@ function makeDht(components: DhtComponents, strangers: Strangers): KadDHT {
  * Filters the addresses in a response, which a lookup resolves and dials directly, bypassing the peer store. Reports the peers in the sender's turns: the
  * library would report them all at once, which takes over half a second for the largest response.
  */
-function filterResponses({ network }: KadParts, components: DhtComponents, strangers: Strangers): void {
+function filterResponses(parts: KadParts, components: DhtComponents, { strangers, heard }: StackOptions): void {
+  const { network } = parts
   const own = () => components.addressManager.getAddresses()
   const exchange = network._writeReadMessage.bind({ safeDispatchEvent: () => undefined })
   network._writeReadMessage = async (stream, ...request) => {
@@ -291,7 +299,11 @@ function filterResponses({ network }: KadParts, components: DhtComponents, stran
       const peerId = base58btc.baseEncode(peer.id)
       const multiaddrs = fromStranger(peer.multiaddrs, peerId, own)
       peer.multiaddrs = multiaddrs.map(({ bytes }) => bytes)
-      network.safeDispatchEvent('peer', { detail: { id: peerIdFromString(peerId), multiaddrs } })
+      const detail = { id: peerIdFromString(peerId), multiaddrs }
+      heard.note(connection, peerId, multiaddrs)
+      // The event stores the addresses. Those stored for a connected peer count as its own.
+      if (components.connectionManager.getConnections(detail.id).length > 0) await parts.onPeerConnect(detail)
+      else network.safeDispatchEvent('peer', { detail })
     }
     return response
   }
@@ -317,9 +329,9 @@ function sample<One>(peers: One[], count: number): One[] {
 /**
  * The DHT pings each discovered peer before adding it to its table, which would connect every node to every other. Here only connected peers pass;
  * others enter the table when a query connects to them. A direct connection needs no ping, since liveness.ts watches it: the DHT tries once, and would
- * never ask a peer that was busy at that moment.
+ * never ask a peer that was busy at that moment. Queries connect through `heard`, not through libp2p's dial queue.
  */
-function connectedOnly(components: DhtComponents): DhtComponents {
+function connectedOnly(components: DhtComponents, heard: Heard): DhtComponents {
   const quietPing: Pick<Ping, 'ping'> = {
     ping: async (peer, options) => {
       const connections = components.connectionManager.getConnections(peer as PeerId)
@@ -327,7 +339,19 @@ function connectedOnly(components: DhtComponents): DhtComponents {
       return connections.some(({ direct }) => direct) ? 0 : components.ping.ping(peer, options)
     },
   }
-  return withThese(components, { ping: quietPing, peerStore: participantsOf(components.peerStore) })
+  const openStream = async (peer: PeerId, protocol: string, options: { signal: AbortSignal }) => {
+    const open = () => {
+      const all = components.connectionManager.getConnections(peer)
+      const usable = all.filter(({ status, limits }) => status === 'open' && limits === undefined)
+      return usable.find(({ direct }) => direct) ?? usable[0]
+    }
+    if (open() === undefined) await heard.dial(peer, options.signal)
+    const connection = open()
+    if (connection === undefined) throw new Error('the connection closed immediately')
+    return await connection.newStream(protocol, options)
+  }
+  const connectionManager = withThese(components.connectionManager, { openStream })
+  return withThese(components, { ping: quietPing, peerStore: participantsOf(components.peerStore), connectionManager })
 }
 
 /** The same object with some members overridden. */
@@ -373,6 +397,8 @@ function ownersIn(node: () => Libp2p<Services>, gate: Pick<Gate, 'isMember'>): O
 /** kad-dht's parts, which its interface does not show (16.x). */
 type KadParts = {
   network: KadNetwork
+  /** Offers a peer to the routing table. */
+  onPeerConnect(peer: { id: PeerId; multiaddrs: Multiaddr[] }): Promise<void>
   routingTableRefresh: { refreshInterval: number }
   providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
   rpc: {

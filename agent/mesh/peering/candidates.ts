@@ -26,9 +26,10 @@ const ORDER: readonly Source[] = ['lan', 'network', 'book', 'dht']
 export type Candidate = {
   readonly peerId: string
   addresses: Multiaddr[]
-  /** Those that the peer itself gave. Anyone can add to `addresses`, so every other attempt uses only these. */
+  /** Those that the peer itself gave. Anyone can add to `addresses`. */
   own: Multiaddr[]
-  isOwnTurn: boolean
+  /** Whether a member's record gave addresses for it. */
+  hasRecord: boolean
   source: Source
   failures: number
   /** Not dialled before this time. */
@@ -69,7 +70,7 @@ export class Candidates {
         peerId,
         addresses: addresses.slice(0, ADDRESSES_MAX),
         own: isOwn ? addresses.slice(0, ADDRESSES_MAX) : [],
-        isOwnTurn: false,
+        hasRecord: isOwn && source === 'network',
         source,
         failures: 0,
         dueMs: politeMs,
@@ -81,6 +82,7 @@ export class Candidates {
     // Anyone can make claims in the DHT, so they never displace known addresses.
     known.addresses = source === 'dht' ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
     if (isOwn) known.own = merge(addresses, known.own)
+    known.hasRecord ||= isOwn && source === 'network'
     known.heardMs = nowMs
     if (ORDER.indexOf(source) <= ORDER.indexOf(known.source)) known.source = source
     if (source === 'lan' || hasMoved) {
@@ -89,9 +91,10 @@ export class Candidates {
     }
   }
 
-  /** The addresses that the peer itself gave. */
-  ownAddresses(peerId: string): readonly Multiaddr[] {
-    return this.#known.get(peerId)?.own ?? []
+  /** The addresses that a member itself gave; undefined for a stranger. */
+  announced(peerId: string): readonly Multiaddr[] | undefined {
+    const known = this.#known.get(peerId)
+    return known?.hasRecord || this.#isMember(peerId) ? (known?.own ?? []) : undefined
   }
 
   /** The peers to dial now, best first: nearest source, fewest failures, then at random. */
@@ -109,7 +112,6 @@ export class Candidates {
     const known = this.#known.get(peerId)
     if (known === undefined) return
     known.failures++
-    known.isOwnTurn = !known.isOwnTurn
     known.heardMs = nowMs
     known.dueMs = nowMs + backoffMs(known.failures, BACKOFF_MAX_MS, this.#random)
   }
@@ -174,11 +176,6 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
     return { candidate, nth }
   })
   return ranked.sort((a, b) => a.nth - b.nth).map(({ candidate }) => candidate)
-}
-
-/** The addresses for the next attempt. */
-export function addressesToDial({ addresses, own, isOwnTurn }: Candidate): Multiaddr[] {
-  return isOwnTurn && own.length > 0 ? own : addresses
 }
 
 /** A candidate's address ranges. Unrelated peers often share the same private addresses. */

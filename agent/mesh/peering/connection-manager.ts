@@ -14,12 +14,12 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
-import { siteOf, withPeer } from '../addresses.ts'
+import { siteOf } from '../addresses.ts'
 import type { Link } from '../connections.ts'
 import type { Direction, Found, Host } from '../host.ts'
 import { inTurns } from '../limits/yielding.ts'
 import { Bootstraps, type BootstrapView } from './bootstraps.ts'
-import { addressesToDial, type Candidate, Candidates, spread } from './candidates.ts'
+import { type Candidate, Candidates, spread } from './candidates.ts'
 import type { PeerBook, Sighting } from './peer-book.ts'
 
 const TICK_MS = 1_000
@@ -29,7 +29,7 @@ const DIALLED_SHARE = 0.5
 const DIALLED_MAX = 8
 /** The share of outbound strangers that is dialled and kept regardless of inbound connections. */
 const CHOSEN_SHARE = 0.5
-/** Each costs 10 ms of CPU on both ends; the queue of peers can wait. */
+/** For each kind of peer, so that made-up peers delay no member. Each costs 10 ms of CPU on both ends; the queue of peers can wait. */
 const DIALS_MAX = 4
 const DIAL_MS_MAX = 10_000
 /** A younger surplus connection stays, since the peer is still discovering others. Shorter than LASTED_MS in candidates.ts. */
@@ -65,6 +65,7 @@ export type KeptHost = Pick<
   | 'addressesOf'
   | 'dial'
   | 'reach'
+  | 'sourceOf'
   | 'dropSpare'
   | 'hangUp'
   | 'isConnected'
@@ -92,6 +93,9 @@ export type ConnectionManagerOptions = {
   random?: () => number
 }
 
+/** `rendezvous`: the DHT lists it where a network's members meet, which anyone there can claim. */
+type Kind = 'member' | 'rendezvous' | 'stranger'
+
 type Arrival = Pick<Link, 'group' | 'direction' | 'connectedMs'>
 
 export class ConnectionManager implements AsyncDisposable {
@@ -105,7 +109,7 @@ export class ConnectionManager implements AsyncDisposable {
   readonly #candidates: Candidates
   readonly #bootstraps: Bootstraps
   readonly #stopping = new AbortController()
-  readonly #dialling = new Set<string>()
+  readonly #dialling = new Map<string, Kind>()
   readonly #arrivals = new Map<string, Arrival>()
   readonly #unlisten: (() => void)[] = []
   /** Work begun by a tick and not awaited by it. */
@@ -137,7 +141,7 @@ export class ConnectionManager implements AsyncDisposable {
     const connectionManager = new ConnectionManager(options)
     connectionManager.#bootstraps.set(options.bootstrap)
     connectionManager.#recall()
-    options.host.useAnnounced((peerId) => connectionManager.#candidates.ownAddresses(peerId))
+    options.host.useAnnounced((peerId) => connectionManager.#candidates.announced(peerId))
     connectionManager.#unlisten.push(
       connectionManager.#host.onFound((found) => connectionManager.#found(found)),
       connectionManager.#host.onPeer((peerId, direction) => connectionManager.#connected(peerId, direction)),
@@ -248,41 +252,53 @@ export class ConnectionManager implements AsyncDisposable {
   }
 
   #dialDue(now: number, links: readonly Link[]): void {
-    const atOnce = DIALS_MAX - this.#dialling.size
-    if (atOnce <= 0) return
+    const free = { member: DIALS_MAX, rendezvous: DIALS_MAX, stranger: DIALS_MAX }
+    for (const kind of this.#dialling.values()) free[kind]--
     const room = this.#roomFor(links)
     const paths = new Map(links.map(({ peerId, path }) => [peerId, path]))
     // Keep trying for a direct path.
     const isWanted = ({ peerId }: Candidate) => paths.get(peerId) === 'relay' || this.#wants(peerId)
-    // A candidate supplied by a network is a member, or at least knows where members meet.
-    const isMember = ({ peerId, source }: Candidate) => source === 'network' || this.#isMember(peerId)
     const skip = (candidate: Candidate) =>
+      free[this.#kindOf(candidate)] <= 0 ||
       (paths.has(candidate.peerId) && paths.get(candidate.peerId) !== 'relay') ||
       this.#dialling.has(candidate.peerId) ||
-      ((isMember(candidate) ? room.members : room.strangers) <= 0 && !isWanted(candidate))
+      (room[this.#kindOf(candidate)] <= 0 && !isWanted(candidate))
     const due = this.#candidates.due(now, links.length === 0, skip)
     const wanted = due.filter(isWanted)
     const others = Map.groupBy(
       due.filter((one) => !wanted.includes(one)),
-      isMember,
+      (one) => this.#kindOf(one),
     )
-    const members = (others.get(true) ?? []).slice(0, room.members)
     const connected = links.map(({ group }) => group)
-    const strangers = spread(others.get(false) ?? [], connected).slice(0, room.strangers)
-    for (const candidate of [...wanted, ...members, ...strangers].slice(0, atOnce))
-      this.#begin(this.#dial(candidate.peerId, addressesToDial(candidate)))
+    const chosen = [
+      ...wanted,
+      ...(others.get('member') ?? []).slice(0, room.member),
+      ...this.#bySource(others.get('rendezvous') ?? []).slice(0, room.rendezvous),
+      ...this.#bySource(spread(others.get('stranger') ?? [], connected)).slice(0, room.stranger),
+    ]
+    for (const candidate of chosen) if (free[this.#kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
   }
 
-  /** How many more members and strangers to dial. */
-  #roomFor(links: readonly Link[]): { members: number; strangers: number } {
-    const isStranger = (peerId: string) => !this.#isMember(peerId)
-    const strangers = links.filter(({ peerId }) => isStranger(peerId))
-    const dialled = [...this.#dialling].filter(isStranger).length
-    const room = this.#wanted - strangers.length
-    return {
-      members: this.#wanted - (links.length - strangers.length) - (this.#dialling.size - dialled),
-      strangers: Math.max(room, this.#chosenMax - this.#chosen(strangers).length) - dialled,
-    }
+  #kindOf({ peerId, source, hasRecord }: Candidate): Kind {
+    if (hasRecord || this.#isMember(peerId)) return 'member'
+    return source === 'network' ? 'rendezvous' : 'stranger'
+  }
+
+  /** Reorders so that the sources that named the candidates take turns, counting the dials under way. */
+  #bySource(due: readonly Candidate[]): Candidate[] {
+    const underWay = [...this.#dialling.keys()].map((peerId) => ({ peerId }))
+    return inTurns<Candidate | { peerId: string }>([...underWay, ...due], ({ peerId }) =>
+      this.#host.sourceOf(peerId),
+    ).flatMap(({ one }) => ('addresses' in one ? [one] : []))
+  }
+
+  /** How many more peers of each kind to dial. */
+  #roomFor(links: readonly Link[]): Record<Kind, number> {
+    const strangers = links.filter(({ peerId }) => !this.#isMember(peerId))
+    const dialled = (kind: Kind) => [...this.#dialling.values()].filter((one) => one === kind).length
+    const member = this.#wanted - (links.length - strangers.length) - dialled('member')
+    const room = Math.max(this.#wanted - strangers.length, this.#chosenMax - this.#chosen(strangers).length)
+    return { member, rendezvous: member - dialled('rendezvous'), stranger: room - dialled('stranger') }
   }
 
   get #chosenMax(): number {
@@ -295,13 +311,11 @@ export class ConnectionManager implements AsyncDisposable {
     return chosen.sort((a, b) => a.connectedMs - b.connectedMs).slice(0, this.#chosenMax)
   }
 
-  async #dial(peerId: string, addresses: readonly Multiaddr[]): Promise<void> {
-    this.#dialling.add(peerId)
-    const signal = withTimeout(DIAL_MS_MAX, this.#stopping.signal)
-    const named = addresses.map((address) => withPeer(address, peerId))
+  async #dial(candidate: Candidate): Promise<void> {
+    const { peerId, addresses } = candidate
+    this.#dialling.set(peerId, this.#kindOf(candidate))
     try {
-      if (this.#host.isConnected(peerId)) await this.#host.dial(named, signal)
-      else await this.#host.reach(peerId, named, signal)
+      await this.#host.reach(peerId, addresses, withTimeout(DIAL_MS_MAX, this.#stopping.signal))
       // If only a relay reached it, the direct dial failed.
       if (!this.#host.isDirect(peerId)) this.#candidates.failed(peerId, Date.now())
     } catch (error) {

@@ -2,7 +2,7 @@
 import { multiaddr } from '@multiformats/multiaddr'
 import fc from 'fast-check'
 import { describe, expect, test } from 'vitest'
-import { addressesToDial, backoffMs, Candidates } from '../../../agent/mesh/peering/candidates.ts'
+import { backoffMs, Candidates } from '../../../agent/mesh/peering/candidates.ts'
 
 const at = [multiaddr('/ip4/192.0.2.1/tcp/7477')]
 const nobody = () => false
@@ -28,16 +28,12 @@ describe('Candidates', () => {
     expect(candidates.due(0, false, nobody)[0]?.addresses[0]).toBe(at[0])
   })
 
-  test.each(['lan', 'dht', 'network'] as const)('hearsay from the %s takes at most every other attempt', (source) => {
+  test.each(['lan', 'dht', 'network'] as const)("hearsay from the %s never counts as a member's own word", (source) => {
     const candidates = new Candidates('a', half)
     const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
     candidates.hear('b', at, 'network', 0)
-    const attempts = [0, 1].flatMap(() => {
-      candidates.failed('b', 0)
-      candidates.hear('b', claimed, source, 0, false)
-      return candidates.due(60_000, false, nobody).map(addressesToDial)
-    })
-    expect(attempts).toContainEqual(at)
+    for (const peerId of ['b', 'c']) candidates.hear(peerId, claimed, source, 0, false)
+    expect([candidates.announced('b'), candidates.announced('c')]).toEqual([at, undefined])
   })
 
   test('made-up peers do not evict a member that is down', () => {

@@ -34,6 +34,7 @@ function keep(
     addressesOf: async () => [],
     dial: async () => '',
     reach: async (peerId) => void dialled.push(peerId),
+    sourceOf: () => '',
     dropSpare() {},
     useAnnounced() {},
     hangUp: async (peerId) => void closed.push(peerId),

@@ -3,6 +3,7 @@ import { peerIdFromString } from '@libp2p/peer-id'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { expect, it, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { Hearsay } from '../../../agent/mesh/peering/hearsay.ts'
 import { Dialler } from '../../../agent/mesh/transports/dialler.ts'
 import { soon } from '../../waiting.ts'
 import { quiet } from './nodes.ts'
@@ -18,6 +19,7 @@ it('prefers QUIC after two new TCP connections have stalled, and still falls bac
     node: node as never,
     hasQuic: true,
     isDirect: () => false,
+    hearsay: new Hearsay(),
     announced: () => [],
     log: quiet,
   })
@@ -44,6 +46,7 @@ it("remembers a member's stalls, and lists them first, however many strangers st
     node: {} as never,
     hasQuic: true,
     isDirect: () => false,
+    hearsay: new Hearsay(),
     announced: () => [],
     log: quiet,
   })
