@@ -28,8 +28,8 @@ export type Candidate = {
   addresses: Multiaddr[]
   /** Those that the peer itself gave. Anyone can add to `addresses`. */
   own: Multiaddr[]
-  /** Whether a member's record gave addresses for it. */
-  hasRecord: boolean
+  /** Looked up when it is heard of, which costs too much to repeat for every candidate in every round. */
+  isMember: boolean
   source: Source
   failures: number
   /** Not dialled before this time. */
@@ -63,6 +63,7 @@ export class Candidates {
   ): void {
     if (peerId === this.#self || addresses.length === 0) return
     const politeMs = nowMs + (isFirstToDial(this.#self, peerId) ? 0 : SECOND_MS + this.#random() * REDIAL_MS)
+    const isMember = (isOwn && source === 'network') || this.#isMember(peerId)
     const known = this.#known.get(peerId)
     if (known === undefined) {
       if (this.#known.size >= CANDIDATES_MAX) this.#dropWorst()
@@ -70,7 +71,7 @@ export class Candidates {
         peerId,
         addresses: addresses.slice(0, ADDRESSES_MAX),
         own: isOwn ? addresses.slice(0, ADDRESSES_MAX) : [],
-        hasRecord: isOwn && source === 'network',
+        isMember,
         source,
         failures: 0,
         dueMs: politeMs,
@@ -82,7 +83,7 @@ export class Candidates {
     // Anyone can make claims in the DHT, so they never displace known addresses.
     known.addresses = source === 'dht' ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
     if (isOwn) known.own = merge(addresses, known.own)
-    known.hasRecord ||= isOwn && source === 'network'
+    known.isMember ||= isMember
     known.heardMs = nowMs
     if (ORDER.indexOf(source) <= ORDER.indexOf(known.source)) known.source = source
     if (source === 'lan' || hasMoved) {
@@ -94,7 +95,7 @@ export class Candidates {
   /** The addresses that a member itself gave; undefined for a stranger. */
   announced(peerId: string): readonly Multiaddr[] | undefined {
     const known = this.#known.get(peerId)
-    return known?.hasRecord || this.#isMember(peerId) ? (known?.own ?? []) : undefined
+    return known?.isMember || this.#isMember(peerId) ? (known?.own ?? []) : undefined
   }
 
   /** The peers to dial now, best first: nearest source, fewest failures, then at random. */
@@ -154,7 +155,7 @@ export class Candidates {
     let worst: Candidate | undefined
     for (const one of this.#known.values()) {
       const isWorse = worst === undefined || (one.failures - worst.failures || worst.heardMs - one.heardMs) > 0
-      if (isWorse && !this.#isMember(one.peerId)) worst = one
+      if (isWorse && !one.isMember) worst = one
     }
     if (worst !== undefined) this.#known.delete(worst.peerId)
   }

@@ -23,6 +23,8 @@ import { type Candidate, Candidates, spread } from './candidates.ts'
 import type { PeerBook, Sighting } from './peer-book.ts'
 
 const TICK_MS = 1_000
+/** Peers that are discovered within this time share one round of dialling, which looks at every candidate. */
+const FOUND_MS = 50
 /** The share of maxPeers that the node dials; the rest is for inbound connections. */
 const DIALLED_SHARE = 0.5
 /** More would not improve connectivity: gossip uses six, and requests connect on demand. */
@@ -115,6 +117,7 @@ export class ConnectionManager implements AsyncDisposable {
   /** Work begun by a tick and not awaited by it. */
   readonly #work = new Set<Promise<void>>()
   #timer: NodeJS.Timeout | undefined
+  #foundTimer: NodeJS.Timeout | undefined
   #askMs = ASK_FIRST_MS
   #askDueMs = Number.POSITIVE_INFINITY
   #neighboursDueMs: number
@@ -182,6 +185,7 @@ export class ConnectionManager implements AsyncDisposable {
   /** Stops dialling, and waits for the dials in flight. Connections stay until the host is disposed. */
   async [Symbol.asyncDispose](): Promise<void> {
     clearInterval(this.#timer)
+    clearTimeout(this.#foundTimer)
     for (const unlisten of this.#unlisten) unlisten()
     this.#stopping.abort()
     for (const link of this.#host.links()) await this.#remember(link.peerId, link)
@@ -199,7 +203,10 @@ export class ConnectionManager implements AsyncDisposable {
 
   #found({ peerId, addresses, by }: Found): void {
     this.#candidates.hear(peerId, addresses, by, Date.now())
-    this.#tick()
+    this.#foundTimer ??= setTimeout(() => {
+      this.#foundTimer = undefined
+      this.#tick()
+    }, FOUND_MS)
   }
 
   #connected(peerId: string, direction: Direction): void {
@@ -257,17 +264,18 @@ export class ConnectionManager implements AsyncDisposable {
     const room = this.#roomFor(links)
     const paths = new Map(links.map(({ peerId, path }) => [peerId, path]))
     // Keep trying for a direct path.
-    const isWanted = ({ peerId }: Candidate) => paths.get(peerId) === 'relay' || this.#wants(peerId)
+    const isWanted = (one: Candidate) =>
+      paths.get(one.peerId) === 'relay' || (kindOf(one) !== 'stranger' && this.#wants(one.peerId))
     const skip = (candidate: Candidate) =>
-      free[this.#kindOf(candidate)] <= 0 ||
+      free[kindOf(candidate)] <= 0 ||
       (paths.has(candidate.peerId) && paths.get(candidate.peerId) !== 'relay') ||
       this.#dialling.has(candidate.peerId) ||
-      (room[this.#kindOf(candidate)] <= 0 && !isWanted(candidate))
+      (room[kindOf(candidate)] <= 0 && !isWanted(candidate))
     const due = this.#candidates.due(now, links.length === 0, skip)
     const wanted = due.filter(isWanted)
     const others = Map.groupBy(
       due.filter((one) => !wanted.includes(one)),
-      (one) => this.#kindOf(one),
+      kindOf,
     )
     const connected = links.map(({ group }) => group)
     const chosen = [
@@ -276,12 +284,7 @@ export class ConnectionManager implements AsyncDisposable {
       ...this.#bySource(others.get('rendezvous') ?? []).slice(0, room.rendezvous),
       ...this.#bySource(spread(others.get('stranger') ?? [], connected)).slice(0, room.stranger),
     ]
-    for (const candidate of chosen) if (free[this.#kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
-  }
-
-  #kindOf({ peerId, source, hasRecord }: Candidate): Kind {
-    if (hasRecord || this.#isMember(peerId)) return 'member'
-    return source === 'network' ? 'rendezvous' : 'stranger'
+    for (const candidate of chosen) if (free[kindOf(candidate)]-- > 0) this.#begin(this.#dial(candidate))
   }
 
   /** Reorders so that the sources that named the candidates take turns, counting the dials under way. */
@@ -313,7 +316,7 @@ export class ConnectionManager implements AsyncDisposable {
 
   async #dial(candidate: Candidate): Promise<void> {
     const { peerId, addresses } = candidate
-    this.#dialling.set(peerId, this.#kindOf(candidate))
+    this.#dialling.set(peerId, kindOf(candidate))
     try {
       await this.#host.reach(peerId, addresses, withTimeout(DIAL_MS_MAX, this.#stopping.signal))
       // If only a relay reached it, the direct dial failed.
@@ -416,4 +419,9 @@ export class ConnectionManager implements AsyncDisposable {
       .finally(() => this.#work.delete(settled))
     this.#work.add(settled)
   }
+}
+
+function kindOf({ isMember, source }: Candidate): Kind {
+  if (isMember) return 'member'
+  return source === 'network' ? 'rendezvous' : 'stranger'
 }
