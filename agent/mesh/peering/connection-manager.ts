@@ -203,7 +203,8 @@ export class ConnectionManager implements AsyncDisposable {
 
   #found({ peerId, addresses, by }: Found): void {
     this.#candidates.hear(peerId, addresses, by, Date.now())
-    this.#foundTimer ??= setTimeout(() => {
+    if (this.#foundTimer !== undefined) return
+    this.#foundTimer = setTimeout(() => {
       this.#foundTimer = undefined
       this.#tick()
     }, FOUND_MS)

@@ -66,8 +66,8 @@ export class DialTurns {
       this.#waiting.delete(next)
       next.begin()
     }
-    if (this.#waiting.size === 0) return
-    this.#retry ??= setTimeout(() => {
+    if (this.#waiting.size === 0 || this.#retry !== undefined) return
+    this.#retry = setTimeout(() => {
       this.#retry = undefined
       this.#beginNext()
     }, IN_ALL.everyMs).unref()

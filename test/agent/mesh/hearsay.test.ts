@@ -118,7 +118,7 @@ describe('DialTurns', () => {
   })
 
   test('many sources share a total, and a newcomer goes first', async () => {
-    const { begun, ask } = flood([...'abcdefgh'], 30, async () => undefined)
+    const { begun, ask } = flood(newIds(8), 30, async () => undefined)
     await vi.advanceTimersByTimeAsync(0)
     ask('honest')
     await vi.advanceTimersByTimeAsync(IN_ALL.everyMs)
