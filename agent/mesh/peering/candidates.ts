@@ -26,9 +26,10 @@ const ORDER: readonly Source[] = ['lan', 'network', 'book', 'dht']
 export type Candidate = {
   readonly peerId: string
   addresses: Multiaddr[]
-  /** Those that the peer itself gave. Anyone can add to `addresses`, so every other attempt uses only these. */
+  /** Those that the peer itself gave. Anyone can add to `addresses`. */
   own: Multiaddr[]
-  isOwnTurn: boolean
+  /** Looked up when it is heard of, which costs too much to repeat for every candidate in every round. */
+  isMember: boolean
   source: Source
   failures: number
   /** Not dialled before this time. */
@@ -62,6 +63,7 @@ export class Candidates {
   ): void {
     if (peerId === this.#self || addresses.length === 0) return
     const politeMs = nowMs + (isFirstToDial(this.#self, peerId) ? 0 : SECOND_MS + this.#random() * REDIAL_MS)
+    const isMember = (isOwn && source === 'network') || this.#isMember(peerId)
     const known = this.#known.get(peerId)
     if (known === undefined) {
       if (this.#known.size >= CANDIDATES_MAX) this.#dropWorst()
@@ -69,7 +71,7 @@ export class Candidates {
         peerId,
         addresses: addresses.slice(0, ADDRESSES_MAX),
         own: isOwn ? addresses.slice(0, ADDRESSES_MAX) : [],
-        isOwnTurn: false,
+        isMember,
         source,
         failures: 0,
         dueMs: politeMs,
@@ -81,6 +83,7 @@ export class Candidates {
     // Anyone can make claims in the DHT, so they never displace known addresses.
     known.addresses = source === 'dht' ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
     if (isOwn) known.own = merge(addresses, known.own)
+    known.isMember ||= isMember
     known.heardMs = nowMs
     if (ORDER.indexOf(source) <= ORDER.indexOf(known.source)) known.source = source
     if (source === 'lan' || hasMoved) {
@@ -89,9 +92,10 @@ export class Candidates {
     }
   }
 
-  /** The addresses that the peer itself gave. */
-  ownAddresses(peerId: string): readonly Multiaddr[] {
-    return this.#known.get(peerId)?.own ?? []
+  /** The addresses that a member itself gave; undefined for a stranger. */
+  announced(peerId: string): readonly Multiaddr[] | undefined {
+    const known = this.#known.get(peerId)
+    return known?.isMember || this.#isMember(peerId) ? (known?.own ?? []) : undefined
   }
 
   /** The peers to dial now, best first: nearest source, fewest failures, then at random. */
@@ -109,7 +113,6 @@ export class Candidates {
     const known = this.#known.get(peerId)
     if (known === undefined) return
     known.failures++
-    known.isOwnTurn = !known.isOwnTurn
     known.heardMs = nowMs
     known.dueMs = nowMs + backoffMs(known.failures, BACKOFF_MAX_MS, this.#random)
   }
@@ -152,7 +155,7 @@ export class Candidates {
     let worst: Candidate | undefined
     for (const one of this.#known.values()) {
       const isWorse = worst === undefined || (one.failures - worst.failures || worst.heardMs - one.heardMs) > 0
-      if (isWorse && !this.#isMember(one.peerId)) worst = one
+      if (isWorse && !one.isMember) worst = one
     }
     if (worst !== undefined) this.#known.delete(worst.peerId)
   }
@@ -174,11 +177,6 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
     return { candidate, nth }
   })
   return ranked.sort((a, b) => a.nth - b.nth).map(({ candidate }) => candidate)
-}
-
-/** The addresses for the next attempt. */
-export function addressesToDial({ addresses, own, isOwnTurn }: Candidate): Multiaddr[] {
-  return isOwnTurn && own.length > 0 ? own : addresses
 }
 
 /** A candidate's address ranges. Unrelated peers often share the same private addresses. */
