@@ -117,6 +117,8 @@ const fetchResult = z.object({
   artifact: z.object({
     ...artifactFields,
     publisher: artifactFields.publisher.exactOptional(),
+    /** The publisher's peer id, if it shares no closed network with this node. */
+    stranger: z.string().exactOptional(),
     own: artifactFields.own.exactOptional(),
     issued: artifactFields.issued.exactOptional(),
     expires: artifactFields.expires.exactOptional(),

@@ -96,6 +96,8 @@ export type ArtifactsOptions = {
   >
   /** Resolves publisher names. */
   nodes: Names
+  /** In the open network, where anybody can choose any name: the members of closed networks, whose names are theirs there too. */
+  members?: { memberCalled(name: string): string | undefined; nameOf(peerId: string): string | null } | undefined
   /** Whether another publisher's artifacts are visible. Checked on every query, because policies change. */
   mayPublish?: PublisherFilter
 }
@@ -105,6 +107,7 @@ export class Artifacts implements Disposable {
   readonly network: string
   readonly #records: ArtifactsOptions['records']
   readonly #nodes: ArtifactsOptions['nodes']
+  readonly #members: ArtifactsOptions['members']
   readonly #db: Database
   readonly #index: ArtifactIndex
   /** Nix requests a closure's thousand paths in turn, and each would otherwise reread and parse the record. */
@@ -115,11 +118,12 @@ export class Artifacts implements Disposable {
   readonly #stop: () => void
   #renameTimer: NodeJS.Timeout | undefined
 
-  constructor({ db, records, nodes, mayPublish }: ArtifactsOptions) {
+  constructor({ db, records, nodes, members, mayPublish }: ArtifactsOptions) {
     this.network = hexOf(records.network)
     this.#db = db
     this.#records = records
     this.#nodes = nodes
+    this.#members = members
     this.#index = new ArtifactIndex(db, mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)))
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
     this.#renaming = new Chore(records.isClosed)
@@ -214,7 +218,7 @@ export class Artifacts implements Disposable {
   meanings(ref: string): Meaning[] {
     const { network } = this
     return this.#rowsOf(ref).map(({ publisher, name, cid, issued }) => {
-      const nodeName = this.#nodes.nameOf(peerIdOf(publisher))
+      const nodeName = this.#nameOf(peerIdOf(publisher))
       return { publisher, nodeName, name, cid, issued, isOwn: this.#isOwn(publisher), network }
     })
   }
@@ -260,6 +264,10 @@ export class Artifacts implements Disposable {
     return Buffer.compare(publisher, this.#records.publisher) === 0
   }
 
+  #nameOf(peerId: string): string | undefined {
+    return (this.#members ?? this.#nodes).nameOf(peerId) ?? undefined
+  }
+
   #rowsOf(ref: string): ArtifactRow[] {
     const now = this.#records.now()
     const cid = cidOf(ref)
@@ -268,7 +276,7 @@ export class Artifacts implements Disposable {
     const name = ref.slice(slash + 1)
     if (slash < 0) return this.#index.named(name, now)
     const publisher = ref.slice(0, slash)
-    const key = publisherOf(publisher)
+    const key = publisherOf(publisher) ?? publisherOf(this.#members?.memberCalled(publisher) ?? '')
     if (key !== undefined) return this.#index.namedBy(key, name, now)
     return this.#index.named(name, now).filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
   }
@@ -295,7 +303,7 @@ export class Artifacts implements Disposable {
       name,
       body,
       peerId,
-      nodeName: this.#nodes.nameOf(peerId),
+      nodeName: this.#nameOf(peerId),
       isOwn,
       issued,
       expires,

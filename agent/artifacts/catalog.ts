@@ -1,6 +1,7 @@
 /** Artifacts in each network: the index of what everyone publishes, and this node's own publications. The Nix cache builds on it. */
 
 import type { CID } from 'multiformats/cid'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { publishersOf } from '../networks/closed-network.ts'
@@ -25,7 +26,8 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
   const part: Part = {
     index(network, stack) {
       const { id, db, records, names, providers } = network
-      const index = stack.use(new Artifacts({ db, records, nodes: names, ...publishersOf(network) }))
+      const members = id === OPEN_NETWORK_ID ? networks : undefined
+      const index = stack.use(new Artifacts({ db, records, nodes: names, members, ...publishersOf(network) }))
       artifacts.set(network, index)
       const deps = {
         network: id,

@@ -83,7 +83,7 @@ export type FetchArtifactDeps = {
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
   content: Pick<Content, 'blobs' | 'holdings' | 'fetcher' | 'downloads'>
-  networks: Pick<RunningNetworks, 'find' | 'get' | 'nameOf' | 'withNames' | 'absenceFrom'>
+  networks: Pick<RunningNetworks, 'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
 }
@@ -93,6 +93,8 @@ export type FetchedArtifact = {
   cid: CID
   network: string
   entry: Artifact | undefined
+  /** The publisher's peer id, if it shares no closed network with this node. */
+  stranger?: string
   fetched: Fetched
   /** All its blobs, including the manifest and signatures. */
   digests: Digest[]
@@ -141,7 +143,10 @@ export async function fetchByRef(
     signal,
   ).catch(fail)
   networks.get(network)?.records.noteUse(entry.peerId)
-  return { cid: body.cid, network, entry, fetched, digests: digestsOf(body.cid, fetched, also) }
+  const isKnown =
+    entry.isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(entry.peerId))
+  const digests = digestsOf(body.cid, fetched, also)
+  return { cid: body.cid, network, entry, ...(!isKnown && { stranger: entry.peerId }), fetched, digests }
 }
 
 /** The fetcher knows only digests and peer ids. This says the same with names. */

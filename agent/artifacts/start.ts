@@ -120,10 +120,10 @@ async function publish(
 }
 
 function resultOf(
-  { cid, network, entry, fetched: { type, root, parts, tree } }: FetchedArtifact,
+  { cid, network, entry, stranger, fetched: { type, root, parts, tree } }: FetchedArtifact,
   networks: RunningNetworks,
 ): FetchResult {
-  if (entry) return { artifact: viewOf(entry, networks), parts }
+  if (entry) return { artifact: { ...viewOf(entry, networks), ...(stranger && { stranger }) }, parts }
   const sizeBytes = tree?.sizeBytes ?? parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   const unnamed = {
     cid: cid.toString(),

@@ -173,10 +173,6 @@ export class Issuer {
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
     const { name, labels: certified } = held[0] ?? present
-    const vouchers = membership.revocations.renewedBy(held[0]?.chain ?? chain)
-    const isCopied = vouchers.some(({ issuer }) => !sameBytes(issuer, membership.self.key))
-    if (!isOwn && isCopied && this.#isAnothers(membership, subject, name))
-      return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
     const labels = remaining(membership, subject, certified)
     if (
       issued !== undefined &&
@@ -483,11 +479,13 @@ export class Issuer {
    * Signs with the first authority that permits it. The result stays dependent on the delegates behind the certificates that its claims come
    * from, unless this node had already assigned them all.
    */
-  #certify(membership: Membership, wanted: Wanted, held: readonly Held[] = []): Chain | Refusal {
+  #certify(membership: Membership, wanted: Wanted, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
     const { subject, name, labels, lifetimeMs = LIFETIME_MS } = wanted
     const vouchers = this.gave(membership, subject, { name, labels }) ? [] : vouchersFor(membership, wanted, held)
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
+    if (this.#isDecoy(membership, wanted, held))
+      return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
     const issued = this.#timeAfter(
       Math.max(
         ...held.map((one) => one.issued),
@@ -581,9 +579,15 @@ export class Issuer {
     return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key))
   }
 
-  /** Unlike `#isTaken`, this ignores what other issuers gave, or one of them could keep any member from renewing. */
-  #isAnothers(membership: Membership, key: Uint8Array, name: string): boolean {
+  /**
+   * Whether the name comes from another delegate, and is this node's own or one that it gave to another member. Unlike `#isTaken`, this ignores
+   * the names that other issuers gave, or one of them could keep any member from renewing.
+   */
+  #isDecoy(membership: Membership, { subject: key, name }: Wanted, held: readonly Held[]): boolean {
     const { id, self, revocations } = membership
+    const source = held.find((one) => one.name === name)
+    const isCopied = source && revocations.renewedBy(source.chain).some(({ issuer }) => !sameBytes(issuer, self.key))
+    if (!isCopied || sameBytes(key, self.key)) return false
     const owner = name === self.name ? self.key : this.names.assigneeOf(id, name)
     if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
     return owner === self.key || this.#sources(membership, owner).length > 0

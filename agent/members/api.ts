@@ -323,7 +323,10 @@ export type SignerView = z.infer<typeof signer>
 
 const memberFields = {
   peerId,
+  /** Its peer id, if another member has its name too. */
   name: z.string(),
+  /** In that case, the name in its certificate. */
+  contestedName: z.string().exactOptional(),
   labels: labelsView,
   own: z.boolean(),
   /** `here` (online), `away` (offline), `left` (by its own account), or a fault. */
@@ -339,10 +342,14 @@ const memberFields = {
 const memberView = z.object(memberFields)
 export type MemberView = z.infer<typeof memberView>
 
+const memberDetail = memberView.extend({ network: z.string() })
+export type MemberDetail = z.infer<typeof memberDetail>
+
 const memberList = z.object({ network: z.string(), members: z.array(memberView) })
 export type MemberList = z.infer<typeof memberList>
 
 const revocationPlan = z.object({
+  network: z.string(),
   peerId,
   /** null if the key belongs to no known member. */
   name: z.string().nullable(),
@@ -596,7 +603,7 @@ function certificateRoutes(api: MembershipApi): Route[] {
       confines: true,
       summary: 'Show a member by name or peer id',
       input: memberRequest,
-      reply: memberView,
+      reply: memberDetail,
       handle: ({ input, caller }) => api.member(input.member, networkFor(caller, input.network)),
     }),
     route({

@@ -16,7 +16,7 @@ import type { Issuer } from '../identity/issuing.ts'
 import { toMemberName } from '../identity/member-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Networks } from '../identity/networks.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import { isLoopback } from '../mesh/addresses.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import type { Host } from '../mesh/host.ts'
@@ -42,8 +42,8 @@ import type {
   JoinResult,
   LabelRequest,
   LabelResult,
+  MemberDetail,
   MemberList,
-  MemberView,
   NetworkDetail,
   NetworkList,
   PolicyCheck,
@@ -205,7 +205,7 @@ export class MemberRequests {
       peerId,
       name: member.name,
       ...rightsView(delegation),
-      beyond: beyond.map(namedView),
+      beyond: beyond.map((one) => this.#views.named(membership, one)),
     }
   }
 
@@ -264,20 +264,27 @@ export class MemberRequests {
   members(network?: string): MemberList {
     const membership = this.#parts.networks.meant(network)
     const views = this.#views.roll(membership).map((member) => this.#views.memberView(membership, member))
-    return { network: membership.name, members: views.sort((a, b) => (a.name < b.name ? -1 : 1)) }
+    return {
+      network: membership.name,
+      members: views.sort((a, b) => ((a.contestedName ?? a.name) < (b.contestedName ?? b.name) ? -1 : 1)),
+    }
   }
 
-  member(reference: string, network?: string): MemberView {
-    const membership = this.#parts.networks.meant(network)
-    return this.#views.memberView(membership, this.#views.member(membership, reference))
+  member(reference: string, network?: string): MemberDetail {
+    const membership = this.#networkOf([reference], network)
+    return {
+      network: membership.name,
+      ...this.#views.memberView(membership, this.#views.member(membership, reference)),
+    }
   }
 
   revocationPlan(reference: string, network?: string): RevocationPlan {
-    const membership = this.#parts.networks.meant(network)
+    const membership = this.#networkOf([reference], network)
     const { key, name } = this.#views.keyOf(membership, reference)
     const letIn = this.#onlyBy(membership, key)
     const kept = keptBefore(membership, key, letIn)
     return {
+      network: membership.name,
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       own: sameBytes(key, membership.self.key),
@@ -285,7 +292,7 @@ export class MemberRequests {
       outWith: letIn
         .filter((one) => !kept.includes(one))
         .map(asCertified)
-        .map((one) => ({ ...namedView(one), sharesName: !this.#isMeant(membership, one) })),
+        .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !this.#isMeant(membership, one) })),
     }
   }
 
@@ -298,7 +305,11 @@ export class MemberRequests {
     const peerId = peerIdOf(key)
     const { policy, revocations } = membership
     const certified = this.#views.certifiedBy(membership, key)
-    const before = certified.map((member) => ({ member, labels: { ...membership.labelsOf(member) } }))
+    const before = certified.map((member) => ({
+      member,
+      named: this.#views.named(membership, member),
+      labels: { ...membership.labelsOf(member) },
+    }))
     const issues =
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
     const kept =
@@ -328,7 +339,7 @@ export class MemberRequests {
     const onePerKey = new Map(revoked.map(({ statement }) => [hexOf(statement.key), statement]))
     const stillOut = [...onePerKey.values()].flatMap((statement) => {
       const called = issuer.known(membership, statement.key)?.name ?? named.get(hexOf(statement.key))
-      return called === undefined ? [] : [{ peerId: peerIdOf(statement.key), name: called }]
+      return called === undefined ? [] : [this.#views.named(membership, { key: statement.key, name: called })]
     })
     const running = this.#closed(membership)
     const unconfirmed = (await running?.unconfirmed(CONFIRM_MS_MAX)) ?? []
@@ -342,14 +353,14 @@ export class MemberRequests {
       kept: [...kept, ...(ownIfLetIn(membership, key).length > 0 ? [membership.self] : [])].map((one) =>
         this.#isMeant(membership, one) ? one.name : peerIdOf(one.key),
       ),
-      alsoOut: alsoOut.map(({ member, labels }) => ({ ...namedView(member), labels })),
+      alsoOut: alsoOut.map(({ named, labels }) => ({ ...named, labels })),
       delegates: alsoOut
         .filter(({ member }) => membership.delegationsOf(member.key).some((one) => rightsView(one).may.length > 0))
-        .map(({ member }) => namedView(member)),
+        .map(({ named }) => named),
       stillOut,
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
       announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
-      unconfirmed: unconfirmed.map(namedView),
+      unconfirmed,
       cut,
     }
   }
@@ -358,7 +369,7 @@ export class MemberRequests {
     const { issuer, audit } = this.#parts
     const membership = this.#parts.networks.meant(request.network)
     const member = this.#views.member(membership, reference)
-    const { name, key } = member
+    const { key } = member
     const stated = membership.revocations.labelsOf(key)
     const chain = issuer.relabel(membership, member, request.labels)
     const labels = { ...membership.labelsOf({ key, labels: chain.statement.labels }) }
@@ -368,7 +379,7 @@ export class MemberRequests {
         event: 'member.labelled',
         network: membership.name,
         peerId: peerIdOf(key),
-        name,
+        name: this.#views.nameOf(membership, member),
         labels: labelsText(labels),
       })
     const delivered = await this.#handOver(membership, chain)
@@ -404,7 +415,7 @@ export class MemberRequests {
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
     const delivered = await this.#handOver(membership, chain)
     return {
-      member: { ...this.#views.memberView(membership, member), name },
+      member: this.#views.memberView(membership, { ...member, name }),
       delivered,
       policyChanged: grants !== undefined,
     }
@@ -415,7 +426,10 @@ export class MemberRequests {
     const { version, grants, issued, issuer } = this.#policyOf(membership)
     const previous = this.#parts.history.before(membership.id, grants)
     const lost = this.#parts.history.lost(membership.id, grants)
-    const text = formatPolicy(grants, (peerId) => this.#closed(membership)?.members.get(peerId)?.name)
+    const text = formatPolicy(grants, (peerId) => {
+      const name = this.#closed(membership)?.members.nameOf(peerId)
+      return name === peerId ? undefined : name
+    })
     return {
       network: membership.name,
       version,
@@ -465,7 +479,7 @@ export class MemberRequests {
   }
 
   explain({ network, from, to, verb }: ExplainRequest): Explanation {
-    const membership = this.#parts.networks.meant(network)
+    const membership = this.#networkOf([from, to], network)
     const fault = verbFault(verb)
     if (fault !== undefined) throw new AgentError('usage', fault)
     const [one, other] = [this.#views.member(membership, from), this.#views.member(membership, to)]
@@ -474,6 +488,23 @@ export class MemberRequests {
 
   audit({ follow, limit }: AuditRequest, signal: AbortSignal): AsyncIterable<AuditEntry> {
     return this.#parts.audit.read({ follow, last: limit, signal })
+  }
+
+  /**
+   * The named network, or else the only one that has or had these members.
+   *
+   * @throws {AgentError} `usage` if a name could mean more than one machine, or a machine is in more than one network
+   */
+  #networkOf(references: readonly string[], network: string | undefined): Membership {
+    const { networks, running, issuer } = this.#parts
+    if (network !== undefined || networks.list().length <= 1) return networks.meant(network)
+    for (const reference of references) running.machineCalled(reference)
+    const hasSeen = (id: string, reference: string) => {
+      const key = publisherOf(reference)
+      return (key ? issuer.names.nameOf(id, key) : issuer.names.holderOf(id, reference)) !== undefined
+    }
+    const [only, ...others] = networks.list().filter(({ id }) => references.every((one) => hasSeen(id, one)))
+    return networks.meant(others.length === 0 ? only?.id : undefined)
   }
 
   /** @throws {AgentError} `not-found` */
@@ -564,8 +595,4 @@ export class MemberRequests {
 /** A member under the name in its certificate. After a rename, it is displayed under another. */
 function asCertified(member: Known): Known {
   return { ...member, name: member.chain.statement.name }
-}
-
-function namedView({ key, name }: Pick<Known, 'key' | 'name'>): { peerId: string; name: string } {
-  return { peerId: peerIdOf(key), name }
 }

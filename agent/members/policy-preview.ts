@@ -21,22 +21,27 @@ const SAMPLES_MAX = 16
 /** Stands in for `*` in a verb, since only a definite service, repository or subnet can be decided. */
 const ANY_OTHER = { name: 'any-other-name', subnet: '192.0.2.0/31' }
 
+/** As in the list of members: `name` is what to show, but selectors match the name in the certificate. */
+type Listed = Subject & { readonly contestedName?: string }
+
 /** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
-export function effectsOf(before: Grant[], after: Grant[], members: readonly Subject[]): string[] {
+export function effectsOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {
   const rules = [...rulesOf(before), ...rulesOf(after)]
   const verbs = verbsIn(rules)
   const selectors = selectorsIn(rules)
   // Members that the same selectors match fare alike, which keeps a large fleet cheap.
   const groups = [
-    ...Map.groupBy(members, (member) => selectors.filter((one) => selects(one, member)).join(' ')).values(),
+    ...Map.groupBy(members, (member) => selectors.filter((one) => selects(one, judged(member))).join(' ')).values(),
   ]
   const entries = rules.reduce((sum, { allow, deny }) => sum + allow.length + deny.length, 0)
   // Each verb's samples are compared with all verbs, and then it is decided for each pair of groups.
   if (verbs.length * (SAMPLES_MAX * verbs.length + groups.length ** 2 * entries) > EVALUATIONS_MAX)
     return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
   const samples = new Map(verbs.map((verb) => [verb, sampleOf(verb, verbs)]))
-  const may = (grants: Grant[], [from]: Subject[], [to]: Subject[], verb: string) =>
-    from !== undefined && to !== undefined && decide({ grants }, from, to, samples.get(verb) ?? verb).allowed
+  const may = (grants: Grant[], [from]: Listed[], [to]: Listed[], verb: string) =>
+    from !== undefined &&
+    to !== undefined &&
+    decide({ grants }, judged(from), judged(to), samples.get(verb) ?? verb).allowed
   const sentences = (word: string, allowing: Grant[], refusing: Grant[]) => {
     const affected = new Map<string, Subject[]>()
     for (const from of groups) {
@@ -56,9 +61,9 @@ export function effectsOf(before: Grant[], after: Grant[], members: readonly Sub
 }
 
 /** Who matches each newly used name: a member may have picked its name before that granted anything. */
-export function matchesOf(before: Grant[], after: Grant[], members: readonly Subject[]): string[] {
+export function matchesOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {
   return [...new Set(namesIn(after)).difference(new Set(namesIn(before)))].flatMap((pattern) => {
-    const matching = members.filter((member) => selects(`name:${pattern}`, member))
+    const matching = members.filter((member) => selects(`name:${pattern}`, judged(member)))
     return matching.length === 0 ? [] : `name:${pattern} matches ${namesText(matching)}`
   })
 }
@@ -67,7 +72,7 @@ export function matchesOf(before: Grant[], after: Grant[], members: readonly Sub
 export function doubtsAbout(
   before: Grant[],
   after: Grant[],
-  members: readonly Subject[],
+  members: readonly Listed[],
   services: readonly string[],
 ): string[] {
   const fresh = (wordsIn: typeof verbsIn) => [
@@ -78,7 +83,7 @@ export function doubtsAbout(
     label: members.flatMap(({ labels }) => Object.entries(labels).map(([key, value]) => `${key}=${value}`)),
   }
   const unmatched = fresh(selectorsIn)
-    .filter((selector) => !members.some((member) => selects(selector, member)))
+    .filter((selector) => !members.some((member) => selects(selector, judged(member))))
     .map((selector) => {
       const [kind = '', word = ''] = selector.split(':')
       return `${selector} matches nobody yet.${suggestion(word, known[kind] ?? [], `${kind}:`)}`
@@ -89,6 +94,10 @@ export function doubtsAbout(
     return `No service called ${name} is known here.${suggestion(name, services) || ' This does not affect files or folders.'}`
   })
   return [...unmatched, ...idle]
+}
+
+function judged(member: Listed): Subject {
+  return member.contestedName === undefined ? member : { ...member, name: member.contestedName }
 }
 
 /** A request that the verb covers, and as few of the others as possible. */
@@ -114,7 +123,7 @@ function verbsIn(rules: readonly Rule[]): string[] {
   return [...new Set(rules.flatMap(({ allow, deny }) => [...allow, ...deny]))]
 }
 
-function namesText(members: readonly Subject[]): string {
+function namesText(members: readonly Listed[]): string {
   const names = members.map(({ name }) => name).sort()
   return (
     names.slice(0, NAMED_MAX).join(', ') + (names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : '')

@@ -75,6 +75,13 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
     const { networks: closed, open } = api.networks()
     return [...(open === null ? [] : [open]), ...closed.map(briefView)]
   }
+  /** Warnings also speak of former members, by the last name that they had. */
+  const names = {
+    nameOf(id: string, key: Uint8Array) {
+      const [membership, name] = [networks.get(id), issuer.names.nameOf(id, key)]
+      return membership && name && admission.nameOf(membership, { key, name })
+    },
+  }
   const part: Part = {
     routes: [...memberRoutes(api), ...permissionRoutes(api, networks)],
     metrics: meter(METRICS, { networks: running, overview }),
@@ -83,11 +90,11 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
         memberships: networks.list(),
         failed: running.failed(),
         orphans: networks.orphans,
-        names: issuer.names,
+        names,
         now: Date.now(),
       }),
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
-      ...networks.list().flatMap((membership) => lostWarning(membership, history, issuer.names) ?? []),
+      ...networks.list().flatMap((membership) => lostWarning(membership, history, names) ?? []),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),

@@ -81,6 +81,15 @@ export class MembershipViews {
     })
   }
 
+  /** The member's name, or its peer id if another member has that name too. */
+  nameOf(membership: Membership, member: Pick<Known, 'key' | 'name'>): string {
+    return this.#known(membership).nameOf(member)
+  }
+
+  named(membership: Membership, member: Pick<Known, 'key' | 'name'>): { peerId: string; name: string } {
+    return { peerId: peerIdOf(member.key), name: this.nameOf(membership, member) }
+  }
+
   /** Other members whose certificate was issued by this key, or renews one that was. */
   certifiedBy(membership: Membership, issuer: Uint8Array): Known[] {
     return this.roll(membership).filter(
@@ -137,7 +146,8 @@ export class MembershipViews {
   }
 
   memberView(membership: Membership, member: Known): MemberView {
-    const { key, name, issued, notAfter, issuer } = member
+    const { key, issued, notAfter, issuer } = member
+    const name = this.nameOf(membership, member)
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(key, membership.self.key)
     const state = this.#parts.running.getClosed(membership.id)?.stateOf(peerId) ?? 'away'
@@ -145,6 +155,7 @@ export class MembershipViews {
     return {
       peerId,
       name,
+      ...(name !== member.name && { contestedName: member.name }),
       labels: { ...membership.labelsOf(member) },
       own: isOwn,
       state: isStanding(fault) ? fault : state,
@@ -160,9 +171,10 @@ export class MembershipViews {
   signer(membership: Membership, key: Uint8Array): SignerView {
     if (sameBytes(networkOf(key), membership.network)) return { root: true, peerId: null, name: null }
     const peerId = peerIdOf(key)
-    if (!membership.revocations.isRevoked(key))
-      return { root: false, peerId, name: this.#known(membership).of(key)?.name ?? null }
-    return { root: false, peerId, name: this.#parts.issuer.names.nameOf(membership.id, key) ?? null, revoked: true }
+    if (membership.revocations.isRevoked(key))
+      return { root: false, peerId, name: this.#parts.issuer.names.nameOf(membership.id, key) ?? null, revoked: true }
+    const member = this.#known(membership).of(key)
+    return { root: false, peerId, name: member ? this.nameOf(membership, member) : null }
   }
 
   /** A guess: the member says that it can invite, and no delegation lets it. */

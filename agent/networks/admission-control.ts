@@ -21,6 +21,7 @@ import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { Gate } from '../mesh/admission/gate.ts'
 import type { Database } from '../state/database.ts'
+import { KnownMembers } from './known-members.ts'
 
 const AUDIT_FILE = 'audit.jsonl'
 const NETWORKS_DIRECTORY = 'networks'
@@ -51,7 +52,8 @@ export class AdmissionControl implements Disposable {
   readonly #revocations = new Set<string>()
   /** How many arrivals of each network have been looked at. */
   readonly #noted = new WeakMap<Membership['revocations'], number>()
-  /** The members of each running network, by its id. */
+  /** The members of each running network, by its id, for this class and for the issuer. */
+  readonly #announced = new Map<string, Members>()
   readonly #rolls = new Map<string, Roll>()
 
   constructor({ db, directory, key, open, log }: AdmissionControlOptions) {
@@ -109,10 +111,23 @@ export class AdmissionControl implements Disposable {
       holderOf: (name) => members.byName(name)[0]?.key,
       memberOf: (key) => members.get(peerIdOf(key)),
     })
+    this.#announced.set(id, members)
     const stack = new DisposableStack()
     stack.defer(members.onChange(noteNames))
+    stack.defer(() => this.#announced.delete(id))
     stack.defer(() => this.#rolls.delete(id))
     return stack
+  }
+
+  /** As `KnownMembers.nameOf`, also in a network that does not run. */
+  nameOf(membership: Membership, member: Named): string {
+    return new KnownMembers(membership, this.#announced.get(membership.id), this).nameOf(member)
+  }
+
+  /** What to call a connected member; undefined for any other peer. */
+  connectedAs(membership: Membership, peerId: string): string | undefined {
+    const member = this.gate.memberOf(membership.network, peerId)
+    return member && this.nameOf(membership, member)
   }
 
   /** Whether a peer may fetch this node's content in a network, which takes any one of the verbs. Checked on every request. */
@@ -128,7 +143,8 @@ export class AdmissionControl implements Disposable {
       if (decision.allowed) return true
       why ||= decision.missing
     }
-    this.audit.append({ event: 'access.refused', network: membership.name, peerId, name: member.name, why })
+    const name = this.nameOf(membership, member)
+    this.audit.append({ event: 'access.refused', network: membership.name, peerId, name, why })
     return false
   }
 
@@ -149,7 +165,7 @@ export class AdmissionControl implements Disposable {
   /** Records that a peer signed a false piece list. `network` is an id. */
   noteLie({ peerId, network, digest }: { peerId: string; network: string; digest: string }): void {
     const membership = this.networks.get(network)
-    const name = membership && this.gate.memberOf(membership.network, peerId)?.name
+    const name = membership && this.connectedAs(membership, peerId)
     const where = membership?.name ?? OPEN_NETWORK_NAME
     this.audit.append({ event: 'peer.lied', network: where, peerId, name, why: `a false piece list of ${digest}` })
   }
@@ -210,14 +226,17 @@ export class AdmissionControl implements Disposable {
   }
 
   #memberName(membership: Membership, key: Uint8Array): string | undefined {
-    return sameBytes(key, membership.self.key) ? membership.self.name : this.issuer.known(membership, key)?.name
+    if (sameBytes(key, membership.self.key)) return membership.self.name
+    const name = this.issuer.known(membership, key)?.name
+    return name && this.nameOf(membership, { key, name })
   }
 
   /** Writes one audit entry for each network that admits the peer, under its name there. */
   #auditAdmitted(peerId: string, { open, members }: Admission): void {
-    for (const { network, name } of members) {
-      const known = this.networks.get(hexOf(network))?.name
-      this.audit.append({ event: 'peer.admitted', peerId, name, network: known, rule: 'member' })
+    for (const member of members) {
+      const membership = this.networks.get(hexOf(member.network))
+      const name = membership && this.nameOf(membership, member)
+      this.audit.append({ event: 'peer.admitted', peerId, name, network: membership?.name, rule: 'member' })
     }
     if (open) this.audit.append({ event: 'peer.admitted', peerId, network: OPEN_NETWORK_NAME, rule: 'open network' })
   }

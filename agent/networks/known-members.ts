@@ -1,6 +1,6 @@
 /**
- * The members that this node knows of, and which of them a user means: the only place where a name becomes a key. A member can withhold its record,
- * so connections and the certificates issued here count too.
+ * The members that this node knows of, and which of them a user means: the only place where a name becomes a key, or a certificate a name to
+ * show (`nameOf`). A member can withhold its record, so connections and the certificates issued here count too.
  *
  * A delegate can certify any key under any name, its own included, and can revoke the name's bearer. So a name that has meant two keys grants and
  * revokes nothing (`soleBearer`). Reaching a member (`meantBy`) goes by current members only, so that a replaced machine can be reached by name.
@@ -22,6 +22,8 @@ const NAMED_MAX = 5
 /** `issues` is what the member announces; it is not set for this node itself. */
 export type Known = Member & { readonly issues?: boolean }
 
+type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
+
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
   issuer: Pick<Issuer, 'names' | 'formerNames' | 'subjects' | 'certified'>
@@ -29,11 +31,11 @@ export type Witnesses = {
 
 export class KnownMembers {
   readonly #membership: Membership
-  readonly #announced: Pick<Members, 'list' | 'of'> | undefined
+  readonly #announced: Announced | undefined
   readonly #witnesses: Witnesses
 
   /** `announced` is undefined while the network does not run. */
-  constructor(membership: Membership, announced: Pick<Members, 'list' | 'of'> | undefined, witnesses: Witnesses) {
+  constructor(membership: Membership, announced: Announced | undefined, witnesses: Witnesses) {
     this.#membership = membership
     this.#announced = announced
     this.#witnesses = witnesses
@@ -92,28 +94,36 @@ export class KnownMembers {
     return this.#listed(name, this.#bearers(name))
   }
 
-  /** Whether this node gave the member's name to another key that is still a member. */
+  /** What to call a key that has this name in a certificate: the name if no other member has it, and otherwise its peer id. */
+  nameOf({ key, name }: Pick<Member, 'key' | 'name'>): string {
+    const peerId = peerIdOf(key)
+    if (this.#announced?.of(key)?.name === name) return this.#announced.nameOf(peerId) ?? peerId
+    return looksLikeId(name) || this.isTaken(name, key) ? peerId : name
+  }
+
+  /** Whether the member's name is this node's own, or one that it gave to another key that is still a member. */
   isDecoy({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
     return this.#assignedAs(name).some((one) => !sameBytes(one.key, key))
   }
 
-  /** Whether a member, other than `except`, announces the name or was given it by this node. */
+  /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
     const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]
     return bearers.some(({ key }) => except === undefined || !sameBytes(key, except))
   }
 
   /**
-   * The member that this node gave the name to, whatever it is called now. A node without the root key cannot tell whether the root renamed it,
-   * so it insists only while it vouches for that member.
+   * This node if the name is its own, and the member that it gave the name to, whatever that is called now. A node without the root key cannot
+   * tell whether the root renamed that member, so it insists only while it vouches for it.
    */
   #assignedAs(name: string): Known[] {
     const membership = this.#membership
     const { issuer } = this.#witnesses
+    const own = membership.chain.statement.name === name ? [membership.self] : []
     const key = issuer.names.assigneeOf(membership.id, name)
-    if (key === undefined || (membership.rootKey === 'absent' && !issuer.certified(membership, key))) return []
+    if (key === undefined || (membership.rootKey === 'absent' && !issuer.certified(membership, key))) return own
     const member = this.of(key)
-    return member === undefined ? [] : [member]
+    return member === undefined ? own : [...own, member]
   }
 
   /** The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick. */

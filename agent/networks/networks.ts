@@ -185,6 +185,12 @@ export class RunningNetworks {
     throw new AgentError('usage', `several machines are called ${name}`, { next: choiceOf(networks, spelled) })
   }
 
+  /** The peer id of the member that a name typed for the open network means, in any case and with any domain. @throws {AgentError} `usage` */
+  memberCalled(name: string): string | undefined {
+    const bare = bareName(name)
+    return this.machineCalled(bare, (network) => `the peer id of ${bare} in ${network}`)
+  }
+
   /** Networks that this node is in and that do not run, and why. */
   failed(): { membership: Membership; reason: string }[] {
     return [...this.#failed].flatMap(([id, reason]) => {
@@ -222,8 +228,9 @@ export class RunningNetworks {
     const chosen = this.get(OPEN_NETWORK_ID)?.names.nameOf(peerId) ?? null
     // Other characters can look like a member's name.
     if (chosen === null || !/^[\w.-]+$/.test(chosen)) return null
-    const [first = ''] = chosen.toLowerCase().split('.')
-    return this.#memberships.list().some((one) => this.#lastBearer(one.id, first) !== undefined) ? null : chosen
+    return this.#memberships.list().some((one) => this.#lastBearer(one.id, bareName(chosen)) !== undefined)
+      ? null
+      : chosen
   }
 
   /** Replaces the peer ids of members in a message by their names. Strangers keep their ids, since they can claim any name. */
@@ -321,4 +328,9 @@ export function publicPresence({
 function memberPresence(name: string): PresenceOptions['body'] {
   const system = `${arch() === 'x64' ? 'x86_64' : arch() === 'arm64' ? 'aarch64' : arch()}-${platform()}`
   return { name, version: VERSION, capabilities: { system, cpus: availableParallelism(), memoryBytes: totalmem() } }
+}
+
+/** `NAS.home` reads like the member `nas`. */
+function bareName(name: string): string {
+  return name.toLowerCase().replace(/\..*/s, '')
 }

@@ -9,7 +9,7 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Router } from '../routing/router.ts'
 
 export type FindPeerDeps = Pick<Router, 'services' | 'dialer'> & {
-  networks: Pick<RunningNetworks, 'closed' | 'get' | 'machineCalled'>
+  networks: Pick<RunningNetworks, 'closed' | 'get' | 'machineCalled' | 'memberCalled'>
   /** This node's peer id. */
   self: string
 }
@@ -33,7 +33,7 @@ export function findPeer(reference: string, { networks, services, dialer, self }
     if (nearest !== undefined) return nearest.peerId
     throw new AgentError('usage', `${reference} is on this node only`)
   }
-  if (networks.machineCalled(reference) !== undefined) throw unknown(reference)
+  if (networks.memberCalled(reference) !== undefined) throw unknown(reference)
   return onlyOne(
     reference,
     networks

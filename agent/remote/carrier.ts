@@ -20,7 +20,8 @@ export function findTarget(networks: Networks, reference: string): Target {
   const best = granting('api:admin') ?? granting('api:read') ?? found[0]
   if (best === undefined)
     throw new AgentError('not-found', `no member is called ${reference}`, { next: '`agent member ls` lists them.' })
-  return { peerId: best.peerId, name: best.name, network: best.network.id, own: best.peerId === best.network.self }
+  const { peerId, network } = best
+  return { peerId, name: network.known.nameOf(best), network: network.id, own: peerId === network.self }
 }
 
 /** Resolves when either end has closed. @throws {AgentError} `failed` if the member cannot be reached or cuts the connection */
@@ -52,7 +53,7 @@ export async function carry(networks: Networks, { input, messages, send, signal 
 /** Opens an HTTP connection to a member's API. @throws {AgentError} `not-found`, `failed` */
 export async function connectTo(networks: Networks, input: Carried['input'], signal: AbortSignal) {
   const network = networks.getClosed(input.network)
-  const name = network?.members.get(input.peer)?.name
+  const name = network?.members.nameOf(input.peer)
   if (network === undefined || name === undefined)
     throw new AgentError('not-found', `${input.peer} is not a member of that network`)
   try {

@@ -26,7 +26,7 @@ const WINDOW_BYTES = 1024 * 1024
 const VERBS: Record<Right, readonly string[]> = { read: ['api:read', 'api:admin'], admin: ['api:admin'] }
 
 type Deps = {
-  admission: Pick<AdmissionControl, 'networks' | 'gate' | 'audit'>
+  admission: Pick<AdmissionControl, 'networks' | 'gate' | 'audit' | 'connectedAs'>
   ceiling: () => RemoteConfig['memberApi']
   serve(connection: Duplex, guard: Guard): void
 }
@@ -61,10 +61,11 @@ export class MemberAccess implements Disposable {
   }
 
   #accept(connection: Duplex, membership: Membership, peerId: string): void {
-    const { gate, audit } = this.#deps.admission
+    const { admission } = this.#deps
+    const { audit } = admission
     connection.once('close', () => this.#open.delete(connection))
     this.#deps.serve(connection, () => (need) => {
-      const who = { network: membership.name, peerId, name: gate.memberOf(membership.network, peerId)?.name }
+      const who = { network: membership.name, peerId, name: admission.connectedAs(membership, peerId) }
       const granted = this.#decide(membership, peerId, need)
       if (granted instanceof AgentError) {
         audit.append({ event: 'access.refused', ...who, why: granted.message })
@@ -91,7 +92,7 @@ export class MemberAccess implements Disposable {
       )
     const rule = this.#ruleFor(membership, peerId, right)
     if (rule === undefined) {
-      const who = admission.gate.memberOf(membership.network, peerId)?.name ?? peerId
+      const who = admission.connectedAs(membership, peerId) ?? peerId
       return refusal(
         `${who} does not have api:${right} on ${self.name}`,
         allowHint(who, `api:${right} --network ${name}`, name),

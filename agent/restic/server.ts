@@ -64,7 +64,7 @@ export class ResticServer {
       if (target === undefined) throw new AgentError('usage', 'not a request of restic')
       const refusal = this.#refusal(client, target.repository)
       if (refusal !== undefined) {
-        const name = network.members.get(peerId)?.name
+        const name = network.nameOf(peerId)
         this.#deps.audit.append({ event: 'access.refused', network: network.name, peerId, name, why: refusal.message })
         throw refusal
       }
@@ -88,7 +88,7 @@ export class ResticServer {
         next: 'Set restic_quota in its configuration, and run `agent config reload` there.',
       })
     if (member !== undefined && membership.allows(member, verb)) return undefined
-    const who = member?.name ?? peerId
+    const who = network.nameOf(peerId)
     return new AgentError('not-allowed', `${who} does not have ${verb} on ${self.name}`, {
       next: allowHint(who, verb, network.name),
     })

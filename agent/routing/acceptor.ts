@@ -200,12 +200,12 @@ export class Acceptor implements AsyncDisposable {
     peerId: string,
     { service, carrier }: TunnelRequest,
   ): Refusal | { offer: Offer; member: Member; rule: string } {
-    const { membership, memberOf, flows, audit } = this.#options
+    const { membership, memberOf, nameOf, flows, audit } = this.#options
     const member = memberOf(peerId)
     if (member === undefined) return { error: 'refused', why: 'not a member' }
     const decision = membership.decide(member, membership.self, `service:connect ${service}`)
     if (!decision.allowed) {
-      const { name } = member
+      const name = nameOf(peerId, member)
       audit.append({ event: 'access.refused', network: membership.name, peerId, name, why: decision.missing })
       return { error: 'refused', why: decision.missing }
     }

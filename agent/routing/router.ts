@@ -107,7 +107,7 @@ export class Router implements AsyncDisposable {
         scope,
         membership,
         memberOf,
-        nameOf: (peerId, member) => members.nameOf(peerId) ?? (known.isDecoy(member) ? peerId : member.name),
+        nameOf: (peerId, member) => members.nameOf(peerId) ?? known.nameOf(member),
         onProven: (listener) => gate.onProven(listener),
         linkOf: (peerId) => this.linkOf(peerId),
         offers,

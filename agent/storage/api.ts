@@ -42,6 +42,8 @@ const pin = z.object({
   /** For a Nix closure: its store path, and the number of paths. */
   root: z.string().exactOptional(),
   pathCount: count.exactOptional(),
+  /** Only in the reply to pinning: the publisher's peer id, if it shares no closed network with this node. */
+  stranger: z.string().exactOptional(),
 })
 export type PinView = z.infer<typeof pin>
 

@@ -62,7 +62,7 @@ export class Storage {
     const hold = `${TEMPORARY_PIN}${randomUUID()}`
     try {
       const asked = { ref, network: networks.idOf(network) }
-      const { cid, entry, fetched, digests, ...rest } = await fetchByRef(
+      const { cid, entry, stranger, fetched, digests, ...rest } = await fetchByRef(
         asked,
         this.#deps,
         { onProgress, pin: hold },
@@ -81,7 +81,7 @@ export class Storage {
         digests,
       )
       log.info({ cid: pinned.cid, name: pinned.name, blobs: digests.length }, 'artifact.pinned')
-      return this.#pinView(pinned)
+      return { ...this.#pinView(pinned), ...(stranger && { stranger }) }
     } finally {
       content.blobs.index.unpinAll(hold)
     }

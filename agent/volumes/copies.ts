@@ -179,7 +179,11 @@ export class Copies {
 
   /** One of each zone in turn, and within that by rendezvous hash. The writer and `holders` have taken their zones' first turns. */
   #ranked({ key, writer }: Volume, peerIds: readonly string[], holders: readonly string[]): string[] {
-    const zoneOf = (peerId: string) => this.#deps.network.members.get(peerId)?.labels[ZONE_LABEL]
+    const { members, membership } = this.#deps.network
+    const zoneOf = (peerId: string) => {
+      const member = members.get(peerId)
+      return member && membership.labelsOf(member)[ZONE_LABEL]
+    }
     const turns = new Map<string | undefined, number>()
     const turnOf = (peerId: string) => {
       const turn = turns.get(zoneOf(peerId)) ?? 0

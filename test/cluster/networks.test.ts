@@ -198,11 +198,37 @@ describe('two networks on one agent', () => {
       ['get', 'bassoon/score', ...to],
       ['--on', 'bassoon', 'status'],
       ['ping', 'bassoon'],
+      ['allow', 'bassoon', 'api:admin'],
+      ['member', 'label', 'bassoon', 'role=admin'],
+      ['member', 'rename', 'bassoon', 'oboe'],
+      ['member', 'revoke', 'bassoon', '--issuer'],
     ])
       expect(await refuses(hub, ...words), words[0]).toContain('several machines are called bassoon')
     await says(hub, 'get', 'bassoon/score', '--network', 'crimson', ...to)
     await says(hub, 'ping', 'bassoon.crimson')
+    expect(await says(hub, 'member', 'label', 'cello', '--remove', 'role')).toMatch(/^cello .* in indigo\.$/m)
     await says(red, 'unpublish', 'score')
+  })
+
+  test("a member's name means its key in the open network too, and a stranger's things say so", async () => {
+    const open = ['--network', 'open']
+    const to = ['--to', lab.path('public')]
+    const stranger = await lab.start({ name: 'cello', bootstrap: [await hub.address()] })
+    const { peerId } = await stranger.status()
+    await publish(lab, stranger, 'tune', 'by a stranger', ...open)
+    await findsNamed(hub, 'tune')
+    expect(await refuses(hub, 'get', 'cello/tune', ...to)).not.toContain('--network open')
+    expect(await refuses(hub, 'get', 'cello/tune', ...open, ...to)).toContain('no artifact cello/tune')
+    expect(await refuses(hub, 'run', 'cello/tune', '--from', 'open', '--network', 'indigo')).toContain('has no app')
+    expect(await says(hub, 'get', 'tune', ...open, ...to)).toContain(`Published by a stranger: ${peerId}`)
+    expect(await says(hub, 'pin', 'tune', ...open)).toContain(`Published by a stranger: ${peerId}`)
+    await says(hub, 'pin', 'rm', 'tune', ...open)
+    await says(stranger, 'unpublish', 'tune', ...open)
+    await publish(lab, blue, 'encore', 'by the cello', ...open)
+    await findsNamed(hub, 'encore')
+    expect(await says(hub, 'get', 'cello/encore', ...open, ...to)).not.toContain('stranger')
+    await says(blue, 'unpublish', 'encore', ...open)
+    await lab.end(stranger)
   })
 
   test('a network that is left leaves nothing behind, and the other one stays', async () => {

@@ -14,7 +14,7 @@ import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
 import { type Destination, type Kept, type Placed, place } from './place.ts'
-import { artifactText } from './search.ts'
+import { artifactText, strangerLines } from './search.ts'
 
 /** A CID, in any of its usual encodings. */
 const CID_PATTERN = /^[0-9A-Za-z]{46,}$/
@@ -136,7 +136,7 @@ async function versionDigests({ client }: Session, { ref, network }: Wanted): Pr
 function report({ terminal }: Session, { artifact, files, changes }: Got, to: string, tookMs: number): void {
   const [first] = files
   const rate = first?.isNew && !changes ? `, ${showSize(artifact.sizeBytes / (tookMs / 1_000))}/s` : ''
-  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`)
+  terminal.print(`Got ${artifactText(artifact)}: ${showMs(tookMs)}${rate}`, ...strangerLines(artifact))
   if (artifact.type !== 'nix') {
     const changed = changes
       ? `: ${changes.written} added or changed, ${changes.removed} removed, ${showSize(changes.receivedBytes)} received`

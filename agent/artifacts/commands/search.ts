@@ -74,6 +74,11 @@ export function artifactText({ name, type, pathCount, version, sizeBytes, networ
   return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}${version === undefined ? '' : `, version ${Number(version)}`}) in ${network === OPEN ? 'the open network' : printable(network)}`
 }
 
+/** Follows the report of a download. */
+export function strangerLines({ stranger }: { stranger?: string }): string[] {
+  return stranger === undefined ? [] : [`  Published by a stranger: ${printable(stranger)}`]
+}
+
 /** Who can see what is published in a network. */
 export function audienceText(network: string, terminal: Terminal): string {
   if (network === OPEN) return terminal.style('yellow', 'Public: everybody can find and read it.')

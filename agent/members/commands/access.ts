@@ -48,7 +48,9 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
     const network = options.network ?? (group === undefined ? await networkOfMember(client, who) : undefined)
     if (
       who === 'everyone' &&
-      (await client.get<MemberList>('members', { network })).members.some(({ name }) => name === who)
+      (await client.get<MemberList>('members', { network })).members.some(
+        (one) => (one.contestedName ?? one.name) === who,
+      )
     )
       throw new AgentError('usage', 'a member is called "everyone", so that word is ambiguous', {
         next: "Write '*' for all members, or the peer id from `agent member ls` for that one.",

@@ -10,6 +10,7 @@ import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type {
   LabelResult,
+  MemberDetail,
   MemberList,
   MemberView,
   RenameResult,
@@ -21,7 +22,7 @@ import type {
 import { delegationFields } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
-import { memberPath, networkOfMember, severalNetworks } from './network-named.ts'
+import { inNetworkText, memberPath, networkOfMember, severalNetworks } from './network-named.ts'
 
 type InNetwork = { network?: string }
 
@@ -88,10 +89,9 @@ function addShowMember(line: CommandLine, parent: Command): void {
     })
     .option(...IN_NETWORK)
   line.asks<[string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
-    network ??= await networkOfMember(client, ref)
-    const member = await client.get<MemberView>(memberPath(ref), { network })
+    const member = await client.get<MemberDetail>(memberPath(ref), { network })
     if (isJson) return terminal.json(member)
-    terminal.print(...memberScreen(member, terminal, Date.now()))
+    terminal.print(...memberScreen(member, await inNetworkText(client, member.network), terminal, Date.now()))
   })
 }
 
@@ -111,7 +111,7 @@ function addRename(line: CommandLine, parent: Command): void {
     network ??= await networkOfMember(client, ref)
     const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network })
     if (isJson) return terminal.json(result)
-    terminal.print(`${printable(ref)} is now called ${name}.`)
+    terminal.print(`${printable(ref)} is now called ${name}${await inNetworkText(client, network)}.`)
     if (result.policyChanged) terminal.print('  The policy now uses the new name.')
     if (!result.delivered) terminal.print('  It will take the name when it next connects to this machine.')
   })
@@ -151,9 +151,9 @@ function addRevoke(line: CommandLine, parent: Command): void {
   line.asks<[string], RevokeOptions>(command, async (session, options, ref) => {
     const { client, terminal, isJson } = session
     const request = revocationOf(options)
-    const network = options.network ?? (await networkOfMember(client, ref))
     // Resolve the name once, so that the revoked key is the one that was shown.
-    const plan = await client.get<RevocationPlan>(`${memberPath(ref)}/revoke`, { network })
+    const plan = await client.get<RevocationPlan>(`${memberPath(ref)}/revoke`, { network: options.network })
+    const { network } = plan
     const others = outWith(plan, options)
     if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
       throw new AgentError(
@@ -168,7 +168,8 @@ function addRevoke(line: CommandLine, parent: Command): void {
     await agreed(
       session,
       options.yes === true,
-      (plan.hasRootKey ? `${rootKeyText(plan)}.\n` : '') + revokeQuestion(ref, plan, options),
+      (plan.hasRootKey ? `${rootKeyText(plan)}.\n` : '') +
+        revokeQuestion(ref, plan, options, await inNetworkText(client, network)),
     )
     const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, { ...request, network })
     if (isJson) return terminal.json(result)
@@ -200,8 +201,8 @@ function consequences(result: RevokeResult): string[] {
           `  Also removed, because ${who} had let them in: ${alsoOut.map(({ name }) => printable(name)).join(', ')}.`,
           '  To bring one back, run its command here, then `agent join TOKEN` on that machine:',
           ...alsoOut.map(
-            ({ name, labels }) =>
-              `    agent invite --network ${shown} --name ${printable(name)}${labelOptions(labels)}`,
+            (one) =>
+              `    agent invite --network ${shown}${one.name === one.peerId ? '' : ` --name ${printable(one.name)}`}${labelOptions(one.labels)}`,
           ),
         ]),
     ...delegates.flatMap((one) => [
@@ -262,7 +263,9 @@ function addLabel(line: CommandLine, parent: Command): void {
     network ??= await networkOfMember(client, ref)
     const result = await client.post<LabelResult>(`${memberPath(ref)}/labels`, { labels, network })
     if (isJson) return terminal.json(result)
-    terminal.print(`${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}.`)
+    terminal.print(
+      `${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}${await inNetworkText(client, network)}.`,
+    )
     if (!result.delivered) terminal.print('  It is offline and will get its new certificate when it reconnects.')
   })
 }
@@ -284,7 +287,7 @@ export function membersScreen(
     { title: 'PEER ID', cut: 'middle' as const },
   ]
   const rows = members.map((member) => [
-    member.name,
+    listedName(member),
     stateText(member),
     labelsText(member.labels, '-'),
     member.state === 'left' ? '-' : renewalText(endingOf(member, nowMs)),
@@ -303,7 +306,7 @@ export function membersScreen(
   ]
 }
 
-function memberScreen(member: MemberView, terminal: Terminal, nowMs: number): string[] {
+function memberScreen(member: MemberView, where: string, terminal: Terminal, nowMs: number): string[] {
   const ending = endingOf(member, nowMs)
   const end = endingText(ending)
   const style = styleOf(member)
@@ -321,7 +324,11 @@ function memberScreen(member: MemberView, terminal: Terminal, nowMs: number): st
     ['Can invite', member.issues ? 'yes, and it renews certificates' : 'no'],
     ...delegationFields(member.delegation, nowMs),
   ]
-  return [terminal.style('bold', printable(member.name)), '', ...fields(entries.filter(([, value]) => value !== ''))]
+  return [
+    terminal.style('bold', printable(listedName(member))) + where,
+    '',
+    ...fields(entries.filter(([, value]) => value !== '')),
+  ]
 }
 
 /** `root key`, or a delegate's name. */
@@ -332,7 +339,12 @@ export function signerText({ root, name, peerId, revoked }: SignerView): string 
 /** `pear (12D3KooW…iLiFq7q)`. */
 export function nameText({ name, peerId }: { name?: string | null | undefined; peerId: string }): string {
   const short = printable(shorten(peerId, PEER_ID_WIDTH, 'middle'))
-  return name ? `${printable(name)} (${short})` : short
+  return name && name !== peerId ? `${printable(name)} (${short})` : short
+}
+
+/** For screens that show the peer id as well. */
+function listedName({ name, contestedName }: MemberView): string {
+  return contestedName === undefined ? name : `${contestedName} (contested)`
 }
 
 function stateText({ state, own }: MemberView): string {
@@ -356,18 +368,18 @@ function rootKeyText({ name, peerId }: RevocationPlan): string {
   return `${printable(name ?? peerId)} seems to hold the root key: revoking it stops it from inviting machines and renewing certificates, and only the root key can undo that`
 }
 
-function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions): string {
+function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions, inNetwork: string): string {
   const { name, peerId, own } = plan
   const { keep, network } = options
   const who = name === null ? `the unknown machine ${printable(peerId)}` : `${printable(name)} (${peerId})`
   const isOwn = own ? ' This is the machine that you are on.' : ''
   const names = outWith(plan, options)
-  if (names.length === 0) return `Permanently revoke ${who}?${isOwn}`
+  if (names.length === 0) return `Permanently revoke ${who}${inNetwork}?${isOwn}`
   const where = network === undefined ? '' : ` --network ${printable(network)}`
   return [
     `${printable(name ?? ref)} also let in ${names.join(', ')}. They will be removed too. To keep them, answer n and run:`,
     `  agent member revoke ${printable(ref)}${where} --keep ${[...(keep === undefined ? [] : keptOf(keep)), ...names].join(',')}`,
-    `Permanently revoke ${who} and ${names.join(', ')}?${isOwn}`,
+    `Permanently revoke ${who} and ${names.join(', ')}${inNetwork}?${isOwn}`,
   ].join('\n')
 }
 

@@ -2,7 +2,7 @@
 import type { Client } from '../../api/client.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { MemberList, NetworkDetail, NetworkList } from '../api.ts'
+import type { MemberDetail, NetworkDetail, NetworkList } from '../api.ts'
 
 /** @throws {AgentError} `usage` if there are no networks or several; the agent's error for a bad name */
 export async function networkNamed(client: Client, name: string | undefined): Promise<NetworkDetail> {
@@ -51,12 +51,13 @@ export async function severalNetworks(client: Client): Promise<string[]> {
   return networks.length > 1 ? networks.map(({ name }) => name) : []
 }
 
-/** Of several networks, the only one that has this member; otherwise undefined, which leaves the choice or the error to the agent. */
+/** On a machine in several networks, the one in which the agent finds this member. @throws {AgentError} `usage`, `not-found` */
 export async function networkOfMember(client: Client, member: string): Promise<string | undefined> {
-  const names = await severalNetworks(client)
-  const lists = await Promise.all(names.map((network) => client.get<MemberList>('members', { network })))
-  const [only, ...others] = lists.filter(({ members }) =>
-    members.some(({ name, peerId }) => name === member || peerId === member),
-  )
-  return others.length === 0 ? only?.network : undefined
+  if ((await severalNetworks(client)).length === 0) return undefined
+  return (await client.get<MemberDetail>(memberPath(member))).network
+}
+
+/** ` in home` for a confirmation on a machine in several networks; otherwise nothing. */
+export async function inNetworkText(client: Client, network: string | undefined): Promise<string> {
+  return network === undefined || (await severalNetworks(client)).length === 0 ? '' : ` in ${printable(network)}`
 }

@@ -13,7 +13,7 @@ import type { VpnStatus } from '../../vpn/api.ts'
 import type { MemberList, PolicyView } from '../api.ts'
 import { grantsIn } from '../policy-edit.ts'
 import { doubtsAbout, effectsOf, matchesOf } from '../policy-preview.ts'
-import { networkNamed } from './network-named.ts'
+import { inNetworkText, networkNamed } from './network-named.ts'
 
 type Change = {
   network: string | undefined
@@ -62,7 +62,11 @@ export async function changePolicy(session: Session, { network, before, text, ye
       ...(effects.length > 0 ? effects.map(printable) : ['No current member gains or loses anything.']),
       ...warnings.map((one) => `${terminal.style('yellow', '!')} ${printable(one)}`),
     )
-  await agreed(session, yes || (kind === 'edit' && warnings.length === 0), 'Apply this change?')
+  await agreed(
+    session,
+    yes || (kind === 'edit' && warnings.length === 0),
+    `Apply this change${await inNetworkText(client, name)}?`,
+  )
   const request = { text, network, replaces: before?.version, ...(kind === 'undo' && { undo: true }) }
   const policy = await client.put<PolicyView>('policy', request)
   if (isJson) return terminal.json({ ...policy, added, removed, effects, warnings })

@@ -12,7 +12,7 @@ import { printable } from '../../printable.ts'
 import type { Explanation, PolicyView } from '../api.ts'
 import { minuteText } from './lifetime.ts'
 import { signerText } from './member.ts'
-import { networkOfMember, severalNetworks } from './network-named.ts'
+import { severalNetworks } from './network-named.ts'
 
 type InNetwork = { network?: string }
 
@@ -193,7 +193,6 @@ function addExplain(line: CommandLine, parent: Command): void {
   line.asks<[string, string, string[]], InNetwork>(command, async (session, { network }, from, to, words) => {
     const { client, terminal, isJson } = session
     const verb = words.join(' ')
-    network ??= (await networkOfMember(client, from)) ?? (await networkOfMember(client, to))
     const said = await client.post<Explanation>('policy/explain', { from, to, verb, network })
     if (!said.allowed) line.endWith(EXIT_DENIED)
     if (isJson) return terminal.json(said)

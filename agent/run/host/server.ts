@@ -123,7 +123,7 @@ export class RunServer implements AsyncDisposable {
     listening.defer(network.membership.onChange(recheck))
     listening.defer(gate.onProven((proven) => proven === peerId && recheck()))
     if (AUDITED.has(request.op) && 'name' in request) {
-      const { name } = asker.member
+      const name = network.nameOf(peerId)
       audit.append({
         event: 'instance.requested',
         network: network.name,
@@ -235,9 +235,10 @@ export class RunServer implements AsyncDisposable {
     const expect = (verb: string) => {
       const decision = membership.decide(member, membership.self, verb)
       if (decision.allowed) return
-      audit.append({ event: 'access.refused', network: network.name, peerId, name: member.name, why: decision.missing })
+      const name = network.nameOf(peerId)
+      audit.append({ event: 'access.refused', network: network.name, peerId, name, why: decision.missing })
       const what = verb.startsWith('run:start') ? `'run:*'` : verb
-      throw new AgentError('not-allowed', decision.missing, { next: allowHint(member.name, what, 'the network') })
+      throw new AgentError('not-allowed', decision.missing, { next: allowHint(name, what, 'the network') })
     }
     return { member, expect, may: (verb) => membership.decide(member, membership.self, verb).allowed }
   }

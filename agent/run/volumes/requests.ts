@@ -48,7 +48,9 @@ async function askAll(site: Site, question: Question, signal: AbortSignal): Prom
       signal.throwIfAborted()
       return {
         volumes: [],
-        skipped: [error instanceof AgentError ? error.message : `${member.name}: ${reasonOf(error)}`],
+        skipped: [
+          error instanceof AgentError ? error.message : `${site.hosts.nameOf(member.peerId)}: ${reasonOf(error)}`,
+        ],
       }
     })
   const lists = await Promise.all(site.network.members.list().map(ask))
@@ -56,7 +58,8 @@ async function askAll(site: Site, question: Question, signal: AbortSignal): Prom
 }
 
 async function askOne({ hosts, directory }: Site, member: MemberView, question: Question): Promise<VolumeList> {
-  const { peerId, name: node } = member
+  const { peerId } = member
+  const node = hosts.nameOf(peerId)
   if (!hosts.isOnline(peerId)) throw new AgentError('failed', `${node} is offline`)
   const { volumes } = await question(peerId)
   const there = directory.list().filter((one) => one.peerId === peerId)

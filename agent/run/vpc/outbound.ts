@@ -45,7 +45,9 @@ export class Outbound implements Supply {
         const missing = (router.get(network.name)?.instances.of(service) ?? []).map((one) => this.#missing(user, one))
         const [first] = missing
         if (first !== undefined && !missing.includes(undefined))
-          throw new AgentError('not-allowed', first, { next: allowHint(user.name, service, network.name) })
+          throw new AgentError('not-allowed', first, {
+            next: allowHint(network.known.nameOf(user), service, network.name),
+          })
       }
     }
   }

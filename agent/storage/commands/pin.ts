@@ -1,6 +1,7 @@
 /** `agent pin`: keeps artifacts regardless of the quota. */
 
 import type { Command } from 'commander'
+import { strangerLines } from '../../artifacts/commands/search.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { count, showShortDuration, showSize } from '../../cli/measures.ts'
@@ -33,7 +34,7 @@ export function addPin(line: CommandLine): void {
     try {
       const pin = await pinned(session, { ref, network }, signal)
       if (isJson) return terminal.json(pin)
-      terminal.print(`Pinned ${pinText(pin)}`, `  ${pin.cid}`)
+      terminal.print(`Pinned ${pinText(pin)}`, `  ${pin.cid}`, ...strangerLines(pin))
       if (pin.inStore > 0)
         terminal.note(`  ${count(pin.inStore, 'part')} of it in the Nix store: use a GC root to keep them there.`)
     } catch (error) {

@@ -164,8 +164,15 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       invitations: [],
     }),
     members: () => ({ network: 'home', members }),
-    member: () => pear,
-    revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, hasRootKey: false, outWith: [] }),
+    member: () => ({ network: 'home', ...pear }),
+    revocationPlan: () => ({
+      network: 'home',
+      peerId: pear.peerId,
+      name: pear.name,
+      own: false,
+      hasRootKey: false,
+      outWith: [],
+    }),
     revoke: async (_member, { issuer = false }) => ({
       network: 'home',
       peerId: pear.peerId,

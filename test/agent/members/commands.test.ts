@@ -34,7 +34,7 @@ describe('every command', () => {
     [['invite', 'rm', '0123'], invitation],
     [['invite', '--withdraw', '0123'], invitation],
     [['member', 'list'], { network: 'home', members }],
-    [['member', 'show', 'pear'], pear],
+    [['member', 'show', 'pear'], { network: 'home', ...pear }],
     [['member', 'label', 'pear', 'zone=a'], { member: { ...pear, labels: { zone: 'a' } }, delivered: true }],
     [['policy', 'show'], policy],
     [
@@ -111,7 +111,7 @@ describe('every command', () => {
           { ...pear, name: hostile, labels: { x: hostile }, issuer: { root: false, peerId: null, name: hostile } },
         ],
       }),
-      member: () => ({ ...pear, name: hostile }),
+      member: () => ({ network: 'home', ...pear, name: hostile }),
       networks: () => ({
         networks: [{ ...home, name: hostile, member: { ...home.member, name: hostile } }],
         open: null,
@@ -153,7 +153,7 @@ describe('colours', () => {
       network: () => ended,
       invitations: () => ended.invitations,
       members: () => ({ network: 'home', members: members.map((one) => ({ ...one, ...member, state: 'expired' })) }),
-      member: () => ({ ...pear, ...member, state: 'expired' }),
+      member: () => ({ network: 'home', ...pear, ...member, state: 'expired' }),
     }
     const screens = ['network list', 'network show home', 'invite --list', 'member list', 'member show pear', 'status']
     for (const screen of screens) {
@@ -191,7 +191,12 @@ describe('agent member', () => {
       { answers: [] },
     )
     const { out } = await ask(['member', 'revoke', 'pear'], { revoke })
-    expect(revoked).toEqual([{ reason: 'stolen' }, { issuer: true, issuedAfter: '2026-11-01T00:00:00.000Z' }, {}])
+    expect(revoked).toEqual(
+      [{ reason: 'stolen' }, { issuer: true, issuedAfter: '2026-11-01T00:00:00.000Z' }, {}].map((one) => ({
+        ...one,
+        network: 'home',
+      })),
+    )
     expect(out).toBe(
       'Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.\n  1 member notified; 1 connection closed here.\n',
     )
@@ -221,14 +226,28 @@ describe('agent member', () => {
 
   it('does not offer to keep a namesake by its name', async () => {
     const outWith = [{ name: 'web', peerId: '12D3KooWThief', sharesName: true }]
-    const revocationPlan = () => ({ peerId: pear.peerId, name: pear.name, own: false, hasRootKey: false, outWith })
+    const revocationPlan = () => ({
+      network: 'home',
+      peerId: pear.peerId,
+      name: pear.name,
+      own: false,
+      hasRootKey: false,
+      outWith,
+    })
     expect((await ask(['member', 'revoke', 'pear'], { revocationPlan })).err).toContain('--keep 12D3KooWThief')
   })
 
   it('names those who go with it, and what to type so that they stay, or come back', async () => {
     const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId, sharesName: false }))
     const replaced: Partial<MembershipApi> = {
-      revocationPlan: () => ({ peerId: pear.peerId, name: pear.name, own: false, hasRootKey: false, outWith }),
+      revocationPlan: () => ({
+        network: 'home',
+        peerId: pear.peerId,
+        name: pear.name,
+        own: false,
+        hasRootKey: false,
+        outWith,
+      }),
       revoke: async (member, request) => ({
         ...(await fakeMembership().revoke(member, request)),
         delegates: outWith.slice(1, 2),
@@ -258,7 +277,14 @@ describe('agent member', () => {
   it('asks about a key that nobody here knows, too', async () => {
     const outWith = [{ name: 'cam', peerId: pear.peerId, sharesName: false }]
     const unknown = {
-      revocationPlan: () => ({ peerId: pear.peerId, name: null, own: false, hasRootKey: false, outWith }),
+      revocationPlan: () => ({
+        network: 'home',
+        peerId: pear.peerId,
+        name: null,
+        own: false,
+        hasRootKey: false,
+        outWith,
+      }),
     }
     const { err, status } = await ask(['member', 'revoke', pear.peerId], unknown, { answers: ['y'] })
     expect(status).toBe(0)

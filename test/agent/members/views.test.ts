@@ -5,7 +5,9 @@ import { base32 } from 'multiformats/bases/base32'
 import { base36 } from 'multiformats/bases/base36'
 import { base58btc } from 'multiformats/bases/base58'
 import { describe, expect, it } from 'vitest'
+import { Issuer } from '../../../agent/identity/issuing.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
+import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { MembershipViews, type ViewsDeps } from '../../../agent/members/views.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { KnownMembers } from '../../../agent/networks/known-members.ts'
@@ -26,13 +28,17 @@ const otherForms = [cid.toString(base36), cid.toString(base32), cid.toString(bas
 
 /** The founder, and members that announce these names. Those in `connected` have proven a certificate at the gate. */
 function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) {
-  const { net, issuer, clock } = makeFounder()
+  const { net, issuer, clock, db } = makeFounder()
   const others = Object.entries(named).map(([name, key]) => ({ ...net.self, name: name.replace(/ .*/, ''), key }))
   const members = {
     list: () => others,
     of: (key: Uint8Array) => others.find((one) => peerIdOf(one.key) === peerIdOf(key)),
+    nameOf(id: string): string | undefined {
+      const member = others.find((one) => peerIdOf(one.key) === id)
+      return member && (known.isTaken(member.name, member.key) ? id : member.name)
+    },
   }
-  const running = { getClosed: () => ({ members }) } as unknown as ViewsDeps['running']
+  const running = { getClosed: () => ({ members, stateOf: () => 'away' }) } as unknown as ViewsDeps['running']
   const deps = {
     networks: { first: () => undefined, get: () => net },
     running,
@@ -44,9 +50,9 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
     },
     issuer,
   }
-  const known = new KnownMembers(net, members as never, deps)
+  const known: KnownMembers = new KnownMembers(net, members as never, deps)
   const network = { name: 'home', membership: net, members, known } as unknown as ClosedNetwork
-  return { net, issuer, clock, network, views: new MembershipViews(deps) }
+  return { net, issuer, clock, db, network, views: new MembershipViews(deps) }
 }
 
 const usage = expect.objectContaining({ code: 'usage' })
@@ -214,6 +220,38 @@ describe('a name that has meant two keys', () => {
     expect(network.known.meantBy('db1')?.chain.statement.subject).toEqual(real.statement.subject)
     expect(network.known.isDecoy({ key: db, name: 'db1' })).toBe(false)
     expect(() => views.keyOf(net, 'db1')).toThrow(listing(`${peerIdOf(db)} (called db1), ${peerIdOf(puppet)} (now`))
+  })
+
+  it('is not certified for the second key by a token or a label either, though that key can be renamed', () => {
+    const made = makeViews({})
+    const { net } = made
+    const [gate, real] = [makeKey(), makeKey().publicKey]
+    const delegation = made.issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + 365 * DAY })
+    const fields = { network: net.network, name: 'db1', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + DAY }
+    const chain = issueCertificate({ ...fields, subject: publicKey }, gate, delegation)
+    const decoy = { ...chain.statement, key: publicKey, chain }
+    const memberOf = (key: Uint8Array) => (peerIdOf(key) === peerId ? decoy : undefined)
+    const issuer = new Issuer({ db: made.db, now: () => NOW, roll: () => ({ holderOf: () => undefined, memberOf }) })
+    issuer.issue(net, { subject: real, name: 'db1', labels: {} })
+    const refusal = 'this node gave the name db1 to another member'
+    const invited = () => ({ name: issuer.nameFor(net, publicKey), labels: {} })
+    expect(() => issuer.issue(net, { subject: publicKey, ...invited() })).toThrow(refusal)
+    expect(() => issuer.reissue(net, publicKey, invited)).toThrow(refusal)
+    expect(() => issuer.relabel(net, decoy, { role: 'db' })).toThrow(refusal)
+    expect(issuer.rename(net, decoy, 'db2').statement.name).toBe('db2')
+  })
+
+  it.each(['founder', 'given', 'announced'])('is not shown for a second key that withholds its record (%s)', (name) => {
+    const decoy = { ...makeFounder().net.self, key: publicKey, name }
+    const { net, issuer, network, views } = makeViews({ announced: makeKey().publicKey }, [decoy])
+    issuer.issue(net, { subject: makeKey().publicKey, name: 'given', labels: {} })
+    expect(network.known.nameOf(decoy)).toBe(peerId)
+    expect(network.known.nameOf({ ...decoy, name: 'free' })).toBe('free')
+    const listed = views.roll(net).map((one) => views.memberView(net, one))
+    expect(listed.find((one) => one.peerId === peerId)).toMatchObject({ name: peerId, contestedName: name })
+    const grant = (from: string) => [{ from, to: '*', allow: ['api:admin'] }]
+    expect(effectsOf([], grant(`peer:${peerId}`), listed)).toEqual([`${peerId} gains api:admin`])
+    expect(effectsOf([], grant(`name:${name}`), listed)).toEqual([`${peerId}, ${name} gain api:admin`])
   })
 })
 

@@ -25,6 +25,7 @@ function makeNames(closed: Record<string, Called>, open: Called, offered?: { ser
       closed: () =>
         Object.entries(closed).map(([name, called]) => ({ name, known: namesOf(called), members: namesOf(called) })),
       machineCalled: (name: string) => (name === 'gone' ? nas : undefined),
+      memberCalled: (name: string) => (name === 'gone' ? nas : undefined),
       get: () => ({ nodes: namesOf(open) }),
     },
     services: {

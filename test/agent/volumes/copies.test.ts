@@ -1,0 +1,28 @@
+/** Which members are asked to keep a copy. */
+import { expect, it } from 'vitest'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { Copies } from '../../../agent/volumes/copies.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { makeFounder } from '../identity/homes.ts'
+
+it('prefers another zone by the label in force, not by the certificate that a member announces', async () => {
+  const { net, issuer } = makeFounder()
+  const [writer, ...others] = ['writer', 'b', 'c', 'd'].map((name) => {
+    const key = makeKey().publicKey
+    const chain = issuer.issue(net, { subject: key, name, labels: { zone: 'here' } })
+    return { ...chain.statement, key, chain, peerId: peerIdOf(key) }
+  })
+  const members = { list: () => others, get: (id: string) => [writer, ...others].find((one) => one?.peerId === id) }
+  const history = { heads: () => [] }
+  const replica = { volume: { key: 'db', copies: 1, entries: [], writer, history }, update: () => undefined }
+  for (const moved of others) {
+    const asked: string[] = []
+    const peers = { isOnline: () => true, refresh: () => new Map(), ask: (peerId: string) => asked.push(peerId) }
+    const network = { self: writer?.peerId, members, membership: net }
+    issuer.relabel(net, moved, { zone: 'there' })
+    const copies = new Copies(replica as never, { network, peers, catalog: { allows: () => true } } as never)
+    await copies.keep(new AbortController().signal)
+    expect(asked).toEqual([moved.peerId])
+    issuer.relabel(net, moved, { zone: 'here' })
+  }
+})
