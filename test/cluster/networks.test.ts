@@ -210,27 +210,6 @@ describe('two networks on one agent', () => {
     await says(red, 'unpublish', 'score')
   })
 
-  test("a member's name means its key in the open network too, and a stranger's things say so", async () => {
-    const open = ['--network', 'open']
-    const to = ['--to', lab.path('public')]
-    const stranger = await lab.start({ name: 'cello', bootstrap: [await hub.address()] })
-    const { peerId } = await stranger.status()
-    await publish(lab, stranger, 'tune', 'by a stranger', ...open)
-    await findsNamed(hub, 'tune')
-    expect(await refuses(hub, 'get', 'cello/tune', ...to)).not.toContain('--network open')
-    expect(await refuses(hub, 'get', 'cello/tune', ...open, ...to)).toContain('no artifact cello/tune')
-    expect(await refuses(hub, 'run', 'cello/tune', '--from', 'open', '--network', 'indigo')).toContain('has no app')
-    expect(await says(hub, 'get', 'tune', ...open, ...to)).toContain(`Published by a stranger: ${peerId}`)
-    expect(await says(hub, 'pin', 'tune', ...open)).toContain(`Published by a stranger: ${peerId}`)
-    await says(hub, 'pin', 'rm', 'tune', ...open)
-    await says(stranger, 'unpublish', 'tune', ...open)
-    await publish(lab, blue, 'encore', 'by the cello', ...open)
-    await findsNamed(hub, 'encore')
-    expect(await says(hub, 'get', 'cello/encore', ...open, ...to)).not.toContain('stranger')
-    await says(blue, 'unpublish', 'encore', ...open)
-    await lab.end(stranger)
-  })
-
   test('a network that is left leaves nothing behind, and the other one stays', async () => {
     const id = ids.crimson ?? ''
     const secret = secretOf(hub, id)
@@ -252,6 +231,27 @@ describe('two networks on one agent', () => {
     expect(await says(hub, 'search')).toContain('indigo-notes')
   })
 
+
+  test("a member's name means its key in the open network too, and a stranger's things say so", async () => {
+    const open = ['--network', 'open']
+    const to = ['--to', lab.path('public')]
+    const stranger = await lab.start({ name: 'cello', bootstrap: [await hub.address()] })
+    const { peerId } = await stranger.status()
+    await publish(lab, stranger, 'tune', 'by a stranger', ...open)
+    await findsNamed(hub, 'tune')
+    expect(await refuses(hub, 'get', 'cello/tune', ...to)).not.toContain('--network open')
+    expect(await refuses(hub, 'get', 'cello/tune', ...open, ...to)).toContain('no artifact cello/tune')
+    expect(await refuses(hub, 'run', 'cello/tune', '--from', 'open', '--network', 'indigo')).toContain('has no app')
+    expect(await says(hub, 'get', 'tune', ...open, ...to)).toContain(`Published by a stranger: ${peerId}`)
+    expect(await says(hub, 'pin', 'tune', ...open)).toContain(`Published by a stranger: ${peerId}`)
+    await says(hub, 'pin', 'rm', 'tune', ...open)
+    await says(stranger, 'unpublish', 'tune', ...open)
+    await publish(lab, blue, 'encore', 'by the cello', ...open)
+    await findsNamed(hub, 'encore')
+    expect(await says(hub, 'get', 'cello/encore', ...open, ...to)).not.toContain('stranger')
+    await says(blue, 'unpublish', 'encore', ...open)
+    await lab.end(stranger)
+  })
   test('a machine that was revoked is told so, and its names stay in that network', async () => {
     await publish(lab, hub, 'encore', 'never fetched')
     await findsNamed(blue, 'encore')
