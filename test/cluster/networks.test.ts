@@ -231,7 +231,6 @@ describe('two networks on one agent', () => {
     expect(await says(hub, 'search')).toContain('indigo-notes')
   })
 
-
   test("a member's name means its key in the open network too, and a stranger's things say so", async () => {
     const open = ['--network', 'open']
     const to = ['--to', lab.path('public')]

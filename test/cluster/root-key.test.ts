@@ -173,7 +173,7 @@ describe('the root key', () => {
     await allSee([founder, web], ['founder', 'web'])
     const { peerId } = await gate.status()
     const plan = await founder.client.get(`members/${peerId}/revoke`)
-    expect(plan).toEqual({ peerId, name: 'gate', own: false, hasRootKey: false, outWith: [] })
+    expect(plan).toEqual({ network: 'home', peerId, name: 'gate', own: false, hasRootKey: false, outWith: [] })
     expect(await says(founder, 'member', 'revoke', peerId, '--issuer', '--yes')).not.toContain('Also removed')
     await allSee([founder, web], ['founder', 'web'])
   })
