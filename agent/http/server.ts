@@ -175,14 +175,16 @@ function loopFault({ 'cdn-loop': loop }: IncomingHttpHeaders) {
 /**
  * Refuses requests from web pages. The Host header reveals a page that has pointed its own name at 127.0.0.1. Other requests from pages carry
  * Sec-Fetch-Site or, in browsers older than 2023, at least Origin for anything but a GET. The site `none` means that the user typed the address or
- * opened a link that redirected here, unless Sec-Purpose marks the request as a prefetch, which any page can ask for.
+ * opened a link that redirected here, unless Sec-Purpose marks the request as a prefetch, which any page can ask for, or its mode is `no-cors`, as when
+ * Chromium fetches an address that it found in a site's certificate.
  */
 function webPageFault(headers: IncomingHttpHeaders) {
   const { host = '', origin } = headers
   const site = headers['sec-fetch-site'] ?? (isBrowser(headers) ? 'unknown' : 'none')
   if (!isLoopback(host))
     return { status: 421, reason: 'This is an agent on loopback: use http://127.0.0.1 or http://localhost.' }
-  const isOwn = (site === 'none' || site === 'same-origin') && (origin === undefined || origin === `http://${host}`)
+  const isTyped = site === 'none' && headers['sec-fetch-mode'] !== 'no-cors'
+  const isOwn = (isTyped || site === 'same-origin') && (origin === undefined || origin === `http://${host}`)
   if (isOwn && headers['sec-purpose'] === undefined) return undefined
   return {
     status: 403,

@@ -43,6 +43,8 @@ export type ForwardOptions = {
   webHosts: readonly string[]
   /** Browsers must use the forward's own name (`forwardedName`). */
   isIsolated?: boolean
+  /** The only network whose pages may share the origins and cookies of `localhost`, unless `webHosts` says how the forward is used. */
+  defaultNetwork: () => string | undefined
   /** This node's peer id. */
   self: string
   /** Asked for `name` at each connection. It must never answer with another network than before. */
@@ -66,6 +68,8 @@ export class Forward implements AsyncDisposable {
   readonly #onConnection = (socket: Socket) => void this.#carry(socket)
   /** Kept, because a borrowed server closes before the forward does. */
   #bound: AddressInfo | undefined
+  /** Whether names below `localhost` lead here. */
+  #hasOwnName = false
   #server: Server | undefined
   #ipv6: Server | undefined
   #datagrams: DatagramSocket | undefined
@@ -86,7 +90,13 @@ export class Forward implements AsyncDisposable {
     }
     const { address } = forward
     Forward.#listening.set(forward, forward.#ipv6 === undefined ? [address] : [address, { ...address, host: '::1' }])
-    return forward
+    const { rival } = forward
+    forward.#hasOwnName = rival === undefined && isOnIpv6Too(address.host)
+    if (!options.isIsolated || rival === undefined) return forward
+    await forward[Symbol.asyncDispose]()
+    throw new AgentError('taken', `[::1]:${address.port}, where browsers would go, is in use by ${rival}`, {
+      next: 'Try again.',
+    })
   }
 
   /** Whether a connection to the place would reach a forward of this process. */
@@ -168,19 +178,25 @@ export class Forward implements AsyncDisposable {
     socket.on('error', () => undefined)
     const signal = withTimeout(OPEN_MS_MAX, this.#stopping.signal, gone.signal)
     try {
-      const { services, webHosts, isIsolated = false, name, log } = this.#options
+      const { services, webHosts, name, log } = this.#options
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)
       const onRefused = (reason: string) => {
         log.info({ name, reason }, 'web_request.refused')
         this.#options.onRefused(new Error(reason))
       }
-      const forward = { port: this.address.port, isIsolated }
+      const forward = { port: this.address.port, isIsolated: this.#isolates(socket, target) }
       await splice(socket, tunnel, readChecked(socket, { target, services, allowed: webHosts, forward, onRefused }))
     } catch (error) {
       if (!gone.signal.aborted) this.#refused(error)
       socket.resetAndDestroy()
     }
+  }
+
+  #isolates({ localAddress = '' }: Socket, { network }: Target): boolean {
+    const { isIsolated = false, webHosts, defaultNetwork } = this.#options
+    const isByLocalhost = this.#hasOwnName && ['127.0.0.1', '::1'].includes(localAddress)
+    return isIsolated || (isByLocalhost && webHosts.length === 0 && network !== defaultNetwork())
   }
 
   /** @throws {AgentError} `not-found`, `usage` */

@@ -180,7 +180,7 @@ export class Router implements AsyncDisposable {
   }
 
   /** Forwards a local port to a service until disposed. A bare name means the default network, and stays in it even if this node leaves it. */
-  forward(options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'log'>): Promise<Forward> {
+  forward(options: Omit<ForwardOptions, 'self' | 'services' | 'dialer' | 'defaultNetwork' | 'log'>): Promise<Forward> {
     const { host, log } = this.#deps
     let pinned: string | undefined
     const resolve = (name: string) => {
@@ -188,7 +188,15 @@ export class Router implements AsyncDisposable {
       const full = name === options.name ? pinned : name
       return full === undefined ? undefined : this.dialable.resolve(full)
     }
-    return Forward.start({ ...options, self: host.peerId, services: { resolve }, dialer: this.dialer, log })
+    const defaultNetwork = () => this.#deps.networks.byDefault()?.name
+    return Forward.start({
+      ...options,
+      self: host.peerId,
+      services: { resolve },
+      dialer: this.dialer,
+      defaultNetwork,
+      log,
+    })
   }
 
   /**

@@ -39,7 +39,7 @@ export type Site = {
   readonly services: Pick<ServiceNames, 'resolve'>
   /** Additional host names, as the user wrote them. */
   readonly allowed: readonly string[]
-  /** `isIsolated`: browsers must use its own name, so that the service gets no cookies of other apps on this machine. */
+  /** `isIsolated`: browsers must use its own name, so that the service shares no cookies, caches or service workers with other apps on this machine. */
   readonly forward?: { port: number; isIsolated: boolean }
   /** Browsers rarely show why a request failed. */
   readonly onRefused: (advice: string) => void
@@ -93,8 +93,11 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   const host = withoutPort(head.headers.host ?? '')
   if (isAllowed(host, site)) return undefined
   const service = serviceName(target)
-  if (forward?.isIsolated && isFromBrowser(head) && parseForwardedName(host) === undefined) {
-    const address = `http://${forwardedName(target)}:${forward.port}`
+  const loadsPage = isFromBrowser(head) && (head.headers['sec-fetch-mode'] ?? 'navigate') === 'navigate'
+  if (forward?.isIsolated && loadsPage && parseForwardedName(host) === undefined) {
+    // With `ssh -L`, the browser uses another port.
+    const [port = ''] = /:\d+$/.exec(head.headers.host ?? '') ?? []
+    const address = `http://${forwardedName(target)}${port}`
     return redirect(address, head.url, answerOf(421, 'Misdirected Request', `${service} is at ${address}.`))
   }
   if (leadsTo(host, site)) return undefined
@@ -129,8 +132,8 @@ function isNavigation({ method, headers }: Head): boolean {
   if (headers['sec-purpose'] !== undefined) return false
   // In Chromium, a link loses its destination when the app's service worker passes it on.
   if (method === 'GET' && (dest === 'document' || (dest === 'empty' && mode === 'navigate'))) return true
-  // Chromium retries a page's background fetch as if it had been typed, but with its Origin.
-  return relation === 'none' && origin === undefined
+  // Chromium also says `none` when it retries a page's background fetch, and when it fetches an address that it found in a certificate.
+  return relation === 'none' && origin === undefined && mode !== 'no-cors'
 }
 
 /** Many programs call themselves Mozilla, and need not keep cookies. Few name an engine and a language as well. */
@@ -142,9 +145,9 @@ function leadsTo(host: string, { target, services }: Site): boolean {
   const name = normalName(host)
   if (host === '' || isIP(host) !== 0) return true
   if (name === undefined) return false
-  // Cookies ignore ports, so another service's name would bring its cookies.
+  // Cookies ignore ports, so another name below `localhost` would bring another service's cookies, or put this one into its site.
   const forwarded = parseForwardedName(name)
-  if (forwarded !== undefined) return forwarded.network === target.network && forwarded.service === target.service
+  if (name.endsWith('.localhost')) return forwarded?.network === target.network && forwarded.service === target.service
   // With a search domain, users type the bare service name. No public name has a single label.
   if (name === target.service || isOwnName(name)) return true
   if (!isInternal(name)) return false

@@ -123,7 +123,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     siteOf: (network) => requests.onlySite(network),
     routes: [
       ...runRoutes(requests),
-      ...vpcRoutes(new VpcRequests(requests)),
+      ...vpcRoutes(new VpcRequests(requests, networks)),
       ...volumeRoutes(new VolumeRequests(requests)),
     ],
     metrics: meter(METRICS, sites),

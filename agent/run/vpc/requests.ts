@@ -3,6 +3,7 @@ import type { Socket } from 'node:net'
 import { type Range, rangeFault, rangeIn } from '../../../protocols/vpc/range.ts'
 import { AgentError } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import type { RunningNetworks } from '../../networks/networks.ts'
 import type { ForwardEvent } from '../../routing/api.ts'
 import { Forward, type ForwardOptions, forwardUntil } from '../../routing/forwards.ts'
 import { allowHint } from '../../routing/services.ts'
@@ -14,9 +15,14 @@ import { overlapping } from './subnet.ts'
 
 export class VpcRequests {
   readonly #run: Pick<RunRequests, 'sitesOf' | 'onlySite' | 'reachable'>
+  readonly #networks: Pick<RunningNetworks, 'byDefault'>
 
-  constructor(run: Pick<RunRequests, 'sitesOf' | 'onlySite' | 'reachable'>) {
+  constructor(
+    run: Pick<RunRequests, 'sitesOf' | 'onlySite' | 'reachable'>,
+    networks: Pick<RunningNetworks, 'byDefault'>,
+  ) {
     this.#run = run
+    this.#networks = networks
   }
 
   list(network: string | undefined): VpcList {
@@ -87,6 +93,7 @@ export class VpcRequests {
       name: `${ref}:${target}`,
       host,
       webHosts,
+      defaultNetwork: () => this.#networks.byDefault()?.name,
       self,
       log,
       isSticky: false,

@@ -56,6 +56,8 @@ describe('loopback HTTP', () => {
       { 'user-agent': 'Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0' },
       { origin: 'http://127.0.0.1:1' },
       { 'sec-fetch-site': 'none', origin: 'http://evil.example' },
+      // Chromium, fetching the issuer that a site's certificate names.
+      { 'sec-fetch-site': 'none', 'sec-fetch-mode': 'no-cors' },
     ]
     for (const headers of refused) expect([headers, await statusFor(server.url, host, headers)]).toEqual([headers, 403])
     const served = [{}, { 'sec-fetch-site': 'none' }, { 'sec-fetch-site': 'same-origin', origin: server.url }]

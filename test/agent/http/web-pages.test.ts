@@ -119,6 +119,7 @@ async function forwardToApp(service = 'web', isIsolated = false): Promise<number
   const forward = await Forward.start({
     name: `${service}.home`,
     isIsolated,
+    defaultNetwork: () => 'home',
     host: '127.0.0.1',
     port: 0,
     isSticky: false,

@@ -1,6 +1,6 @@
 /** Ports of this machine that lead to services. */
 import { once } from 'node:events'
-import { connect, createServer } from 'node:net'
+import { type AddressInfo, connect, createServer } from 'node:net'
 import { hostname, networkInterfaces, userInfo } from 'node:os'
 import { type Duplex, PassThrough } from 'node:stream'
 import pino from 'pino'
@@ -24,6 +24,7 @@ async function start(more: Partial<ForwardOptions> = {}) {
     port: 0,
     isSticky: false,
     webHosts: [],
+    defaultNetwork: () => 'home',
     self: 'me',
     services: { resolve: () => ({ network: 'home', service: 'web', instances: [instanceOf()] }) },
     dialer: {
@@ -107,13 +108,38 @@ describe('a forward', () => {
       return answer.toString()
     }
     const [own = ''] = hostname().split('.')
-    const ours = ['localhost:8000', 'wiki.localhost', 'ip6-localhost', hostname(), own, `${own}.local:8000`]
+    const ours = ['localhost:8000', 'web.home.localhost', 'ip6-localhost', hostname(), own, `${own}.local:8000`]
     for (const host of [...ours, 'host.containers.internal:8000', 'wiki.example.org'])
       expect(await ask(host)).toContain(`Host: ${host}`)
-    for (const host of ['evil.example', 'other.example.org', `${own}.evil.example`, 'evil.example.wiki.example.org'])
+    for (const host of [
+      'evil.example',
+      'work.localhost',
+      'other.example.org',
+      `${own}.evil.example`,
+      'evil.example.wiki.example.org',
+    ])
       expect(await ask(`${host}:8000`)).toMatch(/^HTTP\/1.1 421 /)
     const toType = `agent forward web.home.internal ${forward.address.port} --host other.example.org\``
     expect(await ask('other.example.org')).toContain(toType)
+  })
+
+  it('sends browsers to its own name if it leads to another network than the default one', async () => {
+    const ask = async (webHosts: string[], mode: string) => {
+      const { forward } = await start({ webHosts, defaultNetwork: () => 'work' })
+      const socket = connect(forward.address.port, '127.0.0.1')
+      socket.end(`GET /a HTTP/1.1\r\nHost: localhost:81\r\nSec-Fetch-Site: none\r\nSec-Fetch-Mode: ${mode}\r\n\r\n`)
+      return Buffer.concat((await socket.toArray()) as Buffer[]).toString()
+    }
+    expect(await ask([], 'navigate')).toContain('location: http://web.home.localhost:81/a')
+    expect(await ask([], 'cors')).toMatch(/^GET /)
+    expect(await ask(['wiki.example.org'], 'navigate')).toMatch(/^GET /)
+  })
+
+  it('is not opened for a browser on a port that another program has on ::1', async () => {
+    await using squatter = createServer().listen(0, '::1')
+    await once(squatter, 'listening')
+    const { port } = squatter.address() as AddressInfo
+    await expect(start({ port, isIsolated: true })).rejects.toMatchObject({ code: 'taken' })
   })
 
   const lan = Object.values(networkInterfaces())

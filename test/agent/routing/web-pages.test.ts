@@ -65,6 +65,7 @@ it.each([
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Dest: document', 'Sec-Purpose: prefetch'],
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Origin: http://evil.example'],
+  ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Mode: no-cors'],
   ['GET', NAME, 'Origin: http://evil.example', 'Upgrade: websocket'],
   ['POST', NAME, 'Origin: http://web.work.internal'],
   ['POST', NAME, 'Origin: http://web.home.internal.evil.example'],
