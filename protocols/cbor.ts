@@ -6,7 +6,6 @@
  * and deep nesting.
  */
 import * as dagCbor from '@ipld/dag-cbor'
-import { CID } from 'multiformats/cid'
 import type { ZodType } from 'zod'
 import { WireError } from './error.ts'
 
@@ -17,8 +16,12 @@ const DEPTH_MAX = 32
  * could block this node for half a second. Long lists are packed into byte strings, and the few larger messages set their own limit.
  */
 export const VALUES_MAX = 1_024
-/** Major types whose content follows the head. */
-const [BYTES, TEXT] = [2, 3]
+/** zod words every fault once it is asked for one, at several microseconds each. */
+const EXPLAINED_VALUES_MAX = 8 * VALUES_MAX
+/** Stops at the first value of a wrong type. zod has this option for its own `validate`. */
+const FIRST_FAULT = { abortEarly: true } as Parameters<ZodType['safeParse']>[1]
+/** Major types. */
+const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 
 /** Encodes plain data (maps, arrays, strings, bytes, integers, booleans, null, CIDs). Throws TypeError on anything else. */
 export function encodeCbor(value: unknown): Uint8Array {
@@ -32,7 +35,10 @@ export function encodeCbor(value: unknown): Uint8Array {
  *   canonical, or don't fit the schema.
  */
 export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax = VALUES_MAX): T {
-  if (countValues(bytes, valuesMax) > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
+  const { count, depth } = measure(bytes, valuesMax)
+  if (count > valuesMax) throw new WireError('too-large', `more than ${valuesMax} values`)
+  // Encoding takes time for each value at each level.
+  if (depth > DEPTH_MAX) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
   let value: unknown
   let canonical: Uint8Array
   try {
@@ -42,27 +48,26 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
     throw new WireError('malformed', 'not DAG-CBOR', { cause })
   }
   if (Buffer.compare(bytes, canonical) !== 0) throw new WireError('malformed', 'not canonical DAG-CBOR')
-  if (isDeeper(value, DEPTH_MAX)) throw new WireError('malformed', `nested deeper than ${DEPTH_MAX} levels`)
-  const parsed = schema.safeParse(value)
+  const parsed = schema.safeParse(value, FIRST_FAULT)
   if (parsed.success) return parsed.data
+  if (count > EXPLAINED_VALUES_MAX) throw new WireError('malformed', 'message: does not fit')
   const issue = parsed.error.issues[0]
   throw new WireError('malformed', `${issue?.path.join('.') || 'message'}: ${issue?.message ?? 'does not fit'}`)
 }
 
-/** Whether maps and arrays are nested more than `levels` deep. */
-function isDeeper(value: unknown, levels: number): boolean {
-  if (typeof value !== 'object' || value === null || value instanceof Uint8Array || CID.asCID(value)) return false
-  if (levels === 0) return true
-  for (const inner of Array.isArray(value) ? value : Object.values(value)) if (isDeeper(inner, levels - 1)) return true
-  return false
+/** How many values the bytes hold. Stops at the first one beyond `max`. */
+export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
+  return measure(bytes, max).count
 }
 
 /**
- * How many values the bytes hold: each begins with a head, and one head follows the other, however they are nested. Stops
- * at the first one beyond `max`. Bytes that are not CBOR may be counted wrongly, but never as fewer values than the decoder would build.
+ * Counts values, and the levels of maps and lists: each value begins with a head, and one head follows the other, however they are nested. Bytes that are
+ * not CBOR may be measured wrongly, but never as less than the decoder would build.
  */
-export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
-  let [at, count] = [0, 0]
+function measure(bytes: Uint8Array, max: number): { count: number; depth: number } {
+  /** For each open map or list, how many values it still lacks. */
+  const lacking: number[] = []
+  let [at, count, depth] = [0, 0, 0]
   for (; at < bytes.byteLength && count <= max; count++) {
     const head = bytes[at++] ?? 0
     const [major, info] = [head >> 5, head & 0x1f]
@@ -72,6 +77,11 @@ export function countValues(bytes: Uint8Array, max = VALUES_MAX): number {
     let number = widthBytes === 0 ? info : 0
     while (at < end) number = number * 256 + (bytes[at++] ?? 0)
     if (major === BYTES || major === TEXT) at += number
+    // A tag belongs to the value after it.
+    if (major === TAG || depth > DEPTH_MAX) continue
+    while (lacking.at(-1) === 0) lacking.pop()
+    if (lacking.length > 0) lacking.push((lacking.pop() ?? 0) - 1)
+    if (major === LIST || major === MAP) depth = Math.max(depth, lacking.push(major === MAP ? 2 * number : number))
   }
-  return count
+  return { count, depth }
 }

@@ -25,8 +25,8 @@ const PORT_MAX = 65_535
 const DIALABLE =
   /^\/(?:ip4\/[\d.]{7,15}|ip6\/[\da-fA-F:.]{2,45}|dns[46]?\/\w[\w.-]{0,252})\/(?:tcp\/([1-9]\d{0,4})|udp\/([1-9]\d{0,4})\/quic-v1)(?:\/p2p\/(\w{1,64}))?$/
 
-/** How long the list of local subnets is cached for sorting. */
-const INTERFACES_MS_MAX = 10_000
+/** How long the list of local subnets is cached. */
+const INTERFACES_MS_MAX = 1_000
 
 /** Addresses with no route from anywhere else. IPv6 link-local ones mean nothing without the reader's interface name. */
 const loopback = blocks(['127.0.0.0', 8, 'ipv4'], ['::1', 128, 'ipv6'])
@@ -117,27 +117,20 @@ export function isOurs(address: string): boolean {
 }
 
 /** Whether an IP address is loopback or on a local subnet. */
-export function isNear(host: string): boolean {
+export function isNear(address: string): boolean {
+  const [host = ''] = address.split('%')
   const family = isIP(host) === 4 ? 'ipv4' : 'ipv6'
   return isIP(host) !== 0 && [loopback, linkLocal, localNetworks()].some((list) => list.check(host, family))
 }
 
 /** Sorts for dialling: an address on one of our own networks first, then public ones, other private ones, loopback. */
-export function byReach(): (a: Address, b: Address) => -1 | 0 | 1 {
-  let local = new BlockList()
-  let readMs = Number.NEGATIVE_INFINITY
+export function byReach(a: Address, b: Address): -1 | 0 | 1 {
   const rank = (address: Multiaddr): number => {
     if (isLoopback(address)) return 3
-    if (isIn(local, address)) return 0
+    if (isIn(localNetworks(), address)) return 0
     return isIn(privateUse, address) ? 2 : 1
   }
-  return (a, b) => {
-    if (performance.now() - readMs > INTERFACES_MS_MAX) {
-      local = localNetworks()
-      readMs = performance.now()
-    }
-    return Math.sign(rank(a.multiaddr) - rank(b.multiaddr)) as -1 | 0 | 1
-  }
+  return Math.sign(rank(a.multiaddr) - rank(b.multiaddr)) as -1 | 0 | 1
 }
 
 /** The peer id at the end of a multiaddr. */
@@ -192,8 +185,12 @@ function isIn(list: BlockList, address: Multiaddr): boolean {
   return host !== undefined && family !== 0 && list.check(host, family === 4 ? 'ipv4' : 'ipv6')
 }
 
+let local = { list: new BlockList(), readMs: Number.NEGATIVE_INFINITY }
+
 function localNetworks(): BlockList {
+  if (performance.now() - local.readMs < INTERFACES_MS_MAX) return local.list
   const list = new BlockList()
+  local = { list, readMs: performance.now() }
   for (const { address, cidr, family, internal } of Object.values(networkInterfaces()).flatMap((all) => all ?? [])) {
     if (!internal && cidr !== null) {
       list.addSubnet(address, Number(cidr.split('/')[1]), family === 'IPv4' ? 'ipv4' : 'ipv6')

@@ -165,7 +165,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       maxParallelDials: DIALS_MAX,
       maxDialQueueLength: DIALS_WAITING_MAX,
       maxPeerAddrsToDial: ADDRESSES_PER_PEER_MAX,
-      addressSorter: byReach(),
+      addressSorter: byReach,
     },
     connectionMonitor: { enabled: false },
     services: {

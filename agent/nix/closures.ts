@@ -167,8 +167,9 @@ export class Closures implements AsyncDisposable {
         pending.delete(key)
         this.#loaded.of(network).keep(keyOf(wanted.body), closure)
       },
-      () => {
-        entry.failedAt = this.#now()
+      (error: unknown) => {
+        // The same bytes would be malformed again.
+        entry.failedAt = error instanceof WireError ? Number.POSITIVE_INFINITY : this.#now()
       },
     )
     return loading

@@ -134,8 +134,8 @@ const closurePath = z.strictObject({
   nar: sha256,
   /** Size of its NAR, never 0. */
   sizeBytes: sizeBytes.min(1),
-  /** Indices into `paths`, ascending; a path may refer to itself. */
-  references: z.array(z.int().min(0).max(PATHS_MAX)).max(PATHS_MAX),
+  /** Indices into `paths`, ascending; a path may refer to itself. Without `abort`, zod would note a fault for each. */
+  references: z.array(z.int().min(0, { abort: true }).max(PATHS_MAX, { abort: true })).max(PATHS_MAX),
   /** Nix's content address, of paths that have one (`fixed:r:sha256:...`, `text:sha256:...`). */
   ca: text(SIGNATURE_LENGTH_MAX).optional(),
 })

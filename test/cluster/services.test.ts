@@ -136,7 +136,11 @@ describe('a service of a network', needs('curl'), () => {
     await sees(client, 'vault', ['first healthy', 'guest healthy'])
     const newcomer = await lab.start({ name: 'vault', flags: ['--no-open'] })
     expect((await joinWith(newcomer, await invite(first))).member.name).toMatch(/^vault-/)
-    await first.client.post(`members/${(await newcomer.status()).peerId}/name`, { name: 'vault' })
+    expect(await refuses(first, 'member', 'rename', (await newcomer.status()).peerId, 'vault')).toContain(
+      'would stop working',
+    )
+    const named = await lab.start({ name: 'named', flags: ['--no-open'] })
+    await joinWith(named, await invite(first, '--name', 'vault'))
     await sees(client, 'vault', [])
     await sees(guest, 'vault', [])
     expect((await guest.status()).warnings.map(({ code }) => code)).toContain('service.member-name')
@@ -145,7 +149,7 @@ describe('a service of a network', needs('curl'), () => {
     await sees(client, 'vault', ['first healthy'])
     await first.client.put('policy', { text: POLICY })
     for (const agent of [first, guest]) await agent.client.delete('services/vault')
-    await newcomer.end()
+    await Promise.all([newcomer.end(), named.end()])
   })
 
   test('stays in its network behind a forward, whatever another network offers', async () => {

@@ -146,6 +146,21 @@ describe('canonical DAG-CBOR', () => {
     }
   })
 
+  it('measures nesting exactly, before it builds anything', () => {
+    const nested = (levels: number): unknown =>
+      levels === 0 ? 0 : levels % 2 ? [1, nested(levels - 1)] : { a: 1, b: nested(levels - 1) }
+    expect(decodeCbor(encodeCbor(nested(32)), z.unknown())).toEqual(nested(32))
+    // Without its last byte, it would not decode.
+    expect(() => decodeCbor(encodeCbor(nested(33)).subarray(0, -1), z.unknown())).toThrow('nested deeper than 32')
+  })
+
+  it('refuses a long list of wrong values about as quickly as it takes a right one', () => {
+    const schema = z.array(z.int())
+    const [right, wrong] = [encodeCbor(Array(50_000).fill(1)), encodeCbor(Array(50_000).fill(null))]
+    const refused = quickest(() => expect(() => decodeCbor(wrong, schema, 60_000)).toThrow('does not fit'))
+    expect(refused).toBeLessThan(3 * quickest(() => decodeCbor(right, schema, 60_000)))
+  })
+
   it('reads no further than the bytes go, whatever a length says', () => {
     for (const bytes of ['5bffffffffffffffff00', '7affffffff', '9bffffffffffffffff', 'bb00', '5b', '1b00'])
       expect(() => decodeCbor(hex(bytes), z.unknown())).toThrow(expect.objectContaining({ code: 'malformed' }))

@@ -21,7 +21,7 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { type Answer, AUTHORITATIVE_ANSWER, decode, encode, type Packet } from 'dns-packet'
 import type { NodeKey } from '../../identity/node-key.ts'
 import type { Log } from '../../log.ts'
-import { hostIn, isLoopback, isOurs, peerIdIn } from '../addresses.ts'
+import { hostIn, isLoopback, isNear, isOurs, peerIdIn } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
 import { type Family, LanSocket } from './lan-socket.ts'
 
@@ -45,10 +45,13 @@ const PACKET_BYTES_MAX = 9_000
 const HEADER_BYTES = 12
 const QUESTION_BYTES = 4
 const RECORD_BYTES = 10
+const NAME_BYTES_MAX = 255
 const TYPE_PTR = 12
 const TYPE_TXT = 16
 /** Questions and records in one packet, and also its TXT strings. An agent's has up to 22. */
 const ENTRIES_MAX = 64
+/** Compression pointers in one name. The library follows thousands. Agents send none, but repeaters may. */
+const POINTERS_MAX = 8
 /** Of the CPU time, for one sender and for all. Packets over budget are dropped. */
 const SENDER_SHARE = 0.05
 const SHARE = 0.15
@@ -130,6 +133,8 @@ export class Lan implements AsyncDisposable {
   }
 
   #receive(end: End, bytes: Uint8Array, from: RemoteInfo): void {
+    // The port also takes unicast, from anywhere (RFC 6762, section 11).
+    if (!isNear(from.address)) return
     const own = this.#budgets.get(from.address) ?? new CpuBudget(SENDER_SHARE)
     if (bytes.byteLength > PACKET_BYTES_MAX || own.waitMs > 0 || this.#budget.waitMs > 0) return
     if (this.#budgets.size >= SENDERS_MAX) this.#budgets.clear()
@@ -234,14 +239,19 @@ function isPlain(packet: Buffer): boolean {
   return true
 }
 
-/** A name ends with an empty label or a two-byte pointer (RFC 1035, section 4.1.4). */
-function endOfName(packet: Buffer, start: number): number {
-  for (let at = start; ; ) {
+/** A name ends with an empty label or a two-byte pointer to the rest (RFC 1035, section 4.1.4). @throws {RangeError} */
+function endOfName(packet: Buffer, start: number, pointers = 0): number {
+  if (pointers > POINTERS_MAX) throw new RangeError('a name has too many pointers')
+  for (let at = start; at - start <= NAME_BYTES_MAX; ) {
     const length = packet.readUInt8(at++)
     if (length === 0) return at
-    if (length >= 0xc0) return at + 1
+    if (length >= 0xc0) {
+      endOfName(packet, packet.readUInt16BE(at - 1) & 0x3fff, pointers + 1)
+      return at + 1
+    }
     at += length
   }
+  throw new RangeError('a name is too long')
 }
 
 /** The peer announced in a response; undefined for other services, our own responses and malformed ones. */

@@ -42,9 +42,6 @@ const STALLED_MAX = 1_024
 /** How long QUIC is tried alone for such a peer. */
 const QUIC_FIRST_MS = 2_000
 
-/** Shared, because it caches the local subnets. */
-const reachOrder = byReach()
-
 export type DiallerOptions = {
   node: Libp2p<Services>
   /** Whether this node can dial QUIC. */
@@ -312,7 +309,7 @@ function telling(all: AggregateError): unknown {
 function nearest(addresses: readonly Multiaddr[], count: number): Multiaddr[] {
   return addresses
     .map((multiaddr) => ({ multiaddr, isCertified: false }))
-    .sort(reachOrder)
+    .sort(byReach)
     .slice(0, count)
     .map(({ multiaddr }) => multiaddr)
 }

@@ -78,7 +78,7 @@ describe('addresses', () => {
   test('public addresses are dialled before private ones of other networks, loopback last', () => {
     const sorted = ['/ip4/127.0.0.1/tcp/1', '/ip4/10.99.99.99/tcp/1', '/ip4/45.10.0.1/tcp/1']
       .map((text) => ({ multiaddr: multiaddr(text), isCertified: false }))
-      .sort(byReach())
+      .sort(byReach)
       .map(({ multiaddr }) => multiaddr.toString())
     expect(sorted.at(-1)).toBe('/ip4/127.0.0.1/tcp/1')
     expect(sorted.indexOf('/ip4/45.10.0.1/tcp/1')).toBeLessThan(2)

@@ -13,7 +13,7 @@ import { quiet, until } from './nodes.ts'
 const SERVICE = '_undernet._udp.local'
 const KEY = ephemeralNodeKey()
 const PEER = KEY.peerId
-const [HERE, COPY] = ['198.51.100.8', '198.51.100.9']
+const [HERE, COPY] = ['127.51.100.8', '127.51.100.9']
 const OTHER = ephemeralNodeKey().peerId
 
 function answer(name: string, texts: string[]): Packet {
@@ -63,14 +63,14 @@ describe('Lan', () => {
       }
       const respond = async () => {
         sent.mockClear()
-        hear(encode({ type: 'query', questions: [{ name: SERVICE, type: 'PTR' }] }), '198.51.100.1')
+        hear(encode({ type: 'query', questions: [{ name: SERVICE, type: 'PTR' }] }), '127.51.100.1')
         const own = () => sent.mock.calls.map(([bytes]) => Buffer.from(bytes)).find((bytes) => bytes.includes(text))
         await until('it responds', () => own() !== undefined)
         return own() ?? Buffer.of()
       }
       return { hear, respond }
     }
-    const [here, copy, restarted] = [await machine(HERE), await machine(COPY), await machine('198.51.100.7')]
+    const [here, copy, restarted] = [await machine(HERE), await machine(COPY), await machine('127.51.100.7')]
     const claim = (...more: string[]) =>
       encode(answer(`copy.${SERVICE}`, [`dnsaddr=/ip4/${COPY}/tcp/7477/p2p/${PEER}`, ...more]))
     expect(here.hear(claim(), COPY)).toBeUndefined()
@@ -81,8 +81,25 @@ describe('Lan', () => {
     copy.hear(response, HERE)
     const proof = await copy.respond()
     expect(restarted.hear(proof, COPY)).toBeUndefined()
-    expect(here.hear(proof, '198.51.100.1')).toBeUndefined()
+    expect(here.hear(proof, '127.51.100.1')).toBeUndefined()
     expect(here.hear(proof, COPY)).toBe(COPY)
+  })
+
+  test('hears nobody who is not on a local subnet', async () => {
+    const socket = createSocket({ type: 'udp4', reuseAddr: true })
+    const heard: string[] = []
+    const options = { key: KEY, addresses: () => [], heard: ({ peerId }: Sighting) => heard.push(peerId), log: quiet }
+    await using _lan = Lan.start(options, socket)
+    await once(socket, 'listening')
+    const [far, near] = [ephemeralNodeKey().peerId, ephemeralNodeKey().peerId]
+    for (const [peerId, address] of [
+      [far, '203.0.113.9'],
+      [near, 'fe80::9%eth0'],
+    ])
+      socket.emit('message', encode(answer(`x.${SERVICE}`, [`dnsaddr=/ip4/192.0.2.1/tcp/1/p2p/${peerId}`])), {
+        address,
+      })
+    expect(heard.filter((peerId) => peerId === far || peerId === near)).toEqual([near])
   })
 
   test('a LAN that cannot be listened on is logged, and no reason to fail', async () => {
@@ -152,6 +169,17 @@ test('records that would decode to thousands of values are not decoded', () => {
   expect(readPacket(pointer)).toBeDefined()
   pointer.writeUInt16BE(103, pointer.byteLength - 5)
   expect(readPacket(Buffer.concat([pointer, Buffer.alloc(100)]))).toBeUndefined()
+})
+
+test('a long chain of compression pointers is not followed', () => {
+  const chain = (length: number) => {
+    const header = Buffer.alloc(12)
+    header.writeUInt16BE(length + 1, 4)
+    const pointers = Array.from({ length }, (_, nth) => Buffer.of(0xc0, nth === 0 ? 12 : 11 + 6 * nth, 0, 12, 0, 1))
+    return Buffer.concat([header, Buffer.of(0, 0, 12, 0, 1), ...pointers])
+  }
+  expect(readPacket(chain(4))?.questions).toHaveLength(5)
+  expect(readPacket(chain(30))).toBeUndefined()
 })
 
 describe('readAnswer', () => {
