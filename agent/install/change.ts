@@ -126,7 +126,8 @@ function planBlock(wanted: Extract<Wanted, { kind: 'block' }>, root: Root): Step
   if (there === undefined) return { wanted, action: 'create', after: withBlock('', wanted.lines) }
   const before = there.toString('latin1')
   const others = new Set((withoutBlock(before) ?? before).split('\n').map((line) => line.trim()))
-  if (withoutBlock(before) === undefined && wanted.lines.every((line) => others.has(line.trim())))
+  const settings = wanted.lines.filter((line) => !line.startsWith('#'))
+  if (withoutBlock(before) === undefined && settings.every((line) => others.has(line.trim())))
     return { wanted, action: 'keep', note: 'you already added these lines' }
   // Convert the new lines to the same latin1 view as the rest of the file.
   const after = withBlock(

@@ -11,7 +11,9 @@ const HEAD = `# Configuration of the undernet agent. Every key is listed with it
 # Keys marked with ! need \`systemctl restart undernet\`, the others \`systemctl reload undernet\`.
 # \`agent config show\` prints the values in effect and where they come from.
 #
-# Keep secrets in files that only root can read: registry logins in /etc/credstore/${KEYS.get('registry_auth')?.credential} (an auth.json),
+# Every user can read this file, URLs included. Keep secrets in files that only root can read:
+# registry logins in /etc/credstore/${KEYS.get('registry_auth')?.credential} (an auth.json),
+# logins for Nix caches in /etc/credstore/${KEYS.get('netrc_file')?.credential},
 # invitation tokens in /etc/credstore/${KEYS.get('join_file')?.credential} (one per line).
 `
 

@@ -6,6 +6,7 @@ import { existsSync } from 'node:fs'
 import { delimiter, join } from 'node:path'
 import { parse } from 'smol-toml'
 import { LOW_PORTS_CONF, PACKAGE_LAUNCHER } from '../config/paths.ts'
+import { withMark } from '../systemd/client-marks.ts'
 import {
   DNS_UNIT,
   dnsUnit,
@@ -111,8 +112,8 @@ export function isHere(part: OtherPart, root: Root): boolean {
 export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promise<OtherFiles> {
   const config = await serviceConfig(root)
   if (part === 'nix') {
-    const { lines } = await nixConfOf(agent, config)
-    return { wanted: [{ kind: 'block', part, path: NIX_CONF, lines }], notes: [] }
+    const { url, lines } = await nixConfOf(agent, config)
+    return { wanted: [{ kind: 'block', part, path: NIX_CONF, lines: withMark(url, lines) }], notes: [] }
   }
   if (part === 'dns') {
     checkDnsIsOn(config)
@@ -123,14 +124,13 @@ export async function filesOf(part: OtherPart, agent: Asking, root: Root): Promi
   }
   const all: OtherFiles = { wanted: [], notes: [] }
   if (hasPodman(root)) {
-    const { files } = await ociConfOf(agent, 'podman', config)
-    all.wanted.push(...files.map(({ path, lines }) => wholeFile(part, path, lines)))
+    const { url, files } = await ociConfOf(agent, 'podman', config)
+    all.wanted.push(...files.map(({ path, lines }) => wholeFile(part, path, withMark(url, lines))))
   }
   if (hasContainerd(root)) {
-    const { files } = await ociConfOf(agent, 'containerd', config)
-    all.wanted.push(
-      ...files.filter(({ path }) => path !== CONTAINERD_CONF).map(({ path, lines }) => wholeFile(part, path, lines)),
-    )
+    const { url, files } = await ociConfOf(agent, 'containerd', config)
+    const hosts = files.filter(({ path }) => path !== CONTAINERD_CONF)
+    all.wanted.push(...hosts.map(({ path, lines }) => wholeFile(part, path, withMark(url, lines))))
     const cri = files.find(({ path }) => path === CONTAINERD_CONF)
     const planned = containerdConf(cri?.lines ?? [], root.read(CONTAINERD_CONF)?.toString('utf8'))
     if (typeof planned === 'string') all.notes.push(planned)

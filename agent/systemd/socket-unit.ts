@@ -7,16 +7,23 @@
  * A unit that cannot bind one address releases all of them, so each address has its own. undernet.socket and undernet-ipv6.socket hold the first
  * port, normally that of HTTP. The others are instances such as undernet-tcp@127.0.0.1:7479.socket, which start and stop with undernet.socket.
  * An instance outlives its line in the configuration until it is stopped or restarted. A plain unit would lose its socket then, yet count as active for good.
+ *
+ * An address that has left the configuration stays held while another program's settings name it (client-marks.ts). The agent refuses connections there.
  */
 
 import { SERVICE_CONFIG } from '../config/paths.ts'
 import { KEYS } from '../keys.ts'
+import { MARK, MARKED_FILES } from './client-marks.ts'
+import { RESOLVER_UNIT } from './low-ports-unit.ts'
 import { IPV6_SOCKET_UNIT, SERVICE_NAME } from './unit.ts'
 
 const [HTTP, PROXY, DNS] = ['http', 'proxy', 'dns'].map((key) => String(KEYS.get(key)?.byDefault({}, '/')))
 
 /** Matches all units that hold a port, in `systemctl` commands. */
 export const SOCKET_UNITS = `${SERVICE_NAME}*.socket`
+
+/** Stands in for the agent while that is masked. */
+const MASKED_UNIT = `${SERVICE_NAME}-masked.service`
 
 /** Where `localhost` leads first: see ipv6-loopback.ts. */
 const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
@@ -55,7 +62,7 @@ TriggerLimitIntervalSec=0
 `
 }
 
-/** A generator (systemd.generator(7)), a script that makes the socket units hold the ports that agent.toml names. */
+/** A generator (systemd.generator(7)), a script that makes the socket units hold the ports that agent.toml and the agent's clients name. */
 export function portsGenerator(): string {
   return String.raw`#!/bin/sh
 # systemd runs this at boot and at each daemon-reload, to give the agent's socket units the ports configured in ${SERVICE_CONFIG}.
@@ -85,9 +92,12 @@ address() {
 # Adds ::1, where localhost leads first.
 both() { sed -E 'p; s/^(127\.0\.0\.1|0\.0\.0\.0):/[::1]:/' | uniq; }
 
+http=$(address http ${HTTP})
 dns=$(address dns ${DNS})
+# Former HTTP addresses that other programs still use. They come first, because a reload releases an address that moves to another unit.
+former=$(set +f; grep -ahs '^${MARK}' ${Object.values(MARKED_FILES).flat().join(' ')} | sed 's/.* //' | numeric | grep -vxF "$http")
 streams=$(
-  { address http ${HTTP}; address proxy ${PROXY}; } | both
+  { echo "$former"; echo "$http"; address proxy ${PROXY}; } | both
   echo "$dns"
   words forwards | grep -v '[?&]proto=udp' | sed -nE 's/^[^=?]+=([^?]+).*/\1/p' | numeric | both
 )
@@ -119,6 +129,20 @@ for one in $streams; do
   [ "$one" = "$first" ] || [ "$one" = "$second" ] || hold tcp "$one"
 done
 [ -z "$dns" ] || hold udp "$dns"
+
+# A socket unit whose service is masked fails and releases its port, so it gets another service, which answers nobody.
+service=/etc/systemd/system/${SERVICE_NAME}.service
+[ -e $service ] || service=/run/systemd/system/${SERVICE_NAME}.service
+[ -e $service ] && [ ! -s $service ] || exit 0
+cat >"$units/${MASKED_UNIT}" <<END
+${maskedUnit()}END
+for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${RESOLVER_UNIT}; do
+  mkdir -p "$units/$unit.d"
+  printf '[Socket]\nService=${MASKED_UNIT}\nFlushPending=yes\n' >"$units/$unit.d/masked.conf"
+done
+# The socket units of an agent that was masked while running accept nothing until they have seen their new service exit.
+mkdir -p "$units/${SERVICE_NAME}.service.d"
+printf '[Unit]\nOnSuccess=${MASKED_UNIT}\nOnFailure=${MASKED_UNIT}\n' >"$units/${SERVICE_NAME}.service.d/masked.conf"
 `
 }
 
@@ -133,6 +157,8 @@ function templateUnit(setting: 'ListenStream' | 'ListenDatagram'): string {
   return `[Unit]
 Description=undernet agent: its port %I
 PartOf=${SERVICE_NAME}.socket
+# In a restart, an address can move between the two.
+After=${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT}
 # A restart releases an address that is no longer configured.
 ConditionPathIsSymbolicLink=$units/${SERVICE_NAME}.socket.wants/%n
 StartLimitIntervalSec=0
@@ -143,5 +169,18 @@ Service=${SERVICE_NAME}.service
 # The machine may get the address later.
 FreeBind=yes
 TriggerLimitIntervalSec=0
+`
+}
+
+/** When it exits, systemd closes the waiting connections (FlushPending). */
+function maskedUnit(): string {
+  return `[Unit]
+Description=undernet agent: turn clients away while it is masked
+StartLimitIntervalSec=0
+
+[Service]
+DynamicUser=yes
+# Any user can start this, so at most once a second.
+ExecStart=sleep 1
 `
 }

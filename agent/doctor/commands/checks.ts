@@ -1,9 +1,10 @@
 /** The checks that need no running agent: configuration, state directory, ports, and why the agent does not respond. */
+import { statSync } from 'node:fs'
 import { createServer } from 'node:net'
 import type { Check } from '../../api/schemas.ts'
 import { holderOf } from '../../bound-sockets.ts'
 import type { LoadedConfig } from '../../config/config.ts'
-import { filesEnvironment } from '../../config/paths.ts'
+import { filesEnvironment, SERVICE_CONFIG } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Config } from '../../keys.ts'
 import { loadConfig } from '../../keys.ts'
@@ -11,17 +12,32 @@ import { workOnState } from '../../state-work.ts'
 import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import { thisMachine } from './machine.ts'
 
+/** A part of a URL's path that looks like a token: long, with both letters and digits. */
+const TOKEN_PATTERN = /(?=\w*\d)(?=\w*[a-z])\w{16}/i
+
 export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> } {
   const name = 'configuration'
   try {
     const config = loadConfig({ env: filesEnvironment(process.env) })
     const message = config.file ? `${config.file} is valid` : 'no file; using the defaults'
-    return { checks: [{ id: name, name, state: 'ok', message }], config }
+    return { checks: [{ id: name, name, state: 'ok', message }, ...checkTokens(config)], config }
   } catch (error) {
     if (!(error instanceof AgentError)) throw error
     const { message, next = 'Correct it, then check the result with `agent config show`.' } = error
     return { checks: [{ id: 'config.invalid', name, state: 'failed', message, next }] }
   }
+}
+
+/** The configuration refuses passwords and queries in URLs, but some servers take a token in the path. */
+function checkTokens({ file, values: { upstreams, registries } }: LoadedConfig<Config>): Check[] {
+  const url = [...upstreams, ...registries].map((one) => new URL(one)).find((one) => TOKEN_PATTERN.test(one.pathname))
+  if (!file || url === undefined || (statSync(file).mode & 0o004) === 0) return []
+  const message = `the URL for ${url.host} seems to contain a token, and every user can read ${file}`
+  const next =
+    file === SERVICE_CONFIG
+      ? `Logins belong in /etc/credstore/undernet.netrc (Nix caches) or undernet.registry-auth. If the token must be in the URL, run \`sudo chgrp undernet ${file} && sudo chmod 640 ${file}\`.`
+      : `Logins belong in the files that netrc_file and registry_auth name. If the token must be in the URL, run \`chmod 600 ${file}\`.`
+  return [{ id: 'config.token', name: 'configuration', state: 'warning', message, next }]
 }
 
 /** Why an agent did not answer. */

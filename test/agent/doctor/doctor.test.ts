@@ -14,15 +14,22 @@ import {
 } from 'node:fs'
 import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { afterAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Check } from '../../../agent/api/schemas.ts'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
 import { checkConfig, checkPorts, checkSilence, checkState } from '../../../agent/doctor/commands/checks.ts'
 import { type Machine, thisMachine } from '../../../agent/doctor/commands/machine.ts'
-import { checkClock, checkDns, checkEngines, checkNix } from '../../../agent/doctor/commands/programs.ts'
+import {
+  checkAddresses,
+  checkClock,
+  checkDns,
+  checkEngines,
+  checkNix,
+} from '../../../agent/doctor/commands/programs.ts'
 import { findingsOf } from '../../../agent/doctor/start.ts'
 import { AgentError } from '../../../agent/error.ts'
+import { Root } from '../../../agent/install/root.ts'
 import type { Config } from '../../../agent/keys.ts'
 import { dnsConf } from '../../../agent/names/client-conf.ts'
 import { storeCheck } from '../../../agent/nix/warnings.ts'
@@ -30,6 +37,7 @@ import { ociConf } from '../../../agent/oci/client-conf.ts'
 import { type Examined, peerChecks } from '../../../agent/peers/warnings.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { missingContentWarnings, quotaChecks } from '../../../agent/storage/warnings.ts'
+import { MARK } from '../../../agent/systemd/client-marks.ts'
 import { oldDatabase } from '../../first-days.ts'
 import { needs } from '../../needs.ts'
 
@@ -193,6 +201,49 @@ describe('without an agent', () => {
     } finally {
       delete process.env.UNDERNET_QUOTA
     }
+  })
+
+  it('finds a token in a configuration that every user can read, and does not repeat it', () => {
+    const file = join(directory, 'agent.toml')
+    const checked = (path: string, mode: number) => {
+      writeFileSync(file, `upstreams = ["https://cache.example/${path}"]`)
+      chmodSync(file, mode)
+      return checkConfig().checks
+    }
+    const token = 'c2VjcmV0MTIzNDU2Nzg5'
+    process.env.UNDERNET_CONFIG = file
+    try {
+      expectFinding(checked(token, 0o644), 'config.token', 'warning', /cache.example/, /netrc.*chmod/)
+      expect(JSON.stringify(checked(token, 0o644))).not.toContain(token)
+      expect(ids([...checked(token, 0o640), ...checked('nix-channels/store', 0o644)])).not.toContain('config.token')
+    } finally {
+      delete process.env.UNDERNET_CONFIG
+    }
+  })
+
+  it('finds a program that points at a former address, or at one that systemd does not hold', async () => {
+    const put = (path: string, text: string) => {
+      mkdirSync(dirname(join(directory, path)), { recursive: true })
+      writeFileSync(join(directory, path), text)
+    }
+    const checked = (http: string, state = 'active') => {
+      put('etc/undernet/agent.toml', `http = "${http}"`)
+      const run = async () => `Listen=127.0.0.1:7478 (Stream)\nActiveState=${state}\n`
+      return checkAddresses(new Root(directory), machine({ read: (path) => thisMachine.read(path), run }))
+    }
+    expect(await checked('off', 'inactive')).toEqual([])
+    put('etc/containerd/certs.d/docker.io/hosts.toml', `${MARK}127.0.0.1:7478\n`)
+    expect(await checked('127.0.0.1:7478')).toEqual([])
+    const moved = /7478 is set in .*hosts.toml.*moved to 127.0.0.1:7500/
+    expectFinding(
+      await checked('127.0.0.1:7500'),
+      'address.stale',
+      'failed',
+      moved,
+      /&& sudo agent install --containers/,
+    )
+    expectFinding(await checked('off'), 'address.stale', 'failed', /no fixed/, /`sudo agent uninstall --containers`/)
+    expectFinding(await checked('127.0.0.1:7478', 'inactive'), 'address.not-held', 'failed', /any user/, /enable/)
   })
 
   it('finds a state directory that is open to others, or of another user', async () => {

@@ -3,12 +3,15 @@ import { execFileSync } from 'node:child_process'
 import { parse } from 'smol-toml'
 import { describe, expect, it } from 'vitest'
 import { withBlock } from '../../../agent/install/block.ts'
+import { planChanges } from '../../../agent/install/change.ts'
+import { Manifest } from '../../../agent/install/manifest.ts'
 import { commandsFor, containerdConf, filesOf } from '../../../agent/install/programs.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { type Asking, dnsConfOf, nixConfOf, ociConfOf } from '../../../agent/install/said.ts'
 import { dnsConf } from '../../../agent/names/client-conf.ts'
 import { nixConf } from '../../../agent/nix/client-conf.ts'
 import { ociConf } from '../../../agent/oci/client-conf.ts'
+import { MARK } from '../../../agent/systemd/client-marks.ts'
 import { ZONES_FILTER } from '../../../agent/systemd/dns-unit.ts'
 import { Tree } from './tree.ts'
 
@@ -35,7 +38,7 @@ describe('filesOf', () => {
     })
     const { lines } = nixConf('http://127.0.0.1:7578/nix', KEY)
     expect(await filesOf('nix', agent, root)).toEqual({
-      wanted: [{ kind: 'block', part: 'nix', path: '/etc/nix/nix.conf', lines }],
+      wanted: [{ kind: 'block', part: 'nix', path: '/etc/nix/nix.conf', lines: [`${MARK}127.0.0.1:7578`, ...lines] }],
       notes: [],
     })
     const { wanted } = await filesOf('dns', agent, root)
@@ -77,8 +80,19 @@ describe('filesOf', () => {
       ['file', '/etc/containerd/certs.d/127.0.0.1:7478/hosts.toml'],
       ['block', '/etc/containerd/config.toml'],
     ])
-    expect(wanted[1]).toMatchObject({ text: CONTAINERD.files[1]?.lines.map((line) => `${line}\n`).join('') })
+    const mark = `${MARK}127.0.0.1:7478\n`
+    expect(wanted[1]).toMatchObject({ text: `${mark}${CONTAINERD.files[1]?.lines.join('\n')}\n` })
+    expect(wanted.slice(0, 3)).toMatchObject(Array(3).fill({ text: expect.stringContaining(mark) }))
     expect(notes).toEqual([])
+  })
+
+  it('leaves nix.conf alone if its owner has added the settings, which have no mark', async () => {
+    using tree = new Tree()
+    const conf = nixConf('http://127.0.0.1:7478/nix', KEY)
+    tree.put('etc/nix/nix.conf', conf.lines.join('\n'))
+    const root = new Root(tree.directory)
+    const { wanted } = await filesOf('nix', agentSaying({ 'nix-conf': conf }), root)
+    expect(planChanges(wanted, root, Manifest.load(root))).toMatchObject([{ action: 'keep' }])
   })
 
   it('needs addresses that stay', async () => {

@@ -1,10 +1,20 @@
 /** The units that hold the ports, judged by systemd; and their generator, run by a shell. */
 import { execFileSync, spawnSync } from 'node:child_process'
-import { mkdtempSync, readdirSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import {
+  existsSync,
+  mkdirSync,
+  mkdtempSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { SERVICE_CONFIG } from '../../../agent/config/paths.ts'
+import { MARK, withMark } from '../../../agent/systemd/client-marks.ts'
 import { ipv6SocketUnit, listsAddress, portsGenerator, socketUnit } from '../../../agent/systemd/socket-unit.ts'
 import { serviceUnit } from '../../../agent/systemd/unit.ts'
 import { needs } from '../../needs.ts'
@@ -17,18 +27,26 @@ beforeAll(() => {
 })
 afterAll(() => rmSync(directory, { recursive: true, force: true }))
 
-/** Runs the generator, and returns the directory of its output. */
-function generate(config: string): string {
+const PODMAN = '/etc/containers/registries.conf.d/undernet.conf'
+const SERVICE = '/systemd/system/undernet.service'
+const MASKED = '/dev/null'
+
+/** Runs the generator on a machine with these files, and returns the directory of its output. */
+function generate(config: string, files: Record<string, string> = {}): string {
   const output = mkdtempSync(join(directory, 'units-'))
-  const file = join(output, 'agent.toml')
-  writeFileSync(file, config)
-  execFileSync('sh', ['-c', portsGenerator().replaceAll(SERVICE_CONFIG, file), 'generator', output])
+  const root = mkdtempSync(join(directory, 'root-'))
+  for (const [path, text] of Object.entries({ [SERVICE_CONFIG]: config, ...files })) {
+    mkdirSync(dirname(root + path), { recursive: true })
+    if (text === MASKED) symlinkSync(text, root + path)
+    else writeFileSync(root + path, text)
+  }
+  execFileSync('sh', ['-c', portsGenerator().replace(/\/(etc|run)\//g, `${root}$&`), 'generator', output])
   return output
 }
 
 /** The addresses of the two fixed units, then the instances. */
-function heldWith(config: string): string[] {
-  const output = generate(config)
+function heldWith(config: string, files?: Record<string, string>): string[] {
+  const output = generate(config, files)
   const fixed = Object.keys(UNITS).map((name) => readFileSync(join(output, `${name}.d/ports.conf`), 'utf8'))
   const instances = readdirSync(join(output, 'undernet.socket.wants')).sort()
   expect(readdirSync(join(output, 'undernet.service.wants')).sort()).toEqual(instances)
@@ -67,17 +85,58 @@ forwards = [ # "no=1"
     expect(heldWith('forwards="web=8000 db=5432"')).toContain('tcp@127.0.0.1:5432')
   })
 
+  const marked = (address: string) => `${withMark(`http://${address}`, ['setting']).join('\n')}\n`
+  const alone = (http: string) => `http = "${http}"\nproxy = "off"\ndns = "off"\n`
+
+  it('keep an address that a program still uses in the unit that had it, so that a reload does not release it', () => {
+    const files = { [PODMAN]: marked('127.0.0.1:7478') }
+    const kept = ['127.0.0.1:7478', '[::1]:7478']
+    expect(heldWith(alone('127.0.0.1:7500'), files)).toEqual([...kept, 'tcp@127.0.0.1:7500', 'tcp@[::1]:7500'])
+    expect(heldWith('http = "off"', files).slice(0, 2)).toEqual(kept)
+    expect(heldWith('', files)).toEqual(heldWith(''))
+    const partly = { ...files, '/etc/nix/nix.conf': marked('127.0.0.1:7500') }
+    expect(heldWith(alone('127.0.0.1:7500'), partly).slice(0, 2)).toEqual(kept)
+  })
+
+  it('hold the marked addresses of all programs, and none of another registry', () => {
+    const files = {
+      '/etc/nix/nix.conf': `substituters = http://127.0.0.1:5000/nix\n${marked('localhost:80')}`,
+      [PODMAN]: `${marked('[::1]:2')}${MARK}../../x:5\n`,
+      '/etc/containerd/certs.d/127.0.0.2:3/hosts.toml': marked('127.0.0.2:3'),
+      '/etc/containerd/certs.d/mine/hosts.toml': 'server = "http://127.0.0.1:5000"\n',
+    }
+    expect(heldWith(alone('127.0.0.3:4'), files).join(' ')).toBe(
+      '127.0.0.1:80 [::1]:80 tcp@127.0.0.2:3 tcp@127.0.0.3:4 tcp@[::1]:2',
+    )
+  })
+
+  it('get another service while the agent is masked, and only then', () => {
+    const isReplaced = (files: Record<string, string>) => {
+      const output = generate('', files)
+      const units = [...Object.keys(UNITS), 'undernet-tcp@.socket', 'undernet-udp@.socket', 'undernet-resolver.socket']
+      return units.every((name) => existsSync(join(output, `${name}.d/masked.conf`)))
+    }
+    expect(isReplaced({ [`/etc${SERVICE}`]: MASKED })).toBe(true)
+    expect(isReplaced({ [`/run${SERVICE}`]: MASKED })).toBe(true)
+    expect(isReplaced({ [`/run${SERVICE}`]: MASKED, [`/etc${SERVICE}`]: '[Unit]' })).toBe(false)
+    expect(isReplaced({})).toBe(false)
+  })
+
   it('do not list an address whose own unit has failed', () => {
     const shown = 'Listen=[::1]:1 (Stream)\nActiveState=active\n\nListen=[::1]:2 (Stream)\nActiveState=failed\n'
     expect([listsAddress(shown, '[::1]:1'), listsAddress(shown, '[::1]:2')]).toEqual([true, false])
   })
 
-  it('have nothing that systemd finds wrong', needs('systemd'), () => {
-    const output = generate('')
-    const files = { ...UNITS, 'undernet.service': serviceUnit({ program: ['/bin/true'] }) }
-    for (const [name, text] of Object.entries(files)) writeFileSync(join(output, name), text)
-    const words = ['verify', '--man=no', ...Object.keys(files).map((name) => join(output, name))]
-    const { status, stdout, stderr } = spawnSync('systemd-analyze', words, { encoding: 'utf8' })
-    expect({ status, stdout, stderr }).toEqual({ status: 0, stdout: '', stderr: '' })
-  })
+  it.for([{}, { [`/etc${SERVICE}`]: MASKED }])(
+    'have nothing that systemd finds wrong: %j',
+    needs('systemd'),
+    (there) => {
+      const output = generate('', there)
+      const files = { ...UNITS, 'undernet.service': serviceUnit({ program: ['/bin/true'] }) }
+      for (const [name, text] of Object.entries(files)) writeFileSync(join(output, name), text)
+      const words = ['verify', '--man=no', ...Object.keys(files).map((name) => join(output, name))]
+      const { status, stdout, stderr } = spawnSync('systemd-analyze', words, { encoding: 'utf8' })
+      expect({ status, stdout, stderr }).toEqual({ status: 0, stdout: '', stderr: '' })
+    },
+  )
 })
