@@ -63,9 +63,8 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   // While this node is revoked, no member listens to it.
   const isOwnEnd = ({ statement }: Revocation) =>
     statement.scope === 'member' && sameBytes(statement.key, chain.statement.subject)
-  const signed = ended.isUndone
-    ? []
-    : revocations.by(ended.key).filter((one) => !isOwnEnd(one) && !isSelfRevocation(one))
+  const inForce = revocations.by(ended.key)
+  const signed = ended.isUndone ? [] : inForce.filter((one) => !isOwnEnd(one) && !isSelfRevocation(one))
   const groupsOf = (scope: 'member' | 'labels') => {
     const inScope = signed.filter(({ statement }) => statement.scope === scope)
     const groups = [...Map.groupBy(inScope, ({ statement }) => hexOf(statement.key)).values()] as Group[]
@@ -112,10 +111,10 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
     if (isHarmless && isPast && kept.length + all.length <= EXEMPTED_MAX) kept.push(...all)
     else removals.push({ key, ...removalOf(all, lasting), issued: removalDate(membership, all, known.now) })
   }
-  return {
-    keeps: kept.length === 0 ? undefined : Buffer.concat(kept.map(({ statement }) => statement.id)),
-    removals,
-  }
+  const ids = kept.map(({ statement }) => statement.id)
+  // Tells the delegate that this was no accident, or it would revoke this node again.
+  if (ended.limits !== undefined && inForce.some(isOwnEnd)) ids.push(chain.statement.subject)
+  return { keeps: ids.length === 0 ? undefined : Buffer.concat(ids), removals }
 }
 
 /** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */

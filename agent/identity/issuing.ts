@@ -33,6 +33,7 @@ import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-cert
 import { checkLabels, memberNameFor } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { missingRight } from './missing-right.ts'
+import { Removals } from './removals.ts'
 
 /** Certificates renew at half their lifetime, so a machine can be off for six weeks and still rejoin unattended. */
 export const LIFETIME_MS = 90 * 24 * 3_600_000
@@ -99,6 +100,7 @@ export type IssuerOptions = {
 export class Issuer {
   readonly names: GivenNames
   readonly formerNames: FormerNames
+  readonly removals: Removals
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
@@ -108,6 +110,7 @@ export class Issuer {
     this.#certificates = new IssuedCertificates(db, now)
     this.names = new GivenNames(db)
     this.formerNames = new FormerNames(db, now)
+    this.removals = new Removals(db, now)
     this.#now = now
     this.#roll = roll
   }
@@ -429,6 +432,7 @@ export class Issuer {
   ): Revocation {
     const fields = { network: membership.network, issued, ...revoked }
     const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
+    if (delegation !== undefined) this.removals.noteOwn(membership, revocation)
     membership.takeRevocation(revocation.bytes, { isOwn: true })
     return revocation
   }

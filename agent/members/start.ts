@@ -17,7 +17,14 @@ import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
 import { permissionRoutes } from './permissions/api.ts'
 import { PolicyHistory } from './policy-history.ts'
-import { lostWarning, networkWarnings, rightsWarnings, roomWarnings, syncWarnings } from './warnings.ts'
+import {
+  lostWarning,
+  networkWarnings,
+  removalWarnings,
+  rightsWarnings,
+  roomWarnings,
+  syncWarnings,
+} from './warnings.ts'
 
 type MembersDeps = Pick<Mesh, 'host' | 'traversal'> &
   Pick<MembershipParts, 'reach' | 'shareOf'> & { admission: AdmissionControl; networks: RunningNetworks }
@@ -88,6 +95,7 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
       }),
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
       ...networks.list().flatMap((membership) => lostWarning(membership, history, issuer.names) ?? []),
+      ...networks.list().flatMap((membership) => removalWarnings(membership, issuer)),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),

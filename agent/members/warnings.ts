@@ -2,13 +2,16 @@
 
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
 import { rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
 import type { Warning } from '../api/schemas.ts'
 import { NEARLY_FULL } from '../catalog/bounds.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { type Records, roomAdvice } from '../catalog/records.ts'
 import type { GivenNames } from '../identity/given-names.ts'
+import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
+import { LOST_DAYS_MAX } from '../identity/removals.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { PolicyHistory } from './policy-history.ts'
 import { lapseOf } from './standing.ts'
@@ -115,6 +118,41 @@ export function lostWarning(
     message: `the policy of "${name}" that ${author} signed undoes changes made on this machine: ${listed}${more}`,
     next: `To make them again: \`agent policy redo --network ${name}\`. If that was intended: \`agent policy accept --network ${name}\`.`,
   }
+}
+
+/** Removals that the root key voided without knowing them. The commands only take away, since a thief may have signed these. */
+export function removalWarnings(
+  membership: Membership,
+  issuer: Pick<Issuer, 'removals' | 'names' | 'known'>,
+): Warning[] {
+  const { id, name: network, self } = membership
+  const lost = issuer.removals.lost(membership).flatMap(({ key, issuer: by, ends }) => {
+    const has = (ends && issuer.known(membership, key)?.labels) ?? {}
+    // Assigning a label removed something only if the member has another value.
+    const labels = Object.entries(ends ?? {}).flatMap(([label, spared]) =>
+      spared === null || (Object.hasOwn(has, label) && has[label] !== spared) ? label : [],
+    )
+    return ends !== undefined && labels.length === 0 ? [] : { key, by, labels, name: issuer.names.nameOf(id, key) }
+  })
+  // A delegate can invent any number of keys.
+  lost.sort((a, b) => Number(a.name === undefined) - Number(b.name === undefined))
+  return lost.slice(0, NAMED_MAX).map(({ key, by, labels, name }, nth) => {
+    const peerId = peerIdOf(key)
+    const isOwn = sameBytes(by, self.key)
+    const signer = isOwn ? 'this machine' : (issuer.names.nameOf(id, by) ?? peerIdOf(by))
+    const did = labels.length === 0 ? 'revoked' : `removed ${labels.slice(0, NAMED_MAX).join(', ')} from the labels of`
+    const command =
+      labels.length === 0 ? `revoke ${peerId}` : `label ${peerId} ${labels.map((one) => `--remove ${one}`).join(' ')}`
+    const more = nth === NAMED_MAX - 1 && lost.length > NAMED_MAX ? ` (and ${lost.length - NAMED_MAX} more)` : ''
+    const how = isOwn
+      ? 'To repeat it, run this on a machine that has the root key'
+      : `If you trust ${signer}, repeat it`
+    return {
+      code: 'member.removal-lost',
+      message: `${signer} ${did} ${name ?? peerId} in "${network}", but that ended when its delegation was narrowed or revoked${more}`,
+      next: `${how}: \`agent member ${command} --network ${network}\`. Otherwise this warning ends within ${LOST_DAYS_MAX} days.`,
+    }
+  })
 }
 
 export function syncWarnings(

@@ -37,6 +37,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   peers: 3,
   'piece-lists': 1,
   'policy-history': 1,
+  removals: 1,
   run: 1,
   'run-volumes': 1,
   services: 1,

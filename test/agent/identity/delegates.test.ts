@@ -55,6 +55,7 @@ function makeNetwork() {
     const net = letIn(root, home)
     const first = root.issuer.delegate(root.net, home.key.publicKey, { may, notAfter: NOW + days * DAY })
     net.takeDelegation(first.bytes)
+    home.issuer.removals.follow(net, home.log)
     return { ...home, net, first }
   })
   const nodes = [root, ...delegates]

@@ -1,0 +1,184 @@
+/**
+ * Keeps a delegate's removals of members and labels from ending unnoticed. When the root narrows or revokes a delegate, it can exempt only the
+ * statements that it has received, and voids the rest. The delegate signs those again if it still may. Until then they are reported as lost,
+ * both there and on the node with the root key.
+ *
+ * A delegate signs again only what was made on this node, since a thief may have signed with a copy of its key, and never gives a label that way.
+ */
+import { hexOf } from '../../protocols/hex.ts'
+import type { LabelChanges } from '../../protocols/membership/labels.ts'
+import {
+  delegatedAt,
+  isKept,
+  issueRevocation,
+  type Revocation,
+  type RevocationFields,
+  type Revocations,
+} from '../../protocols/membership/revocation.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
+import { reasonOf } from '../error.ts'
+import type { Log } from '../log.ts'
+import { type Database, durably, migrate } from '../state/database.ts'
+import type { Membership } from './membership.ts'
+
+/** After this long, the user has decided against a lost removal: the warning ends, and a new delegation does not bring it back. */
+export const LOST_DAYS_MAX = 30
+const LOST_MS_MAX = LOST_DAYS_MAX * 24 * 3_600_000
+
+/** Runs after the Networks migrations. At most one row per revocation, so REVOCATIONS_PER_DELEGATE_MAX limits it. */
+const SCHEMA = [
+  `CREATE TABLE removals (
+     network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE,
+     id TEXT NOT NULL,
+     is_own INTEGER NOT NULL,
+     voided_ms INTEGER,
+     PRIMARY KEY (network, id)
+   ) STRICT;`,
+]
+
+/** What one delegate took from one key, and no statement in force does. */
+export type LostRemoval = {
+  readonly key: Uint8Array
+  readonly issuer: Uint8Array
+  /** The labels that should have ended; undefined if the member itself should have. */
+  readonly ends: LabelChanges | undefined
+  /** The statements that would restore it, in order. */
+  readonly again: readonly Unsigned[]
+}
+
+type Unsigned = Omit<RevocationFields, 'v' | 'network' | 'issuer'>
+
+export class Removals {
+  readonly #db: Database
+  readonly #now: () => number
+
+  constructor(db: Database, now: () => number) {
+    migrate(db, 'removals', SCHEMA)
+    this.#db = db
+    this.#now = now
+  }
+
+  /** Call before applying a revocation that this node has signed as a delegate. */
+  noteOwn({ id }: Membership, { statement }: Revocation): void {
+    durably(this.#db, () =>
+      this.#db.prepare('INSERT OR REPLACE INTO removals VALUES (?, ?, 1, NULL)').run(id, hexOf(statement.id)),
+    )
+  }
+
+  /** Notices voided removals, and signs this node's own again, until disposed. */
+  follow(membership: Membership, log: Log): Disposable {
+    const { revocations } = membership
+    let seen = revocations.since(0).length
+    const look = (areRightsNew: boolean) => {
+      const arrived = revocations.since(seen)
+      seen += arrived.length
+      try {
+        // What was here before the root key voided it was either exempted or undone on purpose.
+        if (membership.rootKey !== 'absent') this.#noteVoided(membership, arrived)
+        if (areRightsNew || arrived.some(isEnding)) this.#signAgain(membership, log)
+      } catch (error) {
+        // Probably a full disk, or the limit on a delegate's revocations.
+        log.warn({ reason: reasonOf(error) }, 'removal.repeat_failed')
+      }
+    }
+    look(true)
+    return { [Symbol.dispose]: membership.onChange((what) => look(what === 'rights')) }
+  }
+
+  lost(membership: Membership): LostRemoval[] {
+    return lostAmong(membership.revocations, this.#noted(membership, 'all'))
+  }
+
+  #signAgain(membership: Membership, log: Log): void {
+    const own = this.#noted(membership, 'own')
+    this.#noteVoided(membership, own)
+    for (const { ends, again } of lostAmong(membership.revocations, own)) {
+      // The root key never signs for a delegate.
+      const by = membership
+        .ways('revoke')
+        .find(({ delegation }) => delegation !== undefined && (ends === undefined || delegation.may.includes('issue')))
+      if (by?.delegation === undefined) continue
+      for (const fields of again) {
+        // As early as possible, so that later changes stay in force.
+        const issued = Math.min(Math.max(fields.issued, by.delegation.notBefore), by.delegation.notAfter - 1)
+        const revocation = issueRevocation({ ...fields, network: membership.network, issued }, by.signer, by.delegation)
+        this.noteOwn(membership, revocation)
+        membership.takeRevocation(revocation.bytes, { isOwn: true })
+        log.info({ scope: fields.scope }, 'removal.repeated')
+      }
+    }
+  }
+
+  #noteVoided({ id, revocations }: Membership, some: readonly Revocation[]): void {
+    for (const { statement } of some.filter((one) => revocations.isVoid(one)))
+      this.#db
+        .prepare(
+          `INSERT INTO removals VALUES (?, ?, 0, ?)
+           ON CONFLICT (network, id) DO UPDATE SET voided_ms = excluded.voided_ms WHERE voided_ms IS NULL`,
+        )
+        .run(id, hexOf(statement.id), this.#now())
+  }
+
+  #noted({ id, revocations }: Membership, which: 'own' | 'all'): Revocation[] {
+    const rows = this.#db
+      .prepare('SELECT id FROM removals WHERE network = ? AND is_own >= ? AND (voided_ms IS NULL OR voided_ms > ?)')
+      .all(id, Number(which === 'own'), this.#now() - LOST_MS_MAX)
+    const ids = new Set(rows.map((row) => row.id))
+    return ids.size === 0 ? [] : revocations.list().filter(({ statement }) => ids.has(hexOf(statement.id)))
+  }
+}
+
+/** Whether it can void a delegate's statements. */
+function isEnding({ statement, delegation }: Revocation): boolean {
+  return delegation === undefined && statement.scope !== 'labels'
+}
+
+function lostAmong(revocations: Revocations, noted: readonly Revocation[]): LostRemoval[] {
+  const voided = noted.filter((one) => revocations.isVoid(one))
+  if (voided.length === 0) return []
+  const endings = revocations.list().filter(isEnding)
+  const isUndone = (one: Revocation) =>
+    endings.some(
+      (ending) =>
+        sameBytes(ending.statement.key, one.statement.issuer) &&
+        delegatedAt(one) < (ending.statement.delegatedBefore ?? Number.POSITIVE_INFINITY) &&
+        isKept(ending, one.statement.key),
+    )
+  voided.sort((a, b) => a.statement.issued - b.statement.issued)
+  const groups = Map.groupBy(voided, ({ statement }) => `${hexOf(statement.issuer)} ${hexOf(statement.key)}`)
+  return [...groups.values()].flatMap((all): LostRemoval | [] => {
+    const { key, issuer } = (all[0] as Revocation).statement
+    if (revocations.isRevoked(key)) return []
+    const { member = [], certificates = [], labels = [] } = Object.groupBy(all, ({ statement }) => statement.scope)
+    const revoked = member.find((one) => !isUndone(one))
+    if (revoked !== undefined) {
+      const again = [...certificates, revoked].map(({ statement: { scope, keeps, reason, issued } }) => {
+        return { key, scope, keeps, reason, issued }
+      })
+      return { key, issuer, ends: undefined, again }
+    }
+    const lost = lostLabels(labels, revocations.statedFor(key))
+    if (lost.length === 0) return []
+    const endsOf = (some: typeof lost) => Object.fromEntries(some.map(({ label, spared }) => [label, spared]))
+    const again = [...Map.groupBy(lost, ({ issued }) => issued)].map(
+      ([issued, some]): Unsigned => ({ key, scope: 'labels', labels: {}, ends: endsOf(some), issued }),
+    )
+    return { key, issuer, ends: endsOf(lost), again }
+  })
+}
+
+/** The last change to each label in `voided` (oldest first), unless a statement in force has since repeated it or assigned the label. */
+function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[]) {
+  const lost = new Map<string, { label: string; spared: string | null; issued: number }>()
+  for (const { ends, labels, issued } of voided.map(({ statement }) => statement))
+    for (const [label, spared] of Object.entries({ ...ends, ...labels })) lost.set(label, { label, spared, issued })
+  for (const { ends, labels = {}, issued } of inForce.map(({ statement }) => statement)) {
+    // Without `ends`, it is about all labels.
+    for (const label of ends === undefined ? lost.keys() : Object.keys({ ...ends, ...labels })) {
+      const one = lost.get(label)
+      if (one === undefined || issued < one.issued) continue
+      if (Object.hasOwn(labels, label) || (ends?.[label] ?? one.spared) === one.spared) lost.delete(label)
+    }
+  }
+  return [...lost.values()]
+}

@@ -1,0 +1,161 @@
+/** What becomes of the removals of a delegate that the root narrows or revokes while the two are out of contact. */
+import { describe, expect, it } from 'vitest'
+import type { DelegationWish } from '../../../agent/identity/issuing.ts'
+import type { Membership } from '../../../agent/identity/membership.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { LOST_DAYS_MAX } from '../../../agent/identity/removals.ts'
+import { removalWarnings } from '../../../agent/members/warnings.ts'
+import type { LabelChanges } from '../../../protocols/membership/labels.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from './homes.ts'
+
+type Node = Home & { net: Membership }
+
+function makeNetwork() {
+  const root = makeFounder()
+  const { clock } = root
+  const home = makeHome({ clock })
+  const gate = { ...home, net: letIn(root, home, { name: 'gate' }) }
+  for (const { issuer, net, log } of [root, gate]) issuer.removals.follow(net, log)
+  const key = makeKey().publicKey
+  const chain = root.issuer.issue(root.net, { subject: key, name: 'thief', labels: { role: 'admin' } })
+  const nextDay = () => {
+    clock.at += DAY
+  }
+  const delegate = (wish: Partial<DelegationWish> = {}) => {
+    nextDay()
+    const notAfter = NOW + 60 * DAY
+    return root.issuer.delegate(root.net, gate.key.publicKey, { may: ['issue', 'revoke'], notAfter, ...wish })
+  }
+  const first = delegate({ notAfter: NOW + 90 * DAY })
+  gate.net.takeDelegation(first.bytes)
+  const meet = () => {
+    tell(gate.net, root.net)
+    tell(root.net, gate.net)
+    tell(gate.net, root.net)
+  }
+  const label = ({ issuer, net }: Node, changes: LabelChanges) => {
+    nextDay()
+    issuer.relabel(net, { key, name: 'thief', chain }, changes)
+  }
+  const revoke = ({ issuer, net }: Node, revoked = key) => {
+    nextDay()
+    issuer.revoke(net, { key: revoked, scope: 'member' })
+  }
+  const labels = () => root.net.labelsOf({ key, labels: chain.statement.labels })
+  return { root, gate, key, first, delegate, meet, label, revoke, labels }
+}
+
+/** In the order of the wire: statements, then records. */
+function tell(from: Membership, to: Membership): void {
+  for (const { bytes } of from.revocations.list()) to.takeRevocation(bytes)
+  for (const { bytes } of from.delegations()) to.takeDelegation(bytes)
+}
+
+function advice({ net, issuer }: Node): string[] {
+  return removalWarnings(net, issuer).map(({ next }) => next?.split('`')[1] ?? '')
+}
+
+describe.each(['before', 'after'])('a removal that the root has not heard of, made %s the narrowing', (when) => {
+  function race(remove: (network: ReturnType<typeof makeNetwork>) => void, wish: Partial<DelegationWish> = {}) {
+    const network = makeNetwork()
+    if (when === 'before') remove(network)
+    network.delegate(wish)
+    if (when === 'after') remove(network)
+    network.meet()
+    return network
+  }
+
+  it('keeps a member out, with those that it let in', () => {
+    const { root, gate, key } = race(({ revoke, gate }) => revoke(gate))
+    expect(root.net.revocations.isRevoked(key)).toBe(true)
+    const scopes = root.net.revocations.by(gate.key.publicKey).map(({ statement }) => statement.scope)
+    expect(scopes).toEqual(['certificates', 'member'])
+    expect([root, gate].flatMap(advice)).toEqual([])
+  })
+
+  it.each([null, 'guest'])('keeps a label away that was set to %s, and gives none', (role) => {
+    const wish = { names: ['t*'], notAfter: NOW + 100 * DAY }
+    const { root, gate, labels } = race(({ label, gate }) => label(gate, { role, zone: 'a' }), wish)
+    expect(labels()).toEqual({})
+    expect([root, gate].flatMap(advice)).toEqual([])
+  })
+
+  it.each(['root', 'gate'] as const)('leaves a label that the %s has assigned again', (who) => {
+    const { labels } = race((network) => {
+      network.label(network.gate, { role: null })
+      network.label(network[who], { role: 'admin' })
+    })
+    expect(labels()).toEqual({ role: 'admin' })
+  })
+
+  it('is reported on both nodes if the delegate may no longer revoke, until it is repeated', () => {
+    const { root, gate, key, revoke, meet } = race(({ revoke, gate }) => revoke(gate), { may: [] })
+    for (const node of [root, gate])
+      expect(advice(node)).toEqual([`agent member revoke ${peerIdOf(key)} --network lab`])
+    revoke(root)
+    meet()
+    expect([root, gate].flatMap(advice)).toEqual([])
+  })
+
+  it('is reported if the delegate may no longer change labels, until it is repeated', () => {
+    const { root, gate, key, label, meet } = race(({ label, gate }) => label(gate, { role: null }), { may: ['revoke'] })
+    for (const node of [root, gate])
+      expect(advice(node)).toEqual([`agent member label ${peerIdOf(key)} --remove role --network lab`])
+    label(root, { role: null })
+    meet()
+    expect([root, gate].flatMap(advice)).toEqual([])
+  })
+})
+
+it('reports the removals of a revoked delegate, also after a restart', () => {
+  const { root, gate, revoke, meet } = makeNetwork()
+  revoke(gate)
+  revoke(root, gate.key.publicKey)
+  meet()
+  for (const node of [root, gate]) {
+    const again = node.restart()
+    expect(advice({ ...again, net: again.networks.find('lab') })).toHaveLength(1)
+  }
+})
+
+it('forgets a lost removal that nobody repeats', () => {
+  const { root, gate, key, delegate, revoke, meet } = makeNetwork()
+  revoke(gate)
+  delegate({ may: [] })
+  meet()
+  root.clock.at += LOST_DAYS_MAX * DAY
+  delegate()
+  meet()
+  expect(root.net.revocations.isRevoked(key)).toBe(false)
+  expect([root, gate].flatMap(advice)).toEqual([])
+})
+
+it('does not sign again what was signed elsewhere with the same key', () => {
+  const { root, gate, key, first, delegate, meet } = makeNetwork()
+  const fields = { network: root.net.network, key, scope: 'member' as const, issued: root.clock.at }
+  gate.net.takeRevocation(issueRevocation(fields, gate.key, first).bytes)
+  delegate()
+  meet()
+  expect(root.net.revocations.isRevoked(key)).toBe(false)
+})
+
+it("does not revoke the root's node again after the root has undone that", () => {
+  const { root, gate, delegate, revoke, meet } = makeNetwork()
+  revoke(gate, root.key.publicKey)
+  meet()
+  delegate()
+  meet()
+  expect(root.net.fault()).toBeUndefined()
+  expect([root, gate].flatMap(advice)).toEqual([])
+})
+
+it('does not tell the root about what it has undone on purpose', () => {
+  const { root, gate, revoke, meet } = makeNetwork()
+  revoke(gate)
+  meet()
+  root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', endsSigned: true })
+  meet()
+  expect(advice(root)).toEqual([])
+})
