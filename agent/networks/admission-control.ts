@@ -199,14 +199,14 @@ export class AdmissionControl implements Disposable {
     }
   }
 
-  /** Remembers the revocations not seen before, and returns those that count. */
+  /** Remembers and returns the revocations that count for the first time. A void one may come again under a newer delegation. */
   #noteNew(revocations: Membership['revocations']): RevocationFields[] {
     const noted = this.#noted.get(revocations) ?? 0
     const arrived = revocations.since(noted)
     this.#noted.set(revocations, noted + arrived.length)
-    const fresh = arrived.filter(({ statement }) => !this.#revocations.has(hexOf(statement.id)))
+    const fresh = arrived.filter((one) => !this.#revocations.has(hexOf(one.statement.id)) && !revocations.isVoid(one))
     for (const { statement } of fresh) this.#revocations.add(hexOf(statement.id))
-    return fresh.filter((one) => !revocations.isVoid(one)).map(({ statement }) => statement)
+    return fresh.map(({ statement }) => statement)
   }
 
   #memberName(membership: Membership, key: Uint8Array): string | undefined {

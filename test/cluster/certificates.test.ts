@@ -150,6 +150,36 @@ test('certificates of a delegate end with its delegation at the latest, and are 
   expect(await refuses(gate, 'invite')).toContain('this machine is not allowed to invite others in "home"')
 })
 
+test('a delegate that has not heard of its narrowing repeats a removal, and is told that its denial is lost', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string) => lab.start({ name, flags: ['--no-open'] })
+  let [founder, gate] = await Promise.all([start('founder'), start('gate')])
+  const delegate = (days: string) =>
+    says(founder, 'network', 'delegate', 'home', 'gate', '--may', 'issue,revoke,policy', '--days', days)
+  await says(founder, 'network', 'create', 'home')
+  await joinWith(gate, await invite(founder, '--label', 'role=admin'))
+  await delegate('90')
+  await until(async () => (await gate.client.get<NetworkDetail>('networks/home')).issues, {
+    what: 'gate may issue',
+    ms: SOON_MS_MAX,
+  })
+  await lab.end(gate)
+  await delegate('30')
+  await lab.end(founder)
+  gate = await lab.restart(gate)
+  await says(gate, 'member', 'label', 'gate', '--remove', 'role')
+  await says(gate, 'deny', 'founder', 'content:fetch', '--yes')
+  founder = await lab.restart(founder)
+  await until(async () => (await gate.status()).warnings.some(({ code }) => code === 'policy.changes-lost'), {
+    what: 'a warning about the denial',
+    ms: SOON_MS_MAX,
+  })
+  await until(async () => (await says(founder, 'audit')).includes('no role'), {
+    what: 'the removal is in force at the founder',
+    ms: SOON_MS_MAX,
+  })
+})
+
 describe('labels', () => {
   let lab: Lab
   let founder: RealAgent
