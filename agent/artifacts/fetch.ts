@@ -36,6 +36,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
+import { checkSize } from './stated-size.ts'
 import { resolveVersion } from './versions.ts'
 
 /** Concurrent fetches. Large blobs compete for bandwidth, while many small ones fit in one round trip. */
@@ -75,6 +76,8 @@ export type FetchArtifactDeps = {
   also?: readonly Digest[]
   /** The type that its record claims. */
   type?: Fetched['type']
+  /** The size that its record claims. With `isLazy`, the caller checks that of a tree. */
+  sizeBytes?: number
   /** The artifact's name, and a callback that labels its blobs. */
   name?: string
   named?: (digest: Digest, what: string) => void
@@ -135,9 +138,11 @@ export async function fetchByRef(
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
   // No record names an earlier version's CID, so its publisher has to be suggested.
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
+  // Anyone can publish a record for a CID, so its size binds only when the user chose the record.
+  const size = cid === undefined && { sizeBytes: body.sizeBytes }
   const fetched = await fetchArtifact(
     body.cid,
-    { ...deps, sources: withPublisher, network, name, type: body.type, also },
+    { ...deps, ...size, sources: withPublisher, network, name, type: body.type, also },
     signal,
   ).catch(fail)
   networks.get(network)?.records.noteUse(entry.peerId)
@@ -194,10 +199,15 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     pinned.add(wanted)
     deps.blobs.pin(wanted, pin)
     const { network } = deps
-    if (await isHere(deps.holdings, wanted))
-      return terms.purpose && deps.downloads?.skip(terms.purpose, network, terms.sizeBytes ?? 0)
-    const sources = deps.sources(cid, network, both)
-    await deps.fetcher.fetch(wanted, { ...terms, network, sources, signal: both, onProgress })
+    const hereBytes = await sizeHere(deps.holdings, wanted)
+    if (hereBytes === undefined) {
+      const sources = deps.sources(cid, network, both)
+      await deps.fetcher.fetch(wanted, { ...terms, network, sources, signal: both, onProgress })
+    } else if (terms.purpose) deps.downloads?.skip(terms.purpose, network, terms.sizeBytes ?? 0)
+    // The fetcher checks only the size of what it transfers.
+    const sizeBytes = hereBytes ?? deps.blobs.sizeOf(wanted) ?? 0
+    checkSize(wanted === digest ? download.name : `a part of ${download.name}`, sizeBytes, terms.sizeBytes)
+    return sizeBytes
   }
   const { name, named } = deps
   const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what)
@@ -221,11 +231,9 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     if (!isManifest || deps.type === 'app') {
       // Named first, so that an unfinished download is listed by name too.
       note(digest, name)
-      await fetch({ digest, purpose: { ...download, isSingle: true } }, deps.onProgress)
-      return {
-        type: isManifest ? 'app' : 'file',
-        parts: [{ digest, sizeBytes: deps.blobs.sizeOf(digest) ?? 0, kind: 'file' }],
-      }
+      const size = deps.sizeBytes !== undefined && { sizeBytes: deps.sizeBytes }
+      const sizeBytes = await fetch({ digest, ...size, purpose: { ...download, isSingle: true } }, deps.onProgress)
+      return { type: isManifest ? 'app' : 'file', parts: [{ digest, sizeBytes, kind: 'file' }] }
     }
     for (const small of [digest, ...(deps.also ?? [])]) {
       await fetch({ digest: small, sizeBytesMax: MANIFEST_BYTES_MAX }, () => undefined)
@@ -241,11 +249,13 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       note(digest, what)
       if (deps.isLazy) return { type: 'folder', parts }
       const entries = await readEntries(deps.holdings, manifest, signal, (pages) => fetchAll(pages, what))
-      const blocks = distinctBlocksOf(entries)
-      await fetchAll(blocks, what, deps.onProgress)
-      return { type: 'folder', parts, tree: { sizeBytes: totalBytesOf(filesOf(entries)), digests: [...pinned] } }
+      const sizeBytes = totalBytesOf(filesOf(entries))
+      checkSize(download.name, sizeBytes, deps.sizeBytes)
+      await fetchAll(distinctBlocksOf(entries), what, deps.onProgress)
+      return { type: 'folder', parts, tree: { sizeBytes, digests: [...pinned] } }
     }
     const parts = partsOf(manifest)
+    checkSize(download.name, totalBytesOf(parts), deps.sizeBytes)
     await fetchAll(parts, name, deps.onProgress)
     if (manifest.type === 'folder') return { type: 'folder', parts }
     return { type: 'nix', root: manifest.paths[manifest.root]?.path ?? '', parts }
@@ -375,9 +385,13 @@ class Progress {
 }
 
 export async function isHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): Promise<boolean> {
+  return (await sizeHere(holder, digest)) !== undefined
+}
+
+async function sizeHere(holder: Pick<BlobHolder, 'open'>, digest: Digest): Promise<number | undefined> {
   const source = await holder.open(digest)
   await source?.close?.()
-  return source !== undefined
+  return source?.sizeBytes
 }
 
 export async function eachBySize<Part extends Listed>(

@@ -23,7 +23,8 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { ArtifactDetail, FetchResult, PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import { Providers } from '../../agent/mesh/peering/providers.ts'
-import { fileCid } from '../../protocols/artifact/artifact.ts'
+import { fileCid, manifestCid } from '../../protocols/artifact/artifact.ts'
+import { encodeTree } from '../../protocols/artifact/tree.ts'
 import { Bundle, RealAgent, run, until } from '../agents.ts'
 import { EvilPeer } from '../evil-peer.ts'
 import { Network } from '../network.ts'
@@ -306,7 +307,7 @@ describe('what a peer wrote', () => {
     expect((await b.json<ArtifactDetail>('show', 'tempting')).description).toBe(description.toWellFormed())
   })
 
-  it('cannot be a name that is a path, or an option', async () => {
+  it('cannot be a name that is a path or an option, or a false size', async () => {
     await using net = await network('b')
     const [b] = net.agents as [RealAgent]
     await using evil = await EvilPeer.start({ bootstrap: await b.address() })
@@ -316,6 +317,21 @@ describe('what a peer wrote', () => {
     await found(b, 'harmless')
     expect((await b.json<SearchResult>('search')).artifacts.map(({ name }) => name)).toEqual(['harmless'])
     for (const ref of ['../escaped', '.hidden']) expect((await b.run('get', ref)).code).toBe(5)
+
+    const blocks = evil.hold(Buffer.alloc(MIB)).repeat(3)
+    const { manifest, pages } = encodeTree([
+      { type: 'directory', path: '', mtimeMs: 0, mode: 0o755 },
+      { type: 'file', path: 'f', mtimeMs: 0, mode: 0o644, sizeBytes: 3 * MIB, blocks },
+    ])
+    for (const bytes of [manifest, ...pages]) evil.hold(bytes)
+    evil.announce('notes', { type: 'folder', cid: manifestCid(manifest), sizeBytes: 100, description: '' })
+    await found(b, 'notes')
+    const to = place()
+    const { stderr } = await b.run('get', 'notes', '--to', to)
+    expect(stderr).toContain(`notes has ${3 * MIB} bytes, but was published as having 100`)
+    expect(existsSync(join(to, 'notes'))).toBe(false)
+    // A false record must not spoil a request by CID.
+    expect((await b.run('get', manifestCid(manifest).toString(), '--to', to)).code).toBe(0)
   })
 })
 

@@ -13,7 +13,7 @@ import type { Changes } from '../../folders/commands/mirror.ts'
 import { Retries, waitForAgent } from '../../folders/commands/retries.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { FetchEvent, FetchedArtifact, FetchResult, History } from '../api.ts'
-import { type Destination, type Kept, type Placed, place } from './place.ts'
+import { checkRoomForAll, type Destination, type Kept, type Placed, place } from './place.ts'
 import { artifactText } from './search.ts'
 
 /** A CID, in any of its usual encodings. */
@@ -119,12 +119,25 @@ async function write(
 ): Promise<Got> {
   if (parts[0]?.kind === 'tree') {
     const { receiveFolder } = await import('../../folders/commands/receiver.ts')
-    const { sizeBytes, changes, ...placed } = await receiveFolder(session, artifact, parts[0], how)
+    const statedBytes = (await isCid(how.ref)) ? undefined : artifact.sizeBytes
+    const { sizeBytes, changes, ...placed } = await receiveFolder(session, artifact, parts[0], { ...how, statedBytes })
     return { artifact: { ...artifact, sizeBytes }, files: [placed], changes }
   }
   const update = how.update ? { earlier: await versionDigests(session, how), onKept: how.onKept } : undefined
   const destination = { name: artifact.name, directory: how.to, update }
-  return { artifact, files: await placeParts(session, parts, destination, how.signal) }
+  const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
+  return { artifact: { ...artifact, sizeBytes }, files: await placeParts(session, parts, destination, how.signal) }
+}
+
+/** CID_PATTERN also matches long names. */
+async function isCid(ref: string): Promise<boolean> {
+  const { CID } = await import('multiformats/cid')
+  try {
+    CID.parse(ref)
+    return true
+  } catch {
+    return false
+  }
 }
 
 async function versionDigests({ client }: Session, { ref, network }: Wanted): Promise<string[]> {
@@ -179,6 +192,7 @@ async function placeParts(
   destination: Destination,
   signal: AbortSignal,
 ): Promise<{ path: string; isNew: boolean }[]> {
+  checkRoomForAll(parts, destination)
   using progress = new Progress(terminal.progressOutput, `Writing ${destination.name}`)
   const totalBytes = parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
   let doneBytes = 0

@@ -3,13 +3,14 @@
  * never written through, and identical ones are left alone. An update replaces only an earlier version, and renames any other file.
  */
 import { createHash, type Hash, randomBytes } from 'node:crypto'
-import { createReadStream, createWriteStream, lstatSync, type Stats } from 'node:fs'
+import { createReadStream, createWriteStream, existsSync, lstatSync, type Stats, statfsSync } from 'node:fs'
 import { link, lstat, mkdir, rename, rm, unlink } from 'node:fs/promises'
 import { basename, dirname, join, parse, resolve } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { pipe } from 'it-pipe'
 import { unpackNar } from '../../../protocols/nar/read.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
+import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
 import type { ArtifactPart } from '../api.ts'
 
@@ -51,6 +52,7 @@ export async function place(
     if (await isIdentical(path, there, part, signal)) return { path, isNew: false }
     const canUpdate = part.kind === 'file' && there.isFile()
     if (!canUpdate || !update) throw taken(path, { canUpdate })
+    checkRoom(part.sizeBytes, { name, directory })
   }
   const parent = dirname(path)
   await mkdir(parent, { recursive: true })
@@ -72,6 +74,30 @@ export async function place(
     throw error
   }
   return { path, isNew: true }
+}
+
+/** Call before placing the first part. `place` checks those that replace a file. @throws {AgentError} `limit` */
+export function checkRoomForAll(parts: readonly ArtifactPart[], destination: Destination): void {
+  const absent = parts.filter((part) => !existsSync(pathOf(part, destination)))
+  checkRoom(
+    absent.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
+    destination,
+  )
+}
+
+function checkRoom(neededBytes: number, { name, directory }: Destination): void {
+  let existing = resolve(directory)
+  while (!existsSync(existing)) existing = dirname(existing)
+  const { bavail, bsize, blocks } = statfsSync(existing)
+  // Some file systems report no size.
+  if (blocks === 0 || neededBytes <= bavail * bsize) return
+  throw new AgentError(
+    'limit',
+    `${name} needs ${showSize(neededBytes)}, but only ${showSize(bavail * bsize)} is free in ${existing}`,
+    {
+      next: 'Free some space, or choose another disk with --to.',
+    },
+  )
 }
 
 export function pathOf(part: ArtifactPart, { name, directory }: Destination): string {

@@ -146,7 +146,7 @@ export class Feed {
   #bulkRunsOf(source: BulkSource): BulkRuns | undefined {
     const { supply, peerId, deadline, onAnswer, onPiece } = this.#init
     const { partial } = supply
-    if (partial.missing * PIECE_BYTES < BULK_BYTES_MIN) return undefined
+    if (partial.missing * PIECE_BYTES < BULK_BYTES_MIN || !partial.isDiskFree) return undefined
     return new BulkRuns({
       source,
       peerId,
@@ -164,7 +164,11 @@ export class Feed {
         this.#usefulMs = performance.now()
         this.#pace.answered()
         this.#pace.arrived(bytes)
-        partial.arrived(index, supply.list, isChecked)
+        try {
+          partial.arrived(index, supply.list, isChecked)
+        } catch (error) {
+          return this.#writes.fail(partial.faultOf(error))
+        }
         supply.wrote(peerId, index)
         onPiece(bytes, true)
         if (!supply.over.aborted) this.#askOverBulk()

@@ -121,6 +121,8 @@ export class FetchJob {
   readonly #started = Promise.withResolvers<PartialBlob | undefined>()
   /** A local failure. */
   #fault: unknown
+  /** There was no room for the size that a source stated. This is the job's failure only if no other source succeeds. */
+  #noRoom: AgentError | undefined
   #isWhole = false
   #isDone = false
   #hasReader = false
@@ -283,7 +285,7 @@ export class FetchJob {
         continue
       }
       const isPaused = this.#isPaused
-      if (!isPaused && !this.#startSources()) throw this.#outcomes.failure()
+      if (!isPaused && !this.#startSources()) throw this.#noRoom ?? this.#outcomes.failure()
       await changed
       // A source that is reconnecting when the pause ends gets its usual time.
       if (isPaused) this.#gaveMs = performance.now()
@@ -355,7 +357,7 @@ export class FetchJob {
 
   get #fetching(): Fetching {
     const { digest, network, repository, isUnrequested } = this
-    return { digest, network, repository, isUnrequested }
+    return { digest, network, repository, isUnrequested, isSizeKnown: this.sizeBytes !== undefined }
   }
 
   get #isLarge(): boolean {
@@ -378,7 +380,8 @@ export class FetchJob {
       if (!(await this.#fetchOverBulk(run.source))) await this.#fetchFrom(run)
     } catch (error) {
       if (signal.aborted) return
-      if (!(error instanceof WireError)) this.#fault ??= error
+      if (error instanceof AgentError && error.code === 'limit' && this.sizeBytes === undefined) this.#noRoom = error
+      else if (!(error instanceof WireError)) this.#fault ??= error
       else if (run.stop.signal.reason !== PAUSED || isLie(error)) this.#note(run, error, pauses)
       else if (run.gaveBytes > 0)
         this.#outcomes.note(run.source.peerId, { reason: PAUSED.message, lied: false, hasGiven: true })

@@ -59,6 +59,7 @@ export class Filling {
    *
    * @returns undefined if the source must wait for the current list to fail.
    * @throws {WireError} if the list is known to be false.
+   * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
   settle(stated: Stated, source: Source): Promise<Supply | undefined> {
     const settled = this.#settling.then(() => this.#settle(stated, source))
@@ -107,9 +108,10 @@ export class Filling {
     if (before && isSameList(before.list, list)) return before
     const isBetter = !isHearsay && (before === undefined || !this.#claims.isVouchedFor(before.list))
     if (!isLastResort && !isBetter) return undefined
-    before?.end()
     if (this.#partial) this.#partial.useList(list)
     else this.#partial = await PartialBlob.open(blobs, fetching, list, signal)
+    // Only now, so that a list that does not fit leaves the current one running.
+    before?.end()
     this.#partial.signed = signed?.bytes
     this.#supply = new Supply(this.#partial, self)
     onSupply(this.#supply)

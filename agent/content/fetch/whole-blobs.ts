@@ -65,13 +65,13 @@ export class WholeBlobs implements AsyncDisposable {
    * Fetches a blob of a few pieces over a bulk connection, opening one if the queued blobs justify it.
    *
    * @returns false if it must be fetched by pieces, which also assigns any blame: it is too large or partly here, there
-   *   is no connection, or the peer failed.
+   *   is no connection, the disk is full, or the peer failed.
    * @throws {AgentError} on a local failure.
    */
   async fetchOverBulk(blob: BulkBlob, signal: AbortSignal): Promise<boolean> {
     const { digest, sizeBytes } = blob
     if (sizeBytes < PIECE_BYTES || sizeBytes > WHOLE_BYTES_MAX) return false
-    if (this.#blobs.index.partial(digest) !== undefined) return false
+    if (this.#blobs.index.partial(digest) !== undefined || !this.#blobs.isDiskFree(sizeBytes)) return false
     const connections = await this.#connectionsFor(blob, signal)
     const [first, ...others] = connections
     if (first === undefined) return false

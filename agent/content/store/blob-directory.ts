@@ -17,8 +17,14 @@ const DIGEST_PATTERN = /^[0-9a-f]{64}$/
 const PARTIAL = 'partial'
 export const INCOMING = 'incoming'
 
-/** What is being fetched, and for which network. */
-export type Fetching = { digest: Digest; network: string; repository?: string; isUnrequested?: boolean }
+/** What is being fetched, and for which network. `isSizeKnown`: the size comes from the caller, and not from a source. */
+export type Fetching = {
+  digest: Digest
+  network: string
+  repository?: string
+  isUnrequested?: boolean
+  isSizeKnown?: boolean
+}
 
 export function blobPath(directory: string, digest: Digest): string {
   return join(directory, digest.slice(0, 2), digest)

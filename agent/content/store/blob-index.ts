@@ -134,7 +134,6 @@ export class BlobIndex {
       allUnsynced: db.prepare('SELECT digest, boot FROM content_unsynced'),
       dropPartial: db.prepare('DELETE FROM content_partials WHERE digest = ?'),
       allPartials: db.prepare('SELECT digest, size_bytes AS sizeBytes, network FROM content_partials'),
-      partialBytes: db.prepare('SELECT coalesce(sum(size_bytes), 0) AS bytes FROM content_partials'),
     }
   }
 
@@ -317,7 +316,7 @@ export class BlobIndex {
     this.#sql.unpinAll.all(reason)
   }
 
-  /** A partial blob. Its size is the full size, which is reserved. */
+  /** A partial blob. Its size is the full size, as its sources state it. */
   partial(digest: Digest): PartialRow | undefined {
     return this.#sql.partial.get(digest) as PartialRow | undefined
   }
@@ -332,10 +331,6 @@ export class BlobIndex {
 
   partials(): PartialRow[] {
     return this.#sql.allPartials.all() as PartialRow[]
-  }
-
-  partialBytes(): number {
-    return (this.#sql.partialBytes.get() as { bytes: number }).bytes
   }
 }
 

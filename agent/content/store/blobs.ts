@@ -9,11 +9,13 @@
  * later (late-sync.ts). Eviction removes the least recently used blobs, starting with those from the open network, except
  * those that are pinned, open or being fetched. The quota counts content bytes, not file system blocks.
  *
+ * Only bytes that have arrived take room or evict anything. A size is just a claim until then, so it is only checked (`checkRoom`).
+ *
  * `networksOf` determines where a blob may be served. Only publishing it in a network or fetching it from one adds that
  * network; a request for a blob that happens to be here never does.
  */
 
-import { mkdirSync, rmSync } from 'node:fs'
+import { mkdirSync, rmSync, statSync } from 'node:fs'
 import { type FileHandle, open, rename, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
@@ -24,6 +26,7 @@ import type { Log } from '../../log.ts'
 import { diskError, freeBytesOf, sizeText, syncPath } from '../../state/disk.ts'
 import type { BlobSource, BlobStore, WriteOptions } from '../content.ts'
 import { cancelled } from '../fetch/outcomes.ts'
+import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import { blobPath, type Fetching, INCOMING, partialPath, recoverBlobs } from './blob-directory.ts'
 import { BlobFile } from './blob-file.ts'
 import type { BlobIndex, BlobRow, Evictable } from './blob-index.ts'
@@ -35,6 +38,8 @@ import type { PieceLists } from './piece-lists.ts'
 const USED_MS_STEP = 10 * 60_000
 /** Left free for the database and other files. */
 const DISK_SPARE_BYTES = 1024 * 1024
+/** The unit of `blocks` in stat(2). */
+const STAT_BLOCK_BYTES = 512
 
 export type BlobsInit = {
   directory: string
@@ -49,6 +54,8 @@ export type BlobsInit = {
 
 /** The blob that room is made for. */
 type Arrival = Pick<WriteOptions, 'isUnrequested'>
+/** What a partial file holds, and the largest size stated for it: pieces under a new list overwrite those of the old one. */
+type PartialRoom = { heldBytes: number; bytesMax: number }
 
 export class Blobs implements BlobStore, AsyncDisposable {
   readonly index: BlobIndex
@@ -61,11 +68,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
   readonly #openCounts = new Map<Digest, number>()
   /** Digests whose partial file a fetch is working on. */
   readonly #fetching = new Set<Digest>()
+  readonly #partials = new Map<Digest, PartialRoom>()
+  /** The sizes of running fetches that later ones must leave room for, so that those are refused at once and not half-way. */
+  readonly #promised = new Map<Digest, number>()
   readonly #late: LateSync
   #quotaBytes: number
   #blobs: number
   #bytes: number
-  #partialBytes: number
+  #partialBytes = 0
   #writingBytes = 0
   #nextIncoming = 0
 
@@ -87,7 +97,12 @@ export class Blobs implements BlobStore, AsyncDisposable {
     const { blobs, bytes } = index.totals()
     this.#blobs = blobs
     this.#bytes = bytes
-    this.#partialBytes = index.partialBytes()
+    for (const one of index.partials()) {
+      const { size, blocks } = statSync(this.partialPathOf(one))
+      const heldBytes = Math.min(size, blocks * STAT_BLOCK_BYTES)
+      this.#partials.set(one.digest, { heldBytes, bytesMax: size })
+      this.#partialBytes += heldBytes
+    }
   }
 
   /** Resolves when recent blobs are synced. */
@@ -185,7 +200,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /**
    * Stores a refetchable blob that `write` puts into a new file and verifies. The file is discarded if `write` fails or
-   * the signal fires first.
+   * the signal fires first. It counts against the quota only once it is complete, so it must be small.
    */
   async takeIn(
     blob: Fetching & { sizeBytes: number },
@@ -193,20 +208,22 @@ export class Blobs implements BlobStore, AsyncDisposable {
     write: (path: string) => Promise<void>,
   ): Promise<void> {
     const { digest, sizeBytes, network } = blob
-    this.takeRoom(sizeBytes, sizeBytes, blob)
+    this.checkRoom(sizeBytes, blob)
+    let takenBytes = 0
     const path = this.#incoming()
     let writing: Promise<void> | undefined
     try {
-      this.makeDiskRoom(sizeBytes, blob)
       writing = write(path)
       await untilAborted(writing, signal, cancelled)
+      this.takeRoom(sizeBytes, sizeBytes, blob)
+      takenBytes = sizeBytes
       await this.adopt(path, { digest, sizeBytes }, { network, isLate: true })
     } catch (cause) {
       // Remove it once writing has stopped, or else at the next start.
       void Promise.allSettled([writing]).then(() => rm(path, { force: true }).catch(() => undefined))
       throw diskError(cause, this.#directory)
     } finally {
-      this.giveRoom(sizeBytes)
+      this.giveRoom(takenBytes)
     }
   }
 
@@ -259,10 +276,9 @@ export class Blobs implements BlobStore, AsyncDisposable {
     // Sync the directory entries of the file and of its parent, which may be new.
     if (!isLate) for (const directory of [dirname(place), this.#directory]) await syncPath(directory)
     const isNew = !this.has(digest)
-    const partialBytes = this.index.partial(digest)?.sizeBytes ?? 0
     this.index.put({ digest, sizeBytes, usedMs: this.#now() }, { ...why, unsyncedBoot: isLate ? BOOT : undefined })
     if (isLate) this.#late.add(digest)
-    this.#partialBytes -= partialBytes
+    this.#forgetPartial(digest)
     if (!isNew) return
     this.#blobs++
     this.#bytes += sizeBytes
@@ -274,56 +290,71 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   /**
-   * Reserves a partial blob's full size until it is adopted, dropped or evicted. Pieces fetched for another network are
+   * Records a partial blob whose size would fit, until it is adopted, dropped or evicted. Pieces fetched for another network are
    * discarded: a peer can advertise a list without having the pieces, so a blob mixed from two networks could be served
    * in neither. The file name includes the network too, because after a power cut the row may be older than the file.
    * Pieces fetched for another image repository are discarded too, since different grants cover them.
+   *
+   * @throws {AgentError} as checkRoom
    */
   keepPartial(fetching: Fetching, sizeBytes: number): void {
     const { digest, network, repository = '' } = fetching
+    this.checkRoom(sizeBytes, fetching)
     const before = this.index.partial(digest)
     if (before !== undefined && (before.network !== network || before.repository !== repository))
       this.dropPartial(before)
-    const heldBytes = this.index.partial(digest)?.sizeBytes ?? 0
-    this.makeRoom(sizeBytes - heldBytes, sizeBytes, fetching)
-    this.makeDiskRoom(sizeBytes - heldBytes, fetching)
     this.index.putPartial({ digest, sizeBytes, network, repository }, this.#now())
-    this.#partialBytes += sizeBytes - heldBytes
+    const { heldBytes = 0, bytesMax = 0 } = this.#partials.get(digest) ?? {}
+    this.#partials.set(digest, { heldBytes, bytesMax: Math.max(bytesMax, sizeBytes) })
+    // Neither a stranger nor a mere source gets a promise.
+    if (fetching.isSizeKnown && network !== OPEN_NETWORK_ID) this.#promised.set(digest, sizeBytes)
+  }
+
+  /** Takes room for a piece that has arrived. @throws {AgentError} `limit` if there is none. */
+  growPartial(fetching: Fetching, bytes: number): void {
+    const room = this.#partials.get(fetching.digest)
+    if (room === undefined) return
+    const moreBytes = Math.min(bytes, room.bytesMax - room.heldBytes)
+    this.#makeRoom(moreBytes, room.bytesMax, fetching)
+    room.heldBytes += moreBytes
+    this.#partialBytes += moreBytes
   }
 
   /** The fetch is over, for now or for good. */
   endPartial(digest: Digest): void {
     this.#fetching.delete(digest)
+    this.#promised.delete(digest)
   }
 
   dropPartial({ digest, network }: Fetching): void {
-    this.#partialBytes -= this.index.partial(digest)?.sizeBytes ?? 0
+    this.#forgetPartial(digest)
     this.index.dropPartial(digest)
     rmSync(this.partialPathOf({ digest, network }), { force: true })
   }
 
   /**
-   * Evicts until `bytes` more fit the quota.
+   * Checks that eviction could make room for a blob, but evicts nothing. Checking before the fetch lets the caller fall back to
+   * pass-through.
    *
-   * @throws {AgentError} `limit` when they cannot be made to fit; nothing was evicted then.
+   * @throws {AgentError} `limit` if it cannot fit the quota or the disk.
    */
-  makeRoom(bytes: number, blobBytes: number, arrival: Arrival = {}): void {
-    if (blobBytes > BLOB_BYTES_MAX)
-      throw new AgentError('limit', `a blob cannot be larger than ${sizeText(BLOB_BYTES_MAX)}`)
-    const excess = this.excessBytes + bytes
-    if (excess <= 0 || bytes <= 0) return
-    const leaving = this.#toFree(excess, arrival)
-    if (leaving === undefined) throw this.#noRoom(blobBytes)
-    for (const one of leaving) this.evict(one)
+  checkRoom(sizeBytes: number, blob: Arrival & { digest: Digest }): void {
+    const missingBytes = this.#missingBytes(blob.digest, sizeBytes)
+    if (missingBytes === 0) return
+    let promisedBytes = 0
+    for (const [digest, bytes] of this.#promised)
+      if (digest !== blob.digest) promisedBytes += this.#missingBytes(digest, bytes)
+    this.#toFitQuota(missingBytes + promisedBytes, sizeBytes, blob)
+    this.#toFitDisk(missingBytes, blob)
   }
 
   /**
-   * Reserves quota for incoming bytes, until `giveRoom`.
+   * Evicts for bytes that have arrived, and counts them against the quota until `giveRoom`.
    *
-   * @throws {AgentError} `limit` as makeRoom
+   * @throws {AgentError} `limit` when they cannot be made to fit; nothing was evicted then.
    */
   takeRoom(bytes: number, blobBytes: number, arrival: Arrival = {}): void {
-    this.makeRoom(bytes, blobBytes, arrival)
+    this.#makeRoom(bytes, blobBytes, arrival)
     this.#writingBytes += bytes
   }
 
@@ -332,14 +363,14 @@ export class Blobs implements BlobStore, AsyncDisposable {
     this.#writingBytes -= bytes
   }
 
-  /** Other programs can fill the disk regardless of the quota. Checking before the fetch lets the caller fall back to pass-through. */
+  /** Other programs can fill the disk regardless of the quota. */
   makeDiskRoom(bytes: number, arrival: Arrival = {}): void {
-    const freeBytes = bytes > 0 ? this.#freeBytes() : undefined
-    if (freeBytes === undefined || freeBytes >= bytes + DISK_SPARE_BYTES) return
-    const leaving = this.#toFree(bytes + DISK_SPARE_BYTES - freeBytes, arrival)
-    if (leaving === undefined)
-      throw diskError(Object.assign(new Error('no space'), { code: 'ENOSPC' }), this.#directory)
-    for (const one of leaving) this.evict(one)
+    for (const one of this.#toFitDisk(bytes, arrival)) this.evict(one)
+  }
+
+  /** Whether the disk takes this much without eviction. Bulk connections need that, since they write before room is made. */
+  isDiskFree(bytes: number): boolean {
+    return this.#diskExcessBytes(bytes) <= 0
   }
 
   /** Bytes over the quota; negative if there is room. */
@@ -349,7 +380,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** Eviction candidates, least recently used first. Do not evict while iterating. */
   *evictable(): Iterable<Evictable> {
-    for (const one of this.index.evictable()) if (this.#isEvictable(one)) yield one
+    for (const one of this.index.evictable()) if (this.#isEvictable(one)) yield this.#asHeld(one)
   }
 
   /** Returns false if the blob is gone or no longer evictable. */
@@ -363,6 +394,45 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return true
   }
 
+  #makeRoom(bytes: number, blobBytes: number, arrival: Arrival): void {
+    for (const one of this.#toFitQuota(bytes, blobBytes, arrival)) this.evict(one)
+  }
+
+  /** What has to go for `bytes` more to fit the quota. */
+  #toFitQuota(bytes: number, blobBytes: number, arrival: Arrival): Evictable[] {
+    if (blobBytes > BLOB_BYTES_MAX)
+      throw new AgentError('limit', `a blob cannot be larger than ${sizeText(BLOB_BYTES_MAX)}`)
+    const leaving = bytes > 0 ? this.#toFree(this.excessBytes + bytes, arrival) : []
+    if (leaving === undefined) throw this.#noRoom(blobBytes)
+    return leaving
+  }
+
+  #toFitDisk(bytes: number, arrival: Arrival): Evictable[] {
+    const leaving = bytes > 0 ? this.#toFree(this.#diskExcessBytes(bytes), arrival) : []
+    if (leaving === undefined)
+      throw diskError(Object.assign(new Error('no space'), { code: 'ENOSPC' }), this.#directory)
+    return leaving
+  }
+
+  #diskExcessBytes(bytes: number): number {
+    return bytes + DISK_SPARE_BYTES - (this.#freeBytes() ?? Number.POSITIVE_INFINITY)
+  }
+
+  #missingBytes(digest: Digest, sizeBytes: number): number {
+    return Math.max(0, sizeBytes - (this.#partials.get(digest)?.heldBytes ?? 0))
+  }
+
+  /** Evicting a partial blob frees what it holds, not its stated size. */
+  #asHeld(one: Evictable): Evictable {
+    return one.partialOf === undefined ? one : { ...one, sizeBytes: this.#partials.get(one.digest)?.heldBytes ?? 0 }
+  }
+
+  #forgetPartial(digest: Digest): void {
+    this.#partialBytes -= this.#partials.get(digest)?.heldBytes ?? 0
+    this.#partials.delete(digest)
+    this.#promised.delete(digest)
+  }
+
   #incoming(): string {
     return join(this.#directory, INCOMING, `${process.pid}-${this.#nextIncoming++}`)
   }
@@ -374,6 +444,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** The least recently used blobs that add up to `bytes`, those from the open network first; undefined if there are too few. */
   #toFree(bytes: number, { isUnrequested }: Arrival): Evictable[] | undefined {
+    if (bytes <= 0) return []
     const leaving = new Map<string, Evictable>()
     let missing = bytes
     for (const candidates of [this.index.evictableFromOpen(), isUnrequested ? [] : this.index.evictable()]) {
@@ -381,7 +452,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
         const key = `${one.digest} ${one.partialOf}`
         if (leaving.has(key) || !this.#isEvictable(one)) continue
         leaving.set(key, one)
-        missing -= one.sizeBytes
+        missing -= this.#asHeld(one).sizeBytes
         if (missing <= 0) return [...leaving.values()]
       }
     }

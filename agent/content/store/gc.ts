@@ -24,7 +24,7 @@ export type GcOptions = {
   onFree?: (digest: Digest) => void
   now?: number
 }
-/** For a partial blob, the size is the full size that was reserved. */
+/** For a partial blob, the size is what has arrived. */
 export type Freed = { digest: Digest; sizeBytes: number; isPartial: boolean }
 
 type Store = Pick<Blobs, 'evictable' | 'evict' | 'networksOf' | 'excessBytes'>

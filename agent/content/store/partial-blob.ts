@@ -24,6 +24,8 @@ import { type Hasher, WholeHash } from './whole-hash.ts'
 const SAVE_MS = 5_000
 /** Large blobs sync sooner, so that writing overlaps the download and the final sync is short. */
 const SAVE_BYTES = 64 * 1024 * 1024
+/** The most disk space cleared for pieces that are still being written. Never more than has arrived. */
+const DISK_AHEAD_BYTES_MAX = 16 * 1024 * 1024
 /** States of a stored piece: verified against the list, or left to the final digest check. */
 const CHECKED = 1
 const UNCHECKED = 2
@@ -35,6 +37,7 @@ export class PartialBlob implements PartSource {
   readonly network: string
   readonly repository: string
   readonly isUnrequested: boolean
+  readonly isSizeKnown: boolean
   /** The signed form of the current list, relayed with it. */
   signed: Uint8Array | undefined
   readonly #blobs: Blobs
@@ -58,7 +61,7 @@ export class PartialBlob implements PartSource {
   #savedBytes = 0
   #missing: number
 
-  /** Reserves space, opens or creates the file, and checks what an earlier run left in it. */
+  /** Checks for room, opens or creates the file, and checks what an earlier run left in it. */
   static async open(blobs: Blobs, fetching: Fetching, list: PieceList, signal: AbortSignal): Promise<PartialBlob> {
     blobs.beginPartial(fetching.digest)
     let file: FileHandle | undefined
@@ -76,11 +79,12 @@ export class PartialBlob implements PartSource {
   }
 
   private constructor(blobs: Blobs, fetching: Fetching, list: PieceList, file: FileHandle) {
-    const { digest, network, repository = '', isUnrequested = false } = fetching
+    const { digest, network, repository = '', isUnrequested = false, isSizeKnown = false } = fetching
     this.digest = digest
     this.network = network
     this.repository = repository
     this.isUnrequested = isUnrequested
+    this.isSizeKnown = isSizeKnown
     this.#blobs = blobs
     this.#list = list
     this.#file = file
@@ -157,6 +161,7 @@ export class PartialBlob implements PartSource {
   async write(index: number, bytes: Uint8Array): Promise<Uint8Array | undefined> {
     const list = this.#list
     if (this.has(index)) return bytes
+    this.#takeRoom(bytes.byteLength)
     const isInTurn = this.#whole.take(index, bytes)
     try {
       for (let at = 0; at < bytes.byteLength; ) {
@@ -173,6 +178,11 @@ export class PartialBlob implements PartSource {
     return free
   }
 
+  /** Whether callers may write pieces directly, which they do before room is made. */
+  get isDiskFree(): boolean {
+    return this.#blobs.isDiskFree(this.#list.sizeBytes - this.#doneBytes)
+  }
+
   /** For callers that write pieces directly and then call `arrived`. Valid during the fetch. */
   get fd(): number {
     return this.#file.fd
@@ -183,8 +193,9 @@ export class PartialBlob implements PartSource {
     this.#whole.useThread(make)
   }
 
-  /** Records that a piece of `list` was written to the file. */
+  /** Records that a piece of `list` was written to the file. @throws {AgentError} `limit` if there is no room for it. */
   arrived(index: number, list: PieceList, isChecked: boolean): void {
+    if (!this.has(index)) this.#takeRoom(pieceBytes(list.sizeBytes, index))
     if (this.#isOfUse(index, list)) this.#take(index, isChecked ? CHECKED : UNCHECKED)
   }
 
@@ -210,8 +221,9 @@ export class PartialBlob implements PartSource {
     return bytes
   }
 
-  /** Switches to another list, keeping the pieces common to both. */
+  /** Switches to another list, keeping the pieces common to both. @throws {AgentError} `limit`, and changes nothing, if it cannot fit. */
   useList(list: PieceList): void {
+    this.#blobs.keepPartial(this, list.sizeBytes)
     const before = this.#list
     const had = this.#have
     if (list.sizeBytes !== before.sizeBytes) this.#generation++
@@ -230,7 +242,6 @@ export class PartialBlob implements PartSource {
       else this.#generation++
     }
     this.#whole.restart()
-    this.#blobs.keepPartial(this, list.sizeBytes)
   }
 
   /**
@@ -311,6 +322,12 @@ export class PartialBlob implements PartSource {
   /** Whether a piece verified against `list` is also valid under the current list. */
   #isOfUse(index: number, list: PieceList): boolean {
     return list === this.#list || isSame(index, list, this.#list)
+  }
+
+  #takeRoom(bytes: number): void {
+    const missingBytes = this.#list.sizeBytes - this.#doneBytes
+    this.#blobs.makeDiskRoom(Math.min(missingBytes, this.#doneBytes + bytes, DISK_AHEAD_BYTES_MAX), this)
+    this.#blobs.growPartial(this, bytes)
   }
 
   /** A piece is in the file. */

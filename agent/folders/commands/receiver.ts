@@ -17,6 +17,7 @@ import { WireError } from '../../../protocols/error.ts'
 import type { Client } from '../../api/client.ts'
 import type { ArtifactPart, FetchedArtifact } from '../../artifacts/api.ts'
 import { type Kept, type Placed, pathOf, taken } from '../../artifacts/commands/place.ts'
+import { checkSize } from '../../artifacts/stated-size.ts'
 import type { Session } from '../../cli/command-line.ts'
 import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
@@ -32,6 +33,8 @@ import { Receipts } from './receipts.ts'
 const BATCHES_AT_ONCE = 3
 
 type Receiving = {
+  /** The size in the record that the user chose, if any. */
+  statedBytes: number | undefined
   to: string
   update: boolean
   /** Whether the user gave the publisher's peer id. A name can pass to another machine. */
@@ -45,11 +48,13 @@ export async function receiveFolder(
   session: Session,
   artifact: FetchedArtifact,
   manifest: ArtifactPart,
-  { to, update, namesKey, onKept, signal }: Receiving,
+  { statedBytes, to, update, namesKey, onKept, signal }: Receiving,
 ): Promise<Placed & { sizeBytes: number; changes?: Changes }> {
   const path = pathOf(manifest, { name: artifact.name, directory: to })
   const read: ReadBlobs = (blobs) => readBlobs(session, artifact, blobs, signal, randomUUID())
   const entries = await readEntries(artifact, manifest, (blobs) => readBlobs(session, artifact, blobs, signal))
+  const sizeBytes = totalBytesOf(filesOf(entries))
+  checkSize(artifact.name, sizeBytes, statedBytes)
   if (update) new Mounts(path).update()
   mkdirSync(dirname(path), { recursive: true })
   const folder = join(realpathSync(dirname(path)), basename(path))
@@ -75,7 +80,6 @@ export async function receiveFolder(
       },
     )
   }
-  const sizeBytes = totalBytesOf(filesOf(entries))
 
   const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
   if (!existing) await removeLeftovers(dirname(folder), prefix)

@@ -61,7 +61,7 @@ export type ArrivalScope = Pick<Streams, 'openStream' | 'handle' | 'unhandle'>
 
 export type ArrivalsInit = {
   self: string
-  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'makeRoom' | 'makeDiskRoom'>
+  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'checkRoom' | 'makeDiskRoom'>
   holdings: Pick<BlobHolder, 'open' | 'networksOf'>
   shared: {
     claim(digest: Digest, sizeBytes: number, network: string, signal: AbortSignal): Promise<Claim>
@@ -178,17 +178,23 @@ export class Arrivals implements AsyncDisposable {
     using claim = isAlone ? undefined : await shared.claim(digest, wanted.sizeBytes, network, arrival.signal)
     if (claim?.isHere) return claim.peerId
     // Check for space before reading anything, so that callers can still fall back to streaming without storing.
-    blobs.makeRoom(wanted.sizeBytes, wanted.sizeBytes)
-    blobs.makeDiskRoom(wanted.sizeBytes)
+    blobs.checkRoom(wanted.sizeBytes, { digest })
     try {
       const options = { ...(network !== undefined && { network }), onFile: (path: string) => arrival.opens(path) }
-      await blobs.write(digest, this.#bytes(arrival, wanted, claim), arrival.signal, options)
+      await blobs.write(digest, this.#withDiskRoom(this.#bytes(arrival, wanted, claim)), arrival.signal, options)
       log.info({ digest, sizeBytes: wanted.sizeBytes, following: arrival.isFollowing }, 'image.blob_fetched')
     } catch (error) {
       if (error instanceof AgentError && error.code === 'corrupt') this.#noteSpoilt(digest)
       throw error
     }
     return undefined
+  }
+
+  async *#withDiskRoom(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
+    for await (const chunk of chunks) {
+      this.#init.blobs.makeDiskRoom(chunk.byteLength)
+      yield chunk
+    }
   }
 
   /** Streams the whole blob. Each source resumes where the previous one failed. */

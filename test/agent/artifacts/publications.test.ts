@@ -22,6 +22,7 @@ import { AgentError } from '../../../agent/error.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { type Database, openDatabase } from '../../../agent/state/database.ts'
 import { encodeManifest, fileCid, manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { encodeTree } from '../../../protocols/artifact/tree.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { OPEN_NETWORK } from '../../../protocols/records/record.ts'
 
@@ -247,7 +248,11 @@ describe('bringing an artifact', () => {
       },
     }
   }
-  const fetchFrom = async (cid: CID, remote: Map<string, Uint8Array>, claim: { type?: 'folder' } = {}) => {
+  const fetchFrom = async (
+    cid: CID,
+    remote: Map<string, Uint8Array>,
+    claim: { type?: 'folder'; sizeBytes?: number } = {},
+  ) => {
     const { blobs } = start()
     const fetched: string[] = []
     const progress: [number, number][] = []
@@ -317,6 +322,24 @@ describe('bringing an artifact', () => {
     expect((await fetchFrom(manifestCid(manifest), remote, { type: 'folder' })).result).toMatchObject({
       code: 'corrupt',
     })
+  })
+
+  it('refuses a file, a NAR or a tree whose size is not the stated one, even if it is here', async () => {
+    const bytes = randomBytes(50)
+    const narOf = (sizeBytes: number) =>
+      encodeManifest({ v: 1, type: 'folder', nar: Buffer.from(sha256(bytes), 'hex'), sizeBytes })
+    const tree = encodeTree([
+      { type: 'directory', path: '', mtimeMs: 0, mode: 0o755 },
+      { type: 'file', path: 'f', mtimeMs: 0, mode: 0o644, sizeBytes: 50, blocks: sha256(bytes) },
+    ])
+    const remote = new Map([bytes, narOf(50), narOf(5), tree.manifest, ...tree.pages].map((one) => [sha256(one), one]))
+    const honest = [fileCid(sha256(bytes)), ...[narOf(50), tree.manifest].map((one) => manifestCid(one))]
+    for (const cid of honest) expect((await fetchFrom(cid, remote, { sizeBytes: 50 })).result).toHaveProperty('parts')
+    for (const cid of [...honest, manifestCid(narOf(5))])
+      expect((await fetchFrom(cid, remote, { sizeBytes: 5 })).result).toMatchObject({
+        code: 'corrupt',
+        message: expect.stringContaining('has 50 bytes, but was published as having 5'),
+      })
   })
 
   it('lets its pins go when a part is missing, and says which', async () => {

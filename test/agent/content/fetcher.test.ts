@@ -433,9 +433,9 @@ describe('limits', () => {
       honestUntil(1, liar(BLOB), async () => ({ error: 'absent' })),
     )
     await expect(node.fetcher.fetch(DIGEST, from(breaking.peerId))).rejects.toMatchObject({ code: 'not-found' })
-    expect(node.store.index.partialBytes()).toBe(BLOB.byteLength)
-    await node.store.blobs.write(undefined, [pattern(PIECE_BYTES)], never)
-    expect(node.store.index.partialBytes()).toBe(0)
+    expect(node.store.index.partials()).toHaveLength(1)
+    await node.store.blobs.write(undefined, [pattern(BLOB.byteLength, 1)], never)
+    expect(node.store.index.partials()).toEqual([])
     expect(readdirSync(join(node.store.directory, 'blobs', 'partial'))).toEqual([])
   })
 

@@ -149,6 +149,8 @@ describe('a disk that others have filled', () => {
     await blobs.write(undefined, [pattern(5_000, 1)], never)
     freeBytes = 2 ** 20 - 1_000
     blobs.keepPartial(fetching, 1_000)
+    expect(blobs.stats.blobs).toBe(1)
+    blobs.makeDiskRoom(1_000)
     expect(blobs.stats.blobs).toBe(0)
   })
 })

@@ -318,7 +318,7 @@ describe('what was half fetched for a network', () => {
     expect(after.blobs.networksOf(DIGEST)).toEqual(new Set([network]))
     expect(Buffer.compare((await after.contents(DIGEST)) ?? Buffer.of(), BLOB)).toBe(0)
     expect(readdirSync(join(after.directory, 'blobs', 'partial'))).toEqual([])
-    expect(after.index.partialBytes()).toBe(0)
+    expect(after.index.partials()).toEqual([])
   })
 
   test('is resumed only for the image repository that it was fetched for', async () => {
@@ -379,7 +379,7 @@ describe('leaving a network', () => {
       true,
     ])
     expect(store.blobs.stats).toMatchObject({ blobs: 3, bytes: 3_000 })
-    expect(store.index.partialBytes()).toBe(0)
+    expect(store.index.partials()).toEqual([])
     expect(store.index.networks()).toEqual(new Set([N2]))
     expect(readdirSync(join(store.directory, 'blobs', 'partial'))).toEqual([])
     using after = store.reopened()

@@ -1,11 +1,13 @@
 /** Whatever strangers do with what this node asks of them, it can still fetch and keep the content of closed networks. */
-import { expect, onTestFinished, test } from 'vitest'
+import { describe, expect, onTestFinished, test } from 'vitest'
+import type { FetchOptions } from '../../../agent/content/content.ts'
 import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { soon } from '../../waiting.ts'
-import { serveRaw } from './hostile.ts'
+import { until as honestUntil, liar, serve, serveRaw } from './hostile.ts'
 import { ContentNode, digestOf, type NodeOptions, never, Peer, Store, until } from './peers.ts'
 
 const HOME = '11'.repeat(32)
@@ -85,6 +87,71 @@ test.each([
   expect(here.store.blobs.has(DIGEST)).toBe(true)
   await here.fetcher.fetch(digest, options)
   expect(here.store.blobs.has(DIGEST)).toBe(false)
+})
+
+describe('a size that a peer only states', () => {
+  const QUOTA_BYTES = 40 * PIECE_BYTES
+  const SMALL = pattern(100, 2)
+  const WANTED = digestOf(SMALL).digest
+  const absent: PieceHolder['get'] = async () => ({ error: 'absent' })
+  const hanging: PieceHolder['get'] = () => new Promise(() => undefined)
+
+  /** States `sizeBytes` for every blob, and answers `gets` requests for pieces before it does `next`. */
+  async function stating(sizeBytes: number, next: PieceHolder['get'], gets = 0): Promise<Peer> {
+    const peer = await Peer.start(known)
+    onTestFinished(() => peer[Symbol.asyncDispose]())
+    await serve(peer, honestUntil(gets, liar(pattern(sizeBytes, 3)), next))
+    return peer
+  }
+
+  test.each([QUOTA_BYTES, QUOTA_BYTES + 1])('evicts nothing and spoils no fetch: %i bytes', async (sizeBytes) => {
+    const [here, honest] = await Promise.all([node({ quotaBytes: QUOTA_BYTES }), node()])
+    await here.store.blobs.write(DIGEST, [BLOB], never, { network: HOME })
+    await honest.store.publish(SMALL)
+    const sources = [(await stating(sizeBytes, absent)).peerId, honest.peerId]
+    await here.fetcher.fetch(WANTED, { network: OPEN_NETWORK_ID, sources, signal: soon() })
+    expect(here.store.blobs.stats.bytes).toBe(BLOB.byteLength + SMALL.byteLength)
+  })
+
+  test.each([HOME, OPEN_NETWORK_ID])('by a stranger keeps no room from a fetch in %s', async (network) => {
+    const [here, honest] = await Promise.all([node({ quotaBytes: QUOTA_BYTES, ...PATIENT }), node()])
+    const stranger = await stating(QUOTA_BYTES, hanging)
+    await using _waiting = await opened(here, { ...fromStranger(stranger), sizeBytes: QUOTA_BYTES })
+    await honest.store.publish(BLOB, network)
+    await here.fetcher.fetch(DIGEST, { network, sources: [honest.peerId], signal: soon() })
+    expect(here.store.blobs.has(DIGEST)).toBe(true)
+  })
+
+  test('counts only as far as pieces have arrived, also after a restart', async () => {
+    const here = await node({ quotaBytes: QUOTA_BYTES, limits: { comebackMs: 0 } })
+    await here.store.blobs.write(DIGEST, [BLOB], never, { network: HOME })
+    const stranger = await stating(QUOTA_BYTES, absent, 1)
+    await expect(here.fetcher.fetch(WANTED, fromStranger(stranger))).rejects.toMatchObject({ code: 'not-found' })
+    const { fetchedBytes } = here.fetcher
+    expect(fetchedBytes).toBeGreaterThan(0)
+    expect(here.store.blobs.excessBytes).toBe(BLOB.byteLength + fetchedBytes - QUOTA_BYTES)
+    using after = here.store.reopened({ quotaBytes: QUOTA_BYTES })
+    expect(after.blobs.excessBytes).toBeGreaterThan(BLOB.byteLength - QUOTA_BYTES)
+    expect(after.blobs.excessBytes).toBeLessThan(0)
+  })
+
+  test('in a closed network evicts nothing, but a fetch that would not fit beside it is refused at once', async () => {
+    using store = new Store({ quotaBytes: QUOTA_BYTES })
+    const { blobs } = store
+    await blobs.write(DIGEST, [BLOB], never, { network: HOME })
+    blobs.beginPartial(WANTED)
+    blobs.keepPartial({ digest: WANTED, network: HOME, isSizeKnown: true }, QUOTA_BYTES)
+    expect(blobs.has(DIGEST)).toBe(true)
+    expect(() => blobs.checkRoom(1, { digest: decoy(1) })).toThrow(/no room/)
+    blobs.endPartial(WANTED)
+    blobs.checkRoom(1, { digest: decoy(1) })
+  })
+
+  /** Resolves once the source's list is in use. */
+  async function opened({ fetcher }: ContentNode, options: FetchOptions): Promise<AsyncDisposable> {
+    const source = await fetcher.open(WANTED, options)
+    return { [Symbol.asyncDispose]: async () => await source.close?.() }
+  }
 })
 
 test.each([1, 1_000])(

@@ -247,6 +247,26 @@ describe('a blob of a few pieces', () => {
     expect(getter.faults).toEqual([])
   })
 
+  test('evicts only once it has arrived', async () => {
+    const [asked, goOn] = [Promise.withResolvers<void>(), Promise.withResolvers<void>()]
+    const slow: PieceHolder['get'] = async (...request) => {
+      if (Buffer.from(request[0]).toString('hex') === DIGEST) {
+        asked.resolve()
+        await goOn.promise
+      }
+      return await both(BLOB).get(...request)
+    }
+    const peer = await bulkPeer(known, both(BLOB), { ...both(BLOB), get: slow })
+    onTestFinished(() => peer[Symbol.asyncDispose]())
+    const { fetcher, store } = await withBulk(peer, { quotaBytes: LARGE.byteLength })
+    const fetching = fetcher.fetch(DIGEST, from(peer))
+    await asked.promise
+    expect(store.blobs.has(LARGE_DIGEST)).toBe(true)
+    goOn.resolve()
+    await fetching
+    expect(store.blobs.stats.bytes).toBe(BLOB.byteLength)
+  })
+
   test('that does not fit the quota is not asked for', async () => {
     const source = await seed()
     const getter = await withBulk(source, { quotaBytes: LARGE.byteLength + PIECE_BYTES })

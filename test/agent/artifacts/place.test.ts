@@ -1,0 +1,31 @@
+/** `agent get` does not start to write what cannot fit. */
+import { readFileSync, statfsSync, writeFileSync } from 'node:fs'
+import { mkdtempDisposable } from 'node:fs/promises'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { expect, test } from 'vitest'
+import { checkRoomForAll, place } from '../../../agent/artifacts/commands/place.ts'
+import { soon } from '../../waiting.ts'
+
+const digest = '0'.repeat(64)
+
+test('store paths that fit only one by one are refused together', () => {
+  const { bavail, bsize } = statfsSync(tmpdir())
+  const parts = [...'abcd'].map((letter) => {
+    const path = `/nix/store/${letter.repeat(32)}-p`
+    return { digest, kind: 'nar' as const, path, sizeBytes: (bavail * bsize) / 2 }
+  })
+  const destination = { name: 'app', directory: join(tmpdir(), 'not', 'made', 'yet') }
+  checkRoomForAll(parts.slice(0, 1), destination)
+  expect(() => checkRoomForAll(parts, destination)).toThrow(/app needs .* is free/)
+})
+
+test('an update that cannot fit is not read, and the old file stays', async () => {
+  await using directory = await mkdtempDisposable(join(tmpdir(), 'undernet-place-'))
+  const path = join(directory.path, 'notes')
+  writeFileSync(path, 'old')
+  const destination = { name: 'notes', directory: directory.path, update: { earlier: [], onKept: () => undefined } }
+  const placing = place({ digest, kind: 'file', sizeBytes: 2 ** 52 }, destination, () => expect.unreachable(), soon())
+  await expect(placing).rejects.toMatchObject({ code: 'limit' })
+  expect(readFileSync(path, 'utf8')).toBe('old')
+})
