@@ -11,7 +11,7 @@ const digest = '0'.repeat(64)
 
 test('store paths that fit only one by one are refused together', () => {
   const { bavail, bsize } = statfsSync(tmpdir())
-  const parts = [...'abcd'].map((letter) => {
+  const parts = ['a', 'b', 'c', 'd'].map((letter) => {
     const path = `/nix/store/${letter.repeat(32)}-p`
     return { digest, kind: 'nar' as const, path, sizeBytes: (bavail * bsize) / 2 }
   })
