@@ -258,10 +258,14 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     const namesake = await net.lab.start({ name: 'phone', namespace: phone, flags: ['--no-open'] })
     expect((await joinWith(namesake, await invite(net.agents.gate))).member.name).toMatch(/^phone-/)
     const { peerId } = await namesake.status()
-    await net.agents.gate.client.post(`members/${peerId}/name`, { name: 'phone' })
+    await expect(net.agents.gate.client.post(`members/${peerId}/name`, { name: 'phone' })).rejects.toThrow('VPN guest')
+    const named = await net.lab.start({ name: 'named', namespace: phone, flags: ['--no-open'] })
+    await joinWith(named, await invite(net.agents.gate, '--name', 'phone'))
     await expect.poll(() => on('gate', 'status')).toContain('has the name of the guest phone')
-    await net.agents.gate.client.post(`members/${peerId}/revoke`, {})
-    await namesake.end()
+    for (const agent of [namesake, named]) {
+      await net.agents.gate.client.post(`members/${(await agent.status()).peerId}/revoke`, {})
+      await agent.end()
+    }
     const gate = await net.addressOf('gate')
     await net.serve('gate', 'gate', 443, 22)
     await reaches(phone, gate.address)
