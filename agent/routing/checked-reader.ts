@@ -1,6 +1,7 @@
 /**
  * Applies web-pages.ts to a connection. A request's head is held back until it is complete, since some servers act on part of one. Other protocols
- * pass without delay, including those in which the server speaks first.
+ * pass without delay, including those in which the server speaks first. A response waits for its request, or a service could answer for a name that is
+ * about to be refused, and get that name's cookies.
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
@@ -20,6 +21,11 @@ import {
 const HEAD_BYTES_MAX = 64 * 1024
 /** Time for a refused client to finish sending, or it might not read the response. */
 const PARTING_MS_MAX = 5_000
+/** What browsers take for a response: they skip a few bytes of junk. SHOUTcast says ICY. */
+const RESPONSE_START = /^.{0,4}HTTP|HTTP\/|^ICY/is
+const RESPONSE_START_BYTES = 16
+/** Here they take anything for one, as HTTP/0.9. */
+const HTTP_PORT = 80
 
 /** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
 export function readChecked(socket: Socket, site: Site) {
@@ -28,13 +34,16 @@ export function readChecked(socket: Socket, site: Site) {
     const heads = new RequestHeads()
     let held: Buffer[] = []
     let heldBytes = 0
+    const early = holdEarlyResponse(tunnel, socket, site.forward?.port === HTTP_PORT)
     const end = () => {
+      early.release()
       for (const chunk of held) tunnel.write(chunk)
       tunnel.end()
     }
     const refuse = ({ status, phrase, headers, body }: Answer) => {
       if (status >= 400) site.onRefused(body.trim())
       socket.off('data', look).off('end', end)
+      early.drop()
       tunnel.unpipe(socket)
       const fields = Object.entries(headers).flatMap(([name, all]) => [all].flat().map((one) => `${name}: ${one}\r\n`))
       socket.end(`HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
@@ -52,6 +61,7 @@ export function readChecked(socket: Socket, site: Site) {
         if (isProgram) break
         const refusal = hostRefusal(head, site) ?? pageRefusal(head, site)
         if (refusal !== undefined) return refuse(refusal)
+        early.release()
         // A page can follow a link with a form, on the same connection. A reverse proxy's visitors are the app's own concern.
         isProgram = !isFromBrowser(head) || isAllowed(head.headers.host ?? '', site)
         if (isProgram) break
@@ -67,6 +77,7 @@ export function readChecked(socket: Socket, site: Site) {
       held = []
       heldBytes = 0
       if (isProgram || heads.isOver) {
+        early.release()
         socket.off('data', look).off('end', end)
         socket.pipe(tunnel)
       } else if (isFull) {
@@ -76,4 +87,28 @@ export function readChecked(socket: Socket, site: Site) {
     }
     socket.on('data', look).once('end', end).resume()
   }
+}
+
+/** Takes over the pipe from the service until `release` or `drop`, and stops it at what looks like an HTTP response. */
+function holdEarlyResponse(tunnel: Duplex, socket: Socket, isAlways: boolean) {
+  let start = ''
+  let isOver = false
+  const look = (chunk: Buffer) => {
+    start += chunk.toString('latin1', 0, RESPONSE_START_BYTES - start.length)
+    const isResponse = isAlways || RESPONSE_START.test(start)
+    if (!isResponse && start.length < RESPONSE_START_BYTES) return void socket.write(chunk)
+    tunnel.off('data', look).pause().unshift(chunk)
+    if (!isResponse) release()
+  }
+  const drop = () => {
+    isOver = true
+    tunnel.off('data', look).off('end', release)
+  }
+  const release = () => {
+    if (isOver) return
+    drop()
+    tunnel.pipe(socket)
+  }
+  tunnel.unpipe(socket).on('data', look).once('end', release).resume()
+  return { release, drop }
 }

@@ -43,8 +43,8 @@ export function splice(
   })
   if (socket.destroyed) tunnel.destroy(goneError())
   if (tunnel.destroyed) reset(socket)
-  readInto(tunnel)
   tunnel.pipe(socket)
+  readInto(tunnel)
   return promise
 }
 

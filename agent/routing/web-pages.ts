@@ -93,8 +93,8 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   const host = withoutPort(head.headers.host ?? '')
   if (isAllowed(host, site)) return undefined
   const service = serviceName(target)
-  const loadsPage = isFromBrowser(head) && (head.headers['sec-fetch-mode'] ?? 'navigate') === 'navigate'
-  if (forward?.isIsolated && loadsPage && parseForwardedName(host) === undefined) {
+  const isBrowser = head.headers['sec-fetch-site'] !== undefined || couldBeFromPage(head)
+  if (forward?.isIsolated && isBrowser && parseForwardedName(host) === undefined) {
     // With `ssh -L`, the browser uses another port.
     const [port = ''] = /:\d+$/.exec(head.headers.host ?? '') ?? []
     const address = `http://${forwardedName(target)}${port}`
@@ -102,6 +102,8 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   }
   if (leadsTo(host, site)) return undefined
   const name = normalName(host) ?? 'NAME'
+  if (parseForwardedName(name) !== undefined && forward !== undefined)
+    return answerOf(421, 'Misdirected Request', `This is ${service}, not ${name}: use ${forwardedName(target)}.`)
   const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
 If ${name} is a name of this machine, or a site of your own reverse proxy, ${howToAllow(name, site)}`
   return answerOf(421, 'Misdirected Request', text)
@@ -161,11 +163,12 @@ function isLocalPage(page: URL, hostHeader: string, site: Site): boolean {
   const [name, host] = [withoutPort(page.host), withoutPort(hostHeader).toLowerCase()]
   const forwarded = parseForwardedName(name)
   if (isAllowed(name, site) || page.host === hostHeader.toLowerCase()) return true
-  if (forwarded !== undefined) return forwarded.network === network
+  const isOwnPort = (networkByPort.get(Number(page.port || 80)) ?? network) === network
+  if (forwarded !== undefined) return forwarded.network === network && isOwnPort
   if (isInternal(name) && isInternal(host) && networkOf(name) === network) return true
   if (![name, host].some((one) => /[.:]/.test(one)) && site.services.resolve(inNetwork(name, network))) return true
   const isHere = name === host || /(^|\.)localhost$/.test(name) || isOwnAddress(name)
-  return isHere && (networkByPort.get(Number(page.port || 80)) ?? network) === network
+  return isHere && isOwnPort
 }
 
 function forbidden(page: URL | null, host: string, site: Site): Answer {

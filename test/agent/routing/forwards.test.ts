@@ -2,7 +2,7 @@
 import { once } from 'node:events'
 import { type AddressInfo, connect, createServer } from 'node:net'
 import { hostname, networkInterfaces, userInfo } from 'node:os'
-import { type Duplex, PassThrough } from 'node:stream'
+import { Duplex, PassThrough } from 'node:stream'
 import pino from 'pino'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
@@ -10,6 +10,7 @@ import type { Target, Tunnel } from '../../../agent/routing/dialer.ts'
 import { Forward, type ForwardOptions } from '../../../agent/routing/forwards.ts'
 import { forwardWarnings } from '../../../agent/routing/warnings.ts'
 import { freePort, until } from '../../agents.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 import { instanceOf } from './instance.ts'
 
 const SERVICE = { isService: true, hasIdle: () => false }
@@ -131,8 +132,34 @@ describe('a forward', () => {
       return Buffer.concat((await socket.toArray()) as Buffer[]).toString()
     }
     expect(await ask([], 'navigate')).toContain('location: http://web.home.localhost:81/a')
-    expect(await ask([], 'cors')).toMatch(/^GET /)
+    expect(await ask([], 'cors')).toMatch(/^HTTP\/1.1 307 /)
     expect(await ask(['wiki.example.org'], 'navigate')).toMatch(/^GET /)
+  })
+
+  it.each([
+    [['HTTP/1.1 200 OK\r\n\r\n'], ''],
+    [['\r\nht', 'tp/1.1 200 OK\r\n\r\n'], '\r\nht'],
+    [['+OK\r\n'], '+OK\r\n'],
+    [['220 mail.example.org speaks no HTTP\r\n'], '220 mail.example.org speaks no HTTP\r\n'],
+  ])('passes %j, sent unasked, as far as %j until a request has passed', async (chunks, early) => {
+    const ask = async (host: string) => {
+      const tunnel = new Duplex({ read() {}, write: (_chunk, _encoding, done) => done() })
+      const open = async () => tunnel
+      const { forward } = await start({ dialer: { open, openDatagrams: () => Promise.reject(new Error('none')) } })
+      const socket = connect(forward.address.port, '127.0.0.1')
+      const all = socket.toArray()
+      for (const chunk of chunks) {
+        await until(() => tunnel.listenerCount('data') > 0, { what: 'it reads', ms: SOON_MS_MAX })
+        const seen = once(tunnel, 'data')
+        tunnel.push(chunk)
+        await seen
+      }
+      tunnel.on('finish', () => tunnel.push(null))
+      socket.end(`GET / HTTP/1.1\r\nHost: ${host}\r\n\r\n`)
+      return Buffer.concat((await all) as Buffer[]).toString()
+    }
+    expect(await ask('localhost')).toBe(chunks.join(''))
+    expect((await ask('web.work.localhost')).split('HTTP/1.1 421 ')[0]).toBe(early)
   })
 
   it('is not opened for a browser on a port that another program has on ::1', async () => {

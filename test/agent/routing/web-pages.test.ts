@@ -72,6 +72,7 @@ it.each([
   ['POST', NAME, 'Origin: http://203.0.113.7'],
   ['POST', NAME, 'Origin: http://127.0.0.1:8001'],
   ['POST', NAME, 'Origin: http://wiki.work.localhost:8002'],
+  ['POST', NAME, 'Origin: http://web.home.localhost:8001'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-site', 'Origin: http://127.0.0.1:8001'],
   ['POST', FORWARD, 'Sec-Fetch-Site: same-site', 'Origin: null'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://host.docker.internal'],
