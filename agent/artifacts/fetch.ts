@@ -217,6 +217,8 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   const { name, named } = deps
   const note = (wanted: Digest, what: string | undefined) => what !== undefined && named?.(wanted, what)
   const download = { key: randomUUID(), name: name ?? cid.toString() }
+  const disguise = () =>
+    new AgentError('corrupt', `${name} is published with the type "${deps.type}", but contains something else`)
   /** Without `onProgress`, the parts only list the content, and do not count as the download. */
   const fetchAll = (
     parts: readonly Listed[],
@@ -238,6 +240,8 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       note(digest, name)
       const size = deps.sizeBytes !== undefined && { sizeBytes: deps.sizeBytes }
       const sizeBytes = await fetch({ digest, ...size, purpose: { ...download, isSingle: true } }, deps.onProgress)
+      // Otherwise any record for a folder's CID could turn it into a file that holds its manifest.
+      if (isManifest && (await readManifest(deps.holdings, digest, signal).then(Boolean, () => false))) throw disguise()
       return { type: isManifest ? 'app' : 'file', parts: [{ digest, sizeBytes, kind: 'file' }] }
     }
     for (const small of [digest, ...(deps.also ?? [])]) {
@@ -246,8 +250,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     }
     const manifest = await readManifest(deps.holdings, digest, signal)
     // Signatures are checked according to the record, so a disguise would skip that check.
-    if (deps.type !== undefined && (deps.type === 'nix') !== (manifest.type === 'closure'))
-      throw new AgentError('corrupt', `${name} is published with the type "${deps.type}", but contains something else`)
+    if (deps.type !== undefined && (deps.type === 'nix') !== (manifest.type === 'closure')) throw disguise()
     if (manifest.type === 'tree') {
       const parts: ArtifactPart[] = [{ digest, sizeBytes: encodeManifest(manifest).byteLength, kind: 'tree' }]
       const what = (name ?? cid.toString()) + FOLDER_MARK

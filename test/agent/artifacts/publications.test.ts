@@ -251,7 +251,7 @@ describe('bringing an artifact', () => {
   const fetchFrom = async (
     cid: CID,
     remote: Map<string, Uint8Array>,
-    claim: { type?: 'folder'; sizeBytes?: number } = {},
+    claim: { type?: 'folder' | 'app'; sizeBytes?: number } = {},
   ) => {
     const { blobs } = start()
     const fetched: string[] = []
@@ -297,6 +297,12 @@ describe('bringing an artifact', () => {
     const { result, pins } = await fetchFrom(fileCid(sha256(bytes)), new Map([[sha256(bytes), bytes]]))
     expect(result).toEqual({ type: 'file', parts: [{ digest: sha256(bytes), sizeBytes: 50, kind: 'file' }] })
     expect(pins).toEqual([])
+  })
+
+  it("does not take a folder's manifest for an app, whatever a record says", async () => {
+    const manifest = encodeManifest({ v: 1, type: 'folder', nar: randomBytes(32), sizeBytes: 1 })
+    const { result } = await fetchFrom(manifestCid(manifest), new Map([[sha256(manifest), manifest]]), { type: 'app' })
+    expect(result).toMatchObject({ code: 'corrupt' })
   })
 
   it('fetches every NAR of a closure, adds up their progress, and not again what is here', async () => {
