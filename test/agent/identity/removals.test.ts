@@ -54,7 +54,9 @@ function tell(from: Membership, to: Membership): void {
 }
 
 function advice({ net, issuer }: Node): string[] {
-  return removalWarnings(net, issuer, issuer.names).map(({ next }) => next?.split('`')[1] ?? '')
+  const warnings = removalWarnings(net, issuer, issuer.names)
+  for (const { code } of warnings) expect(code).toBe('member.removal-lost')
+  return warnings.map(({ next }) => next?.split('`')[1] ?? '')
 }
 
 describe.each(['before', 'after'])('a removal that the root has not heard of, made %s the narrowing', (when) => {
