@@ -26,10 +26,15 @@ export class FormerNames {
   }
 
   add(network: string, { key, name, untilMs }: FormerName): void {
-    durably(this.#db, () => {
-      this.#db.prepare('DELETE FROM former_names WHERE until_ms <= ?').run(this.#now())
-      this.#db.prepare('INSERT INTO former_names VALUES (?, ?, ?, ?)').run(network, hexOf(key), name, untilMs)
-    })
+    durably(this.#db, () =>
+      this.#db.prepare('INSERT INTO former_names VALUES (?, ?, ?, ?)').run(network, hexOf(key), name, untilMs),
+    )
+  }
+
+  /** Whether this node ever took the name from the key. A delegate can renew the old certificate indefinitely. */
+  has(network: string, { key, name }: Named): boolean {
+    const found = this.#db.prepare('SELECT 1 FROM former_names WHERE network = ? AND key = ? AND name = ?')
+    return found.get(network, hexOf(key), name) !== undefined
   }
 
   /** Those that are still usable. */

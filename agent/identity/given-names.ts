@@ -4,10 +4,8 @@
  */
 
 import { fromHex, hexOf } from '../../protocols/hex.ts'
-import { namesIn } from '../../protocols/membership/policy.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
-import type { Membership } from './membership.ts'
 
 /** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node assigned. */
 const NAMES_MAX = 100_000
@@ -80,6 +78,14 @@ export class GivenNames {
     return row && fromHex(row.key as string)
   }
 
+  /** The name that this node last gave the key, unless it has given that to another since. */
+  assignedTo(network: string, key: Uint8Array): string | undefined {
+    const row = this.#db
+      .prepare('SELECT name FROM given_names WHERE network = ? AND key = ? AND is_assigned ORDER BY rowid DESC')
+      .get(network, hexOf(key))
+    return row && (row.name as string)
+  }
+
   /** Every key seen under the name since this node last assigned it, earliest first. */
   bearersOf(network: string, name: string): Uint8Array[] {
     const rows = this.#db
@@ -89,14 +95,12 @@ export class GivenNames {
   }
 
   /**
-   * Whether the name is reserved for invitations that specify it, because the policy matches it or another key had it. Selectors that match
+   * Whether the name is reserved for invitations that specify it, because one of the `selected` patterns matches it or another key had it. Those that match
    * every name of the `invited` pattern do not count: the inviter has granted those.
    */
-  isKept({ id, policy }: Pick<Membership, 'id' | 'policy'>, key: Uint8Array, name: string, invited?: string): boolean {
-    if (this.bearersOf(id, name).some((one) => !sameBytes(one, key))) return true
-    return namesIn(policy?.statement.grants ?? []).some(
-      (pattern) => fitsName(pattern, name) && !(invited !== undefined && fitsName(pattern, invited)),
-    )
+  isKept(network: string, { key, name }: Named, selected: readonly string[], invited?: string): boolean {
+    if (this.bearersOf(network, name).some((one) => !sameBytes(one, key))) return true
+    return selected.some((pattern) => fitsName(pattern, name) && !(invited !== undefined && fitsName(pattern, invited)))
   }
 
   /** The most recent name of a key. */

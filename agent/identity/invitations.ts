@@ -200,8 +200,9 @@ export class Invitations implements TokenDesk {
     if (membership.can('issue') === undefined || membership.fault() !== undefined) return 'not-issuing'
     try {
       const chain = durably(this.#db, () => {
+        const promised = this.list(row.network).flatMap(({ name, state }) => (state === 'open' && name) || [])
         const invited = () => ({
-          name: issuer.nameFor(membership, key, wished, row.name ?? undefined),
+          name: issuer.nameFor(membership, key, wished, row.name ?? undefined, promised),
           labels: JSON.parse(row.labels) as Record<string, string>,
         })
         if (isAgain) return issuer.reissue(membership, key, invited)

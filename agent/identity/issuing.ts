@@ -4,6 +4,7 @@
  * The latest certificate issued to each member is stored. This keeps names unique as far as this node knows, delivers new labels to members
  * that were offline, and stops an older certificate from reverting them.
  */
+import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
 import {
   type Chain,
@@ -20,7 +21,7 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
-import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
+import { type Grant, issuePolicy, namesIn, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
@@ -28,11 +29,12 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
-import { GivenNames } from './given-names.ts'
+import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels, memberNameFor } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { missingRight } from './missing-right.ts'
+import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
 
 /** Certificates renew at half their lifetime, so a machine can be off for six weeks and still rejoin unattended. */
@@ -67,6 +69,8 @@ export type DelegationWish = {
   readonly notAfter: number
   /** Certificates signed under broader delegations that should remain valid. */
   readonly keeps?: readonly Chain[]
+  /** Go ahead even if that ends the policy in force. */
+  readonly endsPolicy?: boolean
 }
 
 export type RevocationWish = {
@@ -101,6 +105,7 @@ export class Issuer {
   readonly names: GivenNames
   readonly formerNames: FormerNames
   readonly removals: Removals
+  readonly history: PolicyHistory
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
@@ -111,6 +116,7 @@ export class Issuer {
     this.names = new GivenNames(db)
     this.formerNames = new FormerNames(db, now)
     this.removals = new Removals(db, now)
+    this.history = new PolicyHistory(db)
     this.#now = now
     this.#roll = roll
   }
@@ -217,7 +223,8 @@ export class Issuer {
     member: Pick<Member, 'key' | 'name'> & { readonly chain?: Chain },
     changes: LabelChanges,
   ): Chain {
-    const { key, name } = member
+    const { key } = member
+    const name = this.#nameNow(membership.id, member) ?? member.name
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
     const held = this.#sources(membership, key, member.chain)
     const certified = held[0]?.labels ?? {}
@@ -269,7 +276,8 @@ export class Issuer {
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
-    for (const former of new Set(held.map((one) => one.name))) this.formerNames.add(id, { key, name: former, untilMs })
+    for (const former of new Set(held.map((one) => one.chain.statement.name)))
+      this.formerNames.add(id, { key, name: former, untilMs })
     this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
     this.names.assign(id, { key, name })
     return chain
@@ -277,16 +285,31 @@ export class Issuer {
 
   /**
    * Picks a name that no other known member has. A key with a valid certificate keeps its name: that certificate would go on proving the old
-   * one, so only `rename` may change it.
+   * one, so only `rename` may change it. `promised` lists the names of open invitations.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
-  nameFor(membership: Membership, key: Uint8Array, wished?: string, pattern?: string): string {
+  nameFor(
+    membership: Membership,
+    key: Uint8Array,
+    wished?: string,
+    pattern?: string,
+    promised: readonly string[] = [],
+  ): string {
     const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
     if (present !== undefined) return present.name
     const isTaken = (name: string) => this.#isTaken(membership, key, name)
+    const { id } = membership
+    // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
+    const selected = namesIn([
+      ...membership.policies().flatMap(({ statement }) => statement.grants),
+      ...this.history.changes(id).flatMap(({ before, after }) => [...before, ...after]),
+    ])
     const isKept = (name: string) =>
-      this.names.isKept(membership, key, name, pattern) || this.#isReserved(membership.id, key, name)
+      promised.includes(name) ||
+      this.names.isKept(id, { key, name }, selected, pattern) ||
+      this.formerNames.has(id, { key, name }) ||
+      this.#isReserved(id, key, name)
     return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
   }
 
@@ -354,7 +377,7 @@ export class Issuer {
     if (revocations.isRevoked(subject) || revocations.endsDelegation(delegation, now))
       throw new AgentError('not-allowed', 'the key was revoked permanently')
     if (!others.every((one) => isWithin(one, delegation))) {
-      checkPolicySigner(membership, subject)
+      if (!wish.endsPolicy) checkPolicySigner(membership, subject)
       this.#end(
         membership,
         { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },
@@ -411,6 +434,7 @@ export class Issuer {
   /** Uses the root key to void everything a key signed, except for exempted statements. */
   #end(membership: Membership, ending: Revoked, ended: Omit<Ended, 'key'>): Revocation {
     const by = this.#root(membership, 'can void what a member signed')
+    for (const chain of ended.certificates) this.#endReplaced(membership, chain, by)
     const named = this.names.byKey(membership.id)
     const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
     const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
@@ -419,6 +443,25 @@ export class Issuer {
     // These go first, so that nothing returns in between.
     for (const one of removals) this.#revoke(membership, { ...one, scope: 'labels' }, by)
     return this.#revoke(membership, { ...ending, keeps }, by)
+  }
+
+  /**
+   * Call when the root key copies or keeps a certificate. Ends the values from this node that it replaces, since its holder may have withheld the
+   * delegate's statement. Does nothing unless that delegate alone is behind the certificate and could have made such a statement.
+   */
+  #endReplaced(membership: Membership, { statement, delegation }: Chain, root: Issuing): void {
+    if (!delegation?.may.includes('revoke') || statement.renews !== undefined) return
+    const { subject: key, issued } = statement
+    const given = this.certified(membership, key)
+    if (given === undefined || given.issued > issued) return
+    const old = remaining(membership, key, given.labels)
+    const replaced = Object.entries(remaining(membership, key, statement.labels)).filter(
+      ([label, value]) => Object.hasOwn(old, label) && old[label] !== value,
+    )
+    if (replaced.length === 0) return
+    // Dated like the certificate, so that later changes stay in force.
+    const ends = Object.fromEntries(replaced)
+    this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: Math.min(issued, this.#now()) }, root)
   }
 
   #revoke(
@@ -490,6 +533,11 @@ export class Issuer {
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
     if (this.#isDecoy(membership, wanted, held))
       return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
+    if (held.some((one) => one.name === name) && this.#nameNow(membership.id, { key: subject, name }) === undefined)
+      return {
+        fault: 'name-taken',
+        why: `this node renamed ${name}, and has since given its new name to another member`,
+      }
     const issued = this.#timeAfter(
       Math.max(
         ...held.map((one) => one.issued),
@@ -524,7 +572,10 @@ export class Issuer {
         ),
       )
       const fault = this.#faultOf(membership, chain, subject)
-      if (fault === undefined) return chain
+      if (fault === undefined) {
+        if (delegation === undefined && held[0]) this.#endReplaced(membership, held[0].chain, { signer, delegation })
+        return chain
+      }
       const why = `"${name}" cannot get a new certificate until ten minutes after its issuer was revoked: try again then`
       refusal = fault.fault === 'issuer-revoked' && renews.length > 0 ? { ...fault, why } : fault
     }
@@ -551,7 +602,7 @@ export class Issuer {
 
   /**
    * A member's certificates that were issued here, announced or presented: an owed one first, then the newest first. Those voided with their
-   * issuer are left out, so that nothing is copied from them.
+   * issuer are left out, so that nothing is copied from them, and a name that this node took away is replaced with the one that it gave.
    */
   #held({ id, revocations }: Membership, key: Uint8Array, shown?: Chain): Held[] {
     const issued = this.#certificates.get(id, key)
@@ -561,6 +612,17 @@ export class Issuer {
       .filter((one) => one !== undefined)
       .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
       .sort((a, b) => Number(b === owed) - Number(a === owed) || b.issued - a.issued)
+      .map(({ name, labels, issued, chain }) => ({
+        name: this.#nameNow(id, { key, name }) ?? name,
+        labels,
+        issued,
+        chain,
+      }))
+  }
+
+  /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
+  #nameNow(network: string, named: Named): string | undefined {
+    return this.formerNames.has(network, named) ? this.names.assignedTo(network, named.key) : named.name
   }
 
   /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */
@@ -636,10 +698,13 @@ function assignable({ name }: Wanted, delegation: Delegation): string {
 }
 
 /** Voiding a policy would end its denials, and signing it again would adopt its grants, so the user must decide. */
-function checkPolicySigner({ name, policy }: Membership, delegate: Uint8Array): void {
+function checkPolicySigner(membership: Membership, delegate: Uint8Array): void {
+  const { name, policy } = membership
   if (policy === undefined || !sameBytes(policy.statement.issuer, delegate)) return
+  const roots = membership.policies().find(({ delegation }) => delegation === undefined)
+  if (isDeepStrictEqual(roots?.statement.grants, policy.statement.grants)) return
   throw new AgentError('usage', 'this member set the current policy, which a narrower delegation would end', {
-    next: `Adopt or replace it first: run \`agent policy show --network ${name} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${name}\`.`,
+    next: `Adopt or replace it first: run \`agent policy show --network ${name} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${name}\`. Or add --end-policy to return to the previous one.`,
   })
 }
 

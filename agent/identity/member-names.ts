@@ -63,6 +63,12 @@ export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept }
   )
 }
 
+/** `laptop` for `laptop-zslb3`, if the suffix is the one that this key gets. */
+export function withoutSuffix(name: string, key: Uint8Array): string | undefined {
+  const [, base, suffix] = /^(.+)-([a-z2-7]{5,})$/.exec(name) ?? []
+  return suffix !== undefined && hashOf(key).includes(suffix) ? base : undefined
+}
+
 /** Derives a member name from a host name or other text; undefined if nothing valid remains. */
 export function toMemberName(text: string): string | undefined {
   const [host = ''] = text.slice(0, WISH_LENGTH_MAX).toLowerCase().split('.')

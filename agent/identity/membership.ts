@@ -147,6 +147,11 @@ export class Membership {
     return this.#policy
   }
 
+  /** The policy in force, and the stored ones that have not ended for good. */
+  policies(): Policy[] {
+    return [...this.#policies.values()].filter((policy) => this.#isInTime(policy) && !this.revocations.isVoid(policy))
+  }
+
   /** `here` means that this node has the only known copy. */
   get rootKey(): 'here' | 'exported' | 'absent' {
     const { root } = this.#options

@@ -105,6 +105,8 @@ const delegateRequest = z.strictObject({
   /** The labels and values (`*` for any) it may assign; unrestricted if omitted. */
   labels: listedLabels.exactOptional(),
   days: z.int().min(1).max(DAYS_MAX),
+  /** Narrow the delegation even if that ends the policy in force, so that the previous one applies. */
+  endsPolicy: z.boolean().exactOptional(),
 })
 export type DelegateRequest = Omit<z.infer<typeof delegateRequest>, 'network'>
 
@@ -276,7 +278,7 @@ const networkDetail = z.object({
 export type NetworkDetail = z.infer<typeof networkDetail>
 
 const joinResult = networkDetail.extend({
-  /** Set if this node got another name than it asked for. `isTaken`: a known member has that one. */
+  /** Set if this node got another name than it asked for or was invited under. `isTaken`: a known member has that one. */
   asked: z.object({ name: z.string(), isTaken: z.boolean() }).exactOptional(),
 })
 export type JoinResult = z.infer<typeof joinResult>

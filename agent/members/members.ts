@@ -13,7 +13,8 @@ import type { Audit } from '../identity/audit.ts'
 import { keptBefore, ownIfLetIn } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
-import { toMemberName } from '../identity/member-names.ts'
+import { redone } from '../identity/lost-changes.ts'
+import { toMemberName, withoutSuffix } from '../identity/member-names.ts'
 import type { Membership } from '../identity/membership.ts'
 import type { Networks } from '../identity/networks.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
@@ -57,8 +58,6 @@ import type {
   SetPolicyRequest,
 } from './api.ts'
 import type { Joining } from './joining.ts'
-import { redone } from './lost-changes.ts'
-import type { PolicyHistory } from './policy-history.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
 import { iso } from './times.ts'
 import { MembershipViews, rightsView } from './views.ts'
@@ -81,7 +80,6 @@ export type MembershipParts = {
   issuer: Issuer
   invitations: Invitations
   joining: Joining
-  history: PolicyHistory
   audit: Audit
   gate: Gate
   host: Pick<Host, 'peerId' | 'isConnected'>
@@ -169,7 +167,7 @@ export class MemberRequests {
     const { networks, issuer, audit } = this.#parts
     const membership = networks.find(reference)
     const member = this.#views.member(membership, request.member)
-    const { may, names, labels, days } = request
+    const { may, names, labels, days, endsPolicy = false } = request
     const letIn = this.#views.certifiedBy(membership, member.key)
     // What it has signed may show delegations that this node never received, and that the new one must replace too.
     const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
@@ -188,6 +186,7 @@ export class MemberRequests {
       ...limits,
       notAfter: Date.now() + days * DAY_MS,
       keeps: stay.map(({ chain }) => chain),
+      endsPolicy,
     })
     const beyond = stay
       .map(asCertified)
@@ -253,12 +252,12 @@ export class MemberRequests {
     await running.settled()
     await this.#closed(membership)?.met(MET_MS_MAX)
     const detail = this.#views.detail(membership)
-    const asked = toMemberName(name ?? this.#parts.name)
+    const isTaken = (wanted: string) => this.#views.roll(membership).some((one) => one.name === wanted)
+    // A token does not contain the name that it was made for, but a suffix shows it.
+    const base = name === undefined ? withoutSuffix(detail.member.name, membership.self.key) : undefined
+    const asked = base !== undefined && isTaken(base) ? base : toMemberName(name ?? this.#parts.name)
     if (asked === undefined || asked === detail.member.name) return detail
-    return {
-      ...detail,
-      asked: { name: asked, isTaken: this.#views.roll(membership).some((one) => one.name === asked) },
-    }
+    return { ...detail, asked: { name: asked, isTaken: isTaken(asked) } }
   }
 
   members(network?: string): MemberList {
@@ -410,7 +409,7 @@ export class MemberRequests {
     const chain = issuer.rename(membership, member, name)
     if (grants !== undefined) {
       issuer.setPolicy(membership, grants)
-      this.#parts.history.push(membership.id, before, grants)
+      issuer.history.push(membership.id, before, grants)
     }
     audit.append({ event: 'member.renamed', network: membership.name, peerId: peerIdOf(key), name, why: `was ${old}` })
     const delivered = await this.#handOver(membership, chain)
@@ -424,8 +423,8 @@ export class MemberRequests {
   policy(network?: string): PolicyView {
     const membership = this.#parts.networks.meant(network)
     const { version, grants, issued, issuer } = this.#policyOf(membership)
-    const previous = this.#parts.history.before(membership.id, grants)
-    const lost = this.#parts.history.lost(membership.id, grants)
+    const previous = this.#parts.issuer.history.before(membership.id, grants)
+    const lost = this.#parts.issuer.history.lost(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => {
       const name = this.#closed(membership)?.members.nameOf(peerId)
       return name === peerId ? undefined : name
@@ -442,7 +441,8 @@ export class MemberRequests {
   }
 
   setPolicy({ network, text, replaces, undo }: SetPolicyRequest): PolicyView {
-    const { issuer, history } = this.#parts
+    const { issuer } = this.#parts
+    const { history } = issuer
     const membership = this.#parts.networks.meant(network)
     const { grants, mistakes } = this.checkPolicy(text)
     if (mistakes.length > 0) throw new AgentError('usage', `the policy has mistakes:\n${mistakes.join('\n')}`)
@@ -461,7 +461,8 @@ export class MemberRequests {
 
   /** Records the loss of this node's changes as if it had taken them back itself. */
   acceptPolicy(network?: string): PolicyView {
-    const { networks, history } = this.#parts
+    const { networks, issuer } = this.#parts
+    const { history } = issuer
     const membership = networks.meant(network)
     const { grants } = this.#policyOf(membership)
     const lost = history.lost(membership.id, grants)
@@ -520,7 +521,7 @@ export class MemberRequests {
     return issuer.formerNames
       .list(membership.id)
       .filter(({ key }) => !membership.revocations.isRevoked(key))
-      .map((one) => ({ ...one, current: issuer.known(membership, one.key)?.name ?? peerIdOf(one.key) }))
+      .map((one) => ({ ...one, current: issuer.names.assignedTo(membership.id, one.key) ?? peerIdOf(one.key) }))
   }
 
   /** Other members that depend on this issuer. One that this node admitted does not: it returns to this node's certificate. */

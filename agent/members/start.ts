@@ -16,7 +16,6 @@ import type { MembersConfig } from './keys.ts'
 import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
 import { permissionRoutes } from './permissions/api.ts'
-import { PolicyHistory } from './policy-history.ts'
 import {
   lostWarning,
   networkWarnings,
@@ -59,12 +58,11 @@ export const METRICS: MetricTable<Metered> = {
   ),
 }
 
-export function startMembers({ config, db, log }: Context<MembersConfig & DaemonConfig>, deps: MembersDeps) {
+export function startMembers({ config, log }: Context<MembersConfig & DaemonConfig>, deps: MembersDeps) {
   const { host, traversal, admission, networks: running } = deps
   const { networks, issuer, invitations, audit, gate } = admission
   const { name, joinFile } = config
   const joining = new Joining({ gate, host, guests: traversal.guests, networks, name, log })
-  const history = new PolicyHistory(db)
   const api = new MemberRequests({
     ...deps,
     name,
@@ -75,7 +73,6 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
     joining,
     audit,
     gate,
-    history,
   })
   /** For `agent status`. */
   const overview = (): NetworkView[] => {
@@ -101,8 +98,8 @@ export function startMembers({ config, db, log }: Context<MembersConfig & Daemon
         now: Date.now(),
       }),
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
-      ...networks.list().flatMap((membership) => lostWarning(membership, history, names) ?? []),
-      ...networks.list().flatMap((membership) => removalWarnings(membership, issuer, names)),
+      ...networks.list().flatMap((membership) => lostWarning(membership, issuer.history, names) ?? []),
+      ...networks.list().flatMap((membership) => removalWarnings(membership, issuer.removals, names)),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),

@@ -8,12 +8,11 @@ import { NEARLY_FULL } from '../catalog/bounds.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { type Records, roomAdvice } from '../catalog/records.ts'
 import type { GivenNames } from '../identity/given-names.ts'
-import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
-import { LOST_DAYS_MAX } from '../identity/removals.ts'
+import type { PolicyHistory } from '../identity/policy-history.ts'
+import { LOST_DAYS_MAX, type Removals } from '../identity/removals.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
-import type { PolicyHistory } from './policy-history.ts'
 import { lapseOf } from './standing.ts'
 
 const HOUR_MS = 3_600_000
@@ -123,25 +122,22 @@ export function lostWarning(
 /** Removals that the root key voided without knowing them. The commands only take away, since a thief may have signed these. */
 export function removalWarnings(
   membership: Membership,
-  issuer: Pick<Issuer, 'removals' | 'known'>,
+  removals: Pick<Removals, 'lost'>,
   names: Pick<GivenNames, 'nameOf'>,
 ): Warning[] {
   const { id, name: network, self } = membership
-  const lost = issuer.removals.lost(membership).flatMap(({ key, issuer: by, ends }) => {
-    const has = (ends && issuer.known(membership, key)?.labels) ?? {}
-    // Assigning a label removed something only if the member has another value.
-    const labels = Object.entries(ends ?? {}).flatMap(([label, spared]) =>
-      spared === null || (Object.hasOwn(has, label) && has[label] !== spared) ? label : [],
-    )
-    return ends !== undefined && labels.length === 0 ? [] : { key, by, labels, name: names.nameOf(id, key) }
-  })
+  // Every assignment counts: the member may have another value in a certificate that it does not show.
+  const lost = removals
+    .lost(membership)
+    .map(({ key, issuer: by, ends = {} }) => ({ key, by, labels: Object.keys(ends), name: names.nameOf(id, key) }))
   // A delegate can invent any number of keys.
   lost.sort((a, b) => Number(a.name === undefined) - Number(b.name === undefined))
   return lost.slice(0, NAMED_MAX).map(({ key, by, labels, name }, nth) => {
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(by, self.key)
     const signer = isOwn ? 'this machine' : (names.nameOf(id, by) ?? peerIdOf(by))
-    const did = labels.length === 0 ? 'revoked' : `removed ${labels.slice(0, NAMED_MAX).join(', ')} from the labels of`
+    const did =
+      labels.length === 0 ? 'revoked' : `removed or replaced ${labels.slice(0, NAMED_MAX).join(', ')} in the labels of`
     const command =
       labels.length === 0 ? `revoke ${peerId}` : `label ${peerId} ${labels.map((one) => `--remove ${one}`).join(' ')}`
     const more = nth === NAMED_MAX - 1 && lost.length > NAMED_MAX ? ` (and ${lost.length - NAMED_MAX} more)` : ''

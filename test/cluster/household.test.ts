@@ -141,6 +141,11 @@ describe('a household', () => {
     expect(await type(late, `join ${token} --as shed`)).toMatch(/in network home[;.].*rename attic-\w+ shed/s)
     await soon(() => type(nas, 'member ls')).toMatch(/^attic-\w+ +online/m)
     await lab.end(late)
+    const invited = await lab.start({ name: 'thinkpad' })
+    const named = await nas.json<{ token: string }>('invite', '--name', 'attic')
+    expect(await type(invited, `join ${named.token}`)).toMatch(/is attic-\w+ in.*The name attic is taken/s)
+    await type(invited, 'network leave home')
+    await lab.end(invited)
   })
 
   test('warns when nobody can invite, and finds its members again after a restore', async () => {

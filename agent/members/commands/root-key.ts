@@ -163,7 +163,7 @@ function addRemove(line: CommandLine, parent: Command): void {
   })
 }
 
-type DelegateOptions = { may: string; names?: string[]; labels?: string[]; days: string }
+type DelegateOptions = { may: string; names?: string[]; labels?: string[]; days: string; endPolicy?: boolean }
 
 function addDelegate(line: CommandLine, parent: Command): void {
   const command = line
@@ -186,6 +186,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
     .option('--names <pattern>', 'only names that match, such as ci-*; repeatable', collect)
     .option('--labels <k=v>', 'only these labels, k=* for any value; repeatable', collect)
     .option('--days <number>', 'how many days the delegation lasts', String(DAYS_DEFAULT))
+    .option('--end-policy', 'if the member set the current policy and loses rights, return to the previous policy')
   line.asks<[string, string], DelegateOptions>(
     command,
     async ({ client, terminal, isJson }, options, named, member) => {
@@ -195,6 +196,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
         days: readCount(options.days, '--days', { min: 1, max: DAYS_MAX }),
         ...(options.names && { names: options.names.map((one) => readNamePattern(one, '--names')) }),
         ...(options.labels && { labels: readLabelLists(options.labels) }),
+        ...(options.endPolicy && { endsPolicy: true }),
       }
       const { id } = await networkNamed(client, named)
       const made = await client.post<DelegationView>(`${networkPath(id)}/delegate`, request)

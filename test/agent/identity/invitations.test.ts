@@ -22,6 +22,18 @@ function given(answer: Grant | TokenFault): Grant['chain']['statement'] {
 }
 
 describe('an invitation', () => {
+  it('reserves its name for as long as it is open', () => {
+    const founder = makeFounder()
+    const join = (token: Token, wished: string) =>
+      given(founder.invitations.redeem(idOf(token), makeKey().publicKey, wished)).name
+    const named = invite(founder, { name: 'laptop' })
+    invite(founder, { name: 'phone' })
+    for (const wish of [{}, { name: 'lap*' }]) expect(join(invite(founder, wish), 'laptop')).not.toBe('laptop')
+    expect(join(named, 'thinkpad')).toBe('laptop')
+    founder.clock.at += DAY
+    expect(join(invite(founder), 'phone')).toBe('phone')
+  })
+
   it('is a token that travels, and a view that tells nothing of it', () => {
     const founder = makeFounder()
     const { token, invitation } = founder.invitations.create({

@@ -4,7 +4,7 @@ import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import type { Roll } from '../../../agent/identity/issuing.ts'
-import { memberNameFor, toMemberName } from '../../../agent/identity/member-names.ts'
+import { memberNameFor, toMemberName, withoutSuffix } from '../../../agent/identity/member-names.ts'
 import type { Membership } from '../../../agent/identity/membership.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { type Chain, issueCertificate } from '../../../protocols/membership/certificate.ts'
@@ -149,6 +149,53 @@ describe('names', () => {
     expect(issuer.nameFor(net, said, 'boss')).toBe('boss')
     issuer.setPolicy(net, [grant('name:node-*')])
     expect(issuer.nameFor(net, key)).toMatch(/^[a-z2-7]{5}$/)
+  })
+
+  it('that a policy selects stay reserved while it can come back', () => {
+    const { founder, net, issuer } = makeDelegate({ may: ['issue', 'policy'] })
+    const grants = (from: string) => [{ from, to: '*', allow: ['api:admin'] }]
+    const key = makeKey().publicKey
+    net.takePolicy(founder.issuer.setPolicy(founder.net, grants('name:admin-*')).bytes)
+    founder.net.takePolicy(issuer.setPolicy(net, []).bytes)
+    expect(founder.net.policy?.statement.grants).toEqual([])
+    for (const node of [founder, { issuer, net }])
+      expect(node.issuer.nameFor(node.net, key, 'admin-x')).toMatch(/^node-/)
+    founder.issuer.history.push(founder.net.id, grants('name:undone'), grants('name:redone'))
+    for (const name of ['undone', 'redone']) expect(founder.issuer.nameFor(founder.net, key, name)).not.toBe(name)
+    founder.net.takePolicy(issuer.setPolicy(net, grants('name:web')).bytes)
+    founder.issuer.revoke(founder.net, { key: net.self.key, scope: 'member' })
+    expect(founder.issuer.nameFor(founder.net, key, 'web')).toBe('web')
+  })
+
+  it('that this node took from a key are never copied back from a certificate of a delegate', () => {
+    const { founder, ...gate } = makeDelegate({ may: ['issue'] })
+    const { net, issuer, clock } = founder
+    const key = makeKey().publicKey
+    const old = issuer.issue(net, { subject: key, name: 'db', labels: {}, lifetimeMs: 4 * DAY })
+    issuer.owed(net, issuer.rename(net, { key, chain: old }, 'retired'))
+    clock.at += DAY
+    const chain = gate.issuer.renew(gate.net, key, old) as Chain
+    expect(chainOf(chain).name).toBe('db')
+    // Also once the certificates from before the rename have expired.
+    for (const days of [0, 10]) {
+      clock.at += days * DAY
+      expect(chainOf(issuer.renew(net, key, chain)).name).toBe('retired')
+      expect(issuer.relabel(net, { key, name: 'db', chain }, { zone: 'a' }).statement.name).toBe('retired')
+    }
+    expect(issuer.rename(net, { key, chain }, 'db').statement.name).toBe('db')
+    expect(chainOf(issuer.renew(net, key, chain)).name).toBe('db')
+    issuer.rename(net, { key, chain }, 'retired')
+    clock.at += 10 * DAY
+    expect(issuer.nameFor(net, key, 'db')).toMatch(/^db-/)
+    issuer.issue(net, { subject: makeKey().publicKey, name: 'retired', labels: {} })
+    expect(issuer.renew(net, key, chain)).toMatchObject({ fault: 'name-taken' })
+  })
+
+  it('show what they would have been without the suffix of their key', () => {
+    const key = makeKey().publicKey
+    const name = memberNameFor({ key, pattern: 'my-laptop', isTaken: (one) => one === 'my-laptop' })
+    expect(withoutSuffix(name, key)).toBe('my-laptop')
+    expect(withoutSuffix('my-laptop', key)).toBeUndefined()
   })
 
   it('that the policy selects cannot be had by trying keys until the hash spells one', () => {
@@ -371,6 +418,15 @@ describe('a delegate', () => {
     expect(() => give('boss')).toThrow(notAllowed)
     expect(give('ci-1').delegation?.id).toEqual(narrow.id)
     expect(net.can('policy')).toBeUndefined()
+  })
+
+  it.each(['the same', 'other'])('cannot block its narrowing by signing %s grants again', (which) => {
+    const { founder, net, issuer, key } = makeDelegate({ may: ['policy'] })
+    const grants = [{ from: '*', to: '*', allow: ['content:fetch'] }]
+    net.takePolicy(founder.issuer.setPolicy(founder.net, grants).bytes)
+    expect(founder.net.takePolicy(issuer.setPolicy(net, which === 'other' ? [] : grants).bytes)).toBe(true)
+    founder.issuer.delegate(founder.net, key.publicKey, { may: [], notAfter: NOW + DAY, endsPolicy: which === 'other' })
+    expect(founder.net.policy).toMatchObject({ statement: { grants }, delegation: undefined })
   })
 
   it('keeps what it has after a wider delegation, and after one that lasts longer', () => {

@@ -37,7 +37,7 @@ function makeNetwork() {
   }
   const label = ({ issuer, net }: Node, changes: LabelChanges) => {
     nextDay()
-    issuer.relabel(net, { key, name: 'thief', chain }, changes)
+    return issuer.relabel(net, { key, name: 'thief', chain }, changes)
   }
   const revoke = ({ issuer, net }: Node, revoked = key) => {
     nextDay()
@@ -54,7 +54,7 @@ function tell(from: Membership, to: Membership): void {
 }
 
 function advice({ net, issuer }: Node): string[] {
-  return removalWarnings(net, issuer, issuer.names).map(({ next }) => next?.split('`')[1] ?? '')
+  return removalWarnings(net, issuer.removals, issuer.names).map(({ next }) => next?.split('`')[1] ?? '')
 }
 
 describe.each(['before', 'after'])('a removal that the root has not heard of, made %s the narrowing', (when) => {
@@ -106,6 +106,36 @@ describe.each(['before', 'after'])('a removal that the root has not heard of, ma
     label(root, { role: null })
     meet()
     expect([root, gate].flatMap(advice)).toEqual([])
+  })
+})
+
+describe('a member that withholds the statement of its demotion', () => {
+  it('is reported, whichever certificate a node knows', () => {
+    const { root, gate, key, delegate, label, meet } = makeNetwork()
+    label(gate, { role: 'guest' })
+    delegate({ may: ['issue'] })
+    meet()
+    for (const node of [root, gate])
+      expect(advice(node)).toEqual([`agent member label ${peerIdOf(key)} --remove role --network lab`])
+  })
+
+  it.each(['renews', 'keeps'])('loses the old value when the root %s the new certificate', (how) => {
+    const { root, gate, key, delegate, label, labels } = makeNetwork()
+    const demoted = label(gate, { role: 'guest' })
+    if (how === 'renews') root.issuer.renew(root.net, key, demoted)
+    delegate({ may: ['issue'], keeps: how === 'keeps' ? [demoted] : [] })
+    expect(labels()).toEqual({})
+    expect(root.net.labelsOf({ key, labels: demoted.statement.labels })).toEqual({ role: 'guest' })
+  })
+
+  it('keeps the old value if the delegate may only issue', () => {
+    const { root, gate, key, delegate, meet, labels } = makeNetwork()
+    delegate({ may: ['issue'] })
+    meet()
+    const other = gate.issuer.issue(gate.net, { subject: key, name: 'thief', labels: { role: 'guest' } })
+    expect(root.issuer.renew(root.net, key, other)).toMatchObject({ statement: { labels: { role: 'guest' } } })
+    delegate({ may: [], keeps: [other] })
+    expect(labels()).toEqual({ role: 'admin' })
   })
 })
 

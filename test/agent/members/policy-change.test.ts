@@ -1,6 +1,6 @@
 /** Edits of a policy that another agent wrote. */
 import { expect, it } from 'vitest'
-import { lostIn, redone } from '../../../agent/members/lost-changes.ts'
+import { lostIn, redone } from '../../../agent/identity/lost-changes.ts'
 import { edited } from '../../../agent/members/policy-edit.ts'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { DEFAULT_GRANTS, decide, type Grant } from '../../../protocols/membership/policy.ts'

@@ -1,7 +1,7 @@
 /** The policy changes made on this node, so that `agent policy undo` can take them back, newest first, and so that their loss is noticed. */
 import type { Grant } from '../../protocols/membership/policy.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
-import { type Lost, lostIn } from './lost-changes.ts'
+import { type Lost, lostIn, type PolicyChange } from './lost-changes.ts'
 
 /** Per network; each change holds two policies of at most 48 KiB. */
 const CHANGES_MAX = 20
@@ -44,12 +44,14 @@ export class PolicyHistory {
 
   /** What `current` has undone of the changes made here. */
   lost(network: string, current: readonly Grant[]): Lost | undefined {
+    return lostIn(current, this.changes(network))
+  }
+
+  /** Oldest first. */
+  changes(network: string): PolicyChange[] {
     const rows = this.#db.prepare('SELECT * FROM policy_changes WHERE network = ? ORDER BY id').all(network)
     const grantsIn = (text: unknown) => JSON.parse(text as string) as Grant[]
-    return lostIn(
-      current,
-      rows.map((row) => ({ before: grantsIn(row.old_grants), after: grantsIn(row.new_grants) })),
-    )
+    return rows.map((row) => ({ before: grantsIn(row.old_grants), after: grantsIn(row.new_grants) }))
   }
 
   pop(network: string): void {
