@@ -5,7 +5,7 @@ import { Topic } from '../../../agent/mesh/gossip.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { RECORDS_PROTOCOL, RecordsAsker } from '../../../protocols/records/exchange.ts'
-import { soon } from '../../waiting.ts'
+import { SOON_MS_MAX, soon } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost } from '../mesh/nodes.ts'
 import { clockAt, DAY_MS, makeStore, recordBy, type Store, stateOf, until } from './catalog.ts'
 
@@ -41,7 +41,8 @@ describe('replication over libp2p', () => {
     for (let nth = 0; nth < 300; nth++) say(c, `n${nth}`, nth % 30 === 0 ? new Uint8Array(60_000) : nth)
     const late = await startNode()
     await join(late.host, a.host)
-    await until(() => new Set([...nodes, late].map(stateOf)).size === 1, 30_000)
+    // On a busy machine, the syncs after connecting can come too early. The next is due after 30 s.
+    await until(() => new Set([...nodes, late].map(stateOf)).size === 1, SOON_MS_MAX)
     expect(late.records.list('note').toArray()).toHaveLength(301)
   })
 
