@@ -1,6 +1,6 @@
 /**
- * In-memory state per peer: gossip rate, protocol violations, whether it accepts offers, how its syncs went, and its clock
- * offset. Bounded: the least recently seen peers are forgotten first.
+ * In-memory state per peer: gossip rate, protocol violations, whether it accepts offers, and how its syncs went; and clock
+ * offsets per voter. Bounded: the least recently seen peers are forgotten first.
  */
 
 /** Rate and burst of gossiped records per peer. Any excess has to wait for a sync. */
@@ -22,12 +22,13 @@ type Peer = {
   pausedUntil: number
   deafUntil: number
   syncs: number
-  clock: { offsetMs: number; at: number } | undefined
 }
 
 export class PeerLimits {
   readonly #now: () => number
   readonly #peers = new Map<string, Peer>()
+  /** Kept apart from the peers, so that made-up keys cannot displace votes. */
+  readonly #clocks = new Map<string, { offsetMs: number; at: number }>()
 
   constructor(now: () => number) {
     this.#now = now
@@ -72,15 +73,18 @@ export class PeerLimits {
     return this.#peers.get(peerId)?.syncs ?? 0
   }
 
-  noteClock(peerId: string, offsetMs: number): void {
-    this.#peer(peerId).clock = { offsetMs, at: this.#now() }
+  /** Replaces the voter's earlier vote. */
+  noteClock(voter: string, offsetMs: number): void {
+    this.#clocks.delete(voter)
+    this.#clocks.set(voter, { offsetMs, at: this.#now() })
+    if (this.#clocks.size > PEERS_MAX) this.#clocks.delete(this.#clocks.keys().next().value ?? '')
   }
 
-  /** Median over the peers whose clocks are known. */
+  /** Median of the recent votes. */
   clockOffsetMs(): number | undefined {
     const now = this.#now()
-    const offsets = [...this.#peers.values()].flatMap(({ clock }) =>
-      clock && Math.abs(now - clock.at) <= CLOCK_MS ? [clock.offsetMs] : [],
+    const offsets = [...this.#clocks.values()].flatMap(({ offsetMs, at }) =>
+      Math.abs(now - at) <= CLOCK_MS ? [offsetMs] : [],
     )
     offsets.sort((a, b) => a - b)
     const [low, high] = [offsets[(offsets.length - 1) >> 1], offsets[offsets.length >> 1]]
@@ -96,7 +100,6 @@ export class PeerLimits {
       pausedUntil: 0,
       deafUntil: 0,
       syncs: 0,
-      clock: undefined,
     }
     if (!known && this.#peers.size >= PEERS_MAX) {
       const [oldest] = this.#peers.keys()

@@ -66,6 +66,8 @@ export type Peers = Streams & {
   turn?(peerId: string): Promise<void>
   /** Open network only: whether the peer also shares a closed network with this node. */
   isMember?(peerId: string): boolean
+  /** Open network only: the address range at which this node dialled the peer; undefined if it did not. */
+  dialledRange?(peerId: string): string | undefined
 }
 
 export type ReplicatorOptions = {
@@ -224,6 +226,12 @@ export class Replicator implements AsyncDisposable {
     return this.#records.isClosed || this.#peers.isMember?.(peerId) === true
   }
 
+  /** Each member has a vote. Keys are free and anyone can connect, so strangers have one per address range that this node dialled. */
+  #noteClock(peerId: string, offsetMs: number): void {
+    const voter = this.#isMember(peerId) ? peerId : this.#peers.dialledRange?.(peerId)
+    if (voter !== undefined) this.#limits.noteClock(voter, offsetMs)
+  }
+
   /** Runs one sync. Never rejects. */
   async #compare(peerId: string): Promise<void> {
     const displaced = new AbortController()
@@ -250,7 +258,7 @@ export class Replicator implements AsyncDisposable {
       await frames.close(signal)
       this.#limits.noteSync(peerId, true)
       const { received, accepted, refused, clockOffsetMs } = result
-      if (clockOffsetMs !== undefined) this.#limits.noteClock(peerId, clockOffsetMs)
+      if (clockOffsetMs !== undefined) this.#noteClock(peerId, clockOffsetMs)
       if (received + accepted + refused > 0)
         this.#log.debug({ peerId, received, accepted, refused }, 'records.compared')
     } catch (error) {
@@ -292,7 +300,7 @@ export class Replicator implements AsyncDisposable {
       positions: (publisher, slice) => records.positions(publisher, slice),
       fetch: (id) => records.fetch(id),
       offer: (list) => this.#take(list, peerId),
-      onClock: (peerNow) => this.#limits.noteClock(peerId, peerNow - records.now()),
+      onClock: (peerNow) => this.#noteClock(peerId, peerNow - records.now()),
     }
   }
 

@@ -20,7 +20,7 @@ import { fromStranger, hostIn, parseAddress, siteOf } from './addresses.ts'
 import { Admission } from './admission/duplicates.ts'
 import type { Gate } from './admission/gate.ts'
 import { Newcomers } from './admission/newcomers.ts'
-import { Connections, isBusy, isGone, type Link, standingOf } from './connections.ts'
+import { Connections, groupOf, isBusy, isGone, type Link, standingOf } from './connections.ts'
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
 import { BufferTotals } from './limits/buffer-totals.ts'
@@ -226,6 +226,14 @@ export class Host implements Streams, AsyncDisposable {
 
   isConnected(peerId: string): boolean {
     return this.#open(peerIdFromString(peerId)) !== undefined
+  }
+
+  /** The address range (/24, /48) or relay of a connection that this node opened to the peer; undefined if there is none. */
+  dialledRange(peerId: string): string | undefined {
+    const dialled = this.#node
+      .getConnections(peerIdFromString(peerId))
+      .find(({ direction }) => direction === 'outbound')
+    return dialled && siteOf(groupOf(dialled))
   }
 
   /** Whether the peer has a connection that is not relayed. */

@@ -80,9 +80,13 @@ describe('agents on two hosts of a LAN', needs('namespaces'), () => {
     // Ten minutes is within what records may be ahead, so both still hear each other.
     const shift = new URL('../shift-clock.ts', import.meta.url).href
     const a = await start({ name: 'a', namespace: lan.hosts[0] })
+    // A stranger's clock counts only for the node that dialled it.
+    const bootstrap = (await a.status()).listen.filter((address) => !address.includes('/127.0.0.1/'))
     const b = await start({
       name: 'b',
       namespace: lan.hosts[1],
+      mdns: false,
+      bootstrap,
       env: { ...bundle.env, NODE_OPTIONS: `--import=${shift}` },
     })
     const warning = await until(async () => (await b.status()).warnings.find(({ code }) => code === 'clock.off'), {

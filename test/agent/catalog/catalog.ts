@@ -80,6 +80,7 @@ export type FakeNode = Store & AsyncDisposable & { peerId: string; replicator: R
 export class FakeMesh {
   readonly nodes: FakeNode[] = []
   readonly #links = new Map<string, Set<string>>()
+  readonly #dialled = new Set<string>()
   readonly #handlers = new Map<string, (stream: Stream, peerId: string) => Promise<void> | void>()
   readonly #validators = new Map<string, Parameters<Gossip['subscribe']>[0]>()
   readonly #listeners = new Map<string, Parameters<Peers['onPeer']>[0]>()
@@ -125,6 +126,7 @@ export class FakeMesh {
 
   /** The first dials the second. */
   connect(from: { peerId: string }, to: { peerId: string }): void {
+    this.#dialled.add(from.peerId + to.peerId)
     this.#links.get(from.peerId)?.add(to.peerId)
     this.#links.get(to.peerId)?.add(from.peerId)
     this.#listeners.get(from.peerId)?.(to.peerId, 'outbound')
@@ -172,6 +174,7 @@ export class FakeMesh {
         return () => void this.#listeners.delete(peerId)
       },
       isMember: (other) => this.members.has(other),
+      dialledRange: (other) => (this.#dialled.has(peerId + other) ? other : undefined),
       connected: () => [...(this.#links.get(peerId) ?? [])],
       openStream: async (to) => {
         const handler = this.#handlers.get(to)

@@ -9,7 +9,7 @@ import { soon } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost } from '../mesh/nodes.ts'
 import { clockAt, DAY_MS, makeStore, recordBy, type Store, stateOf, until } from './catalog.ts'
 
-type Node = Store & { host: Host }
+type Node = Store & { host: Host; replicator: Replicator }
 
 async function startNode(): Promise<Node> {
   const store = makeStore({ clock: clockAt(Date.now()) })
@@ -24,13 +24,32 @@ async function startNode(): Promise<Node> {
     await replicator[Symbol.asyncDispose]()
     store[Symbol.dispose]()
   })
-  return { ...store, host }
+  return { ...store, host, replicator }
 }
 
 const say = ({ records }: Node, name: string, body: unknown = null) =>
   records.put({ kind: 'note', name, body, leaseMs: DAY_MS })
 
 describe('replication over libp2p', () => {
+  it('takes the time only from strangers that it dialled, once per address range', async () => {
+    const node = await startNode()
+    const claim = async (stranger: Host, offsetMs: number) => {
+      const frames = new Frames(await stranger.openStream(node.host.peerId, RECORDS_PROTOCOL, soon()))
+      await new RecordsAsker(frames).summary(node.records.network, node.records.now() + offsetMs, soon())
+      return node.replicator.clockOffsetMs()
+    }
+    const caller = await startHost()
+    await join(caller, node.host)
+    expect(await claim(caller, DAY_MS)).toBeUndefined()
+    // With a vote for each key, the last one would be outvoted.
+    for (const offsetMs of [DAY_MS, DAY_MS, 0]) {
+      const dialled = await startHost()
+      await join(node.host, dialled)
+      await until(() => dialled.isConnected(node.host.peerId))
+      expect(await claim(dialled, offsetMs)).toBe(offsetMs)
+    }
+  })
+
   it('carries a record over two hops, and everything to who comes late', async () => {
     const nodes = [await startNode(), await startNode(), await startNode()]
     const [a, b, c] = nodes as [Node, Node, Node]

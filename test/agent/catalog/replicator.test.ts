@@ -257,6 +257,15 @@ describe('a closed network', () => {
 })
 
 describe('clocks', () => {
+  it('counts a member that dialled this node', async () => {
+    await using mesh = new FakeMesh()
+    const [node, member] = [await mesh.node(), await mesh.node()]
+    mesh.members.add(member.peerId)
+    member.clock.at += MINUTE_MS
+    mesh.connect(member, node)
+    await until(() => node.replicator.clockOffsetMs() === MINUTE_MS)
+  })
+
   it('tells by how much the clocks of the peers differ, by their median', async () => {
     await using mesh = new FakeMesh()
     const node = await mesh.node()
