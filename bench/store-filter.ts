@@ -271,6 +271,9 @@ class View implements Disposable {
     const read = {
       network: OPEN_NETWORK,
       publisher: this.#records.publisher,
+      isClosed: false,
+      isFavoured: () => true,
+      get: () => undefined,
       list: () => [].values(),
       // As changes, because a list is loaded in the background.
       onChange: (listener: (changes: Change[]) => void) => {
@@ -278,7 +281,7 @@ class View implements Disposable {
         return () => {}
       },
     }
-    this.filters = new Filters({ records: read, nodes: here })
+    this.filters = new Filters({ records: read, nodes: here, peers: { onPeer: () => () => {} } })
   }
 
   [Symbol.dispose](): void {

@@ -52,10 +52,10 @@ export const NEARLY_FULL = 0.8
 export type Fullness = { share: number; text: string }
 
 export class Bounds {
+  readonly isFavoured: (publisher: Uint8Array) => boolean
   readonly #tables: RecordTables
   readonly #own: Uint8Array
   readonly #isClosed: boolean
-  readonly #isFavoured: (publisher: Uint8Array) => boolean
   readonly #secret = randomBytes(32)
   /** Strangers whose keys rank below this are rejected. */
   #lowestRank = 0
@@ -74,7 +74,7 @@ export class Bounds {
     this.#tables = tables
     this.#own = own
     this.#isClosed = isClosed
-    this.#isFavoured = isFavoured
+    this.isFavoured = isFavoured
   }
 
   /** Why a record would be refused even though it is the newest; `held` is the row it would replace. */
@@ -111,10 +111,10 @@ export class Bounds {
   takes(publisher: Uint8Array): boolean {
     const { publisherCount } = this.#tables
     if (publisherCount < PUBLISHERS_MAX / 2) this.#lowestRank = 0
-    if (this.isLeaving(publisher)) return this.#isFavoured(publisher)
+    if (this.isLeaving(publisher)) return this.isFavoured(publisher)
     if (this.#isOwn(publisher) || this.#tables.holds(publisher)) return true
     if (this.#isClosed) return publisherCount < PUBLISHERS_MAX
-    return this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.#isFavoured(publisher)
+    return this.#lowestRank === 0 || this.#rankOf(publisher) >= this.#lowestRank || this.isFavoured(publisher)
   }
 
   /** The publisher's next row to evict; undefined if it is within its limits. */
@@ -145,7 +145,7 @@ export class Bounds {
     const out: Uint8Array[] = []
     for (const { one, rank } of ranked.sort((a, b) => a.rank - b.rank)) {
       if (out.length === DISMISSED) break
-      if (this.#isOwn(one) || this.#isFavoured(one)) continue
+      if (this.#isOwn(one) || this.isFavoured(one)) continue
       this.#lowestRank = rank + 1
       this.#leaving.set(hexOf(one), one)
       out.push(one)
@@ -256,7 +256,7 @@ export class Bounds {
 
   #limitsOf(publisher: Uint8Array, shelf: Shelf): Load {
     if (this.#share === SHARE_MAX || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
-    return { ...LIMITS[shelf], cost: this.#share * (this.#isFavoured(publisher) ? FAVOURED_SHARES : 1) }
+    return { ...LIMITS[shelf], cost: this.#share * (this.isFavoured(publisher) ? FAVOURED_SHARES : 1) }
   }
 
   /** 48 bits that no other node can predict. */

@@ -302,6 +302,11 @@ export class Records implements Disposable {
     return this.#positions.publishers(buckets)
   }
 
+  /** Whether the publisher comes before strangers when room is short: it is a member, is connected, or has been of use. */
+  isFavoured(publisher: Uint8Array): boolean {
+    return this.isClosed || this.#bounds.isFavoured(publisher)
+  }
+
   /** Whether the store has room for this publisher at all. */
   takes(publisher: Uint8Array): boolean {
     return this.#bounds.takes(publisher)

@@ -52,7 +52,7 @@ import { FetchWarnings, missingPathWarnings, pushWarnings, storeCheck, upstreamW
 const LOG_DIRECTORY = '/nix/var/log/nix'
 
 type NixDeps = {
-  host: Pick<Host, 'peerId' | 'isConnected'>
+  host: Pick<Host, 'peerId' | 'isConnected' | 'onPeer'>
   networks: RunningNetworks
   loopback: Loopback
   content: Content
@@ -92,7 +92,7 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
     checks: () => [storeCheck(nixStore.store.isInstalled)],
     index(network, stack) {
       const { records, nodes } = network
-      filters.set(network, stack.use(new Filters({ records, nodes, ...publishersOf(network) })))
+      filters.set(network, stack.use(new Filters({ records, nodes, peers: deps.host, ...publishersOf(network) })))
     },
     join: (network, stack) => nixStore.join(network, stack, content.blobs),
     withdraw({ records }) {

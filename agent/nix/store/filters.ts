@@ -3,8 +3,12 @@
  * bits per path), so a miss costs a few memory accesses and no messages. Format: protocols/records/spec.md, "Kind `filter`".
  *
  * Malformed filters are ignored. Filters of absent or unauthorized nodes are kept but not used.
+ *
+ * When memory is short, whole filters are unloaded, regardless of arrival time: first those of strangers, in a random order that they
+ * cannot predict, then the largest of the favoured publishers' (catalog/bounds.ts). A filter is loaded again when its publisher connects.
  */
 
+import { randomInt } from 'node:crypto'
 import { WireError } from '../../../protocols/error.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import {
@@ -20,16 +24,17 @@ import {
   readPart,
 } from '../../../protocols/records/filter.ts'
 import type { PublisherFilter } from '../../artifacts/artifact-index.ts'
-import { gradually } from '../../catalog/chore.ts'
+import { Chore, gradually } from '../../catalog/chore.ts'
 import type { Nodes } from '../../catalog/nodes.ts'
 import type { Change, Records } from '../../catalog/records.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 
-/** Per network: enough for 100 stores of 300,000 paths. Further parts and changes are ignored. */
+/** Per network: enough for 100 stores of 300,000 paths. */
 const MEMORY_BYTES_MAX = 64 * 1024 * 1024
 /** What the objects of a part, and a store's `slots`, take beside the filter's bytes. Otherwise tiny parts would be free. */
 const PART_OVERHEAD_BYTES = 1_024
 const SLOTS_BYTES = 12 * 1024
+const RANKS = 2 ** 32
 const NO_PREFIXES = new Prefixes(new Uint8Array())
 
 /** A peer that may have a path. */
@@ -48,10 +53,15 @@ type StoreOf = {
   /** Parts that may have a key, by its first six bits. */
   slots: (readonly FilterPart[])[]
   changes: { signer: string; added: Prefixes; gone: Prefixes } | undefined
+  /** The names of its records that were unloaded for lack of room. */
+  unloaded: Set<string>
+  /** Among strangers, the lowest is unloaded first. */
+  rank: number
 }
 
 export type FiltersOptions = {
-  records: Pick<Records, 'network' | 'publisher' | 'list' | 'onChange'>
+  records: Pick<Records, 'network' | 'publisher' | 'isClosed' | 'isFavoured' | 'get' | 'list' | 'onChange'>
+  peers: { onPeer(listener: (peerId: string) => void): () => void }
   nodes: Pick<Nodes, 'get'>
   /** Whether a publisher's paths are visible. Checked on every query, because policies change. */
   mayPublish?: PublisherFilter
@@ -66,21 +76,36 @@ export class Filters implements Disposable {
   readonly #stores = new Map<string, StoreOf>()
   readonly #stopLoading: () => void
   readonly #unlisten: () => void
+  readonly #unlistenPeers: () => void
+  /** Stores whose publishers have connected. They take turns, so that a large filter does not delay a small one. */
+  readonly #reloading = new Set<StoreOf>()
+  /** Strangers decide how often they connect. */
+  readonly #reloads: Chore
+  #reloadTimer: NodeJS.Timeout | undefined
   #memoryBytes = 0
 
   constructor(options: FiltersOptions) {
-    const { records } = options
+    const { records, peers } = options
     this.network = hexOf(records.network)
     this.#options = options
     this.#stopLoading = gradually(records.list(FILTER_KIND), (record) => this.#apply({ ...record, record }))
     this.#unlisten = records.onChange((changes) => {
       for (const change of changes) if (change.kind === FILTER_KIND) this.#apply(change)
     })
+    this.#reloads = new Chore(records.isClosed)
+    this.#unlistenPeers = peers.onPeer((peerId) => {
+      const store = this.#stores.get(peerId)
+      if (store === undefined || store.unloaded.size === 0) return
+      this.#reloading.add(store)
+      this.#reloadLater()
+    })
   }
 
   [Symbol.dispose](): void {
     this.#stopLoading()
     this.#unlisten()
+    this.#unlistenPeers()
+    clearTimeout(this.#reloadTimer)
   }
 
   get memoryBytes(): number {
@@ -122,30 +147,80 @@ export class Filters implements Disposable {
       parts: new Map(),
       slots: [],
       changes: undefined,
+      unloaded: new Set(),
+      rank: randomInt(RANKS),
     }
     this.#memoryBytes -= memoryOf(store)
     const body = record?.deleted === false ? record.body : undefined
-    const isOverLimit = () => this.#memoryBytes + memoryOf(store) > this.#memoryBytesMax
-    if (name === CHANGES_NAME) {
-      store.changes = body === undefined ? undefined : readOrNone(() => readChanges(body))
-      // The signer stays, because trust in a member's paths depends on it.
-      if (store.changes && isOverLimit()) store.changes = { ...store.changes, added: NO_PREFIXES, gone: NO_PREFIXES }
-    } else {
+    store.unloaded.delete(name)
+    if (name === CHANGES_NAME) store.changes = body === undefined ? undefined : readOrNone(() => readChanges(body))
+    else {
       const part = body === undefined ? undefined : readOrNone(() => readPart(body))
       store.parts.delete(name)
       // The name must match the part number, which limits a store to 64 parts.
       if (part && name === partName(part.part)) store.parts.set(name, part)
-      if (isOverLimit()) store.parts.delete(name)
       store.slots = store.parts.size === 0 ? [] : slotsOf(store.parts)
     }
     this.#memoryBytes += memoryOf(store)
-    if (store.parts.size === 0 && store.changes === undefined) this.#stores.delete(peerId)
+    if (store.parts.size === 0 && store.changes === undefined && store.unloaded.size === 0) this.#stores.delete(peerId)
     else this.#stores.set(peerId, store)
+    if (this.#memoryBytes > this.#memoryBytesMax) this.#makeRoom()
+  }
+
+  #makeRoom(): void {
+    for (const store of this.#inOrderOfUnloading()) {
+      this.#memoryBytes -= memoryOf(store)
+      unload(store)
+      // Or a filter that does not fit would be loaded over and over.
+      this.#reloading.delete(store)
+      if (this.#memoryBytes <= this.#memoryBytesMax) return
+    }
+  }
+
+  *#inOrderOfUnloading(): Generator<StoreOf> {
+    const loaded = [...this.#stores.values()].filter((store) => store.parts.size > 0 || memoryOf(store) > 0)
+    const favoured: StoreOf[] = []
+    for (const store of loaded.sort((a, b) => a.rank - b.rank)) {
+      if (this.#options.records.isFavoured(store.publisher)) favoured.push(store)
+      else yield store
+    }
+    yield* favoured.sort((a, b) => memoryOf(b) - memoryOf(a))
+  }
+
+  #reloadLater(): void {
+    this.#reloadTimer ??= setTimeout(() => {
+      this.#reloadTimer = undefined
+      if (this.#reloads.run(() => this.#reloadOne())) this.#reloadLater()
+    }, this.#reloads.waitMs).unref()
+  }
+
+  /** Loads one record. Returns false if no store is waiting. */
+  #reloadOne(): boolean {
+    const { records } = this.#options
+    const [store] = this.#reloading
+    if (store === undefined) return false
+    const { publisher, unloaded } = store
+    const [name] = unloaded
+    this.#reloading.delete(store)
+    if (name === undefined || !records.isFavoured(publisher)) return true
+    this.#reloading.add(store)
+    this.#apply({ publisher, name, record: records.get(publisher, FILTER_KIND, name) })
+    return true
   }
 
   get #memoryBytesMax(): number {
     return this.#options.memoryBytesMax ?? MEMORY_BYTES_MAX
   }
+}
+
+function unload(store: StoreOf): void {
+  for (const name of store.parts.keys()) store.unloaded.add(name)
+  store.parts.clear()
+  store.slots = []
+  if (store.changes === undefined) return
+  store.unloaded.add(CHANGES_NAME)
+  // The signer stays, because trust in a member's paths depends on it.
+  store.changes = { ...store.changes, added: NO_PREFIXES, gone: NO_PREFIXES }
 }
 
 function mayHave({ slots, changes }: StoreOf, key: number): boolean {

@@ -14,7 +14,7 @@ import {
   partOfKey,
   prefixOfKey,
 } from '../../../protocols/records/filter.ts'
-import { makeStore, recordBy, START_MS } from '../catalog/catalog.ts'
+import { makeStore, recordBy, START_MS, until } from '../catalog/catalog.ts'
 
 const DIGITS = '0123456789abcdfghijklmnpqrsvwxyz'
 /** One in each 32nd of all that there may be. */
@@ -28,13 +28,22 @@ let filters: Filters
 let seq = START_MS
 const present = new Set<string>()
 const barred = new Set<string>()
+const connected = new Set<string>()
+const listeners = new Set<(peerId: string) => void>()
 const options = () => ({
   records: store.records,
+  peers: {
+    onPeer(listener: (peerId: string) => void) {
+      listeners.add(listener)
+      return () => void listeners.delete(listener)
+    },
+  },
   nodes: { get: (peerId: string) => (present.has(peerId) ? ({} as never) : undefined) },
   mayPublish: (publisher: Uint8Array) => !barred.has(peerIdOf(publisher)),
 })
 beforeEach(() => {
-  store = makeStore()
+  store = makeStore({ isConnected: (publisher) => connected.has(peerIdOf(publisher)) })
+  connected.clear()
   present.clear()
   barred.clear()
   filters = new Filters(options())
@@ -48,6 +57,10 @@ function node(): { key: NodeKey; peerId: string } {
   const key = ephemeralNodeKey()
   present.add(key.peerId)
   return { key, peerId: key.peerId }
+}
+function connect(peerId: string): void {
+  connected.add(peerId)
+  for (const listener of listeners) listener(peerId)
 }
 function says(key: NodeKey, name: string, body: unknown): void {
   const what = body === undefined ? { deleted: true as const } : { body }
@@ -115,21 +128,50 @@ it('makes nothing of what it cannot read, and drops what that replaced', () => {
   expect(filters.memoryBytes).toBe(0)
 })
 
-it('takes so much memory and no more', () => {
+it.each(['is connected', 'has been of use'])('makes room for a publisher that %s, whoever came first', (why) => {
+  using small = new Filters({ ...options(), memoryBytesMax: 60_000 })
+  const flood = () => {
+    for (let nth = 0; nth < 20; nth++) says(node().key, partName(0), part(0, 1, [two]))
+  }
+  flood()
+  const { key, peerId } = node()
+  if (why === 'is connected') connect(peerId)
+  else store.records.noteUse(peerId)
+  says(key, partName(0), part(0, 1, [one]))
+  flood()
+  expect(holders(one, small)).toEqual([peerId])
+  expect(holders(two, small)).toHaveLength(3)
+  expect(small.memoryBytes).toBeLessThanOrEqual(60_000)
+})
+
+it('loads a filter again when its publisher connects, and forgets it with its records', async () => {
   using small = new Filters({ ...options(), memoryBytesMax: 20_000 })
   const [a, b] = [node(), node()]
-  says(a.key, partName(0), part(0, 1, hashParts))
-  says(b.key, partName(0), part(0, 1, hashParts))
-  expect(holders(one, small)).toEqual([a.peerId])
-  expect(small.memoryBytes).toBeLessThanOrEqual(20_000)
-  says(a.key, partName(0), undefined)
+  for (const at of [0, 1]) says(a.key, partName(at), part(at, 2, hashParts.slice(1)))
+  says(a.key, CHANGES_NAME, encodeChanges('a-1:AA', prefixes(one), []))
+  connect(b.peerId)
   says(b.key, partName(0), part(0, 1, hashParts))
   expect(holders(one, small)).toEqual([b.peerId])
+  connected.delete(b.peerId)
+  connect(a.peerId)
+  await until(() => hashParts.every((each) => holders(each, small).join() === a.peerId))
+  says(b.key, partName(0), undefined)
+  expect(small.pathCountOf(b.peerId)).toBeUndefined()
+})
+
+it('unloads the largest filter when all publishers are connected', () => {
+  using small = new Filters({ ...options(), memoryBytesMax: 35_000 })
+  const [large, a, b] = [node(), node(), node()]
+  for (const { peerId } of [large, a, b]) connect(peerId)
+  for (const at of [0, 1, 2, 3]) says(large.key, partName(at), part(at, 4, hashParts))
+  for (const { key } of [a, b]) says(key, partName(0), part(0, 1, [one]))
+  expect(holders(one, small)).toEqual([a.peerId, b.peerId])
 })
 
 it('keeps changes within the limit too, and still knows their signers', () => {
   using small = new Filters({ ...options(), memoryBytesMax: 200 })
   const [a, b] = [node(), node()]
+  connect(a.peerId)
   for (const { key } of [a, b]) says(key, CHANGES_NAME, encodeChanges('x-1:AA', prefixes(...hashParts), []))
   expect(small.memoryBytes).toBeLessThanOrEqual(200)
   expect(holders(one, small)).toEqual([a.peerId])

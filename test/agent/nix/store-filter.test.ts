@@ -62,7 +62,11 @@ beforeEach(() => {
   shares = new StoreShares(store.db)
   filter = new StoreFilter({ index, shares, signer: 'k-1:AA', log: memoryLog() })
   filter.join(network, store.records)
-  seen = new Filters({ records: reader.records, nodes: { get: () => ({}) as never } })
+  seen = new Filters({
+    records: reader.records,
+    nodes: { get: () => ({}) as never },
+    peers: { onPeer: () => () => {} },
+  })
 })
 afterEach(async () => {
   await filter[Symbol.asyncDispose]()
