@@ -72,7 +72,7 @@ export type Candidate = { peerId: string; name: string; body: NixSummary; networ
 /** What the index says of a candidate, without its record. */
 export type Claim = { network: string; cid: string; signer: string }
 
-/** One possible match for a reference. */
+/** One match for a reference or a search, as the index describes it. `open` reads its record. */
 export type Meaning = Pick<Artifact, 'cid' | 'name' | 'nodeName' | 'isOwn' | 'issued' | 'network'> & {
   publisher: Uint8Array
 }
@@ -194,12 +194,12 @@ export class Artifacts implements Disposable {
   }
 
   /** Best match first; an empty query lists everything, newest first. Artifacts with the same name and content appear once. */
-  search(words: string, limit: number): { artifacts: Artifact[]; truncated: boolean } {
+  search(words: string, limit: number): { artifacts: Meaning[]; truncated: boolean } {
     this.#updateNames()
     const wanted = Math.min(limit, SEARCH_LIMIT_MAX)
     const { publisher: preferred } = this.#records
     const rows = this.#index.search(words, { limit: wanted + 1, now: this.#records.now(), preferred })
-    return { artifacts: this.#entries(rows.slice(0, wanted)), truncated: rows.length > wanted }
+    return { artifacts: rows.slice(0, wanted).map((row) => this.#meaningOf(row)), truncated: rows.length > wanted }
   }
 
   /**
@@ -216,11 +216,7 @@ export class Artifacts implements Disposable {
 
   /** All matches for a reference (see `resolve`), newest first. */
   meanings(ref: string): Meaning[] {
-    const { network } = this
-    return this.#rowsOf(ref).map(({ publisher, name, cid, issued }) => {
-      const nodeName = this.#nameOf(peerIdOf(publisher))
-      return { publisher, nodeName, name, cid, issued, isOwn: this.#isOwn(publisher), network }
-    })
+    return this.#rowsOf(ref).map((row) => this.#meaningOf(row))
   }
 
   /** Loads the full artifact; undefined if it has since been removed. */
@@ -281,8 +277,9 @@ export class Artifacts implements Disposable {
     return this.#index.named(name, now).filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
   }
 
-  #entries(keys: ArtifactKey[]): Artifact[] {
-    return keys.flatMap((key) => this.#entry(key))
+  #meaningOf({ publisher, name, cid, issued }: ArtifactRow): Meaning {
+    const nodeName = this.#nameOf(peerIdOf(publisher))
+    return { publisher, nodeName, name, cid, issued, isOwn: this.#isOwn(publisher), network: this.network }
   }
 
   #entry({ publisher, name }: ArtifactKey): Artifact[] {

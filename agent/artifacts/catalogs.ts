@@ -58,7 +58,7 @@ export class Catalogs {
    *
    * @throws {AgentError} `not-found` for a network that this node is not in, like every method that takes a network.
    */
-  search(words: string, limit: number, network?: string): { artifacts: Artifact[]; truncated: boolean } {
+  search(words: string, limit: number, network?: string): { artifacts: Meaning[]; truncated: boolean } {
     const results = this.#of(network).map(({ artifacts }) => artifacts.search(words, limit))
     const all = mergedBestFirst(
       words,
@@ -110,9 +110,14 @@ export class Catalogs {
     )
     const areSeveral = new Set(meanings.map((one) => one.network)).size > 1
     const meant = theOne(ref, meanings, areSeveral ? (one) => this.#networks.get(one.network)?.name : undefined)
-    const artifact = meant && this.#networks.get(meant.network)?.artifacts.open(meant)
+    const artifact = meant && this.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)
+  }
+
+  /** Reads a match's record; undefined if it has since been removed. */
+  open(meaning: Meaning): Artifact | undefined {
+    return this.#networks.get(meaning.network)?.artifacts.open(meaning)
   }
 
   /** Peer ids of the publishers of this content. */
@@ -165,7 +170,7 @@ export class Catalogs {
  * Ranks are not comparable across networks (a word is rare in one and common in another), so the lists are interleaved. Exact name matches come
  * first, or the newest when there is no query; strangers' artifacts lose ties.
  */
-function mergedBestFirst(words: string, lists: readonly Artifact[][]): Artifact[] {
+function mergedBestFirst(words: string, lists: readonly Meaning[][]): Meaning[] {
   const typed = words.trim()
   const ranked = lists.flatMap((list) => list.map((artifact, place) => ({ artifact, place })))
   const order = ({ artifact, place }: (typeof ranked)[number]) =>

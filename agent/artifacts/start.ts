@@ -3,6 +3,7 @@
 import { randomUUID } from 'node:crypto'
 import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
+import { readInTurns } from '../catalog/chore.ts'
 import { TEMPORARY_PIN } from '../content/content.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
@@ -70,8 +71,9 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
     },
     async search(words, limit, network, signal) {
       const { artifacts, truncated } = catalogs.search(words, limit, networks.idOf(network))
+      const opened = await readInTurns(artifacts, (one) => catalogs.open(one), signal)
       const found = await images.list(words, limit, network, signal)
-      const views = artifacts.map((one) => viewOf(one, networks))
+      const views = opened.map((one) => viewOf(one, networks))
       return { artifacts: views, truncated, images: found.images, imagesTruncated: found.truncated }
     },
     async artifact(ref, reference, signal) {

@@ -2,6 +2,7 @@
  * Paces work whose amount others decide, such as removing records that expire together. It runs in short slices, and in the open
  * network within a share of the CPU. The owner keeps the timer that continues it.
  */
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { CpuBudget, cpuMs } from '../mesh/limits/cpu-budget.ts'
 
 /**
@@ -14,6 +15,8 @@ const SLICE_MS = 10
 const OPEN_SHARE = 0.2
 /** What `gradually` does before it returns: all there is in a small network, and a third of a second for the worst records. */
 const AT_ONCE_MAX = 128
+/** Records that a request reads in one turn of the event loop. The worst take about 3 ms each. */
+const TURN_RECORDS_MAX = 16
 
 export class Chore {
   readonly #budget: CpuBudget
@@ -36,6 +39,24 @@ export class Chore {
       return false
     })
   }
+}
+
+/** Reads a record for each item, a few in each turn of the event loop. Leaves out those for which `read` returns undefined. */
+export async function readInTurns<T, R>(
+  items: readonly T[],
+  read: (item: T) => R | undefined | Promise<R | undefined>,
+  signal: AbortSignal,
+): Promise<R[]> {
+  const all: R[] = []
+  for (const [nth, item] of items.entries()) {
+    if (nth > 0 && nth % TURN_RECORDS_MAX === 0) {
+      await nextTurn()
+      signal.throwIfAborted()
+    }
+    const one = await read(item)
+    if (one !== undefined) all.push(one)
+  }
+  return all
 }
 
 /** Applies the first items at once, and the rest in the background, so that no store can delay the start. Returns a function that stops it. */

@@ -235,8 +235,9 @@ export class ImageIndex {
     return newestFirst(this.#counting('digest', { repository, digest }, now, 1))
   }
 
-  withSubject(repository: string, digest: string, now: number): ImageRow[] {
-    return newestFirst(this.#counting('subject', { repository, digest }, now, ROWS_MAX))
+  /** The newest `limit` records of each publisher that have this subject, newest first. */
+  withSubject(repository: string, digest: string, now: number, limit = ROWS_MAX): ImageRow[] {
+    return newestFirst(this.#counting('subject', { repository, digest }, now, limit))
   }
 
   /** A repository's records that announce or delete a manifest, newest first. */

@@ -21,7 +21,7 @@ import {
   ociTagName,
 } from '../../protocols/oci-tag/oci-tag.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
-import { gradually } from '../catalog/chore.ts'
+import { gradually, readInTurns } from '../catalog/chore.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
@@ -59,7 +59,8 @@ export type ImageTag = {
   network: string
 }
 
-export type ListedTag = ImageTag & { position: number }
+/** A tag as the index describes it. `open` reads its record. */
+export type ListedTag = ImageRow & Pick<ImageTag, 'isOwn' | 'network'> & { position: number }
 
 /** A tag update. `digest` is undefined for a deletion; `counts` is whether the current policy lets its publisher push there. */
 export type TagMove = {
@@ -112,7 +113,7 @@ export class ImageTags implements Disposable {
     this.#nodes = nodes
     this.#mayPush = mayPush
     this.#index = new ImageIndex(db, (publisher, repository) => this.#isAuthorized(publisher, repository))
-    this.#index.fillPrivacy((key) => this.#open(key)?.body.private === true)
+    this.#index.fillPrivacy((key) => this.open(key)?.body.private === true)
     this.#stopFilling = gradually(this.#index.missing(), (key) => {
       const record = records.get(key.publisher, OCI_TAG_KIND, key.name)
       try {
@@ -156,7 +157,7 @@ export class ImageTags implements Disposable {
   /** Resolves a tag; undefined if it does not exist. */
   get(repository: string, tag: string): ImageTag | undefined {
     const row = this.#first(this.#index.tagged(repository, tag, this.#records.now()))
-    return row && this.#open(row)
+    return row && this.open(row)
   }
 
   /** Call after fetching an image, so that strangers cannot crowd out its publisher. */
@@ -201,7 +202,13 @@ export class ImageTags implements Disposable {
   /** The repository's newest valid record of a manifest. Other records say nothing about it, except who may hold it. */
   announcement(repository: string, digest: string): ImageTag | undefined {
     const [row] = this.#index.withDigest(repository, digest, this.#records.now())
-    return row && this.#open(row)
+    return row && this.open(row)
+  }
+
+  /** The peer id of the publisher of `announcement`, without reading the record. */
+  announcer(repository: string, digest: string): string | undefined {
+    const [row] = this.#index.withDigest(repository, digest, this.#records.now())
+    return row && peerIdOf(row.publisher)
   }
 
   /** Whether a valid record announces the manifest in another repository. In the open network, it must have the same owner. */
@@ -229,14 +236,15 @@ export class ImageTags implements Disposable {
 
   /** The repository's most recently tagged manifests. */
   newest(repository: string, limit: number): ImageTag[] {
-    return this.#index.newestTagged(repository, limit, this.#records.now()).flatMap((row) => this.#open(row) ?? [])
+    return this.#index.newestTagged(repository, limit, this.#records.now()).flatMap((row) => this.open(row) ?? [])
   }
 
-  /** The distinct manifests that have this subject. */
-  referrers(repository: string, subject: string): ImageTag[] {
-    const rows = this.#index.withSubject(repository, subject, this.#records.now()).filter((row) => this.#isMeant(row))
-    const each = new Map(rows.map((row) => [row.digest, row]))
-    return [...each.values()].flatMap((row) => this.#open(row) ?? [])
+  /** The distinct manifests that have this subject. `limit` selects the newest records of each publisher. */
+  async referrers(repository: string, subject: string, signal: AbortSignal, limit?: number): Promise<ImageTag[]> {
+    const rows = this.#index.withSubject(repository, subject, this.#records.now(), limit)
+    const meant = await readInTurns(rows, (row) => (this.#isMeant(row) ? row : undefined), signal)
+    const each = new Map(meant.map((row) => [row.digest, row]))
+    return await readInTurns([...each.values()], (row) => this.open(row), signal)
   }
 
   /** Peer ids of the repository's publishers, newest first. */
@@ -260,12 +268,31 @@ export class ImageTags implements Disposable {
     const rows = this.#index.search(words, { wanted, after, now: this.#records.now(), first })
     let position = after
     for (const row of rows) {
-      position++
-      const image = this.#open(row)
-      if (image) images.push({ ...image, position })
+      images.push({ ...row, isOwn: this.#isOwn(row.publisher), network: this.network, position: ++position })
       if (images.length > limit) return { images: images.slice(0, limit), truncated: true }
     }
     return { images, truncated: false }
+  }
+
+  /** Reads a record; undefined if it has since been removed. */
+  open({ publisher, name }: ImageKey): ImageTag | undefined {
+    const record = this.#records.get(publisher, OCI_TAG_KIND, name)
+    const body = record && bodyOf(record)
+    if (!record || !body || body.gone === true) return undefined
+    const peerId = peerIdOf(publisher)
+    return {
+      repository: this.#placeOf(publisher, body),
+      tag: body.tag,
+      body,
+      peerId,
+      publisher,
+      nodeName: this.#nodes.nameOf(peerId),
+      isOwn: this.#isOwn(publisher),
+      moved: body.moved,
+      issued: record.issued,
+      expires: record.expires,
+      network: this.network,
+    }
   }
 
   /** A tag's history as seen by this node, newest first. Unauthorized updates are included if the limit allows. */
@@ -386,7 +413,7 @@ export class ImageTags implements Disposable {
   /** The images that this node announces. */
   own(): ImageTag[] {
     const rows = this.#index.ofPublisher(this.#records.publisher, this.#records.now())
-    return rows.flatMap((row) => (row.digest === null ? [] : (this.#open(row) ?? [])))
+    return rows.flatMap((row) => (row.digest === null ? [] : (this.open(row) ?? [])))
   }
 
   /** Reports each tag whose record changes, and the digest of each deleted manifest. Returns a function that unsubscribes. */
@@ -443,26 +470,6 @@ export class ImageTags implements Disposable {
 
   #isOwn(publisher: Uint8Array): boolean {
     return Buffer.compare(publisher, this.#records.publisher) === 0
-  }
-
-  #open({ publisher, name }: ImageKey): ImageTag | undefined {
-    const record = this.#records.get(publisher, OCI_TAG_KIND, name)
-    const body = record && bodyOf(record)
-    if (!record || !body || body.gone === true) return undefined
-    const peerId = peerIdOf(publisher)
-    return {
-      repository: this.#placeOf(publisher, body),
-      tag: body.tag,
-      body,
-      peerId,
-      publisher,
-      nodeName: this.#nodes.nameOf(peerId),
-      isOwn: this.#isOwn(publisher),
-      moved: body.moved,
-      issued: record.issued,
-      expires: record.expires,
-      network: this.network,
-    }
   }
 
   #placeOf(publisher: Uint8Array, { repository }: OciTagBody): string {

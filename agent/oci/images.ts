@@ -1,7 +1,9 @@
 /** Handles the local API's requests about images: what networks and upstreams have, how much is stored locally, holders and signatures. */
 
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { hexOf } from '../../protocols/hex.ts'
 import { withTimeout } from '../abort.ts'
+import { readInTurns } from '../catalog/chore.ts'
 import type { Holders } from '../content/holders.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
@@ -11,9 +13,16 @@ import type { ImageDetail, ImageHistory, ImageList, ImageRemoved, ImageSignature
 import { ociConf } from './client-conf.ts'
 import type { ImageTag, ListedTag } from './image-tags.ts'
 import { type OciDigest, parseDigest, parsePath, parseTag, type RepositoryPath, type Tag } from './names.ts'
+import { descriptorOf } from './referrers.ts'
 import type { Registry } from './registry.ts'
 import type { RepositoryName } from './repositories.ts'
-import { type FoundSignature, type Signatures, signatureTag } from './signatures.ts'
+import {
+  type FoundSignature,
+  SIGNATURES_MAX,
+  type Signatures,
+  signatureTag,
+  uncheckedSignatures,
+} from './signatures.ts'
 import { prefixOf, upstreamSpace } from './upstream/repositories.ts'
 
 /** Deadline for fetching signatures. The user is waiting, and sees those that arrived in time. */
@@ -24,7 +33,7 @@ const SHOWN_TIME_MS_MAX = Date.UTC(9999, 11, 31)
 export type ImagesDeps = {
   registry: Registry
   holders: Pick<Holders, 'of'>
-  signatures: Pick<Signatures, 'of' | 'unchecked'>
+  signatures: Pick<Signatures, 'of'>
   networks: Pick<RunningNetworks, 'list' | 'get' | 'idOf' | 'localName'>
   /** A peer's name in the network with this id. */
   nameOf: (peerId: string, network: string) => string | null
@@ -57,7 +66,8 @@ export class Images {
     const all = results.flatMap(({ images }) => images)
     if (words === '') all.sort((a, b) => Number(isFromStranger(a)) - Number(isFromStranger(b)) || b.moved - a.moved)
     const page = all.slice(0, limit)
-    const found = page.flatMap((image) => this.#found(image) ?? [])
+    const opened = await readInTurns(page, (one) => registry.network(one.network)?.tags.open(one), signal)
+    const found = opened.flatMap((image) => this.#found(image) ?? [])
     const truncated = all.length > limit || results.some((result) => result.truncated)
     const next = ids.map((id, nth) => page.findLast((image) => image.network === id)?.position ?? positions[nth] ?? 0)
     return { images: await this.#views(found, signal), truncated, ...(truncated && { next: next.join('.') }) }
@@ -129,8 +139,9 @@ export class Images {
       this.#holdersOf(distinct, signal),
       this.#signaturesOf(distinct, signal),
     ])
-    return await Promise.all(
-      found.map(async (one): Promise<ImageView> => {
+    return await readInTurns(
+      found,
+      async (one): Promise<ImageView> => {
         const { name, tag, image } = one
         const { body, network, peerId, isOwn, moved, repository } = image
         return {
@@ -152,7 +163,8 @@ export class Images {
           here: await this.#hereOf(one, signal),
           ...this.#upstreamOf(one),
         }
-      }),
+      },
+      signal,
     )
   }
 
@@ -193,52 +205,53 @@ export class Images {
       const tags = registry.network(network)?.tags
       const blobs = [...new Set(ones.map(({ image }) => hexOf(image.body.blob)))]
       const asked = await holders.of(blobs, { network, peers: networks.get(network)?.connected() ?? [] }, signal)
-      for (const { image, name } of ones) {
+      const holdersOf = async ({ image, name }: Found) => {
         const { digest } = image.body
+        const blob = hexOf(image.body.blob)
         const isHere = (await registry.local.resolve(name, { digest: digest as OciDigest })) !== undefined
         const said = tags?.holders(image.repository, digest) ?? []
-        all.set(
-          hexOf(image.body.blob),
-          new Set([...said, ...(asked.get(hexOf(image.body.blob)) ?? []), ...(isHere ? [self] : [])]),
-        )
+        return { blob, peers: new Set([...said, ...(asked.get(blob) ?? []), ...(isHere ? [self] : [])]) }
       }
+      for (const { blob, peers } of await readInTurns(ones, holdersOf, signal)) all.set(blob, peers)
     }
     return all
   }
 
   async #signaturesOf(found: readonly Found[], signal: AbortSignal): Promise<Map<string, ImageSignature[]>> {
     const limited = withTimeout(SIGNATURES_MS_MAX, signal)
-    const all = await Promise.all(
-      found.map(async (one): Promise<[string, ImageSignature[]]> => {
-        const list = await this.#findSignatures(one, limited).catch(() => [])
-        return [
-          manifestKey(one),
-          list.map(({ digest, artifactType, verified, key }) =>
-            this.#signature(one, digest, { artifactType, verified, key }),
-          ),
-        ]
+    const all = new Map<string, ImageSignature[]>()
+    const note = (one: Found, list: FoundSignature[]) =>
+      all.set(
+        manifestKey(one),
+        list.map((each) => this.#signature(one, each)),
+      )
+    const isChecked = ({ image, isNamed }: Found) => isNamed || !isFromStranger(image)
+    await Promise.all(
+      found.filter(isChecked).map(async (one) => {
+        const digest = one.image.body.digest as OciDigest
+        note(one, await this.#deps.signatures.of(one.name, digest, limited).catch(() => []))
       }),
     )
+    for (const one of found.filter((each) => !isChecked(each))) {
+      await nextTurn()
+      signal.throwIfAborted()
+      note(one, await this.#uncheckedOf(one.image, signal))
+    }
     signal.throwIfAborted()
-    return new Map(all)
+    return all
   }
 
-  /** A listing fetches nothing that a stranger has published. */
-  async #findSignatures({ name, image, isNamed }: Found, signal: AbortSignal): Promise<FoundSignature[]> {
-    const { signatures, registry } = this.#deps
-    const digest = image.body.digest as OciDigest
-    if (isNamed || !isFromStranger(image)) return await signatures.of(name, digest, signal)
-    const tagged = registry.network(image.network)?.tags.get(image.repository, signatureTag(digest) ?? '')
-    return await signatures.unchecked(name, digest, parseDigest(tagged?.body.digest ?? ''), signal)
+  /** A listing fetches nothing that a stranger has published, and reads only the newest of an image's referrers. */
+  async #uncheckedOf({ network, repository, body }: ImageTag, signal: AbortSignal): Promise<FoundSignature[]> {
+    const tags = this.#deps.registry.network(network)?.tags
+    const tagged = tags?.get(repository, signatureTag(body.digest as OciDigest) ?? '')
+    const referrers = (await tags?.referrers(repository, body.digest, signal, SIGNATURES_MAX)) ?? []
+    return uncheckedSignatures(parseDigest(tagged?.body.digest ?? ''), referrers.map(descriptorOf))
   }
 
-  #signature(
-    { image }: Found,
-    digest: string,
-    { artifactType, verified, key }: { artifactType: string; verified: boolean | undefined; key: string | undefined },
-  ): ImageSignature {
-    const said = this.#deps.registry.network(image.network)?.tags.announcement(image.repository, digest)
-    const publisher = said === undefined ? '' : (this.#deps.nameOf(said.peerId, image.network) ?? said.peerId)
+  #signature({ image }: Found, { digest, artifactType, verified, key }: FoundSignature): ImageSignature {
+    const peerId = this.#deps.registry.network(image.network)?.tags.announcer(image.repository, digest)
+    const publisher = peerId === undefined ? '' : (this.#deps.nameOf(peerId, image.network) ?? peerId)
     return { digest, artifactType, publisher, verified: verified ?? null, ...(key !== undefined && { key }) }
   }
 
@@ -302,7 +315,7 @@ function manifestKey({ name, image }: Found): string {
 }
 
 /** Strangers' tags sort last, since anyone can publish any number of them. */
-function isFromStranger({ network, isOwn }: ImageTag): boolean {
+function isFromStranger({ network, isOwn }: Pick<ImageTag, 'network' | 'isOwn'>): boolean {
   return network === OPEN_NETWORK_ID && !isOwn
 }
 

@@ -194,7 +194,8 @@ export class NetworkRepositories implements Repositories {
     signal: AbortSignal,
   ): Promise<ReferrerPage> {
     const network = this.#networkOf(name)
-    const announced = matching(network.tags.referrers(calledIn(network, name), digest).map(descriptorOf), query)
+    const referrers = await network.tags.referrers(calledIn(network, name), digest, signal)
+    const announced = matching(referrers.map(descriptorOf), query)
     if (query.withAllAnnotations) await this.#fetchReferrers(name, announced, signal)
     const page = await this.#init.local.referrers(name, digest, query)
     return mergeReferrers(page, announced, (one) => network.tags.isDeleted(calledIn(network, name), one))

@@ -8,6 +8,7 @@
 import { createPublicKey, type KeyObject, verify } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { basename } from 'node:path'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { z } from 'zod'
 import { AgentError, reasonOf } from '../error.ts'
 import { parseJson } from '../json.ts'
@@ -15,10 +16,10 @@ import type { Log } from '../log.ts'
 import { wholeOf } from './fetched-manifests.ts'
 import { VALUES_MAX } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Tag } from './names.ts'
-import type { Repositories, RepositoryName } from './repositories.ts'
+import type { Descriptor, Repositories, RepositoryName } from './repositories.ts'
 
 /** Signatures examined at once, and reported per image. */
-const SIGNATURES_MAX = 16
+export const SIGNATURES_MAX = 16
 /** Signatures examined in search of a valid one. */
 const CANDIDATES_MAX = 1_024
 const LAYERS_MAX = 16
@@ -113,10 +114,11 @@ export class Signatures {
 
   /** Finds an image's signatures and verifies them in batches, until one is valid or the signal fires. */
   async of(name: RepositoryName, image: OciDigest, signal: AbortSignal): Promise<FoundSignature[]> {
-    const referring = await this.#referring(name, image, signal)
+    const query = { artifactType: undefined, last: undefined }
+    const { descriptors } = await this.#repositories.referrers(name, image, query, signal)
     const tag = signatureTag(image)
     const tagged = tag && (await this.#quietly(() => this.#repositories.resolve(name, { tag }, signal)))
-    const found = candidatesOf(tagged?.digest, referring)
+    const found = candidatesOf(tagged?.digest, descriptors)
     let first: FoundSignature[] | undefined
     for (let at = 0; at < found.length; at += SIGNATURES_MAX) {
       const batch = found.slice(at, at + SIGNATURES_MAX)
@@ -124,29 +126,10 @@ export class Signatures {
       if (judged.some(({ verified }) => verified)) return judged
       first ??= judged
       if (signal.aborted) break
+      // Each candidate is a record to read, and a batch may fail without waiting for anything.
+      await nextTurn()
     }
     return first ?? []
-  }
-
-  /** Lists an image's signatures without fetching them. `tagged` is the manifest under its `signatureTag`, if any. */
-  async unchecked(
-    name: RepositoryName,
-    image: OciDigest,
-    tagged: OciDigest | undefined,
-    signal: AbortSignal,
-  ): Promise<FoundSignature[]> {
-    const found = candidatesOf(tagged, await this.#referring(name, image, signal))
-    return found.slice(0, SIGNATURES_MAX).map((one) => ({ ...one, verified: undefined, key: undefined }))
-  }
-
-  async #referring(name: RepositoryName, image: OciDigest, signal: AbortSignal): Promise<Candidate[]> {
-    const query = { artifactType: undefined, last: undefined }
-    const { descriptors } = await this.#repositories.referrers(name, image, query, signal)
-    return descriptors.flatMap(({ digest, artifactType = '', annotations }) =>
-      SIGNATURE_TYPES.test(artifactType) && (annotations?.[PREDICATE_ANNOTATION] ?? SIGN_PREDICATE) === SIGN_PREDICATE
-        ? [{ digest, artifactType }]
-        : [],
-    )
   }
 
   async #judge(name: RepositoryName, image: OciDigest, found: Candidate, signal: AbortSignal): Promise<FoundSignature> {
@@ -206,7 +189,18 @@ export function signatureTag(image: OciDigest): Tag | undefined {
   return parseTag(`sha256-${digestHex(image)}.sig`)
 }
 
-function candidatesOf(tagged: OciDigest | undefined, referring: readonly Candidate[]): Candidate[] {
+/** The signatures among an image's referrers, without fetching them. `tagged` is the manifest under its `signatureTag`, if any. */
+export function uncheckedSignatures(tagged: OciDigest | undefined, referrers: readonly Descriptor[]): FoundSignature[] {
+  const found = candidatesOf(tagged, referrers)
+  return found.slice(0, SIGNATURES_MAX).map((one) => ({ ...one, verified: undefined, key: undefined }))
+}
+
+function candidatesOf(tagged: OciDigest | undefined, referrers: readonly Descriptor[]): Candidate[] {
+  const referring = referrers.flatMap(({ digest, artifactType = '', annotations }) =>
+    SIGNATURE_TYPES.test(artifactType) && (annotations?.[PREDICATE_ANNOTATION] ?? SIGN_PREDICATE) === SIGN_PREDICATE
+      ? [{ digest, artifactType }]
+      : [],
+  )
   const all = [...(tagged ? [{ digest: tagged, artifactType: COSIGN_TYPE }] : []), ...referring]
   return [...new Map(all.map((one) => [one.digest, one])).values()].slice(0, CANDIDATES_MAX)
 }

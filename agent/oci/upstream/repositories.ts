@@ -232,11 +232,11 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       signal.throwIfAborted()
       this.#init.log.debug({ registry: registry.prefix, reason: reasonOf(error) }, 'registry.referrers_failed')
       if (error instanceof AgentError && error.code === 'failed') {
-        const cached = await this.#cachedReferrers(target, digest, query)
+        const cached = await this.#cachedReferrers(target, digest, query, signal)
         return { ...cached, warning: `${error.message}; only the referrers that were fetched earlier are known` }
       }
     }
-    if (remote === undefined) return await this.#cachedReferrers(target, digest, query)
+    if (remote === undefined) return await this.#cachedReferrers(target, digest, query, signal)
     // A referrer that is missing from a partial list may still exist.
     if (remote.isComplete)
       await this.#settleReferrers(target, digest, new Set(remote.descriptors.map((one) => one.digest)), signal)
@@ -249,13 +249,14 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     { name, registry, path, network }: Target,
     subject: OciDigest,
     query: ReferrerQuery,
+    signal: AbortSignal,
   ): Promise<ReferrerPage> {
     const page = await this.#init.local.referrers(name, subject, query)
     if (network === undefined) return page
     const called = `${registry.prefix}/${path}`
-    const announced = network.tags
-      .referrers(called, subject)
-      .filter(({ body }) => body.upstream && !(body.private && name.isForAnyone))
+    const announced = (await network.tags.referrers(called, subject, signal)).filter(
+      ({ body }) => body.upstream && !(body.private && name.isForAnyone),
+    )
     return mergeReferrers(page, matching(announced.map(descriptorOf), query), (one) =>
       network.tags.isDeleted(called, one),
     )
@@ -276,8 +277,9 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       if (listed.has(digest)) await this.#shareReferrer(target, digest, signal)
       else await local.deleteManifest(name, digest)
     }
+    const announced = await network?.tags.referrers(network.tags.callOf(called), subject, signal)
     try {
-      for (const { body, tag } of network?.tags.referrers(network.tags.callOf(called), subject) ?? []) {
+      for (const { body, tag } of announced ?? []) {
         if (!body.upstream || tag !== undefined || listed.has(body.digest)) continue
         if (!network?.tags.isDeleted(called, body.digest)) network?.tags.removeManifest(called, body.digest)
       }

@@ -1,5 +1,5 @@
 /** The artifacts of several networks as one. */
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { ARTIFACT_KIND, Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Catalogs } from '../../../agent/artifacts/catalogs.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
@@ -69,6 +69,16 @@ describe('several networks', () => {
     expect(all.catalogs.search('web', 3).truncated).toBe(true)
     expect(all.catalogs.search('web', 5).truncated).toBe(false)
     expect(() => all.catalogs.search('web', 5, 'ff')).toThrow(expect.objectContaining({ code: 'not-found' }))
+  })
+
+  it('are searched without reading a record, even to suggest a name', () => {
+    using all = makeCatalogs()
+    all.open.hear('web-a', body('1'))
+    const get = vi.spyOn(all.open.records, 'get')
+    const { artifacts } = all.catalogs.search('web', 5)
+    expect(() => all.catalogs.resolve('web', all.open.network)).toThrow('no artifact web')
+    expect(get).not.toHaveBeenCalled()
+    expect(artifacts.map((one) => all.catalogs.open(one))).toMatchObject([{ body: { type: 'file' } }])
   })
 
   it('list the same content under the same name once each', () => {

@@ -1,13 +1,15 @@
 /** What a tag means when several speak of it: who may, who was last, what is gone; in the open network whose it is. */
 import { createHash } from 'node:crypto'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { ImageIndex } from '../../../agent/oci/image-index.ts'
 import { type AnnouncedManifest, ImageTags, OCI_TAG_LEASE_MS, ownerName } from '../../../agent/oci/image-tags.ts'
+import { Images, type ImagesDeps } from '../../../agent/oci/images.ts'
 import { transaction } from '../../../agent/state/database.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../../protocols/records/record.ts'
+import { soon } from '../../waiting.ts'
 import { clockAt, DAY_MS, makeStore, START_MS, type Store } from '../catalog/catalog.ts'
 
 const network = new Uint8Array(32).fill(1)
@@ -205,13 +207,13 @@ describe('in a closed network', () => {
       party
         .at(2)
         .search('team', 10)
-        .images.map(({ body }) => body.digest),
+        .images.map(({ digest }) => digest),
     ).toEqual([one.digest])
     party.only.clear()
     expect(party.at(2).get('team/app', '1')?.body.digest).toBe(two.digest)
   })
 
-  it('takes only holders from unauthorized records, however many there are', () => {
+  it('takes only holders from unauthorized records, however many there are', async () => {
     using party = new Party(2)
     const [image, deleted, unknown] = [manifest('image'), manifest('deleted'), manifest('unknown')]
     const signature = manifest('signature', { subject: image.digest })
@@ -244,7 +246,7 @@ describe('in a closed network', () => {
     expect(tags.wasTagged('team/app', unknown.digest)).toBe(false)
     expect(tags.isElsewhere('team/other', unknown.digest)).toBe(false)
     expect(tags.isDeleted('team/app', deleted.digest)).toBe(true)
-    expect(tags.referrers('team/app', image.digest)).toMatchObject([{ body: signature }])
+    expect(await tags.referrers('team/app', image.digest, soon())).toMatchObject([{ body: signature }])
     for (const words of ['', 'team']) expect(tags.search(words, 10).images).toMatchObject([{ tag: '1' }])
     expect(tags.holders('team/app', image.digest)).toEqual([party.key(0), party.key(1)].map(peerIdOf))
   })
@@ -300,7 +302,7 @@ describe('in a closed network', () => {
     expect(party.means('app', '1')).toEqual([two.digest, two.digest])
   })
 
-  it('lists tags in order, finds images by words, and referrers by what they belong to', () => {
+  it('lists tags in order, finds images by words, and referrers by what they belong to', async () => {
     using party = new Party(2)
     const image = manifest('image', { labels: { title: 'Zebra' }, platforms: ['linux/arm64/v8'] })
     for (const tag of ['b', 'a', 'latest']) party.at(0).move('team/app', tag, image)
@@ -317,11 +319,11 @@ describe('in a closed network', () => {
     expect(party.at(1).search('', 2)).toMatchObject({ images: { length: 2 }, truncated: true })
     const [newest, ...rest] = party.at(1).search('', 10).images
     expect(party.at(1).search('', 10, newest?.position)).toEqual({ images: rest, truncated: false })
-    expect(party.at(1).referrers('team/app', image.digest)).toMatchObject([
+    expect(await party.at(1).referrers('team/app', image.digest, soon())).toMatchObject([
       { body: { artifactType: 'application/x.sig' } },
     ])
     party.at(0).removeManifest('team/app', manifest('signature').digest)
-    expect(party.at(0).referrers('team/app', image.digest)).toEqual([])
+    expect(await party.at(0).referrers('team/app', image.digest, soon())).toEqual([])
   })
 })
 
@@ -344,7 +346,50 @@ describe('in the open network', () => {
   })
 })
 
+/** Counts the records that `work` reads: in all, and the most in one turn of the event loop. */
+async function reading<T>({ records }: Store, work: () => Promise<T>) {
+  const get = vi.spyOn(records, 'get')
+  let [all, most] = [0, 0]
+  const count = () => {
+    most = Math.max(most, get.mock.calls.length - all)
+    all = get.mock.calls.length
+  }
+  let next = setImmediate(function turn() {
+    count()
+    next = setImmediate(turn)
+  })
+  const result = await work().finally(() => clearImmediate(next))
+  count()
+  get.mockRestore()
+  return { result, all, most }
+}
+
 describe('a flood of records', () => {
+  it('by a stranger is read a few at a time, and a listing reads 16 referrers of each image', async () => {
+    using party = new Party(2, { isOpen: true })
+    const [store, tags] = [party.stores[0] as Store, party.at(0)]
+    const artifactType = 'application/vnd.dev.cosign.artifact.sig.v1+json'
+    for (let nth = 0; nth < 100; nth++) {
+      party.at(1).move('app', `${nth}`, manifest(`${nth}`))
+      party.at(1).addManifest('app', manifest(`signature ${nth}`, { subject: manifest('0').digest, artifactType }))
+    }
+    party.meet()
+    const images = new Images({
+      registry: { network: () => ({ tags }), local: { resolve: () => undefined }, hereOf: () => 'none' },
+      networks: { list: () => [{ id: tags.network }], get: () => undefined, localName: () => 'open' },
+      holders: { of: () => new Map() },
+      nameOf: () => null,
+    } as unknown as ImagesDeps)
+    const listed = await reading(store, () => images.list('', 1_000, undefined, soon()))
+    expect(listed.result.images).toHaveLength(100)
+    expect(listed.result.images.flatMap(({ signatures }) => signatures)).toHaveLength(16)
+    expect(listed.all).toBe(116)
+    const repository = `${ownerName(party.key(1))}/app`
+    const referring = await reading(store, () => tags.referrers(repository, manifest('0').digest, soon()))
+    expect(referring.result).toHaveLength(100)
+    expect(Math.max(listed.most, referring.most)).toBeLessThanOrEqual(32)
+  })
+
   it.each(['dated ahead', 'deleted by another'])('that are %s hides no image from a search', (how) => {
     using party = new Party(1)
     party.at(0).move('prod/web', '1', manifest('one'))
