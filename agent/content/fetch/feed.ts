@@ -93,9 +93,12 @@ export class Feed {
   }
 
   async #run(): Promise<boolean> {
-    const { supply, first, deadline } = this.#init
+    const { supply, first, deadline, peerId } = this.#init
+    if (first !== undefined && !supply.partial.has(0)) {
+      this.#take(0, first)
+      supply.markAsked(peerId, 0)
+    }
     this.#bulk?.start()
-    if (first !== undefined && !supply.partial.has(0)) this.#take(0, first)
     try {
       while (!supply.over.aborted) {
         deadline.signal.throwIfAborted()

@@ -82,6 +82,11 @@ export class PiecePicker {
     for (const index of this.#asked.keys()) this.#settle(source, index)
   }
 
+  /** Marks a piece that the source has sent without a pick. */
+  markAsked(source: string, index: number): void {
+    this.#take(source, index, 1, () => true)
+  }
+
   /** The source delivered or refused these pieces. */
   settle(source: string, { from, count }: Run): void {
     for (let index = from; index < from + count; index++) this.#settle(source, index)

@@ -116,6 +116,11 @@ export class Supply {
     return slowest && slowest.rate < median / SLOW ? slowest.peerId : undefined
   }
 
+  /** Keeps a piece that came with the list from being requested while it is written. */
+  markAsked(peerId: string, index: number): void {
+    this.#picker.markAsked(peerId, index)
+  }
+
   settle(peerId: string, run: Run): void {
     this.#picker.settle(peerId, run)
   }
