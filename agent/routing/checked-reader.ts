@@ -5,6 +5,7 @@
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
+import { serviceName } from './internal-names.ts'
 import { RequestHeads } from './request-heads.ts'
 import {
   type Answer,
@@ -26,6 +27,8 @@ const RESPONSE_START = /^.{0,4}HTTP|HTTP\/|^ICY/is
 const RESPONSE_START_BYTES = 16
 /** Here they take anything for one, as HTTP/0.9. */
 const HTTP_PORT = 80
+/** Clients send their request at once. Otherwise the response is a timeout of an idle connection, or the client is waiting for a greeting. */
+const EARLY_MS_MAX = 1_000
 
 /** A reader for `splice` that checks HTTP/1 requests while piping a socket to a service. */
 export function readChecked(socket: Socket, site: Site) {
@@ -34,7 +37,7 @@ export function readChecked(socket: Socket, site: Site) {
     const heads = new RequestHeads()
     let held: Buffer[] = []
     let heldBytes = 0
-    const early = holdEarlyResponse(tunnel, socket, site.forward?.port === HTTP_PORT)
+    const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
       early.release()
       for (const chunk of held) tunnel.write(chunk)
@@ -90,17 +93,26 @@ export function readChecked(socket: Socket, site: Site) {
 }
 
 /** Takes over the pipe from the service until `release` or `drop`, and stops it at what looks like an HTTP response. */
-function holdEarlyResponse(tunnel: Duplex, socket: Socket, isAlways: boolean) {
+function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site) {
+  let late: NodeJS.Timeout | undefined
   let start = ''
   let isOver = false
   const look = (chunk: Buffer) => {
     start += chunk.toString('latin1', 0, RESPONSE_START_BYTES - start.length)
-    const isResponse = isAlways || RESPONSE_START.test(start)
+    const isResponse = site.forward?.port === HTTP_PORT || RESPONSE_START.test(start)
     if (!isResponse && start.length < RESPONSE_START_BYTES) return void socket.write(chunk)
     tunnel.off('data', look).pause().unshift(chunk)
-    if (!isResponse) release()
+    if (!isResponse) return release()
+    // After a stall, timers run before the request is read.
+    late = setTimeout(() => setImmediate(close), EARLY_MS_MAX).unref()
+  }
+  const close = () => {
+    if (isOver || socket.destroyed) return
+    site.onRefused(`${serviceName(site.target)} sent what looks like an HTTP response before any request.`)
+    socket.destroy()
   }
   const drop = () => {
+    clearTimeout(late)
     isOver = true
     tunnel.off('data', look).off('end', release)
   }

@@ -138,8 +138,9 @@ function isNavigation({ method, headers }: Head): boolean {
   return relation === 'none' && origin === undefined && mode !== 'no-cors'
 }
 
-/** Many programs call themselves Mozilla, and need not keep cookies. Few name an engine and a language as well. */
+/** Many programs call themselves Mozilla, and need not keep cookies. Few name an engine and a language as well. Node does, but sends a Sec-Fetch-Mode without a site. */
 function couldBeFromPage({ headers }: Head): boolean {
+  if (headers['sec-fetch-mode'] !== undefined) return false
   return headers['accept-language'] !== undefined && / (AppleWebKit|Gecko)\//.test(headers['user-agent'] ?? '')
 }
 

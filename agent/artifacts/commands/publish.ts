@@ -38,12 +38,12 @@ export function addPublish(line: CommandLine): void {
       throw new AgentError('usage', app ? '--follow works only with folders' : '--with-secrets goes with --app')
     if (app) {
       const request = { ref: path, withSecrets, ...naming }
-      return report(session, await session.client.post<PublishResult>('apps/publish', request, signal))
+      return report(session, await session.client.post<PublishResult>('apps/publish', request, signal), naming)
     }
     const { sourceOf } = await import('./source.ts')
     const source = await sourceOf(path, naming.name, signal)
     if (source.kind !== 'folder') {
-      if (!follow) return report(session, await publish(session, source, naming, signal))
+      if (!follow) return report(session, await publish(session, source, naming, signal), naming)
       throw new AgentError('usage', '--follow works only with folders outside the Nix store', {
         next: 'Leave it out, or publish the folder that contains the file.',
       })
@@ -51,11 +51,11 @@ export function addPublish(line: CommandLine): void {
     const { Publisher } = await import('../../folders/commands/publisher.ts')
     const publisher = new Publisher(session, source.path, { name: source.name, ...naming })
     if (naming.name === undefined) await publisher.confirmName()
-    if (!follow) return reportFolder(session, await publisher.copy(signal), false)
+    if (!follow) return reportFolder(session, await publisher.copy(signal), naming, false)
     try {
       await waitForAgent(session, signal)
       await publisher.follow((result, isFirst) => {
-        if (isFirst || session.isJson) reportFolder(session, result, true)
+        if (isFirst || session.isJson) reportFolder(session, result, naming, true)
         else session.terminal.print(`Published ${artifactText(result.artifact)}`)
       }, signal)
     } catch (error) {
@@ -84,7 +84,7 @@ export function addUnpublish(line: CommandLine): void {
 type Naming = { name?: string; description?: string; network?: string }
 type Options = Naming & { follow?: boolean; app?: boolean; withSecrets?: boolean }
 
-export function report({ terminal, isJson }: Session, result: PublishResult, getFlags = ''): void {
+export function report({ terminal, isJson }: Session, result: PublishResult, { network }: Naming, getFlags = ''): void {
   if (isJson) {
     terminal.json(result)
     return
@@ -92,12 +92,14 @@ export function report({ terminal, isJson }: Session, result: PublishResult, get
   const { artifact, announcedTo } = result
   const [how, where] =
     artifact.type === 'app' ? ['run it with: agent run', '--from'] : ['fetch it with: agent get', '--network']
+  const isNamed = artifact.network === 'open' || network !== undefined
+  const named = isNamed ? ` ${where} ${shellWord(printable(artifact.network))}` : ''
   terminal.print(
     `Published ${artifactText(artifact)}`,
     `  ${audienceText(artifact.network, terminal)}`,
     `  ${artifact.cid}`,
     announcedTo > 0
-      ? `  ${count(announcedTo, 'peer')} notified; ${how} ${shellWord(printable(artifact.name))}${artifact.network === 'open' ? ` ${where} open` : ''}${getFlags}`
+      ? `  ${count(announcedTo, 'peer')} notified; ${how} ${shellWord(printable(artifact.name))}${named}${getFlags}`
       : '  No peer is connected: peers will learn of it when they connect.',
   )
   if (artifact.root !== undefined && terminal.isInteractive)
@@ -107,8 +109,8 @@ export function report({ terminal, isJson }: Session, result: PublishResult, get
     )
 }
 
-function reportFolder(session: Session, result: FolderResult, isInPlace: boolean): void {
-  report(session, result, isInPlace ? ' --follow' : '')
+function reportFolder(session: Session, result: FolderResult, naming: Naming, isInPlace: boolean): void {
+  report(session, result, naming, isInPlace ? ' --follow' : '')
   if (session.isJson) return
   session.terminal.print(
     isInPlace

@@ -57,7 +57,11 @@ export function addBuild(line: CommandLine): void {
       })
     const signal = session.interrupted()
     const storePath = await buildWithNix(source, await cacheSettings(session), signal)
-    report(session, await session.client.post<PublishResult>('publish', { storePath, name, network }, signal))
+    report(
+      session,
+      await session.client.post<PublishResult>('publish', { storePath, name, network }, signal),
+      network === undefined ? {} : { network },
+    )
   })
 }
 

@@ -162,6 +162,15 @@ describe('a forward', () => {
     expect((await ask('web.work.localhost')).split('HTTP/1.1 421 ')[0]).toBe(early)
   })
 
+  it('closes an idle connection on which the service has sent a response', async () => {
+    const open = async () => new PassThrough().end('HTTP/1.1 408 Request Timeout\r\n\r\n')
+    const { forward, refused } = await start({
+      dialer: { open, openDatagrams: () => Promise.reject(new Error('none')) },
+    })
+    expect(await connect(forward.address.port, '127.0.0.1').toArray()).toEqual([])
+    expect(refused).toEqual([expect.stringContaining('before any request')])
+  })
+
   it('is not opened for a browser on a port that another program has on ::1', async () => {
     await using squatter = createServer().listen(0, '::1')
     await once(squatter, 'listening')

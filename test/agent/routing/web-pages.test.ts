@@ -44,6 +44,7 @@ it.each([
   ['GET', NAME, 'Referer: http://web.home.internal/'],
   ['GET', NAME, 'Referer: https://news.example/', 'Cookie: undernet-same-site=1'],
   ['GET', NAME, 'User-Agent: Mozilla/5.0 (Linux) mirall/3.13'],
+  ['GET', NAME, 'Sec-Fetch-Mode: cors'],
   ['CONNECT', 'Host: example.org:443'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: https://wiki.example.org'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: moz-extension://0a1b'],
