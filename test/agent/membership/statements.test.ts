@@ -293,7 +293,7 @@ describe('what is new', () => {
     expect(revoked(b)).toHaveLength(40)
   })
 
-  it('reaches all members at once over others, and cuts whom it throws out, who is told nothing', async () => {
+  it('reaches all members at once over others, and cuts whom it throws out, who learns of that and of nothing later', async () => {
     const [a, b, c, out] = await startNetwork('b', 'c', 'out')
     if (b === undefined || c === undefined || out === undefined) throw new Error('four')
     const all = await Promise.all([a, b, c, out].map((node) => startStatements(node)))
@@ -305,10 +305,11 @@ describe('what is new', () => {
     expect(elapsedMs()).toBeLessThan(1_000)
     expect(c.cuts).toMatchObject([{ peerId: out.peerId, why: 'the key of "out" was revoked' }])
     expect([b, c].map((node) => revoked(node))).toEqual([revoked(a), revoked(a)])
-    expect(revoked(out)).toEqual([])
+    await until('a refused hello has told it why', () => revoked(out).length === 1)
     expect(b.host.isConnected(c.peerId)).toBe(true)
     setPolicy(a, 2)
     await until('the policy is there', () => c.net.policy?.statement.version === 2)
+    expect(out.net.policy?.statement.version).toBe(1)
   })
 
   it('passes in hundreds, whoever makes it', async () => {
