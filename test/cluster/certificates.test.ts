@@ -178,6 +178,15 @@ test('a delegate that has not heard of its narrowing repeats a removal, and is t
     what: 'the removal is in force at the founder',
     ms: SOON_MS_MAX,
   })
+
+  // Its policy keeps the root from narrowing it, unless the root ends that too.
+  await says(gate, 'deny', 'founder', 'content:sign', '--yes')
+  const maySign = async () => (await founder.run('policy', 'explain', 'founder', 'gate', 'content:sign')).code === 0
+  await expect.poll(maySign).toBe(false)
+  const narrow = ['network', 'delegate', 'home', 'gate', '--may', 'issue']
+  expect(await refuses(founder, ...narrow)).toContain('--end-policy')
+  await says(founder, ...narrow, '--end-policy')
+  expect(await maySign()).toBe(true)
 })
 
 describe('labels', () => {
