@@ -8,7 +8,7 @@ import { Lab, says } from './members.ts'
 
 test('a page of a site in web_hosts may post to a service, through either proxy', needs('curl'), async () => {
   await using lab = await Lab.open()
-  await using apps = new Applications()
+  using apps = new Applications()
   const [proxy, config] = [`127.0.0.1:${await freePort()}`, lab.file('agent.toml', '')]
   await using agent = await RealAgent.start({
     name: 'a',
