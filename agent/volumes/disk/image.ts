@@ -151,7 +151,8 @@ export class Image {
       const broken = await pipeline(sender.output, output, { end: false, signal: stopped }).catch((error) => error)
       sender.output.destroy()
       const failure = (await sender.done) ?? broken
-      if (failure?.message.endsWith('File name too long'))
+      // Two threads of btrfs complain at once, in either order.
+      if (failure?.message.includes('File name too long'))
         throw new AgentError('failed', 'the volume has a path over 4,095 bytes, which btrfs cannot copy', {
           next: 'Shorten or delete it. In the volume, `find . | awk "length > 4000"` shows it.',
         })
