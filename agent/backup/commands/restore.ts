@@ -32,8 +32,8 @@ export function addRestore(line: CommandLine): void {
     .option('--before-upgrade', 'restore the copy made before the last upgrade instead of a file')
     .option(...PASSPHRASE_FILE)
   line.asks<[string | undefined], Options>(command, async ({ terminal, isJson }, options, file) => {
-    const isService =
-      process.getuid?.() === 0 && options.state === undefined && (hasService() || existsSync(SERVICE_STATE))
+    const isRoot = process.getuid?.() === 0
+    const isService = isRoot && options.state === undefined && (hasService() || existsSync(SERVICE_STATE))
     const directory = resolve(options.state ?? (isService ? SERVICE_STATE : loadConfig().values.state))
     if ((file === undefined) !== (options.beforeUpgrade === true))
       throw new AgentError('usage', 'specify either a file or --before-upgrade')
@@ -49,8 +49,8 @@ export function addRestore(line: CommandLine): void {
       file,
       directory,
       passphrase: await knownPassphrase(terminal, options.passphraseFile),
-      // The agent wrote the backup, and root trusts the service's configuration: a person has to look at it first.
-      configFile: configPlace === SERVICE_CONFIG ? undefined : configPlace,
+      // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
+      configFile: isRoot || configPlace === SERVICE_CONFIG ? undefined : configPlace,
       replace: options.replace === true,
     })
     const { peerId, name, made } = manifest

@@ -361,6 +361,23 @@ describe('root, in a state of another user', needs('root'), () => {
     expect(readFileSync(join(state, 'agent.toml.restored'), 'utf8')).toBe('name = "elder"\n')
   })
 
+  it('does not make the configuration in a backup root’s own', async () => {
+    const place = scratch()
+    const [passphrase, state] = [join(place, 'passphrase'), join(place, 'state')]
+    writeFileSync(passphrase, PASSPHRASE, { mode: 0o600 })
+    const { stdout } = root(
+      place,
+      'restore',
+      (await backedUp()).file,
+      '--passphrase-file',
+      passphrase,
+      '--state',
+      state,
+    )
+    expect(stdout).toContain(`Its configuration is in ${join(state, 'agent.toml.restored')}.`)
+    expect(existsSync(join(place, 'undernet'))).toBe(false)
+  })
+
   it('goes back to before an upgrade, and examines the state, as that user', () => {
     const { directory, db } = node()
     db.close()
