@@ -4,9 +4,10 @@
  *
  * node:http is loaded with getBuiltinModule because importing it adds 50 ms to a short-lived command.
  */
-import { closeSync, constants, lstatSync, openSync } from 'node:fs'
+import { closeSync, constants, lstatSync, openSync, realpathSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
+import { resolve as absolute, dirname } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
@@ -50,7 +51,7 @@ export type Conversation<Received, Sent> = AsyncIterable<Received | Uint8Array> 
   }
 
 export class Client {
-  readonly #candidates: () => Promise<readonly string[]>
+  #candidates: () => Promise<readonly string[]>
   readonly #remote: Remote | undefined
   #group: GroupConnector | undefined
 
@@ -67,13 +68,17 @@ export class Client {
 
   /**
    * Whether the current user owns the socket, and therefore started the agent. Symbolic links do not count: another user cannot create a
-   * socket owned by this one, but can link to one.
+   * socket owned by this one, but can link to one. Nor does a socket below another user's directory, which could be swapped between two
+   * requests. Later requests go to the same socket.
    */
   async isOwn(): Promise<boolean> {
     if (this.isRemote) return false
     const { socket, path } = await this.#connect()
     socket.destroy()
+    this.#candidates = async () => [path]
     if (this.#group !== undefined) return false
+    const directory = dirname(absolute(path))
+    if (!isOutOfOthersReach(directory) || !isOutOfOthersReach(realpathSync(directory))) return false
     const stats = lstatSync(path)
     return stats.isSocket() && stats.uid === process.getuid?.()
   }
@@ -231,6 +236,14 @@ export class Client {
   }
 }
 
+/** Whether the directory and all above it belong to this user or root. From the top, so that nobody can change a part that was checked. */
+function isOutOfOthersReach(directory: string): boolean {
+  const above = dirname(directory)
+  return (
+    (above === directory || isOutOfOthersReach(above)) && [0, process.getuid?.()].includes(lstatSync(directory).uid)
+  )
+}
+
 /** Resolves to undefined if nothing listens on the path. */
 async function connectTo(path: string): Promise<Socket | undefined> {
   const { connect } = process.getBuiltinModule('node:net')
@@ -301,7 +314,13 @@ function exchange(
   }
   return new Promise((resolve, reject) => {
     const outgoing = request(options)
-    if (!isWork) outgoing.setTimeout(ANSWER_MS_MAX, () => outgoing.destroy(new Error('it does not answer')))
+    const giveUp = () => outgoing.destroy(new Error('it does not answer'))
+    // Over a network, a long reply may be slow. Locally, one that drips must not hold up a package upgrade.
+    if (!isWork && remote) outgoing.setTimeout(ANSWER_MS_MAX, giveUp)
+    else if (!isWork) {
+      const deadline = setTimeout(giveUp, ANSWER_MS_MAX).unref()
+      socket.once('close', () => clearTimeout(deadline))
+    }
     outgoing.once('response', (response) => {
       response.once('close', () => socket.destroy())
       // Node would replace the reason by `aborted`.

@@ -45,8 +45,8 @@ export async function serviceConfig(root: Root): Promise<Config> {
  * @throws {AgentError} the agent's own errors; `failed` if its response is invalid or the configuration has no fixed address
  */
 export async function nixConfOf(agent: Asking, config?: Config): Promise<NixConfView> {
-  const reply = await agent.get<NixConfView>('nix-conf')
   const trusted = config ?? (await configOf(agent))
+  const reply = await agent.get<NixConfView>('nix-conf')
   const configured = trusted && urlOf(trusted)
   return validated('nix-conf', () => {
     const url = configured ?? loopbackUrl(reply.url.replace(/\/nix$/, ''))
@@ -68,8 +68,8 @@ export async function ociConfOf(agent: Asking, program: OciConf['program'], conf
 
 /** Like nixConfOf. */
 export async function dnsConfOf(agent: Asking): Promise<DnsConfView> {
-  const reply = await agent.get<DnsConfView>('dns-conf')
   const trusted = await configOf(agent)
+  const reply = await agent.get<DnsConfView>('dns-conf')
   const configured = trusted && fixed('dns', trusted.dns)
   return validated('dns-conf', () => {
     const address = configured ?? dns.read(reply.address, '')
@@ -85,7 +85,7 @@ export async function dnsConfOf(agent: Asking): Promise<DnsConfView> {
   })
 }
 
-/** The trusted source of addresses and registries. Undefined if the agent itself is trusted. */
+/** The trusted source of addresses and registries. Undefined if the agent itself is trusted. Call it first: it fixes which agent answers. */
 async function configOf(agent: Asking): Promise<Config | undefined> {
   return (await agent.isOwn()) ? undefined : await serviceConfig(new Root())
 }

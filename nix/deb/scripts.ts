@@ -155,7 +155,7 @@ if [ "$1" = purge ]; then
     rm -f "\${DPKG_ROOT:-}${ALLOW_FILE}"
     if grep -qs '"${ALLOW_FILE}"' "$record/manifest.json"; then rm -rf "$record"; fi
   fi
-  # The users and groups own no more files. Exit status 6 means not found: userdel may already have removed the group.
+  # The users' directories are gone. Exit status 6 means not found: userdel may already have removed the group.
   for user in $users; do
     for program in userdel groupdel; do
       said=$("$program" \${DPKG_ROOT:+--prefix "$DPKG_ROOT"} "$user" 2>&1) || [ $? -eq 6 ] || echo "$said" >&2

@@ -1,6 +1,6 @@
 /** The lines that people pipe into files of root's: what an agent that was taken over can write there, and what it cannot. */
-import { chownSync, symlinkSync } from 'node:fs'
-import { join } from 'node:path'
+import { chownSync, mkdirSync, symlinkSync } from 'node:fs'
+import { basename, dirname, join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { Client } from '../../../agent/api/client.ts'
 import { dnsConf } from '../../../agent/names/client-conf.ts'
@@ -54,5 +54,16 @@ describe('lines for other programs', needs('root'), () => {
     // Root does not even follow the link, which could lead to a socket that only root may use.
     if (process.getuid?.() === 0) await expect(isOwn(link)).rejects.toThrow('no agent is running')
     else expect(await isOwn(link)).toBe(false)
+  })
+
+  it('are not believed below a directory of another user, who can swap the way there', async () => {
+    await using agent = await serve()
+    const foreign = join(agent.directory, 'foreign')
+    mkdirSync(foreign)
+    symlinkSync(dirname(agent.socket), join(foreign, 'way'))
+    const isOwn = () => new Client(async () => [join(foreign, 'way', basename(agent.socket))]).isOwn()
+    expect(await isOwn()).toBe(true)
+    chownSync(foreign, NOBODY, NOBODY)
+    expect(await isOwn()).toBe(false)
   })
 })
