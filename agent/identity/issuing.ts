@@ -21,7 +21,7 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
-import { type Grant, issuePolicy, namesIn, type Policy } from '../../protocols/membership/policy.ts'
+import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
@@ -29,11 +29,12 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
-import { GivenNames, type Named } from './given-names.ts'
+import { GivenNames } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
-import { checkLabels, memberNameFor } from './member-names.ts'
+import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { missingRight } from './missing-right.ts'
+import { type NameRefusal, Naming } from './naming.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
 
@@ -84,11 +85,6 @@ export type RevocationWish = {
   readonly keeps?: readonly Chain[]
 }
 
-/** Whether something would lose the name if the member with this key took it. */
-export type NameUse = (name: string, key: Uint8Array) => boolean
-
-type NameRefusal = { readonly fault: 'name-taken'; readonly why: string }
-
 /** A revocation without its issuer and time. */
 type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
 
@@ -106,10 +102,10 @@ export class Issuer {
   readonly formerNames: FormerNames
   readonly removals: Removals
   readonly history: PolicyHistory
+  readonly naming: Naming
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
-  readonly #reserved = new Set<{ id: string; isInUse: NameUse }>()
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
@@ -117,6 +113,9 @@ export class Issuer {
     this.formerNames = new FormerNames(db, now)
     this.removals = new Removals(db, now)
     this.history = new PolicyHistory(db)
+    const { names, formerNames, history } = this
+    const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
+    this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, holderOf })
     this.#now = now
     this.#roll = roll
   }
@@ -224,7 +223,7 @@ export class Issuer {
     changes: LabelChanges,
   ): Chain {
     const { key } = member
-    const name = this.#nameNow(membership.id, member) ?? member.name
+    const name = this.naming.current(membership.id, member) ?? member.name
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
     const held = this.#sources(membership, key, member.chain)
     const certified = held[0]?.labels ?? {}
@@ -258,18 +257,7 @@ export class Issuer {
   rename(membership: Membership, { key, chain: shown }: Pick<Member, 'key' | 'chain'>, name: string): Chain {
     const { id } = membership
     this.#root(membership, 'can rename a member')
-    if (this.#isTaken(membership, key, name))
-      throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
-        next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
-      })
-    if (this.#isReserved(id, key, name))
-      throw new AgentError(
-        'taken',
-        `${name} is the name of a service or VPN guest in "${membership.name}", which would stop working`,
-        {
-          next: 'Choose another name, or first remove that service or guest.',
-        },
-      )
+    this.naming.checkFree(membership, key, name)
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
     const labels = remaining(membership, key, held[0]?.labels ?? {})
@@ -284,8 +272,8 @@ export class Issuer {
   }
 
   /**
-   * Picks a name that no other known member has. A key with a valid certificate keeps its name: that certificate would go on proving the old
-   * one, so only `rename` may change it. `promised` lists the names of open invitations.
+   * Picks a name as `Naming.pick` does, but a key with a valid certificate keeps its name: that certificate would go on proving the old
+   * one, so only `rename` may change it.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
@@ -297,27 +285,7 @@ export class Issuer {
     promised: readonly string[] = [],
   ): string {
     const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
-    if (present !== undefined) return present.name
-    const isTaken = (name: string) => this.#isTaken(membership, key, name)
-    const { id } = membership
-    // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
-    const selected = namesIn([
-      ...membership.policies().flatMap(({ statement }) => statement.grants),
-      ...this.history.changes(id).flatMap(({ before, after }) => [...before, ...after]),
-    ])
-    const isKept = (name: string) =>
-      promised.includes(name) ||
-      this.names.isKept(id, { key, name }, selected, pattern) ||
-      this.formerNames.has(id, { key, name }) ||
-      this.#isReserved(id, key, name)
-    return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
-  }
-
-  /** Until disposed, names that something other than a member uses are given only to invitations that specify them, and never by a rename. */
-  reserve(id: string, isInUse: NameUse): Disposable {
-    const reservation = { id, isInUse }
-    this.#reserved.add(reservation)
-    return { [Symbol.dispose]: () => void this.#reserved.delete(reservation) }
+    return present?.name ?? this.naming.pick(membership, key, wished, pattern, promised)
   }
 
   /** A member's current or pending name and labels; undefined for an unknown key. */
@@ -531,13 +499,8 @@ export class Issuer {
     const vouchers = this.gave(membership, subject, { name, labels }) ? [] : vouchersFor(membership, wanted, held)
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
-    if (this.#isDecoy(membership, wanted, held))
-      return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
-    if (held.some((one) => one.name === name) && this.#nameNow(membership.id, { key: subject, name }) === undefined)
-      return {
-        fault: 'name-taken',
-        why: `this node renamed ${name}, and has since given its new name to another member`,
-      }
+    const taken = this.naming.refusal(membership, wanted, held, (key) => this.#sources(membership, key).length > 0)
+    if (taken !== undefined) return taken
     const issued = this.#timeAfter(
       Math.max(
         ...held.map((one) => one.issued),
@@ -613,16 +576,11 @@ export class Issuer {
       .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
       .sort((a, b) => Number(b === owed) - Number(a === owed) || b.issued - a.issued)
       .map(({ name, labels, issued, chain }) => ({
-        name: this.#nameNow(id, { key, name }) ?? name,
+        name: this.naming.current(id, { key, name }) ?? name,
         labels,
         issued,
         chain,
       }))
-  }
-
-  /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
-  #nameNow(network: string, named: Named): string | undefined {
-    return this.formerNames.has(network, named) ? this.names.assignedTo(network, named.key) : named.name
   }
 
   /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */
@@ -632,31 +590,6 @@ export class Issuer {
     return this.#held(membership, key, shown).filter(
       ({ chain }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed(chain),
     )
-  }
-
-  #isTaken({ id, self, revocations }: Membership, key: Uint8Array, name: string): boolean {
-    if (self.name === name && !sameBytes(self.key, key)) return true
-    const holder = this.#roll(id)?.holderOf(name)
-    if (holder !== undefined && !sameBytes(holder, key)) return true
-    return this.#certificates.holdersOf(id, name).some((one) => !sameBytes(one, key) && !revocations.isRevoked(one))
-  }
-
-  #isReserved(network: string, key: Uint8Array, name: string): boolean {
-    return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key))
-  }
-
-  /**
-   * Whether the name comes from another delegate, and is this node's own or one that it gave to another member. Unlike `#isTaken`, this ignores
-   * the names that other issuers gave, or one of them could keep any member from renewing.
-   */
-  #isDecoy(membership: Membership, { subject: key, name }: Wanted, held: readonly Held[]): boolean {
-    const { id, self, revocations } = membership
-    const source = held.find((one) => one.name === name)
-    const isCopied = source && revocations.renewedBy(source.chain).some(({ issuer }) => !sameBytes(issuer, self.key))
-    if (!isCopied || sameBytes(key, self.key)) return false
-    const owner = name === self.name ? self.key : this.names.assigneeOf(id, name)
-    if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
-    return owner === self.key || this.#sources(membership, owner).length > 0
   }
 
   #root(membership: Membership, does: string): Issuing {

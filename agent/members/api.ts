@@ -1,5 +1,5 @@
 /**
- * The local API for closed networks: memberships, invitations, policies and the audit log.
+ * The local API for closed networks: memberships, invitations and members.
  *
  * An omitted `network` means the node's only closed network; if it has none or several, that is a `usage` error.
  */
@@ -19,13 +19,9 @@ import { count, networkRef, newPassphrase, PASSPHRASE_LENGTH_MAX, time } from '.
 import type { MemberRequests } from './members.ts'
 
 /** Long enough for a peer id, or a verb with its service. */
-const REF_LENGTH_MAX = 128
+export const REF_LENGTH_MAX = 128
 /** The limit in protocols/membership/token.ts, plus line breaks added by email. */
 const TOKEN_LENGTH_MAX = 8_192
-/** Matches protocols/membership/policy-text.ts. */
-const POLICY_TEXT_LENGTH_MAX = 192 * 1024
-/** Leaves room for JSON escaping, since the body is read before the policy's length can be checked. */
-const POLICY_BODY_BYTES_MAX = 1024 * 1024
 /** An age file with a 32-byte key has about 500 characters. */
 const ARMORED_LENGTH_MAX = 16 * 1024
 /** Matches protocols/membership/certificate.ts. */
@@ -37,13 +33,10 @@ const MINUTE_SECONDS = 60
 const KEPT_MAX = 1_024
 /** A token that is still valid after a year has probably been forgotten. */
 const EXPIRES_SECONDS_MAX = 366 * 24 * 3_600
-/** Bounds the size of a reply. */
-const AUDIT_LINES_MAX = 10_000
-const AUDIT_LINES_DEFAULT = 50
 
 const network = networkRef
 /** A member's name or peer id. */
-const member = z.string().min(1).max(REF_LENGTH_MAX)
+export const member = z.string().min(1).max(REF_LENGTH_MAX)
 const peerId = z.string()
 const memberName = z.string().regex(NAME_PATTERN, 'must be a name: a-z, 0-9 and - (at most 63)')
 const namePattern = z.string().regex(NAME_GLOB_PATTERN, 'must be a name with at most one *')
@@ -54,7 +47,7 @@ const labelsOf = <T>(value: z.ZodType<T>) =>
     .refine((labels) => Object.keys(labels).length <= LABELS_MAX, `must be at most ${LABELS_MAX} labels`)
 const labels = labelsOf(labelValue)
 const listedLabels = labelsOf(z.array(z.union([z.literal('*'), labelValue])).max(LISTED_MAX))
-const flag = z
+export const flag = z
   .enum(['true', 'false'])
   .default('false')
   .transform((value) => value === 'true')
@@ -65,7 +58,7 @@ export type Right = z.infer<typeof right>
 // Requests.
 
 const networkRequest = z.strictObject({ network })
-const ofNetworkRequest = z.strictObject({ network: network.exactOptional() })
+export const ofNetworkRequest = z.strictObject({ network: network.exactOptional() })
 const memberRequest = z.strictObject({ member, network: network.exactOptional() })
 /** `id` may be a prefix. */
 const invitationRequest = z.strictObject({
@@ -156,32 +149,6 @@ export type LabelRequest = Omit<z.infer<typeof labelRequest>, 'member'>
 
 const renameRequest = memberRequest.extend({ name: memberName.refine(isGoodName, 'must not look like a peer id') })
 export type RenameRequest = Omit<z.infer<typeof renameRequest>, 'member'>
-
-const setPolicyRequest = z.strictObject({
-  network: network.exactOptional(),
-  text: z.string().max(POLICY_TEXT_LENGTH_MAX),
-  /** The version to replace. The request fails with `taken` if another is in force. */
-  replaces: count.exactOptional(),
-  /** `text` is the policy's `previous`: take the last change off the history instead of adding one. */
-  undo: z.boolean().exactOptional(),
-})
-export type SetPolicyRequest = z.infer<typeof setPolicyRequest>
-
-const explainRequest = z.strictObject({
-  network: network.exactOptional(),
-  from: member,
-  to: member,
-  /** For example `content:fetch` or `service:connect web`. */
-  verb: z.string().min(1).max(REF_LENGTH_MAX),
-})
-export type ExplainRequest = z.infer<typeof explainRequest>
-
-const auditRequest = z.strictObject({
-  follow: flag,
-  /** The reply starts with this many of the latest entries, oldest first. */
-  limit: z.coerce.number().int().min(0).max(AUDIT_LINES_MAX).default(AUDIT_LINES_DEFAULT),
-})
-export type AuditRequest = z.infer<typeof auditRequest>
 
 // Replies. Their contents were validated on the way in.
 
@@ -315,7 +282,7 @@ const invitationList = z.object({ invitations: z.array(invitation) })
 export type InvitationList = z.infer<typeof invitationList>
 
 /** The network's root key, or a delegate identified by `peerId` and `name`. */
-const signer = z.object({
+export const signer = z.object({
   root: z.boolean(),
   peerId: peerId.nullable(),
   name: z.string().nullable(),
@@ -404,58 +371,11 @@ const renameResult = labelResult.extend({
 })
 export type RenameResult = z.infer<typeof renameResult>
 
-const policyView = z.object({
-  network: z.string(),
-  version: count,
-  /** TOML, as accepted by `PUT policy`. */
-  text: z.string(),
-  /** The policy that it replaced, if that change was made on this node. */
-  previous: z.string().exactOptional(),
-  /** If it undoes changes that were made on this node: the policy with those changes made again. */
-  redone: z.string().exactOptional(),
-  issued: time,
-  issuer: signer,
-})
-export type PolicyView = z.infer<typeof policyView>
-
-const policyCheck = z.object({
-  grants: z.array(z.object({ from: z.string(), to: z.string(), allow: z.array(z.string()) })),
-  /** Empty for a valid policy. Each gives its location: `line 3: grants[0].from: ...`. */
-  mistakes: z.array(z.string()),
-})
-export type PolicyCheck = z.infer<typeof policyCheck>
-
-const explanation = z.object({
-  network: z.string(),
-  allowed: z.boolean(),
-  /** If allowed: the matching grant and its zero-based position. */
-  rule: z.object({ index: count, text: z.string() }).exactOptional(),
-  /** If denied: the grant that would be needed. */
-  missing: z.string().exactOptional(),
-})
-export type Explanation = z.infer<typeof explanation>
-
-/** One line of the audit log. `event` is stable and has the form `noun.verbed`; some events have additional fields. */
-const auditEntry = z.looseObject({
-  at: time,
-  event: z.string(),
-  network: z.string().optional(),
-  peerId: peerId.optional(),
-  /** The member's name. */
-  name: z.string().optional(),
-  /** The rule that allowed or denied it. */
-  rule: z.string().optional(),
-  why: z.string().optional(),
-  /** For a repeated event: occurrences in the minute ending at `at`. */
-  count: count.optional(),
-})
-export type AuditEntry = z.infer<typeof auditEntry>
-
 /** The public methods: one for each route. */
 export type MembershipApi = Pick<MemberRequests, keyof MemberRequests>
 
 export function memberRoutes(api: MembershipApi): Route[] {
-  return [...networkRoutes(api), ...invitationRoutes(api), ...certificateRoutes(api), ...policyRoutes(api)]
+  return [...networkRoutes(api), ...invitationRoutes(api), ...certificateRoutes(api)]
 }
 
 function shownTo({ kind, confinedTo }: Caller, network: NetworkDetail): NetworkDetail {
@@ -639,73 +559,6 @@ function certificateRoutes(api: MembershipApi): Route[] {
       input: renameRequest,
       reply: renameResult,
       handle: ({ input: { member, ...request } }) => api.rename(member, request),
-    }),
-  ]
-}
-
-function policyRoutes(api: MembershipApi): Route[] {
-  return [
-    route({
-      method: 'GET',
-      path: 'policy',
-      remote: 'read',
-      confines: true,
-      summary: 'Show the policy of a network',
-      input: ofNetworkRequest,
-      reply: policyView,
-      handle: ({ input, caller }) => api.policy(networkFor(caller, input.network)),
-    }),
-    route({
-      method: 'PUT',
-      path: 'policy',
-      summary: 'Set the policy of a network; requires the `policy` right',
-      bodyBytesMax: POLICY_BODY_BYTES_MAX,
-      input: setPolicyRequest,
-      reply: policyView,
-      handle: ({ input }) => api.setPolicy(input),
-    }),
-    route({
-      method: 'POST',
-      path: 'policy/accept',
-      summary: 'Accept that the policy undoes changes that were made on this node',
-      input: ofNetworkRequest,
-      reply: policyView,
-      handle: ({ input }) => api.acceptPolicy(input.network),
-    }),
-    route({
-      method: 'POST',
-      path: 'policy/check',
-      summary: 'Validate a policy without applying it',
-      bodyBytesMax: POLICY_BODY_BYTES_MAX,
-      input: z.strictObject({ text: z.string().max(POLICY_TEXT_LENGTH_MAX) }),
-      reply: policyCheck,
-      handle: ({ input }) => api.checkPolicy(input.text),
-    }),
-    route({
-      method: 'POST',
-      path: 'policy/explain',
-      remote: 'read',
-      summary: 'Explain whether one member may perform an action on another, and by which rule',
-      input: explainRequest,
-      reply: explanation,
-      handle: ({ input }) => api.explain(input),
-    }),
-    route({
-      method: 'GET',
-      path: 'audit',
-      remote: 'admin',
-      confines: true,
-      summary: 'Stream the audit log as JSON lines; with `follow`, keep streaming new events',
-      input: auditRequest,
-      answers: 'lines',
-      reply: auditEntry,
-      async *handle({ input, caller, signal }) {
-        // The log also covers networks that this node has left, where no member's grant applies.
-        const { networks, open } = api.networks()
-        const current = new Set([undefined, open?.name, ...networks.map(({ name }) => name)])
-        for await (const entry of api.audit(input, signal))
-          if (caller.kind !== 'member' || (current.has(entry.network) && sees(caller, entry.network))) yield entry
-      },
     }),
   ]
 }

@@ -28,13 +28,9 @@ import type { Known } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { ShareMode } from '../nix/api.ts'
 import type {
-  AuditEntry,
-  AuditRequest,
   CreateNetworkRequest,
   DelegateRequest,
   DelegationView,
-  ExplainRequest,
-  Explanation,
   ImportRootRequest,
   InvitationView,
   InviteRequest,
@@ -47,17 +43,16 @@ import type {
   MemberList,
   NetworkDetail,
   NetworkList,
-  PolicyCheck,
-  PolicyView,
   RenameRequest,
   RenameResult,
   RestoreRequest,
   RevocationPlan,
   RevokeRequest,
   RevokeResult,
-  SetPolicyRequest,
 } from './api.ts'
+import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
+import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
 import { iso } from './times.ts'
 import { MembershipViews, rightsView } from './views.ts'

@@ -11,11 +11,13 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import type { NetworkDetail, NetworkView } from './api.ts'
 import { memberRoutes } from './api.ts'
+import { auditRoutes } from './audit/api.ts'
 import { Joining } from './joining.ts'
 import type { MembersConfig } from './keys.ts'
 import type { MembershipParts } from './members.ts'
 import { MemberRequests } from './members.ts'
 import { permissionRoutes } from './permissions/api.ts'
+import { policyRoutes } from './policy/api.ts'
 import {
   lostWarning,
   networkWarnings,
@@ -87,7 +89,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
     },
   }
   const part: Part = {
-    routes: [...memberRoutes(api), ...permissionRoutes(api, networks)],
+    routes: [...memberRoutes(api), ...policyRoutes(api), ...auditRoutes(api), ...permissionRoutes(api, networks)],
     metrics: meter(METRICS, { networks: running, overview }),
     warnings: () => [
       ...networkWarnings({

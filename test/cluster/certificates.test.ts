@@ -6,7 +6,8 @@
  */
 import { isDeepStrictEqual } from 'node:util'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import type { Explanation, MemberView, NetworkDetail } from '../../agent/members/api.ts'
+import type { MemberView, NetworkDetail } from '../../agent/members/api.ts'
+import type { Explanation } from '../../agent/members/policy/api.ts'
 import { type RealAgent, until } from '../agents.ts'
 import {
   allSee,

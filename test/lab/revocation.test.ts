@@ -13,15 +13,15 @@ import type { PublishResult, SearchResult } from '../../agent/artifacts/api.ts'
 import { readKeyFile } from '../../agent/identity/key-file.ts'
 import { ephemeralNodeKey, loadNodeKey } from '../../agent/identity/node-key.ts'
 import type {
-  AuditEntry,
   InvitationList,
   LabelResult,
   MemberList,
   MemberView,
   NetworkDetail,
-  PolicyView,
   RevokeResult,
 } from '../../agent/members/api.ts'
+import type { AuditEntry } from '../../agent/members/audit/api.ts'
+import type { PolicyView } from '../../agent/members/policy/api.ts'
 import { blobOf } from '../../protocols/artifact/artifact.ts'
 import { encodeCbor } from '../../protocols/cbor.ts'
 import { type Chain, decodeChain, issueCertificate, issueDelegation } from '../../protocols/membership/certificate.ts'

@@ -5,7 +5,8 @@ import { at, call, stream } from '../../page/api.tsx'
 import { useLoaded } from '../../page/live.tsx'
 import { useMembers } from '../../page/network.tsx'
 import { Button, Copyable, Failure, Sentence } from '../../page/parts.tsx'
-import type { AuditEntry, InviteRequest, InviteResult, MemberList } from '../api.ts'
+import type { InviteRequest, InviteResult, MemberList } from '../api.ts'
+import type { AuditEntry } from '../audit/api.ts'
 
 const EXPIRES_SECONDS = 3_600
 /** The machine has joined moments ago. */

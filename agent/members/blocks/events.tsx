@@ -7,7 +7,7 @@ import type { BlockProps } from '../../page/network.tsx'
 import { ago, Card, Empty, nameOf, Rows } from '../../page/parts.tsx'
 import { useStore } from '../../page/store.tsx'
 import type { Uptime } from '../../uptime/api.ts'
-import type { AuditEntry } from '../api.ts'
+import type { AuditEntry } from '../audit/api.ts'
 
 /** Read at first, since the log is mostly routine; read at each poll; and shown. */
 const ENTRIES = { read: 500, polled: 20, shown: 100 }

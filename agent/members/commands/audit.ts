@@ -4,7 +4,7 @@ import type { CommandLine } from '../../cli/command-line.ts'
 import { count as countText, readCount, showSize } from '../../cli/measures.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { printable, printableJson } from '../../printable.ts'
-import type { AuditEntry } from '../api.ts'
+import type { AuditEntry } from '../audit/api.ts'
 import { nameText } from './member.ts'
 
 const LIMIT_DEFAULT = 50

@@ -6,7 +6,7 @@ import { useLive, useLoaded } from '../../page/live.tsx'
 import { useMembers, useNetwork } from '../../page/network.tsx'
 import { Button, Card, Copyable, capitalized, Empty, Failure } from '../../page/parts.tsx'
 import type { ConfinedStatus } from '../../status/api.ts'
-import type { Explanation, PolicyView } from '../api.ts'
+import type { Explanation, PolicyView } from '../policy/api.ts'
 import type { Matrix, PolicyEdit } from './api.ts'
 
 /** The API's limits. */

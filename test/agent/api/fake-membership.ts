@@ -1,13 +1,13 @@
 /** The closed networks of the agent in fake-agent.ts: one that is called home, with three members. */
 import type {
-  AuditEntry,
   InvitationView,
   MembershipApi,
   MemberView,
   NetworkDetail,
-  PolicyView,
   SignerView,
 } from '../../../agent/members/api.ts'
+import type { AuditEntry } from '../../../agent/members/audit/api.ts'
+import type { PolicyView } from '../../../agent/members/policy/api.ts'
 
 const DAY_MS = 24 * 3_600_000
 /** Lifetimes are shown as what is left of them: in the middle of a minute, so that a slow test does not show another. */

@@ -1,0 +1,143 @@
+/** The rules by which this node, as an issuer, decides which key may have which name. See protocols/membership/spec.md, "Certificate". */
+import type { Member } from '../../protocols/membership/certificate.ts'
+import { namesIn } from '../../protocols/membership/policy.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
+import { AgentError } from '../error.ts'
+import type { FormerNames } from './former-names.ts'
+import type { GivenNames, Named } from './given-names.ts'
+import type { IssuedCertificates } from './issued-certificates.ts'
+import { memberNameFor } from './member-names.ts'
+import type { Membership } from './membership.ts'
+import type { PolicyHistory } from './policy-history.ts'
+
+/** Whether something would lose the name if the member with this key took it. */
+export type NameUse = (name: string, key: Uint8Array) => boolean
+
+export type NameRefusal = { readonly fault: 'name-taken'; readonly why: string }
+
+type Claim = { readonly subject: Uint8Array; readonly name: string }
+/** A certificate that the name may be copied from. */
+type Source = Pick<Member, 'name' | 'chain'>
+
+type NamingDeps = {
+  readonly names: GivenNames
+  readonly formerNames: Pick<FormerNames, 'has'>
+  readonly history: Pick<PolicyHistory, 'changes'>
+  readonly certificates: Pick<IssuedCertificates, 'holdersOf'>
+  /** The key of the member that announces the name in the network with this id. */
+  readonly holderOf: (id: string, name: string) => Uint8Array | undefined
+}
+
+export class Naming {
+  readonly #deps: NamingDeps
+  readonly #reserved = new Set<{ id: string; isInUse: NameUse }>()
+
+  constructor(deps: NamingDeps) {
+    this.#deps = deps
+  }
+
+  /**
+   * Picks a name that no other known member has. `promised` lists the names of open invitations.
+   *
+   * @throws {AgentError} `not-allowed` when this node may give none
+   */
+  pick(
+    membership: Membership,
+    key: Uint8Array,
+    wished: string | undefined,
+    pattern: string | undefined,
+    promised: readonly string[],
+  ): string {
+    const isTaken = (name: string) => this.#isTaken(membership, key, name)
+    const { id } = membership
+    // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
+    const selected = namesIn([
+      ...membership.policies().flatMap(({ statement }) => statement.grants),
+      ...this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after]),
+    ])
+    const isKept = (name: string) =>
+      promised.includes(name) ||
+      this.#deps.names.isKept(id, { key, name }, selected, pattern) ||
+      this.#deps.formerNames.has(id, { key, name }) ||
+      this.#isReserved(id, key, name)
+    return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
+  }
+
+  /** Until disposed, names that something other than a member uses are given only to invitations that specify them, and never by a rename. */
+  reserve(id: string, isInUse: NameUse): Disposable {
+    const reservation = { id, isInUse }
+    this.#reserved.add(reservation)
+    return { [Symbol.dispose]: () => void this.#reserved.delete(reservation) }
+  }
+
+  /** @throws {AgentError} `taken` if the member cannot be renamed to this */
+  checkFree(membership: Membership, key: Uint8Array, name: string): void {
+    if (this.#isTaken(membership, key, name))
+      throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
+        next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
+      })
+    if (this.#isReserved(membership.id, key, name))
+      throw new AgentError(
+        'taken',
+        `${name} is the name of a service or VPN guest in "${membership.name}", which would stop working`,
+        {
+          next: 'Choose another name, or first remove that service or guest.',
+        },
+      )
+  }
+
+  /** Why a certificate may not have this name, if it may not. `isCertified` tells whether a key still has a usable certificate. */
+  refusal(
+    membership: Membership,
+    wanted: Claim,
+    held: readonly Source[],
+    isCertified: (key: Uint8Array) => boolean,
+  ): NameRefusal | undefined {
+    const { subject, name } = wanted
+    if (this.#isDecoy(membership, wanted, held, isCertified))
+      return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
+    if (held.some((one) => one.name === name) && this.current(membership.id, { key: subject, name }) === undefined)
+      return {
+        fault: 'name-taken',
+        why: `this node renamed ${name}, and has since given its new name to another member`,
+      }
+    return undefined
+  }
+
+  /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
+  current(network: string, named: Named): string | undefined {
+    return this.#deps.formerNames.has(network, named) ? this.#deps.names.assignedTo(network, named.key) : named.name
+  }
+
+  #isTaken({ id, self, revocations }: Membership, key: Uint8Array, name: string): boolean {
+    if (self.name === name && !sameBytes(self.key, key)) return true
+    const holder = this.#deps.holderOf(id, name)
+    if (holder !== undefined && !sameBytes(holder, key)) return true
+    return this.#deps.certificates
+      .holdersOf(id, name)
+      .some((one) => !sameBytes(one, key) && !revocations.isRevoked(one))
+  }
+
+  #isReserved(network: string, key: Uint8Array, name: string): boolean {
+    return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key))
+  }
+
+  /**
+   * Whether the name comes from another delegate, and is this node's own or one that it gave to another member. Unlike `#isTaken`, this ignores
+   * the names that other issuers gave, or one of them could keep any member from renewing.
+   */
+  #isDecoy(
+    membership: Membership,
+    { subject: key, name }: Claim,
+    held: readonly Source[],
+    isCertified: (key: Uint8Array) => boolean,
+  ): boolean {
+    const { id, self, revocations } = membership
+    const source = held.find((one) => one.name === name)
+    const isCopied = source && revocations.renewedBy(source.chain).some(({ issuer }) => !sameBytes(issuer, self.key))
+    if (!isCopied || sameBytes(key, self.key)) return false
+    const owner = name === self.name ? self.key : this.#deps.names.assigneeOf(id, name)
+    if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
+    return owner === self.key || isCertified(owner)
+  }
+}

@@ -1,0 +1,111 @@
+/** The local API for the policy of a closed network. An omitted `network` means what it does in ../api.ts. */
+import { z } from 'zod'
+import { networkFor } from '../../api/caller.ts'
+import { type Route, route } from '../../api/route.ts'
+import { count, networkRef, time } from '../../api/schemas.ts'
+import { type MembershipApi, member, ofNetworkRequest, REF_LENGTH_MAX, signer } from '../api.ts'
+
+/** Matches protocols/membership/policy-text.ts. */
+const POLICY_TEXT_LENGTH_MAX = 192 * 1024
+/** Leaves room for JSON escaping, since the body is read before the policy's length can be checked. */
+const POLICY_BODY_BYTES_MAX = 1024 * 1024
+
+const setPolicyRequest = z.strictObject({
+  network: networkRef.exactOptional(),
+  text: z.string().max(POLICY_TEXT_LENGTH_MAX),
+  /** The version to replace. The request fails with `taken` if another is in force. */
+  replaces: count.exactOptional(),
+  /** `text` is the policy's `previous`: take the last change off the history instead of adding one. */
+  undo: z.boolean().exactOptional(),
+})
+export type SetPolicyRequest = z.infer<typeof setPolicyRequest>
+
+const explainRequest = z.strictObject({
+  network: networkRef.exactOptional(),
+  from: member,
+  to: member,
+  /** For example `content:fetch` or `service:connect web`. */
+  verb: z.string().min(1).max(REF_LENGTH_MAX),
+})
+export type ExplainRequest = z.infer<typeof explainRequest>
+
+const policyView = z.object({
+  network: z.string(),
+  version: count,
+  /** TOML, as accepted by `PUT policy`. */
+  text: z.string(),
+  /** The policy that it replaced, if that change was made on this node. */
+  previous: z.string().exactOptional(),
+  /** If it undoes changes that were made on this node: the policy with those changes made again. */
+  redone: z.string().exactOptional(),
+  issued: time,
+  issuer: signer,
+})
+export type PolicyView = z.infer<typeof policyView>
+
+const policyCheck = z.object({
+  grants: z.array(z.object({ from: z.string(), to: z.string(), allow: z.array(z.string()) })),
+  /** Empty for a valid policy. Each gives its location: `line 3: grants[0].from: ...`. */
+  mistakes: z.array(z.string()),
+})
+export type PolicyCheck = z.infer<typeof policyCheck>
+
+const explanation = z.object({
+  network: z.string(),
+  allowed: z.boolean(),
+  /** If allowed: the matching grant and its zero-based position. */
+  rule: z.object({ index: count, text: z.string() }).exactOptional(),
+  /** If denied: the grant that would be needed. */
+  missing: z.string().exactOptional(),
+})
+export type Explanation = z.infer<typeof explanation>
+
+export function policyRoutes(api: MembershipApi): Route[] {
+  return [
+    route({
+      method: 'GET',
+      path: 'policy',
+      remote: 'read',
+      confines: true,
+      summary: 'Show the policy of a network',
+      input: ofNetworkRequest,
+      reply: policyView,
+      handle: ({ input, caller }) => api.policy(networkFor(caller, input.network)),
+    }),
+    route({
+      method: 'PUT',
+      path: 'policy',
+      summary: 'Set the policy of a network; requires the `policy` right',
+      bodyBytesMax: POLICY_BODY_BYTES_MAX,
+      input: setPolicyRequest,
+      reply: policyView,
+      handle: ({ input }) => api.setPolicy(input),
+    }),
+    route({
+      method: 'POST',
+      path: 'policy/accept',
+      summary: 'Accept that the policy undoes changes that were made on this node',
+      input: ofNetworkRequest,
+      reply: policyView,
+      handle: ({ input }) => api.acceptPolicy(input.network),
+    }),
+    route({
+      method: 'POST',
+      path: 'policy/check',
+      summary: 'Validate a policy without applying it',
+      bodyBytesMax: POLICY_BODY_BYTES_MAX,
+      input: z.strictObject({ text: z.string().max(POLICY_TEXT_LENGTH_MAX) }),
+      reply: policyCheck,
+      handle: ({ input }) => api.checkPolicy(input.text),
+    }),
+    route({
+      method: 'POST',
+      path: 'policy/explain',
+      remote: 'read',
+      summary: 'Explain whether one member may perform an action on another, and by which rule',
+      input: explainRequest,
+      reply: explanation,
+      handle: ({ input }) => api.explain(input),
+    }),
+  ]
+}
