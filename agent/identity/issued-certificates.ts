@@ -72,10 +72,13 @@ export class IssuedCertificates {
     })
   }
 
-  /** Returns what was issued to this certificate's holder, and marks it as delivered if the claims match. */
+  /** Returns what was issued to this certificate's holder, and marks it as delivered if this one has the same claims, or is later and only adds labels. */
   seen(id: string, { statement }: Chain): Issued | undefined {
     const issued = this.get(id, statement.subject)
-    if (!issued?.isOwed || !isSame(statement, issued.chain.statement)) return issued
+    if (!issued?.isOwed) return issued
+    const owed = issued.chain.statement
+    const isIncluded = statement.issued > owed.issued && hasLabels(statement.labels, owed.labels)
+    if (!isSame(statement, owed) && !(isIncluded && statement.name === owed.name)) return issued
     durably(this.#db, () =>
       this.#db
         .prepare('UPDATE issued_certificates SET is_owed = 0 WHERE network = ? AND subject = ?')

@@ -25,6 +25,7 @@ import { type Grant, issuePolicy, type Policy } from '../../protocols/membership
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
@@ -44,13 +45,13 @@ export const LIFETIME_MS = 90 * 24 * 3_600_000
 const SAME_AGAIN_MS = 10 * 60_000
 
 /** A certificate that a member holds, with its claims. */
-type Held = Dated & Pick<Member, 'chain'>
+type Held = Dated & Pick<Member, 'chain'> & { readonly isOwed: boolean }
 
 /** What members announce about themselves, as opposed to what this node issued. */
 export type Roll = {
   /** The key of the member with this name. */
   holderOf(name: string): Uint8Array | undefined
-  memberOf(key: Uint8Array): Held | undefined
+  memberOf(key: Uint8Array): (Dated & Pick<Member, 'chain'>) | undefined
 }
 
 export type Wanted = {
@@ -136,7 +137,7 @@ export class Issuer {
     const by = membership.labeller(labels)
     if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
-    const kept = remaining(membership, subject, { ...labels, ...held[0]?.labels })
+    const kept = remaining(membership, subject, { ...labels, ...copied(membership, subject, held) })
     return this.#issue(membership, { ...wanted, labels: kept }, held)
   }
 
@@ -148,7 +149,7 @@ export class Issuer {
    */
   reissue(membership: Membership, subject: Uint8Array, first: () => Pick<Wanted, 'name' | 'labels'>): Chain {
     const held = this.#sources(membership, subject)
-    const { name, labels } = held[0] ?? first()
+    const { name, labels } = held[0] ? { ...held[0], labels: copied(membership, subject, held) } : first()
     return this.#issue(membership, { subject, name, labels: remaining(membership, subject, labels) }, held)
   }
 
@@ -180,8 +181,8 @@ export class Issuer {
     const present = chain.statement
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
-    const { name, labels: certified } = held[0] ?? present
-    const labels = remaining(membership, subject, certified)
+    const { name } = held[0] ?? present
+    const labels = held[0] ? copied(membership, subject, held) : remaining(membership, subject, present.labels)
     if (
       issued !== undefined &&
       isSame(issued.chain.statement, { name, labels }) &&
@@ -226,9 +227,9 @@ export class Issuer {
     const name = this.naming.current(membership.id, member) ?? member.name
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
     const held = this.#sources(membership, key, member.chain)
-    const certified = held[0]?.labels ?? {}
+    const certified = copied(membership, key, held)
     checkLabels(assignedBy({ ...membership.labelsOf({ key, labels: certified }), ...changes }))
-    const labels = assignedBy({ ...remaining(membership, key, certified), ...changes })
+    const labels = assignedBy({ ...certified, ...changes })
     const by = membership.labeller(assignedBy(changes))
     const isAddition = () =>
       !Object.values(changes).includes(null) &&
@@ -260,7 +261,7 @@ export class Issuer {
     this.naming.checkFree(membership, key, name)
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
-    const labels = remaining(membership, key, held[0]?.labels ?? {})
+    const labels = copied(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
@@ -290,8 +291,10 @@ export class Issuer {
 
   /** A member's current or pending name and labels; undefined for an unknown key. */
   known(membership: Membership, key: Uint8Array): Pick<Member, 'name' | 'labels'> | undefined {
-    const [newest] = this.#held(membership, key)
-    return newest && { name: newest.name, labels: membership.labelsOf({ key, labels: newest.labels }) }
+    const held = this.#held(membership, key)
+    return (
+      held[0] && { name: held[0].name, labels: membership.labelsOf({ key, labels: copied(membership, key, held) }) }
+    )
   }
 
   /** The keys that this node has certified, or only those on record under `name`. */
@@ -564,31 +567,30 @@ export class Issuer {
   }
 
   /**
-   * A member's certificates that were issued here, announced or presented: an owed one first, then the newest first. Those voided with their
+   * A member's certificates that were issued here, announced or presented, newest first. Those voided with their
    * issuer are left out, so that nothing is copied from them, and a name that this node took away is replaced with the one that it gave.
    */
   #held({ id, revocations }: Membership, key: Uint8Array, shown?: Chain): Held[] {
     const issued = this.#certificates.get(id, key)
     const [own, presented] = [issued?.chain, shown].map((chain) => chain && { ...chain.statement, chain })
-    const owed = issued?.isOwed ? own : undefined
+    const owed = issued?.isOwed ? issued.chain : undefined
     return [own, this.#roll(id)?.memberOf(key), presented]
       .filter((one) => one !== undefined)
       .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
-      .sort((a, b) => Number(b === owed) - Number(a === owed) || b.issued - a.issued)
+      .sort((a, b) => b.issued - a.issued)
       .map(({ name, labels, issued, chain }) => ({
         name: this.naming.current(id, { key, name }) ?? name,
         labels,
         issued,
         chain,
+        isOwed: chain === owed,
       }))
   }
 
   /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */
   #sources(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
-    const issued = this.#certificates.get(membership.id, key)
-    const isOwed = (chain: Chain) => issued?.isOwed === true && sameBytes(issued.chain.statement.id, chain.statement.id)
     return this.#held(membership, key, shown).filter(
-      ({ chain }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed(chain),
+      ({ chain, isOwed }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed,
     )
   }
 
@@ -609,6 +611,19 @@ export class Issuer {
 function remaining(membership: Membership, key: Uint8Array, labels: Wanted['labels']): Wanted['labels'] {
   const effective = membership.labelsOf({ key, labels })
   return Object.fromEntries(Object.entries(labels).filter(([label, value]) => effective[label] === value))
+}
+
+/**
+ * The labels for a member's next certificate: those of its newest, and of one that it is still owed. Neither replaces the other, since each may
+ * have been issued without knowledge of the other.
+ */
+function copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Wanted['labels'] {
+  const newest = held.find(({ isOwed }) => !isOwed)
+  const labels = new Map<string, string>()
+  for (const one of held.filter((one) => one.isOwed || one === newest))
+    for (const [label, value] of Object.entries(remaining(membership, key, one.labels)))
+      if (!labels.has(label) && labels.size < LABELS_MAX) labels.set(label, value)
+  return Object.fromEntries(labels)
 }
 
 /** The delegates behind a member's first certificate in `held`, and behind the first one that has each wanted claim. */

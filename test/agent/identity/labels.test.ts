@@ -190,3 +190,49 @@ describe("a delegate's label change", () => {
     expect(heard).toEqual(['policy on day 30', 'revocations on day 30'])
   })
 })
+
+describe('a certificate that is still owed', () => {
+  const ROOM = { room: 'den' }
+
+  it.each(['rename', 'label'])('does not hide a label that a delegate gave after a %s at the root', (change) => {
+    const { root, gate, key, record, first } = makeNetwork(['issue'])
+    const member = () => ({ key, name: record.chain?.statement.name ?? '', chain: record.chain as Chain })
+    const take = (chain: Chain) => {
+      record.chain = chain
+      root.clock.at += DAY
+      return chain.statement.labels
+    }
+    take(first)
+    take(
+      change === 'rename'
+        ? root.issuer.rename(root.net, member(), 'www')
+        : root.issuer.relabel(root.net, member(), { zone: 'a' }),
+    )
+    take(gate.issuer.relabel(gate.net, member(), ROOM))
+    expect(take(root.issuer.relabel(root.net, member(), { zone: 'b' }))).toEqual({ ...ROOM, zone: 'b' })
+    for (const { bytes } of root.net.revocations.list()) gate.net.takeRevocation(bytes)
+    expect(take(gate.issuer.relabel(gate.net, member(), ROOM))).toEqual({ ...ROOM, zone: 'b' })
+  })
+
+  it.each(['before', 'after'])('is delivered with a label that a delegate gave %s it, unknown to the root', (when) => {
+    const { root, gate, key, member, first, revokeGate } = makeNetwork(['issue'])
+    const rename = () => root.issuer.rename(root.net, { key, chain: first }, 'www')
+    if (when === 'after') rename()
+    root.clock.at += DAY
+    const shown = gate.issuer.relabel(gate.net, { ...member, chain: first }, ROOM)
+    root.clock.at += DAY
+    if (when === 'before') rename()
+    const chain = root.issuer.owed(root.net, shown) as Chain
+    expect(chain.statement).toMatchObject({ name: 'www', labels: ROOM })
+    revokeGate()
+    expect(root.net.revocations.faultOf({ key, chain })).toBe('issuer-revoked')
+  })
+
+  it('does not make a delegate renew a name that the root has changed', () => {
+    const { root, gate, key, member, first } = makeNetwork(['issue'])
+    const labelled = gate.issuer.relabel(gate.net, { ...member, chain: first }, ROOM)
+    root.clock.at += DAY
+    const renamed = root.issuer.rename(root.net, { key, chain: labelled }, 'www')
+    expect(gate.issuer.renew(gate.net, key, renamed)).toMatchObject({ statement: { name: 'www', labels: ROOM } })
+  })
+})
