@@ -442,7 +442,7 @@ export class Issuer {
   ): Revocation {
     const fields = { network: membership.network, issued, ...revoked }
     const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
-    if (delegation !== undefined) this.removals.noteOwn(membership, revocation)
+    if (delegation !== undefined && !membership.isDraft) this.removals.noteOwn(membership, revocation)
     membership.takeRevocation(revocation.bytes, { isOwn: true })
     return revocation
   }

@@ -75,6 +75,8 @@ export class Membership {
   /** This node's name for the network; a DNS label. */
   readonly name: string
   readonly revocations: Revocations
+  /** See `draft`. */
+  readonly isDraft: boolean
   readonly #options: MembershipOptions
   /** Revocations that are in the database, by id, with the rank of the stored copy. */
   readonly #stored = new Map<string, number>()
@@ -89,14 +91,16 @@ export class Membership {
   #chain: Chain
   #policy: Policy | undefined
 
-  constructor(options: MembershipOptions) {
+  /** `drafted` is for `draft` only. */
+  constructor(options: MembershipOptions, drafted?: Revocations) {
     const { id, name, chain } = options
     this.id = id
     this.network = Uint8Array.from(fromHex(id))
     this.name = name
     this.#options = options
     this.#chain = chain
-    this.revocations = new Revocations(this.network)
+    this.isDraft = drafted !== undefined
+    this.revocations = drafted ?? new Revocations(this.network)
     this.#load('revocation', (bytes) => {
       this.revocations.add(bytes)
       const revocation = decodeRevocation(bytes, this.network)
@@ -117,6 +121,18 @@ export class Membership {
     })
     this.#policy = this.#newestPolicy()
     this.#fallBack()
+  }
+
+  /** A copy on which to try a change. Nothing that it takes is stored or sent. */
+  draft(): Membership {
+    const ignore = () => undefined
+    const rows: MembershipOptions['rows'] = {
+      statements: (id, kind) => (kind === 'revocation' ? [] : this.#options.rows.statements(id, kind)),
+      setChain: ignore,
+      putStatement: ignore,
+      dropStatement: ignore,
+    }
+    return new Membership({ ...this.#options, chain: this.#chain, rows }, this.revocations.copy())
   }
 
   /** Known to all current and former members. */

@@ -260,6 +260,13 @@ export type NetworkList = z.infer<typeof networkList>
 const exportedRoot = z.object({ armored: z.string() })
 export type ExportedRoot = z.infer<typeof exportedRoot>
 
+/** Members that stay, each with the labels that it would lose. */
+const lostLabels = z.array(named.extend({ labels: labelsView }))
+export type LostLabels = z.infer<typeof lostLabels>
+
+const delegationPlan = named.extend({ lostRights: z.array(right), lostLabels })
+export type DelegationPlan = z.infer<typeof delegationPlan>
+
 const delegation = delegatedRights.extend({
   network: z.string(),
   peerId,
@@ -322,12 +329,11 @@ const revocationPlan = z.object({
   peerId,
   /** null if the key belongs to no known member. */
   name: z.string().nullable(),
-  /** The key is this node's. */
-  own: z.boolean(),
   /** It seems to have the root key, and this node does not. */
   hasRootKey: z.boolean(),
   /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
   outWith: z.array(named.extend({ sharesName: z.boolean() })),
+  lostLabels,
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
 
@@ -460,6 +466,14 @@ function networkRoutes(api: MembershipApi): Route[] {
     }),
     route({
       method: 'POST',
+      path: 'networks/:network/delegate/plan',
+      summary: 'Preview what a delegation would take away',
+      input: delegateRequest,
+      reply: delegationPlan,
+      handle: ({ input: { network, ...request } }) => api.delegationPlan(network, request),
+    }),
+    route({
+      method: 'POST',
       path: 'networks/:network/delegate',
       summary: 'Allow a member to issue, revoke or set the policy; requires the root key',
       input: delegateRequest,
@@ -529,12 +543,12 @@ function certificateRoutes(api: MembershipApi): Route[] {
       handle: ({ input, caller }) => api.member(input.member, networkFor(caller, input.network)),
     }),
     route({
-      method: 'GET',
-      path: 'members/:member/revoke',
+      method: 'POST',
+      path: 'members/:member/revoke/plan',
       summary: 'Preview the effects of revoking a key',
-      input: memberRequest,
+      input: revokeRequest,
       reply: revocationPlan,
-      handle: ({ input }) => api.revocationPlan(input.member, input.network),
+      handle: ({ input: { member, ...request } }) => api.revocationPlan(member, request),
     }),
     route({
       method: 'POST',

@@ -30,6 +30,7 @@ import type { ShareMode } from '../nix/api.ts'
 import type {
   CreateNetworkRequest,
   DelegateRequest,
+  DelegationPlan,
   DelegationView,
   ImportRootRequest,
   InvitationView,
@@ -158,31 +159,25 @@ export class MemberRequests {
     return this.network(id)
   }
 
+  delegationPlan(reference: string, request: DelegateRequest): DelegationPlan {
+    const membership = this.#parts.networks.find(reference)
+    const member = this.#views.member(membership, request.member)
+    const draft = membership.draft()
+    this.#delegate(draft, member, request)
+    const current = membership.delegationsOf(member.key).filter(({ notAfter }) => notAfter > Date.now())
+    const rights = new Set(current.flatMap((one) => rightsView(one).may))
+    return {
+      ...this.#views.named(membership, member),
+      lostRights: [...rights.difference(new Set(request.may))],
+      lostLabels: this.#views.lostLabels(membership, draft),
+    }
+  }
+
   delegate(reference: string, request: DelegateRequest): DelegationView {
-    const { networks, issuer, audit } = this.#parts
+    const { networks, audit } = this.#parts
     const membership = networks.find(reference)
     const member = this.#views.member(membership, request.member)
-    const { may, names, labels, days, endsPolicy = false } = request
-    const letIn = this.#views.certifiedBy(membership, member.key)
-    // What it has signed may show delegations that this node never received, and that the new one must replace too.
-    const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
-    const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
-    for (const bytes of shown.values()) membership.takeDelegation(bytes)
-    const limits = { ...(names && { names }), ...(labels && { labels }) }
-    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
-    const isUndone = ({ key, chain }: Known) =>
-      sameBytes(key, member.key) &&
-      this.#isOwn(membership, key) &&
-      !issuer.gave(membership, key, chain.statement) &&
-      excessIn(chain.statement, limits) !== undefined
-    const stay = letIn.filter((one) => !isUndone(one))
-    const delegation = issuer.delegate(membership, member.key, {
-      may,
-      ...limits,
-      notAfter: Date.now() + days * DAY_MS,
-      keeps: stay.map(({ chain }) => chain),
-      endsPolicy,
-    })
+    const { delegation, stay } = this.#delegate(membership, member, request)
     const beyond = stay
       .map(asCertified)
       .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, delegation))
@@ -192,7 +187,7 @@ export class MemberRequests {
       network: membership.name,
       peerId,
       name: member.name,
-      why: may.join(', ') || 'none',
+      why: request.may.join(', ') || 'none',
     })
     return {
       network: membership.name,
@@ -272,21 +267,23 @@ export class MemberRequests {
     }
   }
 
-  revocationPlan(reference: string, network?: string): RevocationPlan {
-    const membership = this.#networkOf([reference], network)
+  revocationPlan(reference: string, request: RevokeRequest): RevocationPlan {
+    const membership = this.#networkOf([reference], request.network)
     const { key, name } = this.#views.keyOf(membership, reference)
     const letIn = this.#onlyBy(membership, key)
     const kept = keptBefore(membership, key, letIn)
+    const draft = membership.draft()
+    this.#revoke(draft, key, request, name ?? peerIdOf(key))
     return {
       network: membership.name,
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
-      own: sameBytes(key, membership.self.key),
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
       outWith: letIn
         .filter((one) => !kept.includes(one))
         .map(asCertified)
         .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !this.#isMeant(membership, one) })),
+      lostLabels: this.#views.lostLabels(membership, draft),
     }
   }
 
@@ -306,24 +303,8 @@ export class MemberRequests {
     }))
     const issues =
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
-    const kept =
-      request.keep === undefined
-        ? keptBefore(membership, key, certified)
-        : this.#kept(membership, key, request.keep, name ?? peerId)
-    // The certificate is what gets exempted, so its claims count, not those that are displayed.
-    const stay = certified.filter(
-      (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
-    )
     const letIn = this.#onlyBy(membership, key)
-    const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
-    issuer.revoke(membership, {
-      key,
-      scope: 'member',
-      endsSigned: request.issuer === true,
-      issuedAfter,
-      keeps: stay.map(({ chain }) => chain),
-      reason: request.reason,
-    })
+    const kept = this.#revoke(membership, key, request, name ?? peerId)
     const cut = gate.recheck()
     const alsoOut = before.filter(
       ({ member }) => revocations.faultOf(member) !== undefined && letIn.some((one) => sameBytes(one.key, member.key)),
@@ -484,6 +465,57 @@ export class MemberRequests {
 
   audit({ follow, limit }: AuditRequest, signal: AbortSignal): AsyncIterable<AuditEntry> {
     return this.#parts.audit.read({ follow, last: limit, signal })
+  }
+
+  /** Signs a delegation. `stay` are the members whose certificates from the delegate remain valid. */
+  #delegate(membership: Membership, member: Known, request: DelegateRequest) {
+    const { issuer } = this.#parts
+    const { may, names, labels, days, endsPolicy = false } = request
+    const letIn = this.#views.certifiedBy(membership, member.key)
+    // What it has signed may show delegations that this node never received, and that the new one must replace too.
+    const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
+    const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
+    for (const bytes of shown.values()) membership.takeDelegation(bytes)
+    const limits = { ...(names && { names }), ...(labels && { labels }) }
+    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
+    const isUndone = ({ key, chain }: Known) =>
+      sameBytes(key, member.key) &&
+      this.#isOwn(membership, key) &&
+      !issuer.gave(membership, key, chain.statement) &&
+      excessIn(chain.statement, limits) !== undefined
+    const stay = letIn.filter((one) => !isUndone(one))
+    const delegation = issuer.delegate(membership, member.key, {
+      may,
+      ...limits,
+      notAfter: Date.now() + days * DAY_MS,
+      keeps: stay.map(({ chain }) => chain),
+      endsPolicy,
+    })
+    return { delegation, stay }
+  }
+
+  /** Signs a revocation, and returns the members that were asked to stay. */
+  #revoke(membership: Membership, key: Uint8Array, request: RevokeRequest, called: string): Known[] {
+    const { issuer } = this.#parts
+    const certified = this.#views.certifiedBy(membership, key)
+    const kept =
+      request.keep === undefined
+        ? keptBefore(membership, key, certified)
+        : this.#kept(membership, key, request.keep, called)
+    // The certificate is what gets exempted, so its claims count, not those that are displayed.
+    const stay = certified.filter(
+      (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
+    )
+    const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
+    issuer.revoke(membership, {
+      key,
+      scope: 'member',
+      endsSigned: request.issuer === true,
+      issuedAfter,
+      keeps: stay.map(({ chain }) => chain),
+      reason: request.reason,
+    })
+    return kept
   }
 
   /**

@@ -18,6 +18,7 @@ import type { ShareMode } from '../nix/api.ts'
 import type {
   DelegatedRights,
   InvitationView,
+  LostLabels,
   MemberView,
   NetworkDetail,
   OwnMembership,
@@ -98,6 +99,25 @@ export class MembershipViews {
         !sameBytes(member.key, membership.self.key) &&
         membership.revocations.faultOf(member) === undefined,
     )
+  }
+
+  /** Compares the labels of the members that are left in a draft with those that they have now. */
+  lostLabels(membership: Membership, draft: Membership): LostLabels {
+    return this.roll(membership).flatMap((member) => {
+      const { key } = member
+      // A member whose certificate ends returns to the one from this node.
+      const chains = [member.chain, this.#parts.issuer.certified(membership, key)?.chain ?? []].flat()
+      const labelsIn = (one: Membership) =>
+        chains
+          .filter((chain) => one.revocations.faultOf({ key, chain }) === undefined)
+          .map(({ statement: { labels } }) => one.labelsOf({ key, labels }))
+      const left = labelsIn(draft)
+      const lost = labelsIn(membership)
+        .flatMap((labels) => Object.entries(labels))
+        .filter(([label, value]) => left.every((labels) => labels[label] !== value))
+      if (left.length === 0 || lost.length === 0) return []
+      return { ...this.named(membership, member), labels: Object.fromEntries(lost) }
+    })
   }
 
   /**

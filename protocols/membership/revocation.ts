@@ -183,7 +183,17 @@ export class Revocations {
    * @throws {WireError} `too-large`, `malformed`, `bad-signature`, `refused`
    */
   add(bytes: Uint8Array): boolean {
-    const revocation = decodeRevocation(bytes, this.network)
+    return this.#add(decodeRevocation(bytes, this.network))
+  }
+
+  /** An independent set with the same revocations, made without verifying them again. */
+  copy(): Revocations {
+    const copy = new Revocations(this.network)
+    for (const one of this.#all.values()) copy.#add(one)
+    return copy
+  }
+
+  #add(revocation: Revocation): boolean {
     const { statement, delegation } = revocation
     const id = hexOf(statement.id)
     const known = this.#all.get(id)

@@ -205,6 +205,24 @@ describe('a household', () => {
     await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue/)
   })
 
+  test('is told who loses which labels and rights before a delegate is narrowed or revoked', async () => {
+    await type(nas, 'network delegate home kids --may issue,revoke')
+    await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue, revoke/)
+    await type(laptop, 'member label everyone room=attic role=ci')
+    const labelled = /Labels +role=ci, room=attic.*Issued by +kids/s
+    await soon(() => type(nas, 'member show everyone')).toMatch(labelled)
+    const declined = async (line: string) => (await run(line.split(' '), { socket: nas.socket, answers: ['n'] })).out
+    const lost = /^everyone loses role=ci, room=attic$/m
+    expect(await declined('member revoke kids')).toMatch(lost)
+    // The root had given room another value, which rules out the one in the certificate that is kept.
+    expect(await declined('member revoke kids --keep everyone')).toMatch(/^everyone loses room=attic$/m)
+    expect(await declined('network delegate home kids')).toMatch(/^kids \S+ loses the right to revoke members of home/)
+    expect(await type(nas, 'member show kids')).toMatch(/Delegation +issue, revoke/)
+    expect(await type(nas, 'member show everyone')).toMatch(labelled)
+    expect(await type(nas, 'network delegate home kids')).toMatch(lost)
+    expect(await type(nas, 'member show everyone')).toMatch(/Labels +none/)
+  })
+
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
     const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
     expect(out).toContain('can fetch the Nix store')

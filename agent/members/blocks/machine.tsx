@@ -151,7 +151,7 @@ function Label({ network, member }: Props) {
 
 function Revoke({ network, member: { peerId, name } }: Props) {
   const path = at`members/${peerId}/revoke`
-  const { value, error } = useLoaded(() => call<RevocationPlan>('GET', path, { query: { network } }), [])
+  const { value, error } = useLoaded(() => call<RevocationPlan>('POST', `${path}/plan`, { body: { network } }), [])
   if (value === undefined) return error ? <Failure error={error} /> : null
   const action = {
     command: command`member revoke ${peerId} --network ${network}`,
@@ -172,6 +172,15 @@ function Revoke({ network, member: { peerId, name } }: Props) {
           {value.outWith.map((one) => (one.sharesName ? one.peerId : one.name)).join(', ')}.
         </p>
       )}
+      {value.lostLabels.map((one) => (
+        <p key={one.peerId} class="caution">
+          {one.name} loses{' '}
+          {Object.entries(one.labels)
+            .map((pair) => pair.join('='))
+            .join(', ')}
+          .
+        </p>
+      ))}
     </Form>
   )
 }

@@ -1,10 +1,11 @@
-/** Describes what a delegate may do. */
+/** Describes what a delegate may do, and what ends with it. */
 import { printable } from '../../printable.ts'
-import type { DelegatedRights } from '../api.ts'
+import type { DelegatedRights, LostLabels } from '../api.ts'
+import { labelsText } from './labels.ts'
 import { endingOf, endingText } from './lifetime.ts'
 
 /** `invite machines to home and revoke members of home`. */
-export function rightsText({ may }: DelegatedRights, network: string): string {
+export function rightsText({ may }: Pick<DelegatedRights, 'may'>, network: string): string {
   const words = {
     issue: `invite machines to ${network}`,
     revoke: `revoke members of ${network}`,
@@ -19,6 +20,15 @@ export function limitsText({ names, labels }: DelegatedRights): string {
   const pairs = Object.entries(labels ?? {}).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
   const limits = [names && `the names ${names.join(', ')}`, labels && `the labels ${pairs.join(', ') || '(none)'}`]
   return printable(limits.filter(Boolean).join(' and '))
+}
+
+/** Empty if no member loses a label. */
+export function lostLabelsLines(lost: LostLabels): string[] {
+  if (lost.length === 0) return []
+  return [
+    ...lost.map(({ name, labels }) => printable(`${name} loses ${labelsText(labels)}`)),
+    'Grants for these labels stop applying. To give one back afterwards: agent member label MEMBER KEY=VALUE',
+  ]
 }
 
 /** For `agent member show` and `agent network show`. */

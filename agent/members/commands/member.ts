@@ -19,7 +19,7 @@ import type {
   RevokeResult,
   SignerView,
 } from '../api.ts'
-import { delegationFields } from './delegation.ts'
+import { delegationFields, lostLabelsLines } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
 import { inNetworkText, memberPath, networkOfMember, severalNetworks } from './network-named.ts'
@@ -152,7 +152,10 @@ function addRevoke(line: CommandLine, parent: Command): void {
     const { client, terminal, isJson } = session
     const request = revocationOf(options)
     // Resolve the name once, so that the revoked key is the one that was shown.
-    const plan = await client.get<RevocationPlan>(`${memberPath(ref)}/revoke`, { network: options.network })
+    const plan = await client.post<RevocationPlan>(`${memberPath(ref)}/revoke/plan`, {
+      ...request,
+      network: options.network,
+    })
     const { network } = plan
     const others = outWith(plan, options)
     if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
@@ -165,6 +168,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
       )
     if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
       throw new AgentError('usage', rootKeyText(plan), { next: 'Add --yes to revoke it anyway.' })
+    if (!isJson) terminal.print(...lostLabelsLines(plan.lostLabels))
     await agreed(
       session,
       options.yes === true,
@@ -172,7 +176,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
         revokeQuestion(ref, plan, options, await inNetworkText(client, network)),
     )
     const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, { ...request, network })
-    if (isJson) return terminal.json(result)
+    if (isJson) return terminal.json({ ...result, lostLabels: plan.lostLabels })
     const who = result.name === null ? printable(result.peerId) : nameText(result)
     terminal.print(`Revoked: ${who} is permanently removed from ${printable(result.network)}.`)
     const cut = result.cut > 0 ? `; ${count(result.cut, 'connection')} closed here` : ''
@@ -369,17 +373,16 @@ function rootKeyText({ name, peerId }: RevocationPlan): string {
 }
 
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions, inNetwork: string): string {
-  const { name, peerId, own } = plan
+  const { name, peerId } = plan
   const { keep, network } = options
   const who = name === null ? `the unknown machine ${printable(peerId)}` : `${printable(name)} (${peerId})`
-  const isOwn = own ? ' This is the machine that you are on.' : ''
   const names = outWith(plan, options)
-  if (names.length === 0) return `Permanently revoke ${who}${inNetwork}?${isOwn}`
+  if (names.length === 0) return `Permanently revoke ${who}${inNetwork}?`
   const where = network === undefined ? '' : ` --network ${printable(network)}`
   return [
     `${printable(name ?? ref)} also let in ${names.join(', ')}. They will be removed too. To keep them, answer n and run:`,
     `  agent member revoke ${printable(ref)}${where} --keep ${[...(keep === undefined ? [] : keptOf(keep)), ...names].join(',')}`,
-    `Permanently revoke ${who} and ${names.join(', ')}${inNetwork}?${isOwn}`,
+    `Permanently revoke ${who} and ${names.join(', ')}${inNetwork}?`,
   ].join('\n')
 }
 

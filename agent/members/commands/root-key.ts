@@ -14,8 +14,8 @@ import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
-import type { DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
-import { limitsText, rightsText } from './delegation.ts'
+import type { DelegationPlan, DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
+import { limitsText, lostLabelsLines, rightsText } from './delegation.ts'
 import { collect, readLabelLists, readNamePattern } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
@@ -163,7 +163,14 @@ function addRemove(line: CommandLine, parent: Command): void {
   })
 }
 
-type DelegateOptions = { may: string; names?: string[]; labels?: string[]; days: string; endPolicy?: boolean }
+type DelegateOptions = {
+  may: string
+  names?: string[]
+  labels?: string[]
+  days: string
+  endPolicy?: boolean
+  yes?: boolean
+}
 
 function addDelegate(line: CommandLine, parent: Command): void {
   const command = line
@@ -172,7 +179,7 @@ function addDelegate(line: CommandLine, parent: Command): void {
       usage: 'delegate <network> <member>',
       summary: 'allow a member to invite, revoke or set the policy for a limited time',
       details:
-        'Needs the root key. A new delegation replaces the previous one; --may none ends it. Members already let in stay. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
+        'Needs the root key. A new delegation replaces the previous one; --may none ends it. Members already let in stay. If rights or labels would be lost, the command lists them and asks first. --names and --labels limit only what the delegate assigns: with the right to revoke, it can revoke any member.',
       examples: [
         ['network delegate home gate', 'gate may invite, for 90 days'],
         [
@@ -187,41 +194,48 @@ function addDelegate(line: CommandLine, parent: Command): void {
     .option('--labels <k=v>', 'only these labels, k=* for any value; repeatable', collect)
     .option('--days <number>', 'how many days the delegation lasts', String(DAYS_DEFAULT))
     .option('--end-policy', 'if the member set the current policy and loses rights, return to the previous policy')
-  line.asks<[string, string], DelegateOptions>(
-    command,
-    async ({ client, terminal, isJson }, options, named, member) => {
-      const request = {
-        member,
-        may: readRights(options.may),
-        days: readCount(options.days, '--days', { min: 1, max: DAYS_MAX }),
-        ...(options.names && { names: options.names.map((one) => readNamePattern(one, '--names')) }),
-        ...(options.labels && { labels: readLabelLists(options.labels) }),
-        ...(options.endPolicy && { endsPolicy: true }),
-      }
-      const { id } = await networkNamed(client, named)
-      const made = await client.post<DelegationView>(`${networkPath(id)}/delegate`, request)
-      if (isJson) return terminal.json(made)
-      if (made.may.length === 0)
-        return terminal.print(
-          `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`,
-        )
-      terminal.print(
-        `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
+    .option('-y, --yes', 'do not ask for confirmation')
+  line.asks<[string, string], DelegateOptions>(command, async (session, options, named, member) => {
+    const { client, terminal, isJson } = session
+    const request = {
+      member,
+      may: readRights(options.may),
+      days: readCount(options.days, '--days', { min: 1, max: DAYS_MAX }),
+      ...(options.names && { names: options.names.map((one) => readNamePattern(one, '--names')) }),
+      ...(options.labels && { labels: readLabelLists(options.labels) }),
+      ...(options.endPolicy && { endsPolicy: true }),
+    }
+    const { id, name } = await networkNamed(client, named)
+    const path = `${networkPath(id)}/delegate`
+    const plan = await client.post<DelegationPlan>(`${path}/plan`, request)
+    const { lostRights, lostLabels } = plan
+    const losses = lostLabelsLines(lostLabels)
+    if (lostRights.length > 0)
+      losses.unshift(`${nameText(plan)} loses the right to ${rightsText({ may: lostRights }, printable(name))}.`)
+    if (!isJson) terminal.print(...losses)
+    await agreed(session, options.yes === true || losses.length === 0, 'Apply this change?')
+    const made = await client.post<DelegationView>(path, { ...request, member: plan.peerId })
+    if (isJson) return terminal.json({ ...made, lostRights, lostLabels })
+    if (made.may.length === 0)
+      return terminal.print(
+        `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`,
       )
-      if (limitsText(made) !== '') terminal.print(`  It may only assign ${limitsText(made)}.`)
-      if (made.labels === undefined && made.may.includes('issue'))
-        terminal.print(
-          'It can give any label to any member, including itself, and labels carry grants. Limit that with --labels.',
-        )
-      const [first] = made.beyond
-      if (first === undefined) return
-      const names = made.beyond.map(({ name }) => printable(name)).join(', ')
+    terminal.print(
+      `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
+    )
+    if (limitsText(made) !== '') terminal.print(`  It may only assign ${limitsText(made)}.`)
+    if (made.labels === undefined && made.may.includes('issue'))
       terminal.print(
-        `  Members that already have a certificate from it stay: ${names}.`,
-        `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(made.network)}`,
+        'It can give any label to any member, including itself, and labels carry grants. Limit that with --labels.',
       )
-    },
-  )
+    const [first] = made.beyond
+    if (first === undefined) return
+    const names = made.beyond.map(({ name }) => printable(name)).join(', ')
+    terminal.print(
+      `  Members that already have a certificate from it stay: ${names}.`,
+      `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(made.network)}`,
+    )
+  })
 }
 
 function readRights(text: string): Right[] {

@@ -131,10 +131,11 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     importRoot: async () => ({ ...home, rootKey: 'exported' }),
     restoreNetwork: async () => ({ ...home, rootKey: 'exported' }),
     removeRoot: () => ({ ...home, rootKey: 'absent', may: [], issues: false }),
-    delegate: (_network, { member, may, names, labels, days }) => ({
+    delegationPlan: () => ({ peerId: pear.peerId, name: pear.name, lostRights: [], lostLabels: [] }),
+    delegate: (_network, { may, names, labels, days }) => ({
       network: 'home',
       peerId: pear.peerId,
-      name: member,
+      name: pear.name,
       may,
       ...(names && { names }),
       ...(labels && { labels }),
@@ -169,9 +170,9 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       network: 'home',
       peerId: pear.peerId,
       name: pear.name,
-      own: false,
       hasRootKey: false,
       outWith: [],
+      lostLabels: [],
     }),
     revoke: async (_member, { issuer = false }) => ({
       network: 'home',

@@ -230,8 +230,8 @@ describe('agent member', () => {
       network: 'home',
       peerId: pear.peerId,
       name: pear.name,
-      own: false,
       hasRootKey: false,
+      lostLabels: [],
       outWith,
     })
     expect((await ask(['member', 'revoke', 'pear'], { revocationPlan })).err).toContain('--keep 12D3KooWThief')
@@ -244,8 +244,8 @@ describe('agent member', () => {
         network: 'home',
         peerId: pear.peerId,
         name: pear.name,
-        own: false,
         hasRootKey: false,
+        lostLabels: [],
         outWith,
       }),
       revoke: async (member, request) => ({
@@ -281,8 +281,8 @@ describe('agent member', () => {
         network: 'home',
         peerId: pear.peerId,
         name: null,
-        own: false,
         hasRootKey: false,
+        lostLabels: [],
         outWith,
       }),
     }

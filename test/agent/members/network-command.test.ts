@@ -95,7 +95,13 @@ describe('agent network', () => {
     ]
     const { out } = await ask(['network', 'delegate', 'home', 'pear', ...words], { delegate })
     expect(asked).toEqual([
-      { member: 'pear', may: ['issue', 'policy'], days: 7, names: ['ci-*'], labels: { zone: ['a', 'b'], role: ['*'] } },
+      {
+        member: expect.stringMatching(/^12D3KooW/),
+        may: ['issue', 'policy'],
+        days: 7,
+        names: ['ci-*'],
+        labels: { zone: ['a', 'b'], role: ['*'] },
+      },
     ])
     expect(out).toMatch(
       /^pear \(12D3KooW.*\) may invite machines to home and set the policy of home; this expires in 7 d\.\n {2}It may only assign the names ci-\* and the labels zone=a, zone=b, role=\*\.\n$/,
