@@ -218,7 +218,8 @@ const invitation = z.object({
   used: count,
   issued: time,
   expires: time,
-  state: z.enum(['open', 'used-up', 'expired']),
+  /** `suspended`: this node no longer has the right to admit such a member, so it refuses the token. */
+  state: z.enum(['open', 'suspended', 'used-up', 'expired']),
 })
 export type InvitationView = z.infer<typeof invitation>
 

@@ -1,5 +1,5 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
-import type { Delegation } from '../../protocols/membership/certificate.ts'
+import { type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { intended } from '../config/nearest.ts'
@@ -154,11 +154,13 @@ export class MembershipViews {
   }
 
   invitation({ network, name, issued, expires, ...rest }: Invitation): InvitationView {
-    const known = this.#parts.networks.get(network)?.name ?? network
+    const membership = this.#parts.networks.get(network)
+    const isSuspended = rest.state === 'open' && membership !== undefined && !mayAdmit(membership, name, rest.labels)
     return {
       ...rest,
       labels: { ...rest.labels },
-      network: known,
+      ...(isSuspended && { state: 'suspended' }),
+      network: membership?.name ?? network,
       name: name ?? null,
       issued: iso(issued),
       expires: iso(expires),
@@ -212,6 +214,13 @@ export function rightsView({ may, names, labels, issued, notAfter }: Delegation)
     issued: iso(issued),
     expires: iso(notAfter),
   }
+}
+
+/** Whether this node may still issue what an invitation promises. Any one name stands for a pattern. */
+function mayAdmit(membership: Membership, name: string | undefined, labels: Invitation['labels']): boolean {
+  const claims = { labels, ...(name !== undefined && { name: name.replace('*', 'x') }) }
+  const isAllowed = membership.ways('issue').some(({ delegation }) => !delegation || !excessIn(claims, delegation))
+  return isAllowed && membership.fault() === undefined
 }
 
 /** The key's latest delegation, while it gives any right. */

@@ -94,10 +94,11 @@ export function rightsWarnings(membership: Membership, members: readonly MemberV
 
 /** A policy from elsewhere has undone changes that were made here, perhaps because its author had not received them. */
 export function lostWarning(
-  { id, name, policy }: Membership,
+  membership: Membership,
   history: Pick<PolicyHistory, 'lost'>,
   names: Pick<GivenNames, 'nameOf'>,
 ): Warning | undefined {
+  const { id, name, policy } = membership
   const lost = policy && history.lost(id, policy.statement.grants)
   if (policy === undefined || lost === undefined) return undefined
   const nameOf = (key: Uint8Array | undefined) => key && names.nameOf(id, key)
@@ -112,10 +113,14 @@ export function lostWarning(
   const more = all.length > NAMED_MAX ? `; and ${all.length - NAMED_MAX} more` : ''
   const { issuer } = policy.statement
   const author = policy.delegation === undefined ? 'the root key' : (nameOf(issuer) ?? peerIdOf(issuer))
+  const again =
+    membership.can('policy') === undefined
+      ? 'This machine may no longer set the policy: make them again on one that may, such as the one with the root key. To end this warning'
+      : `To make them again: \`agent policy redo --network ${name}\`. If that was intended`
   return {
     code: 'policy.changes-lost',
     message: `the policy of "${name}" that ${author} signed undoes changes made on this machine: ${listed}${more}`,
-    next: `To make them again: \`agent policy redo --network ${name}\`. If that was intended: \`agent policy accept --network ${name}\`.`,
+    next: `${again}: \`agent policy accept --network ${name}\`.`,
   }
 }
 

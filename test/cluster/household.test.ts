@@ -223,6 +223,24 @@ describe('a household', () => {
     expect(await type(nas, 'member show everyone')).toMatch(/Labels +none/)
   })
 
+  test('tells a former delegate that its tokens are refused, and advises only what it may do', async () => {
+    await type(nas, 'network delegate home kids --may issue,policy')
+    await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue, policy/)
+    await type(laptop, 'invite --name web1')
+    await type(laptop, 'invite --name ci-*')
+    await type(laptop, 'deny kids printer --yes')
+    await soon(() => type(nas, 'policy show')).toContain('printer')
+    await type(nas, 'network delegate home kids --names ci-* --end-policy')
+    await soon(() => type(laptop, 'invite ls')).toMatch(/web1 .* suspended/)
+    await soon(() => type(laptop, 'invite ls')).toMatch(/ci-\* .* in \d/)
+    await type(nas, 'network delegate home kids --may none')
+    await soon(() => type(laptop, 'invite ls')).toMatch(/ci-\* .* suspended/)
+    expect(await type(laptop, 'status')).toMatch(/may no longer set the policy.*agent policy accept/s)
+    expect(await type(laptop, 'status')).not.toContain('policy redo')
+    await type(laptop, 'policy accept')
+    expect(await warningsOf(laptop)).not.toContain('policy.changes-lost')
+  })
+
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
     const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
     expect(out).toContain('can fetch the Nix store')

@@ -19,6 +19,7 @@ const FIRST_INVITATION = { uses: '5', expires: '1h' }
 /** The API's limit. */
 const EXPIRES_SECONDS_MIN = 60
 const EXPIRES_SECONDS_MAX = 366 * 24 * 3_600
+const SUSPENDED = 'Suspended: this machine no longer has the right to admit such a member, so it refuses the token.'
 
 type Options = {
   network?: string
@@ -152,6 +153,7 @@ async function show({ client, terminal, isJson }: Session, id: string): Promise<
       [found.state === 'expired' ? 'Expired' : 'Expires', minuteText(found.expires)],
     ]),
   )
+  if (found.state === 'suspended') terminal.print('', SUSPENDED)
 }
 
 function checkId(id: string): void {
@@ -189,9 +191,10 @@ export function invitationTable(
     one.name ?? '(its own)',
     labelsText(one.labels, '-'),
     `${one.used} of ${one.uses}`,
-    one.state === 'used-up' ? 'used up' : endingOf(one, nowMs).text,
+    one.state === 'used-up' || one.state === 'suspended' ? one.state.replace('-', ' ') : endingOf(one, nowMs).text,
   ])
-  return table(columns, rows, terminal.columns)
+  const isSuspended = invitations.some(({ state }) => state === 'suspended')
+  return [...table(columns, rows, terminal.columns), ...(isSuspended ? ['', SUSPENDED] : [])]
 }
 
 /** Dims invitations that can no longer be used. */
