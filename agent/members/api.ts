@@ -283,6 +283,8 @@ const inviteResult = z.object({
   invitation,
   /** Set if another machine has or had the name. */
   warning: z.string().exactOptional(),
+  /** Commands that give the new member the denials, grants and labels of that machine. */
+  carryOver: z.array(z.string()).exactOptional(),
 })
 export type InviteResult = z.infer<typeof inviteResult>
 

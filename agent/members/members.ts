@@ -1,7 +1,7 @@
 /** Handles the local API's requests about closed networks: invitations, members, policies and the audit log. */
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../protocols/error.ts'
-import { hexOf } from '../../protocols/hex.ts'
+import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
 import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
@@ -55,6 +55,7 @@ import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
+import { replacementNotice } from './replacement.ts'
 import { iso } from './times.ts'
 import { MembershipViews, rightsView } from './views.ts'
 
@@ -215,14 +216,21 @@ export class MemberRequests {
     const invitation = this.#views.invitation(made.invitation)
     audit.append({ event: 'invitation.made', network: membership.name, invitation: invitation.id })
     const isLocal = [...own, ...relays].every((address) => isLoopback(multiaddr(address)))
+    const old = name === undefined ? undefined : this.#predecessor(membership, name)
+    const { text, carryOver = [] } = old ? replacementNotice(membership, old, labels) : {}
     const warning = [
-      name !== undefined && this.#holderText(membership, name),
+      text,
       isLocal &&
         'The token contains only loopback addresses. To invite another machine, connect this one to a network (or check `listen`) and create a new token.',
     ]
       .filter(Boolean)
       .join(' ')
-    return { token: encodeToken(made.token), invitation, ...(warning !== '' && { warning }) }
+    return {
+      token: encodeToken(made.token),
+      invitation,
+      ...(warning !== '' && { warning }),
+      ...(carryOver.length > 0 && { carryOver }),
+    }
   }
 
   invitations(network?: string): InvitationView[] {
@@ -402,6 +410,9 @@ export class MemberRequests {
     const previous = this.#parts.issuer.history.before(membership.id, grants)
     const lost = this.#parts.issuer.history.lost(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => {
+      const key = publisherOf(peerId)
+      if (key !== undefined && membership.revocations.isRevoked(key))
+        return `${this.#parts.issuer.names.nameOf(membership.id, key) ?? 'this key'} was revoked, so this rule has no effect`
       const name = this.#closed(membership)?.members.nameOf(peerId)
       return name === peerId ? undefined : name
     })
@@ -590,15 +601,14 @@ export class MemberRequests {
     }
   }
 
-  /** The notice for a name that is or was in use. */
-  #holderText(membership: Membership, name: string): string | undefined {
+  /** The key that has the name, or had it last. */
+  #predecessor(membership: Membership, name: string) {
+    const { issuer } = this.#parts
     const member = this.#views.roll(membership).find((one) => one.name === name)
-    if (member !== undefined)
-      return `${name} is already a member (${peerIdOf(member.key)}), so another machine gets that name with a suffix. To replace it, revoke it before the token is used.`
-    const key = this.#parts.issuer.names.holderOf(membership.id, name)
-    return key === undefined
-      ? undefined
-      : `${name} was the name of ${peerIdOf(Buffer.from(key, 'hex'))}. If another machine uses this token, it inherits everything that the policy grants to that name.`
+    if (member !== undefined) return { ...member, labels: membership.labelsOf(member), isMember: true }
+    const holder = issuer.names.holderOf(membership.id, name)
+    const key = holder === undefined ? undefined : fromHex(holder)
+    return key && { key, name, labels: issuer.known(membership, key)?.labels, isMember: false }
   }
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */

@@ -241,6 +241,30 @@ describe('a household', () => {
     expect(await warningsOf(laptop)).not.toContain('policy.changes-lost')
   })
 
+  test('is told what a replacement machine lacks, with commands that carry it over', async () => {
+    const old = await nas.json<{ peerId: string }>('member', 'show', 'kids')
+    for (const line of ['deny kids *', 'allow kids printer', 'allow name:kids scanner'])
+      await type(nas, `${line} --yes`)
+    await type(nas, 'member label kids room=den')
+    const printed = await type(nas, 'invite --name kids')
+    expect(printed).toMatch(/grants to everyone, name:kids\. It does not get the old key's denials, grants, labels/)
+    const commands = [...printed.matchAll(/(?:`|^ +)agent ([^`\n]+)/gm)].map(([, line = '']) =>
+      [...line.matchAll(/'(.*?)'|\S+/g)].map(([word, quoted]) => quoted ?? word),
+    )
+    const [revoke = [], ...carryOver] = commands
+    expect((await run(revoke, { socket: nas.socket })).status).toBe(0)
+    expect(await type(nas, 'policy show')).toContain(`${old.peerId}" # kids was revoked, so this rule has no effect`)
+    const again = await type(nas, 'invite --name kids')
+    expect(again.split('once it has joined')[1]).toBe(printed.split('once it has joined')[1])
+    const fresh = await lab.start({ name: 'fresh' })
+    await type(fresh, `join ${/un1\w+/.exec(printed)?.[0]}`)
+    await type(nas, 'policy explain kids nas service:connect other')
+    for (const words of carryOver) expect(await run(words, { socket: nas.socket })).toMatchObject({ status: 0 })
+    await type(nas, 'policy explain kids nas service:connect other', 4)
+    await type(nas, 'policy explain kids nas service:connect printer')
+    expect(await type(nas, 'member show kids')).toMatch(/Labels +room=den/)
+  })
+
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
     const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
     expect(out).toContain('can fetch the Nix store')

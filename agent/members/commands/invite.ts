@@ -104,6 +104,11 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
   if (isJson) return terminal.json(result)
   terminal.print(token)
   if (result.warning !== undefined) terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(result.warning)}`)
+  if (result.carryOver !== undefined)
+    terminal.note(
+      '  To give it the old rules and labels, run these in order once it has joined:',
+      ...result.carryOver.map((line) => `    ${printable(line)}`),
+    )
   if (!terminal.isInteractive) return
   const { id, network, uses, expires } = result.invitation
   terminal.note(

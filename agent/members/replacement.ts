@@ -1,0 +1,65 @@
+/** What a machine gets when it is invited under another's name, and what it does not. Rights hang on keys, so nothing is carried over unasked. */
+import type { Member } from '../../protocols/membership/certificate.ts'
+import { covers, namesIn, rulesOf, verbFault } from '../../protocols/membership/policy.ts'
+import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
+import type { Membership } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
+import { shellWord } from '../printable.ts'
+import { rightsView } from './views.ts'
+
+/** The key that has or had the name. `labels` is undefined if none of its certificates is known. */
+type Predecessor = Pick<Member, 'key' | 'name'> & {
+  readonly labels: Member['labels'] | undefined
+  readonly isMember: boolean
+}
+
+/** `carryOver` are the commands that give the new machine the old one's denials, grants and labels. `invited` are the invitation's labels. */
+export function replacementNotice(
+  membership: Membership,
+  { key, name, labels, isMember }: Predecessor,
+  invited: Member['labels'],
+): { text: string; carryOver: string[] } {
+  const peerId = peerIdOf(key)
+  const old = `peer:${peerId}`
+  const network = `--network ${membership.name}`
+  const grants = membership.policy?.statement.grants ?? []
+  const entries = rulesOf(grants)
+    .filter(({ from, to }) => from === old || to === old)
+    .flatMap((rule) =>
+      (['allow', 'deny'] as const).flatMap((effect) => rule[effect].map((verb) => ({ ...rule, effect, verb }))),
+    )
+  const typable = entries.filter(({ from, to, verb }) => from === old && to === '*' && verbFault(verb) === undefined)
+  // Each command replaces the opposite entries that it includes, so wider ones go first. Of two equal ones, the denial has to stay.
+  const rank = ({ verb, effect }: (typeof entries)[number]) =>
+    2 * typable.filter((one) => covers(one.verb, verb)).length + Number(effect === 'deny')
+  const pairs = Object.entries(labels ?? membership.labelsOf({ key, labels: {} }))
+    .filter(([label]) => !Object.hasOwn(invited, label))
+    .map((pair) => pair.join('='))
+  const carryOver = typable
+    .map((one) => ({ ...one, rank: rank(one) }))
+    .sort((a, b) => a.rank - b.rank)
+    .map(({ effect, verb }) => `agent ${effect} ${name} ${shellWord(verb)} ${network}`)
+    .concat(pairs.length === 0 ? [] : `agent member label ${name} ${pairs.join(' ')} ${network}`)
+  const selectors = namesIn(grants).flatMap((pattern) => (fitsName(pattern, name) ? `name:${pattern}` : []))
+  const [delegation] = membership
+    .delegations()
+    .filter((one) => sameBytes(one.subject, key))
+    .sort((a, b) => b.issued - a.issued)
+  const lacks = [
+    entries.some(({ effect }) => effect === 'deny') && 'denials',
+    entries.some(({ effect }) => effect === 'allow') && 'grants',
+    (pairs.length > 0 || labels === undefined) && 'labels',
+    delegation !== undefined && rightsView(delegation).may.length > 0 && 'delegation',
+  ].filter(Boolean)
+  const text = [
+    isMember
+      ? `${name} is already a member (${peerId}), so another machine gets that name with a suffix. To replace it, run this before the token is used: \`agent member revoke ${peerId} ${network}\`.`
+      : `${name} was the name of ${peerId}.`,
+    `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
+    lacks.length > 0 && `It does not get the old key's ${lacks.join(', ')}.`,
+    labels === undefined && 'Not all of those labels may be known here.',
+    typable.length < entries.length &&
+      `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,
+  ]
+  return { text: text.filter(Boolean).join(' '), carryOver }
+}
