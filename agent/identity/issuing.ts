@@ -21,19 +21,21 @@ import {
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
-import { type Grant, issuePolicy, namesIn, type Policy } from '../../protocols/membership/policy.ts'
+import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
-import { GivenNames, type Named } from './given-names.ts'
+import { GivenNames } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
-import { checkLabels, memberNameFor } from './member-names.ts'
+import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 import { missingRight } from './missing-right.ts'
+import { type NameRefusal, Naming } from './naming.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
 
@@ -43,13 +45,13 @@ export const LIFETIME_MS = 90 * 24 * 3_600_000
 const SAME_AGAIN_MS = 10 * 60_000
 
 /** A certificate that a member holds, with its claims. */
-type Held = Dated & Pick<Member, 'chain'>
+type Held = Dated & Pick<Member, 'chain'> & { readonly isOwed: boolean }
 
 /** What members announce about themselves, as opposed to what this node issued. */
 export type Roll = {
   /** The key of the member with this name. */
   holderOf(name: string): Uint8Array | undefined
-  memberOf(key: Uint8Array): Held | undefined
+  memberOf(key: Uint8Array): (Dated & Pick<Member, 'chain'>) | undefined
 }
 
 export type Wanted = {
@@ -84,11 +86,6 @@ export type RevocationWish = {
   readonly keeps?: readonly Chain[]
 }
 
-/** Whether something would lose the name if the member with this key took it. */
-export type NameUse = (name: string, key: Uint8Array) => boolean
-
-type NameRefusal = { readonly fault: 'name-taken'; readonly why: string }
-
 /** A revocation without its issuer and time. */
 type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
 
@@ -106,10 +103,10 @@ export class Issuer {
   readonly formerNames: FormerNames
   readonly removals: Removals
   readonly history: PolicyHistory
+  readonly naming: Naming
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
-  readonly #reserved = new Set<{ id: string; isInUse: NameUse }>()
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
@@ -117,6 +114,9 @@ export class Issuer {
     this.formerNames = new FormerNames(db, now)
     this.removals = new Removals(db, now)
     this.history = new PolicyHistory(db)
+    const { names, formerNames, history } = this
+    const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
+    this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, holderOf })
     this.#now = now
     this.#roll = roll
   }
@@ -137,7 +137,7 @@ export class Issuer {
     const by = membership.labeller(labels)
     if (by !== undefined) return this.#issue(membership, wanted, held, { stated: { changes, by } })
     this.check(membership, wanted)
-    const kept = remaining(membership, subject, { ...labels, ...held[0]?.labels })
+    const kept = remaining(membership, subject, { ...labels, ...copied(membership, subject, held) })
     return this.#issue(membership, { ...wanted, labels: kept }, held)
   }
 
@@ -149,7 +149,7 @@ export class Issuer {
    */
   reissue(membership: Membership, subject: Uint8Array, first: () => Pick<Wanted, 'name' | 'labels'>): Chain {
     const held = this.#sources(membership, subject)
-    const { name, labels } = held[0] ?? first()
+    const { name, labels } = held[0] ? { ...held[0], labels: copied(membership, subject, held) } : first()
     return this.#issue(membership, { subject, name, labels: remaining(membership, subject, labels) }, held)
   }
 
@@ -181,8 +181,8 @@ export class Issuer {
     const present = chain.statement
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
-    const { name, labels: certified } = held[0] ?? present
-    const labels = remaining(membership, subject, certified)
+    const { name } = held[0] ?? present
+    const labels = held[0] ? copied(membership, subject, held) : remaining(membership, subject, present.labels)
     if (
       issued !== undefined &&
       isSame(issued.chain.statement, { name, labels }) &&
@@ -224,12 +224,12 @@ export class Issuer {
     changes: LabelChanges,
   ): Chain {
     const { key } = member
-    const name = this.#nameNow(membership.id, member) ?? member.name
+    const name = this.naming.current(membership.id, member) ?? member.name
     const lifetimeMs = this.#certificates.get(membership.id, key)?.lifetimeMs
     const held = this.#sources(membership, key, member.chain)
-    const certified = held[0]?.labels ?? {}
+    const certified = copied(membership, key, held)
     checkLabels(assignedBy({ ...membership.labelsOf({ key, labels: certified }), ...changes }))
-    const labels = assignedBy({ ...remaining(membership, key, certified), ...changes })
+    const labels = assignedBy({ ...certified, ...changes })
     const by = membership.labeller(assignedBy(changes))
     const isAddition = () =>
       !Object.values(changes).includes(null) &&
@@ -258,21 +258,10 @@ export class Issuer {
   rename(membership: Membership, { key, chain: shown }: Pick<Member, 'key' | 'chain'>, name: string): Chain {
     const { id } = membership
     this.#root(membership, 'can rename a member')
-    if (this.#isTaken(membership, key, name))
-      throw new AgentError('taken', `the name ${name} is taken in "${membership.name}"`, {
-        next: 'Choose another name, or first rename or revoke the member that has it. A renamed member keeps its name until it is online.',
-      })
-    if (this.#isReserved(id, key, name))
-      throw new AgentError(
-        'taken',
-        `${name} is the name of a service or VPN guest in "${membership.name}", which would stop working`,
-        {
-          next: 'Choose another name, or first remove that service or guest.',
-        },
-      )
+    this.naming.checkFree(membership, key, name)
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
-    const labels = remaining(membership, key, held[0]?.labels ?? {})
+    const labels = copied(membership, key, held)
     const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
@@ -284,8 +273,8 @@ export class Issuer {
   }
 
   /**
-   * Picks a name that no other known member has. A key with a valid certificate keeps its name: that certificate would go on proving the old
-   * one, so only `rename` may change it. `promised` lists the names of open invitations.
+   * Picks a name as `Naming.pick` does, but a key with a valid certificate keeps its name: that certificate would go on proving the old
+   * one, so only `rename` may change it.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
@@ -297,33 +286,15 @@ export class Issuer {
     promised: readonly string[] = [],
   ): string {
     const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
-    if (present !== undefined) return present.name
-    const isTaken = (name: string) => this.#isTaken(membership, key, name)
-    const { id } = membership
-    // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
-    const selected = namesIn([
-      ...membership.policies().flatMap(({ statement }) => statement.grants),
-      ...this.history.changes(id).flatMap(({ before, after }) => [...before, ...after]),
-    ])
-    const isKept = (name: string) =>
-      promised.includes(name) ||
-      this.names.isKept(id, { key, name }, selected, pattern) ||
-      this.formerNames.has(id, { key, name }) ||
-      this.#isReserved(id, key, name)
-    return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
-  }
-
-  /** Until disposed, names that something other than a member uses are given only to invitations that specify them, and never by a rename. */
-  reserve(id: string, isInUse: NameUse): Disposable {
-    const reservation = { id, isInUse }
-    this.#reserved.add(reservation)
-    return { [Symbol.dispose]: () => void this.#reserved.delete(reservation) }
+    return present?.name ?? this.naming.pick(membership, key, wished, pattern, promised)
   }
 
   /** A member's current or pending name and labels; undefined for an unknown key. */
   known(membership: Membership, key: Uint8Array): Pick<Member, 'name' | 'labels'> | undefined {
-    const [newest] = this.#held(membership, key)
-    return newest && { name: newest.name, labels: membership.labelsOf({ key, labels: newest.labels }) }
+    const held = this.#held(membership, key)
+    return (
+      held[0] && { name: held[0].name, labels: membership.labelsOf({ key, labels: copied(membership, key, held) }) }
+    )
   }
 
   /** The keys that this node has certified, or only those on record under `name`. */
@@ -471,7 +442,7 @@ export class Issuer {
   ): Revocation {
     const fields = { network: membership.network, issued, ...revoked }
     const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
-    if (delegation !== undefined) this.removals.noteOwn(membership, revocation)
+    if (delegation !== undefined && !membership.isDraft) this.removals.noteOwn(membership, revocation)
     membership.takeRevocation(revocation.bytes, { isOwn: true })
     return revocation
   }
@@ -531,13 +502,8 @@ export class Issuer {
     const vouchers = this.gave(membership, subject, { name, labels }) ? [] : vouchersFor(membership, wanted, held)
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
-    if (this.#isDecoy(membership, wanted, held))
-      return { fault: 'name-taken', why: `this node gave the name ${name} to another member` }
-    if (held.some((one) => one.name === name) && this.#nameNow(membership.id, { key: subject, name }) === undefined)
-      return {
-        fault: 'name-taken',
-        why: `this node renamed ${name}, and has since given its new name to another member`,
-      }
+    const taken = this.naming.refusal(membership, wanted, held, (key) => this.#sources(membership, key).length > 0)
+    if (taken !== undefined) return taken
     const issued = this.#timeAfter(
       Math.max(
         ...held.map((one) => one.issued),
@@ -601,62 +567,31 @@ export class Issuer {
   }
 
   /**
-   * A member's certificates that were issued here, announced or presented: an owed one first, then the newest first. Those voided with their
+   * A member's certificates that were issued here, announced or presented, newest first. Those voided with their
    * issuer are left out, so that nothing is copied from them, and a name that this node took away is replaced with the one that it gave.
    */
   #held({ id, revocations }: Membership, key: Uint8Array, shown?: Chain): Held[] {
     const issued = this.#certificates.get(id, key)
     const [own, presented] = [issued?.chain, shown].map((chain) => chain && { ...chain.statement, chain })
-    const owed = issued?.isOwed ? own : undefined
+    const owed = issued?.isOwed ? issued.chain : undefined
     return [own, this.#roll(id)?.memberOf(key), presented]
       .filter((one) => one !== undefined)
       .filter(({ chain }) => revocations.faultOf({ key, chain }) !== 'issuer-revoked')
-      .sort((a, b) => Number(b === owed) - Number(a === owed) || b.issued - a.issued)
+      .sort((a, b) => b.issued - a.issued)
       .map(({ name, labels, issued, chain }) => ({
-        name: this.#nameNow(id, { key, name }) ?? name,
+        name: this.naming.current(id, { key, name }) ?? name,
         labels,
         issued,
         chain,
+        isOwed: chain === owed,
       }))
-  }
-
-  /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
-  #nameNow(network: string, named: Named): string | undefined {
-    return this.formerNames.has(network, named) ? this.names.assignedTo(network, named.key) : named.name
   }
 
   /** The held certificates that a new one may copy from. An expired one counts only if the caller accepted it, or it is still to be delivered. */
   #sources(membership: Membership, key: Uint8Array, shown?: Chain): Held[] {
-    const issued = this.#certificates.get(membership.id, key)
-    const isOwed = (chain: Chain) => issued?.isOwed === true && sameBytes(issued.chain.statement.id, chain.statement.id)
     return this.#held(membership, key, shown).filter(
-      ({ chain }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed(chain),
+      ({ chain, isOwed }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed,
     )
-  }
-
-  #isTaken({ id, self, revocations }: Membership, key: Uint8Array, name: string): boolean {
-    if (self.name === name && !sameBytes(self.key, key)) return true
-    const holder = this.#roll(id)?.holderOf(name)
-    if (holder !== undefined && !sameBytes(holder, key)) return true
-    return this.#certificates.holdersOf(id, name).some((one) => !sameBytes(one, key) && !revocations.isRevoked(one))
-  }
-
-  #isReserved(network: string, key: Uint8Array, name: string): boolean {
-    return this.#reserved.values().some(({ id, isInUse }) => id === network && isInUse(name, key))
-  }
-
-  /**
-   * Whether the name comes from another delegate, and is this node's own or one that it gave to another member. Unlike `#isTaken`, this ignores
-   * the names that other issuers gave, or one of them could keep any member from renewing.
-   */
-  #isDecoy(membership: Membership, { subject: key, name }: Wanted, held: readonly Held[]): boolean {
-    const { id, self, revocations } = membership
-    const source = held.find((one) => one.name === name)
-    const isCopied = source && revocations.renewedBy(source.chain).some(({ issuer }) => !sameBytes(issuer, self.key))
-    if (!isCopied || sameBytes(key, self.key)) return false
-    const owner = name === self.name ? self.key : this.names.assigneeOf(id, name)
-    if (owner === undefined || sameBytes(owner, key) || revocations.isRevoked(owner)) return false
-    return owner === self.key || this.#sources(membership, owner).length > 0
   }
 
   #root(membership: Membership, does: string): Issuing {
@@ -676,6 +611,19 @@ export class Issuer {
 function remaining(membership: Membership, key: Uint8Array, labels: Wanted['labels']): Wanted['labels'] {
   const effective = membership.labelsOf({ key, labels })
   return Object.fromEntries(Object.entries(labels).filter(([label, value]) => effective[label] === value))
+}
+
+/**
+ * The labels for a member's next certificate: those of its newest, and of one that it is still owed. Neither replaces the other, since each may
+ * have been issued without knowledge of the other.
+ */
+function copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Wanted['labels'] {
+  const newest = held.find(({ isOwed }) => !isOwed)
+  const labels = new Map<string, string>()
+  for (const one of held.filter((one) => one.isOwed || one === newest))
+    for (const [label, value] of Object.entries(remaining(membership, key, one.labels)))
+      if (!labels.has(label) && labels.size < LABELS_MAX) labels.set(label, value)
+  return Object.fromEntries(labels)
 }
 
 /** The delegates behind a member's first certificate in `held`, and behind the first one that has each wanted claim. */

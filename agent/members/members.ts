@@ -1,7 +1,7 @@
 /** Handles the local API's requests about closed networks: invitations, members, policies and the audit log. */
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../protocols/error.ts'
-import { hexOf } from '../../protocols/hex.ts'
+import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
 import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
@@ -28,13 +28,10 @@ import type { Known } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { ShareMode } from '../nix/api.ts'
 import type {
-  AuditEntry,
-  AuditRequest,
   CreateNetworkRequest,
   DelegateRequest,
+  DelegationPlan,
   DelegationView,
-  ExplainRequest,
-  Explanation,
   ImportRootRequest,
   InvitationView,
   InviteRequest,
@@ -47,18 +44,18 @@ import type {
   MemberList,
   NetworkDetail,
   NetworkList,
-  PolicyCheck,
-  PolicyView,
   RenameRequest,
   RenameResult,
   RestoreRequest,
   RevocationPlan,
   RevokeRequest,
   RevokeResult,
-  SetPolicyRequest,
 } from './api.ts'
+import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
+import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
+import { replacementNotice } from './replacement.ts'
 import { iso } from './times.ts'
 import { MembershipViews, rightsView } from './views.ts'
 
@@ -163,31 +160,25 @@ export class MemberRequests {
     return this.network(id)
   }
 
+  delegationPlan(reference: string, request: DelegateRequest): DelegationPlan {
+    const membership = this.#parts.networks.find(reference)
+    const member = this.#views.member(membership, request.member)
+    const draft = membership.draft()
+    this.#delegate(draft, member, request)
+    const current = membership.delegationsOf(member.key).filter(({ notAfter }) => notAfter > Date.now())
+    const rights = new Set(current.flatMap((one) => rightsView(one).may))
+    return {
+      ...this.#views.named(membership, member),
+      lostRights: [...rights.difference(new Set(request.may))],
+      lostLabels: this.#views.lostLabels(membership, draft),
+    }
+  }
+
   delegate(reference: string, request: DelegateRequest): DelegationView {
-    const { networks, issuer, audit } = this.#parts
+    const { networks, audit } = this.#parts
     const membership = networks.find(reference)
     const member = this.#views.member(membership, request.member)
-    const { may, names, labels, days, endsPolicy = false } = request
-    const letIn = this.#views.certifiedBy(membership, member.key)
-    // What it has signed may show delegations that this node never received, and that the new one must replace too.
-    const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
-    const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
-    for (const bytes of shown.values()) membership.takeDelegation(bytes)
-    const limits = { ...(names && { names }), ...(labels && { labels }) }
-    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
-    const isUndone = ({ key, chain }: Known) =>
-      sameBytes(key, member.key) &&
-      this.#isOwn(membership, key) &&
-      !issuer.gave(membership, key, chain.statement) &&
-      excessIn(chain.statement, limits) !== undefined
-    const stay = letIn.filter((one) => !isUndone(one))
-    const delegation = issuer.delegate(membership, member.key, {
-      may,
-      ...limits,
-      notAfter: Date.now() + days * DAY_MS,
-      keeps: stay.map(({ chain }) => chain),
-      endsPolicy,
-    })
+    const { delegation, stay } = this.#delegate(membership, member, request)
     const beyond = stay
       .map(asCertified)
       .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, delegation))
@@ -197,7 +188,7 @@ export class MemberRequests {
       network: membership.name,
       peerId,
       name: member.name,
-      why: may.join(', ') || 'none',
+      why: request.may.join(', ') || 'none',
     })
     return {
       network: membership.name,
@@ -225,14 +216,21 @@ export class MemberRequests {
     const invitation = this.#views.invitation(made.invitation)
     audit.append({ event: 'invitation.made', network: membership.name, invitation: invitation.id })
     const isLocal = [...own, ...relays].every((address) => isLoopback(multiaddr(address)))
+    const old = name === undefined ? undefined : this.#predecessor(membership, name)
+    const { text, carryOver = [] } = old ? replacementNotice(membership, old, labels) : {}
     const warning = [
-      name !== undefined && this.#holderText(membership, name),
+      text,
       isLocal &&
         'The token contains only loopback addresses. To invite another machine, connect this one to a network (or check `listen`) and create a new token.',
     ]
       .filter(Boolean)
       .join(' ')
-    return { token: encodeToken(made.token), invitation, ...(warning !== '' && { warning }) }
+    return {
+      token: encodeToken(made.token),
+      invitation,
+      ...(warning !== '' && { warning }),
+      ...(carryOver.length > 0 && { carryOver }),
+    }
   }
 
   invitations(network?: string): InvitationView[] {
@@ -277,21 +275,23 @@ export class MemberRequests {
     }
   }
 
-  revocationPlan(reference: string, network?: string): RevocationPlan {
-    const membership = this.#networkOf([reference], network)
+  revocationPlan(reference: string, request: RevokeRequest): RevocationPlan {
+    const membership = this.#networkOf([reference], request.network)
     const { key, name } = this.#views.keyOf(membership, reference)
     const letIn = this.#onlyBy(membership, key)
     const kept = keptBefore(membership, key, letIn)
+    const draft = membership.draft()
+    this.#revoke(draft, key, request, name ?? peerIdOf(key))
     return {
       network: membership.name,
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
-      own: sameBytes(key, membership.self.key),
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
       outWith: letIn
         .filter((one) => !kept.includes(one))
         .map(asCertified)
         .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !this.#isMeant(membership, one) })),
+      lostLabels: this.#views.lostLabels(membership, draft),
     }
   }
 
@@ -311,24 +311,8 @@ export class MemberRequests {
     }))
     const issues =
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
-    const kept =
-      request.keep === undefined
-        ? keptBefore(membership, key, certified)
-        : this.#kept(membership, key, request.keep, name ?? peerId)
-    // The certificate is what gets exempted, so its claims count, not those that are displayed.
-    const stay = certified.filter(
-      (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
-    )
     const letIn = this.#onlyBy(membership, key)
-    const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
-    issuer.revoke(membership, {
-      key,
-      scope: 'member',
-      endsSigned: request.issuer === true,
-      issuedAfter,
-      keeps: stay.map(({ chain }) => chain),
-      reason: request.reason,
-    })
+    const kept = this.#revoke(membership, key, request, name ?? peerId)
     const cut = gate.recheck()
     const alsoOut = before.filter(
       ({ member }) => revocations.faultOf(member) !== undefined && letIn.some((one) => sameBytes(one.key, member.key)),
@@ -426,6 +410,9 @@ export class MemberRequests {
     const previous = this.#parts.issuer.history.before(membership.id, grants)
     const lost = this.#parts.issuer.history.lost(membership.id, grants)
     const text = formatPolicy(grants, (peerId) => {
+      const key = publisherOf(peerId)
+      if (key !== undefined && membership.revocations.isRevoked(key))
+        return `${this.#parts.issuer.names.nameOf(membership.id, key) ?? 'this key'} was revoked, so this rule has no effect`
       const name = this.#closed(membership)?.members.nameOf(peerId)
       return name === peerId ? undefined : name
     })
@@ -489,6 +476,57 @@ export class MemberRequests {
 
   audit({ follow, limit }: AuditRequest, signal: AbortSignal): AsyncIterable<AuditEntry> {
     return this.#parts.audit.read({ follow, last: limit, signal })
+  }
+
+  /** Signs a delegation. `stay` are the members whose certificates from the delegate remain valid. */
+  #delegate(membership: Membership, member: Known, request: DelegateRequest) {
+    const { issuer } = this.#parts
+    const { may, names, labels, days, endsPolicy = false } = request
+    const letIn = this.#views.certifiedBy(membership, member.key)
+    // What it has signed may show delegations that this node never received, and that the new one must replace too.
+    const signed = [...letIn.map(({ chain }) => chain), ...membership.revocations.by(member.key), membership.policy]
+    const shown = new Map(signed.flatMap((one) => one?.delegation ?? []).map(({ id, bytes }) => [hexOf(id), bytes]))
+    for (const bytes of shown.values()) membership.takeDelegation(bytes)
+    const limits = { ...(names && { names }), ...(labels && { labels }) }
+    // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
+    const isUndone = ({ key, chain }: Known) =>
+      sameBytes(key, member.key) &&
+      this.#isOwn(membership, key) &&
+      !issuer.gave(membership, key, chain.statement) &&
+      excessIn(chain.statement, limits) !== undefined
+    const stay = letIn.filter((one) => !isUndone(one))
+    const delegation = issuer.delegate(membership, member.key, {
+      may,
+      ...limits,
+      notAfter: Date.now() + days * DAY_MS,
+      keeps: stay.map(({ chain }) => chain),
+      endsPolicy,
+    })
+    return { delegation, stay }
+  }
+
+  /** Signs a revocation, and returns the members that were asked to stay. */
+  #revoke(membership: Membership, key: Uint8Array, request: RevokeRequest, called: string): Known[] {
+    const { issuer } = this.#parts
+    const certified = this.#views.certifiedBy(membership, key)
+    const kept =
+      request.keep === undefined
+        ? keptBefore(membership, key, certified)
+        : this.#kept(membership, key, request.keep, called)
+    // The certificate is what gets exempted, so its claims count, not those that are displayed.
+    const stay = certified.filter(
+      (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
+    )
+    const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
+    issuer.revoke(membership, {
+      key,
+      scope: 'member',
+      endsSigned: request.issuer === true,
+      issuedAfter,
+      keeps: stay.map(({ chain }) => chain),
+      reason: request.reason,
+    })
+    return kept
   }
 
   /**
@@ -563,15 +601,14 @@ export class MemberRequests {
     }
   }
 
-  /** The notice for a name that is or was in use. */
-  #holderText(membership: Membership, name: string): string | undefined {
+  /** The key that has the name, or had it last. */
+  #predecessor(membership: Membership, name: string) {
+    const { issuer } = this.#parts
     const member = this.#views.roll(membership).find((one) => one.name === name)
-    if (member !== undefined)
-      return `${name} is already a member (${peerIdOf(member.key)}), so another machine gets that name with a suffix. To replace it, revoke it before the token is used.`
-    const key = this.#parts.issuer.names.holderOf(membership.id, name)
-    return key === undefined
-      ? undefined
-      : `${name} was the name of ${peerIdOf(Buffer.from(key, 'hex'))}. If another machine uses this token, it inherits everything that the policy grants to that name.`
+    if (member !== undefined) return { ...member, labels: membership.labelsOf(member), isMember: true }
+    const holder = issuer.names.holderOf(membership.id, name)
+    const key = holder === undefined ? undefined : fromHex(holder)
+    return key && { key, name, labels: issuer.known(membership, key)?.labels, isMember: false }
   }
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */

@@ -1,5 +1,5 @@
 /** Converts closed networks, members and invitations to the types of the local API (api.ts). */
-import type { Delegation } from '../../protocols/membership/certificate.ts'
+import { type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
 import { networkOf } from '../../protocols/membership/network.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { intended } from '../config/nearest.ts'
@@ -18,6 +18,7 @@ import type { ShareMode } from '../nix/api.ts'
 import type {
   DelegatedRights,
   InvitationView,
+  LostLabels,
   MemberView,
   NetworkDetail,
   OwnMembership,
@@ -100,6 +101,25 @@ export class MembershipViews {
     )
   }
 
+  /** Compares the labels of the members that are left in a draft with those that they have now. */
+  lostLabels(membership: Membership, draft: Membership): LostLabels {
+    return this.roll(membership).flatMap((member) => {
+      const { key } = member
+      // A member whose certificate ends returns to the one from this node.
+      const chains = [member.chain, this.#parts.issuer.certified(membership, key)?.chain ?? []].flat()
+      const labelsIn = (one: Membership) =>
+        chains
+          .filter((chain) => one.revocations.faultOf({ key, chain }) === undefined)
+          .map(({ statement: { labels } }) => one.labelsOf({ key, labels }))
+      const left = labelsIn(draft)
+      const lost = labelsIn(membership)
+        .flatMap((labels) => Object.entries(labels))
+        .filter(([label, value]) => left.every((labels) => labels[label] !== value))
+      if (left.length === 0 || lost.length === 0) return []
+      return { ...this.named(membership, member), labels: Object.fromEntries(lost) }
+    })
+  }
+
   /**
    * Resolves a member, or any peer id, to its key. `name` is null if no certificate for the key is known.
    *
@@ -134,11 +154,13 @@ export class MembershipViews {
   }
 
   invitation({ network, name, issued, expires, ...rest }: Invitation): InvitationView {
-    const known = this.#parts.networks.get(network)?.name ?? network
+    const membership = this.#parts.networks.get(network)
+    const isSuspended = rest.state === 'open' && membership !== undefined && !mayAdmit(membership, name, rest.labels)
     return {
       ...rest,
       labels: { ...rest.labels },
-      network: known,
+      ...(isSuspended && { state: 'suspended' }),
+      network: membership?.name ?? network,
       name: name ?? null,
       issued: iso(issued),
       expires: iso(expires),
@@ -192,6 +214,13 @@ export function rightsView({ may, names, labels, issued, notAfter }: Delegation)
     issued: iso(issued),
     expires: iso(notAfter),
   }
+}
+
+/** Whether this node may still issue what an invitation promises. Any one name stands for a pattern. */
+function mayAdmit(membership: Membership, name: string | undefined, labels: Invitation['labels']): boolean {
+  const claims = { labels, ...(name !== undefined && { name: name.replace('*', 'x') }) }
+  const isAllowed = membership.ways('issue').some(({ delegation }) => !delegation || !excessIn(claims, delegation))
+  return isAllowed && membership.fault() === undefined
 }
 
 /** The key's latest delegation, while it gives any right. */

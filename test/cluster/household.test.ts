@@ -205,6 +205,66 @@ describe('a household', () => {
     await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue/)
   })
 
+  test('is told who loses which labels and rights before a delegate is narrowed or revoked', async () => {
+    await type(nas, 'network delegate home kids --may issue,revoke')
+    await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue, revoke/)
+    await type(laptop, 'member label everyone room=attic role=ci')
+    const labelled = /Labels +role=ci, room=attic.*Issued by +kids/s
+    await soon(() => type(nas, 'member show everyone')).toMatch(labelled)
+    const declined = async (line: string) => (await run(line.split(' '), { socket: nas.socket, answers: ['n'] })).out
+    const lost = /^everyone loses role=ci, room=attic$/m
+    expect(await declined('member revoke kids')).toMatch(lost)
+    // The root had given room another value, which rules out the one in the certificate that is kept.
+    expect(await declined('member revoke kids --keep everyone')).toMatch(/^everyone loses room=attic$/m)
+    expect(await declined('network delegate home kids')).toMatch(/^kids \S+ loses the right to revoke members of home/)
+    expect(await type(nas, 'member show kids')).toMatch(/Delegation +issue, revoke/)
+    expect(await type(nas, 'member show everyone')).toMatch(labelled)
+    expect(await type(nas, 'network delegate home kids')).toMatch(lost)
+    expect(await type(nas, 'member show everyone')).toMatch(/Labels +none/)
+  })
+
+  test('tells a former delegate that its tokens are refused, and advises only what it may do', async () => {
+    await type(nas, 'network delegate home kids --may issue,policy')
+    await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue, policy/)
+    await type(laptop, 'invite --name web1')
+    await type(laptop, 'invite --name ci-*')
+    await type(laptop, 'deny kids printer --yes')
+    await soon(() => type(nas, 'policy show')).toContain('printer')
+    await type(nas, 'network delegate home kids --names ci-* --end-policy')
+    await soon(() => type(laptop, 'invite ls')).toMatch(/web1 .* suspended/)
+    await soon(() => type(laptop, 'invite ls')).toMatch(/ci-\* .* in \d/)
+    await type(nas, 'network delegate home kids --may none')
+    await soon(() => type(laptop, 'invite ls')).toMatch(/ci-\* .* suspended/)
+    expect(await type(laptop, 'status')).toMatch(/may no longer set the policy.*agent policy accept/s)
+    expect(await type(laptop, 'status')).not.toContain('policy redo')
+    await type(laptop, 'policy accept')
+    expect(await warningsOf(laptop)).not.toContain('policy.changes-lost')
+  })
+
+  test('is told what a replacement machine lacks, with commands that carry it over', async () => {
+    const old = await nas.json<{ peerId: string }>('member', 'show', 'kids')
+    for (const line of ['deny kids *', 'allow kids printer', 'allow name:kids scanner'])
+      await type(nas, `${line} --yes`)
+    await type(nas, 'member label kids room=den')
+    const printed = await type(nas, 'invite --name kids')
+    expect(printed).toMatch(/grants to everyone, name:kids\. It does not get the old key's denials, grants, labels/)
+    const commands = [...printed.matchAll(/(?:`|^ +)agent ([^`\n]+)/gm)].map(([, line = '']) =>
+      [...line.matchAll(/'(.*?)'|\S+/g)].map(([word, quoted]) => quoted ?? word),
+    )
+    const [revoke = [], ...carryOver] = commands
+    expect((await run(revoke, { socket: nas.socket })).status).toBe(0)
+    expect(await type(nas, 'policy show')).toContain(`${old.peerId}" # kids was revoked, so this rule has no effect`)
+    const again = await type(nas, 'invite --name kids')
+    expect(again.split('once it has joined')[1]).toBe(printed.split('once it has joined')[1])
+    const fresh = await lab.start({ name: 'fresh' })
+    await type(fresh, `join ${/un1\w+/.exec(printed)?.[0]}`)
+    await type(nas, 'policy explain kids nas service:connect other')
+    for (const words of carryOver) expect(await run(words, { socket: nas.socket })).toMatchObject({ status: 0 })
+    await type(nas, 'policy explain kids nas service:connect other', 4)
+    await type(nas, 'policy explain kids nas service:connect printer')
+    expect(await type(nas, 'member show kids')).toMatch(/Labels +room=den/)
+  })
+
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
     const { out } = await run(['network', 'create', 'shared'], { socket: pi.socket, answers: ['y'] })
     expect(out).toContain('can fetch the Nix store')

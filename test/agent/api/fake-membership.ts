@@ -1,13 +1,13 @@
 /** The closed networks of the agent in fake-agent.ts: one that is called home, with three members. */
 import type {
-  AuditEntry,
   InvitationView,
   MembershipApi,
   MemberView,
   NetworkDetail,
-  PolicyView,
   SignerView,
 } from '../../../agent/members/api.ts'
+import type { AuditEntry } from '../../../agent/members/audit/api.ts'
+import type { PolicyView } from '../../../agent/members/policy/api.ts'
 
 const DAY_MS = 24 * 3_600_000
 /** Lifetimes are shown as what is left of them: in the middle of a minute, so that a slow test does not show another. */
@@ -131,10 +131,11 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     importRoot: async () => ({ ...home, rootKey: 'exported' }),
     restoreNetwork: async () => ({ ...home, rootKey: 'exported' }),
     removeRoot: () => ({ ...home, rootKey: 'absent', may: [], issues: false }),
-    delegate: (_network, { member, may, names, labels, days }) => ({
+    delegationPlan: () => ({ peerId: pear.peerId, name: pear.name, lostRights: [], lostLabels: [] }),
+    delegate: (_network, { may, names, labels, days }) => ({
       network: 'home',
       peerId: pear.peerId,
-      name: member,
+      name: pear.name,
       may,
       ...(names && { names }),
       ...(labels && { labels }),
@@ -169,9 +170,9 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       network: 'home',
       peerId: pear.peerId,
       name: pear.name,
-      own: false,
       hasRootKey: false,
       outWith: [],
+      lostLabels: [],
     }),
     revoke: async (_member, { issuer = false }) => ({
       network: 'home',
