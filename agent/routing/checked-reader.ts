@@ -48,7 +48,7 @@ export function readChecked(socket: Socket, site: Site) {
       socket.off('data', look).off('end', end)
       early.drop()
       tunnel.unpipe(socket)
-      const fields = Object.entries(headers).flatMap(([name, all]) => [all].flat().map((one) => `${name}: ${one}\r\n`))
+      const fields = Object.entries(headers).map(([name, value]) => `${name}: ${value}\r\n`)
       socket.end(`HTTP/1.1 ${status} ${phrase}\r\n${fields.join('')}\r\n${body}`)
       const late = setTimeout(() => socket.destroy(), PARTING_MS_MAX).unref()
       socket.once('close', () => {

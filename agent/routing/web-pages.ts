@@ -27,12 +27,11 @@ import type { ServiceNames } from './services.ts'
 /** Browsers send this cookie only with links, and with requests that the same site has made. */
 const SAME_SITE_COOKIE = 'undernet-same-site=1'
 const SAME_SITE_SECONDS = 400 * 24 * 3_600
-/** They send this one with other sites' forms, too. It shows that the redirect was tried. */
-const REDIRECTED_COOKIE = 'undernet-redirected=1'
-const REDIRECTED_SECONDS = 10
+/** Ends the query of a request that was given that cookie. Another cookie would not show this: some requests carry none. */
+const REDIRECTED = 'undernet-redirected'
 const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
 
-export type Answer = { status: number; phrase: string; headers: Record<string, string | string[]>; body: string }
+export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
 
 export type Site = {
   readonly target: Pick<Target, 'network' | 'service' | 'node'>
@@ -75,17 +74,16 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
  */
 function cookieRefusal({ url, headers }: Head, page: URL | null, site: Site): Answer | undefined {
   const { host = '', cookie = '', 'upgrade-insecure-requests': navigates } = headers
-  const cookies = cookie.split('; ')
   const refusal = forbidden(page, host, site)
   if (headers['sec-purpose'] !== undefined) return refusal
-  if (cookies.includes(SAME_SITE_COOKIE)) return undefined
-  if (cookies.includes(REDIRECTED_COOKIE) || (page !== null && navigates === undefined)) return refusal
-  const marks = [
-    `${SAME_SITE_COOKIE}; SameSite=Lax; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`,
-    `${REDIRECTED_COOKIE}; HttpOnly; Path=/; Max-Age=${REDIRECTED_SECONDS}`,
-  ]
+  const asked = url.replace(new RegExp(`[?&]${REDIRECTED}$`), '')
   // Relative, because a reverse proxy may have replaced the Host. The dot keeps a path like `//example.org` from naming another one.
-  return redirect('/.', url, refusal, { 'set-cookie': marks })
+  const repeat = (path: string, more?: Answer['headers']) => redirect('/.', path, refusal, more)
+  if (cookie.split('; ').includes(SAME_SITE_COOKIE)) return asked === url ? undefined : repeat(asked)
+  if (asked !== url || (page !== null && navigates === undefined)) return refusal
+  return repeat(`${url}${url.includes('?') ? '&' : '?'}${REDIRECTED}`, {
+    'set-cookie': `${SAME_SITE_COOKIE}; SameSite=Lax; HttpOnly; Path=/; Max-Age=${SAME_SITE_SECONDS}`,
+  })
 }
 
 export function hostRefusal(head: Head, site: Site): Answer | undefined {
@@ -178,11 +176,9 @@ function forbidden(page: URL | null, host: string, site: Site): Answer {
   if (name !== undefined)
     return answerOf(403, 'Forbidden', `${refused} on ${name}. If you trust that page, ${howToAllow(name, site)}`)
   const own = normalName(withoutPort(host)) ?? 'localhost'
-  return answerOf(
-    403,
-    'Forbidden',
-    `${refused} that has no name. To allow all pages at ${own}, ${howToAllow(own, site)}`,
-  )
+  const text = `${refused} that has no name. If that is the app's own page, use \`agent open ${serviceName(site.target)}\`.
+To allow all pages at ${own}, ${howToAllow(own, site)}`
+  return answerOf(403, 'Forbidden', text)
 }
 
 function howToAllow(name: string, { target, forward }: Site): string {

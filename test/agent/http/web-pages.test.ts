@@ -20,15 +20,20 @@ const REBOUND = 'rebound.example'
 const PUBLISHED = '<p>published</p><script>fetch("/post", { method: "POST" })</script>'
 
 const LOGIN = '<form method="POST" action="/session"></form><script>document.forms[0].submit()</script>'
+/** Browsers fetch an app's manifest like this. */
+const WITHOUT_COOKIES = '<script>fetch("/manifest", { credentials: "omit" })</script>'
+const PAGES: Record<string, string> = { '/login': LOGIN, '/app': WITHOUT_COOKIES }
 
 let stack: AsyncDisposableStack
 let agent: HttpServer
 /** Every request that came, as `GET /path 200`. */
 let came: string[]
+let refused: string[]
 
 beforeEach(async () => {
   stack = new AsyncDisposableStack()
   came = []
+  refused = []
   const register: Parameters<typeof HttpServer.start>[1] = (app) => {
     app.addHook(
       'onResponse',
@@ -112,7 +117,7 @@ async function forwardToApp(service = 'web', isIsolated = false): Promise<number
       return void response.writeHead(302, { location: url.slice(4), 'set-cookie': 'secret=1; Path=/' }).end()
     came.push(`${method} ${url}${headers.cookie?.includes('secret') ? ' with the secret' : ''}`)
     response.setHeader('set-cookie', 'lang=en').setHeader('referrer-policy', 'no-referrer')
-    response.setHeader('content-type', 'text/html').end(url === '/login' ? LOGIN : '')
+    response.setHeader('content-type', 'text/html').end(PAGES[url])
   }).listen(0, '127.0.0.1')
   await once(app, 'listening')
   stack.defer(() => void app.close())
@@ -130,7 +135,7 @@ async function forwardToApp(service = 'web', isIsolated = false): Promise<number
       open: async () => connect((app.address() as AddressInfo).port, '127.0.0.1').on('error', () => undefined),
       openDatagrams: () => Promise.reject(new Error('no datagrams')),
     },
-    onRefused: () => undefined,
+    onRefused: ({ message }) => refused.push(message),
     log: pino({ level: 'silent' }),
   })
   return stack.use(forward).address.port
@@ -175,6 +180,15 @@ it("passes an app's own form, though it hides its origin", needs('chromium'), as
   const url = `http://web.home.internal:${await forwardToApp()}/login`
   await promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
   expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /login', 'POST /session'])
+})
+
+it('says how to serve a request with neither cookies nor a referrer', needs('chromium'), async () => {
+  const visit = (url: string) =>
+    promisify(execFile)('chromium', ['--dump-dom', '--virtual-time-budget=10000', ...browserArguments(url)])
+  await visit(`http://web.home.internal:${await forwardToApp()}/app`)
+  expect(refused).toEqual([expect.stringContaining('`agent open web.home.internal`')])
+  await visit(`http://web.home.localhost:${await forwardToApp('web', true)}/app`)
+  expect(came.filter((line) => !line.includes('favicon'))).toEqual(['GET /app', 'GET /app', 'GET /manifest'])
 })
 
 it('refuses every request of a web page', needs('chromium'), async () => {

@@ -81,7 +81,6 @@ it.each([
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: http://forged.home.internal'],
   ['GET', NAME, 'Referer: http://evil.example/'],
   ['GET', 'Host: 0.0.0.0:8000', 'Referer: http://evil.example/'],
-  ['POST', NAME, 'Origin: null', 'Cookie: undernet-redirected=1'],
 ])('refuses %s %s %s %s', (method, ...fields) => {
   const told = expect.stringMatching(/^HTTP\/1.1 403 .*agent forward web.home.internal/s)
   expect(sent(requestOf(method, fields))).toEqual({ passed: '', told })
@@ -96,7 +95,15 @@ it("gives no service the cookies of another's name, and redirects to no other ho
   expect(sent(requestOf('GET', ['Host: admin.work.localhost:8000'])).told).toMatch(/^HTTP\/1.1 421 /)
   const { told } = sent(requestOf('GET', [NAME]).replace('/', '//evil.example/'))
   const [, location = ''] = /location: (.*)\r/.exec(told) ?? []
-  expect(new URL(location, 'http://web.home.internal').href).toBe('http://web.home.internal//evil.example/')
+  expect(new URL(location, 'http://web.home.internal').href).toMatch('http://web.home.internal//evil.example/?')
+})
+
+it.each(['/', '/a?', '/a?b=c'])('redirects %s once for its cookie, then back or to a refusal', (path) => {
+  const ask = (url: string, ...fields: string[]) => sent(requestOf('POST', [NAME, ...fields]).replace('/', url))
+  const locationIn = ({ told }: { told: string }) => /location: \/\.(.*)\r/.exec(told)?.[1] ?? ''
+  const second = locationIn(ask(path))
+  expect(ask(second)).toEqual({ passed: '', told: expect.stringMatching(/^HTTP\/1.1 403 .*agent open web.home/s) })
+  expect(locationIn(ask(second, 'Cookie: undernet-same-site=1'))).toBe(path)
 })
 
 it('refuses a form that follows other requests on their connection, and takes no body for a request', () => {
