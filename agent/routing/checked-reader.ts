@@ -22,9 +22,15 @@ import {
 const HEAD_BYTES_MAX = 64 * 1024
 /** Time for a refused client to finish sending, or it might not read the response. */
 const PARTING_MS_MAX = 5_000
-/** What browsers take for a response: they skip a few bytes of junk. SHOUTcast says ICY. */
-const RESPONSE_START = /^.{0,4}HTTP|HTTP\/|^ICY/is
+/** SHOUTcast says ICY. */
+const RESPONSE_START = /HTTP\/|^ICY/i
 const RESPONSE_START_BYTES = 16
+/** Browsers skip a few bytes of junk, so they also take a greeting such as `220 httpd01.example ESMTP` for a status line. */
+const LOOSE_START = /^.{0,4}HTTP/is
+/** That does no harm until a header or the body follows. The further lines of SMTP and FTP start with a digit, and no header that browsers know does. */
+const AFTER_GREETING = /\r[^\n]|\n\D/
+/** Eight lines of the longest that SMTP allows. */
+const GREETING_BYTES_MAX = 4096
 /** Here they take anything for one, as HTTP/0.9. */
 const HTTP_PORT = 80
 /** Clients send their request at once. Otherwise the response is a timeout of an idle connection, or the client is waiting for a greeting. */
@@ -95,12 +101,16 @@ export function readChecked(socket: Socket, site: Site) {
 /** Takes over the pipe from the service until `release` or `drop`, and stops it at what looks like an HTTP response. */
 function holdEarlyResponse(tunnel: Duplex, socket: Socket, site: Site) {
   let late: NodeJS.Timeout | undefined
-  let start = ''
+  let sent = ''
   let isOver = false
   const look = (chunk: Buffer) => {
-    start += chunk.toString('latin1', 0, RESPONSE_START_BYTES - start.length)
-    const isResponse = site.forward?.port === HTTP_PORT || RESPONSE_START.test(start)
-    if (!isResponse && start.length < RESPONSE_START_BYTES) return void socket.write(chunk)
+    sent += chunk.toString('latin1')
+    const isLoose = LOOSE_START.test(sent)
+    const isResponse =
+      site.forward?.port === HTTP_PORT ||
+      RESPONSE_START.test(sent.slice(0, RESPONSE_START_BYTES)) ||
+      (isLoose && (sent.length > GREETING_BYTES_MAX || AFTER_GREETING.test(sent)))
+    if (!isResponse && (isLoose || sent.length < RESPONSE_START_BYTES)) return void socket.write(chunk)
     tunnel.off('data', look).pause().unshift(chunk)
     if (!isResponse) return release()
     // After a stall, timers run before the request is read.

@@ -141,6 +141,14 @@ describe('a forward', () => {
     [['\r\nht', 'tp/1.1 200 OK\r\n\r\n'], '\r\nht'],
     [['+OK\r\n'], '+OK\r\n'],
     [['220 mail.example.org speaks no HTTP\r\n'], '220 mail.example.org speaks no HTTP\r\n'],
+    [['220 httpd01.example ESMTP\r\n'], '220 httpd01.example ESMTP\r\n'],
+    [['220-HTTPD\r\n', '220 ready\r\n'], '220-HTTPD\r\n220 ready\r\n'],
+    [['httpd01 login: '], 'httpd01 login: '],
+    [['220 httpd01.example ESMTP\r\n', '220 x\r\n', 'Refresh: 0\r\n'], '220 httpd01.example ESMTP\r\n220 x\r\n'],
+    [['220 httpd01.example ESMTP\r', 'Refresh: 0'], '220 httpd01.example ESMTP\r'],
+    [['220 httpd\n\n<script>'], ''],
+    [['220 httpd', 'a'.repeat(5_000)], '220 httpd'],
+    [['icy=1'], ''],
   ])('passes %j, sent unasked, as far as %j until a request has passed', async (chunks, early) => {
     const ask = async (host: string) => {
       const tunnel = new Duplex({ read() {}, write: (_chunk, _encoding, done) => done() })
