@@ -15,6 +15,7 @@ import type { KnownMembers } from '../networks/known-members.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { Acceptor } from './acceptor.ts'
+import type { DefaultPlaces } from './default-places.ts'
 import { Flows } from './flows.ts'
 import { Forward, type ForwardOptions } from './forwards.ts'
 import { checkIn } from './health.ts'
@@ -42,7 +43,8 @@ export type RoutingDeps = {
   host: Pick<Host, 'peerId' | 'links'>
   gate: Pick<Gate, 'memberOf' | 'onProven'>
   audit: Pick<Audit, 'append'>
-  networks: Pick<RunningNetworks, 'onlyClosed' | 'byDefault'>
+  networks: Pick<RunningNetworks, 'byDefault'>
+  places: Pick<DefaultPlaces, 'keep' | 'of'>
   sockets: Pick<HeldSockets, 'borrow' | 'hasIdle' | 'isService'>
   /** Whether another feature of the agent listens there. */
   isOwnPort: (place: Place) => boolean
@@ -68,7 +70,7 @@ export class Router implements AsyncDisposable {
   readonly #networks = new Map<string, Routed>()
   /** Configured forwards by their text, or why they failed to start. */
   readonly #forwards = new Map<string, Forward | Error>()
-  #declared: readonly string[] = []
+  #declared: readonly string[] | undefined
   #work: Promise<void> = Promise.resolve()
   #links = new Map<string, Link>()
   #linksMs = Number.NEGATIVE_INFINITY
@@ -132,11 +134,8 @@ export class Router implements AsyncDisposable {
     this.#networks.set(name, routed)
     stack.defer(this.services.add(routed))
     stack.defer(this.dialable.add({ name, instances: withAway(instances) }))
-    stack.defer(() => {
-      this.#networks.delete(name)
-      this.declare()
-    })
-    this.declare()
+    stack.defer(() => void this.#networks.delete(name))
+    this.#declare()
     return stack.move()
   }
 
@@ -161,7 +160,7 @@ export class Router implements AsyncDisposable {
 
   async #configure({ services, forwards }: RoutingConfig): Promise<void> {
     this.#declared = services
-    this.declare()
+    this.#declare()
     for (const [text, forward] of this.#forwards) {
       if (forwards.includes(text)) continue
       this.#forwards.delete(text)
@@ -224,15 +223,15 @@ export class Router implements AsyncDisposable {
   }
 
   warnings(): Warning[] {
-    const withoutNetwork = this.#declared.map(parseOffer).filter(({ network }) => this.#placeOf(network) === undefined)
+    const declared = this.#declared?.map(parseOffer) ?? []
     const offered = [
-      ...this.#declared.map(parseOffer),
+      ...declared,
       ...this.networks().flatMap(({ offers }) => offers.list().filter((one) => !one.instancePorts && !one.endedBy)),
     ]
     const own = new Map(offered.filter((one) => this.isOwnPort(one)).map((one) => [one.name, ownPortReason(one)]))
     return [
       ...[...this.#forwards].flatMap(([text, forward]) => forwardWarnings(text, forward, this.#deps.sockets)),
-      ...noNetworkWarnings(withoutNetwork, this.#networks.size),
+      ...noNetworkWarnings(declared.filter((offer) => this.#placeOf(offer) === undefined)),
       ...this.networks().flatMap(takenNameWarnings),
       ...ownPortWarnings([...own]),
       ...this.networks().flatMap(({ name, offers }) => unhealthyWarnings(name, offers.list())),
@@ -248,17 +247,20 @@ export class Router implements AsyncDisposable {
   }
 
   /** Offers each configured service in its network. */
-  declare(): void {
-    const offers = this.#declared.map(parseOffer).filter((offer) => !this.isOwnPort(offer))
+  #declare(): void {
+    // Networks start before the configuration is applied.
+    if (this.#declared === undefined) return
+    const all = this.#declared.map(parseOffer)
+    this.#deps.places.keep(all.flatMap(({ name, network }) => (network === undefined ? name : [])))
+    const offers = all.filter((offer) => !this.isOwnPort(offer))
     for (const { name, offers: own } of this.#networks.values()) {
-      own.declare(offers.filter(({ network }) => this.#placeOf(network) === name).map(offeringOf))
+      own.declare(offers.filter((offer) => this.#placeOf(offer) === name).map(offeringOf))
     }
   }
 
-  /** The named network, or else the only one. */
-  #placeOf(network: string | undefined): string | undefined {
-    const name = network ?? this.#deps.networks.onlyClosed()?.name
-    return name !== undefined && this.#networks.has(name) ? name : undefined
+  /** Undefined unless that network runs. */
+  #placeOf({ name, network = this.#deps.places.of(name) }: WrittenOffer): string | undefined {
+    return network !== undefined && this.#networks.has(network) ? network : undefined
   }
 
   /** Cached for LINKS_KEPT_MS. */

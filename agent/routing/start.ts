@@ -9,6 +9,7 @@ import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { serviceRoutes } from './api.ts'
+import { DefaultPlaces } from './default-places.ts'
 import type { Flows } from './flows.ts'
 import type { RoutingConfig } from './keys.ts'
 import { addressOf, isOwnPort, type Place } from './own-ports.ts'
@@ -39,7 +40,7 @@ export const METRICS: MetricTable<Metered> = {
   undernet_tunnel_received_bytes_total: counter('Bytes received from tunnels.', ['direction'], total('receivedBytes')),
 }
 
-export function startRouting({ config, log, stack }: Context<RoutingConfig>, deps: Deps) {
+export function startRouting({ config, db, log, stack }: Context<RoutingConfig>, deps: Deps) {
   const { host, admission, networks, sockets, parts } = deps
   const { gate, audit } = admission
   const isOwn = (place: Place) =>
@@ -49,7 +50,8 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
         (place.proto === 'udp' && isOwnPort(place, one.udpPorts?.() ?? [])) ||
         one.hasAddress?.(addressOf(place.host)),
     )
-  const router = stack.use(new Router({ host, gate, audit, networks, sockets, isOwnPort: isOwn, log }))
+  const places = new DefaultPlaces(db, networks)
+  const router = stack.use(new Router({ host, gate, audit, networks, places, sockets, isOwnPort: isOwn, log }))
   const api = new ServiceRequests({
     router,
     networks,
@@ -66,8 +68,7 @@ export function startRouting({ config, log, stack }: Context<RoutingConfig>, dep
       if (network instanceof ClosedNetwork) stack.use(await router.route(network))
     },
     withdraw: ({ name }) => router.get(name)?.offers.withdrawAll() ?? 0,
-    // Leaving a network that never started can leave one closed network, which is then the default.
-    forget: () => router.declare(),
+    forget: (id) => places.forget(id),
     open: () => router.configure(config),
     configure: (next) => void router.configure(next),
   }

@@ -65,12 +65,12 @@ export function takenNameWarnings(network: { membership: Membership; known: Know
     })
 }
 
-/** Configured services whose network is ambiguous, or is one that this node is not in. The rest of their text may hold a secret. */
-export function noNetworkWarnings(services: readonly { name: string }[], networkCount: number): Warning[] {
+/** Configured services whose network does not run here. The rest of their text may hold a secret. */
+export function noNetworkWarnings(services: readonly { name: string }[]): Warning[] {
   return services.map(({ name }) => ({
     code: 'service.no-network',
-    message: `the configured service ${name} is not offered in any network: this node is in ${networkCount} closed networks`,
-    next: 'Choose the network with ?network=NAME.',
+    message: `the configured service ${name} is not offered: this node is not in its network, or that network is not running`,
+    next: 'Add ?network=NAME to it, with a name from `agent network ls`, and run `agent config reload`.',
   }))
 }
 

@@ -16,6 +16,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'content-notes': 1,
   'content-progress': 1,
   dashboard: 1,
+  'default-places': 1,
   'earlier-blobs': 1,
   failover: 1,
   folders: 1,

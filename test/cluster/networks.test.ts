@@ -9,6 +9,7 @@ import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
 import type { NetworkDetail } from '../../agent/members/api.ts'
+import type { ServiceList } from '../../agent/routing/api.ts'
 import { type RealAgent, until } from '../agents.ts'
 import {
   allSee,
@@ -49,7 +50,7 @@ describe('two networks on one agent', () => {
 
   beforeAll(async () => {
     lab = await Lab.open()
-    hub = await lab.start({ name: 'hub' })
+    hub = await lab.start({ name: 'hub', flags: ['--services', 'stand=9'] })
     const bootstrap = [await hub.address()]
     ;[red, blue] = await Promise.all([
       lab.start({ name: 'first', bootstrap }),
@@ -210,6 +211,13 @@ describe('two networks on one agent', () => {
     await says(red, 'unpublish', 'score')
   })
 
+  const offeredBy = async (agent: RealAgent) =>
+    (await agent.client.get<ServiceList>('services')).services.flatMap((one) => (one.offer ? one.address : []))
+
+  test('a configured service without a network stays in the first one', async () => {
+    expect(await offeredBy(hub)).toEqual(['stand.crimson.internal'])
+  })
+
   test('a network that is left leaves nothing behind, and the other one stays', async () => {
     const id = ids.crimson ?? ''
     const secret = secretOf(hub, id)
@@ -269,6 +277,8 @@ describe('two networks on one agent', () => {
     expect(JSON.stringify(await agent.client.get('networks'))).not.toContain('crimson')
     expect(await refuses(agent, 'member', 'list', '--network', 'crimson')).toContain('not in a closed network named')
     expect(await says(agent, 'search')).not.toContain('crimson')
+    expect(await offeredBy(agent)).toEqual([])
+    expect((await agent.status()).warnings).toContainEqual(expect.objectContaining({ code: 'service.no-network' }))
     const { blobs } = await agent.client.get<{ content: { blobs: number } }>('status').then(({ content }) => content)
     expect(blobs, 'blobs of indigo only').toBe(2)
     // The audit log says for good that this network was here.

@@ -24,7 +24,7 @@ describe('warnings of parts', () => {
       () => forwardWarnings('web.home=127.0.0.1:80', new Error('taken'), { isService: false, hasIdle: () => false }),
       /web\.home.* taken/,
     ],
-    ['service.no-network', () => noNetworkWarnings([{ name: 'web' }], 2), /web .* in 2 closed networks/],
+    ['service.no-network', () => noNetworkWarnings([{ name: 'web' }]), /web .* not in its network/],
     ['nix.path-gone', () => missingPathWarnings(new Set('abcd')), /4 published store paths.*a, b, c, …$/],
     ['share.open', () => shareWarnings({ ...well, isOpen: true, isSharing: true }), /anyone/],
     ['share.no-store', () => shareWarnings({ ...well, isSharing: true, hasStore: false }), /has no Nix store/],
@@ -48,7 +48,7 @@ describe('warnings of parts', () => {
     expect([
       ...pushWarnings([]),
       ...registryWarnings([{ prefix: 'docker.io', outage: undefined }]),
-      ...noNetworkWarnings([], 0),
+      ...noNetworkWarnings([]),
       ...shareWarnings({ ...well, isSharing: true }),
       ...rangeWarnings(undefined),
       ...missingPathWarnings(new Set()),
