@@ -133,8 +133,8 @@ describe('a household', () => {
       /attic is taken.*agent member rename attic-\w+ NAME.*called home-2 here.*still mean home\. For home-2/s,
     )
     await soon(() => type(late, 'member ls')).toMatch(/Network home\n.*Network home-2\n.*kids/s)
-    await type(late, 'member show kids')
-    await type(late, 'policy show', 2)
+    await type(late, 'member show kids.home-2')
+    await type(late, 'policy show')
     await type(late, 'network leave home --force')
     await type(late, 'network leave home-2')
     await soon(() => type(nas, 'member ls')).toMatch(/^attic-\w+ +left/m)

@@ -144,7 +144,28 @@ describe('two networks on one agent', () => {
     expect(await of(blue)).toEqual(['open', 'indigo'])
     // Who is not of a network is nobody there, whatever it is called elsewhere.
     expect(await refuses(hub, 'member', 'show', 'cello', '--network', 'crimson')).toContain('cello')
-    expect(await refuses(hub, 'member', 'list', '--json')).toContain('crimson, indigo')
+  })
+
+  test('commands that only read take the default network, or the one after a member’s name', async () => {
+    const { peerId } = await hub.status()
+    const networkOf = async (typed: string) => {
+      const { network, name } = await hub.json<{ network?: string; name?: string }>(...typed.split(' '))
+      return network ?? name
+    }
+    const explain = 'policy explain'
+    for (const typed of [
+      'network show',
+      'policy show',
+      'member ls',
+      `member show ${peerId}`,
+      `${explain} ${peerId} ${peerId} content:fetch`,
+    ])
+      expect(await networkOf(typed), typed).toBe('crimson')
+    for (const typed of ['member show cello.indigo', `${explain} cello.indigo viola content:fetch`])
+      expect(await networkOf(typed), typed).toBe('indigo')
+    expect((await hub.run('policy', 'show')).stderr).toContain(' in crimson, ')
+    expect(await refuses(hub, 'member', 'show', 'cello')).toContain('`agent member show cello --network indigo`')
+    expect(await refuses(hub, 'member', 'show', 'cello.indigo', '--network', 'crimson')).toContain('name one network')
   })
 
   test('publishing without a network goes to the only closed one, or is refused', async () => {

@@ -22,7 +22,14 @@ import type {
 import { delegationFields } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
-import { inNetworkText, memberPath, networkOfMember, severalNetworks } from './network-named.ts'
+import {
+  defaultAmongSeveral,
+  inNetworkText,
+  memberPath,
+  membersToRead,
+  networkOfMember,
+  severalNetworks,
+} from './network-named.ts'
 
 type InNetwork = { network?: string }
 
@@ -73,7 +80,7 @@ function addList(line: CommandLine, parent: Command): void {
       terminal.print(`${at === 0 ? '' : '\n'}Network ${printable(name)}`, ...membersScreen(list, terminal, Date.now()))
     }
     if (several.length > 0) return
-    const reply = await client.get<MemberList>('members', { network })
+    const reply = await client.get<MemberList>('members', { network: network ?? (await defaultAmongSeveral(client)) })
     if (isJson) return terminal.json(reply)
     terminal.print(...membersScreen(reply, terminal, Date.now()))
   })
@@ -85,11 +92,20 @@ function addShowMember(line: CommandLine, parent: Command): void {
       parent,
       usage: 'show <member>',
       summary: 'show the details of a member',
-      examples: [['member show web1', 'by name, or by peer id']],
+      examples: [['member show web1', 'by name or peer id; web1.work is in the network work']],
     })
     .option(...IN_NETWORK)
   line.asks<[string], InNetwork>(command, async ({ client, terminal, isJson }, { network }, ref) => {
-    const member = await client.get<MemberDetail>(memberPath(ref), { network })
+    const meant = await membersToRead(client, network, ref)
+    const [name = ref] = meant.names
+    const member = await client
+      .get<MemberDetail>(memberPath(name), { network: meant.network })
+      .catch(async (error: unknown) => {
+        const isBare = network === undefined && name === ref
+        if (!isBare || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+        const other = await networkOfMember(client, ref).catch(() => undefined)
+        throw other === undefined ? error : new AgentError('not-found', error.message, { elsewhere: [other] })
+      })
     if (isJson) return terminal.json(member)
     terminal.print(...memberScreen(member, await inNetworkText(client, member.network), terminal, Date.now()))
   })

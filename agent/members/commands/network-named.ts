@@ -1,4 +1,4 @@
-/** Selects the network for a command: the named one, or else the only one. */
+/** Selects the network for a command: the named one, or else the only one. A command that only reads takes the default one. */
 import type { Client } from '../../api/client.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
@@ -23,6 +23,20 @@ export async function networkNamed(client: Client, name: string | undefined): Pr
 export async function defaultNetwork(client: Client): Promise<string | undefined> {
   const { networks } = await client.get<NetworkList>('networks')
   return networks.find(({ isDefault }) => isDefault)?.name
+}
+
+/** The network in which to look up members, each written `tv` or `tv.work`, and their names there. @throws {AgentError} `usage` */
+export async function membersToRead(client: Client, named: string | undefined, ...references: string[]) {
+  const parts = references.map((one) => one.split(/\.(.+)/))
+  const [network, other] = new Set([named, ...parts.map(([, within]) => within)].filter((one) => one !== undefined))
+  if (other !== undefined) throw new AgentError('usage', `name one network, not both ${network} and ${other}`)
+  return { network: network ?? (await defaultAmongSeveral(client)), names: parts.map(([name = '']) => name) }
+}
+
+/** Undefined on a machine in one network, since the agent then needs no name. */
+export async function defaultAmongSeveral(client: Client): Promise<string | undefined> {
+  const { networks } = await client.get<NetworkList>('networks')
+  return networks.length > 1 ? networks.find(({ isDefault }) => isDefault)?.name : undefined
 }
 
 /** What to say after joining or creating a network: nothing if it is the first. */

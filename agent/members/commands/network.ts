@@ -12,7 +12,13 @@ import { delegationFields } from './delegation.ts'
 import { invitationTable, inviteFirst } from './invite.ts'
 import { labelsText, readName } from './labels.ts'
 import { endingOf, endingText, renewalText } from './lifetime.ts'
-import { defaultNetwork, furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
+import {
+  defaultAmongSeveral,
+  defaultNetwork,
+  furtherNetworkNotice,
+  networkNamed,
+  networkPath,
+} from './network-named.ts'
 import { addRootKey } from './root-key.ts'
 
 /** Enough of a network id to refer to it. */
@@ -107,12 +113,12 @@ function addShowNetwork(line: CommandLine, parent: Command): void {
     usage: 'show [network]',
     summary: 'show the details of a network: rights, root key, invitations',
     examples: [
-      ['network show', 'the only one'],
+      ['network show', 'the default network'],
       ['network show home', 'one of several'],
     ],
   })
   line.asks<[string | undefined]>(show, async ({ client, terminal, isJson }, _options, named) => {
-    const network = await networkNamed(client, named)
+    const network = await networkNamed(client, named ?? (await defaultAmongSeveral(client)))
     if (isJson) return terminal.json(network)
     terminal.print(...networkScreen(network, terminal, Date.now()))
   })

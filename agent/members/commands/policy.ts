@@ -12,7 +12,7 @@ import { printable } from '../../printable.ts'
 import type { Explanation, PolicyView } from '../api.ts'
 import { minuteText } from './lifetime.ts'
 import { signerText } from './member.ts'
-import { severalNetworks } from './network-named.ts'
+import { defaultAmongSeveral, membersToRead } from './network-named.ts'
 
 type InNetwork = { network?: string }
 
@@ -50,24 +50,19 @@ function addShowPolicy(line: CommandLine, parent: Command): void {
       usage: 'show',
       summary: 'print the policy in the format that `policy set` accepts',
       examples: [
-        ['policy show', 'if this machine is in one network'],
+        ['policy show', 'of the default network'],
         ['policy show --network home > policy.toml', 'save the policy of home to a file'],
       ],
     })
     .option(...IN_NETWORK)
   line.asks<[], InNetwork>(command, async ({ client, terminal, isJson }, { network }) => {
-    if (isJson) return terminal.json(await client.get<PolicyView>('policy', { network }))
-    // Only on a terminal: in a file, several policies would read as one that has all their grants.
-    const several = network === undefined && terminal.isInteractive ? await severalNetworks(client) : []
-    for (const [at, name] of (several.length > 0 ? several : [network]).entries()) {
-      const policy = await client.get<PolicyView>('policy', { network: name })
-      if (terminal.isInteractive)
-        terminal.note(
-          `${at === 0 ? '' : '\n'}Version ${policy.version} in ${printable(policy.network)}, ${signedText(policy)}.`,
-          '',
-        )
-      terminal.print(...policy.text.trimEnd().split('\n').map(printable))
-    }
+    const assumed = network === undefined ? await defaultAmongSeveral(client) : undefined
+    const policy = await client.get<PolicyView>('policy', { network: network ?? assumed })
+    if (isJson) return terminal.json(policy)
+    // The file that it goes to does not say whose policy it is.
+    if (terminal.isInteractive || assumed !== undefined)
+      terminal.note(`Version ${policy.version} in ${printable(policy.network)}, ${signedText(policy)}.`, '')
+    terminal.print(...policy.text.trimEnd().split('\n').map(printable))
   })
 }
 
@@ -190,8 +185,10 @@ function addExplain(line: CommandLine, parent: Command): void {
       ],
     })
     .option(...IN_NETWORK)
-  line.asks<[string, string, string[]], InNetwork>(command, async (session, { network }, from, to, words) => {
+  line.asks<[string, string, string[]], InNetwork>(command, async (session, options, one, other, words) => {
     const { client, terminal, isJson } = session
+    const { network, names } = await membersToRead(client, options.network, one, other)
+    const [from, to] = names
     const verb = words.join(' ')
     const said = await client.post<Explanation>('policy/explain', { from, to, verb, network })
     if (!said.allowed) line.endWith(EXIT_DENIED)

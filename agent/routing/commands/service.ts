@@ -146,7 +146,7 @@ function addShow(line: CommandLine, parent: Parent): void {
       usage: 'show <name>',
       summary: 'show a service and its instances',
       examples: [
-        ['service show web', 'if only one network has this service'],
+        ['service show web', 'in the default network'],
         ['service show web.home.internal', 'in a specific network'],
       ],
     })

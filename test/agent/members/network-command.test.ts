@@ -4,7 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
-import type { MembershipApi, NetworkDetail } from '../../../agent/members/api.ts'
+import type { MembershipApi } from '../../../agent/members/api.ts'
 import type { AgentApi } from '../api/fake-agent.ts'
 import { artifact, notFound, serve } from '../api/fake-agent.ts'
 import { fakeMembership, home } from '../api/fake-membership.ts'
@@ -37,15 +37,6 @@ describe('agent network', () => {
       status: 2,
       err: expect.stringMatching(/agent network create/),
     })
-  })
-
-  it('shows one of several only when it is named', async () => {
-    const second: NetworkDetail = { ...home, name: 'work' }
-    const { status, err } = await ask(['network', 'show'], {
-      networks: () => ({ networks: [home, second], open: null }),
-    })
-    expect(status).toBe(2)
-    expect(err).toMatch(/Specify one: home, work\./)
   })
 
   it('tells what a new network needs, on a terminal', async () => {
