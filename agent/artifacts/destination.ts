@@ -9,6 +9,7 @@ import { cidOf } from './artifacts.ts'
 export type Destinations = Pick<RunningNetworks, 'joined' | 'onlyClosed' | 'find' | 'list' | 'expectDefault'>
 
 const OPEN_IS_PUBLIC = `Anyone can read what is in "${OPEN_NETWORK_NAME}".`
+const OPEN_IS_FOR_ALL = 'To publish it for everybody to read, add `--network open`.'
 
 /**
  * @throws {AgentError} `usage` when none is named and there is no default; `not-found`; `failed`; `not-allowed` when nobody there would
@@ -31,7 +32,7 @@ export function networkToPush(networks: Destinations, reference: string | undefi
   if (meant !== undefined) return networkToPublish(networks, meant)
   const names = networks.joined().map(({ name }) => name)
   if (names.length === 0) throw noNetwork()
-  const which = names.length === 1 ? 'in the open network only' : `in ${names.length} networks: ${names.join(', ')}`
+  const which = names.length === 1 ? 'in the open network only' : inSeveral(names)
   throw new AgentError('usage', `this node is ${which}`, {
     next: `Name the network in the cache URL: .../nix/in/${names[0]}. ${OPEN_IS_PUBLIC}`,
   })
@@ -67,12 +68,18 @@ function noDefault(networks: Destinations): AgentError {
   if (names.length === 0) return noNetwork()
   if (names.length === 1) {
     return new AgentError('usage', 'nothing was published: this machine is not in a private network yet', {
-      next: 'To share with your own machines, run `agent network create home` or `agent join` first. To publish it for everybody to read, add `--network open`.',
+      next: `To share with your own machines, run \`agent network create home\` or \`agent join\` first. ${OPEN_IS_FOR_ALL}`,
     })
   }
-  return new AgentError('usage', `this node is in ${names.length} networks: ${names.join(', ')}`, {
-    next: `Choose one with --network.${names.includes(OPEN_NETWORK_NAME) ? ` ${OPEN_IS_PUBLIC}` : ''}`,
+  return new AgentError('usage', `this node is ${inSeveral(names)}`, {
+    next: `Choose one with --network.${names.includes(OPEN_NETWORK_NAME) ? ` ${OPEN_IS_FOR_ALL}` : ''}`,
   })
+}
+
+/** Counts the closed networks, as other commands do. */
+function inSeveral(names: readonly string[]): string {
+  const closed = names.filter((name) => name !== OPEN_NETWORK_NAME)
+  return `in ${closed.length} networks: ${closed.join(', ')}`
 }
 
 function noNetwork(): AgentError {

@@ -171,7 +171,7 @@ describe('two networks on one agent', () => {
   test('publishing without a network goes to the only closed one, or is refused', async () => {
     const file = lab.file('unsaid', 'whose is this?')
     const said = await refuses(hub, 'publish', file)
-    expect(said).toMatch(/this node is in 3 networks: (indigo, crimson|crimson, indigo), open\n/)
+    expect(said).toMatch(/this node is in 2 networks: (indigo, crimson|crimson, indigo)\n.*everybody.*--network open/s)
     expect(said).toContain('--network')
     expect(await says(red, 'publish', lab.file('ours', 'ours'))).toContain('Only members of crimson can see it.')
     await says(red, 'unpublish', 'ours')
