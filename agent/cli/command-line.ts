@@ -4,7 +4,9 @@
  *
  * Exit status: 0 done, 1 failed, 2 usage, 3 the agent is not running, 4 not allowed, 5 not found, 130 interrupted.
  */
+
 import { type Argument, Command, CommanderError } from 'commander'
+import { adviceIn } from '../advice.ts'
 import { Client } from '../api/client.ts'
 import { AgentError, type AgentErrorCode } from '../error.ts'
 import { printable, printableJson } from '../printable.ts'
@@ -104,6 +106,8 @@ export class CommandLine {
   #leading: DestinationFlags = {}
   #given: readonly string[] = []
   #isJson = false
+  /** The value of --network, for the advice after an error. */
+  #network: string | undefined
   #status = 0
 
   constructor(commands: Commands, terminal = new Terminal()) {
@@ -188,6 +192,7 @@ export class CommandLine {
         const flags = { ...this.#leading, ...command.optsWithGlobals<{ json?: boolean; socket?: string }>() }
         const { json = false, socket, ...options } = flags
         this.#isJson = json
+        this.#network = command.optsWithGlobals<{ network?: string }>().network
         const destination = destinationOf(flags, socket, process.env)
         if (destination !== undefined && !worksRemotely) throw localOnly(wordsOf(command), destination)
         const local = new Client(async () => (socket === undefined ? await socketCandidates() : [socket]))
@@ -238,7 +243,8 @@ export class CommandLine {
       if (error.message) this.terminal.note(error.message)
       return EXIT_INTERRUPTED
     }
-    const { code, message, next } = explained(error)
+    const { code, message, next: advice } = explained(error)
+    const next = advice && adviceIn(this.#network, advice)
     if (this.#isJson) {
       this.terminal.note(printableJson({ error: { code, message, ...(next && { next }) } }))
     } else {

@@ -1,4 +1,5 @@
 /** Handles the local API's requests about closed networks: invitations, members, policies and the audit log. */
+
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
@@ -7,6 +8,7 @@ import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/members
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { encodeToken } from '../../protocols/membership/token.ts'
+import { adviceIn } from '../advice.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
@@ -403,7 +405,10 @@ export class MemberRequests {
         'usage',
         `the policy mentions ${old}, and changing it here would adopt grants that a delegate set`,
         {
-          next: 'Adopt them first: run `agent policy show > policy.toml`, review the file, then run `agent policy set policy.toml`.',
+          next: adviceIn(
+            membership.name,
+            'Adopt them first: run `agent policy show > policy.toml`, review the file, then run `agent policy set policy.toml`.',
+          ),
         },
       )
     const chain = issuer.rename(membership, member, name)

@@ -3,6 +3,7 @@
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
 import { rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
+import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
 import { NEARLY_FULL } from '../catalog/bounds.ts'
 import type { MemberView } from '../catalog/members.ts'
@@ -87,7 +88,10 @@ export function rightsWarnings(membership: Membership, members: readonly MemberV
     warnings.push({
       code: 'policy.allows-nothing',
       message: `the policy of "${name}" allows this machine nothing, so it cannot use what others share`,
-      next: `On a machine that can change the policy, grant access with \`agent allow\`, or take back a mistake with \`agent policy undo\`.`,
+      next: adviceIn(
+        name,
+        `On a machine that can change the policy, grant access with \`agent allow\`, or take back a mistake with \`agent policy undo\`.`,
+      ),
     })
   return warnings
 }
@@ -212,7 +216,10 @@ function policyWarning({ name, policy }: Membership, now: number): Warning | und
   return {
     code: 'policy.ending',
     message: `the policy of "${name}" expires in ${timeText(endMs - now)}, with its author's delegation; the previous policy then applies again`,
-    next: 'Set it again on a machine that has the root key: `agent policy show > policy.toml`, then `agent policy set policy.toml`.',
+    next: adviceIn(
+      name,
+      'Set it again on a machine that has the root key: `agent policy show > policy.toml`, then `agent policy set policy.toml`.',
+    ),
   }
 }
 

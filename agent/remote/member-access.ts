@@ -93,10 +93,7 @@ export class MemberAccess implements Disposable {
     const rule = this.#ruleFor(membership, peerId, right)
     if (rule === undefined) {
       const who = admission.connectedAs(membership, peerId) ?? peerId
-      return refusal(
-        `${who} does not have api:${right} on ${self.name}`,
-        allowHint(who, `api:${right} --network ${name}`, name),
-      )
+      return refusal(`${who} does not have api:${right} on ${self.name}`, allowHint(who, `api:${right}`, name))
     }
     if (admission.networks.list().every((one) => this.#ruleFor(one, peerId, right) !== undefined))
       return { rule, caller: { kind: 'member', peerId } }

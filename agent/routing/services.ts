@@ -127,5 +127,5 @@ export function showState(state: InstanceState): string {
 
 /** Advice for a member that the policy refuses. `what` is a service or a verb. */
 export function allowHint(member: string, what: string, network: string): string {
-  return `To allow it, run \`agent allow ${member} ${what}\` on the machine that manages ${network}.`
+  return `To allow it, run \`agent allow ${member} ${what} --network ${network}\` on the machine that manages ${network}.`
 }

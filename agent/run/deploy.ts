@@ -267,7 +267,7 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
  * Starts a replica again after its move to another node has failed. Volumes that have gone ahead are never taken by force: a container outlives
  * its agent, so a silent node may be writing to them.
  */
-async function putBack({ site: { hosts, directory }, emit }: Job, before: Placed, to: string): Promise<void> {
+async function putBack({ site: { hosts, directory, network }, emit }: Job, before: Placed, to: string): Promise<void> {
   const { name, slot, peerId } = before
   const [ref, node] = [slot === 0 ? name : slotName(before), hosts.nameOf(peerId)]
   const note = (text: string) => emit({ type: 'note', text })
@@ -284,7 +284,9 @@ async function putBack({ site: { hosts, directory }, emit }: Job, before: Placed
       if (!(error instanceof AgentError)) throw error
       if (!(error.code === 'taken' || error.code === 'unavailable') || performance.now() > untilMs) {
         const advice = error.next === undefined ? 'Run' : `${error.next} Then run`
-        return note(`${ref} may be left stopped: ${error.message}. ${advice} \`agent start ${ref}\``)
+        return note(
+          `${ref} may be left stopped: ${error.message}. ${advice} \`agent start ${ref} --network ${network.name}\``,
+        )
       }
       if (tries === 1)
         note(`waiting up to ${PUT_BACK.msMax / 1_000} s to start ${ref} on ${node} again (${error.message})`)

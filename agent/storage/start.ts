@@ -83,7 +83,9 @@ export function startStorage({ config: { state: directory }, log }: Context<Daem
     if (performance.now() - completeMs < RECHECK_MS) return []
     const incomplete = blobs.index.incomplete(PUBLICATION_PIN)
     if (incomplete.length === 0) completeMs = performance.now()
-    return incomplete.map((pin) => publicationOf(pin.slice(PUBLICATION_PIN.length)).name)
+    return incomplete
+      .map((pin) => publicationOf(pin.slice(PUBLICATION_PIN.length)))
+      .map(({ name, network }) => ({ name, network: deps.networks.localName(network) }))
   }
   const part: Part = {
     routes: storageRoutes(storage),

@@ -1,4 +1,5 @@
 /** Warnings and checks about stored content and the disk under it. */
+import { adviceIn } from '../advice.ts'
 import type { Check, Warning } from '../api/schemas.ts'
 import { count } from '../cli/measures.ts'
 import type { Liar } from '../content/fetch/lies.ts'
@@ -63,7 +64,7 @@ function pinsWarning({ pins }: StorageCondition): Warning | undefined {
   return {
     code: 'pins.incomplete',
     message: `parts of pinned artifacts are missing: ${names.join(', ')}${broken.length > names.length ? ', …' : ''}`,
-    next: `\`agent pin ${first.name}\` fetches them again.`,
+    next: adviceIn(first.network, `\`agent pin ${first.name}\` fetches them again.`),
   }
 }
 
@@ -111,14 +112,21 @@ export function quotaChecks(
 }
 
 /** Artifacts that this node publishes but does not hold, as after restoring a backup, which has no content. */
-export function missingContentWarnings(missing: readonly string[]): Warning[] {
-  if (missing.length === 0) return []
-  const shown = `${missing.slice(0, SHOWN_MAX).join(', ')}${missing.length > SHOWN_MAX ? ', …' : ''}`
+export function missingContentWarnings(missing: readonly { name: string; network: string }[]): Warning[] {
+  const [first] = missing
+  if (first === undefined) return []
+  const shown = `${missing
+    .slice(0, SHOWN_MAX)
+    .map(({ name }) => name)
+    .join(', ')}${missing.length > SHOWN_MAX ? ', …' : ''}`
   return [
     {
       code: 'content.missing',
       message: `${count(missing.length, 'published artifact is', 'published artifacts are')} missing locally: ${shown}`,
-      next: `\`agent get ${missing[0]} --to DIR\` restores one from a peer that has it. Otherwise publish them again, or run \`agent unpublish ${missing[0]}\`.`,
+      next: adviceIn(
+        first.network,
+        `\`agent get ${first.name} --to DIR\` restores one from a peer that has it. Otherwise publish them again, or run \`agent unpublish ${first.name}\`.`,
+      ),
     },
   ]
 }

@@ -107,7 +107,7 @@ export class VolumeServer implements AsyncDisposable {
       const grant = `volume:${verb} ${nameOf(key)}`
       const why = `${name} lacks the grant ${grant}`
       audit.append({ event: 'access.refused', network: network.name, peerId, name, why })
-      abort.abort(new AgentError('not-allowed', why, { next: allowHint(name, `'${grant}'`, 'the network') }))
+      abort.abort(new AgentError('not-allowed', why, { next: allowHint(name, `'${grant}'`, network.name) }))
     }
     check()
     abort.signal.throwIfAborted()

@@ -106,7 +106,7 @@ export function startVolumes(
       ...fileRoutes((network) => readers.get(siteOf(network)) as FileReader),
     ],
     metrics: meter(METRICS, attached),
-    warnings: () => sitesOf().flatMap((site) => site.list().flatMap((view) => warningsAbout(view, site.network.self))),
+    warnings: () => sitesOf().flatMap((site) => site.list().flatMap((view) => warningsAbout(view, site.network))),
     probes: () =>
       leftBehind(
         inventory.list().filter(({ network }) => !sites.has(network)),

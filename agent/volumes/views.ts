@@ -1,5 +1,7 @@
 /** Describes a volume for people and scripts, and says what is wrong with it. */
+
 import { type Snapshot, writerOf } from '../../protocols/volume/volume.ts'
+import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
 import type { VolumeView } from './api.ts'
 import type { Holder, Volume } from './catalog.ts'
@@ -86,7 +88,7 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
 }
 
 /** A node that has nothing of the volume is only told that it is out of reach. */
-export function warningsAbout(view: VolumeView, self: string): Warning[] {
+export function warningsAbout(view: VolumeView, network: { name: string; self: string }): Warning[] {
   const {
     name,
     ref,
@@ -102,14 +104,15 @@ export function warningsAbout(view: VolumeView, self: string): Warning[] {
   } = view
   const show = `\`agent volume show ${ref}\` shows the details.`
   const warnings: Warning[] = []
-  const warn = (code: string, message: string, next: string) => warnings.push({ code: `volume.${code}`, message, next })
+  const warn = (code: string, message: string, next: string) =>
+    warnings.push({ code: `volume.${code}`, message, next: adviceIn(network.name, next) })
   if (writer?.isOnline === false && goodCopies > 0)
     warn(
       'offline',
       `the volume ${ref} is attached on ${writer.node}, which is offline`,
       `If that machine is lost, run \`agent volume attach ${ref}\` on another.`,
     )
-  if (![writer, ...holders].some((one) => one?.peerId === self)) return warnings
+  if (![writer, ...holders].some((one) => one?.peerId === network.self)) return warnings
   if (writer === undefined)
     warn(
       'detached',

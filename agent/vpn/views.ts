@@ -159,7 +159,8 @@ function routeViews({ tunnel, choices }: Vpn): RouteView[] {
   const view = (site: Site, peerId: string, to: string, state: RouteView['state'], next?: string): RouteView => {
     return { network: site.network.name, to, via: site.nameOf(peerId), state, next: next ?? null }
   }
-  const grant = (site: Site, peerId: string, verb: string) => `agent allow ${site.nameOf(peerId)} ${verb}`
+  const grant = (site: Site, peerId: string, verb: string) =>
+    `agent allow ${site.nameOf(peerId)} ${verb} --network ${site.network.name}`
   const own = joined.flatMap(({ site, choice }) =>
     [...choice.offers, ...(choice.isExit ? [{ subnet: 'exit', as: undefined }] : [])].map(({ subnet, as = subnet }) => {
       const [{ self }, verb] = [site.network, `route:offer ${as}`]

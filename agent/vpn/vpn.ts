@@ -151,7 +151,7 @@ export class Vpn implements AsyncDisposable {
       })
     if (!membership.decide(membership.self, device.member, 'exit:use').allowed)
       throw new AgentError('not-allowed', `the policy does not let this machine use ${member} as an exit`, {
-        next: `Run \`agent allow ${membership.self.name} exit:use\` on the machine that manages ${name}.`,
+        next: `Run \`agent allow ${membership.self.name} exit:use --network ${name}\` on the machine that manages ${name}.`,
       })
     if (Object.values(this.choices.networks).some(({ isExit }) => isExit)) throw bothExits()
     await this.#expectAllowed('use', 'exit')

@@ -73,7 +73,7 @@ describe('compose', needs('rootless podman'), () => {
     const { code, stdout, stderr } = await net.laptop.run('up', project)
     expect({ code, stderr }).toMatchObject({
       code: 0,
-      stderr: expect.stringContaining('`agent forward blog-web 8080`'),
+      stderr: expect.stringContaining('`agent forward blog-web.home.internal 8080`'),
     })
     expect(stdout).toContain('web is at blog-web.home.internal:80 on every member.')
     const [db, migrate, ...web] = await instances('blog')

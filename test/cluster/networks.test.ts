@@ -168,6 +168,15 @@ describe('two networks on one agent', () => {
     expect(await refuses(hub, 'member', 'show', 'cello.indigo', '--network', 'crimson')).toContain('name one network')
   })
 
+  test('advised commands name the network', async () => {
+    const { stderr } = await hub.run('service', 'add', 'two', '9', '--proto', 'http', '--network', 'indigo')
+    expect(stderr).toContain('agent open two.indigo\n')
+    await says(hub, 'service', 'rm', 'two', '--network', 'indigo')
+    expect(await refuses(hub, 'member', 'show', 'nobody', '--network', 'indigo')).toContain(
+      '`agent member ls --network indigo`',
+    )
+  })
+
   test('publishing without a network goes to the only closed one, or is refused', async () => {
     const file = lab.file('unsaid', 'whose is this?')
     const said = await refuses(hub, 'publish', file)

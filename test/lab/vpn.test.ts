@@ -161,9 +161,9 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await on('gate', 'route add 192.168.7.0/24')
     await on('nas', 'route add 192.168.7.0/24 --as 10.72.0.0/24')
     const missing = async () => (await net.status('laptop')).routes.find(({ via }) => via === 'nas')?.next
-    await expect.poll(missing).toBe('agent allow nas route:offer 10.72.0.0/24')
+    await expect.poll(missing).toBe('agent allow nas route:offer 10.72.0.0/24 --network home')
     await on('gate', 'allow everyone route:offer *')
-    await expect.poll(missing).toBe('agent allow laptop route:use 10.72.0.0/24')
+    await expect.poll(missing).toBe('agent allow laptop route:use 10.72.0.0/24 --network home')
     await on('gate', 'allow laptop route:use * tcp/600-8100')
     await expect.poll(missing).toContain("echo 'use 10.72.0.0/24'")
     net.allow('laptop', 'use 10.0.0.0/8\nuse 192.168.7.0/24')

@@ -84,7 +84,7 @@ async function image(session: Session, context: string, options: Options): Promi
     printable(
       built.foundOn === null ? `Built ${built.image}` : `Found ${built.image}, which ${built.foundOn} has built.`,
     ),
-    `  Run it with: agent run --image ${printable(tagged)}`,
+    `  Run it with: agent run --image ${printable(tagged)}${options.network ? ` --network ${printable(options.network)}` : ''}`,
   )
 }
 

@@ -1,4 +1,5 @@
 /** `agent down`: removes the apps of a compose project, and on request its volumes. */
+import { adviceIn } from '../../advice.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
@@ -63,7 +64,12 @@ export function addDown(line: CommandLine): void {
 
     const print = (text: string) => terminal.print(printable(text))
     if (orphans.length > 0)
-      print(`Kept ${orphans.join(', ')}, which the file does not have. \`agent down ${project}\` removes those too.`)
+      print(
+        adviceIn(
+          network,
+          `Kept ${orphans.join(', ')}, which the file does not have. \`agent down ${project}\` removes those too.`,
+        ),
+      )
     else print(found.length > 0 ? `${project} is down.` : `Nothing of ${project} is running.`)
     for (const { name, node } of deleted?.volumes ?? []) print(`Deleted the volume ${name} on ${node}.`)
     for (const why of deleted?.skipped ?? []) terminal.note(printable(`Note: ${why}; any volumes there are kept.`))

@@ -134,7 +134,7 @@ function report({ services }: Plan, all: readonly InstanceView[], terminal: Term
       const isUdp = app.offers?.[at]?.proto === 'udp'
       places.push(`${service} is at ${one.address}:${one.port}${isUdp ? ' (UDP)' : ''} on every member.`)
       if (!isUdp)
-        hint ??= `For localhost:${one.port < 1_024 ? 8_080 : one.port}, run \`agent forward ${one.name} ${one.port < 1_024 ? 8_080 : one.port}\`.`
+        hint ??= `For localhost:${one.port < 1_024 ? 8_080 : one.port}, run \`agent forward ${one.address} ${one.port < 1_024 ? 8_080 : one.port}\`.`
     }
     for (const node of new Set(instances.map((one) => one.node)))
       for (const { port, loopback } of app.publishes ?? [])

@@ -101,7 +101,9 @@ function headlineOf(overview: Overview): { text: string; style: Style; next?: st
   const [worst, ...others] = [
     ...warnings.filter(({ style }) => style === 'red'),
     ...down.map(({ cells: [name] }) => red(`${name} is down`, `\`agent trace ${name}\` shows why.`)),
-    ...failing.map(({ name, state }) => red(`${name} is ${state}`, `\`agent logs ${name}\` may show why.`)),
+    ...failing.map(({ name, state, network }) =>
+      red(`${name} is ${state}`, `\`agent logs ${name} --network ${network}\` may show why.`),
+    ),
     ...warnings.filter(({ style }) => style !== 'red'),
   ]
   if (worst === undefined) return { text: 'All is well', style: 'green' }

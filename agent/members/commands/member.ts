@@ -291,7 +291,8 @@ export function membersScreen(
   terminal: Pick<Terminal, 'style' | 'columns'>,
   nowMs: number,
 ): string[] {
-  if (members.length === 0) return [`No member of ${printable(network)} is known yet: agent invite`]
+  const invite = `agent invite --network ${printable(network)}`
+  if (members.length === 0) return [`No member of ${printable(network)} is known yet: ${invite}`]
   const endings = members.map((member) => endingOf(member, nowMs))
   const paint = (style: Style | undefined, text: string) => (style === undefined ? text : terminal.style(style, text))
   const columns = [
@@ -318,7 +319,7 @@ export function membersScreen(
   return [
     ...table(columns, rows, terminal.columns),
     ...advice,
-    ...(isAlone ? ['', 'No other members yet: agent invite'] : []),
+    ...(isAlone ? ['', `No other members yet: ${invite}`] : []),
   ]
 }
 

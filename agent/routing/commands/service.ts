@@ -91,9 +91,10 @@ function reportAdded({ name, network, address, proto, offer, access }: ServiceDe
   if (allowed.length > 0) {
     terminal.note(
       `  Available to ${denied === undefined ? `every member of ${printable(network)}` : showNames(allowed)}.`,
-      `  On a machine where that name does not work: agent ${isWeb ? 'open' : 'forward'} ${printable(name)}`,
+      `  On a machine where that name does not work: agent ${isWeb ? 'open' : 'forward'} ${printable(`${name}.${network}`)}`,
     )
-  } else if (denied === undefined) warn(`${network} has no other members yet.`, 'Add one with `agent invite`.')
+  } else if (denied === undefined)
+    warn(`${network} has no other members yet.`, `Add one with \`agent invite --network ${network}\`.`)
   else warn(`No other member is allowed to use ${name} yet.`, allowHint(denied, name, network))
   if (offer?.why !== undefined)
     warn(`${name} is not responding: ${offer.why}.`, 'It becomes available as soon as the application responds.')

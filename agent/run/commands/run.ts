@@ -1,4 +1,5 @@
 /** `agent run`: starts or updates an app on some member. */
+import { adviceIn } from '../../advice.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
 import { readCount, showMs } from '../../cli/measures.ts'
@@ -238,7 +239,10 @@ async function followJob(
   const [ended] = (await client.get<InstanceList>('instances', { ...query, ref: name })).instances
   const why = ended?.why ? `: ${printable(ended.why)}` : ''
   terminal.note(
-    `${name} exited with status ${status}${why}. It stays in \`agent ps\` until you run \`agent rm ${name}\`.`,
+    adviceIn(
+      options.network,
+      `${name} exited with status ${status}${why}. It stays in \`agent ps\` until you run \`agent rm ${name}\`.`,
+    ),
   )
   return status
 }

@@ -238,7 +238,7 @@ export class RunServer implements AsyncDisposable {
       const name = network.nameOf(peerId)
       audit.append({ event: 'access.refused', network: network.name, peerId, name, why: decision.missing })
       const what = verb.startsWith('run:start') ? `'run:*'` : verb
-      throw new AgentError('not-allowed', decision.missing, { next: allowHint(name, what, 'the network') })
+      throw new AgentError('not-allowed', decision.missing, { next: allowHint(name, what, network.name) })
     }
     return { member, expect, may: (verb) => membership.decide(member, membership.self, verb).allowed }
   }

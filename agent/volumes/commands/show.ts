@@ -1,5 +1,7 @@
 /** `agent volume ls` and `show`. */
+
 import type { Command } from 'commander'
+import { adviceIn } from '../../advice.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { showShortDuration, showSize } from '../../cli/measures.ts'
 import { table } from '../../cli/table.ts'
@@ -65,7 +67,7 @@ export function addShow(line: CommandLine, parent: Command): void {
   line.asks<[string], Options>(command, async ({ client, terminal, isJson }, { network }, ref) => {
     const volume = await client.get<VolumeView>(volumePath(ref), { network })
     if (isJson) terminal.json(volume)
-    else terminal.print(...linesOf(volume, terminal.columns))
+    else terminal.print(...linesOf(volume, terminal.columns).map((text) => adviceIn(network, text)))
   })
 }
 

@@ -1,6 +1,8 @@
 /** `agent volume`, and its subcommands that change a volume. */
+
 import type { Command } from 'commander'
 import { COPIES_MAX, SIZE_BYTES_MIN } from '../../../protocols/volume/limits.ts'
+import { adviceIn } from '../../advice.ts'
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { count, readCount, showSize } from '../../cli/measures.ts'
@@ -77,7 +79,10 @@ function addCreate(line: CommandLine, parent: Command): void {
         'Each needs another member with `sudo agent install --volumes`, or with `volume_room` set. They are made as soon as there is one.',
       )
     terminal.note(
-      `Use it with \`agent run --volume ${name}:/data IMAGE\`.${copies > 0 ? ' `agent volume ls` shows who has the copies.' : ''}`,
+      adviceIn(
+        options.network,
+        `Use it with \`agent run --volume ${name}:/data --image IMAGE\`.${copies > 0 ? ' `agent volume ls` shows who has the copies.' : ''}`,
+      ),
     )
   })
 }

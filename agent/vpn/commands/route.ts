@@ -1,4 +1,5 @@
 /** `agent route` and `agent exit`: reach subnets and the internet through a member. */
+import { adviceIn } from '../../advice.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { table } from '../../cli/table.ts'
 import { printable } from '../../printable.ts'
@@ -98,7 +99,9 @@ export function addExit(line: CommandLine): void {
     const changed = await client.post<Changed>('vpn/exit', { network })
     if (isJson) return terminal.json(changed)
     terminal.print(
-      printable(`This machine offers an exit. Use it elsewhere with \`agent exit use ${changed.member}\`.`),
+      printable(
+        adviceIn(network, `This machine offers an exit. Use it elsewhere with \`agent exit use ${changed.member}\`.`),
+      ),
     )
     const { warnings } = await client.get<VpnStatus>('vpn')
     for (const { code, message, next } of warnings)

@@ -1,5 +1,7 @@
 /** `agent vpn`: bring the VPN up and down, show it, and add guests. */
+
 import type { Command } from 'commander'
+import { adviceIn } from '../../advice.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { count, showMs, showSize } from '../../cli/measures.ts'
 import { table } from '../../cli/table.ts'
@@ -47,7 +49,12 @@ function addUp(line: CommandLine, parent: Command): void {
     const { address, peers = [] } = status.networks.find(({ network }) => network === up.network) ?? {}
     terminal.print(printable(`The VPN is up. This machine is ${up.member}.${up.network}.internal (${address}).`))
     if (peers.length === 0) terminal.note('Run `agent vpn up` on your other machines too.')
-    terminal.note('Ports stay closed until a grant opens them, such as `agent allow everyone net:connect tcp/22`.')
+    terminal.note(
+      adviceIn(
+        named ?? options.network,
+        'Ports stay closed until a grant opens them, such as `agent allow everyone net:connect tcp/22`.',
+      ),
+    )
   })
 }
 
@@ -149,7 +156,10 @@ function addGuest(line: CommandLine, parent: Command): void {
       `${name} connects to ${guest.endpoint}. If this machine is behind a router, forward that UDP port to it.`,
     )
     terminal.note(
-      `Give it access with a grant, such as \`agent allow name:${name} ${exit ? 'exit:use' : 'net:connect tcp/443'}\`.`,
+      adviceIn(
+        network,
+        `Give it access with a grant, such as \`agent allow name:${name} ${exit ? 'exit:use' : 'net:connect tcp/443'}\`.`,
+      ),
     )
   })
 }

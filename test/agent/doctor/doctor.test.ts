@@ -141,14 +141,14 @@ describe('the running agent', () => {
   })
 
   it('says that what it publishes is not here', () => {
-    const unheld = ['letter', 'bundle', 'c', 'd']
+    const unheld = ['letter', 'bundle', 'c', 'd'].map((name) => ({ name, network: 'lab' }))
     const checks = findingsOf([{ warnings: () => missingContentWarnings(unheld) }])
     expectFinding(
       checks,
       'content.missing',
       'warning',
       /4 published artifacts .*: letter, bundle, c, …/,
-      /agent get letter.*agent unpublish letter/,
+      /agent get letter.*agent unpublish letter --network lab/,
     )
   })
 

@@ -54,7 +54,7 @@ To renew a certificate, have its machine online at the same time as apple.
 
   it('says what to do when nobody is known', () => {
     expect(membersScreen({ network: 'home', members: [] }, pipe, NOW)).toEqual([
-      'No member of home is known yet: agent invite',
+      'No member of home is known yet: agent invite --network home',
     ])
   })
 })
