@@ -1,8 +1,10 @@
 /** Warnings about the agent's ports and configuration. */
 
+import { readFileSync } from 'node:fs'
 import type { Warning } from '../api/schemas.ts'
 import { holderOf, socketsOf, socketsOn } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
+import { marksIn, staleWarning } from '../systemd/client-marks.ts'
 
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
 export function portWarnings(unreserved: readonly string[]): Warning[] {
@@ -14,6 +16,18 @@ export function portWarnings(unreserved: readonly string[]): Warning[] {
       next: 'Run `sudo systemctl daemon-reload`, then `sudo systemctl restart undernet.socket`.',
     },
   ]
+}
+
+/** Former addresses of the service that `agent install` gave to other programs. */
+export function staleWarnings(http: HttpAddress | undefined, root = '/'): Warning[] {
+  const read = (file: string) => {
+    try {
+      return readFileSync(file, 'utf8')
+    } catch {
+      return undefined
+    }
+  }
+  return marksIn(root, read).flatMap((mark) => staleWarning(mark, http) ?? [])
 }
 
 /** Ports that another program has on ::1 (see ipv6-loopback.ts). Call once the agent listens: it does not try again until it restarts. */

@@ -1,9 +1,13 @@
 /**
  * The comment with which `agent install` marks each setting that points another program at the agent. The generator (socket-unit.ts) holds every
- * marked address, whatever agent.toml says by then, and `agent doctor` compares the two.
+ * marked address, whatever agent.toml says by then, and `agent status` and `agent doctor` compare the two.
  *
  * The manifest would not do: /var may not be mounted when generators run. And the settings alone do not tell the agent from another local registry.
  */
+import { globSync } from 'node:fs'
+import { join } from 'node:path'
+import type { Warning } from '../api/schemas.ts'
+import { type HttpAddress, showHttp } from '../config/values.ts'
 
 /** An address follows it. */
 export const MARK = '# undernet: systemd holds this address for the agent: '
@@ -20,6 +24,34 @@ export function withMark(url: string, lines: readonly string[]): string[] {
   return [`${MARK}${hostname}:${port || 80}`, ...lines]
 }
 
-export function markedAddresses(text: string): string[] {
+function markedAddresses(text: string): string[] {
   return text.split('\n').flatMap((line) => (line.startsWith(MARK) ? line.slice(MARK.length) : []))
+}
+
+/** An address that one part's settings name. `where` says so in words. */
+type Mark = { part: string; address: string; where: string }
+
+/** The marks in the files below the directory `root`. `read` returns undefined for a file that it cannot read. */
+export function marksIn(root: string, read: (file: string) => string | undefined): Mark[] {
+  return Object.entries(MARKED_FILES).flatMap(([part, patterns]) => {
+    const marks = globSync(patterns.map((pattern) => join(root, pattern))).flatMap((file) =>
+      markedAddresses(read(file) ?? '').map((address) => ({ file, address })),
+    )
+    return [...Map.groupBy(marks, ({ address }) => address)].map(([address, same]) => ({
+      part,
+      address,
+      where: `${address} is set in ${same.map(({ file }) => file).join(', ')}`,
+    }))
+  })
+}
+
+/** Undefined if the mark names the agent's HTTP address. */
+export function staleWarning({ part, address, where }: Mark, configured: HttpAddress | undefined): Warning | undefined {
+  const http = configured?.port ? showHttp(configured) : undefined
+  if (address === http) return undefined
+  return {
+    code: 'address.stale',
+    message: `${where}, but the agent ${http ? `has moved to ${http}` : 'has no fixed HTTP port now'}`,
+    next: `Run \`sudo agent uninstall --${part}${http ? ` && sudo agent install --${part}` : ''}\`.`,
+  }
 }

@@ -2,15 +2,13 @@
  * Checks that Nix, the container engines and the resolver use the agent, and that the clock is synchronized. The expected settings come from
  * the agent, so comparing them needs a running one.
  */
-import { globSync } from 'node:fs'
 import type { Client } from '../../api/client.ts'
 import type { Check } from '../../api/schemas.ts'
 import { hasService } from '../../config/paths.ts'
-import { showHttp } from '../../config/values.ts'
 import type { Root } from '../../install/root.ts'
 import { dnsConfOf, nixConfOf, ociConfOf, serviceConfig } from '../../install/said.ts'
 import type { DnsConfView } from '../../names/api.ts'
-import { MARKED_FILES, markedAddresses } from '../../systemd/client-marks.ts'
+import { marksIn, staleWarning } from '../../systemd/client-marks.ts'
 import { DNS_UNIT, RESOLVED_DIRECTORY, WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
 import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import type { Machine } from './machine.ts'
@@ -142,29 +140,19 @@ function hasLines(text: string | undefined, lines: readonly string[]): boolean {
 
 /** Checks that each address that `agent install` gave to a program is still the agent's, and held by systemd. Needs no running agent. */
 export async function checkAddresses(root: Root, machine: Machine): Promise<Check[]> {
-  const marks = Object.entries(MARKED_FILES).flatMap(([part, patterns]) =>
-    globSync(patterns.map((pattern) => root.at(pattern))).flatMap((file) =>
-      markedAddresses(machine.read(file) ?? '').map((address) => ({ part, file, address })),
-    ),
-  )
+  const marks = marksIn(root.directory, (file) => machine.read(file))
   if (marks.length === 0) return []
   // Another check reports an invalid configuration.
   const config = await serviceConfig(root).catch(() => undefined)
-  const http = config?.http?.port ? showHttp(config.http) : undefined
   const units = (await machine.run('systemctl', ['show', '--property=ActiveState,Listen', SOCKET_UNITS])) ?? ''
-  return [...Map.groupBy(marks, ({ part, address }) => `${part} ${address}`).values()].flatMap((same): Check[] => {
-    const [{ part, address }] = same as [(typeof marks)[number]]
+  return marks.flatMap((mark): Check[] => {
+    const { part, address, where } = mark
     const failed = { name: part, state: 'failed' } as const
-    const where = `${address} is set in ${same.map(({ file }) => file).join(', ')}`
-    const remove = `sudo agent uninstall --${part}`
-    if (config !== undefined && address !== http) {
-      const message = `${where}, but the agent ${http ? `has moved to ${http}` : 'has no fixed HTTP port now'}`
-      const next = `Run \`${remove}${http ? ` && sudo agent install --${part}` : ''}\`.`
-      return [{ ...failed, id: 'address.stale', message, next }]
-    }
+    const stale = config && staleWarning(mark, config.http)
+    if (stale !== undefined) return [{ ...failed, id: stale.code, message: stale.message, next: stale.next }]
     if (listsAddress(units, address.replace('localhost', '127.0.0.1'))) return []
     const message = `${where}, but systemd does not hold it, so any user could answer there`
-    const next = `Run \`sudo systemctl daemon-reload && sudo systemctl enable undernet.socket && sudo systemctl restart undernet\`, or \`${remove}\` to do without the agent.`
+    const next = `Run \`sudo systemctl daemon-reload && sudo systemctl enable undernet.socket && sudo systemctl restart undernet\`, or \`sudo agent uninstall --${part}\` to do without the agent.`
     return [{ ...failed, id: 'address.not-held', message, next }]
   })
 }

@@ -18,6 +18,7 @@ import { dirname, join } from 'node:path'
 import { afterAll, beforeEach, describe, expect, it } from 'vitest'
 import type { Check } from '../../../agent/api/schemas.ts'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
+import { staleWarnings } from '../../../agent/daemon/warnings.ts'
 import { checkConfig, checkPorts, checkSilence, checkState } from '../../../agent/doctor/commands/checks.ts'
 import { type Machine, thisMachine } from '../../../agent/doctor/commands/machine.ts'
 import {
@@ -242,6 +243,8 @@ describe('without an agent', () => {
       moved,
       /&& sudo agent install --containers/,
     )
+    const warningsAt = (port: number) => staleWarnings({ host: '127.0.0.1', port }, directory)
+    expect([warningsAt(7478), warningsAt(7500)]).toMatchObject([[], [{ message: expect.stringMatching(moved) }]])
     expectFinding(await checked('off'), 'address.stale', 'failed', /no fixed/, /`sudo agent uninstall --containers`/)
     expectFinding(await checked('127.0.0.1:7478', 'inactive'), 'address.not-held', 'failed', /any user/, /enable/)
   })
@@ -520,8 +523,8 @@ describe('every finding', () => {
     const declared = new Set([...sources.flatMap((pattern) => globSync(pattern).flatMap(idsIn)), ...engines])
     const own = [...declared].filter((id) => !codes.includes(id) && !WELL.includes(id) && !id.endsWith('.ts'))
     expect(own.filter((id) => !provoked.has(id))).toEqual([])
-    // config.invalid and content.missing are warnings, so they are not among `own`.
-    expect(own.length).toBeGreaterThanOrEqual(provoked.size - 3)
+    // config.invalid, content.missing and address.stale are warnings, so they are not among `own`.
+    expect(own.length).toBeGreaterThanOrEqual(provoked.size - 4)
     const tests = globSync(['test/**/*.test.ts', 'test/**/*.ts']).map(text).join('\n')
     expect([...new Set(codes)].filter((code) => !tests.includes(code))).toEqual([])
   })
