@@ -9,6 +9,7 @@ import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
 import type { NetworkDetail } from '../../agent/members/api.ts'
+import type { ServiceList } from '../../agent/routing/api.ts'
 import { type RealAgent, until } from '../agents.ts'
 import {
   allSee,
@@ -49,7 +50,7 @@ describe('two networks on one agent', () => {
 
   beforeAll(async () => {
     lab = await Lab.open()
-    hub = await lab.start({ name: 'hub' })
+    hub = await lab.start({ name: 'hub', flags: ['--services', 'stand=9'] })
     const bootstrap = [await hub.address()]
     ;[red, blue] = await Promise.all([
       lab.start({ name: 'first', bootstrap }),
@@ -143,13 +144,43 @@ describe('two networks on one agent', () => {
     expect(await of(blue)).toEqual(['open', 'indigo'])
     // Who is not of a network is nobody there, whatever it is called elsewhere.
     expect(await refuses(hub, 'member', 'show', 'cello', '--network', 'crimson')).toContain('cello')
-    expect(await refuses(hub, 'member', 'list', '--json')).toContain('crimson, indigo')
+  })
+
+  test('commands that only read take the default network, or the one after a member’s name', async () => {
+    const { peerId } = await hub.status()
+    const networkOf = async (typed: string) => {
+      const { network, name } = await hub.json<{ network?: string; name?: string }>(...typed.split(' '))
+      return network ?? name
+    }
+    const explain = 'policy explain'
+    for (const typed of [
+      'network show',
+      'policy show',
+      'member ls',
+      `member show ${peerId}`,
+      `${explain} ${peerId} ${peerId} content:fetch`,
+    ])
+      expect(await networkOf(typed), typed).toBe('crimson')
+    for (const typed of ['member show cello.indigo', `${explain} cello.indigo viola content:fetch`])
+      expect(await networkOf(typed), typed).toBe('indigo')
+    expect((await hub.run('policy', 'show')).stderr).toContain(' in crimson, ')
+    expect(await refuses(hub, 'member', 'show', 'cello')).toContain('`agent member show cello --network indigo`')
+    expect(await refuses(hub, 'member', 'show', 'cello.indigo', '--network', 'crimson')).toContain('name one network')
+  })
+
+  test('advised commands name the network', async () => {
+    const { stderr } = await hub.run('service', 'add', 'two', '9', '--proto', 'http', '--network', 'indigo')
+    expect(stderr).toContain('agent open two.indigo\n')
+    await says(hub, 'service', 'rm', 'two', '--network', 'indigo')
+    expect(await refuses(hub, 'member', 'show', 'nobody', '--network', 'indigo')).toContain(
+      '`agent member ls --network indigo`',
+    )
   })
 
   test('publishing without a network goes to the only closed one, or is refused', async () => {
     const file = lab.file('unsaid', 'whose is this?')
     const said = await refuses(hub, 'publish', file)
-    expect(said).toMatch(/this node is in 3 networks: (indigo, crimson|crimson, indigo), open\n/)
+    expect(said).toMatch(/this node is in 2 networks: (indigo, crimson|crimson, indigo)\n.*everybody.*--network open/s)
     expect(said).toContain('--network')
     expect(await says(red, 'publish', lab.file('ours', 'ours'))).toContain('Only members of crimson can see it.')
     await says(red, 'unpublish', 'ours')
@@ -208,6 +239,13 @@ describe('two networks on one agent', () => {
     await says(hub, 'ping', 'bassoon.crimson')
     expect(await says(hub, 'member', 'label', 'cello', '--remove', 'role')).toMatch(/^cello .* in indigo\.$/m)
     await says(red, 'unpublish', 'score')
+  })
+
+  const offeredBy = async (agent: RealAgent) =>
+    (await agent.client.get<ServiceList>('services')).services.flatMap((one) => (one.offer ? one.address : []))
+
+  test('a configured service without a network stays in the first one', async () => {
+    expect(await offeredBy(hub)).toEqual(['stand.crimson.internal'])
   })
 
   test('a network that is left leaves nothing behind, and the other one stays', async () => {
@@ -269,6 +307,8 @@ describe('two networks on one agent', () => {
     expect(JSON.stringify(await agent.client.get('networks'))).not.toContain('crimson')
     expect(await refuses(agent, 'member', 'list', '--network', 'crimson')).toContain('not in a closed network named')
     expect(await says(agent, 'search')).not.toContain('crimson')
+    expect(await offeredBy(agent)).toEqual([])
+    expect((await agent.status()).warnings).toContainEqual(expect.objectContaining({ code: 'service.no-network' }))
     const { blobs } = await agent.client.get<{ content: { blobs: number } }>('status').then(({ content }) => content)
     expect(blobs, 'blobs of indigo only').toBe(2)
     // The audit log says for good that this network was here.
