@@ -3,7 +3,7 @@
  * show (`nameOf`). A member can withhold its record, so connections and the certificates issued here count too.
  *
  * A delegate can certify any key under any name, its own included, and can revoke the name's bearer. So a name that has meant two keys grants and
- * revokes nothing (`soleBearer`). Reaching a member (`meantBy`) goes by current members only, so that a replaced machine can be reached by name.
+ * revokes nothing (`soleBearer`). It reaches nobody either (`meantBy`), unless the root key itself gave it to its latest bearer.
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
@@ -77,7 +77,12 @@ export class KnownMembers {
     const found = this.#all(reference).filter(({ name }) => name === reference)
     const claimants = distinct([...this.#assignedAs(reference), ...found].map((one) => one.key))
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
-    return found[0]
+    const [member] = found
+    // A decoy that came and went takes nothing from the member that this node gave the name to.
+    if (member === undefined || this.#assignedAs(reference).length > 0) return member
+    const bearers = distinct([...this.#bearers(reference), member.key])
+    if (bearers.length > 1 && !isSuccessor(member, bearers)) throw this.#ambiguity(reference, bearers)
+    return member
   }
 
   /** As `meantBy`, for commands that grant or revoke. @throws {AgentError} `usage` also if the name has meant another key before */
@@ -139,7 +144,7 @@ export class KnownMembers {
   #ambiguity(name: string, current: readonly Uint8Array[]): AgentError {
     const keys = distinct([...this.#bearers(name), ...current])
     return new AgentError('usage', `${keys.length} machines are or were called ${name}`, {
-      next: `Give the peer id instead. In the order in which they got the name here: ${this.#listed(name, keys)}.`,
+      next: `Give the peer id instead. In the order in which they got the name here: ${this.#listed(name, keys)}. The name works again once the machine with the root key has revoked the others: \`agent member revoke PEER-ID\`.`,
     })
   }
 
@@ -169,6 +174,12 @@ export class KnownMembers {
       .concat(issuer.subjects(membership, name))
     return distinct(keys).flatMap((key) => this.of(key) ?? [])
   }
+}
+
+/** Whether the member is the last of a name's bearers, and no delegate had a part in its certificate. */
+function isSuccessor({ key, chain }: Member, bearers: readonly Uint8Array[]): boolean {
+  const isLast = bearers.findIndex((one) => sameBytes(one, key)) === bearers.length - 1
+  return isLast && chain.delegation === undefined && chain.statement.renews === undefined
 }
 
 function distinct(keys: readonly Uint8Array[]): Uint8Array[] {

@@ -190,11 +190,33 @@ describe('a name that has meant two keys', () => {
     expect(() => views.keyOf(net, 'laptop')).toThrow(listing(both))
   })
 
+  it('leads no data to the key that a delegate put in its place, until the first is revoked here', () => {
+    const { net, issuer, network, laptop, revoke, certify } = makeStandIn()
+    Object.assign(network.members.of(publicKey) ?? {}, { chain: certify(publicKey, 'laptop') })
+    revoke(laptop)
+    const networks = { closed: () => [network], getClosed: () => network, machineCalled: () => undefined }
+    expect(() => memberNamed(network, 'laptop')).toThrow(listing('agent member revoke PEER-ID'))
+    expect(() => findTarget(networks, 'laptop')).toThrow(listing('(revoked by a delegate)'))
+    expect(memberNamed(network, peerId).key).toEqual(publicKey)
+    issuer.revoke(net, { key: laptop, scope: 'member' })
+    expect(memberNamed(network, 'laptop').key).toEqual(publicKey)
+  })
+
+  it('reaches the machine that the root key gave it to last, but not an earlier one', () => {
+    const earlier = makeKey().publicKey
+    const reached = (order: Uint8Array[]) => {
+      const { net, issuer, network } = makeViews({ tv: publicKey })
+      for (const key of order) issuer.names.note(net.id, [{ key, name: 'tv' }])
+      return memberNamed(network, 'tv').key
+    }
+    expect(reached([earlier, publicKey])).toEqual(publicKey)
+    expect(() => reached([publicKey, earlier])).toThrow(usage)
+  })
+
   it('is released by a revocation made here, but not by a delegate’s', () => {
-    const { net, issuer, views, network, laptop, revoke } = makeStandIn()
+    const { net, issuer, views, laptop, revoke } = makeStandIn()
     revoke(laptop)
     expect(() => views.keyOf(net, 'laptop')).toThrow(listing('(revoked by a delegate)'))
-    expect(memberNamed(network, 'laptop').key).toEqual(publicKey)
     expect(views.signer(net, laptop)).toMatchObject({ name: 'laptop', revoked: true })
     issuer.revoke(net, { key: laptop, scope: 'member' })
     expect(views.keyOf(net, 'laptop').key).toEqual(publicKey)
