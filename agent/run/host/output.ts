@@ -1,4 +1,5 @@
 /** Looks into a container of this node: its log, its use of resources, and commands run inside it. */
+import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import type { Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -16,6 +17,13 @@ const LAST = { lines: 10, lengthMax: 2_000, msMax: 5_000 }
 const SAMPLE_MS = 500
 /** Podman notes a command's exit code shortly after its output has ended. */
 const EXIT_CODE = { everyMs: 20, triesMax: 250 }
+/** A command whose stream is cut has `graceMs` to end by itself. `msMax` is for the whole attempt. */
+const ENDING = { graceMs: 1_000, msMax: 10_000 }
+/** Sends the signal $2 to each process that has $1 in its environment. `read` skips the zero bytes there, so no other program is needed. */
+const SIGNAL_SCRIPT = `for p in /proc/[0-9]*; do
+  while IFS= read -r line || [ -n "$line" ]; do case $line in *"$1"*) kill -s "$2" "\${p#/proc/}"; break; esac; done < "$p/environ"
+  line=
+done`
 /** Of the time that Podman puts before a line, down to nanoseconds. */
 const TIMESTAMP_LENGTH = 30
 const NEWLINE = 0x0a
@@ -32,7 +40,9 @@ type Reading = {
   timestamps?: boolean
   onChunk?: () => Promise<void>
 }
-type Emit = (output: Output) => Promise<void>
+type Io = { input: AsyncIterable<RunInput>; emit: (output: Output) => Promise<void> }
+/** `mark` is a variable that the command and its children inherit. */
+type Marked = RequestOf<'exec'> & { mark: string }
 
 export async function* logOf(
   podman: Podman,
@@ -183,17 +193,48 @@ async function usageByProcess(podman: Podman, container: string, signal: AbortSi
   return { cpuPercent: sum(0), memoryBytes: sum(1) * 1_024, processes: Processes.length }
 }
 
-/** Runs a command in the container, and resolves with its exit code. */
+/** Runs a command in the container, and resolves with its exit code. If the signal fires first, the command and its children are ended. */
 export async function execIn(
   podman: Podman,
   container: string,
-  { command, user, terminal }: RequestOf<'exec'>,
-  { input, emit }: { input: AsyncIterable<RunInput>; emit: Emit },
+  request: RequestOf<'exec'>,
+  io: Io,
+  signal: AbortSignal,
+): Promise<number> {
+  const mark = `UNDERNET_EXEC=${randomUUID()}`
+  try {
+    return await attend(podman, container, { ...request, mark }, io, signal)
+  } catch (error) {
+    // The container may have ended, or have no shell.
+    if (signal.aborted) await endMarked(podman, container, { ...request, mark }).catch(() => undefined)
+    throw error
+  }
+}
+
+/** Podman cannot signal a command, and its processes belong to another user than the agent. So the container's shell does it. */
+async function endMarked(podman: Podman, container: string, { user, mark }: Marked): Promise<void> {
+  const signal = withTimeout(ENDING.msMax)
+  const send = async (name: string) => {
+    const json = { Cmd: ['/bin/sh', '-c', SIGNAL_SCRIPT, 'sh', mark, name], User: user, AttachStdout: true }
+    const { Id } = await podman.call<{ Id: string }>('POST', `/containers/${container}/exec`, { json, signal })
+    const socket = await podman.upgrade(`/exec/${Id}/start`, { json: {}, signal })
+    await once(socket.resume(), 'end', { signal }).finally(() => socket.destroy())
+  }
+  await send('TERM')
+  await delay(ENDING.graceMs)
+  await send('KILL')
+}
+
+async function attend(
+  podman: Podman,
+  container: string,
+  { command, user, terminal, mark }: Marked,
+  { input, emit }: Io,
   signal: AbortSignal,
 ): Promise<number> {
   const Tty = terminal !== undefined
   const attached = { AttachStdin: true, AttachStdout: true, AttachStderr: true, DetachKeys: '' }
-  const json = { ...attached, Cmd: command, User: user, Tty, Env: Tty ? ['TERM=xterm'] : [] }
+  const json = { ...attached, Cmd: command, User: user, Tty, Env: Tty ? [mark, 'TERM=xterm'] : [mark] }
   const { Id } = await podman.call<{ Id: string }>('POST', `/containers/${container}/exec`, { json, signal })
   const size = terminal && { h: terminal.rows, w: terminal.columns }
   const socket = await podman.upgrade(`/exec/${Id}/start`, { json: { Tty, ...size }, signal })
