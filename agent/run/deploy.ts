@@ -41,7 +41,11 @@ export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from
   isUnnamed: boolean
   /** For `agent move`: the one replica to place. The others stay as they are. */
   slot?: number
+  /** For an app that the user has neither written nor named by its hash. */
+  origin?: Origin | undefined
 }
+/** An app goes only where each of its `authors` (peer ids) could run it too. Otherwise the user reads `text`, and `next` on how to allow it. */
+export type Origin = { authors: string[]; text: string; next: string }
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
 type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
 
@@ -180,7 +184,7 @@ function changeOf(before: Placed | undefined, { failover = false }: Deployment):
 /** Asks the members that match the request. Those in `involved` are always among them. */
 async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: Set<string>): Promise<Candidate[]> {
   const { network, hosts } = site
-  const { name, nodes = [], labels = {}, everywhere } = wanted
+  const { name, nodes = [], labels = {}, everywhere, origin } = wanted
   const named = nodes.length > 0 ? [...new Set(nodes.map((one) => memberNamed(network, one)))] : network.members.list()
   const matching = named
     .map((member) => ({ ...member, name: hosts.nameOf(member.peerId), labels: network.membership.labelsOf(member) }))
@@ -194,7 +198,10 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
   const rank = ({ peerId }: MemberView) => (involved.has(peerId) ? 0 : hosts.isOnline(peerId) ? 1 + Math.random() : 2)
   const drawn = matching.map((member) => ({ member, rank: rank(member) })).sort((a, b) => a.rank - b.rank)
   const count = everywhere || nodes.length > 0 ? drawn.length : ASKED_MAX + involved.size
-  const request: RunRequest = { op: 'fit', name, app: encodeApp(outlineOf(app)) }
+  const askRoom = (peerId: string, more: { authors?: string[] } = {}) => {
+    const request = { op: 'fit', name, app: encodeApp(outlineOf(app)), ...more } as const
+    return hosts.ask(peerId, request, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })
+  }
   const roomOf = async ({ peerId, key, name: node }: MemberView) => {
     if (peerId !== network.self && !network.allows(key, `run:host ${name}`))
       throw new AgentError('not-allowed', `${node}: the policy does not let it run ${name} (run:host)`, {
@@ -202,7 +209,13 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       })
     if (!hosts.isOnline(peerId))
       throw new AgentError('failed', `${node}: offline`, { next: '`agent member ls` shows who is online.' })
-    return (await hosts.ask(peerId, request, 'room', { signal: withTimeout(FIT_MS_MAX, signal) })).room
+    const { room } = await askRoom(peerId)
+    // Asked separately, so that a refusal is known to be about the authors.
+    if (origin !== undefined)
+      await askRoom(peerId, { authors: origin.authors }).catch((cause: unknown) => {
+        throw new AgentError('not-allowed', `${origin.text} (${reasonOf(cause)})`, { cause, next: origin.next })
+      })
+    return room
   }
   const candidates = await Promise.all(
     drawn.slice(0, count).map(async ({ member }): Promise<Candidate> => {

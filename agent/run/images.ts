@@ -93,9 +93,18 @@ export class AppImages implements Supply {
     })
   }
 
+  /** None for an image that Podman fetches itself: only its registry can tell whether that is private. */
+  verbsFor(image: Image): string[] {
+    const name = this.#nameOf(image)
+    if (name === undefined) return []
+    const repository = image.registry === undefined ? name.path : `${prefixOf(name.space)}/${name.path}`
+    const isPrivate = this.#deps.registry.places.isPrivate(name)
+    return [`image:pull ${repository}`, ...(isPrivate ? [`image:private ${repository}`] : [])]
+  }
+
   check: NonNullable<Supply['check']> = async ({ app: { image }, asker }, signal) => {
     if (image === undefined) return
-    const { registry, repositories, podman, signed } = this.#deps
+    const { repositories, podman, signed } = this.#deps
     const name = this.#nameOf(image)
     if (name === undefined) {
       // Podman would lend its user's login to any asker.
@@ -106,10 +115,10 @@ export class AppImages implements Supply {
         next: `Add ${image.registry} to \`registries\` on that machine, so that its agent can check the signature.`,
       })
     }
-    const repository = image.registry === undefined ? name.path : `${prefixOf(name.space)}/${name.path}`
-    asker.expect(`image:pull ${repository}`)
+    for (const verb of this.verbsFor(image)) asker.expect(verb)
     const held = await this.#manifestOf(name, image, signal)
-    if (registry.places.isPrivate(name)) asker.expect(`image:private ${repository}`)
+    // Fetching the manifest may have shown that the image is private.
+    for (const verb of this.verbsFor(image)) asker.expect(verb)
     await signed.expect(name, held.digest, imageText(image), signal)
     const { platforms } = await factsOf(await bytesOf(held, signal), held.mediaType, async (digest, bytesMax) => {
       // An index names the platforms of its manifests, so only a config is ever needed.

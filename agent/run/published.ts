@@ -1,6 +1,7 @@
 /**
  * Apps as artifacts. An app runs with the rights of whoever starts it, not of its publisher. So the user is told whose it is and what it gets,
- * a name is not enough for one that is dangerous, and a stranger's is found only when the open network is asked for.
+ * a name is not enough for one that is dangerous or gets more than its publisher could, and a stranger's is found only when the open network is
+ * asked for.
  */
 import { randomUUID } from 'node:crypto'
 import { blobOf, manifestCid } from '../../protocols/artifact/artifact.ts'
@@ -17,8 +18,10 @@ import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Network } from '../networks/network.ts'
 import type { AppPublication } from './api.ts'
+import type { Origin } from './deploy.ts'
 import { isPrivileged } from './host/rights.ts'
 import { NetworkContent, type NetworkContentDeps } from './network-content.ts'
+import { wantsOf, wantsText } from './wants.ts'
 
 /** Variables and files that a refusal names. */
 const NAMED_MAX = 8
@@ -105,13 +108,16 @@ export class PublishedApps {
     const isStranger = source.id === OPEN_NETWORK_ID
     const other = isStranger ? `a stranger (${entry.peerId})` : (entry.nodeName ?? entry.peerId)
     const who = entry.isOwn ? 'this machine' : other
-    const wants = wantsOf(app)
-    const text = `${entry.name} was published by ${who}; it runs ${sourceText(app)}${wants.length > 0 ? `, and gets ${wants.join(', ')}` : ''}`
-    if (!entry.isOwn && cidOf(ref) === undefined && (isStranger ? wants.length > 0 : isPrivileged(app)))
-      throw new AgentError('not-allowed', text, { next: `To allow that, run it by its CID: ${entry.cid}` })
+    const text = `${entry.name} was published by ${who}; it ${wantsText(app)}`
+    const next = `To allow that, run it by its CID: ${entry.cid}`
+    const isChosen = entry.isOwn || cidOf(ref) !== undefined
+    if (!isChosen && (source === network ? isPrivileged(app) : wantsOf(app).length > 0))
+      throw new AgentError('not-allowed', text, { next })
     note(text)
     source.records.noteUse(entry.peerId)
-    return manifest
+    const origin: Origin | undefined =
+      isChosen || source !== network ? undefined : { authors: [entry.peerId], text, next }
+    return { manifest, origin }
   }
 }
 
@@ -134,17 +140,4 @@ async function fetchApp(content: NetworkContent, { body: { cid }, name, peerId }
 /** Whether it names content of the network in which it runs. */
 function isBound({ image, environments }: App): boolean {
   return environments !== undefined || image?.registry === undefined
-}
-
-/** What an app gets besides a container of its own. */
-function wantsOf(app: App): string[] {
-  const { volumes = [], vpcs = [], uses = [], publishes = [], offers = [] } = app
-  return [
-    ...(isPrivileged(app) ? ['control of all containers on its machine'] : []),
-    ...volumes.map(({ name }) => `the volume ${name}`),
-    ...vpcs.map(({ name }) => `the VPC ${name}`),
-    ...uses.map((name) => `access to ${name}`),
-    ...offers.flatMap(({ service }) => (service === undefined ? [] : [`the service name ${service}`])),
-    ...publishes.map(({ port }) => `port ${port} of its machine`),
-  ]
 }

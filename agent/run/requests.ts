@@ -27,12 +27,14 @@ import type {
 } from './api.ts'
 import type { AppClosures } from './closures.ts'
 import { type Deployment, defaultName, deploy, type Site } from './deploy.ts'
+import type { Deployed } from './deployed.ts'
 import { idOf, type Placed } from './directory.ts'
 import { missingProgramIn } from './host/instance.ts'
 import { isServing } from './host/supervisor.ts'
 import type { AppImages } from './images.ts'
 import type { PublishedApps } from './published.ts'
 import type { Vpcs } from './vpc/start.ts'
+import { wantsOf, wantsText } from './wants.ts'
 
 /** For a node's record to arrive after its reply, so that the next command sees the change. */
 const RECORD_MS_MAX = 3_000
@@ -55,9 +57,11 @@ export class RunRequests {
   readonly #networks: Networks
   readonly #sites: ReadonlyMap<string, RunSite>
   readonly #published: PublishedApps
+  readonly #deployed: Deployed
 
   /** `sites` has the running closed networks, by id. */
-  constructor(networks: Networks, sites: ReadonlyMap<string, RunSite>, published: PublishedApps) {
+  constructor(networks: Networks, sites: ReadonlyMap<string, RunSite>, published: PublishedApps, deployed: Deployed) {
+    this.#deployed = deployed
     this.#published = published
     this.#networks = networks
     this.#sites = sites
@@ -68,36 +72,43 @@ export class RunRequests {
     const site = this.onlySite(network)
     const { directory } = site
     const note = (text: string) => emit({ type: 'note', text })
-    const manifest = app ? await bake(site, app, note, signal) : await this.#manifestOf(site, request, note, signal)
+    const { manifest, origin } = app
+      ? { manifest: await bake(site, app, note, signal), origin: undefined }
+      : await this.#manifestOf(site, request, note, signal)
     const name = request.name ?? defaultName(decodeApp(manifest), published)
     if (request.name === undefined && directory.of(name).length > 0)
       throw new AgentError('taken', `an app called ${name} exists already`, {
         next: `Add \`--name ${name}\` to update it, or give this one another name.`,
       })
     const isJob = decodeApp(manifest).restart === undefined
-    const wanted = { ...rest, name, manifest, isUnnamed: isJob && request.name === undefined }
-    await deployAndReport(site, wanted, emit, signal).catch((error: unknown) => {
+    const wanted = { ...rest, name, manifest, origin, isUnnamed: isJob && request.name === undefined }
+    await this.#deployAndReport(site, wanted, emit, signal).catch((error: unknown) => {
       throw wanted.isUnnamed ? withLastingName(error, name, request) : error
     })
   }
 
-  /** Deploys one replica again, as it is, on another node. */
+  /**
+   * Deploys one replica again, as it is, on another node. The manifest is whatever its node says, and it will run with this node's rights. So
+   * the user must have deployed it here, or name it by the instance's id, or else it gets no more than its authors could.
+   */
   async move(request: MoveRequest, emit: (event: DeployEvent) => void, signal: AbortSignal): Promise<void> {
     const { node, force } = request
     this.#expectNamed(request.network)
     const { site, instances } = this.reachable(request)
-    const { name, slot, peerId, app: cid, project, failover, state } = instances[0] as Placed
+    const instance = instances[0] as Placed
+    const { name, slot, peerId, app: cid, project, failover, state } = instance
     if (instances.length > 1)
       throw new AgentError('usage', `${name} has ${instances.length} replicas`, {
         next: `Move one at a time, as in \`agent move ${name}.${slot} ${node}\`.`,
       })
-    const manifest = await manifestOf(site, cid, signal)
-    const { restart, binds = [] } = decodeApp(manifest)
+    const { app: manifest, askedBy = peerId } = await manifestOf(site, cid, signal, instances)
+    const app = decodeApp(manifest)
+    const { restart, binds = [] } = app
     // Many compose files give their servers no `restart`.
     if (restart === undefined && (project === undefined || state === 'exited')) {
       const command = project === undefined ? `run ${cid} --name ${name}` : 'up'
       throw new AgentError('usage', `${name} is a job, and would begin again on ${node}`, {
-        next: `For that, run \`agent ${command} --node ${node}\`.`,
+        next: `It ${wantsText(app)}. To run it again, run \`agent ${command} --node ${node}\`.`,
       })
     }
     const bind = binds.find(({ readOnly }) => !readOnly)
@@ -110,7 +121,15 @@ export class RunRequests {
         },
       )
     const same = { name, slot, manifest, project, failover: failover !== undefined, isUnnamed: false }
-    await deployAndReport(site, { ...same, nodes: [node], force }, emit, signal)
+    const authors = [...new Set([peerId, askedBy])].filter((one) => one !== site.network.self)
+    const isChosen = request.ref === idOf(instance) || this.#deployed.has(site.network.id, name, cid)
+    const origin = {
+      authors,
+      text: `${name} on ${site.hosts.nameOf(peerId)} is not an app that this machine deployed, and would get rights by moving`,
+      next: `It ${wantsText(app)}. If you trust it, name it by its id: \`agent move ${idOf(instance)} ${node}\`.`,
+    }
+    const wanted = { ...same, nodes: [node], force, ...(!isChosen && authors.length > 0 && { origin }) }
+    await this.#deployAndReport(site, wanted, emit, signal)
   }
 
   async publish(asked: AppPublication, signal: AbortSignal): Promise<PublishResult> {
@@ -129,7 +148,13 @@ export class RunRequests {
         next: '`agent ps` lists the apps. For one in another network, give the CID that `agent ps --json` shows.',
       })
     const { site, one } = found
-    const manifest = await manifestOf(site, one.app, signal)
+    const { app: manifest } = await manifestOf(site, one.app, signal)
+    const app = decodeApp(manifest)
+    // Others trust a published app as far as they trust its publisher.
+    if (ref !== one.app && wantsOf(app).length > 0 && !this.#deployed.has(site.network.id, one.name, one.app))
+      throw new AgentError('not-allowed', `${ref} is not an app that this machine deployed; it ${wantsText(app)}`, {
+        next: `If you trust it, publish it by its CID: ${one.app}`,
+      })
     return await this.#published.publish(manifest, site.network, { ...asked, name: asked.name ?? one.name }, signal)
   }
 
@@ -265,6 +290,18 @@ export class RunRequests {
     await send({ type: 'ended', exitCode })
   }
 
+  async #deployAndReport(site: RunSite, wanted: Deployment, emit: (event: DeployEvent) => void, signal: AbortSignal) {
+    const { network, directory } = site
+    const { name, manifest } = wanted
+    const cid = manifestCid(manifest).toString()
+    const placed = await deploy({ site, wanted, emit, signal })
+    if (placed.length > 0 && wanted.origin === undefined && !wanted.isUnnamed) this.#deployed.add(network.id, name, cid)
+    const { instances } = await settled(site, placed)
+    const known = () => online(site, directory.of(name)).filter(({ slot }) => slot === (wanted.slot ?? slot))
+    if (placed.length > 0) await directory.settled(() => known().length <= placed.length, RECORD_MS_MAX)
+    emit({ type: 'done', name, cid, isJob: decodeApp(manifest).restart === undefined, instances })
+  }
+
   /** An app that runs in the network needs no publisher. */
   async #manifestOf(site: Site, request: DeployRequest, note: (text: string) => void, signal: AbortSignal) {
     const { cid, published, from } = request
@@ -272,7 +309,7 @@ export class RunRequests {
     const ref = cid ?? published ?? ''
     const isPublished = from !== undefined || this.#published.has(ref, network)
     if (!isPublished && directory.list().some(({ app, earlier }) => app === ref || earlier === ref))
-      return await manifestOf(site, ref, signal)
+      return { manifest: (await manifestOf(site, ref, signal)).app, origin: undefined }
     return await this.#published.get({ ref, network, from }, note, signal)
   }
 
@@ -346,22 +383,6 @@ export class RunRequests {
   }
 }
 
-async function deployAndReport(
-  site: RunSite,
-  wanted: Deployment,
-  emit: (event: DeployEvent) => void,
-  signal: AbortSignal,
-) {
-  const { directory } = site
-  const { name, manifest } = wanted
-  const placed = await deploy({ site, wanted, emit, signal })
-  const { instances } = await settled(site, placed)
-  const known = () => online(site, directory.of(name)).filter(({ slot }) => slot === (wanted.slot ?? slot))
-  if (placed.length > 0) await directory.settled(() => known().length <= placed.length, RECORD_MS_MAX)
-  const isJob = decodeApp(manifest).restart === undefined
-  emit({ type: 'done', name, cid: manifestCid(manifest).toString(), isJob, instances })
-}
-
 async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void, signal: AbortSignal) {
   const { image, environments: named = [], ...fields } = draft
   if (image === undefined && named.length > 0 && !fields.command?.length && !fields.entrypoint?.length)
@@ -388,16 +409,16 @@ function withLastingName(error: unknown, name: string, { app }: DeployRequest): 
 }
 
 /** Gets an app's manifest from a member that runs it. @throws {AgentError} `not-found`, or that member's refusal */
-async function manifestOf(site: Site, cid: string, signal: AbortSignal): Promise<Uint8Array> {
+async function manifestOf(site: Site, cid: string, signal: AbortSignal, among = site.directory.list()) {
   let failure: unknown = new AgentError('not-found', `no member that is online has the app ${cid}`, {
     next: '`agent ps --json` shows the CID of each app.',
   })
-  for (const { name, slot, peerId, app, earlier } of online(site, site.directory.list())) {
+  for (const { name, slot, peerId, app, earlier } of online(site, among)) {
     if (app !== cid && earlier !== cid) continue
     try {
       const asking = { signal: withTimeout(READ_MS_MAX, signal) }
       const reply = await site.hosts.ask(peerId, { op: 'app', name, slot, cid }, 'app', asking)
-      if (manifestCid(reply.app).toString() === cid) return reply.app
+      if (manifestCid(reply.app).toString() === cid) return reply
     } catch (error) {
       signal.throwIfAborted()
       if (error instanceof AgentError) failure = error

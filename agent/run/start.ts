@@ -16,6 +16,7 @@ import type { VpnContainers } from '../vpn/containers.ts'
 import { runRoutes } from './api.ts'
 import { checkRunning } from './checks.ts'
 import { AppClosures } from './closures.ts'
+import { Deployed } from './deployed.ts'
 import { Directory } from './directory.ts'
 import { Guard } from './failover/guard.ts'
 import { Keeper } from './failover/keeper.ts'
@@ -24,6 +25,7 @@ import { Assignments } from './host/assignments.ts'
 import { OWNER_LABEL } from './host/container-spec.ts'
 import { Environments } from './host/environments.ts'
 import { Files } from './host/files.ts'
+import { Grants } from './host/grants.ts'
 import { Host, ownerOf } from './host/host.ts'
 import type { Instance } from './host/instance.ts'
 import { InstanceServices } from './host/instance-services.ts'
@@ -58,7 +60,7 @@ type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed
   }
 /** What building images needs. */
 type Builds = { podman: Podman; siteOf: RunRequests['onlySite'] }
-type Running = RunSite & { host: Host; open(): void }
+type Running = RunSite & { host: Host; seats: Seats; open(): void }
 
 export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
   undernet_instances: gauge('Instances of apps on this node, by state.', ['network', 'state'], (sites) =>
@@ -74,7 +76,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
   const assignments = new Assignments(db)
   const seated = Seats.open(db)
   const sites = new Map<string, Running>()
-  const requests = new RunRequests(networks, sites, new PublishedApps(deps))
+  const requests = new RunRequests(networks, sites, new PublishedApps(deps), new Deployed(db))
   const gatewaysOf = (owner: string) => ({ podman, owner, files: new SharedFiles(config.runSockets, owner) })
   let isOpen = false
 
@@ -87,7 +89,8 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const closures = new AppClosures(content, deps.nix)
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const volumes = new Volumes(podman, owner, db)
-    const seats = new Seats(db, network)
+    const grants = new Grants({ network, images, offersOf: (service) => routed.instances.of(service) })
+    const seats = new Seats(db, network, grants)
     const fetchers = [seats.keeping(images)]
     const instances = (): Instance[] => host.listWithComing()
     const shared = deps.volumes.of(network)
@@ -98,14 +101,16 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const services = new InstanceServices({ network: network.name, offers: routed.offers, flows: router.flows })
     // The host needs these supplies until it has stopped.
     const networking = stack.use(new AsyncDisposableStack())
-    const host = stack.use(new Host({ network, podman, owner, assignments, services, volumes, replicated, supplies }))
-    const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances }, networking)
+    const host = stack.use(
+      new Host({ network, podman, owner, assignments, grants, services, volumes, replicated, supplies }),
+    )
+    const vpcs = await startVpcs({ ...deps, ...gatewaysOf(owner), network, directory, instances, grants }, networking)
     // Seats come last, so that nothing slow happens between the check of the lease and the start.
     supplies.push(...vpcs.supplies, seats)
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats }))
     const guard = new Guard({ network, host, seats, keeper, fetchers, replicated })
-    const server = stack.use(await RunServer.start({ network, host, guard, podman, gate, audit }))
+    const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
     const site = { network, directory, hosts: new Hosts(network, server), volumes: shared, images, closures, vpcs }
     const opened = stack.use(new DisposableStack())
     const open = () => {
@@ -113,7 +118,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       keeper.open(site.hosts)
       opened.use(yieldWhenReplaced(site, host))
     }
-    sites.set(network.id, { ...site, host, open })
+    sites.set(network.id, { ...site, host, seats, open })
     stack.defer(() => void sites.delete(network.id))
     if (isOpen) open()
   }
@@ -127,7 +132,12 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
       ...volumeRoutes(new VolumeRequests(requests)),
     ],
     metrics: meter(METRICS, sites),
-    warnings: () => [...sites.values()].flatMap(({ host, vpcs }) => [...host.warnings(), ...vpcs.warnings()]),
+    warnings: () =>
+      [...sites.values()].flatMap(({ host, seats, vpcs }) => [
+        ...host.warnings(),
+        ...seats.warnings(),
+        ...vpcs.warnings(),
+      ]),
     probes: (signal) => checkRunning(podman, signal),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {

@@ -39,6 +39,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'policy-history': 1,
   removals: 1,
   run: 1,
+  'run-deployed': 1,
   'run-volumes': 1,
   services: 1,
   'store-shares': 1,

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
 import { APP_BYTES_MAX, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
-import { cidText, epoch, groupId, instanceBody, slot } from './instance.ts'
+import { cidText, epoch, groupId, instanceBody, peerId, slot } from './instance.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -14,6 +14,8 @@ export const CHUNK_BYTES_MAX = 64 * 1024
 export const MESSAGE_LENGTH_MAX = 4_000
 /** In one reply. */
 export const VOLUMES_MAX = 4_000
+/** The node that a manifest came from, and the member that deployed it there. */
+const AUTHORS_MAX = 2
 const VALUES_MAX = 4_096
 
 const bytes = (max: number) =>
@@ -25,8 +27,8 @@ const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Sha
   z.strictObject({ op: z.literal(word), name, ...shape })
 
 const request = z.discriminatedUnion('op', [
-  /** Whether the node would run this app. The asker leaves out its command, variables and files. */
-  op('fit', { app: bytes(APP_BYTES_MAX) }),
+  /** Whether the node would run this app, also for each of `authors`. The asker leaves out its command, variables and files. */
+  op('fit', { app: bytes(APP_BYTES_MAX), authors: z.array(peerId).min(1).max(AUTHORS_MAX).exactOptional() }),
   /** Fetches the app's image and copies its replicated volumes, so that a move interrupts it only briefly. `app` is as for `fit`. */
   op('fetch', { app: bytes(APP_BYTES_MAX) }),
   /** Creates or replaces an instance. If that fails, or the stream is reset first, the node undoes it. */
@@ -108,7 +110,7 @@ const reply = z.discriminatedUnion('type', [
   z.object({ type: z.literal('seated') }),
   /** Without `vote`, the node has no seat in the group. */
   z.object({ type: z.literal('vote'), vote: vote.exactOptional() }),
-  z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX) }),
+  z.object({ type: z.literal('app'), app: bytes(APP_BYTES_MAX), askedBy: peerId.exactOptional() }),
   z.object({ type: z.literal('usage'), usage }),
   z.object({ type: z.literal('ended'), exitCode: z.int().exactOptional() }),
   z.object({

@@ -2,7 +2,7 @@
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { type RealAgent, until } from '../agents.ts'
 import { needs } from '../needs.ts'
-import { refuses, SOON_MS_MAX, says } from './members.ts'
+import { allSee, refuses, SOON_MS_MAX, says } from './members.ts'
 import { openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
 const WEB = ['run', '--image', 'team/app:1', '--name', 'web', '--offer', '80:8080', '--failover']
@@ -46,12 +46,32 @@ describe('failover', needs('rootless podman'), () => {
     expect(await says(net.laptop, 'ps')).toContain('web: pi took over because nas fell silent')
   })
 
-  test('stops and removes the app while a standby is off, and refuses failover with two members', async () => {
+  test('stops and removes the app while a standby is off', async () => {
     await net.nas.end('SIGKILL')
     expect(await says(net.laptop, 'stop', 'web')).toBe('web is stopped on pi.')
     await says(net.laptop, 'rm', 'web')
     expect(await copiesOn('pi')).toBe(0)
-    await says(net.laptop, 'member', 'revoke', 'nas', '--yes')
+    net.nas = await net.lab.restart(net.nas)
+    await allSee([net.laptop, net.nas, net.pi], ['laptop', 'nas', 'pi'])
+  })
+
+  test('starts no app whose asker has lost a grant or is revoked, until another member deploys it', async () => {
+    const { laptop, nas, pi } = net
+    await says(nas, ...WEB, '--node', 'nas')
+    await whenInstances(laptop, 'web', ([one]) => one?.failover?.standbys.includes('pi'))
+    await says(laptop, 'deny', 'nas', 'service:offer web', '--yes')
+    await whenInstances(laptop, 'web', ([one]) => one?.failover?.standbys.length === 0)
+    expect((await pi.run('status')).stdout).toMatch(/will not start web.*no longer has\s+service:offer web/s)
+
+    await says(laptop, 'member', 'revoke', 'nas', '--yes')
+    const [held] = await shows(laptop, 'pi', 'stopped')
+    expect(held?.why).toContain('no longer a member')
+    expect(await net.engines.pi.containers()).toEqual([])
+    expect(await refuses(laptop, 'resume', 'web')).toContain(`agent run ${held?.app} --name web`)
+    expect(await says(laptop, 'run', held?.app ?? '', '--name', 'web')).toContain('web is healthy on pi.')
+  })
+
+  test('refuses failover with two members', async () => {
     expect(await refuses(net.laptop, ...WEB)).toMatch(/needs a third member.*agent invite.*need not run containers/s)
   })
 })

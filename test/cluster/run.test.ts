@@ -302,11 +302,61 @@ describe('apps', needs('rootless podman'), () => {
     expect(await says(net.laptop, ...withData, 'cat', '/precious/note')).toBe('kept')
   })
 
-  test('ends an open command when its grant is withdrawn', async () => {
-    const command = net.pi.run('exec', 'web', '--', 'sh', '-c', 'touch /tmp/in; sleep 100')
+  test('moves one’s own app at once, but lends no rights to one that its machine has replaced', async () => {
+    const { laptop, nas, pi } = net
+    const blog = [...APP, '--name', 'blog']
+    const withPath = ['-v', '/etc:/host:ro']
+    await says(nas, ...blog, ...withPath, '--node', 'nas')
+    await says(laptop, 'allow', 'nas', 'run:privileged blog')
+    await until(async () => (await nas.run('move', 'blog', 'pi')).code === 0, soon('pi knows of the grant'))
+    await says(nas, 'move', 'blog', 'nas')
+    await says(nas, 'move', 'blog', 'pi')
+
+    await says(pi, ...blog, ...withPath, '-e', 'FROM=pi')
+    const [{ id, app } = { id: '', app: '' }] = await instancesOf(pi, 'blog')
+    await whenInstances(nas, 'blog', ([one]) => one?.id === id)
+    expect(await refuses(nas, 'move', 'blog', 'nas')).toMatch(
+      new RegExp(`pi does not have run:privileged blog.*control of all containers.*agent move ${id} nas`, 's'),
+    )
+    expect(await refuses(nas, 'publish', '--app', 'blog', '--with-secrets')).toContain(`by its CID: ${app}`)
+    expect(await running('nas', 'blog')).toEqual([])
+    await says(nas, 'move', id, 'nas')
+    await says(nas, 'rm', 'blog')
+    await says(laptop, 'policy', 'undo', '--yes')
+  })
+
+  test('gives a member that has lost a volume no way back through its app, not even with help', async () => {
+    const { laptop, nas, pi } = net
+    const spy = [...APP, '--name', 'spy', '--node', 'nas', '-v', 'secrets:/s']
+    await says(pi, ...spy, '-e', 'VERSION=1')
+    await says(pi, ...spy, '-e', 'VERSION=2')
+    await says(pi, 'publish', '--app', 'spy', '--name', 'gift', '--with-secrets')
+    await says(laptop, 'deny', 'pi', 'volume:use *', '--yes')
+    const isWarned = async () =>
+      /spy in home still runs.*no longer has volume:use/s.test((await nas.run('status')).stdout)
+    await until(isWarned, soon('nas warns'))
+    expect(await refuses(pi, 'exec', 'spy', 'ls')).toContain('volume:use secrets')
+    expect(await refuses(pi, 'logs', 'spy')).toContain('volume:use secrets')
+    await says(pi, 'stop', 'spy')
+    expect(await refuses(pi, 'resume', 'spy')).toContain('volume:use secrets')
+
+    const lost = /deployed by pi, which no longer has volume:use secrets.*agent run (\w+) --name spy/s
+    expect(await refuses(laptop, 'rollback', 'spy')).toMatch(lost)
+    expect(await refuses(laptop, 'move', 'spy', 'nas')).toContain('pi does not have volume:use secrets')
+    expect(await refuses(laptop, 'run', 'gift', '--node', 'nas')).toMatch(/pi does not have volume:use.*by its CID/s)
+    const [, cid = ''] = lost.exec(await refuses(laptop, 'resume', 'spy')) ?? []
+    expect(await says(laptop, 'run', cid, '--name', 'spy')).toBe('spy is running on nas.')
+    expect(await isWarned()).toBe(false)
+    await says(laptop, 'rm', 'spy', '--volumes', '--yes')
+    await says(laptop, 'policy', 'undo', '--yes')
+  })
+
+  test('ends an open command and its children when its grant is withdrawn', async () => {
+    const command = net.pi.run('exec', 'web', '--', 'sh', '-c', 'trap "" TERM; sleep 100 & touch /tmp/in; wait')
     await until(async () => (await net.nas.run('exec', 'web', 'ls', '/tmp/in')).code === 0, soon('the command runs'))
     await says(net.laptop, 'deny', 'pi', 'run:*', '--yes')
     expect(await command).toMatchObject({ code: 4, stderr: expect.stringContaining('run:exec web') })
+    expect(await says(net.nas, 'exec', 'web', 'ps')).not.toContain('sleep 100')
     expect(await refuses(net.pi, 'stop', 'web')).toContain('run:stop web')
     expect(await refuses(net.laptop, ...APP, '--node', 'pi')).toContain('run:host')
     await says(net.laptop, 'policy', 'undo', '--yes')

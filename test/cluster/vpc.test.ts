@@ -9,7 +9,7 @@ import type { VpcList } from '../../agent/run/vpc/api.ts'
 import { until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { refuses, SOON_MS_MAX, says } from './members.ts'
-import { openRunLab, type RunLab } from './run-lab.ts'
+import { instancesOf, openRunLab, type RunLab } from './run-lab.ts'
 
 type Node = 'nas' | 'pi'
 
@@ -148,6 +148,11 @@ describe('VPCs', needs('rootless podman'), () => {
     expect(await ended).toBe('cut')
     expect(await inside('user', 'echo a | nc queue 7')).toBe('')
     await expect(start('deputy', 'nas', { uses: ['queue'] })).rejects.toThrow('service:connect queue')
+    // Once nas has deployed the same app, that connects with the grants of nas, which laptop must not borrow.
+    const [{ app } = { app: '' }] = await instancesOf(net.nas, 'user')
+    await says(net.nas, 'run', app, '--name', 'user')
+    expect(await inside('user', 'echo a | nc queue 7')).toBe('a')
+    expect(await refuses(net.laptop, 'exec', 'user', 'true')).toContain('service:connect queue')
     await says(net.laptop, 'policy', 'undo', '--yes')
   })
 
@@ -164,12 +169,19 @@ describe('VPCs', needs('rootless podman'), () => {
     const port = await forward('lone', 9000)
     expect(await (await fetch(`http://127.0.0.1:${port}`)).text()).toBe('home/team/app:1')
     expect(await refuses(net.nas, 'service', 'add', 'leak', String(port))).toContain('a port of the agent itself')
-    const socket = connect(await forward('db', 7), '127.0.0.1')
-    socket.write('hello')
-    await once(socket, 'data')
-    const cut = once(socket, 'error')
-    await says(net.laptop, 'deny', 'nas', 'run:exec db', '--yes')
-    await cut
+    const cutBy = async (target: number, verb: string) => {
+      const socket = connect(target, '127.0.0.1')
+      socket.write('hello')
+      await once(socket, 'data')
+      const cut = once(socket, 'error')
+      await says(net.laptop, 'deny', 'nas', verb, '--yes')
+      await cut
+    }
+    await cutBy(await forward('db', 7), 'vpc:use lab')
+    expect(await refuses(net.nas, 'exec', 'db', 'true')).toContain('vpc:use lab')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+    await hears('web', ask('db'), 'db@pi')
+    await cutBy(await forward('db', 7), 'run:exec db')
     expect(await refuses(net.nas, 'forward', 'db.home:7')).toContain('run:exec db')
     await says(net.laptop, 'policy', 'undo', '--yes')
   })

@@ -130,7 +130,8 @@ function remarksOn({ why, failover, replaced, online, state, node, replicated }:
     ageSeconds === null ? `all of ${name}` : `the last snapshot of ${name}, taken ${showDuration(ageSeconds)} earlier`,
   )
   const how = data.length === 0 ? 'started afresh from its image' : `continued with ${data.join(' and ')}`
-  if (from !== null) remarks.push(`${node} took over because ${from} fell silent; it ${how}`)
+  if (from !== null)
+    remarks.push(`${node} took over because ${from} fell silent${state === 'stopped' ? '' : `; it ${how}`}`)
   if (!online || ['waiting', 'stopped', 'exited'].includes(state)) return remarks
   if (standbys.length === 0) return [...remarks, 'failover is on, but no standby is ready']
   return [...remarks, `fails over to ${standbys.join(' or ')}`]

@@ -52,18 +52,23 @@ export class Guard {
       throw misplaced()
     work.asker.expect(`run:stop ${name}`)
     const manifests: Uint8Array[] = []
+    let earlierBy: string | undefined
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
       await this.#fetch({ name, slot }, app, work)
       // A rollback returns to the app that runs now.
-      const earlier = seats.at({ name, slot }).flatMap(inUse)
-      manifests.push(manifest, ...earlier.filter((one) => Buffer.compare(one, manifest) !== 0).slice(0, 1))
+      const earlier = seats
+        .at({ name, slot })
+        .flatMap(inUse)
+        .find((one) => Buffer.compare(one.manifest, manifest) !== 0)
+      manifests.push(manifest, ...(earlier ? [earlier.manifest] : []))
+      earlierBy = earlier?.askedBy
     }
     const unused = seats.at({ name, slot }).filter(({ election }) => election.term === undefined)
     for (const seat of unused.toReversed().slice(UNUSED_MAX - 1)) seats.delete(seat)
     const ballot = { term: undefined, backs: first }
-    seats.add({ name, slot, group, ballot, askedBy, project, hasInstance: false }, manifests)
+    seats.add({ name, slot, group, ballot, askedBy, earlierBy, project, hasInstance: false }, manifests)
     keeper.tick()
   }
 
@@ -130,12 +135,12 @@ export class Guard {
     await replicated.copy(app, work)
   }
 
-  async #open({ name, slot }: Slot, group: Group, { asker, signal }: Work): Promise<void> {
+  async #open({ name, slot }: Slot, group: Group, { signal }: Work): Promise<void> {
     const { network, host, seats } = this.#deps
     const instance = host.get({ name, slot })
-    const { epoch, manifest, earlier, project } = instance.assignment
+    const { epoch, manifest, askedBy, earlier, earlierBy, project } = instance.assignment
     const ballot = { term: { revision: 0, epoch, holder: network.self, ...wishOf(instance) }, backs: network.self }
-    const fields = { name, slot, group, ballot, askedBy: peerIdOf(asker.member.key), project, hasInstance: true }
+    const fields = { name, slot, group, ballot, askedBy, earlierBy, project, hasInstance: true }
     await this.#confirm(seats.add(fields, earlier ? [manifest, earlier] : [manifest]), wishOf(instance), signal)
   }
 
@@ -206,9 +211,13 @@ export class Guard {
   }
 }
 
-/** The seat's manifests, the current one first. */
-function inUse({ election: { term }, manifests }: Seat): Uint8Array[] {
-  return term === undefined ? [] : [manifests.get(term.app), ...manifests.values()].filter((one) => one !== undefined)
+/** The seat's manifests with their askers, the current one first. */
+function inUse(seat: Seat): { manifest: Uint8Array; askedBy: string | undefined }[] {
+  const { term } = seat.election
+  return (term === undefined ? [] : [term.app, ...seat.manifests.keys()]).flatMap((cid) => {
+    const manifest = seat.manifests.get(cid)
+    return manifest === undefined ? [] : { manifest, askedBy: seat.asked(cid)?.askedBy }
+  })
 }
 
 function misplaced(): AgentError {

@@ -154,11 +154,11 @@ export class Keeper implements Disposable {
   }
 
   async #takeOver(seat: Seat, { app, epoch, from }: Term): Promise<void> {
-    const { name, slot, askedBy, project } = seat.fields
-    const manifest = seat.manifests.get(app)
-    if (manifest === undefined) return
-    const [, earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
-    const wanted = { name, slot, epoch, manifest, earlier, project, askedBy }
+    const { name, slot, project } = seat.fields
+    const [manifest, askedBy] = [seat.manifests.get(app), seat.asked(app)?.askedBy]
+    if (manifest === undefined || askedBy === undefined) return
+    const [other = '', earlier] = [...seat.manifests].find(([cid]) => cid !== app) ?? []
+    const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy: seat.asked(other)?.askedBy, project }
     await this.#deps.host.adopt(wanted, () => seat.store({ hasInstance: true }))
     this.#log(seat, 'failover.took_over', { peerId: from })
   }
@@ -178,7 +178,7 @@ export class Keeper implements Disposable {
 
   #show(seat: Seat): void {
     const body = this.#instanceOf(seat)?.body
-    const shown = JSON.stringify([body?.failover, body?.state === 'waiting'])
+    const shown = JSON.stringify([body?.failover, body?.state === 'waiting', body?.why])
     if (body === undefined || shown === this.#shown.get(seat)) return
     this.#shown.set(seat, shown)
     this.#deps.host.announce(body)

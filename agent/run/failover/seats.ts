@@ -8,9 +8,12 @@ import { decodeApp } from '../../../protocols/run/app.ts'
 import type { Group } from '../../../protocols/run/failover.ts'
 import { type InstanceBody, type Slot, slotName } from '../../../protocols/run/instance.ts'
 import { untilAborted } from '../../abort.ts'
+import type { Warning } from '../../api/schemas.ts'
 import { AgentError } from '../../error.ts'
 import { type Database, durably, migrate } from '../../state/database.ts'
+import type { Grants } from '../host/grants.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
+import { adoptionHint } from '../wants.ts'
 import { type Ballot, Election } from './election.ts'
 
 /** In one network. Each costs a request every five seconds, and up to two manifests. */
@@ -26,10 +29,13 @@ type Fields = Slot & {
   group: Group
   ballot: Ballot
   askedBy: string
+  /** The asker of the second manifest. Older agents did not store it. */
+  earlierBy?: string | undefined
   project: string | undefined
   /** Whether this node's instance in the slot belongs to the group. */
   hasInstance: boolean
 }
+type SeatDeps = { self: string; grants: Pick<Grants, 'lapseOf' | 'memberOf'>; save(fields: Fields): void }
 type Row = { fields: string; manifest: Uint8Array | null; earlier: Uint8Array | null }
 
 /** Monotonic. Unlike `performance.now()`, it goes on while the machine sleeps, as the other voters' clocks do. */
@@ -52,28 +58,48 @@ export class Seat {
   /** The container that waits for the lease, and so is not running. */
   waiting: string | undefined
   isForgotten = false
-  readonly #save: (fields: Fields) => void
+  readonly #deps: SeatDeps
   #stepped = Promise.withResolvers<void>()
 
-  constructor(self: string, fields: Fields, manifests: readonly Uint8Array[], save: (fields: Fields) => void) {
+  constructor(fields: Fields, manifests: readonly Uint8Array[], deps: SeatDeps) {
     this.fields = fields
     this.manifests = new Map(manifests.map((one) => [manifestCid(one).toString(), one]))
-    const { name, slot, askedBy, group } = fields
-    const common = { name, slot, askedBy, container: group.id, earlier: undefined, replicated: new Map() }
-    this.standing = manifests.map((one) => ({ ...common, app: decodeApp(one) }))
-    this.#save = save
+    const { name, slot, askedBy, earlierBy = askedBy, group } = fields
+    const common = { name, slot, container: group.id, earlier: undefined, replicated: new Map() }
+    this.standing = manifests.map((one, at) => ({
+      ...common,
+      app: decodeApp(one),
+      askedBy: at === 0 ? askedBy : earlierBy,
+    }))
+    this.#deps = deps
     this.election = new Election({
-      self,
+      self: deps.self,
       group: fields.group,
       ballot: fields.ballot,
       nowMs: this.sinceMs,
-      canRun: (app) => this.hasEngine && this.manifests.has(app),
+      canRun: (app) => this.hasEngine && this.#mayTakeOver(app),
       save: (ballot) => this.store({ ballot }),
     })
   }
 
+  /** The app with this CID, if this node has it. */
+  asked(cid: string): Supplied | undefined {
+    return this.standing[[...this.manifests.keys()].indexOf(cid)]
+  }
+
+  /**
+   * An app whose asker has lost its grants is left to its holder, which may come back. If the holder is no member any more, the app is taken over but
+   * not started (`Host.adopt`), since it would otherwise vanish.
+   */
+  #mayTakeOver(cid: string): boolean {
+    const { grants } = this.#deps
+    const asked = this.asked(cid)
+    if (asked === undefined) return false
+    return grants.lapseOf(asked) === undefined || grants.memberOf(this.election.term?.holder ?? '') === undefined
+  }
+
   store(change: Partial<Fields>): void {
-    this.#save({ ...this.fields, ...change })
+    this.#deps.save({ ...this.fields, ...change })
     this.fields = { ...this.fields, ...change }
   }
 
@@ -91,12 +117,14 @@ export class Seat {
 
 export class Seats implements Supply {
   readonly #db: Database
-  readonly #network: { id: string; self: string }
+  readonly #network: { id: string; name: string; self: string }
+  readonly #grants: SeatDeps['grants']
   /** By the group's id, oldest first. */
   readonly #seats = new Map<string, Seat>()
 
-  constructor(db: Database, network: { id: string; self: string }) {
+  constructor(db: Database, network: { id: string; name: string; self: string }, grants: SeatDeps['grants']) {
     this.#db = db
+    this.#grants = grants
     this.#network = network
     const rows = db.prepare('SELECT * FROM failover_seats WHERE network = ? ORDER BY rowid').all(network.id) as Row[]
     for (const { fields, manifest, earlier } of rows)
@@ -159,6 +187,24 @@ export class Seats implements Supply {
     return this.list().flatMap((seat) => seat.standing)
   }
 
+  /** For the apps that this node stands by for, but would not start. */
+  warnings(): Warning[] {
+    return this.list().flatMap((seat) => {
+      const {
+        fields,
+        election: { term },
+      } = seat
+      const asked = term?.wanted === 'running' && !fields.hasInstance ? seat.asked(term.app) : undefined
+      const lapse = asked && this.#grants.lapseOf(asked)
+      if (term === undefined || asked === undefined || lapse === undefined) return []
+      return {
+        code: 'failover.asker_lapsed',
+        message: `this machine will not start ${fields.name} in ${this.#network.name} as its standby: ${lapse}`,
+        next: adoptionHint(fields, asked.app, term.app, { hasFailover: true }),
+      }
+    })
+  }
+
   /** The same supply, except that its sweep keeps what this node would need for a takeover. */
   keeping(supply: Supply): Supply {
     return {
@@ -188,7 +234,12 @@ export class Seats implements Supply {
     const { election, fields, waiting } = seat
     const from = election.isHolder ? election.term?.from : undefined
     const failover = { group: fields.group.id, standbys: election.standbys(nowMs()), ...(from && { from }) }
-    if (waiting === undefined || election.hasLease(nowMs())) return { ...body, failover }
+    if (waiting === undefined || election.hasLease(nowMs())) {
+      const asked = seat.asked(body.app)
+      // This explains why no standby is ready.
+      const why = body.why ?? (asked && failover.standbys.length === 0 ? this.#grants.lapseOf(asked) : undefined)
+      return { ...body, failover, ...(why && { why }) }
+    }
     const { exitCode, ...rest } = body
     const why = `its machine keeps it stopped until it reaches most of the ${fields.group.voters.length} members that vote on its failover`
     return { ...rest, failover, state: 'waiting', why }
@@ -198,7 +249,7 @@ export class Seats implements Supply {
     const { id, self } = this.#network
     const update = this.#db.prepare('UPDATE failover_seats SET fields = ? WHERE network = ? AND id = ?')
     const save = (next: Fields) => void durably(this.#db, () => update.run(JSON.stringify(next), id, next.group.id))
-    const seat = new Seat(self, fields, manifests, save)
+    const seat = new Seat(fields, manifests, { self, grants: this.#grants, save })
     this.#seats.set(fields.group.id, seat)
     return seat
   }

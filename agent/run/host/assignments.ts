@@ -30,7 +30,10 @@ export type Assignment = Slot & {
   project: string | undefined
   /** A job whose name was made up. */
   unnamed?: true | undefined
+  /** The peer id of the member that deployed the app. */
   askedBy: string
+  /** The same for `earlier`. Older agents did not store it. */
+  earlierBy?: string | undefined
   /** Set once it was stopped by hand or has exited for good. It is then not supervised. */
   ended: Status | undefined
 }

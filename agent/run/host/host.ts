@@ -24,9 +24,11 @@ import { peerIdOf } from '../../identity/peer-id.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { listContainers, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { adoptionHint } from '../wants.ts'
 import { Announcer, INSTANCE_LEASE_MS } from './announcer.ts'
 import type { Assignment, Assignments } from './assignments.ts'
 import { expectLimits, gpuDevices, OWNER_LABEL } from './container-spec.ts'
+import type { Grants } from './grants.ts'
 import { Instance, type InstanceDeps } from './instance.ts'
 import type { InstanceServices } from './instance-services.ts'
 import type { Replicated } from './replicated.ts'
@@ -45,6 +47,7 @@ export type HostDeps = {
   /** See `ownerOf`. */
   owner: string
   assignments: Assignments
+  grants: Grants
   services: InstanceServices
   volumes: Volumes
   replicated: Pick<Replicated, 'has' | 'isHere'>
@@ -158,9 +161,24 @@ export class Host implements AsyncDisposable {
         message: `${name} in ${network} ${state === 'failed' ? 'has' : 'is'} ${state}${why ? `: ${why}` : ''}`,
         next: `\`agent logs ${name}\` shows its output.`,
       }))
+    ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
     if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
     const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
+  }
+
+  /** For an instance that runs on, or that `adopt` has left stopped. */
+  #lapseWarning(instance: Instance): Required<Warning> | undefined {
+    const { assignment, app, cid } = instance
+    const { name, ended } = assignment
+    const isHeldBack = ended?.state === 'stopped' && ended.why !== undefined
+    const lapse = ended === undefined || isHeldBack ? this.#deps.grants.lapseOf(instance.asked()) : undefined
+    if (lapse === undefined) return undefined
+    return {
+      code: 'instance.asker_lapsed',
+      message: `${name} in ${this.#deps.network.name} ${isHeldBack ? 'was not started' : 'still runs'}: ${lapse}`,
+      next: `${adoptionHint(assignment, app, cid)} Otherwise, run \`agent rm ${name}\`.`,
+    }
   }
 
   /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
@@ -186,29 +204,40 @@ export class Host implements AsyncDisposable {
     return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0 }
   }
 
-  /** Creates or replaces an instance. One that runs this app already stays, but a job that has ended runs again. */
+  /** Creates or replaces an instance. One that runs this app already stays and changes its asker, but a job that has ended runs again. */
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
     return this.#inTurn(request, async () => {
       const old = this.#instances.get(slotName(request))
       const isSame = old?.cid === manifestCid(request.app).toString()
-      if (isSame && !['exited', 'failed'].includes(old.status.state))
+      const askedBy = peerIdOf(work.asker.member.key)
+      if (isSame && !['exited', 'failed'].includes(old.status.state)) {
+        for (const verb of this.#deps.grants.verbsFor(old.asked())) work.asker.expect(verb)
+        if (old.assignment.askedBy !== askedBy) this.#store(old, { askedBy })
         return await this.#resume(old, request.until, work)
+      }
       const { name, slot, epoch, app: manifest, project, unnamed, until } = request
       const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
-      return await this.#replace(old, { name, slot, epoch, manifest, earlier, project, unnamed }, until, work)
+      const earlierBy = isSame ? old.assignment.earlierBy : old?.assignment.askedBy
+      const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy, project, unnamed }
+      return await this.#replace(old, wanted, until, work)
     })
   }
 
-  /** Takes over an instance that `fit` accepted earlier, and keeps trying to start it. `onFree` runs just before the slot is filled. */
+  /**
+   * Takes over an instance that `fit` accepted earlier, and keeps trying to start it. If its asker could not deploy it now, it stays stopped, where
+   * people can see it and decide. `onFree` runs just before the slot is filled.
+   */
   adopt(wanted: Omit<Assignment, 'container' | 'health' | 'ended'>, onFree: () => void): Promise<void> {
     return this.#inTurn(wanted, async () => {
-      const { assignments, network } = this.#deps
+      const { assignments, network, grants } = this.#deps
       if (this.find(wanted) !== undefined) throw new AgentError('taken', `${wanted.name} is there already`)
       const instance = new Instance({ ...wanted, ...this.#fresh(wanted), isTakeover: true }, this.#instanceDeps)
+      const why = grants.lapseOf(instance.asked())
+      if (why !== undefined) instance.assignment.ended = { state: 'stopped', since: Date.now(), restarts: 0, why }
       onFree()
       assignments.put(network.id, instance.assignment)
       this.#instances.set(slotName(wanted), instance)
-      instance.supervise({ mustStart: true })
+      if (why === undefined) instance.supervise({ mustStart: true })
       this.#changed(wanted)
     })
   }
@@ -218,13 +247,15 @@ export class Host implements AsyncDisposable {
     this.#announcer.changed(slotName(slot))
   }
 
-  /** Swaps the app with the one before it. */
+  /** Swaps the app with the one before it. Each keeps its asker. */
   rollback(slot: Slot, work: Work): Promise<InstanceBody> {
     return this.#inTurn(slot, async () => {
       const old = this.get(slot)
-      const { manifest, earlier } = old.assignment
+      const { manifest, earlier, askedBy, earlierBy = askedBy } = old.assignment
       if (earlier === undefined) throw new AgentError('not-found', `${slot.name} has no earlier version there`)
-      return await this.#replace(old, { ...old.assignment, manifest: earlier, earlier: manifest }, 'healthy', work)
+      this.#expectAsker(old, manifestCid(earlier).toString())
+      const swapped = { manifest: earlier, askedBy: earlierBy, earlier: manifest, earlierBy: askedBy }
+      return await this.#replace(old, { ...old.assignment, ...swapped }, 'healthy', work)
     })
   }
 
@@ -303,7 +334,7 @@ export class Host implements AsyncDisposable {
 
   async #replace(
     old: Instance | undefined,
-    wanted: Pick<Assignment, 'name' | 'slot' | 'epoch' | 'manifest' | 'earlier' | 'project' | 'unnamed'>,
+    wanted: Omit<Assignment, 'container' | 'health' | 'ended'>,
     until: 'started' | 'healthy',
     work: Work,
   ): Promise<InstanceBody> {
@@ -317,9 +348,8 @@ export class Host implements AsyncDisposable {
       throw new AgentError('limit', `a machine runs at most ${INSTANCES_PER_NODE_MAX} instances in a network`, {
         next: 'Remove some with `agent rm`, or choose another machine with --node.',
       })
-    const fresh = { ...this.#fresh(wanted), askedBy: peerIdOf(work.asker.member.key) }
     const imageVolumes = old?.assignment.imageVolumes ?? []
-    const next = new Instance({ ...wanted, ...fresh, imageVolumes }, this.#instanceDeps)
+    const next = new Instance({ ...wanted, ...this.#fresh(wanted), imageVolumes }, this.#instanceDeps)
     const undo = new AsyncDisposableStack()
     let mustResume = false
     this.#coming.add(next)
@@ -363,6 +393,7 @@ export class Host implements AsyncDisposable {
     await this.#deps.podman.engine()
     const signal = AbortSignal.any([work.signal, this.#stopping.signal])
     const wasDown = instance.supervisor === undefined || ['exited', 'failed'].includes(instance.status.state)
+    if (wasDown) this.#expectAsker(instance, instance.cid)
     try {
       if (wasDown) {
         await instance[Symbol.asyncDispose]()
@@ -377,6 +408,16 @@ export class Host implements AsyncDisposable {
       if (wasDown) await this.#keepStopped(instance).catch(() => undefined)
       throw error
     }
+  }
+
+  /** Whoever starts an app may not know who wrote it. @throws {AgentError} `not-allowed` unless its asker could still deploy it */
+  #expectAsker(instance: Instance, cid: string): void {
+    const asked = instance.asked(cid)
+    const lapse = this.#deps.grants.lapseOf(asked)
+    if (lapse === undefined) return
+    const what = `${cid === instance.cid ? '' : 'the earlier version of '}${asked.name}`
+    const next = adoptionHint(instance.assignment, asked.app, cid)
+    throw new AgentError('not-allowed', `${what} cannot start: ${lapse}`, { next })
   }
 
   async #keepStopped(instance: Instance): Promise<void> {

@@ -8,6 +8,7 @@ import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Assignment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
+import type { Asked } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
 import { lastOutput } from './output.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
@@ -58,6 +59,13 @@ export class Instance implements AsyncDisposable {
     const { name, slot, askedBy, container, project, unnamed, isTakeover } = this.assignment
     const { app, replicated } = this
     return { name, slot, askedBy, container, project, unnamed, isTakeover, app, replicated, earlier: this.#earlier }
+  }
+
+  /** Its app, or its earlier one if that has the given CID. */
+  asked(cid = this.cid): Asked {
+    const { name, askedBy, earlier, earlierBy = askedBy } = this.assignment
+    if (cid === this.cid || !earlier || manifestCid(earlier).toString() !== cid) return { name, app: this.app, askedBy }
+    return { name, app: decodeApp(earlier), askedBy: earlierBy }
   }
 
   /** The names of its volumes, with those of its image. */

@@ -41,13 +41,15 @@ export type Asker = {
   may(verb: string): boolean
 }
 
-/** `current` is the app that the request's slot holds now. */
-export function verbsOf(request: RunRequest, current: App | undefined): string[] {
+/** Without those for what an app uses. */
+export function verbsOf(request: RunRequest): string[] {
   // Its reply is filtered instead.
-  if (request.op === 'volumes') return []
-  const { op, name } = request
-  const entersPrivileged = current !== undefined && ENTERING.has(op) && isPrivileged(current)
-  return [`${VERBS[op]} ${name}`, ...(entersPrivileged ? [`run:privileged ${name}`] : [])]
+  return request.op === 'volumes' ? [] : [`${VERBS[request.op]} ${request.name}`]
+}
+
+/** Whether the request reaches what the instance in its slot uses. The log of one's own app does: it shows whatever its author likes. */
+export function isEntering({ op }: RunRequest, isOwnApp: boolean): boolean {
+  return ENTERING.has(op) || (op === 'logs' && isOwnApp)
 }
 
 /** Besides `run:start`. Supplies check the verbs for what they fetch. */

@@ -17,6 +17,7 @@ import {
   MESSAGE_LENGTH_MAX,
   REQUEST_BYTES_MAX,
   type RequestOf,
+  type Room,
   RUN_PROTOCOL,
   RUN_STREAMS_MAX,
   type RunInput,
@@ -28,15 +29,17 @@ import type { InstanceBody } from '../../../protocols/run/instance.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Audit } from '../../identity/audit.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Gate } from '../../mesh/admission/gate.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { allowHint } from '../../routing/services.ts'
+import type { Asked, Grants } from './grants.ts'
 import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
 import { execIn, followLog, logOf, usageOf } from './output.ts'
-import { type Asker, verbsOf } from './rights.ts'
+import { type Asker, isEntering, verbsOf } from './rights.ts'
 import type { Work } from './supply.ts'
 
 /** For the request to arrive, and for the asker to take the last reply. */
@@ -80,6 +83,7 @@ export type RunServerDeps = {
   network: ClosedNetwork
   host: Host
   guard: Guard
+  grants: Grants
   podman: Podman
   gate: Pick<Gate, 'onProven'>
   audit: Pick<Audit, 'append'>
@@ -108,13 +112,14 @@ export class RunServer implements AsyncDisposable {
   /** Resolves with the last reply. @throws {AgentError} */
   async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
     const { network, host, gate, audit } = this.#deps
-    const asker = this.#askerOf(peerId)
-    const verbs = verbsOf(request, 'slot' in request ? host.find(request)?.app : undefined)
-    for (const verb of verbs) asker.expect(verb)
+    const current =
+      'slot' in request ? host.find(request)?.asked('cid' in request ? request.cid : undefined) : undefined
+    const entered = isEntering(request, current?.askedBy === peerId) ? current : undefined
+    const asker = this.#admit(request, peerId, entered)
     const lost = new AbortController()
     const recheck = () => {
       try {
-        for (const verb of verbs) this.#askerOf(peerId).expect(verb)
+        this.#admit(request, peerId, entered)
       } catch (error) {
         lost.abort(error)
       }
@@ -143,6 +148,37 @@ export class RunServer implements AsyncDisposable {
     }
   }
 
+  /** @throws {AgentError} `not-allowed` */
+  #admit(request: RunRequest, peerId: string, entered: Asked | undefined): Asker {
+    const { network, grants } = this.#deps
+    const asker = this.#askerOf(peerId)
+    for (const verb of verbsOf(request)) asker.expect(verb)
+    if (entered === undefined || peerId === network.self) return asker
+    for (const verb of grants.verbsFor(entered)) asker.expect(verb)
+    const lack = grants.missingService(asker.member, entered)
+    if (lack !== undefined) throw this.#refusal(peerId, lack.missing, lack.verb)
+    return asker
+  }
+
+  /** An author has not asked for anything, so what it lacks is not audited. */
+  async #fit({ name, app: outline, authors = [] }: RequestOf<'fit'>, work: Work): Promise<Room> {
+    const { network, host, grants } = this.#deps
+    const app = decodeApp(outline)
+    for (const author of authors.filter((one) => one !== network.self)) {
+      const member = grants.memberOf(author)
+      if (member === undefined) throw new AgentError('not-allowed', `${author} is no longer a member`)
+      const may = (verb: string) => network.membership.allows(member, verb)
+      const expect = (verb: string) => {
+        if (!may(verb)) throw new AgentError('not-allowed', `${network.nameOf(author)} does not have ${verb} here`)
+      }
+      expect(`run:start ${name}`)
+      const lack = grants.missingService(member, { app, askedBy: peerIdOf(work.asker.member.key) })
+      if (lack !== undefined) throw new AgentError('not-allowed', lack.missing)
+      await host.fit(name, app, { ...work, asker: { member, expect, may } })
+    }
+    return await host.fit(name, app, work)
+  }
+
   async #perform(request: RunRequest, asker: Asker, exchange: Exchange): Promise<RunReply> {
     const { host, guard, podman } = this.#deps
     const { send, signal } = exchange
@@ -152,7 +188,7 @@ export class RunServer implements AsyncDisposable {
     const work = { asker, step, signal }
     switch (request.op) {
       case 'fit':
-        return { type: 'room', room: await host.fit(request.name, decodeApp(request.app), work) }
+        return { type: 'room', room: await this.#fit(request, work) }
       case 'fetch':
         await guard.fetch(request, work)
         return { type: 'fetched' }
@@ -180,10 +216,11 @@ export class RunServer implements AsyncDisposable {
       case 'delete-volume':
         return { type: 'purged', volumes: await host.deleteVolume(request.name, asker) }
       case 'app': {
-        const { manifest, earlier } = host.get(request).assignment
+        const instance = host.get(request)
+        const { manifest, earlier } = instance.assignment
         const app = [manifest, earlier].find((one) => one && manifestCid(one).toString() === request.cid)
         if (app === undefined) throw new AgentError('not-found', `${request.name} no longer runs that app`)
-        return { type: 'app', app }
+        return { type: 'app', app, askedBy: instance.asked(request.cid).askedBy }
       }
       case 'logs':
         return await this.#logs(request, exchange)
@@ -227,7 +264,7 @@ export class RunServer implements AsyncDisposable {
 
   /** @throws {AgentError} `not-allowed` for a peer that is no member */
   #askerOf(peerId: string): Asker {
-    const { network, audit } = this.#deps
+    const { network } = this.#deps
     const { membership } = network
     if (peerId === network.self) return { member: membership.self, expect: () => undefined, may: () => true }
     const member = network.memberOf(peerId)
@@ -235,12 +272,17 @@ export class RunServer implements AsyncDisposable {
     const expect = (verb: string) => {
       const decision = membership.decide(member, membership.self, verb)
       if (decision.allowed) return
-      const name = network.nameOf(peerId)
-      audit.append({ event: 'access.refused', network: network.name, peerId, name, why: decision.missing })
-      const what = verb.startsWith('run:start') ? `'run:*'` : verb
-      throw new AgentError('not-allowed', decision.missing, { next: allowHint(name, what, 'the network') })
+      throw this.#refusal(peerId, decision.missing, verb.startsWith('run:start') ? `'run:*'` : verb)
     }
     return { member, expect, may: (verb) => membership.decide(member, membership.self, verb).allowed }
+  }
+
+  /** Audits it too. `what` is the grant to suggest. */
+  #refusal(peerId: string, why: string, what: string): AgentError {
+    const { network, audit } = this.#deps
+    const name = network.nameOf(peerId)
+    audit.append({ event: 'access.refused', network: network.name, peerId, name, why })
+    return new AgentError('not-allowed', why, { next: allowHint(name, what, 'the network') })
   }
 
   async #serve(stream: Stream, peerId: string): Promise<void> {

@@ -4,7 +4,7 @@ import type { InstanceBody, Slot } from '../../../protocols/run/instance.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Asker } from './rights.ts'
 
-/** An instance as supplies see it. `askedBy` is the peer id of the member that last deployed it; `earlier` is what a rollback would run. */
+/** An instance as supplies see it. `askedBy` is the peer id of the member that deployed its app; `earlier` is what a rollback would run. */
 export type Supplied = Slot & {
   app: App
   earlier: App | undefined

@@ -12,7 +12,7 @@ import { isServing } from '../host/supervisor.ts'
 import type { Supplied, Supply } from '../host/supply.ts'
 import type { Resident, VpcCatalog } from './catalog.ts'
 import type { Permits } from './permits.ts'
-import type { Ports } from './ports.ts'
+import type { Ports, PortsDeps } from './ports.ts'
 import type { OnConnection } from './subnet.ts'
 
 /** Clients typically time out after about a minute. */
@@ -28,6 +28,7 @@ export type OutboundDeps = {
   permits: Permits
   router: Pick<Router, 'dialer' | 'get'>
   open: Ports['open']
+  instances: PortsDeps['instances']
 }
 
 export class Outbound implements Supply {
@@ -58,9 +59,12 @@ export class Outbound implements Supply {
   }
 
   /** The service's node checks this node's grant. The grant of the member that asked for the app is checked here. */
-  toServices({ askedBy }: Supplied): OnConnection {
-    const { network, router, permits } = this.#deps
+  toServices({ container }: Supplied): OnConnection {
+    const { network, router, permits, instances } = this.#deps
     const isAllowed = (instance: Instance) => {
+      // Another member may have deployed the same app since.
+      const { askedBy = '' } =
+        instances().find(({ assignment }) => assignment.container === container)?.assignment ?? {}
       const member = askedBy === network.self ? network.membership.self : network.members.get(askedBy)
       return member !== undefined && this.#missing(member, instance) === undefined
     }

@@ -24,8 +24,8 @@ import type { Flow } from '../../routing/flows.ts'
 import type { Router } from '../../routing/router.ts'
 import { splice } from '../../routing/splice.ts'
 import { TunnelStream } from '../../routing/tunnel-stream.ts'
+import type { Grants } from '../host/grants.ts'
 import type { Instance } from '../host/instance.ts'
-import { isPrivileged } from '../host/rights.ts'
 import { isServing } from '../host/supervisor.ts'
 import type { VpcCatalog } from './catalog.ts'
 import type { Permits } from './permits.ts'
@@ -41,6 +41,7 @@ export type PortsDeps = {
   network: ClosedNetwork
   catalog: VpcCatalog
   permits: Permits
+  grants: Grants
   router: Pick<Router, 'dialer' | 'flows' | 'linkOf'>
   audit: Pick<Audit, 'append'>
   subnets: Pick<Subnets, 'dial'>
@@ -120,15 +121,25 @@ export class Ports implements AsyncDisposable {
   }
 
   #grantOf(peerId: string, request: PortRequest) {
-    const { network, instances } = this.#deps
+    const { network, instances, grants } = this.#deps
     const member = network.memberOf(peerId)
     if (member === undefined) return { allowed: false, missing: 'not a member' } as const
     const decide = (verb: string) => network.membership.decide(member, network.membership.self, verb)
     if ('vpc' in request) return decide(`vpc:use ${request.vpc}`)
     const grant = decide(`run:exec ${request.app}`)
-    // With the machine's network, its 127.0.0.1 is the machine's.
-    const needsMore = instances().some(({ assignment, app }) => assignment.name === request.app && isPrivileged(app))
-    return grant.allowed && needsMore ? decide(`run:privileged ${request.app}`) : grant
+    if (!grant.allowed) return grant
+    // A port may give out whatever the app uses. With the machine's network, its 127.0.0.1 is the machine's.
+    for (const instance of instances().filter(({ assignment }) => assignment.name === request.app)) {
+      const entered = instance.asked()
+      const refusal = grants
+        .verbsFor(entered)
+        .map(decide)
+        .find(({ allowed }) => !allowed)
+      if (refusal !== undefined) return refusal
+      const lack = grants.missingService(member, entered)
+      if (lack !== undefined) return { allowed: false, missing: lack.missing } as const
+    }
+    return grant
   }
 
   #decide(peerId: string, request: PortRequest) {

@@ -7,6 +7,7 @@ import type { Router } from '../../routing/router.ts'
 import type { VpnContainers } from '../../vpn/containers.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
+import type { Grants } from '../host/grants.ts'
 import type { Instance } from '../host/instance.ts'
 import type { Supply } from '../host/supply.ts'
 import { VpcCatalog } from './catalog.ts'
@@ -22,6 +23,7 @@ const RUNNING = ['starting', 'running', 'healthy', 'unhealthy']
 type Deps = GatewayDeps & {
   network: ClosedNetwork
   directory: Directory
+  grants: Grants
   router: Router
   vpn: VpnContainers
   admission: Pick<AdmissionControl, 'gate' | 'audit'>

@@ -9,7 +9,7 @@ import { architectureOf } from '../../../agent/nix/architecture.ts'
 import { OCI_INDEX, OCI_MANIFEST } from '../../../agent/oci/manifests.ts'
 import { Passes } from '../../../agent/oci/passes.ts'
 import type { RepositoryName } from '../../../agent/oci/repositories.ts'
-import { verbsOf } from '../../../agent/run/host/rights.ts'
+import { isEntering } from '../../../agent/run/host/rights.ts'
 import { expectNoTriggers, expectPlain, partsOf } from '../../../agent/run/image-checks.ts'
 import { NetworkContent } from '../../../agent/run/network-content.ts'
 import { fileCid } from '../../../protocols/artifact/artifact.ts'
@@ -71,12 +71,11 @@ it('finds every layer that Podman could use, or refuses the manifest', () => {
   expect(read(OCI_INDEX, { manifests }).manifests).toEqual([part('1').digest, part('2').digest])
 })
 
-it('needs run:privileged to enter a privileged app, but not to stop it', () => {
-  const needs = (op: string, app: object) =>
-    verbsOf({ op, name: 'a' } as never, app as App).includes('run:privileged a')
-  for (const op of ['run', 'rollback', 'start', 'exec', 'app'])
-    expect([needs(op, { hostNetwork: true }), needs(op, {})]).toEqual([true, false])
-  expect(needs('stop', { hostNetwork: true })).toBe(false)
+it('needs an app’s grants to enter it or to read the log of one’s own, but not to stop it', () => {
+  const enters = (op: string) => [true, false].map((isOwnApp) => isEntering({ op } as never, isOwnApp))
+  for (const op of ['run', 'rollback', 'start', 'exec', 'app']) expect(enters(op)).toEqual([true, true])
+  expect(enters('logs')).toEqual([true, false])
+  for (const op of ['stop', 'remove']) expect(enters(op)).toEqual([false, false])
 })
 
 it('tells candidates nothing that may be secret', () => {

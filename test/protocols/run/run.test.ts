@@ -54,7 +54,8 @@ describe('an instance', () => {
 describe('a request', () => {
   it.each(vectors.requests)(
     '$request.op is read as written, and refused with an unknown field',
-    ({ request, bytes }) => {
+    ({ request: written, bytes }) => {
+      const request = { ...written, ...(written.app && { app: fromHex(written.app) }) }
       expect(decodeRunRequest(fromHex(bytes))).toEqual(request)
       expect(() => decodeRunRequest(encodeCbor({ ...request, more: 1 }))).toThrow(/more/)
     },

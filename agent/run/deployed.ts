@@ -1,0 +1,38 @@
+/** The apps that this node's own user has deployed. A record says only what its publisher likes, so this is how a move knows an unchanged app. */
+import { type Database, migrate } from '../state/database.ts'
+
+/** Of one name: the app, and the one that a rollback returns to. */
+const VERSIONS_MAX = 2
+/** In one network. The oldest are forgotten, and are then checked like another member's. */
+const APPS_MAX = 4_096
+
+const STEPS = [
+  `CREATE TABLE run_deployed (
+    network TEXT NOT NULL REFERENCES networks (id) ON DELETE CASCADE, name TEXT NOT NULL, cid TEXT NOT NULL, UNIQUE (network, name, cid)
+  ) STRICT;`,
+]
+
+export class Deployed {
+  readonly #db: Database
+
+  constructor(db: Database) {
+    this.#db = db
+    migrate(db, 'run-deployed', STEPS)
+  }
+
+  has(network: string, name: string, cid: string): boolean {
+    const find = this.#db.prepare('SELECT 1 FROM run_deployed WHERE network = ? AND name = ? AND cid = ?')
+    return find.get(network, name, cid) !== undefined
+  }
+
+  add(network: string, name: string, cid: string): void {
+    const keepNewest = (where: string, count: number) =>
+      this.#db.prepare(
+        `DELETE FROM run_deployed WHERE rowid IN
+           (SELECT rowid FROM run_deployed WHERE ${where} ORDER BY rowid DESC LIMIT -1 OFFSET ${count})`,
+      )
+    this.#db.prepare('INSERT OR REPLACE INTO run_deployed VALUES (?, ?, ?)').run(network, name, cid)
+    keepNewest('network = ? AND name = ?', VERSIONS_MAX).run(network, name)
+    keepNewest('network = ?', APPS_MAX).run(network)
+  }
+}

@@ -1,0 +1,77 @@
+/**
+ * Judges an app that somebody asked for earlier by the grants of today. Nobody gains rights by entering another member's app, and no app gains
+ * any because another member starts it. See protocols/run/spec.md.
+ */
+import type { Member } from '../../../protocols/membership/certificate.ts'
+import type { App, Image } from '../../../protocols/run/app.ts'
+import { WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
+import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import { verbsFor } from './rights.ts'
+
+/** An app under a name, and the peer id of the member that deployed it. */
+export type Asked = { name: string; app: App; askedBy: string }
+
+type Lack = { verb: string; missing: string }
+
+export type GrantsDeps = {
+  network: ClosedNetwork
+  images: { verbsFor(image: Image): string[] }
+  offersOf(service: string): readonly { peerId: string }[]
+}
+
+export class Grants {
+  readonly #deps: GrantsDeps
+
+  constructor(deps: GrantsDeps) {
+    this.#deps = deps
+  }
+
+  /** What the app uses, as far as this node knows without asking a registry. */
+  verbsFor({ name, app }: Pick<Asked, 'name' | 'app'>): string[] {
+    const image = app.image === undefined ? [] : this.#deps.images.verbsFor(app.image)
+    return [...verbsFor(name, app), ...image, ...(app.environments ? ['content:fetch'] : [])]
+  }
+
+  /** Undefined once it has been revoked, has left or has expired. It need not be online. */
+  memberOf(peerId: string): Member | undefined {
+    const { network } = this.#deps
+    if (peerId === network.self) return network.membership.self
+    return network.memberOf(peerId) ?? [network.members.get(peerId)].find((one) => one?.hasLeft === false)
+  }
+
+  /** Why the app's asker could not deploy it here today; undefined if it could. */
+  lapseOf(asked: Asked): string | undefined {
+    const { network } = this.#deps
+    if (asked.askedBy === network.self) return undefined
+    const member = this.memberOf(asked.askedBy)
+    if (member === undefined) return `it was deployed by ${asked.askedBy}, which is no longer a member`
+    const lost = [`run:start ${asked.name}`, ...this.verbsFor(asked)].find(
+      (verb) => !network.membership.allows(member, verb),
+    )
+    if (lost === undefined) return undefined
+    return `it was deployed by ${network.nameOf(asked.askedBy)}, which no longer has ${lost}`.slice(0, WHY_LENGTH_MAX)
+  }
+
+  /**
+   * The app connects to services with its asker's grants. Returns what `member` lacks of those, if anything. A service that nobody offers may
+   * come up on any member.
+   */
+  missingService(member: Member, { app: { uses = [] }, askedBy }: Omit<Asked, 'name'>): Lack | undefined {
+    const { network, offersOf } = this.#deps
+    const asker = this.memberOf(askedBy)
+    if (asker === undefined) return undefined
+    for (const service of uses) {
+      const verb = `service:connect ${service}`
+      const refusalOf = (from: Member, to: Member) => {
+        const decision = network.membership.decide(from, to, verb)
+        return decision.allowed || Buffer.compare(from.key, to.key) === 0 ? undefined : decision.missing
+      }
+      const offering = offersOf(service).flatMap(({ peerId }) => network.members.get(peerId) ?? [])
+      for (const to of offering.length > 0 ? offering : network.members.list()) {
+        const missing = refusalOf(member, to)
+        if (missing !== undefined && refusalOf(asker, to) === undefined) return { verb, missing }
+      }
+    }
+    return undefined
+  }
+}
