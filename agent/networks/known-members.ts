@@ -144,7 +144,7 @@ export class KnownMembers {
   #ambiguity(name: string, current: readonly Uint8Array[]): AgentError {
     const keys = distinct([...this.#bearers(name), ...current])
     return new AgentError('usage', `${keys.length} machines are or were called ${name}`, {
-      next: `Give the peer id instead. In the order in which they got the name here: ${this.#listed(name, keys)}. The name works again once the machine with the root key has revoked the others: \`agent member revoke PEER-ID\`.`,
+      next: `Give the peer id instead. In the order in which they got the name here: ${this.#listed(name, keys)}. Once you know which is the right one, revoke the others on the machine with the root key: \`agent member revoke PEER-ID\`.`,
     })
   }
 

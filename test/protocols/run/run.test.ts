@@ -55,7 +55,7 @@ describe('a request', () => {
   it.each(vectors.requests)(
     '$request.op is read as written, and refused with an unknown field',
     ({ request: written, bytes }) => {
-      const request = { ...written, ...(written.app && { app: fromHex(written.app) }) }
+      const request = { ...written, ...(written.app && { app: new Uint8Array(fromHex(written.app)) }) }
       expect(decodeRunRequest(fromHex(bytes))).toEqual(request)
       expect(() => decodeRunRequest(encodeCbor({ ...request, more: 1 }))).toThrow(/more/)
     },
