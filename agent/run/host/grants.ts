@@ -16,7 +16,7 @@ type Lack = { verb: string; missing: string }
 export type GrantsDeps = {
   network: ClosedNetwork
   images: { verbsFor(image: Image): string[] }
-  offersOf(service: string): readonly { peerId: string }[]
+  offersOf: (service: string) => readonly { peerId: string }[]
 }
 
 export class Grants {
