@@ -67,6 +67,11 @@ export async function place(
         next: 'Nothing was kept. Run the command again; if it fails again, check the agent’s disk with `agent doctor`.',
       })
     }
+    // Later commands follow a link that the user names, so `agent publish NAME` would send whatever this one leads to.
+    if (part.path === undefined && (await lstat(temporary)).isSymbolicLink())
+      throw new AgentError('corrupt', `${name} is a symbolic link instead of a folder`, {
+        next: 'Nothing was written.',
+      })
     if (there && update) await replace(temporary, path, update, signal)
     else await move(temporary, path, part.kind)
   } catch (error) {

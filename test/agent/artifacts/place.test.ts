@@ -1,10 +1,12 @@
-/** `agent get` does not start to write what cannot fit. */
-import { readFileSync, statfsSync, writeFileSync } from 'node:fs'
+/** `agent get` does not start to write what cannot fit, and leaves no link in a folder's place. */
+import { createHash } from 'node:crypto'
+import { readdirSync, readFileSync, statfsSync, symlinkSync, writeFileSync } from 'node:fs'
 import { mkdtempDisposable } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, test } from 'vitest'
 import { checkRoomForAll, place } from '../../../agent/artifacts/commands/place.ts'
+import { layoutNar } from '../../../protocols/nar/write.ts'
 import { soon } from '../../waiting.ts'
 
 const digest = '0'.repeat(64)
@@ -28,4 +30,18 @@ test('an update that cannot fit is not read, and the old file stays', async () =
   const placing = place({ digest, kind: 'file', sizeBytes: 2 ** 52 }, destination, () => expect.unreachable(), soon())
   await expect(placing).rejects.toMatchObject({ code: 'limit' })
   expect(readFileSync(path, 'utf8')).toBe('old')
+})
+
+test('a folder that is only a link is refused, but a store path may be one', async () => {
+  await using directory = await mkdtempDisposable(join(tmpdir(), 'undernet-place-'))
+  symlinkSync('/root', join(directory.path, 'link'))
+  const layout = await layoutNar(join(directory.path, 'link'))
+  const open = () => layout.read(0, layout.sizeBytes, soon())
+  const nar = Buffer.concat(await Array.fromAsync(open()))
+  const part = { digest: createHash('sha256').update(nar).digest('hex'), kind: 'nar', sizeBytes: nar.length } as const
+  const destination = { name: 'site', directory: join(directory.path, 'to') }
+  await expect(place(part, destination, open, soon())).rejects.toThrow('site is a symbolic link')
+  expect(readdirSync(destination.directory)).toEqual([])
+  const path = `/nix/store/${'a'.repeat(32)}-p`
+  expect(await place({ ...part, path }, destination, open, soon())).toMatchObject({ isNew: true })
 })
