@@ -131,6 +131,13 @@ export class Terminal {
     )
   }
 
+  /** Replaces the whole screen. @throws {Interrupted} as `relay` */
+  redraw(lines: readonly string[]): Promise<void> {
+    // Each line is erased first: after a full line, erasing would take its last character.
+    const erased = lines.map((text) => `\x1b[K${text.replace(CONTROLS, '$1')}`)
+    return this.relay('stdout', `\x1b[H${erased.join('\r\n')}\x1b[J`)
+  }
+
   /** Prints to standard error. */
   note(...lines: string[]): void {
     if (lines.length > 0) write(this.#err, `${lines.join('\n')}\n`)

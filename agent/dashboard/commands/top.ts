@@ -49,9 +49,7 @@ async function watch({ client, terminal, interrupted }: Session, first: Overview
   let overview = first
   const draw = async () => {
     const size = { columns: terminal.columns ?? SIZE_DEFAULT.columns, rows: terminal.rows ?? SIZE_DEFAULT.rows }
-    const lines = frame(overview, terminal, size)
-    // Each line is erased first: after a full line, erasing would take its last character.
-    await terminal.relay('stdout', `\x1b[H${lines.map((text) => `\x1b[K${text}`).join('\r\n')}\x1b[J`)
+    await terminal.redraw(frame(overview, terminal, size))
   }
   const redraw = () => void draw().catch(() => quit.abort())
 

@@ -17,7 +17,7 @@ export type Reading = {
   network?: string | undefined
   follow: boolean
   tail?: number | undefined
-  /** Printable text to put before each line. */
+  /** Text to put before each line. */
   label?: ((from: LogLine) => string) | undefined
 }
 
@@ -47,7 +47,7 @@ export async function showLogs(
       await terminal.relay(stream, bytes)
       continue
     }
-    const label = labelOf ? `${labelOf(line)} | ` : ''
+    const label = labelOf ? `${harmless(labelOf(line))} | ` : ''
     const print = (text: string) => terminal.relay(stream, `${label}${isShown ? harmless(text) : text}\n`)
     const state = unfinished.get(label + stream) ?? { decoder: new StringDecoder(), rest: '', print }
     unfinished.set(label + stream, state)

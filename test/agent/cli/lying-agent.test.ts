@@ -27,7 +27,7 @@ async function ask(words: string[], reply: object, { owner, columns }: { owner?:
   const socket = join(directory, 'agent.sock')
   await using server = createServer((request, response) => {
     request.resume()
-    response.end(JSON.stringify(reply))
+    response.end(`${JSON.stringify(reply)}\n`)
   })
   await once(server.listen(socket), 'listening')
   if (owner !== undefined) chownSync(socket, owner, owner)
@@ -128,4 +128,11 @@ it('a store path is quoted in a suggested command', async () => {
   writeFileSync(join(directory, 'a'), '')
   const reply = { artifact: { ...artifact, root }, announcedTo: 0 }
   expect((await ask(['publish', join(directory, 'a')], reply, { columns: 200 })).err).toContain(`--realise '${root}'`)
+})
+
+it('a project’s log shows no control sequence from the name of a service', async () => {
+  const instances = [{ name: 'shop-web\x1b]52;c;aWQK\x07', project: 'shop', slot: 0, network: 'home', node: 'nas' }]
+  const line = { type: 'output', stream: 'stdout', slot: 0, data: btoa('hello\n') }
+  const { out } = await ask(['logs', 'shop'], { networks: [], instances, ...line })
+  expect(out).toBe('web]52;c;aWQK\x1b[0m | hello\n')
 })

@@ -8,3 +8,9 @@ it('drops control characters, and keeps line breaks, tabs and colours', () => {
   new Terminal(out, out).print('\x1b]0;title\x07\r\x9b2J\x1b[8m', '\t\x1b[31mred\x1b[39m')
   expect(String(out.read())).toBe(']0;title2J[8m\n\t\x1b[31mred\x1b[39m\n')
 })
+
+it('does so when it redraws the screen, too', async () => {
+  const out = new PassThrough()
+  await new Terminal(out, out).redraw(['\x1b]0;title\x07', '\x1b[31mred'])
+  expect(String(out.read())).toBe('\x1b[H\x1b[K]0;title\r\n\x1b[K\x1b[31mred\x1b[J')
+})
