@@ -9,6 +9,8 @@ import { type Heap, processHeap } from '../../memory.ts'
 const HANDSHAKES_PER_SECOND = 64
 /** Connections between collections: about 50 MB. */
 const UNCOLLECTED_MAX = 256
+/** Input that closed connections may keep between collections. */
+export const ABANDONED_BYTES_MAX = 128 * 1024 * 1024
 
 export type NativeServer = { inboundConnection(): Promise<unknown> }
 
@@ -16,6 +18,7 @@ export class QuicIntake {
   readonly #turn: () => Promise<void>
   readonly #heap: Pick<Heap, 'collect'>
   #accepted = 0
+  #abandonedBytes = 0
   /** When the handshakes so far will have been paid for. */
   #paidMs = 0
 
@@ -37,5 +40,13 @@ export class QuicIntake {
       if (++this.#accepted % UNCOLLECTED_MAX === 0) this.#heap.collect()
       return connection
     }
+  }
+
+  /** Counts input that a closed connection keeps, in streams that were never taken. */
+  abandon(sizeBytes: number): void {
+    this.#abandonedBytes += sizeBytes
+    if (this.#abandonedBytes < ABANDONED_BYTES_MAX) return
+    this.#abandonedBytes = 0
+    this.#heap.collect()
   }
 }

@@ -1,6 +1,6 @@
 /**
  * A libp2p muxer over one QUIC connection. The first stream carries the hello (protocols/hello/spec.md), and no other is opened or accepted before that
- * succeeds. A peer that sends too much before then is disconnected.
+ * succeeds. A peer that sends too much before then is disconnected, and so is a stranger that sends masses of tiny frames.
  */
 
 import { setTimeout as delay } from 'node:timers/promises'
@@ -17,14 +17,20 @@ import {
 import { untilAborted } from '../../abort.ts'
 import { countBuffer } from '../limits/buffer-totals.ts'
 import { isRoom } from '../limits/stream-room.ts'
-import { type NativeStream, QuicStream } from './quic-stream.ts'
+import { type InputStats, QuicInput } from './quic-input.ts'
+import type { QuicIntake } from './quic-intake.ts'
+import { type NativeStream, QuicStream, STREAM_WINDOW_BYTES } from './quic-stream.ts'
 
 /** For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see routing/credit-stream.ts. */
 export const CONNECTION_WINDOW_BYTES = 64 * 1024 * 1024
+/** What a stream costs without any data. One frame can open thousands, and they outlive a reset for as long as the peer likes. */
+const STREAM_BYTES = 32 * 1024
 /** Input allowed before the hello completes: its messages of up to 35 KB each, plus what an honest peer pipelines. */
 const UNPROVEN_BYTES_MAX = 256 * 1024
 /** How often that limit is checked. */
 const UNPROVEN_LOOK_MS = 50
+/** How often a stranger's input is checked after the hello. Keep-alives wake the agent as often. */
+const STRANGER_LOOK_MS = 1_000
 /** Poll interval while waiting for incoming packets. */
 const HEARD_LOOK_MS = 50
 /** The native code counts whole milliseconds. */
@@ -39,11 +45,7 @@ export type NativeConnection = {
   rtt(): number
   stats(): NativeStats
 }
-type NativeStats = {
-  udpRxDatagrams: number | bigint
-  udpRxBytes: number | bigint
-  frameRxConnectionClose: number | bigint
-}
+type NativeStats = InputStats & { frameRxConnectionClose: number | bigint }
 
 const NOTHING = new Uint8Array()
 
@@ -58,21 +60,35 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   readonly #native: NativeConnection
   readonly #raw: MultiaddrConnection
   readonly #over = new AbortController()
-  /** Until libp2p listens for streams. */
-  #watching: NodeJS.Timeout | undefined
+  readonly #isMember: () => boolean
+  readonly #input = new QuicInput()
+  #watching: NodeJS.Timeout
+  /** Whether libp2p listens for streams. */
+  #isAccepting = false
   /** New streams and reads that wait for their turn. */
   #waiting = 0
-  #readBytes = 0
+  /** Streams that have been taken, and for which the native code may hold input. */
+  #holding = 0
 
-  constructor(native: NativeConnection, raw: MultiaddrConnection) {
+  constructor(
+    native: NativeConnection,
+    raw: MultiaddrConnection,
+    isMember: () => boolean,
+    intake: Pick<QuicIntake, 'abandon'>,
+  ) {
     super()
+    this.#isMember = isMember
     this.#native = native
     this.#raw = raw
-    raw.addEventListener('close', () => this.abort(new ConnectionClosedError('the connection was closed')), {
-      once: true,
-    })
+    const closed = () => {
+      this.abort(new ConnectionClosedError('the connection was closed'))
+      if (!this.#mayHaveUntaken) return
+      this.#input.update(native.stats())
+      intake.abandon(this.#unreadBytesMax)
+    }
+    raw.addEventListener('close', closed, { once: true })
     this.#watching = setInterval(() => this.#boundUnproven(), UNPROVEN_LOOK_MS).unref()
-    countBuffer(raw, () => (this.#waiting > 0 ? this.#unreadBytesMax : 0))
+    countBuffer(raw, () => (isMember() ? 0 : this.#unreadBytesMax + this.#holding * STREAM_BYTES))
   }
 
   /** The hello's stream: the first one that the dialler opens. */
@@ -92,9 +108,10 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   // biome-ignore lint/suspicious/noExplicitAny: as it is overloaded in the class
   override addEventListener(...args: [any, any, any?]): void {
     super.addEventListener(...args)
-    if (args[0] !== 'stream' || this.#watching === undefined) return
+    if (args[0] !== 'stream' || this.#isAccepting || this.status === 'closed') return
+    this.#isAccepting = true
     clearInterval(this.#watching)
-    this.#watching = undefined
+    this.#watching = setInterval(() => this.#watchStranger(), STRANGER_LOOK_MS).unref()
     void this.#accept()
   }
 
@@ -168,12 +185,13 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
 
   #add(native: NativeStream, direction: 'inbound' | 'outbound'): QuicStream {
     const heard = (sizeBytes: number) => {
-      this.#readBytes += sizeBytes
+      this.#input.read(sizeBytes)
       this.#heard()
       const turn = this.afterRead(sizeBytes, direction === 'outbound')
       return turn && this.#wait(turn)
     }
-    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard })
+    this.#holding++
+    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard, emptied: () => this.#holding-- })
     this.streams.push(stream)
     const forget = () => {
       this.streams = this.streams.filter((one) => one !== stream)
@@ -201,9 +219,24 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     this.#raw.dispatchEvent(new StreamMessageEvent(NOTHING))
   }
 
-  /** The native code does not tell how much it holds for streams that have not been taken, so assume all that arrived and was not read. */
+  /** Whether the peer may have opened streams that only the native code knows. */
+  get #mayHaveUntaken(): boolean {
+    return !this.#isAccepting || this.#waiting > 0
+  }
+
+  /** The most that the native code can hold, beyond what the streams count themselves. */
   get #unreadBytesMax(): number {
-    return Math.min(CONNECTION_WINDOW_BYTES, Number(this.#native.stats().udpRxBytes) - this.#readBytes)
+    const windowsBytes = this.#mayHaveUntaken ? CONNECTION_WINDOW_BYTES : this.#holding * STREAM_WINDOW_BYTES
+    const countedBytes = this.streams.reduce((sum, stream) => sum + stream.assumedBytes, 0)
+    return Math.max(0, Math.min(this.#input.unreadBytes, windowsBytes, CONNECTION_WINDOW_BYTES) - countedBytes)
+  }
+
+  #watchStranger(): void {
+    if (this.#isMember()) return
+    const arrived = this.#input.update(this.#native.stats())
+    if (arrived === 'fragments') this.#raw.abort(new Error('too many tiny frames'))
+    // Buffers are measured on input, and no stream reports input that is behind a gap.
+    else if (arrived === 'data') this.#heard()
   }
 
   #boundUnproven(): void {

@@ -33,6 +33,8 @@ export type QuicStreamInit = {
   log: MultiaddrConnection['log']
   /** Called when bytes have come. The next read waits for the promise, if there is one. */
   heard: (sizeBytes: number) => Promise<void> | undefined
+  /** Called once the native code holds no more input for the stream. After a reset, that waits for the pending read, which the peer can withhold. */
+  emptied: () => void
 }
 
 export class QuicStream extends AbstractStream {
@@ -40,14 +42,18 @@ export class QuicStream extends AbstractStream {
   readonly #heard: QuicStreamInit['heard']
   #hasRoom: (() => void) | undefined
 
-  constructor({ native, direction, log, heard }: QuicStreamInit) {
+  constructor({ native, direction, log, heard, emptied }: QuicStreamInit) {
     super({ id: native.id(), direction, log: log.newScope(`stream:${native.id()}`) })
     this.#native = native
     this.#heard = heard
     this.addEventListener('close', () => this.#hasRoom?.(), { once: true })
-    // The native code does not tell how much it holds, so assume the worst of a stream whose reader lags.
-    countBuffer(this, () => (this.readBufferLength >= HELD_BYTES_MAX / 2 ? STREAM_WINDOW_BYTES : 0))
-    void this.#read()
+    countBuffer(this, () => this.assumedBytes)
+    void this.#read().then(emptied)
+  }
+
+  /** The native code does not tell how much it holds, so assume the worst of a stream whose reader lags. */
+  get assumedBytes(): number {
+    return this.readBufferLength >= HELD_BYTES_MAX / 2 ? STREAM_WINDOW_BYTES : 0
   }
 
   override sendData(data: Parameters<AbstractStream['sendData']>[0]): { sentBytes: number; canSendMore: boolean } {

@@ -57,8 +57,10 @@ type Components = Parameters<ReturnType<QuicPackage['quic']>>[0] & { upgrader: U
 type UpgradeOptions = Parameters<Upgrader['upgradeInbound']>[1]
 /** The package's listener, public in its class (2.1). */
 type PackageListener = Listener & {
-  state: { listenAddr?: Multiaddr; listener: NativeServer }
-  awaitInboundConnections(): Promise<void>
+  constructor: new (init: object) => PackageListener
+  init: object
+  state: { listenAddr?: Multiaddr; listener: NativeServer; controller: AbortController }
+  onInboundConnection(connection: unknown): Promise<void>
 }
 
 /** A hole-punched connection, reserved for one peer. */
@@ -80,6 +82,8 @@ export class Quic {
   readonly #intake: QuicIntake
   #inner: Transport | undefined
   #upgrader: Upgrader | undefined
+  /** The package keeps every listener that it creates, so those of punched ports are copies of this one. */
+  #template: PackageListener | undefined
 
   private constructor(loaded: QuicPackage, gate: QuicGate, intake: QuicIntake, log: Log) {
     this.#intake = intake
@@ -143,7 +147,8 @@ export class Quic {
   async listenPunched(port: number, peer: string): Promise<PunchedListener> {
     const arrived = Promise.withResolvers<MultiaddrConnection>()
     const upgrader = this.#wrapped(this.#expectUpgrader(), { peer, arrived: arrived.resolve })
-    const listener = this.#expectInner().createListener({ upgrader }) as PackageListener
+    this.#template ??= this.#expectInner().createListener({ upgrader: this.#expectUpgrader() }) as PackageListener
+    const listener = new this.#template.constructor({ ...this.#template.init, options: { upgrader } })
     await listener.listen(multiaddr(`/ip4/0.0.0.0/udp/${port}/quic-v1`))
     this.#intake.limit(listener.state.listener)
     return { arrived: arrived.promise, [Symbol.asyncDispose]: () => listener.close() }
@@ -177,7 +182,7 @@ export class Quic {
         }
         this.#intake.limit(listener.state.listener)
         // The package accepts handshakes serially, so one stalled handshake would block the rest.
-        for (let nth = 1; nth < HANDSHAKES_MAX; nth++) void listener.awaitInboundConnections()
+        for (let nth = 1; nth < HANDSHAKES_MAX; nth++) void acceptUntilClosed(listener)
       },
       // The package caches the machine's addresses at load time.
       getAddrs: () => (listener.state.listenAddr === undefined ? [] : addressesNow(listener.state.listenAddr)),
@@ -189,13 +194,13 @@ export class Quic {
     let isTaken = false
     const prepared = (raw: MultiaddrConnection, options: UpgradeOptions) => {
       signal?.throwIfAborted()
-      const isOthers =
-        punched !== undefined && (options as { remotePeer?: PeerId }).remotePeer?.toString() !== punched.peer
+      const peerId = String((options as { remotePeer?: PeerId }).remotePeer)
+      const isOthers = punched !== undefined && peerId !== punched.peer
       if (isOthers || (punched !== undefined && isTaken))
         throw new Error('the punched port is reserved for another peer')
       isTaken = true
       const { init } = options.muxerFactory as unknown as { init: { connection: NativeConnection } }
-      const muxer = new QuicMuxer(init.connection, raw)
+      const muxer = new QuicMuxer(init.connection, raw, () => this.#gate.isMember(peerId), this.#intake)
       this.#gate.streamed(raw, (within) => muxer.first(within))
       if (punched !== undefined) this.#punched.add(raw)
       return { ...options, muxerFactory: { protocol: muxer.protocol, createStreamMuxer: () => muxer } }
@@ -236,6 +241,15 @@ export class Quic {
 
 export function isQuic(address: Multiaddr): boolean {
   return address.getComponents().some(({ code }) => code === CODE_QUIC_V1)
+}
+
+/** Like the package's own loop, which keeps its last connection in memory while it waits for the next. */
+async function acceptUntilClosed(listener: PackageListener): Promise<void> {
+  const { listener: server, controller } = listener.state
+  // A failed handshake or upgrade concerns only that peer.
+  const ignore = () => undefined
+  const upgrade = (connection: unknown) => void listener.onInboundConnection(connection).catch(ignore)
+  while (!controller.signal.aborted) await server.inboundConnection().then(upgrade, ignore)
 }
 
 /** Expands a wildcard listen address to the machine's current addresses. */

@@ -1,8 +1,9 @@
 /** A flood of QUIC connections. */
 import { expect, it, vi } from 'vitest'
+import { processHeap } from '../../../agent/memory.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
-import { QuicIntake } from '../../../agent/mesh/transports/quic-intake.ts'
-import { join, startHost } from './nodes.ts'
+import { ABANDONED_BYTES_MAX, QuicIntake } from '../../../agent/mesh/transports/quic-intake.ts'
+import { join, startHost, until } from './nodes.ts'
 
 it('serves a burst at once, frees it, and makes the next connection wait', async () => {
   const heap = { collect: vi.fn() }
@@ -21,4 +22,35 @@ it("takes every connection of the package's listener in a turn that is charged t
   // The package starts its first accept before the hook is in place.
   for (let nth = 0; nth < 3; nth++) await join(await startHost(), host)
   expect(turn.mock.calls.length).toBeGreaterThanOrEqual(2)
+})
+
+it('frees what closed connections have left, once that is much', () => {
+  const heap = { collect: vi.fn() }
+  const intake = new QuicIntake(async () => undefined, heap)
+  for (let nth = 0; nth < 5; nth++) intake.abandon(ABANDONED_BYTES_MAX / 2)
+  expect(heap.collect).toHaveBeenCalledTimes(2)
+})
+
+it('keeps no connection in memory while it waits for the next', async () => {
+  const accepted: WeakRef<object>[] = []
+  const { limit } = QuicIntake.prototype
+  using _watch = vi.spyOn(QuicIntake.prototype, 'limit').mockImplementation(function (this: QuicIntake, server) {
+    const accept = server.inboundConnection.bind(server)
+    server.inboundConnection = async () => {
+      const connection = await accept()
+      accepted.push(new WeakRef(connection as object))
+      return connection
+    }
+    limit.call(this, server)
+  })
+  const host = await startHost({ listen: ['/ip4/127.0.0.1/udp/0/quic-v1'] })
+  for (let nth = 0; nth < 3; nth++) {
+    const peer = await startHost()
+    await join(peer, host)
+    await peer[Symbol.asyncDispose]()
+  }
+  await until('one is freed', () => {
+    processHeap().collect()
+    return accepted.some((connection) => connection.deref() === undefined)
+  })
 })
