@@ -33,15 +33,13 @@ it('frees what closed connections have left, once that is much', () => {
 
 it('keeps no connection in memory while it waits for the next', async () => {
   const accepted: WeakRef<object>[] = []
-  const { limit } = QuicIntake.prototype
-  using _watch = vi.spyOn(QuicIntake.prototype, 'limit').mockImplementation(function (this: QuicIntake, server) {
+  using _watch = vi.spyOn(QuicIntake.prototype, 'limit').mockImplementation((server) => {
     const accept = server.inboundConnection.bind(server)
     server.inboundConnection = async () => {
       const connection = await accept()
       accepted.push(new WeakRef(connection as object))
       return connection
     }
-    limit.call(this, server)
   })
   const host = await startHost({ listen: ['/ip4/127.0.0.1/udp/0/quic-v1'] })
   for (let nth = 0; nth < 3; nth++) {
