@@ -3,7 +3,7 @@ import { expect, it, vi } from 'vitest'
 import { processHeap } from '../../../agent/memory.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { ABANDONED_BYTES_MAX, QuicIntake } from '../../../agent/mesh/transports/quic-intake.ts'
-import { join, startHost, until } from './nodes.ts'
+import { join, startHost } from './nodes.ts'
 
 it('serves a burst at once, frees it, and makes the next connection wait', async () => {
   const heap = { collect: vi.fn() }
@@ -47,8 +47,10 @@ it('keeps no connection in memory while it waits for the next', async () => {
     await join(peer, host)
     await peer[Symbol.asyncDispose]()
   }
-  await until('one is freed', () => {
+  const isOneFreed = () => {
     processHeap().collect()
     return accepted.some((connection) => connection.deref() === undefined)
-  })
+  }
+  // `until` would take minutes to give up, since each collection blocks the event loop.
+  await expect.poll(isOneFreed, { timeout: 20_000 }).toBe(true)
 })
