@@ -214,7 +214,7 @@ export class Rollout {
     const before = this.#before.find((one) => one.id === instance.id)
     const restarts = instance.restarts - (before?.restarts ?? 0)
     let what: string
-    if (state === 'exited' && exitCode !== 0) what = `exited with status ${exitCode}`
+    if (state === 'exited' && exitCode !== 0) what = exitCode === null ? 'exited' : `exited with status ${exitCode}`
     else if (state === 'restarting' && restarts >= RESTARTS_MAX) what = `crashed ${count(restarts, 'time')}`
     else if (state === 'unhealthy') what = 'did not become healthy'
     else if (state === 'failed' || state === 'stopped') what = state === 'failed' ? 'failed' : 'was stopped'

@@ -99,6 +99,16 @@ export class KnownMembers {
     return this.#listed(name, this.#bearers(name))
   }
 
+  /** Adds its last name to the peer id of each revoked member in a text. The id stays, since another machine may have that name now. */
+  withFormerNames(text: string): string {
+    const { id, revocations } = this.#membership
+    return text.replace(/\b12D3KooW\w+/g, (peerId) => {
+      const key = publisherOf(peerId)
+      const name = key && revocations.isRevoked(key) ? this.#witnesses.issuer.names.nameOf(id, key) : undefined
+      return name === undefined ? peerId : `the former ${name} (${peerId})`
+    })
+  }
+
   /** What to call a key that has this name in a certificate: the name if no other member has it, and otherwise its peer id. */
   nameOf({ key, name }: Pick<Member, 'key' | 'name'>): string {
     const peerId = peerIdOf(key)

@@ -58,18 +58,25 @@ export class AppImages implements Supply {
   }
 
   /**
-   * What a person means by `team/app:1`: the network's image if it has such a repository, and otherwise Docker Hub's.
+   * What a person means by `team/app:1`: the network's image if it has such a repository, and otherwise Docker Hub's. `onHub` may refuse that.
    *
    * @throws {AgentError} `usage`, `not-found`
    */
-  async pin(text: string, note: (text: string) => void, signal: AbortSignal): Promise<Image> {
+  async pin(
+    text: string,
+    note: (text: string) => void,
+    signal: AbortSignal,
+    onHub?: (image: Image) => Promise<void>,
+  ): Promise<Image> {
     const { network, repositories } = this.#deps
     const { image: said, isOurs } = parseImage(text, network.name)
     const inNetwork =
       said.registry === undefined && (isOurs || (await repositories.exists(this.#inNetwork(said), signal)))
     const image = inNetwork ? said : onRegistry(said)
-    if (!inNetwork && said.registry === undefined)
+    if (!inNetwork && said.registry === undefined) {
+      await onHub?.(image)
       note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
+    }
     const name = this.#nameOf(image)
     if (name !== undefined) return { ...image, digest: (await this.#manifestOf(name, image, signal)).digest }
     if (image.digest === undefined)
@@ -351,6 +358,12 @@ export function parseImage(text: string, network: string): { image: Image; isOur
   if (repository === undefined || !isValid || digest?.startsWith('sha256:') === false) throw notAnImage(text)
   const version = digest === undefined ? { tag: tag ?? 'latest' } : { digest, ...(tag && { tag }) }
   return { image: { ...(registry && { registry }), repository, ...version }, isOurs }
+}
+
+/** Whether the `source` of an instance is an image of its network. An environment's has neither a tag nor a digest. */
+export function isNetworkImage(source: string): boolean {
+  const [first = '', ...rest] = source.split('/')
+  return /[:@]/.test(source) && !(rest.length > 0 && HOST.test(first))
 }
 
 function onRegistry({ registry = DOCKER_HUB, repository, ...version }: Image): Image {

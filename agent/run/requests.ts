@@ -2,7 +2,7 @@
 import { PassThrough } from 'node:stream'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
-import { decodeApp, type Environment, encodeApp } from '../../protocols/run/app.ts'
+import { decodeApp, type Environment, encodeApp, type Image, imageText } from '../../protocols/run/app.ts'
 import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
@@ -29,12 +29,14 @@ import type { AppClosures } from './closures.ts'
 import { type Deployment, defaultName, deploy, type Site } from './deploy.ts'
 import type { Deployed } from './deployed.ts'
 import { idOf, type Placed } from './directory.ts'
+import { whyNoTakeover } from './failover/groups.ts'
+import type { Seats } from './failover/seats.ts'
 import { missingProgramIn } from './host/instance.ts'
 import { isServing } from './host/supervisor.ts'
-import type { AppImages } from './images.ts'
+import { type AppImages, isNetworkImage } from './images.ts'
 import type { PublishedApps } from './published.ts'
 import type { Vpcs } from './vpc/start.ts'
-import { wantsOf, wantsText } from './wants.ts'
+import { adoptionHint, wantsOf, wantsText } from './wants.ts'
 
 /** For a node's record to arrive after its reply, so that the next command sees the change. */
 const RECORD_MS_MAX = 3_000
@@ -43,7 +45,7 @@ const READ_MS_MAX = 15_000
 /** Measurements under way at once. */
 const STATS_AT_ONCE = 16
 
-export type RunSite = Site & { images: AppImages; closures: Pick<AppClosures, 'pin'>; vpcs: Vpcs }
+export type RunSite = Site & { images: AppImages; closures: Pick<AppClosures, 'pin'>; vpcs: Vpcs; seats: Seats }
 type Networks = Pick<RunningNetworks, 'find' | 'onlyClosed' | 'expectOneClosed' | 'byDefault' | 'missingByDefault'>
 type Filter = { ref?: string | undefined; project?: string | undefined; network?: string | undefined }
 type Found = { site: RunSite; instances: Placed[] }
@@ -72,8 +74,9 @@ export class RunRequests {
     const site = this.onlySite(network)
     const { directory } = site
     const note = (text: string) => emit({ type: 'note', text })
+    const current = request.name === undefined ? [] : directory.current(request.name)
     const { manifest, origin } = app
-      ? { manifest: await bake(site, app, note, signal), origin: undefined }
+      ? { manifest: await bake(site, app, current, note, signal), origin: undefined }
       : await this.#manifestOf(site, request, note, signal)
     const name = request.name ?? defaultName(decodeApp(manifest), published)
     if (request.name === undefined && directory.of(name).length > 0)
@@ -81,7 +84,10 @@ export class RunRequests {
         next: `Add \`--name ${name}\` to update it, or give this one another name.`,
       })
     const isJob = decodeApp(manifest).restart === undefined
-    const wanted = { ...rest, name, manifest, origin, isUnnamed: isJob && request.name === undefined }
+    // A service can be deployed again without its compose file.
+    const own = manifestCid(manifest).toString()
+    const project = request.project ?? current.find((one) => one.app === own || one.earlier === own)?.project
+    const wanted = { ...rest, name, project, manifest, origin, isUnnamed: isJob && request.name === undefined }
     await this.#deployAndReport(site, wanted, emit, signal).catch((error: unknown) => {
       throw wanted.isUnnamed ? withLastingName(error, name, request) : error
     })
@@ -299,7 +305,9 @@ export class RunRequests {
     const { instances } = await settled(site, placed)
     const known = () => online(site, directory.of(name)).filter(({ slot }) => slot === (wanted.slot ?? slot))
     if (placed.length > 0) await directory.settled(() => known().length <= placed.length, RECORD_MS_MAX)
-    emit({ type: 'done', name, cid, isJob: decodeApp(manifest).restart === undefined, instances })
+    // Many compose files give their servers no `restart`, and `agent run` removes a job at Ctrl-C.
+    const isJob = decodeApp(manifest).restart === undefined && wanted.project === undefined
+    emit({ type: 'done', name, cid, isJob, instances })
   }
 
   /** An app that runs in the network needs no publisher. */
@@ -383,7 +391,14 @@ export class RunRequests {
   }
 }
 
-async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void, signal: AbortSignal) {
+/** `current` are the instances that the app replaces. */
+async function bake(
+  site: RunSite,
+  draft: AppDraft,
+  current: Placed[],
+  note: (text: string) => void,
+  signal: AbortSignal,
+) {
   const { image, environments: named = [], ...fields } = draft
   if (image === undefined && named.length > 0 && !fields.command?.length && !fields.entrypoint?.length)
     throw new AgentError('usage', 'an app without an image needs a command', {
@@ -391,12 +406,36 @@ async function bake(site: RunSite, draft: AppDraft, note: (text: string) => void
     })
   const environments: Environment[] = []
   for (const text of named) environments.push(await site.closures.pin(text, signal))
-  const pinned = image === undefined ? {} : { image: await site.images.pin(image, note, signal) }
+  const onHub = (theirs: Image) => expectNoSwitch(site, current, theirs, signal)
+  const pinned = image === undefined ? {} : { image: await site.images.pin(image, note, signal, onHub) }
   try {
     return encodeApp({ ...fields, ...pinned, environments })
   } catch (cause) {
     throw cause instanceof WireError ? new AgentError('usage', `invalid app: ${cause.message}`, { cause }) : cause
   }
+}
+
+/**
+ * A repository vanishes with the member that pushed it, and on Docker Hub its name belongs to a stranger.
+ *
+ * @throws {AgentError} `not-found` if an instance runs an image of the network
+ */
+async function expectNoSwitch(site: Site, current: Placed[], theirs: Image, signal: AbortSignal): Promise<void> {
+  const own = current.find(({ source }) => isNetworkImage(source))
+  if (own === undefined) return
+  const { name, source, app: cid, failover } = own
+  const keep = await manifestOf(site, cid, signal, current).then(
+    ({ app }) => ` Or keep ${name} as it is. ${adoptionHint(name, decodeApp(app), cid, failover !== undefined)}`,
+    () => '',
+  )
+  const network = site.network.name
+  throw new AgentError(
+    'not-found',
+    `${name} runs ${source} of ${network}, which has no image by the name that you gave; ${imageText(theirs)} may be a stranger’s`,
+    {
+      next: `If you mean that one, write its name in full. Otherwise push yours to ${network}: \`agent image ls\` lists what is there.${keep}`,
+    },
+  )
 }
 
 /** A grant for a job's random name would be of no use to the next run. */
@@ -447,10 +486,12 @@ function online({ hosts }: Site, instances: readonly Placed[]): Placed[] {
 }
 
 function viewOf(
-  { network, directory, hosts, volumes: shared, vpcs: { catalog } }: RunSite,
+  { network, directory, hosts, seats, volumes: shared, vpcs: { catalog } }: RunSite,
   placed: Placed,
 ): InstanceView {
   const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
+  const replaced = directory.of(name).some((one) => one.slot === slot && one.epoch > epoch)
+  const group = failover && seats.get(failover.group)?.fields.group
   return {
     id: idOf(placed),
     network: network.name,
@@ -459,7 +500,7 @@ function viewOf(
     node: hosts.nameOf(peerId),
     peerId,
     online: hosts.isOnline(peerId),
-    replaced: directory.of(name).some((one) => one.slot === slot && one.epoch > epoch),
+    replaced,
     app,
     earlier: placed.earlier ?? null,
     source,
@@ -483,7 +524,7 @@ function viewOf(
     since: new Date(Math.min(placed.since, Date.now())).toISOString(),
     restarts,
     exitCode: placed.exitCode ?? null,
-    why: placed.why ?? null,
+    why: (replaced ? undefined : whyNoTakeover(placed, group, hosts)) ?? placed.why ?? null,
     failover: failover
       ? {
           standbys: failover.standbys.map((one) => hosts.nameOf(one)),

@@ -1,4 +1,5 @@
 /** Running apps in each closed network: this node's own instances, and requests about those of any member. */
+import { adviceIn } from '../advice.ts'
 import type { Context } from '../context.ts'
 import { reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
@@ -60,7 +61,7 @@ type Deps = Pick<AppImagesDeps, 'registry' | 'repositories' | 'passes' | 'signed
   }
 /** What building images needs. */
 type Builds = { podman: Podman; siteOf: RunRequests['onlySite'] }
-type Running = RunSite & { host: Host; seats: Seats; open(): void }
+type Running = RunSite & { host: Host; open(): void }
 
 export const METRICS: MetricTable<ReadonlyMap<string, Running>> = {
   undernet_instances: gauge('Instances of apps on this node, by state.', ['network', 'state'], (sites) =>
@@ -111,14 +112,23 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats }))
     const guard = new Guard({ network, host, seats, keeper, fetchers, replicated })
     const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
-    const site = { network, directory, hosts: new Hosts(network, server), volumes: shared, images, closures, vpcs }
+    const site = {
+      network,
+      directory,
+      hosts: new Hosts(network, server),
+      volumes: shared,
+      images,
+      closures,
+      vpcs,
+      seats,
+    }
     const opened = stack.use(new DisposableStack())
     const open = () => {
       host.open()
       keeper.open(site.hosts)
       opened.use(yieldWhenReplaced(site, host))
     }
-    sites.set(network.id, { ...site, host, seats, open })
+    sites.set(network.id, { ...site, host, open })
     stack.defer(() => void sites.delete(network.id))
     if (isOpen) open()
   }
@@ -133,11 +143,13 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     ],
     metrics: meter(METRICS, sites),
     warnings: () =>
-      [...sites.values()].flatMap(({ host, seats, vpcs }) => [
-        ...host.warnings(),
-        ...seats.warnings(),
-        ...vpcs.warnings(),
-      ]),
+      [...sites.values()].flatMap(({ network, host, seats, vpcs }) =>
+        [...host.warnings(), ...seats.warnings(), ...vpcs.warnings()].map(({ code, message, next }) => ({
+          code,
+          message: network.known.withFormerNames(message),
+          next: adviceIn(network.name, next),
+        })),
+      ),
     probes: (signal) => checkRunning(podman, signal),
     join: (network, stack) => (network instanceof ClosedNetwork ? join(network, stack) : undefined),
     open() {

@@ -22,12 +22,6 @@ export function wantsText(app: App): string {
 }
 
 /** How to become the asker of an app that another member deployed. */
-export function adoptionHint(
-  { name, project }: { name: string; project?: string | undefined },
-  app: App,
-  cid: string,
-  { hasFailover = false } = {},
-): string {
-  if (project !== undefined) return `To deploy it yourself, run \`agent up\` for the project ${project}.`
+export function adoptionHint(name: string, app: App, cid: string, hasFailover: boolean): string {
   return `It ${wantsText(app)}. If you trust it, deploy it yourself: \`agent run ${cid} --name ${name}${hasFailover ? ' --failover' : ''}\`.`
 }

@@ -10,7 +10,7 @@ import { freePort, until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { pushBusybox } from '../podman.ts'
 import { refuses, SOON_MS_MAX, says } from './members.ts'
-import { openRunLab, pageOf, type RunLab } from './run-lab.ts'
+import { openRunLab, pageOf, type RunLab, whenInstances } from './run-lab.ts'
 
 const blog = (page: string) => `
 services:
@@ -276,5 +276,31 @@ services:
     expect(refused.stderr).not.toContain('Starting')
     await says(net.nas, 'up', project, '--node', 'nas')
     expect(await says(net.nas, 'logs', 'wide-host')).toBe(readlinkSync('/proc/self/ns/net'))
+  })
+
+  test('keeps a revoked member’s service from Docker Hub, and lets another adopt it without the file', async () => {
+    const { laptop, nas, pi } = net
+    await pushBusybox(pi, 'home/lost/site:1')
+    const project = write('lost', { 'compose.yaml': 'services: { site: { image: lost/site:1 } }' })
+    await says(pi, 'up', project, '--node', 'nas')
+    const cid = (await whenInstances(laptop, 'lost-site', ([one]) => one))[0]?.app ?? ''
+    const adoption = `agent run ${cid} --name lost-site`
+    await says(laptop, 'member', 'revoke', 'pi', '--yes')
+    const isGone = async () => !(await laptop.run('image', 'ls')).stdout.includes('lost/site')
+    await until(isGone, { what: 'laptop forgets the image', ms: SOON_MS_MAX })
+
+    const refusal = new RegExp(`docker.io/lost/site:1 may be a stranger’s.*${adoption}`, 's')
+    expect(await refuses(laptop, 'up', project)).toMatch(refusal)
+    expect(await refuses(laptop, 'run', '--image', 'lost/site:1', '--name', 'lost-site')).toMatch(refusal)
+    const inFull = write('lost', { 'compose.yaml': 'services: { site: { image: docker.io/lost/site:1 } }' })
+    expect((await laptop.run('up', inFull, '--dry-run')).stderr).toContain('Would update lost-site')
+
+    const { stdout } = await nas.run('status')
+    expect(stdout).toContain('lost-site in home still runs: it was deployed by the former pi (12D3')
+    expect(stdout).toMatch(new RegExp(`${adoption} --network home.*agent rm \\S+ --network home`))
+    expect(await says(laptop, 'run', cid, '--name', 'lost-site')).toBe('lost-site is running on nas.')
+    expect(await instances('lost')).toMatchObject([{ app: cid }])
+    expect((await nas.run('status')).stdout).not.toContain('lost-site in home')
+    expect(await refuses(laptop, 'run', '--image', 'team/app:1', '--name', 'lost-site')).toContain('compose project')
   })
 })

@@ -46,8 +46,11 @@ describe('failover', needs('rootless podman'), () => {
     expect(await says(net.laptop, 'ps')).toContain('web: pi took over because nas fell silent')
   })
 
-  test('stops and removes the app while a standby is off', async () => {
-    await net.nas.end('SIGKILL')
+  test('says why nothing takes over, and stops and removes the app while a standby is off', async () => {
+    await Promise.all([net.nas.end('SIGKILL'), net.pi.end('SIGKILL')])
+    await whenInstances(net.laptop, 'web', ([one]) => one?.why?.includes('3 voters are online; nas, pi are not'))
+    net.pi = await net.lab.restart(net.pi)
+    await whenInstances(net.laptop, 'web', ([one]) => one?.online)
     expect(await says(net.laptop, 'stop', 'web')).toBe('web is stopped on pi.')
     await says(net.laptop, 'rm', 'web')
     expect(await copiesOn('pi')).toBe(0)
@@ -67,7 +70,7 @@ describe('failover', needs('rootless podman'), () => {
     const [held] = await shows(laptop, 'pi', 'stopped')
     expect(held?.why).toContain('no longer a member')
     expect(await net.engines.pi.containers()).toEqual([])
-    expect(await refuses(laptop, 'resume', 'web')).toContain(`agent run ${held?.app} --name web`)
+    expect(await refuses(laptop, 'resume', 'web')).toContain(`agent run ${held?.app} --name web --failover`)
     expect(await says(laptop, 'run', held?.app ?? '', '--name', 'web')).toContain('web is healthy on pi.')
   })
 

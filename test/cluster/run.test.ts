@@ -288,6 +288,7 @@ describe('apps', needs('rootless podman'), () => {
     await whenInstances(net.laptop, 'cut', ([one]) => one?.why?.includes('Podman does not answer'))
     await pi.powerOn()
     await whenInstances(net.laptop, 'cut', ([one]) => one?.why === 'the machine was restarted' && one.exitCode === null)
+    expect(await says(net.laptop, 'stop', 'cut')).toBe('cut has exited on pi.')
     await says(net.laptop, 'rm', 'cut')
   })
 

@@ -8,7 +8,7 @@ import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceView } from '../../run/api.ts'
-import { labelOf } from '../../run/commands/ps.ts'
+import { stateLine } from '../../run/commands/ps.ts'
 import { showFinding } from '../findings.ts'
 import type { Plan, PlannedService } from '../plan.ts'
 import { checkOut, showRepository } from '../repository.ts'
@@ -126,10 +126,7 @@ function report({ services }: Plan, all: readonly InstanceView[], terminal: Term
   let hint: string | undefined
   for (const { service, name, app } of services) {
     const instances = all.filter((one) => one.name === name && !one.replaced)
-    for (const one of instances) {
-      const state = one.state === 'exited' ? `has exited with status ${one.exitCode}` : `is ${one.state}`
-      terminal.print(printable(`${labelOf(one, instances)} ${state} on ${one.node}.`))
-    }
+    for (const one of instances) terminal.print(stateLine(one, instances))
     for (const [at, one] of instances[0]?.services.entries() ?? []) {
       const isUdp = app.offers?.[at]?.proto === 'udp'
       places.push(`${service} is at ${one.address}:${one.port}${isUdp ? ' (UDP)' : ''} on every member.`)

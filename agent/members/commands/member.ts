@@ -215,6 +215,8 @@ function consequences(result: RevokeResult): string[] {
   const shown = printable(network)
   const who = printable(result.name ?? peerId)
   return [
+    `  Images and artifacts that only ${who} published are no longer listed.`,
+    '  Apps that it deployed run on, but cannot resume or fail over: `agent status` on their machines shows what to do.',
     ...(alsoOut.length === 0
       ? []
       : [

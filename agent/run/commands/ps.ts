@@ -84,14 +84,18 @@ export function addStats(line: CommandLine): void {
 
 /** Says how instances are doing after a change, and where their services are. */
 export function reportInstances(terminal: Terminal, instances: readonly InstanceView[]): void {
-  for (const one of instances) {
-    const state = one.state === 'exited' ? `has exited with status ${one.exitCode}` : `is ${one.state}`
-    terminal.print(printable(`${labelOf(one, instances)} ${state} on ${one.node}.`))
-  }
+  for (const one of instances) terminal.print(stateLine(one, instances))
   const [first] = instances
   if (first?.state !== 'healthy' && first?.state !== 'running') return
   for (const { address, port } of first.services)
     terminal.print(`Offered as ${terminal.style('bold', printable(`${address}:${port}`))}`)
+}
+
+/** An app that ended with its machine has no exit status. */
+export function stateLine(one: InstanceView, all: readonly InstanceView[]): string {
+  const status = one.exitCode === null ? '' : ` with status ${one.exitCode}`
+  const state = one.state === 'exited' ? `has exited${status}` : `is ${one.state}`
+  return printable(`${labelOf(one, all)} ${state} on ${one.node}.`)
 }
 
 /** The volumes that stay on its machine. */

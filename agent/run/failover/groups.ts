@@ -6,6 +6,7 @@ import { STANDBYS_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import type { DeployEvent } from '../api.ts'
+import type { Placed } from '../directory.ts'
 import type { Hosts } from '../hosts.ts'
 import type { Candidate } from '../placement.ts'
 
@@ -88,13 +89,35 @@ export async function formGroup(job: Job, slot: number, holder: string, all: rea
       } catch (error) {
         signal.throwIfAborted()
         emit({ type: 'note', text: `${node} takes no part in failover (${reasonOf(error)})` })
-        return [peerId]
+        return [{ peerId, error }]
       }
     }
     const refused = (await Promise.all(group.voters.filter((one) => one !== holder).map(seat))).flat()
     if (refused.length === 0) return group
-    voters = voters.filter((one) => !refused.includes(one))
+    voters = voters.filter((one) => !refused.some(({ peerId }) => peerId === one))
+    const hasStandby = all.some(({ peerId, room }) => peerId !== holder && room && voters.includes(peerId))
+    const cause = refused.find(({ peerId }) => group.hosts.includes(peerId))?.error
+    if (!hasStandby && cause instanceof AgentError)
+      throw new AgentError('failed', `${name} cannot fail over: ${cause.message}`, {
+        cause,
+        next: cause.next ?? 'Try again, or leave out --failover.',
+      })
   }
+}
+
+/** For an instance that should run, and whose machine is offline. Only a voter knows the `group`. */
+export function whyNoTakeover(
+  { peerId, state, failover }: Pick<Placed, 'peerId' | 'state' | 'failover'>,
+  group: Pick<Group, 'voters'> | undefined,
+  hosts: Pick<Hosts, 'isOnline' | 'nameOf'>,
+): string | undefined {
+  if (failover === undefined || state === 'stopped' || hosts.isOnline(peerId)) return undefined
+  const voters = group?.voters ?? []
+  const away = voters.filter((one) => !hosts.isOnline(one)).map((one) => hosts.nameOf(one))
+  if (group !== undefined && 2 * away.length >= voters.length)
+    return `no standby can take over until most of its ${voters.length} voters are online; ${away.join(', ')} are not`
+  if (!failover.standbys.some((one) => hosts.isOnline(one))) return 'no standby that was ready to take over is online'
+  return 'a standby takes over within 45 seconds, provided that it reaches most of the voters'
 }
 
 function tooFew(name: string, count: number): AgentError {

@@ -113,9 +113,11 @@ export class Guard {
 
   remove(request: RequestOf<'remove'>, { signal }: Work): Promise<void> {
     return this.#inTurn(request, async (seat) => {
-      if (seat?.election.isHolder) {
+      // After a move, the instance may have yielded already, so only the term knows the app.
+      const app = seat?.election.term?.app
+      if (seat?.election.isHolder && app !== undefined) {
         await this.#expectLease(seat, signal)
-        await this.#confirm(seat, { ...wishOf(this.#deps.host.get(request)), wanted: 'ended' }, signal)
+        await this.#confirm(seat, { app, wanted: 'ended' }, signal)
       }
       // While the seat exists, the container cannot start without a lease.
       await this.#deps.host.remove(request, request)

@@ -200,7 +200,7 @@ export class Seats implements Supply {
       return {
         code: 'failover.asker_lapsed',
         message: `this machine will not start ${fields.name} in ${this.#network.name} as its standby: ${lapse}`,
-        next: adoptionHint(fields, asked.app, term.app, { hasFailover: true }),
+        next: adoptionHint(fields.name, asked.app, term.app, true),
       }
     })
   }

@@ -177,7 +177,7 @@ export class Host implements AsyncDisposable {
     return {
       code: 'instance.asker_lapsed',
       message: `${name} in ${this.#deps.network.name} ${isHeldBack ? 'was not started' : 'still runs'}: ${lapse}`,
-      next: `${adoptionHint(assignment, app, cid)} Otherwise, run \`agent rm ${name}\`.`,
+      next: `${adoptionHint(name, app, cid, instance.body.failover !== undefined)} Otherwise, run \`agent rm ${name}\`.`,
     }
   }
 
@@ -416,7 +416,7 @@ export class Host implements AsyncDisposable {
     const lapse = this.#deps.grants.lapseOf(asked)
     if (lapse === undefined) return
     const what = `${cid === instance.cid ? '' : 'the earlier version of '}${asked.name}`
-    const next = adoptionHint(instance.assignment, asked.app, cid)
+    const next = adoptionHint(asked.name, asked.app, cid, instance.body.failover !== undefined)
     throw new AgentError('not-allowed', `${what} cannot start: ${lapse}`, { next })
   }
 

@@ -1,0 +1,63 @@
+/** Failover when requests meet in an order that real agents produce only now and then. */
+import { expect, test } from 'vitest'
+import { AgentError } from '../../../agent/error.ts'
+import { formGroup } from '../../../agent/run/failover/groups.ts'
+import { Guard, type GuardDeps } from '../../../agent/run/failover/guard.ts'
+import { nowMs, Seats } from '../../../agent/run/failover/seats.ts'
+import type { Work } from '../../../agent/run/host/supply.ts'
+import type { Candidate } from '../../../agent/run/placement.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+
+const WEB = { name: 'web', slot: 0 }
+const VOTERS = ['nas', 'pi', 'desk']
+const { signal } = new AbortController()
+
+test('ends the group of a moved app whose instance has yielded before the request to remove it', async () => {
+  using db = openDatabase(':memory:')
+  Seats.open(db)
+  const grants = { lapseOf: () => undefined, memberOf: () => undefined }
+  const seats = new Seats(db, { id: 'home', name: 'home', self: 'nas' }, grants)
+  const term = { revision: 1, epoch: 1, holder: 'nas', app: 'cid', wanted: 'stopped' } as const
+  const group = { id: 'old', voters: VOTERS, hosts: ['nas', 'pi'] }
+  const fields = {
+    ...WEB,
+    group,
+    ballot: { term, backs: 'nas' },
+    askedBy: 'desk',
+    project: undefined,
+    hasInstance: true,
+  }
+  const seat = seats.add(fields, [])
+  const { election } = seat
+  // Everybody agrees.
+  const tick = () => {
+    const round = election.tick(nowMs())
+    if (round !== undefined)
+      for (const voter of VOTERS)
+        election.count(voter, round, { isFor: true, term: round.term, isReady: true }, nowMs())
+    seat.wake()
+  }
+  using ticking = new DisposableStack()
+  ticking.adopt(setInterval(tick, 1), clearInterval)
+  const get = () => {
+    throw new AgentError('not-found', 'web is no longer there')
+  }
+  const keeper = { busy: new Set(), isDeserted: () => false, tick }
+  const guard = new Guard({ seats, keeper, host: { get, remove: async () => undefined } } as unknown as GuardDeps)
+
+  await guard.remove({ op: 'remove', ...WEB, withVolumes: false }, { signal } as Work)
+  expect([election.term?.wanted, seats.list()]).toEqual(['ended', []])
+})
+
+test('gives the reason and the advice of the last standby that refuses its seat', async () => {
+  const ask = async (peerId: string) => {
+    if (peerId === 'pi') throw new AgentError('failed', 'pi: cannot pull it', { next: 'Check the name.' })
+  }
+  const network = { members: { list: () => VOTERS.map((peerId) => ({ peerId })) }, allows: () => true }
+  const site = { network, hosts: { ask, isOnline: () => true, nameOf: String } }
+  const job = { site, wanted: WEB, emit: () => undefined, signal } as unknown as Parameters<typeof formGroup>[0]
+  await expect(formGroup(job, 0, 'nas', [{ peerId: 'pi', room: {} } as Candidate])).rejects.toMatchObject({
+    message: 'web cannot fail over: pi: cannot pull it',
+    next: 'Check the name.',
+  })
+})
