@@ -46,6 +46,8 @@ const PLAIN_NAME = /^\w[\w.-]{0,39}$/
 const SEARCH_LIMIT_MAX = 1_000
 /** Cached candidates, about 1.5 kB each. */
 const CACHED_MAX = 8_192
+/** With SHA-256, in any base. Shorter names are not parsed, since a failure is slow. */
+const CID_LENGTH_MIN = 46
 /** Strangers' records read for one store path: twice as many as a lookup tries. */
 const STRANGERS_CANDIDATES_MAX = 32
 /** Artifacts whose publisher's name is updated in one go. */
@@ -149,6 +151,10 @@ export class Artifacts implements Disposable {
         next: `Choose another with --name: at most ${NAME_LENGTH_MAX} letters, digits and + - . _ ? =, not starting with a dot.`,
       })
     }
+    if (isMisnamed(name, body))
+      throw new AgentError('usage', `"${name}" is the CID of other content`, {
+        next: 'Choose another name with --name.',
+      })
     const { error } = artifactBody.safeParse(body)
     if (error) throw new AgentError('usage', `${error.issues[0]?.path.join('.')}: ${error.issues[0]?.message}`)
     return this.#view(this.#records.put({ kind: ARTIFACT_KIND, name, body, leaseMs: ARTIFACT_LEASE_MS }), body)
@@ -426,5 +432,12 @@ function summaryOf({ type, root, signer, cid, signatures }: NixArtifactBody): Ni
 
 function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   if (record.deleted || !NAME_PATTERN.test(record.name)) return undefined
-  return artifactBody.safeParse(record.body).data
+  const body = artifactBody.safeParse(record.body).data
+  return body && !isMisnamed(record.name, body) ? body : undefined
+}
+
+/** Whoever typed such a name would get other content, and seem to have chosen that by its hash. */
+function isMisnamed(name: string, body: ArtifactBody): boolean {
+  const cid = name.length < CID_LENGTH_MIN ? undefined : cidOf(name)
+  return cid !== undefined && cid !== body.cid.toString()
 }

@@ -1,6 +1,6 @@
 /** The local API for apps and their instances, on any member. */
 import { z } from 'zod'
-import { appFields, ENVIRONMENTS_MAX, name } from '../../protocols/run/app.ts'
+import { appFields, appName, ENVIRONMENTS_MAX } from '../../protocols/run/app.ts'
 import { terminalSize, usage } from '../../protocols/run/exchange.ts'
 import { cidText, INSTANCES_PER_NODE_MAX, REPLICAS_MAX, STATES } from '../../protocols/run/instance.ts'
 import { networkFor } from '../api/caller.ts'
@@ -29,7 +29,7 @@ const deployRequest = z
   .strictObject({
     network,
     /** Deploying a name again updates it. Without one, the app is named after its image. */
-    name: name.optional(),
+    name: appName.optional(),
     app: draft.optional(),
     /** Instead of `app`: one that runs somewhere or was published. */
     cid: cidText.optional(),
@@ -46,9 +46,9 @@ const deployRequest = z
     /** A label by which to spread the replicas. */
     spread: z.string().max(64).optional(),
     everywhere: z.boolean().optional(),
-    project: name.optional(),
+    project: appName.optional(),
     /** Apps that share its replicated volumes, and that the caller stops before it moves any of them. */
-    movesWith: z.array(name).max(INSTANCES_PER_NODE_MAX).optional(),
+    movesWith: z.array(appName).max(INSTANCES_PER_NODE_MAX).optional(),
     /** Lets a standby take over when a replica's machine falls silent. An update without it turns failover off. */
     failover: z.boolean().optional(),
     /** What to wait for at each replica; `healthy` by default. */
@@ -115,7 +115,7 @@ const planStep = z.object({
   slot: z.int(),
   node: z.string(),
   peerId: z.string(),
-  action: z.enum(['create', 'update', 'move', 'start', 'keep', 'remove']),
+  action: z.enum(['create', 'update', 'move', 'start', 'restart', 'keep', 'remove']),
   why: z.string(),
 })
 const deployEvent = z.discriminatedUnion('type', [

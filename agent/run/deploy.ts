@@ -5,6 +5,7 @@
 import { randomInt } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
+import { isGoodName } from '../../protocols/membership/words.ts'
 import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
 import type { RunRequest } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
@@ -31,6 +32,7 @@ const ASKED_MAX = 32
 const UNDO_MS_MAX = 10 * 60_000
 /** After a move has failed, an agent may need this long to restart, or the other node to stop its container and release the volumes. */
 const PUT_BACK = { msMax: 90_000, everyMs: 1_000 }
+const WHY_RESTART = 'a machine with fewer rights deployed it, so it gets a new container'
 
 export type Site = { network: ClosedNetwork; directory: Directory; hosts: Hosts; volumes: Pick<Volumes, 'find'> }
 type Job = { site: Site; wanted: Deployment; emit: (event: DeployEvent) => void; signal: AbortSignal }
@@ -108,8 +110,9 @@ async function plan(job: Job): Promise<Step[]> {
   const cid = manifestCid(manifest).toString()
   const steps = choices.map(({ slot, peerId, why }): Step => {
     const before = current.find((one) => one.slot === slot)
-    const action = actionOf(before, peerId, cid)
-    const reason = action === 'keep' ? changeOf(before, wanted) : why
+    const restarts = candidates.find((one) => one.peerId === peerId)?.room?.restarts ?? []
+    const action = actionOf(before, peerId, cid, restarts)
+    const reason = action === 'keep' ? changeOf(before, wanted) : action === 'restart' ? WHY_RESTART : why
     return { slot, peerId, node: hosts.nameOf(peerId), why: reason, before, action }
   })
   const leaving = steps.find(
@@ -168,10 +171,11 @@ async function planFailover(job: Job): Promise<Step[]> {
   return steps.map((step) => ({ ...step, standbys }))
 }
 
-function actionOf(before: Placed | undefined, peerId: string, cid: string): PlanStep['action'] {
+function actionOf(before: Placed | undefined, peerId: string, cid: string, restarts: number[]): PlanStep['action'] {
   if (before === undefined) return 'create'
   if (before.peerId !== peerId) return 'move'
   if (before.app !== cid) return 'update'
+  if (restarts.includes(before.slot)) return 'restart'
   return ['stopped', 'exited', 'failed'].includes(before.state) ? 'start' : 'keep'
 }
 
@@ -315,12 +319,12 @@ export function defaultName({ image, environments = [], restart }: App, publishe
     image?.repository.split('/').at(-1) ??
     environments[0]?.path.replace(/^.*\/\w{32}-|-\d.*$/g, '') ??
     ''
-  const base =
-    source
-      .toLowerCase()
-      .replace(/[^a-z0-9]+/g, '-')
-      .slice(0, 40)
-      .replace(/^-|-$/g, '') || 'app'
+  const plain = source
+    .toLowerCase()
+    .replace(/[^a-z0-9]+/g, '-')
+    .slice(0, 40)
+    .replace(/^-|-$/g, '')
+  const base = isGoodName(plain) ? plain : 'app'
   return restart === undefined ? `${base}-${randomInt(10_000, 100_000)}` : base
 }
 

@@ -89,7 +89,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     const closures = new AppClosures(content, deps.nix)
     const environments = new Environments({ podman, owner, content, closures, unused: new Unused() })
     const volumes = new Volumes(podman, owner, db)
-    const grants = new Grants({ network, images, offersOf: (service) => routed.instances.of(service) })
+    const grants = new Grants({ network, images })
     const seats = new Seats(db, network, grants)
     const fetchers = [seats.keeping(images)]
     const instances = (): Instance[] => host.listWithComing()

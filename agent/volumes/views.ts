@@ -8,8 +8,6 @@ import type { Holder, Volume } from './catalog.ts'
 import { holdersOf } from './copies.ts'
 import type { Peers } from './peers.ts'
 
-/** Of the id, in the name of a volume that has a namesake. */
-const SHORT_ID_LENGTH = 8
 /** btrfs keeps about a tenth for itself. */
 const NEARLY_FULL = 0.8
 
@@ -62,7 +60,8 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
   return {
     name,
     id: key.slice(name.length + 1),
-    ref: isOrphan ? key : hasNamesake ? key.slice(0, name.length + 1 + SHORT_ID_LENGTH) : name,
+    // The whole id, since a member can choose one that begins like another.
+    ref: isOrphan || hasNamesake ? key : name,
     network,
     sizeBytes,
     usedBytes: (writer ?? entries.find((one) => one.usedBytes !== undefined))?.usedBytes,

@@ -371,7 +371,7 @@ export class Volumes implements AsyncDisposable {
     const prefix = ref.includes('.') ? ref : `${ref}.`
     const all = this.#visible().filter(({ key, isOrphan }) => (isOrphan ? key === ref : key.startsWith(prefix)))
     const here = all.filter(({ writer }) => writer?.peerId === this.network.self)
-    const [volume, ...others] = here.length === 1 ? here : all
+    const [volume, ...others] = here.length === 1 && prefix !== ref ? here : all
     if (others.length === 0) return volume
     throw new AgentError('usage', `${all.length} volumes are called ${ref}`, {
       next: `Choose one: ${all.map((one) => this.#viewOf(one, all).ref).join(' or ')}.`,

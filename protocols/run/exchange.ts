@@ -1,9 +1,9 @@
 /** Requests to a node that runs apps, and its replies. A stream carries one request. See spec.md. */
 import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
-import { APP_BYTES_MAX, ITEMS_MAX, name } from './app.ts'
+import { APP_BYTES_MAX, appName, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
-import { cidText, epoch, groupId, instanceBody, peerId, slot } from './instance.ts'
+import { cidText, epoch, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -24,7 +24,7 @@ const count = z.int().min(0)
 const text = z.string().max(MESSAGE_LENGTH_MAX)
 export const terminalSize = z.strictObject({ columns: z.int().min(1).max(9_999), rows: z.int().min(1).max(9_999) })
 const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Shape) =>
-  z.strictObject({ op: z.literal(word), name, ...shape })
+  z.strictObject({ op: z.literal(word), name: appName, ...shape })
 
 const request = z.discriminatedUnion('op', [
   /** Whether the node would run this app, also for each of `authors`. The asker leaves out its command, variables and files. */
@@ -36,7 +36,7 @@ const request = z.discriminatedUnion('op', [
     slot,
     epoch,
     app: bytes(APP_BYTES_MAX),
-    project: name.exactOptional(),
+    project: appName.exactOptional(),
     /** A job with a made-up name. It is never updated, so its image's volumes go with its container. */
     unnamed: z.literal(true).exactOptional(),
     until: z.enum(['started', 'healthy']),
@@ -44,7 +44,7 @@ const request = z.discriminatedUnion('op', [
     failover: group.exactOptional(),
   }),
   /** Takes a seat in a failover group. Only its hosts get the app. */
-  op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: name.exactOptional() }),
+  op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: appName.exactOptional() }),
   op('vote', { slot, group: groupId, call }),
   op('rollback', { slot }),
   /** `from` is the node of a move that failed. If that has the app's volumes and does not answer, they are taken over. */
@@ -56,7 +56,7 @@ const request = z.discriminatedUnion('op', [
   /** Lists the volumes that the asker may use. */
   z.strictObject({ op: z.literal('volumes') }),
   /** `name` is the volume's. */
-  op('delete-volume', {}),
+  z.strictObject({ op: z.literal('delete-volume'), name }),
   /** The manifest of the instance's current or earlier app. */
   op('app', { slot, cid: cidText }),
   /** With `follow`, until the container ends. */
@@ -88,6 +88,8 @@ const room = z.object({
   /** Those of the app's volumes that it knows to be replicated. */
   replicated: z.array(name).max(ITEMS_MAX).exactOptional(),
   hasGpu: z.boolean(),
+  /** The slots of that name in which even the same app would get a new container. */
+  restarts: z.array(slot).max(REPLICAS_MAX).exactOptional(),
 })
 
 export const usage = z.object({

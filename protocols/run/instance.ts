@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { manifestCid, TIME_MS_MAX } from '../artifact/artifact.ts'
 import { encodeCbor } from '../cbor.ts'
-import { ITEMS_MAX, name } from './app.ts'
+import { appName, ITEMS_MAX, name } from './app.ts'
 
 export const INSTANCE_KIND = 'instance'
 /** In one network. A quarter of a publisher's records. */
@@ -41,7 +41,7 @@ export const peerId = z.string().regex(/^[1-9A-HJ-NP-Za-km-z]{32,64}$/)
 
 /** Unknown fields are ignored, and an unknown state is `unknown`: later versions add some. */
 export const instanceBody = z.object({
-  name,
+  name: appName,
   /** Which of the app's replicas this is. */
   slot,
   /** Of two instances with the same name and slot, the one with the lower epoch stops. */
@@ -52,7 +52,7 @@ export const instanceBody = z.object({
   /** The image or first environment, for display. */
   source: z.string().max(700),
   /** The compose project that it belongs to. */
-  project: name.exactOptional(),
+  project: appName.exactOptional(),
   services: z.array(z.object({ name, port: z.int().min(1).max(65_535) })).max(ITEMS_MAX),
   volumes: z.array(name).max(ITEMS_MAX),
   /** Those of `volumes` that are replicated. If a failover went on from a copy, `ageSeconds` says how old that was. */

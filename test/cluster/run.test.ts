@@ -197,6 +197,7 @@ describe('apps', needs('rootless podman'), () => {
       [['run', '--image', 'team/app:9'], /nobody has the image team\/app:9/],
       [['run', '--image', 'team/odd:1'], /no machine can run.*nas: team\/odd:1 is for linux\/s390x/s],
       [['run', '--image', '127.0.0.1:7478/office/app'], /exists on one machine only/],
+      [[...APP, '--name', (await instancesOf(net.pi, 'web'))[0]?.id ?? ''], /must not look like an id/],
       [[...APP, '--node', 'laptop'], /not set up to run containers.*install --run/s],
       [[...APP, ...Array.from({ length: 300 }, () => ['--env-path', 'hello']).flat()], /32/],
     ]
@@ -335,6 +336,7 @@ describe('apps', needs('rootless podman'), () => {
     const isWarned = async () =>
       /spy in home still runs.*no longer has volume:use/s.test((await nas.run('status')).stdout)
     await until(isWarned, soon('nas warns'))
+    expect((await nas.run('status')).stdout).toContain((await instancesOf(nas, 'spy'))[0]?.id)
     expect(await refuses(pi, 'exec', 'spy', 'ls')).toContain('volume:use secrets')
     expect(await refuses(pi, 'logs', 'spy')).toContain('volume:use secrets')
     await says(pi, 'stop', 'spy')
@@ -345,7 +347,10 @@ describe('apps', needs('rootless podman'), () => {
     expect(await refuses(laptop, 'move', 'spy', 'nas')).toContain('pi does not have volume:use secrets')
     expect(await refuses(laptop, 'run', 'gift', '--node', 'nas')).toMatch(/pi does not have volume:use.*by its CID/s)
     const [, cid = ''] = lost.exec(await refuses(laptop, 'resume', 'spy')) ?? []
-    expect(await says(laptop, 'run', cid, '--name', 'spy')).toBe('spy is running on nas.')
+    expect(await laptop.run('run', cid, '--name', 'spy')).toMatchObject({
+      stdout: 'spy is running on nas.\n',
+      stderr: expect.stringContaining('Restarting spy on nas'),
+    })
     expect(await isWarned()).toBe(false)
     await says(laptop, 'rm', 'spy', '--volumes', '--yes')
     await says(laptop, 'policy', 'undo', '--yes')

@@ -9,7 +9,7 @@ import type { VpcList } from '../../agent/run/vpc/api.ts'
 import { until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { refuses, SOON_MS_MAX, says } from './members.ts'
-import { instancesOf, openRunLab, type RunLab } from './run-lab.ts'
+import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
 type Node = 'nas' | 'pi'
 
@@ -150,9 +150,39 @@ describe('VPCs', needs('rootless podman'), () => {
     await expect(start('deputy', 'nas', { uses: ['queue'] })).rejects.toThrow('service:connect queue')
     // Once nas has deployed the same app, that connects with the grants of nas, which laptop must not borrow.
     const [{ app } = { app: '' }] = await instancesOf(net.nas, 'user')
-    await says(net.nas, 'run', app, '--name', 'user')
+    await says(net.laptop, 'exec', 'user', '--', 'sh', '-c', 'touch /tmp/left; sleep 999 >/dev/null 2>&1 &')
+    const leftovers = () => inside('user', 'ls /tmp/left; pidof sleep')
+    expect(await leftovers()).toMatch(/left\n\d+/)
+    expect((await net.nas.run('run', app, '--name', 'user')).stderr).toContain('Restarting user on nas')
+    expect(await leftovers()).toBe('')
     expect(await inside('user', 'echo a | nc queue 7')).toBe('a')
     expect(await refuses(net.laptop, 'exec', 'user', 'true')).toContain('service:connect queue')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+    const plan = () => net.laptop.run('run', app, '--name', 'user', '--dry-run')
+    await until(async () => (await plan()).stderr.includes('Would keep user'), soon('their rights are equal again'))
+    // The container passes to laptop and back, and laptop's open command is then judged by the grants of nas.
+    await says(net.laptop, 'run', app, '--name', 'user')
+    const command = net.laptop.run('exec', 'user', '--', 'sh', '-c', 'touch /tmp/in; sleep 100')
+    await hears('user', 'ls /tmp/in', '/tmp/in')
+    expect((await net.nas.run('run', app, '--name', 'user')).stderr).toContain('nothing has changed')
+    await says(net.laptop, 'deny', 'laptop', 'service:connect queue', '--yes')
+    expect((await command).stderr).toContain('service:connect queue')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+  })
+
+  test('lets nobody into an app by being the only one to offer a service that it uses', async () => {
+    await says(net.laptop, 'deny', 'pi', 'service:connect vault', '--yes')
+    await says(net.pi, 'service', 'add', 'vault', '9')
+    await until(async () => (await says(net.nas, 'service', 'ls')).includes('vault'), soon('nas sees the decoy'))
+    await says(net.nas, 'run', '--image', 'team/app:1', '--name', 'client', '--node', 'nas', '--use', 'vault')
+    await whenInstances(net.pi, 'client', (all) => all.length > 0)
+    for (const words of [
+      ['exec', 'client', 'true'],
+      ['run', '--image', 'team/app:1', '--name', 'client', '--node', 'nas'],
+    ])
+      expect(await refuses(net.pi, ...words)).toContain('service:connect vault')
+    await says(net.nas, 'rm', 'client')
+    await says(net.pi, 'service', 'rm', 'vault')
     await says(net.laptop, 'policy', 'undo', '--yes')
   })
 

@@ -18,6 +18,7 @@ const ACTIONS: Record<PlanStep['action'], string> = {
   update: 'Updating',
   move: 'Moving',
   start: 'Starting',
+  restart: 'Restarting',
   keep: 'Keeping',
   remove: 'Removing',
 }

@@ -16,7 +16,6 @@ type Lack = { verb: string; missing: string }
 export type GrantsDeps = {
   network: ClosedNetwork
   images: { verbsFor(image: Image): string[] }
-  offersOf: (service: string) => readonly { peerId: string }[]
 }
 
 export class Grants {
@@ -53,23 +52,35 @@ export class Grants {
   }
 
   /**
-   * The app connects to services with its asker's grants. Returns what `member` lacks of those, if anything. A service that nobody offers may
-   * come up on any member.
+   * Whether a container may run on when `heir` deploys the same app. It holds whatever its asker has left in it, which must gain nothing by that.
+   */
+  mayPassTo(heir: string, asked: Asked): boolean {
+    if (heir === asked.askedBy) return true
+    const asker = this.memberOf(asked.askedBy)
+    if (asker === undefined || this.lapseOf(asked) !== undefined) return false
+    return this.missingService(asker, { app: asked.app, askedBy: heir }) === undefined
+  }
+
+  /**
+   * The app connects to services with its asker's grants. Returns what `member` lacks of those, if anything.
+   *
+   * What is offered now counts for nothing: members can change that, and a process can wait. For the same reason, an asker that is not known
+   * now may have any grant.
    */
   missingService(member: Member, { app: { uses = [] }, askedBy }: Omit<Asked, 'name'>): Lack | undefined {
-    const { network, offersOf } = this.#deps
+    const { network } = this.#deps
     const asker = this.memberOf(askedBy)
-    if (asker === undefined) return undefined
     for (const service of uses) {
       const verb = `service:connect ${service}`
       const refusalOf = (from: Member, to: Member) => {
         const decision = network.membership.decide(from, to, verb)
         return decision.allowed || Buffer.compare(from.key, to.key) === 0 ? undefined : decision.missing
       }
-      const offering = offersOf(service).flatMap(({ peerId }) => network.members.get(peerId) ?? [])
-      for (const to of offering.length > 0 ? offering : network.members.list()) {
+      for (const to of network.members.list()) {
+        if (to.peerId !== network.self && !network.membership.allows(to, `service:offer ${service}`)) continue
         const missing = refusalOf(member, to)
-        if (missing !== undefined && refusalOf(asker, to) === undefined) return { verb, missing }
+        if (missing !== undefined && (asker === undefined || refusalOf(asker, to) === undefined))
+          return { verb, missing }
       }
     }
     return undefined

@@ -8,12 +8,14 @@ import { createHash, randomBytes } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { freemem, totalmem } from 'node:os'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
+import { isGoodName } from '../../../protocols/membership/words.ts'
 import { type App, decodeApp } from '../../../protocols/run/app.ts'
 import { type RequestOf, type Room, VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
 import {
   INSTANCE_KIND,
   INSTANCES_PER_NODE_MAX,
   type InstanceBody,
+  instanceId,
   type Slot,
   slotName,
 } from '../../../protocols/run/instance.ts'
@@ -42,7 +44,7 @@ import { watchContainers } from './watcher.ts'
 const SWEEP_MS = 30_000
 
 export type HostDeps = {
-  network: Pick<ClosedNetwork, 'id' | 'name' | 'records' | 'renew' | 'log'>
+  network: Pick<ClosedNetwork, 'id' | 'name' | 'membership' | 'records' | 'renew' | 'log'>
   podman: Podman
   /** See `ownerOf`. */
   owner: string
@@ -95,8 +97,14 @@ export class Host implements AsyncDisposable {
     }
     this.#announcer = this.#stack.use(new Announcer(network.records, (name) => this.#bodyOf(name), network.log))
     this.#stack.use(network.renew(INSTANCE_KIND, INSTANCE_LEASE_MS))
-    for (const one of assignments.list(network.id))
-      this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
+    for (const one of assignments.list(network.id)) {
+      if (isGoodName(one.name)) this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
+      else {
+        // An older agent accepted it. Members ignore its record, so nobody could see or stop it.
+        network.log.warn({ instance: slotName(one) }, 'instance.name_refused')
+        assignments.delete(network.id, one)
+      }
+    }
     for (const name of network.records.ownNames(INSTANCE_KIND))
       if (!this.#instances.has(name)) this.#announcer.changed(name)
   }
@@ -174,16 +182,18 @@ export class Host implements AsyncDisposable {
     const isHeldBack = ended?.state === 'stopped' && ended.why !== undefined
     const lapse = ended === undefined || isHeldBack ? this.#deps.grants.lapseOf(instance.asked()) : undefined
     if (lapse === undefined) return undefined
+    // Its name may also mean replicas that others have deployed.
+    const id = instanceId(this.#deps.network.membership.self.key, instance.body)
     return {
       code: 'instance.asker_lapsed',
       message: `${name} in ${this.#deps.network.name} ${isHeldBack ? 'was not started' : 'still runs'}: ${lapse}`,
-      next: `${adoptionHint(assignment, app, cid)} Otherwise, run \`agent rm ${name}\`.`,
+      next: `${adoptionHint(assignment, app, cid)} Otherwise, run \`agent rm ${id}\`.`,
     }
   }
 
   /** How much room this node has for an app. @throws {AgentError} if it would refuse the app */
   async fit(name: string, app: App, { asker, signal }: Work): Promise<Room> {
-    const { podman, services, supplies, volumes, replicated } = this.#deps
+    const { podman, services, supplies, volumes, replicated, grants } = this.#deps
     for (const verb of verbsFor(name, app)) asker.expect(verb)
     const engine = await podman.engine()
     expectLimits(app, engine)
@@ -201,16 +211,23 @@ export class Host implements AsyncDisposable {
     const held: string[] = []
     for (const one of names) if (replicated.isHere(one) || (await volumes.has(one))) held.push(one)
     const has = { volumes: held, replicated: names.filter((one) => replicated.has(one)) }
-    return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0 }
+    const restarts = this.list()
+      .filter((one) => one.assignment.name === name && !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
+      .map(({ assignment }) => assignment.slot)
+    return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0, restarts }
   }
 
-  /** Creates or replaces an instance. One that runs this app already stays and changes its asker, but a job that has ended runs again. */
+  /** Creates or replaces an instance. One that runs this app already stays if it may pass to the new asker, but a job that has ended runs again. */
   run(request: RequestOf<'run'>, work: Work): Promise<InstanceBody> {
     return this.#inTurn(request, async () => {
       const old = this.#instances.get(slotName(request))
       const isSame = old?.cid === manifestCid(request.app).toString()
       const askedBy = peerIdOf(work.asker.member.key)
-      if (isSame && !['exited', 'failed'].includes(old.status.state)) {
+      if (
+        isSame &&
+        !['exited', 'failed'].includes(old.status.state) &&
+        this.#deps.grants.mayPassTo(askedBy, old.asked())
+      ) {
         for (const verb of this.#deps.grants.verbsFor(old.asked())) work.asker.expect(verb)
         if (old.assignment.askedBy !== askedBy) this.#store(old, { askedBy })
         return await this.#resume(old, request.until, work)

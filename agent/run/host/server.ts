@@ -35,7 +35,7 @@ import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { inspect, type Output } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { allowHint } from '../../routing/services.ts'
-import type { Asked, Grants } from './grants.ts'
+import type { Grants } from './grants.ts'
 import type { Host } from './host.ts'
 import type { Instance } from './instance.ts'
 import { execIn, followLog, logOf, usageOf } from './output.ts'
@@ -111,21 +111,19 @@ export class RunServer implements AsyncDisposable {
 
   /** Resolves with the last reply. @throws {AgentError} */
   async answer(request: RunRequest, peerId: string, exchange: Exchange): Promise<RunReply> {
-    const { network, host, gate, audit } = this.#deps
-    const current =
-      'slot' in request ? host.find(request)?.asked('cid' in request ? request.cid : undefined) : undefined
-    const entered = isEntering(request, current?.askedBy === peerId) ? current : undefined
-    const asker = this.#admit(request, peerId, entered)
+    const { network, gate, audit } = this.#deps
+    const asker = this.#admit(request, peerId)
     const lost = new AbortController()
     const recheck = () => {
       try {
-        this.#admit(request, peerId, entered)
+        this.#admit(request, peerId)
       } catch (error) {
         lost.abort(error)
       }
     }
     using listening = new DisposableStack()
     listening.defer(network.membership.onChange(recheck))
+    listening.defer(network.members.onChange(recheck))
     listening.defer(gate.onProven((proven) => proven === peerId && recheck()))
     if (AUDITED.has(request.op) && 'name' in request) {
       const name = network.nameOf(peerId)
@@ -148,9 +146,12 @@ export class RunServer implements AsyncDisposable {
     }
   }
 
-  /** @throws {AgentError} `not-allowed` */
-  #admit(request: RunRequest, peerId: string, entered: Asked | undefined): Asker {
-    const { network, grants } = this.#deps
+  /** Judges by the app's present asker, which may change while a request is open. @throws {AgentError} `not-allowed` */
+  #admit(request: RunRequest, peerId: string): Asker {
+    const { network, host, grants } = this.#deps
+    const current =
+      'slot' in request ? host.find(request)?.asked('cid' in request ? request.cid : undefined) : undefined
+    const entered = isEntering(request, current?.askedBy === peerId) ? current : undefined
     const asker = this.#askerOf(peerId)
     for (const verb of verbsOf(request)) asker.expect(verb)
     if (entered === undefined || peerId === network.self) return asker

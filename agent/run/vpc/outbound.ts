@@ -38,7 +38,7 @@ export class Outbound implements Supply {
     this.#deps = deps
   }
 
-  /** A service that nobody offers yet may come later. */
+  /** Only an early warning: `toServices` decides each connection. A service that nobody offers yet may come later. */
   check: NonNullable<Supply['check']> = ({ app: { uses = [] }, asker: { member } }) => {
     const { network, router } = this.#deps
     for (const service of uses) {

@@ -15,10 +15,17 @@ export function splitRef(text: string, at?: string): { ref: string; what: string
   return { ref, what: rest.length > 0 ? rest.join('@') : at }
 }
 
-/** A label, a branch, or a snapshot's own name. */
-export function snapshotNamed({ snapshots, branches }: VolumeView, what: string): SnapshotView | undefined {
+/** A snapshot's own name, or else a label or a branch, which members choose. @throws {AgentError} `usage` if it is both */
+export function snapshotNamed({ ref, snapshots, branches }: VolumeView, what: string): SnapshotView | undefined {
+  const exact = snapshots.find(({ name }) => name === what)
+  if (exact !== undefined) return exact
+  const labelled = snapshots.find(({ label }) => label === what)
   const branch = branches.find(({ name }) => name === what)?.snapshot
-  return snapshots.find(({ label }) => label === what) ?? snapshots.find(({ name }) => name === what || name === branch)
+  if (labelled !== undefined && branch !== undefined && labelled.name !== branch)
+    throw new AgentError('usage', `${ref}@${what} is both a named snapshot and a branch`, {
+      next: `Write ${ref}@${labelled.name} for the snapshot, or ${ref}@${branch} for the branch.`,
+    })
+  return labelled ?? snapshots.find(({ name }) => name === branch)
 }
 
 /** Without `what`, the newest. A time means the last snapshot before it that an online member has. @throws {AgentError} `not-found` */

@@ -86,6 +86,16 @@ describe('this node’s artifacts', () => {
     expect(() => view.artifacts.announce(name, fileBody('1'))).toThrow(expect.objectContaining({ code: 'usage' }))
   })
 
+  it('cannot be named after the CID of other content, and nor can those of others', () => {
+    using view = makeView()
+    const cid = fileBody('1').cid.toString()
+    expect(() => view.artifacts.announce(cid, fileBody('2'))).toThrow('is the CID of other content')
+    view.hear(alice, cid, fileBody('2'))
+    expect(view.names('')).toEqual([])
+    view.artifacts.announce(cid, fileBody('1'))
+    expect(view.names('')).toEqual([cid])
+  })
+
   it('cannot be described at too great length', () => {
     using view = makeView()
     expect(() => view.artifacts.announce('a', fileBody('1', 'x'.repeat(1_001)))).toThrow(

@@ -49,9 +49,19 @@ describe('an instance', () => {
     })
     expect(instanceIn({ name: 'db.1', body: { ...body, state: 'running' } })).toBeUndefined()
   })
+
+  it.each(vectors.refusedNames)('is ignored if it or its project is called %s', (name) => {
+    expect(instanceIn({ name: `${name}.1`, body: { ...body, name, state: 'running' } })).toBeUndefined()
+    expect(instanceIn({ name: 'web.1', body: { ...body, project: name, state: 'running' } })).toBeUndefined()
+  })
 })
 
 describe('a request', () => {
+  it.each(vectors.refusedNames)('is refused for an app called %s', (name) => {
+    const request = { op: 'run', name, slot: 0, epoch: 1, app: new Uint8Array(), until: 'started' }
+    expect(() => decodeRunRequest(encodeCbor(request))).toThrow('must not look like an id')
+  })
+
   it.each(vectors.requests)(
     '$request.op is read as written, and refused with an unknown field',
     ({ request: written, bytes }) => {

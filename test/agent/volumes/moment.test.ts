@@ -1,0 +1,19 @@
+/** Which snapshot `db@WHAT` means, when members have chosen labels to confuse it. */
+import { expect, it } from 'vitest'
+import type { VolumeView } from '../../../agent/volumes/api.ts'
+import { snapshotNamed } from '../../../agent/volumes/commands/moment.ts'
+
+const nth = (count: number) => `0123456789abcdef-${count}`
+const volume = {
+  ref: 'db',
+  snapshots: [{ name: nth(3), label: nth(1) }, { name: nth(2), label: 'nas' }, { name: nth(1) }],
+  branches: [{ name: 'nas', snapshot: nth(1) }],
+} as VolumeView
+
+it('lets no label stand in for another snapshot’s own name', () => {
+  expect(snapshotNamed(volume, nth(1))?.name).toBe(nth(1))
+})
+
+it('does not choose between a label and a branch', () => {
+  expect(() => snapshotNamed(volume, 'nas')).toThrow('db@nas is both a named snapshot and a branch')
+})
