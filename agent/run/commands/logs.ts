@@ -8,8 +8,8 @@ import { instancePath } from './ps.ts'
 /** A line that never ends is printed in parts of this length. */
 const LINE_LENGTH_MAX = 64 * 1024
 const ESCAPE = '\u001b'
-/** Tabs and colours. Other control characters could take over the terminal. */
-const HARMLESS = new RegExp(`(\t|${ESCAPE}\\[[\\d;]{0,32}m)`)
+/** Tabs, runs of spaces, and colours. Other control characters could take over the terminal. */
+const HARMLESS = new RegExp(`(\t| {2,}|${ESCAPE}\\[[\\d;]{0,32}m)`)
 /** For a job whose exit status is unknown, as `podman run` has it. */
 const EXIT_UNKNOWN = 125
 
