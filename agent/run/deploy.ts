@@ -5,7 +5,6 @@
 import { randomInt } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
-import { isGoodName } from '../../protocols/membership/words.ts'
 import { type App, decodeApp, encodeApp, outlineOf } from '../../protocols/run/app.ts'
 import type { RunRequest } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
@@ -324,7 +323,7 @@ export function defaultName({ image, environments = [], restart }: App, publishe
     .replace(/[^a-z0-9]+/g, '-')
     .slice(0, 40)
     .replace(/^-|-$/g, '')
-  const base = isGoodName(plain) ? plain : 'app'
+  const base = plain || 'app'
   return restart === undefined ? `${base}-${randomInt(10_000, 100_000)}` : base
 }
 

@@ -2,8 +2,7 @@
 import { PassThrough } from 'node:stream'
 import { manifestCid } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
-import { looksLikeId } from '../../protocols/membership/words.ts'
-import { decodeApp, type Environment, encodeApp, type Image, imageText } from '../../protocols/run/app.ts'
+import { decodeApp, type Environment, encodeApp, ID_PATTERN, type Image, imageText } from '../../protocols/run/app.ts'
 import { CHUNK_BYTES_MAX, type RunInput } from '../../protocols/run/exchange.ts'
 import { slotName } from '../../protocols/run/instance.ts'
 import { withTimeout } from '../abort.ts'
@@ -334,7 +333,7 @@ export class RunRequests {
   #find({ ref, network }: Ref): Found {
     const matches = (one: Placed) => one.name === ref || slotName(one) === ref
     const inSite = ({ directory }: Site) =>
-      looksLikeId(ref)
+      ID_PATTERN.test(ref)
         ? directory.list().filter((one) => idOf(one) === ref)
         : directory.of(ref.split('.')[0] ?? '').filter(matches)
     const site =

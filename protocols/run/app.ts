@@ -8,7 +8,7 @@ import { z } from 'zod'
 import { storePath } from '../artifact/artifact.ts'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
-import { looksLikeId, NAME_PATTERN, REPOSITORY_PATTERN } from '../membership/words.ts'
+import { NAME_PATTERN, REPOSITORY_PATTERN } from '../membership/words.ts'
 
 /** A manifest travels in one frame. Most of this is room for `files`. */
 export const APP_BYTES_MAX = 768 * 1024
@@ -29,8 +29,10 @@ const MEMORY_BYTES_MIN = 6 * 1024 * 1024
 export const STOP_SECONDS_MAX = 600
 
 export const name = z.string().regex(NAME_PATTERN, 'must be lower-case letters, digits and dashes, at most 63')
+/** The CID of an app, and the id of an instance. */
+export const ID_PATTERN = /^bafyrei[a-z2-7]{52}$/
 /** Of an app or a compose project. Commands take a name or an id in the same place. */
-export const appName = name.refine((text) => !looksLikeId(text), 'must not look like an id')
+export const appName = name.refine((text) => !ID_PATTERN.test(text), 'must not look like an id')
 const text = z
   .string()
   .max(TEXT_LENGTH_MAX)

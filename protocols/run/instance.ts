@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { manifestCid, TIME_MS_MAX } from '../artifact/artifact.ts'
 import { encodeCbor } from '../cbor.ts'
-import { appName, ITEMS_MAX, name } from './app.ts'
+import { appName, ID_PATTERN, ITEMS_MAX, name } from './app.ts'
 
 export const INSTANCE_KIND = 'instance'
 /** In one network. A quarter of a publisher's records. */
@@ -30,7 +30,7 @@ export const STATES = [
   'unknown',
 ] as const
 
-export const cidText = z.string().regex(/^bafyrei[a-z2-7]{52}$/, 'not the CID of an app')
+export const cidText = z.string().regex(ID_PATTERN, 'not the CID of an app')
 export const slot = z
   .int()
   .min(0)

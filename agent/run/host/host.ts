@@ -8,8 +8,7 @@ import { createHash, randomBytes } from 'node:crypto'
 import { existsSync } from 'node:fs'
 import { freemem, totalmem } from 'node:os'
 import { manifestCid } from '../../../protocols/artifact/artifact.ts'
-import { isGoodName } from '../../../protocols/membership/words.ts'
-import { type App, decodeApp } from '../../../protocols/run/app.ts'
+import { type App, decodeApp, ID_PATTERN } from '../../../protocols/run/app.ts'
 import { type RequestOf, type Room, VOLUMES_MAX } from '../../../protocols/run/exchange.ts'
 import {
   INSTANCE_KIND,
@@ -98,7 +97,8 @@ export class Host implements AsyncDisposable {
     this.#announcer = this.#stack.use(new Announcer(network.records, (name) => this.#bodyOf(name), network.log))
     this.#stack.use(network.renew(INSTANCE_KIND, INSTANCE_LEASE_MS))
     for (const one of assignments.list(network.id)) {
-      if (isGoodName(one.name)) this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
+      if (![one.name, one.project ?? ''].some((name) => ID_PATTERN.test(name)))
+        this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
       else {
         // An older agent accepted it. Members ignore its record, so nobody could see or stop it.
         network.log.warn({ instance: slotName(one) }, 'instance.name_refused')

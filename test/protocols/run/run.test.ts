@@ -62,6 +62,11 @@ describe('a request', () => {
     expect(() => decodeRunRequest(encodeCbor(request))).toThrow('must not look like an id')
   })
 
+  it('is read for an app that is named after a commit', () => {
+    const request = { op: 'stop', name: `review-${'0a'.repeat(20)}`, slot: 0 }
+    expect(decodeRunRequest(encodeCbor(request))).toEqual(request)
+  })
+
   it.each(vectors.requests)(
     '$request.op is read as written, and refused with an unknown field',
     ({ request: written, bytes }) => {
