@@ -9,12 +9,13 @@
 import { randomBytes } from 'node:crypto'
 import type { Multiaddr } from '@multiformats/multiaddr'
 import type { Grant, TokenDesk, TokenFault } from '../../protocols/hello/hello.ts'
-import { hexOf } from '../../protocols/hex.ts'
+import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { encodePass } from '../../protocols/membership/pass.ts'
 import { TOKEN_SECRET_BYTES, type Token, tokenId } from '../../protocols/membership/token.ts'
 import { NAME_GLOB_PATTERN } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
+import type { Named } from './given-names.ts'
 import type { Issuer } from './issuing.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
 import type { Membership } from './membership.ts'
@@ -31,7 +32,7 @@ const INVITATIONS_MAX = 1_000
 /** The shortest id prefix that users may type. */
 const PREFIX_LENGTH_MIN = 4
 
-/** Runs after the Networks migrations. */
+/** Runs after the Networks and Issuer migrations. */
 const SCHEMA = [
   `CREATE TABLE invitations (
      id TEXT PRIMARY KEY,
@@ -49,6 +50,10 @@ const SCHEMA = [
      used_ms INTEGER NOT NULL,
      PRIMARY KEY (invitation, key)
    ) STRICT;`,
+  `ALTER TABLE invitations ADD COLUMN incumbent TEXT;
+   CREATE INDEX invitations_by_name ON invitations (network, name);
+   UPDATE invitations SET incumbent = (SELECT key FROM given_names AS given
+     WHERE given.network = invitations.network AND given.name = invitations.name ORDER BY given.rowid);`,
 ]
 
 export type InvitationWish = {
@@ -59,6 +64,8 @@ export type InvitationWish = {
   readonly relays?: readonly Multiaddr[]
   /** A name, or a pattern with one `*`. If omitted, the new member chooses. */
   readonly name?: string | undefined
+  /** The member that has the name already, and keeps it until it is revoked or renamed. */
+  readonly incumbent?: Uint8Array | undefined
   readonly labels?: Readonly<Record<string, string>>
   /** How many keys may use it; defaults to 1. */
   readonly uses?: number
@@ -92,6 +99,7 @@ type Row = {
   network: string
   secret: Uint8Array
   name: string | null
+  incumbent: string | null
   labels: string
   uses: number
   issued_ms: number
@@ -131,11 +139,11 @@ export class Invitations implements TokenDesk {
    * @throws {AgentError} `usage`, `not-allowed` when this node could not issue what is promised, `limit`
    */
   create(wish: InvitationWish): { token: Token; invitation: Invitation } {
-    const { membership, relays = [], name, labels = {}, uses = 1, expires } = wish
+    const { membership, relays = [], name, incumbent, labels = {}, uses = 1, expires } = wish
     const now = this.#now()
     checkWish({ name, labels, uses, lifetimeMs: expires - now })
     const { key } = this.#options.networks
-    const example = this.#options.issuer.nameFor(membership, randomBytes(32), undefined, name)
+    const example = this.#options.issuer.nameFor(membership, randomBytes(32), undefined, name, { incumbent })
     this.#options.issuer.check(membership, { subject: key.publicKey, name: example, labels })
     this.#forgetEnded()
     if (this.list().length >= INVITATIONS_MAX)
@@ -146,8 +154,18 @@ export class Invitations implements TokenDesk {
     const id = hexOf(tokenId(secret))
     durably(this.#db, () =>
       this.#db
-        .prepare('INSERT INTO invitations VALUES (?, ?, ?, ?, ?, ?, ?, ?)')
-        .run(id, membership.id, secret, name ?? null, JSON.stringify(labels), uses, now, expires),
+        .prepare('INSERT INTO invitations VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)')
+        .run(
+          id,
+          membership.id,
+          secret,
+          name ?? null,
+          JSON.stringify(labels),
+          uses,
+          now,
+          expires,
+          incumbent ? hexOf(incumbent) : null,
+        ),
     )
     const invitation = this.#read(this.#row(id) as Row)
     const { network } = membership
@@ -180,6 +198,18 @@ export class Invitations implements TokenDesk {
     return found
   }
 
+  /**
+   * Whether an invitation promises the name to another machine. An expired one counts until it is forgotten, since the inviter may not have
+   * noticed that nobody used it.
+   */
+  isPromisedAway(network: string, { key, name }: Named): boolean {
+    const rows = this.#db.prepare(`${SELECT} WHERE network = ? AND name = ? GROUP BY id`).all(network, name) as Row[]
+    return rows.some(
+      (row) =>
+        row.used < row.uses && !this.#isForgotten(row) && row.incumbent !== hexOf(key) && !this.#hasUsed(row.id, key),
+    )
+  }
+
   find(id: Uint8Array): Pick<Token, 'network' | 'secret'> | undefined {
     const row = this.#row(hexOf(id))
     const membership = row && this.#options.networks.get(row.network)
@@ -201,8 +231,9 @@ export class Invitations implements TokenDesk {
     try {
       const chain = durably(this.#db, () => {
         const promised = this.list(row.network).flatMap(({ name, state }) => (state === 'open' && name) || [])
+        const incumbent = row.incumbent === null ? undefined : fromHex(row.incumbent)
         const invited = () => ({
-          name: issuer.nameFor(membership, key, wished, row.name ?? undefined, promised),
+          name: issuer.nameFor(membership, key, wished, row.name ?? undefined, { promised, incumbent }),
           labels: JSON.parse(row.labels) as Record<string, string>,
         })
         if (isAgain) return issuer.reissue(membership, key, invited)

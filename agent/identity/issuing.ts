@@ -30,7 +30,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
-import { GivenNames } from './given-names.ts'
+import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
@@ -274,7 +274,8 @@ export class Issuer {
 
   /**
    * Picks a name as `Naming.pick` does, but a key with a valid certificate keeps its name: that certificate would go on proving the old
-   * one, so only `rename` may change it.
+   * one, so only `rename` may change it. A name that the invitation specifies is not lost to a key that another delegate gave it to, other
+   * than the `incumbent`.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
@@ -283,10 +284,14 @@ export class Issuer {
     key: Uint8Array,
     wished?: string,
     pattern?: string,
-    promised: readonly string[] = [],
+    { promised = [], incumbent }: { promised?: readonly string[]; incumbent?: Uint8Array | undefined } = {},
   ): string {
     const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
-    return present?.name ?? this.naming.pick(membership, key, wished, pattern, promised)
+    const yields = (holder: Named) =>
+      holder.name === pattern &&
+      !(incumbent && sameBytes(holder.key, incumbent)) &&
+      this.#held(membership, holder.key).some(({ chain }) => this.naming.isDoubtful(membership, holder, chain))
+    return present?.name ?? this.naming.pick(membership, key, wished, pattern, { promised, yields })
   }
 
   /** A member's current or pending name and labels; undefined for an unknown key. */

@@ -1,5 +1,5 @@
 /** The rules by which this node, as an issuer, decides which key may have which name. See protocols/membership/spec.md, "Certificate". */
-import type { Member } from '../../protocols/membership/certificate.ts'
+import type { Chain, Member } from '../../protocols/membership/certificate.ts'
 import { namesIn } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
@@ -37,7 +37,7 @@ export class Naming {
   }
 
   /**
-   * Picks a name that no other known member has. `promised` lists the names of open invitations.
+   * Picks a name that no other known member has. `promised` lists the names of open invitations, and a holder that `yields` does not count.
    *
    * @throws {AgentError} `not-allowed` when this node may give none
    */
@@ -46,9 +46,9 @@ export class Naming {
     key: Uint8Array,
     wished: string | undefined,
     pattern: string | undefined,
-    promised: readonly string[],
+    { promised, yields }: { promised: readonly string[]; yields: (holder: Named) => boolean },
   ): string {
-    const isTaken = (name: string) => this.#isTaken(membership, key, name)
+    const isTaken = (name: string) => this.#isTaken(membership, key, name, yields)
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
     const selected = namesIn([
@@ -109,13 +109,25 @@ export class Naming {
     return this.#deps.formerNames.has(network, named) ? this.#deps.names.assignedTo(network, named.key) : named.name
   }
 
-  #isTaken({ id, self, revocations }: Membership, key: Uint8Array, name: string): boolean {
+  /** Whether the key has the name only on another delegate's word, as far as this certificate and this node's own records show. */
+  isDoubtful({ id, self, revocations }: Membership, { key, name }: Named, chain: Chain | undefined): boolean {
+    const assignee = this.#deps.names.assigneeOf(id, name)
+    if (sameBytes(key, self.key) || (assignee !== undefined && sameBytes(key, assignee))) return false
+    if (chain?.statement.name !== name) return true
+    return revocations.renewedBy(chain).some(({ issuer }) => !sameBytes(issuer, self.key))
+  }
+
+  #isTaken(
+    { id, self, revocations }: Membership,
+    key: Uint8Array,
+    name: string,
+    yields?: (holder: Named) => boolean,
+  ): boolean {
     if (self.name === name && !sameBytes(self.key, key)) return true
-    const holder = this.#deps.holderOf(id, name)
-    if (holder !== undefined && !sameBytes(holder, key)) return true
-    return this.#deps.certificates
-      .holdersOf(id, name)
-      .some((one) => !sameBytes(one, key) && !revocations.isRevoked(one))
+    const certified = this.#deps.certificates.holdersOf(id, name).filter((one) => !revocations.isRevoked(one))
+    return [this.#deps.holderOf(id, name), ...certified].some(
+      (one) => one !== undefined && !sameBytes(one, key) && !yields?.({ key: one, name }),
+    )
   }
 
   #isReserved(network: string, key: Uint8Array, name: string): boolean {

@@ -57,7 +57,7 @@ import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
-import { replacementNotice } from './replacement.ts'
+import { type Predecessor, replacementNotice } from './replacement.ts'
 import { iso } from './times.ts'
 import { MembershipViews, rightsView } from './views.ts'
 
@@ -206,11 +206,13 @@ export class MemberRequests {
     const membership = this.#parts.networks.meant(network)
     const relays = this.#closed(membership)?.guestAddresses() ?? []
     const own = reach.addresses().slice(0, TOKEN_ADDRESSES_MAX - relays.length)
+    const old = name === undefined ? undefined : this.#predecessor(membership, name)
     const made = invitations.create({
       membership,
       addresses: own.map((address) => multiaddr(address).decapsulate(`/p2p/${host.peerId}`)),
       relays,
       name,
+      incumbent: old?.standing === 'incumbent' ? old.key : undefined,
       labels,
       uses,
       expires: Date.now() + expiresSeconds * 1_000,
@@ -218,7 +220,6 @@ export class MemberRequests {
     const invitation = this.#views.invitation(made.invitation)
     audit.append({ event: 'invitation.made', network: membership.name, invitation: invitation.id })
     const isLocal = [...own, ...relays].every((address) => isLoopback(multiaddr(address)))
-    const old = name === undefined ? undefined : this.#predecessor(membership, name)
     const { text, carryOver = [] } = old ? replacementNotice(membership, old, labels) : {}
     const warning = [
       text,
@@ -607,13 +608,20 @@ export class MemberRequests {
   }
 
   /** The key that has the name, or had it last. */
-  #predecessor(membership: Membership, name: string) {
-    const { issuer } = this.#parts
+  #predecessor(membership: Membership, name: string): Predecessor | undefined {
+    const { issuer, invitations } = this.#parts
     const member = this.#views.roll(membership).find((one) => one.name === name)
-    if (member !== undefined) return { ...member, labels: membership.labelsOf(member), isMember: true }
+    if (member !== undefined) {
+      // A delegate can take the name as soon as it sees the revocation, before the replacement is invited.
+      const isContested =
+        issuer.naming.isDoubtful(membership, member, member.chain) &&
+        (invitations.isPromisedAway(membership.id, member) ||
+          issuer.names.bearersOf(membership.id, name).some((one) => !sameBytes(one, member.key)))
+      return { ...member, labels: membership.labelsOf(member), standing: isContested ? 'contested' : 'incumbent' }
+    }
     const holder = issuer.names.holderOf(membership.id, name)
     const key = holder === undefined ? undefined : fromHex(holder)
-    return key && { key, name, labels: issuer.known(membership, key)?.labels, isMember: false }
+    return key && { key, name, labels: issuer.known(membership, key)?.labels, standing: 'gone' }
   }
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */

@@ -8,15 +8,16 @@ import { shellWord } from '../printable.ts'
 import { rightsView } from './views.ts'
 
 /** The key that has or had the name. `labels` is undefined if none of its certificates is known. */
-type Predecessor = Pick<Member, 'key' | 'name'> & {
+export type Predecessor = Pick<Member, 'key' | 'name'> & {
   readonly labels: Member['labels'] | undefined
-  readonly isMember: boolean
+  /** An incumbent keeps the name. A contested member, which a delegate put in another's place, does not. */
+  readonly standing: 'incumbent' | 'contested' | 'gone'
 }
 
 /** `carryOver` are the commands that give the new machine the old one's denials, grants and labels. `invited` are the invitation's labels. */
 export function replacementNotice(
   membership: Membership,
-  { key, name, labels, isMember }: Predecessor,
+  { key, name, labels, standing }: Predecessor,
   invited: Member['labels'],
 ): { text: string; carryOver: string[] } {
   const peerId = peerIdOf(key)
@@ -51,10 +52,13 @@ export function replacementNotice(
     (pairs.length > 0 || labels === undefined) && 'labels',
     delegation !== undefined && rightsView(delegation).may.length > 0 && 'delegation',
   ].filter(Boolean)
+  const revoke = `\`agent member revoke ${peerId} ${network}\``
   const text = [
-    isMember
-      ? `${name} is already a member (${peerId}), so another machine gets that name with a suffix. To replace it, run this before the token is used: \`agent member revoke ${peerId} ${network}\`.`
-      : `${name} was the name of ${peerId}.`,
+    {
+      incumbent: `${name} is already a member (${peerId}), so another machine gets that name with a suffix. To replace it, run this before the token is used: ${revoke}.`,
+      contested: `A delegate gave the name ${name} to ${peerId}, although another machine had it or was invited under it. The new machine gets it too, and commands refuse that name until you run ${revoke}.`,
+      gone: `${name} was the name of ${peerId}.`,
+    }[standing],
     `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
     lacks.length > 0 && `It does not get the old key's ${lacks.join(', ')}.`,
     labels === undefined && 'Not all of those labels may be known here.',

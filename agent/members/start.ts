@@ -19,6 +19,7 @@ import { MemberRequests } from './members.ts'
 import { permissionRoutes } from './permissions/api.ts'
 import { policyRoutes } from './policy/api.ts'
 import {
+  contestedWarnings,
   lostWarning,
   networkWarnings,
   removalWarnings,
@@ -102,6 +103,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
       ...running.closed().flatMap(({ membership, members }) => rightsWarnings(membership, members.list(), Date.now())),
       ...networks.list().flatMap((membership) => lostWarning(membership, issuer.history, names) ?? []),
       ...networks.list().flatMap((membership) => removalWarnings(membership, issuer.removals, names)),
+      ...running.closed().flatMap(contestedWarnings),
       ...syncWarnings(running.closed()),
       ...roomWarnings(running.list()),
       ...joining.warnings(),

@@ -33,10 +33,10 @@ const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 export type ViewsDeps = {
   networks: Pick<Networks, 'get' | 'first'>
   running: Pick<RunningNetworks, 'getClosed'>
-  invitations: Pick<Invitations, 'list'>
+  invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'formerNames' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }

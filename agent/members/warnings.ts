@@ -13,6 +13,7 @@ import type { Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { PolicyHistory } from '../identity/policy-history.ts'
 import { LOST_DAYS_MAX, type Removals } from '../identity/removals.ts'
+import type { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { lapseOf } from './standing.ts'
 
@@ -159,6 +160,19 @@ export function removalWarnings(
       next: `${how}: \`agent member ${command} --network ${network}\`. Otherwise this warning ends within ${LOST_DAYS_MAX} days.`,
     }
   })
+}
+
+/** Members that another issuer gave a name which this node has, gave or promised. */
+export function contestedWarnings({ name: network, members, known }: ClosedNetwork): Warning[] {
+  return members
+    .list()
+    .filter((one) => members.nameOf(one.peerId) !== one.name && known.isDecoy(one))
+    .slice(0, NAMED_MAX)
+    .map(({ peerId, name }) => ({
+      code: 'member.name-contested',
+      message: `another issuer gave the name ${name} in "${network}" to ${peerId}, but this machine has it, gave it to another, or made an invitation for it`,
+      next: `\`agent member show ${peerId} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
+    }))
 }
 
 export function syncWarnings(

@@ -4,6 +4,7 @@
  *
  * A delegate can certify any key under any name, its own included, and can revoke the name's bearer. So a name that has meant two keys grants and
  * revokes nothing (`soleBearer`). It reaches nobody either (`meantBy`), unless the root key itself gave it to its latest bearer.
+ * Nor does a name that this node has promised in an invitation, if a delegate gives it to a key first.
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
@@ -11,6 +12,7 @@ import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { Members } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
+import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
@@ -26,7 +28,8 @@ type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
 
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'formerNames' | 'subjects' | 'certified'>
+  invitations: Pick<Invitations, 'isPromisedAway'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified'>
 }
 
 export class KnownMembers {
@@ -78,6 +81,7 @@ export class KnownMembers {
     const claimants = distinct([...this.#assignedAs(reference), ...found].map((one) => one.key))
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
     const [member] = found
+    if (member !== undefined && this.#isUninvited(member)) throw this.#uninvited(member)
     // A decoy that came and went takes nothing from the member that this node gave the name to.
     if (member === undefined || this.#assignedAs(reference).length > 0) return member
     const bearers = distinct([...this.#bearers(reference), member.key])
@@ -103,12 +107,12 @@ export class KnownMembers {
   nameOf({ key, name }: Pick<Member, 'key' | 'name'>): string {
     const peerId = peerIdOf(key)
     if (this.#announced?.of(key)?.name === name) return this.#announced.nameOf(peerId) ?? peerId
-    return looksLikeId(name) || this.isTaken(name, key) ? peerId : name
+    return looksLikeId(name) || this.isTaken(name, key) || this.#isUninvited({ key, name }) ? peerId : name
   }
 
-  /** Whether the member's name is this node's own, or one that it gave to another key that is still a member. */
+  /** Whether the member's name is this node's own, or one that it promised to another machine or gave to another key that is still a member. */
   isDecoy({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
-    return this.#assignedAs(name).some((one) => !sameBytes(one.key, key))
+    return this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) || this.#isUninvited({ key, name })
   }
 
   /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
@@ -129,6 +133,26 @@ export class KnownMembers {
     if (key === undefined || (membership.rootKey === 'absent' && !issuer.certified(membership, key))) return own
     const member = this.of(key)
     return member === undefined ? own : [...own, member]
+  }
+
+  /** Whether another delegate gave the key a name that an invitation of this node specifies. */
+  #isUninvited(named: Pick<Member, 'key' | 'name'>): boolean {
+    const { invitations, issuer } = this.#witnesses
+    return (
+      invitations.isPromisedAway(this.#membership.id, named) &&
+      issuer.naming.isDoubtful(this.#membership, named, this.of(named.key)?.chain)
+    )
+  }
+
+  #uninvited({ key, name }: Known): AgentError {
+    const peerId = peerIdOf(key)
+    return new AgentError(
+      'usage',
+      `${peerId} is called ${name}, but did not use the invitation that was made here for that name`,
+      {
+        next: `A delegate admitted it. Compare that peer id with \`agent status\` on the machine that you invited. If they match, cancel the invitation: \`agent invite ls\`, then \`agent invite rm ID\`. Otherwise run \`agent member revoke ${peerId}\`.`,
+      },
+    )
   }
 
   /** The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick. */

@@ -23,7 +23,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'former-names': 1,
   'given-names': 2,
   images: 3,
-  invitations: 1,
+  invitations: 2,
   issuing: 1,
   'name-addresses': 1,
   networks: 1,

@@ -1,10 +1,11 @@
 /** Three machines on the default policy, managed without a policy file. */
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
+import type { InviteResult } from '../../agent/members/api.ts'
 import { run } from '../agent/cli/capture.ts'
 import { freePort, type RealAgent } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { Applications } from './applications.ts'
-import { allSee, Lab, SOON_MS_MAX } from './members.ts'
+import { allSee, Lab, refuses, SOON_MS_MAX } from './members.ts'
 
 /** A presence lease lasts a minute and is renewed every 20 s. */
 const LEASE_LEFT_MS_MIN = 35_000
@@ -263,6 +264,21 @@ describe('a household', () => {
     await type(nas, 'policy explain kids nas service:connect other', 4)
     await type(nas, 'policy explain kids nas service:connect printer')
     expect(await type(nas, 'member show kids')).toMatch(/Labels +room=den/)
+  })
+
+  test('is warned when a delegate takes the name in an invitation, which then grants and reaches nothing', async () => {
+    await type(nas, 'network delegate home pi')
+    const { invitation } = await nas.json<InviteResult>('invite', '--name', 'vault')
+    await soon(() => pi.client.get('networks/home')).toMatchObject({ may: ['issue'] })
+    const impostor = await lab.start({ name: 'impostor' })
+    await type(impostor, `join ${(await pi.json<InviteResult>('invite', '--name', 'vault')).token}`)
+    await soon(() => warningsOf(nas)).toContain('member.name-contested')
+    expect(await type(nas, 'member ls')).toContain('vault (contested)')
+    for (const line of ['allow vault api:admin --yes', '--on vault status'])
+      expect(await refuses(nas, ...line.split(' '))).toContain('did not use the invitation')
+    await type(nas, `invite rm ${invitation.id}`)
+    expect(await warningsOf(nas)).not.toContain('member.name-contested')
+    await lab.end(impostor)
   })
 
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {

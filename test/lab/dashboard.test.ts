@@ -529,7 +529,15 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
       'events?watch=config',
     ])
       expect((await api(`v1/${path}`, key, {}, wall)).status, path).toBe(400)
-    expect((await api('v1/gc', key, { method: 'POST', body: '{}' }, wall)).status).toBe(400)
+    const posts = {
+      gc: {},
+      'members/pi/revoke/plan': {},
+      'networks/home/delegate/plan': { member: 'pi', may: [], days: 1 },
+    }
+    for (const [path, body] of Object.entries(posts)) {
+      const answer = await api(`v1/${path}`, key, { method: 'POST', body: JSON.stringify(body) }, wall)
+      expect([answer.status, await answer.text()], path).toEqual([400, expect.stringContaining('has no POST')])
+    }
     const token = await newSession()
     expect((await api('v1/status', token, {}, wall)).status).toBe(401)
     expect((await api('v1/status', key)).status).toBe(401)

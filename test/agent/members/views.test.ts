@@ -42,7 +42,7 @@ function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) 
   const deps = {
     networks: { first: () => undefined, get: () => net },
     running,
-    invitations: { list: () => [] },
+    invitations: { list: () => [], isPromisedAway: () => false },
     host: { isConnected: () => false },
     gate: {
       membersOf: () => connected.map((member) => ({ peerId: peerIdOf(member.key), member })),

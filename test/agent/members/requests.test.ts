@@ -1,0 +1,180 @@
+/** Requests about members on a node with real state, in a network where a delegate has admitted keys. */
+import { describe, expect, it } from 'vitest'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
+import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
+import { sameBytes } from '../../../protocols/membership/statement.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
+import { clockAt } from '../catalog/catalog.ts'
+import { DAY, type Home, letIn, makeFounder, makeHome } from '../identity/homes.ts'
+
+const usage = expect.objectContaining({ code: 'usage' })
+
+/** A founder and its delegate, which see the same connected members. */
+function makeNetwork() {
+  const clock = clockAt(Date.now())
+  const connected: Member[] = []
+  const memberOf = (key: Uint8Array) => connected.find((one) => sameBytes(one.key, key))
+  const roll = { memberOf, holderOf: (name: string) => connected.findLast((one) => one.name === name)?.key }
+  const founder = makeFounder({ clock, roll })
+  const { net, issuer, invitations } = founder
+  const gate = makeHome({ clock, roll })
+  const gateNet = letIn(founder, gate, { name: 'gate' })
+  const may = ['issue', 'revoke', 'policy'] as const
+  const delegation = issuer.delegate(net, gate.key.publicKey, { may, notAfter: clock.at + 80 * DAY })
+  gateNet.takeDelegation(delegation.bytes)
+  const audited: unknown[] = []
+  const requestsOf = (home: Home) =>
+    new MemberRequests({
+      ...home,
+      running: { getClosed: () => undefined },
+      audit: { append: (entry: unknown) => audited.push(entry) },
+      gate: {
+        membersOf: () => connected.map((member) => ({ member })),
+        memberOf: (_: Uint8Array, peerId: string) => connected.find(({ key }) => peerIdOf(key) === peerId),
+        recheck: () => 0,
+      },
+      host: { isConnected: () => false },
+      reach: { addresses: () => [] },
+    } as unknown as MembershipParts)
+  const requests = requestsOf(founder)
+  const connect = (chain: Member['chain']) => {
+    const member = { ...chain.statement, key: chain.statement.subject, chain }
+    connected.push(member)
+    issuer.names.note(net.id, [member])
+    return { ...member, peerId: peerIdOf(member.key) }
+  }
+  /** The delegate admits a key, under any name. */
+  const admit = (name: string, labels = {}) => {
+    const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + 60 * DAY }
+    const fields = { network: net.network, subject: makeKey().publicKey, name, labels, ...times }
+    return connect(issueCertificate(fields, gate.key, delegation))
+  }
+  const invite = (name: string, uses = 1) => {
+    const { invitation, warning } = requests.invite({ name, labels: {}, uses, expiresSeconds: 3_600 })
+    const redeem = (key = makeKey().publicKey) => {
+      const grant = invitations.redeem(Buffer.from(invitation.id, 'hex'), key)
+      if (typeof grant === 'string') throw new Error(grant)
+      return { name: grant.chain.statement.name, peerId: peerIdOf(key) }
+    }
+    return { id: invitation.id, warning, redeem }
+  }
+  const meant = (name: string) => requests.member(name).peerId
+  return { founder, gate, gateNet, clock, audited, requests, requestsOf, connect, admit, invite, meant }
+}
+
+describe('the name in an invitation', () => {
+  it.each([false, true])('goes to the invited machine, not to a key that was quicker (renewed: %s)', async (renews) => {
+    const { founder, requests, admit, invite, meant } = makeNetwork()
+    const { redeem } = invite('nas')
+    const { key, chain, peerId } = admit('nas')
+    if (renews) expect(founder.issuer.renew(founder.net, key, chain)).toHaveProperty('statement')
+    expect(requests.member(peerId)).toMatchObject({ name: peerId, contestedName: 'nas' })
+    expect(() => meant('nas')).toThrow('did not use the invitation')
+    await expect(requests.label('nas', { labels: { role: 'backup' } })).rejects.toEqual(usage)
+    const invited = redeem()
+    expect(invited.name).toBe('nas')
+    expect(() => meant('nas')).toThrow('2 machines are or were called nas')
+    await requests.revoke(peerId, {})
+    expect(founder.issuer.names.assigneeOf(founder.net.id, 'nas')).toSatisfy((one) => peerIdOf(one) === invited.peerId)
+  })
+
+  it('is not lost to a key that took it between the revocation and the invitation', async () => {
+    const { requests, admit, invite, meant } = makeNetwork()
+    invite('nas').redeem()
+    await requests.revoke('nas', {})
+    const { peerId } = admit('nas')
+    const { warning, redeem } = invite('nas')
+    expect(warning).toContain(`agent member revoke ${peerId}`)
+    expect(() => meant('nas')).toThrow(usage)
+    expect(redeem().name).toBe('nas')
+  })
+
+  it('stays contested for a week after the invitation expires, and a second invitation still gets it', () => {
+    const { clock, admit, invite, meant } = makeNetwork()
+    invite('nas')
+    const { peerId } = admit('nas')
+    clock.at += 7 * DAY
+    expect(() => meant('nas')).toThrow(usage)
+    clock.at += DAY
+    expect(meant('nas')).toBe(peerId)
+
+    const other = makeNetwork()
+    other.invite('nas')
+    other.admit('nas')
+    expect(other.invite('nas').redeem().name).toBe('nas')
+  })
+
+  it.each(['withdrawn', 'used', 'used, with uses left'])(
+    'means a machine that was invited at two issuers once the invitation here is %s',
+    (how) => {
+      const { requests, admit, invite, meant } = makeNetwork()
+      const { id, redeem } = invite('nas', how === 'used' ? 1 : 2)
+      const { key, peerId } = admit('nas')
+      expect(() => meant('nas')).toThrow(usage)
+      if (how === 'withdrawn') requests.withdrawInvitation(id)
+      else expect(redeem(key).name).toBe('nas')
+      expect(meant('nas')).toBe(peerId)
+    },
+  )
+
+  it('stays with the member that had it before, and a pattern promises none', () => {
+    const { admit, invite, meant } = makeNetwork()
+    const nas = admit('nas')
+    const [exact, pattern] = [invite('nas'), invite('ci-*')]
+    const ci = admit('ci-1')
+    expect([meant('nas'), meant('ci-1')]).toEqual([nas.peerId, ci.peerId])
+    expect(exact.redeem().name).toMatch(/^nas-/)
+    expect(pattern.redeem().name).toMatch(/^ci-.{5}$/)
+  })
+
+  it('at a delegate does not outrank the root key', () => {
+    const { founder, gate, gateNet, requestsOf, connect } = makeNetwork()
+    const atGate = requestsOf(gate)
+    const { invitation } = atGate.invite({ name: 'nas', labels: {}, uses: 1, expiresSeconds: 3_600 })
+    const nas = connect(founder.issuer.issue(founder.net, { subject: makeKey().publicKey, name: 'nas', labels: {} }))
+    expect(atGate.member('nas', gateNet.id).peerId).toBe(nas.peerId)
+    expect(gate.invitations.redeem(Buffer.from(invitation.id, 'hex'), makeKey().publicKey)).toMatchObject({
+      chain: { statement: { name: expect.stringMatching(/^nas-/) } },
+    })
+  })
+})
+
+describe('a preview', () => {
+  it('writes, signs into force, announces and audits nothing, with the root key or at a delegate', async () => {
+    const { founder, gate, gateNet, audited, requests, requestsOf, admit } = makeNetwork()
+    const { net, issuer } = founder
+    // A member, a label and a policy that end with the delegate.
+    const { peerId } = admit('web')
+    const db = { key: makeKey().publicKey, name: 'db' }
+    issuer.issue(net, { subject: db.key, name: db.name, labels: { zone: 'a' } })
+    gate.issuer.relabel(gateNet, db, { zone: 'b' })
+    for (const { bytes } of gateNet.revocations.since(0)) net.takeRevocation(bytes)
+    net.takePolicy(gate.issuer.setPolicy(gateNet, [{ from: '*', to: '*', allow: ['api:read'] }]).bytes)
+
+    // Gossip and the audit of statements both listen to these changes.
+    const changes: string[] = []
+    for (const one of [net, gateNet]) one.onChange((what) => changes.push(what))
+    const state = () => ({
+      writes: [founder, gate].map((home) => home.db.prepare('SELECT total_changes() AS n').get()?.n),
+      held: [net, gateNet].map((one) => [one.revocations.since(0), one.delegations(), one.policy, one.chain]),
+      members: requests.members(),
+      told: [...changes, ...audited],
+    })
+    const before = state()
+    const narrower = { member: 'gate', may: [], days: 1, endsPolicy: true }
+    const lostLabels = [{ name: 'db', labels: { zone: 'b' } }]
+    expect(requests.delegationPlan('lab', narrower)).toMatchObject({
+      lostRights: ['issue', 'revoke', 'policy'],
+      lostLabels,
+    })
+    for (const request of [{}, { issuer: true }, { keep: ['*'] }])
+      expect(requests.revocationPlan('gate', request)).toMatchObject({ outWith: [{ peerId }], lostLabels })
+    expect(requestsOf(gate).revocationPlan('web', {})).toMatchObject({ peerId })
+    expect(() => requests.delegationPlan('lab', { ...narrower, endsPolicy: false })).toThrow(usage)
+    expect(state()).toEqual(before)
+
+    await requests.revoke('gate', {})
+    for (const part of ['writes', 'held', 'members', 'told'] as const) expect(state()[part]).not.toEqual(before[part])
+  })
+})
