@@ -242,6 +242,21 @@ describe('a household', () => {
     expect(await warningsOf(laptop)).not.toContain('policy.changes-lost')
   })
 
+  test('is warned when a delegate takes the name in an invitation, which then grants and reaches nothing', async () => {
+    await type(nas, 'network delegate home kids')
+    await type(nas, 'invite --name vault')
+    await soon(() => laptop.client.get('networks/home')).toMatchObject({ may: ['issue'] })
+    const impostor = await lab.start({ name: 'impostor' })
+    await type(impostor, `join ${(await laptop.json<InviteResult>('invite', '--name', 'vault')).token}`)
+    await soon(() => warningsOf(nas)).toContain('member.name-contested')
+    expect(await type(nas, 'member ls')).toContain('vault (contested)')
+    for (const line of ['allow vault api:admin --yes', '--on vault status'])
+      expect(await refuses(nas, ...line.split(' '))).toContain('did not use the invitation')
+    await type(nas, `member revoke ${(await impostor.status()).peerId} --yes`)
+    expect(await warningsOf(nas)).not.toContain('member.name-contested')
+    await lab.end(impostor)
+  })
+
   test('is told what a replacement machine lacks, with commands that carry it over', async () => {
     const old = await nas.json<{ peerId: string }>('member', 'show', 'kids')
     for (const line of ['deny kids *', 'allow kids printer', 'allow name:kids scanner'])
@@ -264,21 +279,6 @@ describe('a household', () => {
     await type(nas, 'policy explain kids nas service:connect other', 4)
     await type(nas, 'policy explain kids nas service:connect printer')
     expect(await type(nas, 'member show kids')).toMatch(/Labels +room=den/)
-  })
-
-  test('is warned when a delegate takes the name in an invitation, which then grants and reaches nothing', async () => {
-    await type(nas, 'network delegate home pi')
-    const { invitation } = await nas.json<InviteResult>('invite', '--name', 'vault')
-    await soon(() => pi.client.get('networks/home')).toMatchObject({ may: ['issue'] })
-    const impostor = await lab.start({ name: 'impostor' })
-    await type(impostor, `join ${(await pi.json<InviteResult>('invite', '--name', 'vault')).token}`)
-    await soon(() => warningsOf(nas)).toContain('member.name-contested')
-    expect(await type(nas, 'member ls')).toContain('vault (contested)')
-    for (const line of ['allow vault api:admin --yes', '--on vault status'])
-      expect(await refuses(nas, ...line.split(' '))).toContain('did not use the invitation')
-    await type(nas, `invite rm ${invitation.id}`)
-    expect(await warningsOf(nas)).not.toContain('member.name-contested')
-    await lab.end(impostor)
   })
 
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {
