@@ -17,6 +17,8 @@ export type WireCode =
   | 'absent'
   /** The peer declined the request. */
   | 'refused'
+  /** The peer has it, but only for a requester that keeps it private. */
+  | 'private'
   /** The peer is serving others first; the request may be retried. */
   | 'busy'
   /** The peer was slower than the limit. */

@@ -110,6 +110,10 @@ export type FetchOptions = {
   network: string
   /** The image repository that the blob is for, by its name in the network. Peers withhold the blobs of other repositories. */
   repository?: string
+  /** This node treats the repository as private, and the caller may have its content. Peers withhold private images otherwise. */
+  isPrivate?: boolean
+  /** Called with each peer that withholds the blob for that reason. */
+  onPrivate?: (peerId: string) => void
   /** Called if this request starts a transfer, rather than joining or awaiting another. Disposed when the transfer ends. */
   guard?: () => Disposable
   /** Peers of the network that may have it, best first; pulled one by one as they are needed. */

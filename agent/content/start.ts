@@ -2,6 +2,7 @@
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { fromHex } from '../../protocols/hex.ts'
+import type { BlobUse } from '../../protocols/pieces/exchange.ts'
 import { signList } from '../../protocols/pieces/list-statement.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
 import type { Context } from '../context.ts'
@@ -56,8 +57,11 @@ type ContentDeps = {
 
 /** What a feature knows about its own blobs. */
 type BlobKind = {
-  /** The verbs that each entitle a peer to the blob, in place of `content:fetch`. With none, nobody may fetch it. Undefined if it is not of this kind. */
-  verbs?(digest: Digest, network: string, repository?: string): string[] | undefined
+  /**
+   * The verbs that each entitle a peer to the blob, in place of `content:fetch`. With none, nobody may fetch it. Undefined if it is not of this kind.
+   * Without `use`, the peer only asks whether the blob is here.
+   */
+  verbs?(digest: Digest, network: string, use?: BlobUse): string[] | undefined
   /** The blob's name, for people. */
   describe?(digest: Digest): string | undefined
 }
@@ -168,8 +172,8 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
     open: () => {
       isOpen = true
     },
-    mayFetch: (peerId: string, network: string, digest: Digest, repository?: string) => {
-      const verbs = kinds.map((kind) => kind.verbs?.(digest, network, repository)).find((some) => some !== undefined)
+    mayFetch: (peerId: string, network: string, digest: Digest, use?: BlobUse) => {
+      const verbs = kinds.map((kind) => kind.verbs?.(digest, network, use)).find((some) => some !== undefined)
       return isOpen && verbs?.length !== 0 && access.mayFetch(peerId, network, verbs)
     },
     onFault: ({ peerId, digest, reason }: Fault) => noteFault(peerId, describe(digest), reason),

@@ -6,6 +6,7 @@
  * (it was deleted, its mirror left the network, it proved not to be a manifest) it is served to nobody.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
+import type { BlobUse } from '../../protocols/pieces/exchange.ts'
 import type { BlobFetcher, BlobHolder, BlobStore, FetchOptions } from '../content/content.ts'
 import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN } from '../content/publication-key.ts'
 import type { BlobIndex } from '../content/store/blob-index.ts'
@@ -103,9 +104,11 @@ export class BlobGrants {
 
   /**
    * The verbs that each entitle a peer to the blob, which may be none; undefined if neither it nor the request concerns an image.
-   * The peer will serve the blob under the grants of `repository`, so its rights to files and to other repositories do not count.
+   * The peer will serve the blob under the grants of `repository`, so its rights to files and to other repositories do not count,
+   * and `image:private` counts only if it will keep the blob private. Without `use` it gets no content, and all of its rights count.
    */
-  verbsFor(blob: Digest, network: string, repository?: string): string[] | undefined {
+  verbsFor(blob: Digest, network: string, use: BlobUse = { private: true }): string[] | undefined {
+    const { repository } = use
     const { index, holdings, parts, nameIn, isPrivate } = this.#init
     const places = parts
       .placesOf(blob)
@@ -131,7 +134,7 @@ export class BlobGrants {
         : named.filter((one) => one.isPrivate || !isPrivateAnywhere)
     const verbs = entitling
       // The open network grants every verb to everybody.
-      .filter((one) => !(one.isPrivate && network === OPEN_NETWORK_ID))
+      .filter((one) => !one.isPrivate || (use.private && network !== OPEN_NETWORK_ID))
       .filter((one) => repository === undefined || one.name === repository || isPublicMirror(one))
       .map((one) => `image:${one.isPrivate ? 'private' : 'pull'} ${one.name}`)
     return isPublished && !isForImage ? ['content:fetch', ...verbs] : verbs

@@ -15,6 +15,7 @@ import type { LocalRepositories } from './local-repositories.ts'
 import { MANIFEST_BYTES_MAX, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest } from './names.ts'
 import type { Part, Parts } from './parts.ts'
+import type { ImageTerms } from './privacy.ts'
 import type { HeldManifest, RepositoryName } from './repositories.ts'
 
 /** Skip a member that is silent for this long: the client is waiting for just a few kilobytes. */
@@ -64,7 +65,7 @@ export class FetchedManifests {
   async fetch(
     name: RepositoryName,
     wanted: WantedManifest,
-    from: Pick<FetchOptions, 'network' | 'repository' | 'sources' | 'evenIfHere'>,
+    from: ImageTerms & Pick<FetchOptions, 'sources' | 'evenIfHere'>,
     signal: AbortSignal,
   ): Promise<HeldManifest> {
     const { local, parts, blobs, fetcher } = this.#init

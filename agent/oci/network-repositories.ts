@@ -21,6 +21,7 @@ import { ManifestWalk, SEARCH_MS_MAX, SEARCHED_TAGS_MAX, searchImages } from './
 import { isIndex, type Manifest, readManifest } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Reference, type Tag } from './names.ts'
 import { imagePurpose, type Part, type Parts } from './parts.ts'
+import { type ImageTerms, notePrivacy, withPrivacy } from './privacy.ts'
 import { onLastByte } from './read-hooks.ts'
 import { descriptorOf, matching, mergeReferrers } from './referrers.ts'
 import type {
@@ -51,6 +52,8 @@ export type ImageNetwork = {
   isHeld(near: Iterable<string>, blob: Digest, signal: AbortSignal): Promise<boolean>
   /** Makes the blob discoverable by peers that are not connected to this node. */
   provide?(blob: Digest): void
+  /** Whether the peer is a member that may push to the repository. */
+  mayPush(peerId: string, repository: string): boolean
   /** Whether any member may receive content of this repository that this node fetched with credentials. */
   sharesPrivate(repository: string): boolean
 }
@@ -103,21 +106,13 @@ export class NetworkRepositories implements Repositories {
     const wanted = announced
       ? { ...announced.body, digest, blob: hexOf(announced.body.blob) }
       : await this.#unannounced(name, digest, signal)
-    if (wanted === undefined || (this.#notePrivacy(name) && name.isForAnyone)) return undefined
+    if (wanted === undefined) return undefined
     const near = [...(announced ? [announced.peerId] : []), ...network.tags.holders(calledIn(network, name), digest)]
-    const from = {
-      network: network.id,
-      repository: name.path,
-      sources: network.sources(near, wanted.blob, signal),
-      evenIfHere,
-    }
     try {
-      const got = await this.#init.fetched.fetch(
-        name,
-        evenIfHere ? { ...wanted, isUnlisted: false } : wanted,
-        from,
-        signal,
-      )
+      const got = await this.#withPrivacy(name, (terms) => {
+        const from = { ...terms, sources: network.sources(near, wanted.blob, signal), evenIfHere }
+        return this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
+      })
       if (announced) network.tags.noteUse(announced)
       return got
     } catch (error) {
@@ -149,12 +144,8 @@ export class NetworkRepositories implements Repositories {
     return name.isForAnyone ? undefined : { digest, blob, isUnlisted: true }
   }
 
-  /** Whether the repository is private. Call before fetching for it: its content may outlive the records that say so. */
-  #notePrivacy(name: RepositoryName): boolean {
-    const { parts } = this.#init
-    const { tags } = this.#networkOf(name)
-    if (tags.isPrivate(tags.callOf(name.path))) parts.markPrivate(name)
-    return parts.isPrivate(name)
+  #withPrivacy<T>(name: RepositoryName, fetch: (terms: ImageTerms) => Promise<T>): Promise<T> {
+    return withPrivacy(this.#init.parts, { name, repository: name.path, network: this.#networkOf(name) }, fetch)
   }
 
   async blob(name: RepositoryName, digest: OciDigest, signal: AbortSignal): Promise<Held | undefined> {
@@ -176,7 +167,8 @@ export class NetworkRepositories implements Repositories {
       await this.#fetchBlob(name, digest, { isPushed: false }, signal).catch(ignoreNotFound)
       return await local.blob(name, digest)
     }
-    const open = (until: AbortSignal) => this.#open(name, { ...part, blob }, until)
+    const open = (until: AbortSignal) =>
+      this.#withPrivacy(name, (terms) => this.#open(name, { ...part, blob }, terms, until))
     return { digest, sizeBytes, isAvailable, isClaimed: true, open }
   }
 
@@ -347,24 +339,25 @@ export class NetworkRepositories implements Repositories {
     const found = parts.find(name, digest)
     if (found?.blob === undefined) return
     const part = { ...found, blob: found.blob }
-    this.#notePrivacy(name)
-    local.expectBlob(name, part.blob)
-    const options = this.#fetchOptions(name, part, signal)
-    if (algorithmOf(digest) === 'sha256') await fetcher.fetch(part.blob, options)
-    else await (await this.#openLong(part, options)).close?.()
+    await this.#withPrivacy(name, async (terms) => {
+      local.expectBlob(name, part.blob)
+      const options = this.#fetchOptions(name, part, terms, signal)
+      if (algorithmOf(digest) === 'sha256') await fetcher.fetch(part.blob, options)
+      else await (await this.#openLong(part, options)).close?.()
+    })
     local.addBlob(name, part.blob, isPushed)
   }
 
   #fetchOptions(
     name: RepositoryName,
     { blob, sizeBytes, isDisputed }: Part & { blob: Digest },
+    terms: ImageTerms,
     signal: AbortSignal,
   ): FetchOptions {
     const network = this.#networkOf(name)
     const near = network.tags.publishers(calledIn(network, name))
     return {
-      network: network.id,
-      repository: name.path,
+      ...terms,
       purpose: imagePurpose(name.path),
       sources: network.sources(near, blob, signal),
       signal,
@@ -374,12 +367,16 @@ export class NetworkRepositories implements Repositories {
   }
 
   /** Opens one of the repository's blobs for reading while it is fetched. */
-  async #open(name: RepositoryName, part: Part & { blob: Digest }, signal: AbortSignal): Promise<BlobSource> {
+  async #open(
+    name: RepositoryName,
+    part: Part & { blob: Digest },
+    terms: ImageTerms,
+    signal: AbortSignal,
+  ): Promise<BlobSource> {
     const { local, fetcher, passThrough } = this.#init
     const { blob, digest } = part
-    const options = () => this.#fetchOptions(name, part, signal)
+    const options = () => this.#fetchOptions(name, part, terms, signal)
     const given = (source: BlobSource) => onLastByte(source, () => local.addBlob(name, blob, false))
-    this.#notePrivacy(name)
     local.expectBlob(name, blob)
     if (algorithmOf(digest) === 'sha512') return given(await this.#openLong(part, options()))
     try {
@@ -412,8 +409,9 @@ export class NetworkRepositories implements Repositories {
     const manifest = announcementOf(held, local.blobNamed(held.digest), facts, longDigests, (one) =>
       local.blobNamed(one),
     )
+    const isPrivate = notePrivacy(parts, { name, repository: name.path, network: this.#networkOf(name) })
     // Every member can read the record, so it omits a private image's labels.
-    return parts.isPrivate(name) ? { ...manifest, private: true, labels: {} } : manifest
+    return isPrivate ? { ...manifest, private: true, labels: {} } : manifest
   }
 
   #findRecord(network: ImageNetwork, name: RepositoryName, { tag, digest }: Reference): ImageTag | undefined {

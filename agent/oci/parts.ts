@@ -12,9 +12,8 @@ import type { RepositoryName } from './repositories.ts'
 const PARTS_MAX = 200_000
 /** Manifests per space that are remembered as noted, which saves parsing them at every request. */
 const NOTED_MAX = 10_000
-/** Any row of `oci_private` makes its repository private. Earlier versions wrote digests where these go. */
+/** Any row of `oci_private` makes its repository private. Earlier versions wrote other values where this goes. */
 const KNOWN = 'known'
-const PRESUMED = 'presumed'
 
 const SCHEMA = [
   `
@@ -64,7 +63,6 @@ export class Parts {
       ),
       drop: db.prepare('DELETE FROM oci_parts WHERE space = ? AND path = ? AND digest = ?'),
       hide: db.prepare('INSERT OR IGNORE INTO oci_private VALUES (?, ?, ?)'),
-      show: db.prepare('DELETE FROM oci_private WHERE space = ? AND path = ? AND blob = ?'),
       isPrivate: db.prepare('SELECT 1 FROM oci_private WHERE space = ? AND path = ? LIMIT 1'),
       forget: db.prepare('DELETE FROM oci_parts WHERE space = ?'),
       places: db.prepare(`
@@ -109,15 +107,6 @@ export class Parts {
   /** Records that the repository required credentials, or was built on one that did. This covers all of its content, and is never undone. */
   markPrivate({ space, path }: Place): void {
     this.#sql.hide.run(space, path, KNOWN)
-  }
-
-  /** Treats the repository as private until `dropPresumption`, because nobody can tell whether it is. */
-  presumePrivate({ space, path }: Place): void {
-    this.#sql.hide.run(space, path, PRESUMED)
-  }
-
-  dropPresumption({ space, path }: Place): void {
-    this.#sql.show.run(space, path, PRESUMED)
   }
 
   isPrivate({ space, path }: Place): boolean {

@@ -7,6 +7,7 @@ import type { Holders } from '../content/holders.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { Network } from '../networks/network.ts'
@@ -240,6 +241,10 @@ export class Registry {
         return (await this.#deps.holders.of([blob], { network: id, peers }, signal)).has(blob)
       },
       provide: (blob) => network.providers?.provide(cidText(blob)),
+      mayPush: (peerId, repository) => {
+        const key = publisherOf(peerId)
+        return network instanceof ClosedNetwork && key !== undefined && network.allows(key, `image:push ${repository}`)
+      },
       // The open network has no members, so private images are never shared there.
       sharesPrivate: (repository) =>
         network instanceof ClosedNetwork &&
@@ -304,9 +309,10 @@ export class Registry {
     if (prefix !== undefined) return this.#upstreamOf(prefix)?.network?.tags.isPrivate(`${prefix}/${path}`) ?? false
     const tags = this.network(space)?.tags
     if (tags === undefined) return false
-    // A mirrored repository can also be pulled by its name in the network, where only a record shows that it is public.
-    const isMirrored = this.#registries.some(({ registry }) => path.startsWith(`${registry.prefix}/`))
-    return tags.isPrivate(tags.callOf(path)) || (isMirrored && !tags.has(tags.callOf(path)))
+    if (tags.isPrivate(tags.callOf(path))) return true
+    // A mirrored repository can also be pulled by its name in the network.
+    const mirrored = this.#mirroredAs(path)
+    return mirrored !== undefined && this.parts.isPrivate({ ...mirrored, space: upstreamSpace(mirrored.prefix) })
   }
 
   #pushFault(space: string, repository: string): string | undefined {
@@ -330,12 +336,8 @@ function registriesOf(config: OciConfig, parts: Parts, log: Log): RegistryOf[] {
     const network = url.searchParams.get('network') ?? undefined
     const prefix = registryPrefix(url)
     url.search = ''
-    const onAnswer = (path: RepositoryPath, isPrivate: boolean) => {
-      const place = { space: upstreamSpace(prefix), path }
-      if (isPrivate) parts.markPrivate(place)
-      else parts.dropPresumption(place)
-    }
-    const init = { url: url.href, prefix, log, onAnswer }
+    const onPrivate = (path: RepositoryPath) => parts.markPrivate({ space: upstreamSpace(prefix), path })
+    const init = { url: url.href, prefix, log, onPrivate }
     const anonymous = new UpstreamRegistry({ ...init, auth: undefined })
     return { registry: new UpstreamRegistry({ ...init, auth }), anonymous, network }
   })

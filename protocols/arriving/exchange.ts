@@ -6,7 +6,7 @@ import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import type { Frames } from '../frame.ts'
-import { forRepository } from '../pieces/exchange.ts'
+import { blobUse } from '../pieces/exchange.ts'
 
 export const ARRIVING_PROTOCOL = '/undernet/arriving/1'
 /** Fits any request or reply, with room for future fields. */
@@ -20,7 +20,7 @@ const bytes32 = z.custom<Uint8Array>((value) => value instanceof Uint8Array && v
 const requestSchema = z.object({
   digest: bytes32,
   from: z.int().min(0).max(Number.MAX_SAFE_INTEGER),
-  repository: forRepository,
+  ...blobUse.shape,
 })
 const answerSchema = z.union([
   z.object({ sizeBytes: z.int().min(0).max(Number.MAX_SAFE_INTEGER) }),

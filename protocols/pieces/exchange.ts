@@ -34,10 +34,15 @@ const bytes32 = z.custom<Uint8Array>(
 const index = z.int().min(0).max(pieceCount(BLOB_BYTES_MAX))
 const sizeBytes = z.int().min(0).max(BLOB_BYTES_MAX)
 
-/** The image repository for which a blob is requested; empty for other content. See "Authorisation" in spec.md. */
-export const forRepository = z.string().max(512).exactOptional()
+/** How the requester will keep a blob. See "Authorisation" in spec.md. */
+export const blobUse = z.object({
+  /** The image repository that it is for; empty for other content. */
+  repository: z.string().max(512).exactOptional(),
+  /** The requester treats that repository as private. */
+  private: z.literal(true).exactOptional(),
+})
 /** The network is the open one by default. */
-const scope = { network: bytes32.exactOptional(), repository: forRepository }
+const scope = { network: bytes32.exactOptional(), ...blobUse.shape }
 const requestSchema = z.discriminatedUnion('op', [
   z.object({ op: z.literal('have'), digests: z.array(bytes32).min(1).max(HAVE_DIGESTS_MAX), ...scope }),
   z.object({
@@ -62,6 +67,7 @@ const anyRequest = z.looseObject({ op: z.string().max(32) })
 const REFUSALS = {
   absent: 'it does not have it',
   range: 'it says that the blob ends before the pieces asked for',
+  private: 'it has it only as a private image',
   busy: 'it is busy',
   unknown: 'it does not support the request',
 } as const
@@ -88,6 +94,7 @@ const hashesAnswer = z.object({
 const getAnswer = z.object({ lengthBytes: z.int().min(1) })
 
 export type PieceRequest = z.infer<typeof requestSchema>
+export type BlobUse = z.infer<typeof blobUse>
 export type Refused = { error: keyof typeof REFUSALS }
 /** What a peer says it has of a blob. */
 export type Holding = z.infer<typeof holding>
@@ -105,13 +112,14 @@ export function decodeRequest(bytes: Uint8Array): PieceRequest | 'unknown' {
 }
 
 export class PieceAsker {
+  /** The fields that every request has. */
+  readonly scope: Pick<PieceRequest, 'network'> & BlobUse
   readonly #frames: Frames
-  readonly #scope: Pick<PieceRequest, 'network' | 'repository'>
 
   /** Asks in a closed network, if one is given. */
-  constructor(frames: Frames, network?: Uint8Array, repository?: string) {
+  constructor(frames: Frames, network?: Uint8Array, use: BlobUse = {}) {
     this.#frames = frames
-    this.#scope = { ...(network && { network }), ...(network && repository !== undefined && { repository }) }
+    this.scope = network ? { network, ...use } : {}
   }
 
   /** One entry for each digest: null where the peer has nothing of it. */
@@ -227,7 +235,7 @@ export class PieceAsker {
   }
 
   async #ask(request: PieceRequest, signal: AbortSignal): Promise<void> {
-    await this.#frames.write(encodeRequest({ ...request, ...this.#scope }), signal)
+    await this.#frames.write(encodeRequest({ ...request, ...this.scope }), signal)
   }
 
   async #read(signal: AbortSignal): Promise<Uint8Array> {
@@ -239,7 +247,7 @@ export class PieceAsker {
 
 /** Whether the peer declined but the stream is still usable. */
 export function isRefusal(error: unknown): error is WireError {
-  return error instanceof WireError && (error.code === 'absent' || error.code === 'refused' || error.code === 'busy')
+  return error instanceof WireError && ['absent', 'private', 'refused', 'busy'].includes(error.code)
 }
 
 /** The header that precedes the pieces of a `get`. */
@@ -265,7 +273,7 @@ function decodeAnswer<T extends object>(bytes: Uint8Array, schema: z.ZodType<T>)
   if (!('error' in answer)) return answer
   const { error } = answer as z.infer<typeof refused>
   const words = Object.hasOwn(REFUSALS, error) ? REFUSALS[error as keyof typeof REFUSALS] : `it refused: ${error}`
-  throw new WireError(error === 'absent' || error === 'busy' ? error : 'refused', words)
+  throw new WireError(error === 'absent' || error === 'private' || error === 'busy' ? error : 'refused', words)
 }
 
 /** A refusal leaves the stream in order: the next answer can be read. */
@@ -279,19 +287,14 @@ function refusalOr(error: unknown): WireError {
  * network.
  */
 export type PieceHolder = {
-  have(
-    digest: Uint8Array,
-    signal: AbortSignal,
-    network: Uint8Array | undefined,
-    repository?: string,
-  ): Promise<Holding | null>
+  have(digest: Uint8Array, signal: AbortSignal, network: Uint8Array | undefined, use?: BlobUse): Promise<Holding | null>
   hashes(
     digest: Uint8Array,
     from: number,
     count: number,
     signal: AbortSignal,
     network: Uint8Array | undefined,
-    repository?: string,
+    use?: BlobUse,
   ): Promise<PieceHashes | Refused>
   get(
     digest: Uint8Array,
@@ -299,7 +302,7 @@ export type PieceHolder = {
     count: number,
     signal: AbortSignal,
     network: Uint8Array | undefined,
-    repository?: string,
+    use?: BlobUse,
   ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused>
 }
 
@@ -326,11 +329,11 @@ export async function answerPieces(
     } else if (request.op === 'have') {
       await frames.write(encodeCbor({ have: await haveAll(request, holder, signal) }), signal)
     } else if (request.op === 'hashes') {
-      const { digest, from, count, network, repository } = request
-      await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, repository)), signal)
+      const { digest, from, count, network, op: _op, ...use } = request
+      await frames.write(encodeCbor(await holder.hashes(digest, from, count, signal, network, use)), signal)
     } else {
-      const { digest, from, count, network, repository } = request
-      const answer = await holder.get(digest, from, count, signal, network, repository)
+      const { digest, from, count, network, op: _op, ...use } = request
+      const answer = await holder.get(digest, from, count, signal, network, use)
       if ('error' in answer) {
         await frames.write(encodeCbor(answer), signal)
         continue
@@ -347,14 +350,14 @@ export async function answerPieces(
 
 /** Large bitmaps could overflow the frame. Those that do not fit become null and must be requested individually. */
 async function haveAll(
-  { digests, network, repository }: Extract<PieceRequest, { op: 'have' }>,
+  { digests, network, op: _op, ...use }: Extract<PieceRequest, { op: 'have' }>,
   holder: PieceHolder,
   signal: AbortSignal,
 ): Promise<(Holding | null)[]> {
   const answers: (Holding | null)[] = []
   let roomBytes = FRAME_BYTES_MAX - HAVE_DIGESTS_MAX * 64
   for (const digest of digests) {
-    const one = await holder.have(digest, signal, network, repository)
+    const one = await holder.have(digest, signal, network, use)
     if (one && one.pieces !== 'all') roomBytes -= one.pieces.byteLength
     answers.push(roomBytes < 0 ? null : one)
   }

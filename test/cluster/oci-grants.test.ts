@@ -13,19 +13,22 @@ import { invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
 const LOGIN = btoa('alice:s3cret')
 /** Further blobs, by digest. A public image can claim to have one, but cannot deliver it. */
 const layers = new Map<string, string>()
+/** The only blob of an image, where that is not its name. */
+const configs = new Map<string, string>()
 /** Serves `<access>/<image>`, and asks for the login unless the access is `public`. */
 const upstream = createServer(({ url = '', method, headers }, response) => {
   const [, , access, image = '', kind, reference = ''] = url.split('/')
   if (access !== 'public' && headers.authorization !== `Basic ${LOGIN}`)
     return response.writeHead(401, { 'www-authenticate': 'Basic realm="acme"' }).end()
   if (access === 'public' && method === 'GET' && layers.has(reference)) return response.writeHead(404).end()
-  const body = kind === 'manifests' ? manifestOf(image) : (layers.get(reference) ?? image)
+  const config = configs.get(image) ?? image
+  const body = kind === 'manifests' ? manifestOf(config) : (layers.get(reference) ?? config)
   return response
     .writeHead(200, { 'content-length': body.length, 'docker-content-digest': descriptorOf(body).digest })
     .end(body)
 })
 let lab: Lab
-/** Has the login, but may not push, so its records do not count. */
+/** Has the login, but may push to only two repositories, so its other records do not count. */
 let owner: RealAgent
 let trusted: RealAgent
 let curious: RealAgent
@@ -39,7 +42,11 @@ beforeAll(async () => {
   owner = await lab.start({ name: 'owner', flags: [...flags, '--registry-auth', auth] })
   await says(owner, 'network', 'create', 'home')
   const grants = [
-    { from: '*', to: '*', allow: ['content:fetch', 'image:pull *'] },
+    {
+      from: '*',
+      to: '*',
+      allow: ['content:fetch', 'image:pull *', 'image:push hub/lent/erased', 'image:push hub/lent/pinned'],
+    },
     { from: 'name:trusted', to: '*', allow: ['image:private hub/lent/*'] },
   ]
   await says(owner, 'policy', 'set', lab.file('policy.json', JSON.stringify({ grants })), '--yes')
@@ -67,6 +74,33 @@ it('keeps an image private that a member supplied without a valid record', async
   await pull(trusted, `lent/app/manifests/${descriptorOf(manifestOf('app')).digest}`)
   await pull(trusted, `lent/app/blobs/${descriptorOf('app').digest}`)
   expect(await Promise.all([obtains(manifestOf('app')), obtains('app')])).toEqual([false, false])
+})
+
+it.each(['erased', 'pinned'])('keeps an image private that no record calls so: %s', async (image) => {
+  const config = image.repeat(1_000_000)
+  configs.set(image, config)
+  const [manifest, blob] = [manifestOf(config), config].map((one) => descriptorOf(one).digest)
+  await pull(owner, `lent/${image}/manifests/${image === 'erased' ? '1' : manifest}`)
+  await pull(owner, `lent/${image}/blobs/${blob}`)
+  const at = async (agent: RealAgent) => `${(await agent.status()).http}/v2/home/hub/lent/${image}`
+  const [atCurious, atTrusted] = [await at(curious), await at(trusted)]
+  const hasTags = (url: string, tags: string[]) =>
+    until(async () => (await (await fetch(`${url}/tags/list`)).text()).includes(JSON.stringify(tags)), {
+      ms: SOON_MS_MAX,
+      what: `the tags are ${tags}`,
+    })
+  if (image === 'erased') {
+    for (const url of [atCurious, atTrusted]) await hasTags(url, ['1'])
+    expect((await fetch(`${atCurious}/manifests/1`, { method: 'DELETE' })).status).toBe(202)
+  }
+  const body = JSON.stringify({ schemaVersion: 2, mediaType: OCI_INDEX, manifests: [] })
+  expect((await fetch(`${atCurious}/manifests/junk`, { method: 'PUT', body })).status).toBe(201)
+  await hasTags(atTrusted, ['junk'])
+
+  expect(await (await fetch(`${atTrusted}/manifests/${manifest}`)).text()).toBe(manifestOf(config))
+  expect((await (await fetch(`${atTrusted}/blobs/${blob}`)).text()) === config).toBe(true)
+  for (const path of [`manifests/${manifest}`, `blobs/${blob}`])
+    expect((await fetch(`${atCurious}/${path}`)).ok, path).toBe(false)
 })
 
 it.each([20, 300_000, 5_000_000])(

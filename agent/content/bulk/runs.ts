@@ -5,12 +5,11 @@
  */
 
 import { fromHex } from '../../../protocols/hex.ts'
-import { decodeHashesAnswer, encodeRequest } from '../../../protocols/pieces/exchange.ts'
+import { decodeHashesAnswer, encodeRequest, type PieceAsker } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import type { PieceList } from '../content.ts'
 import { isSameList } from '../fetch/claims.ts'
 import type { Run } from '../fetch/piece-picker.ts'
-import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import type { BulkEnd } from './bulk-worker.ts'
 import type { BulkSource } from './connections.ts'
@@ -23,6 +22,8 @@ export type BulkRunsInit = {
   source: BulkSource
   peerId: string
   partial: Pick<PartialBlob, 'digest' | 'network' | 'fd' | 'missing'>
+  /** As in the requests on the stream. */
+  scope: PieceAsker['scope']
   list: PieceList
   /** Whether the peer has only part of the blob. It then serves by the list that it sent on the same connection. */
   isLeecher: () => boolean
@@ -148,8 +149,7 @@ export class BulkRuns {
   #request(
     what: { op: 'get'; from: number; count: number } | { op: 'hashes'; from: number; count: number },
   ): Uint8Array {
-    const { digest, network } = this.#init.partial
-    const named = network === OPEN_NETWORK_ID ? {} : { network: fromHex(network) }
-    return encodeRequest({ ...what, digest: fromHex(digest), ...named })
+    const { partial, scope } = this.#init
+    return encodeRequest({ ...what, digest: fromHex(partial.digest), ...scope })
   }
 }

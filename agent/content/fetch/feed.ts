@@ -154,6 +154,7 @@ export class Feed {
       source,
       peerId,
       partial,
+      scope: this.#init.requester.scope,
       list: supply.list,
       isLeecher: () => this.#isLeecher,
       onOpen: () => {

@@ -62,7 +62,7 @@ export type FetchJobInit = {
   digest: Digest
   terms: Pick<
     FetchOptions,
-    'network' | 'repository' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs' | 'isUnrequested'
+    'network' | 'repository' | 'isPrivate' | 'sizeBytes' | 'sizeBytesMax' | 'moreBytes' | 'hasteMs' | 'isUnrequested'
   >
   /** This node's peer id, which identifies it to all other leechers. */
   self: string
@@ -88,7 +88,11 @@ export type FetchJobInit = {
   log: Log
 }
 
-type Waiter = { onProgress: FetchOptions['onProgress']; blob: BlobDownload | undefined }
+type Waiter = {
+  onProgress: FetchOptions['onProgress']
+  onPrivate: FetchOptions['onPrivate']
+  blob: BlobDownload | undefined
+}
 /** An active source. */
 type Run = {
   source: Source
@@ -105,6 +109,7 @@ export class FetchJob {
   readonly digest: Digest
   readonly network: string
   readonly repository: string
+  readonly isPrivate: boolean
   readonly isUnrequested: boolean
   readonly sizeBytes: number | undefined
   readonly sizeBytesMax: number | undefined
@@ -139,6 +144,7 @@ export class FetchJob {
     this.digest = init.digest
     this.network = init.terms.network
     this.repository = init.terms.repository ?? ''
+    this.isPrivate = init.terms.isPrivate ?? false
     this.isUnrequested = init.terms.isUnrequested ?? false
     this.sizeBytes = init.terms.sizeBytes
     this.sizeBytesMax = init.terms.sizeBytesMax
@@ -168,8 +174,8 @@ export class FetchJob {
   }
 
   /** Adds a waiter and its sources. Returns a function that removes it. */
-  join({ sources, onProgress }: FetchOptions, blob: BlobDownload | undefined): () => void {
-    const waiter = { onProgress, blob }
+  join({ sources, onProgress, onPrivate }: FetchOptions, blob: BlobDownload | undefined): () => void {
+    const waiter = { onProgress, onPrivate, blob }
     if (blob) blob.onPauseChange = () => this.#applyPause()
     this.#waiters.add(waiter)
     this.#candidates.join(waiter, sources)
@@ -355,9 +361,9 @@ export class FetchJob {
     return this.#candidates.hasBackoffs && performance.now() - Math.max(this.#gaveMs, this.#busyMs) < comebackMs
   }
 
-  get #fetching(): Fetching {
-    const { digest, network, repository, isUnrequested } = this
-    return { digest, network, repository, isUnrequested, isSizeKnown: this.sizeBytes !== undefined }
+  get #fetching(): Fetching & { isPrivate: boolean } {
+    const { digest, network, repository, isPrivate, isUnrequested } = this
+    return { digest, network, repository, isPrivate, isUnrequested, isSizeKnown: this.sizeBytes !== undefined }
   }
 
   get #isLarge(): boolean {
@@ -415,7 +421,8 @@ export class FetchJob {
   }
 
   async #fetchFrom(run: Run): Promise<void> {
-    const asked = { peerId: run.source.peerId, network: this.network, repository: this.repository }
+    const { network, repository, isPrivate } = this
+    const asked = { peerId: run.source.peerId, network, repository, isPrivate }
     const terms = {
       openMs: this.#init.limits.openMs,
       signal: AbortSignal.any([this.#stopping.signal, run.stop.signal]),
@@ -505,6 +512,7 @@ export class FetchJob {
     }
     const hasGiven = this.#init.isResumed || this.#outcomes.hasGiven(peerId) || gaveBytes > 0
     this.#outcomes.note(peerId, { reason, lied: false, hasGiven })
+    if (code === 'private') for (const { onPrivate } of this.#waiters) onPrivate?.(peerId)
     // It may have some of it later, or be less busy.
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge
     if (code === 'busy' && !Number.isFinite(this.#busyMs)) this.#busyMs = performance.now()

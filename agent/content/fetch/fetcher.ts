@@ -242,7 +242,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       const running = this.#jobs.get(digest)
       const job = running ?? this.#begin(digest, options)
       const isSize = job.sizeBytes === options.sizeBytes && job.sizeBytesMax === options.sizeBytesMax
-      const isSame = isSize && job.network === options.network && job.repository === (options.repository ?? '')
+      const isUse = job.repository === (options.repository ?? '') && job.isPrivate === (options.isPrivate ?? false)
+      const isSame = isSize && isUse && job.network === options.network
       if (isSame && job.isUnrequested === (options.isUnrequested ?? false) && !job.isStopping)
         return { job, leave: job.join(options, blob) }
       // Otherwise a stranger could delay a member's blob by claiming to have it.

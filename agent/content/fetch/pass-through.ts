@@ -10,6 +10,7 @@ import { createHash } from 'node:crypto'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { fromHex } from '../../../protocols/hex.ts'
+import { isRefusal } from '../../../protocols/pieces/exchange.ts'
 import {
   BLOB_BYTES_MAX,
   isPiece,
@@ -218,9 +219,9 @@ class Peers {
   }
 
   async #ask(peerId: string, how?: { fresh: boolean }): Promise<Listed> {
-    const { network, repository = '', sizeBytes, sizeBytesMax = BLOB_BYTES_MAX, signal } = this.#options
+    const { network, repository = '', isPrivate, sizeBytes, sizeBytesMax = BLOB_BYTES_MAX, signal } = this.#options
     using deadline = new Deadline(LIST_MS_MAX, signal)
-    const session = await this.#sessions.take({ peerId, network, repository }, deadline.signal, how)
+    const session = await this.#sessions.take({ peerId, network, repository, isPrivate }, deadline.signal, how)
     try {
       const limit = { sizeBytesMax: sizeBytes ?? sizeBytesMax }
       const list = await session.requester.hashes(fromHex(this.#digest), limit, deadline.signal)
@@ -231,7 +232,8 @@ class Peers {
       return { session, list }
     } catch (error) {
       const code = error instanceof WireError ? error.code : undefined
-      if (code === 'absent' || code === 'refused' || code === 'busy') this.#sessions.give(session)
+      if (code === 'private') this.#options.onPrivate?.(peerId)
+      if (isRefusal(error)) this.#sessions.give(session)
       else session.frames.abort(asError(error))
       // A pooled stream may have been closed since, which is not the peer's fault.
       if (code === 'closed' && session.isUsed && !signal.aborted) return await this.#ask(peerId, { fresh: true })

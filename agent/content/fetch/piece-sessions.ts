@@ -7,7 +7,7 @@ import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { fromHex } from '../../../protocols/hex.ts'
-import { PIECES_PROTOCOL, PieceAsker } from '../../../protocols/pieces/exchange.ts'
+import { type BlobUse, PIECES_PROTOCOL, PieceAsker } from '../../../protocols/pieces/exchange.ts'
 import { reasonOf } from '../../error.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import type { BulkSource } from '../bulk/connections.ts'
@@ -31,6 +31,8 @@ export type PieceSession = {
   readonly network: string
   /** The image repository that requests are for; empty for other content. Undefined when only looking for holders. */
   readonly repository?: string | undefined
+  /** As in FetchOptions. */
+  readonly isPrivate?: boolean | undefined
   readonly requester: PieceAsker
   readonly frames: Frames
   /** Bulk connections for large blobs, if enabled. */
@@ -43,7 +45,7 @@ export type PieceSession = {
 export type Done = { isOrderly: boolean; failure?: WireError }
 
 /** The peer to ask, and the hex id of the network. */
-export type Asked = Pick<PieceSession, 'peerId' | 'network' | 'repository'>
+export type Asked = Pick<PieceSession, 'peerId' | 'network' | 'repository' | 'isPrivate'>
 type Idle = PieceSession & { readonly stream: Stream; readonly timer: NodeJS.Timeout }
 
 export class PieceSessions implements AsyncDisposable {
@@ -60,15 +62,15 @@ export class PieceSessions implements AsyncDisposable {
 
   /** @throws {WireError} `closed` when the peer cannot be reached. */
   async take(of: Asked, signal: AbortSignal, { fresh = false } = {}): Promise<PieceSession> {
-    const { peerId, network, repository } = of
+    const { peerId, network, repository, isPrivate } = of
     for (let idle = fresh ? undefined : this.#pop(of); idle; idle = this.#pop(of)) {
       clearTimeout(idle.timer)
       if (idle.stream.status === 'open') return idle
     }
     const stream = await this.#openStream(peerId, signal)
     const frames = new Frames(stream)
-    const requester = new PieceAsker(frames, network === OPEN_NETWORK_ID ? undefined : fromHex(network), repository)
-    const session = { peerId, network, repository, frames, requester, bulk: this.#bulk, isUsed: false }
+    const requester = new PieceAsker(frames, network === OPEN_NETWORK_ID ? undefined : fromHex(network), useOf(of))
+    const session = { peerId, network, repository, isPrivate, frames, requester, bulk: this.#bulk, isUsed: false }
     this.#streamOf.set(session, stream)
     return session
   }
@@ -176,8 +178,13 @@ export class PieceSessions implements AsyncDisposable {
 }
 
 /** Requests with the same key can share a stream. */
-export function keyOf({ peerId, network, repository }: Asked): string {
-  return JSON.stringify([peerId, network, repository])
+export function keyOf({ peerId, network, repository, isPrivate = false }: Asked): string {
+  return JSON.stringify([peerId, network, repository, isPrivate])
+}
+
+/** What a request says about the use of its blob. */
+export function useOf({ repository, isPrivate }: Pick<Asked, 'repository' | 'isPrivate'>): BlobUse {
+  return { ...(repository !== undefined && { repository }), ...(isPrivate && { private: true }) }
 }
 
 /** Ends our side and waits for the peer's end. */

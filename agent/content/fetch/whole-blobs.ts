@@ -18,7 +18,7 @@ import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { cancelled } from './outcomes.ts'
-import type { PieceSessions } from './piece-sessions.ts'
+import { type PieceSessions, useOf } from './piece-sessions.ts'
 import { type SmallBlob, SmallBlobs } from './small-blobs.ts'
 
 /** One request: 4 MiB, which is fetched again when the source fails in the middle of it. */
@@ -114,7 +114,7 @@ export class WholeBlobs implements AsyncDisposable {
   }
 }
 
-function requestOf({ digest, network, repository = '', sizeBytes }: BulkBlob): Uint8Array {
-  const named = network === OPEN_NETWORK_ID ? {} : { network: fromHex(network), repository }
+function requestOf({ digest, network, repository = '', isPrivate, sizeBytes }: BulkBlob): Uint8Array {
+  const named = network === OPEN_NETWORK_ID ? {} : { network: fromHex(network), ...useOf({ repository, isPrivate }) }
   return encodeRequest({ op: 'get', digest: fromHex(digest), from: 0, count: pieceCount(sizeBytes), ...named })
 }

@@ -10,6 +10,7 @@
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import {
+  type BlobUse,
   getRange,
   type Holding,
   type PieceHashes,
@@ -42,7 +43,7 @@ export type StreamBlobSourceInit = {
   lists: PieceLists
   deadline: Deadline
   /** What the peer may fetch: the complete blob, or at most the part being fetched for its network. */
-  mayGet: (digest: Digest, network: string, repository?: string) => 'whole' | 'part' | undefined
+  mayGet: (digest: Digest, network: string, use: BlobUse) => 'whole' | 'part' | undefined
   arriving: (digest: Digest, network: string) => PartSource | undefined
   /** Records that the peer is fetching the blob, and returns the other requesters. */
   asked: (digest: Digest, network: string) => string[]
@@ -86,8 +87,9 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     this.#init = init
   }
 
-  async have(digest: Uint8Array, _signal: AbortSignal, network: Network, repository?: string): Promise<Holding | null> {
-    const found = await this.#take(digest, network, repository)
+  async have(digest: Uint8Array, _signal: AbortSignal, network: Network, use: BlobUse = {}): Promise<Holding | null> {
+    // The answer has no content that the peer could pass on.
+    const found = await this.#take(digest, network, { ...use, private: true })
     if (!found) return null
     if ('part' in found) return { sizeBytes: found.part.list.sizeBytes, pieces: found.part.bitmap() }
     return { sizeBytes: found.whole.sizeBytes, pieces: 'all' }
@@ -99,12 +101,12 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     count: number,
     signal: AbortSignal,
     network: Network,
-    repository?: string,
+    use: BlobUse = {},
   ): Promise<PieceHashes | Refused> {
     const id = networkId(network)
-    const others = this.#init.mayGet(hexOf(digest), id, repository) ? this.#init.asked(hexOf(digest), id) : []
-    const found = await this.#take(digest, network, repository)
-    if (!found) return { error: 'absent' }
+    const others = this.#init.mayGet(hexOf(digest), id, use) ? this.#init.asked(hexOf(digest), id) : []
+    const found = await this.#take(digest, network, use)
+    if (!found) return this.#refusal(digest, network, use)
     const list = 'part' in found ? found.part.list : await this.#listOf(found.whole, id, signal)
     if (!list) return { error: 'absent' }
     const { sizeBytes, root, hashes } = list
@@ -122,10 +124,10 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     count: number,
     signal: AbortSignal,
     network: Network,
-    repository?: string,
+    use: BlobUse = {},
   ): Promise<{ lengthBytes: number; chunks: AsyncIterable<Uint8Array> } | Refused> {
-    const found = await this.#take(digest, network, repository)
-    if (!found) return { error: 'absent' }
+    const found = await this.#take(digest, network, use)
+    if (!found) return this.#refusal(digest, network, use)
     const held = 'part' in found ? { part: found.part, list: found.part.list } : found
     const range = getRange(('part' in held ? held.list : held.whole).sizeBytes, from, count)
     if (!range) return { error: 'range' }
@@ -146,6 +148,12 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const last = this.#last
     this.#last = undefined
     await last?.source?.close?.()
+  }
+
+  /** Only a peer that may have a private blob learns that it is here. */
+  #refusal(digest: Uint8Array, network: Network, use: BlobUse): Refused {
+    const mayGet = (as: BlobUse) => this.#init.mayGet(hexOf(digest), networkId(network), as) !== undefined
+    return { error: !mayGet(use) && mayGet({ ...use, private: true }) ? 'private' : 'absent' }
   }
 
   /** Whether these pieces are present and match the advertised list. */
@@ -196,12 +204,12 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   async #take(
     bytes: Uint8Array,
     network: Network,
-    repository?: string,
+    use: BlobUse,
   ): Promise<{ whole: Whole } | { part: PartSource } | undefined> {
     const digest = hexOf(bytes)
     const id = networkId(network)
     // Checked before opening anything, so that timing does not reveal whether the blob is here.
-    const mayGet = this.#init.mayGet(digest, id, repository)
+    const mayGet = this.#init.mayGet(digest, id, use)
     if (mayGet === 'whole' && this.#last?.digest === digest) return { whole: this.#last }
     await this[Symbol.asyncDispose]()
     if (mayGet === undefined) return undefined

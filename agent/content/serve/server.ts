@@ -11,7 +11,7 @@ import type { Stream } from '@libp2p/interface'
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { WireError } from '../../../protocols/error.ts'
 import { Frames } from '../../../protocols/frame.ts'
-import { answerPieces, PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
+import { answerPieces, type BlobUse, PIECES_PROTOCOL } from '../../../protocols/pieces/exchange.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { reportedActivity } from '../../mesh/limits/served-streams.ts'
@@ -36,8 +36,8 @@ export type PieceServerInit = {
   streams: Pick<Streams, 'handle' | 'unhandle'>
   holdings: BlobHolder
   lists: PieceLists
-  /** Whether the peer is authorised to fetch the blob in this network (hex id). */
-  mayFetch(peerId: string, network: string, digest: Digest, repository?: string): boolean
+  /** Whether the peer is authorised to fetch the blob in this network (hex id). Without `use`, whether it may know of it. */
+  mayFetch(peerId: string, network: string, digest: Digest, use?: BlobUse): boolean
   /** The part of a blob fetched so far, which may be served in the same network. */
   arriving?: (digest: Digest, network: string) => PartSource | undefined
   /** An authorised peer asked about a blob. */
@@ -119,8 +119,8 @@ export class PieceServer implements AsyncDisposable {
   }
 
   /** Takes the same time for absent blobs. */
-  #mayGet(peerId: string, digest: Digest, network: string, repository?: string): 'whole' | 'part' | undefined {
-    if (!this.#init.mayFetch(peerId, network, digest, repository)) return undefined
+  #mayGet(peerId: string, digest: Digest, network: string, use?: BlobUse): 'whole' | 'part' | undefined {
+    if (!this.#init.mayFetch(peerId, network, digest, use)) return undefined
     return new Set(this.#init.holdings.networksOf(digest)).has(network) ? 'whole' : 'part'
   }
 

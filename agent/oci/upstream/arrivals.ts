@@ -20,8 +20,10 @@ import {
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { fromHex, hexOf } from '../../../protocols/hex.ts'
+import type { BlobUse } from '../../../protocols/pieces/exchange.ts'
 import { onAbort, untilAborted } from '../../abort.ts'
 import type { BlobHolder, BlobSource, BlobStore } from '../../content/content.ts'
+import { useOf } from '../../content/fetch/piece-sessions.ts'
 import type { Uploads } from '../../content/serve/uploads.ts'
 import type { Blobs } from '../../content/store/blobs.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -68,7 +70,7 @@ export type ArrivalsInit = {
     distrust(peerId: string): void
   }
   /** Whether the peer may fetch this blob from this node. */
-  mayFetch: (peerId: string, network: string, digest: Digest, repository?: string) => boolean
+  mayFetch: (peerId: string, network: string, digest: Digest, use: BlobUse) => boolean
   uploads: Pick<Uploads, 'paced'>
   log: Log
 }
@@ -80,6 +82,8 @@ export type WantedBlob = {
   network: string | undefined
   /** The repository's name in that network. */
   repository: string
+  /** As in FetchOptions. */
+  isPrivate?: boolean
   /** Held for the duration of a shared download. */
   guard?: (network: string) => Disposable
   /** Streams the blob from upstream, starting at an offset. */
@@ -252,7 +256,7 @@ export class Arrivals implements AsyncDisposable {
   /** Streams from a member that is receiving the blob, or from one of its followers. */
   async *#follow(
     arrival: Arrival,
-    { digest, sizeBytes, network, repository }: WantedBlob & { network: string },
+    { digest, sizeBytes, network, repository, isPrivate }: WantedBlob & { network: string },
     peerId: string,
     at: number,
   ): AsyncGenerator<Uint8Array> {
@@ -267,7 +271,7 @@ export class Arrivals implements AsyncDisposable {
       let frames: Frames | undefined
       try {
         frames = new Frames(await scope.openStream(next, ARRIVING_PROTOCOL, quiet.signal))
-        const request = { digest: fromHex(digest), from: at, repository }
+        const request = { digest: fromHex(digest), from: at, ...useOf({ repository, isPrivate }) }
         const answer = await askArriving(frames, request, sizeBytes, quiet.signal)
         if ('error' in answer) {
           waiting.push(...answer.followers.map(peerIdOf))
@@ -298,7 +302,7 @@ export class Arrivals implements AsyncDisposable {
   }
 
   async #give(
-    { digest: bytes, from, repository }: ArrivingRequest,
+    { digest: bytes, from, ...use }: ArrivingRequest,
     {
       peerId,
       network,
@@ -308,7 +312,7 @@ export class Arrivals implements AsyncDisposable {
   ): Promise<Awaited<ReturnType<Parameters<typeof answerArriving>[1]>>> {
     const digest = hexOf(bytes)
     const { mayFetch, holdings, uploads } = this.#init
-    if (!mayFetch(peerId, network, digest, repository)) return { error: 'absent' }
+    if (!mayFetch(peerId, network, digest, use)) return { error: 'absent' }
     const arrival = this.#arrivals.get(`${network} ${digest}`)
     if (arrival && arrival.followers.size >= FOLLOWERS_OF_ONE_MAX) {
       const followers = [...arrival.followers].flatMap((one) => publisherOf(one) ?? [])
@@ -328,7 +332,7 @@ export class Arrivals implements AsyncDisposable {
     if (from > sizeBytes) return { error: 'range' }
     // The upstream's response may show that the blob is private.
     const chunks = onFirstChunk(source.read(from, sizeBytes - from, signal), () => {
-      if (!mayFetch(peerId, network, digest, repository))
+      if (!mayFetch(peerId, network, digest, use))
         throw new AgentError('not-allowed', 'the peer may not fetch this blob')
     })
     return { sizeBytes, bytes: uploads.paced(peerId, chunks, (turn) => turn, signal) }

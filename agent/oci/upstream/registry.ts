@@ -65,8 +65,8 @@ export type RegistryInit = {
   prefix: string
   /** Undefined for anonymous access only. */
   auth: Pick<RegistryAuth, 'find'> | undefined
-  /** Told whether each successful request used credentials, before anything can read the response. */
-  onAnswer?: (repository: RepositoryPath, isPrivate: boolean) => void
+  /** Told of each successful request that used credentials, before anything can read the response. */
+  onPrivate?: (repository: RepositoryPath) => void
   log: Log
   now?: () => number
   pauseMs?: number
@@ -91,7 +91,7 @@ export class UpstreamRegistry {
   readonly host: string
   readonly url: string
   readonly #auth: RegistryInit['auth']
-  readonly #onAnswer: RegistryInit['onAnswer']
+  readonly #onPrivate: RegistryInit['onPrivate']
   readonly #log: Log
   readonly #now: () => number
   readonly #pauseMs: number
@@ -101,13 +101,13 @@ export class UpstreamRegistry {
   #restsUntil = 0
   #reason = ''
 
-  constructor({ url, prefix, auth, onAnswer, log, now = () => performance.now(), pauseMs = PAUSE_MS }: RegistryInit) {
+  constructor({ url, prefix, auth, onPrivate, log, now = () => performance.now(), pauseMs = PAUSE_MS }: RegistryInit) {
     const { host, href } = new URL(url)
     this.prefix = prefix
     this.host = host
     this.url = href.endsWith('/') ? href.slice(0, -1) : href
     this.#auth = auth
-    this.#onAnswer = onAnswer
+    this.#onPrivate = onPrivate
     this.#log = log
     this.#now = now
     this.#pauseMs = pauseMs
@@ -240,7 +240,7 @@ export class UpstreamRegistry {
         token = fresh
         response = await this.#send(repository, request, token, signal)
       }
-      if (response.ok) this.#onAnswer?.(repository, token?.isPrivate ?? false)
+      if (response.ok && token?.isPrivate) this.#onPrivate?.(repository)
       return this.#judge(response, token?.isPrivate ?? false)
     } catch (error) {
       request.signal.throwIfAborted()

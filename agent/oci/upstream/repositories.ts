@@ -32,6 +32,7 @@ import {
 } from '../names.ts'
 import { announcementOf, type ImageNetwork } from '../network-repositories.ts'
 import { imagePurpose, type Part, type Parts } from '../parts.ts'
+import { withPrivacy } from '../privacy.ts'
 import { onFirstChunk } from '../read-hooks.ts'
 import { descriptorOf, matching, mergeReferrers } from '../referrers.ts'
 import type {
@@ -142,14 +143,15 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     } catch (error) {
       if (!isListed || !this.#membersStandIn(target, error)) throw error
     }
-    const exists =
-      name.isForAnyone || network === undefined || isListed || (await this.#confirm(target, digest, signal))
-    if (exists === false) return undefined
+    const isKnown = name.isForAnyone || network === undefined || isListed
+    const status = isKnown ? 'present' : await this.#confirm(target, digest, signal)
+    if (status === 'absent') return undefined
+    const exists = status === 'present'
     const blob = remote ? hexOf(remote.body.blob) : sha256Of(digest)
     const near = network?.tags.holders(called, digest) ?? []
     const found = await this.#fetch(
       target,
-      { digest, blob, near, sizeBytes: remote?.body.sizeBytes, isUnlisted: exists === undefined },
+      { digest, blob, near, sizeBytes: remote?.body.sizeBytes, isUnlisted: !exists, needsLogin: status === 'denied' },
       signal,
     )
     // A registry may keep a manifest that it no longer lists, so only its list undoes a deletion.
@@ -174,13 +176,13 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       sizeBytes ??= await target.registry.sizeOf(target.path, digest, signal)
     } catch (error) {
       if (part?.isDisputed && !name.isForAnyone && target.network)
-        return await this.#fromMembers(target, { ...part, blob }, signal)
-      if (!this.#membersStandIn(target, error)) throw error
-      const images = target.network?.tags.newest(`${target.registry.prefix}/${target.path}`, SEARCHED_TAGS_MAX) ?? []
+        return await this.#fromMembers(target, target.network, { ...part, blob }, signal)
+      if (!target.network || !this.#membersStandIn(target, error)) throw error
+      const images = target.network.tags.newest(`${target.registry.prefix}/${target.path}`, SEARCHED_TAGS_MAX)
       const resolve = (one: OciDigest, until: AbortSignal) => this.resolve(name, { digest: one }, until)
       const known = await searchImages(images, resolve, () => parts.find(name, digest), signal)
       if (known === undefined) throw error
-      return await this.#fromMembers(target, { ...known, blob }, signal)
+      return await this.#fromMembers(target, target.network, { ...known, blob }, signal)
     }
     if (sizeBytes === undefined) return undefined
     if (blobs.sizeOf(blob) !== undefined) return { digest, sizeBytes, open: () => opened(blobs, blob) }
@@ -307,14 +309,18 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     )
   }
 
-  /** Members do not say whether what they supply is private, but the registry's answer does. Undefined if it gives none. */
-  async #confirm({ registry, path }: Target, digest: OciDigest, signal: AbortSignal): Promise<boolean | undefined> {
+  /** What the registry says about a manifest that no record places in the repository. */
+  async #confirm(
+    { registry, path }: Target,
+    digest: OciDigest,
+    signal: AbortSignal,
+  ): Promise<'present' | 'absent' | 'denied' | 'unknown'> {
     try {
-      return (await registry.head(path, { digest }, withTimeout(CONFIRM_MS_MAX, signal))) !== undefined
+      return (await registry.head(path, { digest }, withTimeout(CONFIRM_MS_MAX, signal))) ? 'present' : 'absent'
     } catch (error) {
       signal.throwIfAborted()
       this.#init.log.debug({ digest, reason: reasonOf(error) }, 'image.confirm_failed')
-      return undefined
+      return error instanceof AgentError && error.code === 'not-allowed' ? 'denied' : 'unknown'
     }
   }
 
@@ -327,28 +333,27 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
 
   /** Ignores a copy on disk, which may belong to a private repository. */
   async #fromMembers(
-    { registry, path, network, name }: Target,
+    { registry, path, name }: Target,
+    network: ImageNetwork,
     { digest, blob, sizeBytes, isDisputed }: Part & { blob: Digest },
     signal: AbortSignal,
   ): Promise<Held> {
-    const { local, fetcher, blobs } = this.#init
+    const { local, parts, fetcher, blobs } = this.#init
     const repository = `${registry.prefix}/${path}`
-    const purpose = imagePurpose(repository)
+    const wanted = { name, repository, network }
     const options = (until: AbortSignal) => {
-      const sources = network?.sources(network.tags.publishers(repository), blob, until) ?? []
-      return { network: network?.id ?? '', repository, purpose, sources, signal: until, evenIfHere: true }
+      const sources = network.sources(network.tags.publishers(repository), blob, until)
+      return { purpose: imagePurpose(repository), sources, signal: until, evenIfHere: true }
     }
     local.expectBlob(name, blob)
-    const open = (until: AbortSignal) => this.#fromHolder(blob, () => ({ ...options(until), sizeBytes }))
+    const open = (until: AbortSignal) =>
+      withPrivacy(parts, wanted, (terms) => this.#fromHolder(blob, () => ({ ...terms, ...options(until), sizeBytes })))
     if (!isDisputed) return { digest, sizeBytes, isClaimed: true, open }
     // Only the blob itself shows which manifest is right about its size.
-    await fetcher.fetch(blob, { ...options(signal), sizeBytesMax: sizeBytes })
+    await withPrivacy(parts, wanted, (terms) =>
+      fetcher.fetch(blob, { ...terms, ...options(signal), sizeBytesMax: sizeBytes }),
+    )
     return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, open: () => opened(blobs, blob) }
-  }
-
-  /** Whether this node, or a member whose records count, has looked up one of the repository's tags. */
-  #isKnown({ registry, path, network }: Target): boolean {
-    return network?.tags.has(`${registry.prefix}/${path}`) || this.#init.answers.tags(registry.prefix, path).length > 0
   }
 
   async #tagged(target: Target, tag: Tag, signal: AbortSignal): Promise<HeldManifest | undefined> {
@@ -500,26 +505,24 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       sizeBytes?: number | undefined
       isPrivate?: boolean
       isUnlisted?: boolean
+      needsLogin?: boolean
       tag?: Tag
     },
     signal: AbortSignal,
   ): Promise<HeldManifest | undefined> {
     const { name, network, registry, path } = target
     const { parts, fetched } = this.#init
-    const { digest, blob, near, sizeBytes, isPrivate, isUnlisted = false } = wanted
-    if (isPrivate || network?.tags.isPrivate(`${registry.prefix}/${path}`)) parts.markPrivate(name)
+    const { digest, blob, near, sizeBytes, isPrivate, isUnlisted = false, needsLogin = false } = wanted
+    const repository = `${registry.prefix}/${path}`
+    if (isPrivate || network?.tags.isPrivate(repository)) parts.markPrivate(name)
     const held = await fetched.held(name, { digest, isMirrored: true }, signal)
     if (held) return held
     if (network !== undefined && blob !== undefined) {
       try {
-        const from = {
-          network: network.id,
-          repository: `${registry.prefix}/${path}`,
-          sources: network.sources(near, blob, signal),
-        }
-        const found = await fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isMirrored: true }, from, signal)
-        if (isUnlisted && !this.#isKnown(target)) parts.presumePrivate(name)
-        return found
+        return await withPrivacy(parts, { name, repository, network, needsLogin }, (terms) => {
+          const from = { ...terms, sources: network.sources(near, blob, signal) }
+          return fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isMirrored: true }, from, signal)
+        })
       } catch (error) {
         signal.throwIfAborted()
         this.#init.log.debug({ digest, reason: reasonOf(error) }, 'image.peer_fetch_failed')
@@ -550,11 +553,13 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     const called = `${registry.prefix}/${path}`
     const isAnnounced = network?.tags.publishers(called).some((peerId) => peerId !== this.#init.self) ?? false
     const shared = isAnnounced ? network?.id : this.#sharedIn(target, isPrivate)
+    // A holder that withholds the blob needs no answer: the registry is asked next.
+    const use = { repository: called, isPrivate: isPrivate && !name.isForAnyone }
     const wanted: WantedBlob = {
       digest: blob,
       sizeBytes,
       network: shared,
-      repository: called,
+      ...use,
       // Members may serve a blob from another repository; the registry never does.
       fromOutside: (from, until) =>
         onFirstChunk(registry.blob(path, digest, from, until), () => local.addBlob(name, blob, false)),
@@ -563,7 +568,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
           const sources = network?.sources([peerId], blob, until) ?? []
           return {
             network: shared ?? '',
-            repository: called,
+            ...use,
             purpose: imagePurpose(called),
             sources,
             signal: until,

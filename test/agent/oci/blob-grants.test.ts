@@ -28,6 +28,16 @@ it('serves a fetched blob only while a repository has it, also after a restart',
   expect(start().verbsFor(blob, HOME)).toEqual(['image:private app'])
 })
 
+it('gives a private blob only to a peer that will keep it private, whether or not it names the repository', async () => {
+  await fetchAsImage(HOME)
+  registry.repositories.addBlob(app, blob, false)
+  expect(start().verbsFor(blob, HOME, { repository: 'app', private: true })).toEqual(['image:pull app'])
+  parts.markPrivate(app)
+  expect(start().verbsFor(blob, HOME, { repository: 'app', private: true })).toEqual(['image:private app'])
+  for (const use of [{}, { repository: 'app' }, { repository: 'junk', private: true as const }])
+    expect(start().verbsFor(blob, HOME, use)).toEqual([])
+})
+
 it('serves a deleted blob to nobody, although a tag still pins it', async () => {
   const { layer } = await registry.pushImage('home/app', '1')
   await registry.repositories.deleteBlob(app, layer.digest as OciDigest)
@@ -53,10 +63,10 @@ it('leaves a file alone that an image merely names', async () => {
   registry.repositories.expectBlob(junk, blob)
   grants.guard(blob, HOME)
   expect(grants.verbsFor(blob, HOME)).toBeUndefined()
-  expect(grants.verbsFor(blob, HOME, '')).toBeUndefined()
-  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual([])
+  expect(grants.verbsFor(blob, HOME, { repository: '' })).toBeUndefined()
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
   parts.markPrivate(junk)
-  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual([])
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
 })
 
 it('leaves a file alone that arrives after an image failed to fetch it', async () => {
@@ -64,11 +74,11 @@ it('leaves a file alone that arrives after an image failed to fetch it', async (
   registry.repositories.expectBlob(junk, blob)
   const [first, second] = [grants.guard(blob, HOME), grants.guard(blob, HOME)]
   first[Symbol.dispose]()
-  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual(['image:pull junk'])
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual(['image:pull junk'])
   second[Symbol.dispose]()
   await registry.blobs.write(blob, [bytes], never, { network: HOME })
-  expect(grants.verbsFor(blob, HOME, 'junk')).toEqual([])
-  expect(grants.verbsFor(blob, HOME, '')).toBeUndefined()
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
+  expect(grants.verbsFor(blob, HOME, { repository: '' })).toBeUndefined()
 })
 
 it('serves nothing private in the open network', async () => {

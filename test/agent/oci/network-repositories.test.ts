@@ -25,9 +25,16 @@ let parts: Parts
 let repositories: NetworkRepositories
 /** Digests that tags of the network lead to, by repository. */
 const said = new Map<string, string>()
+/** Repositories that the other node says are private. */
+const withheld = new Set<string>()
 
 beforeAll(async () => {
-  ;[here, stranger] = await Promise.all([ContentNode.start(known), ContentNode.start(known)])
+  ;[here, stranger] = await Promise.all([
+    ContentNode.start(known),
+    ContentNode.start(known, {
+      mayFetch: (_peerId, _network, _digest, use) => use?.private === true || !withheld.has(use?.repository ?? ''),
+    }),
+  ])
   const { store, fetcher, peer } = here
   const { db, blobs, log } = store
   local = new LocalRepositories({ db, blobs })
@@ -56,6 +63,7 @@ beforeAll(async () => {
       yield stranger.peerId
     },
     isHeld: async () => true,
+    mayPush: (_peerId: string, repository: string) => repository !== 'slandered',
     sharesPrivate: () => false,
   }
   const fetched = new FetchedManifests({ local, parts, blobs, fetcher })
@@ -181,6 +189,28 @@ describe('an image that names the blob of a private one', () => {
     await local.putManifest(name, { bytes, mediaType: OCI_MANIFEST, tags: [TAG] }, never)
     expect([...here.store.blobs.networksOf(digestOf(bytes).slice(7))]).toEqual([HOME])
     expect([...here.store.blobs.networksOf(digest.slice(7))]).toEqual([])
+  })
+})
+
+describe('a layer that its holder calls private', () => {
+  it.each([20, 700_000])('is refused to other users, and given to those with rights: %i bytes', async (size) => {
+    const layer = Buffer.alloc(size, 'withheld')
+    await stranger.store.publish(layer, HOME)
+    const name = await publish(`withheld/${size}`, layer)
+    withheld.add(name.path)
+    await expect(read(repositories.blob(anyone(name), digestOf(layer), never))).rejects.toMatchObject({ oci: 'DENIED' })
+    expect(parts.isPrivate(name)).toBe(true)
+    expect(here.store.blobs.has(digestOf(layer).slice(7))).toBe(false)
+    expect(layer.equals(await read(repositories.blob(name, digestOf(layer), never)))).toBe(true)
+  })
+
+  it('leaves the repository public if the holder may not push there', async () => {
+    const layer = Buffer.from('slandered')
+    await stranger.store.publish(layer, HOME)
+    const name = await publish('slandered', layer)
+    withheld.add(name.path)
+    await expect(read(repositories.blob(name, digestOf(layer), never))).rejects.toThrow('only as a private image')
+    expect(parts.isPrivate(name)).toBe(false)
   })
 })
 

@@ -15,7 +15,7 @@ import { Frames } from '../../../protocols/frame.ts'
 import { streamPair } from '../../stream-pair.ts'
 
 const vectors = JSON.parse(readFileSync('protocols/arriving/vectors.json', 'utf8')) as {
-  requests: { name: string; digest: string; from: number; repository?: string; bytes: string }[]
+  requests: { name: string; digest: string; from: number; repository?: string; private?: true; bytes: string }[]
   answers: { name: string; bytes: string }[]
   refused: { why: string; bytes: string }[]
   refusedAnswers: { why: string; bytes: string }[]
@@ -26,8 +26,8 @@ const { signal } = new AbortController()
 const digest = new Uint8Array(32)
 
 describe('a request', () => {
-  it.each(vectors.requests)('$name is read', ({ digest: named, from, repository, bytes: encoded }) => {
-    const request = { digest: bytes(named), from, ...(repository && { repository }) }
+  it.each(vectors.requests)('$name is read', ({ name: _name, digest: named, bytes: encoded, ...fields }) => {
+    const request = { digest: bytes(named), ...fields }
     expect(decodeArrivingRequest(bytes(encoded))).toEqual(request)
     if (!encoded.includes(hex(Buffer.from('later')))) expect(hex(encodeArrivingRequest(request))).toBe(encoded)
   })
