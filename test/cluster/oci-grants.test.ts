@@ -87,7 +87,7 @@ it.each(['erased', 'pinned'])('keeps an image private that no record calls so: %
   const hasTags = (url: string, tags: string[]) =>
     until(async () => (await (await fetch(`${url}/tags/list`)).text()).includes(JSON.stringify(tags)), {
       ms: SOON_MS_MAX,
-      what: `the tags are ${tags}`,
+      what: `the tags are ${tags.join()}`,
     })
   if (image === 'erased') {
     for (const url of [atCurious, atTrusted]) await hasTags(url, ['1'])
@@ -99,6 +99,9 @@ it.each(['erased', 'pinned'])('keeps an image private that no record calls so: %
 
   expect(await (await fetch(`${atTrusted}/manifests/${manifest}`)).text()).toBe(manifestOf(config))
   expect((await (await fetch(`${atTrusted}/blobs/${blob}`)).text()) === config).toBe(true)
+  // A tag tells the others where the image is.
+  expect((await fetch(`${atTrusted}/manifests/kept`, { method: 'PUT', body: manifestOf(config) })).status).toBe(201)
+  await hasTags(atCurious, ['junk', 'kept'])
   for (const path of [`manifests/${manifest}`, `blobs/${blob}`])
     expect((await fetch(`${atCurious}/${path}`)).ok, path).toBe(false)
 })
