@@ -443,6 +443,7 @@ it.each([[[]], [['--open']]])(
     await soon('the delegate is ready', async () => (await detail(gate)).issues && (await online(gate)).length === 2)
 
     await revoke(gate, rootId)
+    await soon('the revocation has left the delegate', async () => !(await online(web)).includes(rootId))
     await gate.end()
     const advice = async () => (await root.status()).warnings.find(({ code }) => code === 'membership.revoked')?.next
     expect(await soon('the root has heard', advice)).toContain(`agent member revoke ${gateId} --network home --issuer`)

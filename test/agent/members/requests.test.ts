@@ -142,7 +142,7 @@ describe('the name in an invitation', () => {
 
 describe('a preview', () => {
   it('writes, signs into force, announces and audits nothing, with the root key or at a delegate', async () => {
-    const { founder, gate, gateNet, audited, requests, requestsOf, admit } = makeNetwork()
+    const { clock, founder, gate, gateNet, audited, requests, requestsOf, admit } = makeNetwork()
     const { net, issuer } = founder
     // A member, a label and a policy that end with the delegate.
     const { peerId } = admit('web')
@@ -150,6 +150,8 @@ describe('a preview', () => {
     issuer.issue(net, { subject: db.key, name: db.name, labels: { zone: 'a' } })
     gate.issuer.relabel(gateNet, db, { zone: 'b' })
     for (const { bytes } of gateNet.revocations.since(0)) net.takeRevocation(bytes)
+    // Of two policies of the same moment, either may win.
+    clock.at += 1_000
     net.takePolicy(gate.issuer.setPolicy(gateNet, [{ from: '*', to: '*', allow: ['api:read'] }]).bytes)
 
     // Gossip and the audit of statements both listen to these changes.
