@@ -17,6 +17,8 @@ import type { ErrorBody, ErrorLine } from './schemas.ts'
 
 /** See open(2). Node does not define it. */
 const O_PATH = 0o10000000
+/** In such a directory, users can replace only their own entries. */
+const STICKY = 0o1000
 /** The prefix of every endpoint. A breaking change gets a new one. */
 export const API_PREFIX = '/v1'
 /** An ordinary request that takes longer means the agent is hung, and the user should know. */
@@ -236,12 +238,15 @@ export class Client {
   }
 }
 
-/** Whether the directory and all above it belong to this user or root. From the top, so that nobody can change a part that was checked. */
+/** Whether only this user and root can replace entries in the directory and above. From the top, so that nobody can change a part that was checked. */
 function isOutOfOthersReach(directory: string): boolean {
   const above = dirname(directory)
-  return (
-    (above === directory || isOutOfOthersReach(above)) && [0, process.getuid?.()].includes(lstatSync(directory).uid)
-  )
+  if (above !== directory && !isOutOfOthersReach(above)) return false
+  const stats = lstatSync(directory)
+  // A group is often the user's own, with a umask of 002.
+  const writers = stats.gid === process.getgid?.() ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
+  const isShared = stats.isDirectory() && (stats.mode & writers) !== 0 && (stats.mode & STICKY) === 0
+  return !isShared && [0, process.getuid?.()].includes(stats.uid)
 }
 
 /** Resolves to undefined if nothing listens on the path. */

@@ -1,5 +1,5 @@
 /** The lines that people pipe into files of root's: what an agent that was taken over can write there, and what it cannot. */
-import { chownSync, mkdirSync, symlinkSync } from 'node:fs'
+import { chmodSync, chownSync, mkdirSync, symlinkSync } from 'node:fs'
 import { basename, dirname, join } from 'node:path'
 import { describe, expect, it } from 'vitest'
 import { Client } from '../../../agent/api/client.ts'
@@ -63,6 +63,9 @@ describe('lines for other programs', needs('root'), () => {
     symlinkSync(dirname(agent.socket), join(foreign, 'way'))
     const isOwn = () => new Client(async () => [join(foreign, 'way', basename(agent.socket))]).isOwn()
     expect(await isOwn()).toBe(true)
+    chmodSync(foreign, 0o777)
+    expect(await isOwn()).toBe(false)
+    chmodSync(foreign, 0o755)
     chownSync(foreign, NOBODY, NOBODY)
     expect(await isOwn()).toBe(false)
   })
