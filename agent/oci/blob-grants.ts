@@ -21,6 +21,8 @@ const SCHEMA = [
   INSERT INTO oci_fetched SELECT * FROM (${STORED})
     WHERE digest IN (SELECT blob FROM oci_blobs UNION SELECT blob FROM oci_manifests);
   `,
+  // The repository for which peers were asked. Null for what came from an upstream registry.
+  'ALTER TABLE oci_fetched ADD COLUMN repository TEXT;',
 ]
 
 export type BlobGrantsInit = {
@@ -48,9 +50,9 @@ export class BlobGrants {
     db.exec(`DELETE FROM oci_fetched AS o
       WHERE NOT EXISTS (SELECT 1 FROM content_fetched WHERE digest = o.blob AND network = o.network)`)
     this.#sql = {
-      add: db.prepare('INSERT OR IGNORE INTO oci_fetched VALUES (?, ?)'),
+      add: db.prepare('INSERT OR REPLACE INTO oci_fetched VALUES (?, ?, ?)'),
       drop: db.prepare('DELETE FROM oci_fetched WHERE blob = ? AND network = ?'),
-      has: db.prepare('SELECT 1 FROM oci_fetched WHERE blob = ? AND network = ?'),
+      find: db.prepare('SELECT repository FROM oci_fetched WHERE blob = ? AND network = ?'),
     }
   }
 
@@ -58,10 +60,10 @@ export class BlobGrants {
    * Hold this while fetching a blob for an image. One that was fetched earlier keeps its kind. A failed fetch leaves no
    * trace, or an image that names a file's hash would acquire the file when it arrives later.
    */
-  guard(blob: Digest, network: string): Disposable {
+  guard(blob: Digest, network: string, repository?: string): Disposable {
     const key = `${blob} ${network}`
     const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
-    if (!isStored()) this.#sql.add.run(blob, network)
+    if (!isStored()) this.#sql.add.run(blob, network, repository ?? null)
     this.#running.set(key, (this.#running.get(key) ?? 0) + 1)
     return {
       [Symbol.dispose]: () => {
@@ -81,7 +83,7 @@ export class BlobGrants {
   guarding(fetcher: BlobFetcher, blobs: BlobStore) {
     const withGuard = (blob: Digest, options: FetchOptions) => ({
       ...options,
-      guard: () => this.guard(blob, options.network),
+      guard: () => this.guard(blob, options.network, options.repository),
     })
     const guarded: { fetcher: BlobFetcher; blobs: Pick<BlobStore, 'has' | 'sizeOf' | 'open' | 'write'> } = {
       fetcher: {
@@ -117,21 +119,25 @@ export class BlobGrants {
     const holding = named.filter(({ isExpected }) => !isExpected)
     const pins = index.pins(blob).filter((pin) => networkOfPin(pin) === network)
     const isForImage = Boolean(repository)
-    const isGuarded = this.#sql.has.get(blob, network) !== undefined
+    const fetched = this.#sql.find.get(blob, network) as { repository: string | null } | undefined
     const isImage =
       holding.length > 0 ||
       named.some((one) => one.isPrivate) ||
       pins.some((pin) => !pin.startsWith(PUBLICATION_PIN)) ||
-      isGuarded
+      fetched !== undefined
     if (!isImage) return isForImage ? [] : undefined
     const isStorePath = !index.networksOf(blob).has(network) && [...holdings.networksOf(blob)].includes(network)
     const isPublished = isStorePath || pins.some((pin) => pin.startsWith(PUBLICATION_PIN))
-    // Anyone can reference any digest, so a repository that merely expects the blob must not widen access to it.
+    // Anyone can reference any digest, so a repository that merely expects the blob counts only if the bytes were fetched for it.
     const isPrivateAnywhere = places.some((one) => one.isPrivate)
     const entitling =
-      holding.length > 0 || isPublished || !isGuarded
+      holding.length > 0 || isPublished || fetched === undefined
         ? holding
-        : named.filter((one) => one.isPrivate || !isPrivateAnywhere)
+        : named
+            .filter(({ name, space }) =>
+              fetched.repository === null ? prefixOf(space) !== undefined : name === fetched.repository,
+            )
+            .filter((one) => one.isPrivate || !isPrivateAnywhere)
     const verbs = entitling
       // The open network grants every verb to everybody.
       .filter((one) => !one.isPrivate || (use.private && network !== OPEN_NETWORK_ID))

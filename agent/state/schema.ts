@@ -32,7 +32,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'nix-side-files': 1,
   oci: 3,
   'oci-answers': 1,
-  'oci-fetched': 1,
+  'oci-fetched': 2,
   'oci-parts': 2,
   'oci-uploads': 1,
   peers: 3,

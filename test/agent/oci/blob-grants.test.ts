@@ -57,6 +57,14 @@ it('does not widen access to a private blob for a repository that merely names i
   expect(start().verbsFor(blob, HOME)).toEqual(['image:private app'])
 })
 
+it('gives no access through a repository that names a blob which was fetched for another, and kept in none', async () => {
+  registry.repositories.expectBlob(junk, blob)
+  await fetchAsImage(HOME)
+  const grants = start()
+  using _later = grants.guard(blob, HOME, 'junk')
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
+})
+
 it('leaves a file alone that an image merely names', async () => {
   const grants = start()
   await registry.blobs.write(blob, [bytes], never, { network: HOME })
@@ -72,7 +80,7 @@ it('leaves a file alone that an image merely names', async () => {
 it('leaves a file alone that arrives after an image failed to fetch it', async () => {
   const grants = start()
   registry.repositories.expectBlob(junk, blob)
-  const [first, second] = [grants.guard(blob, HOME), grants.guard(blob, HOME)]
+  const [first, second] = [grants.guard(blob, HOME, 'junk'), grants.guard(blob, HOME, 'junk')]
   first[Symbol.dispose]()
   expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual(['image:pull junk'])
   second[Symbol.dispose]()
@@ -102,6 +110,6 @@ function start(): BlobGrants {
 }
 
 async function fetchAsImage(network: string): Promise<void> {
-  using _guard = start().guard(blob, network)
+  using _guard = start().guard(blob, network, 'app')
   await registry.blobs.write(blob, [bytes], never, { network })
 }
