@@ -31,9 +31,14 @@ export function snapshotNamed({ ref, snapshots, branches }: VolumeView, what: st
 /** Without `what`, the newest. A time means the last snapshot before it that an online member has. @throws {AgentError} `not-found` */
 export function snapshotAt(volume: VolumeView, what: string | undefined, now = new Date()): SnapshotView {
   const named = what === undefined ? undefined : snapshotNamed(volume, what)
-  if (named !== undefined) return named
-  const next = `\`agent volume show ${volume.ref}\` lists its snapshots.`
   const timeMs = what === undefined ? Number.POSITIVE_INFINITY : timeOf(what, now)
+  // A snapshot may be named after the day on which it was taken.
+  if (named !== undefined && (timeMs === undefined || showTime(named.takenMs).slice(0, 10) === what)) return named
+  if (named !== undefined)
+    throw new AgentError('usage', `${volume.ref}@${what} is both a time and the name of a snapshot`, {
+      next: `Write ${volume.ref}@${named.name} for the snapshot, or give the time in full, as in "${showTime(now.getTime())}".`,
+    })
+  const next = `\`agent volume show ${volume.ref}\` lists its snapshots.`
   if (timeMs === undefined)
     throw new AgentError('not-found', `${volume.ref} has no snapshot ${JSON.stringify(what)}`, {
       next: `Give ${MOMENT_HELP}. ${next}`,
