@@ -5,11 +5,13 @@
 import type { Member } from '../../../protocols/membership/certificate.ts'
 import type { App, Image } from '../../../protocols/run/app.ts'
 import { WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
+import { AgentError } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
+import { allowHint } from '../../routing/services.ts'
 import { verbsFor } from './rights.ts'
 
-/** An app under a name, and the peer id of the member that deployed it. */
-export type Asked = { name: string; app: App; askedBy: string }
+/** An app under a name, and the peer id of the member that deployed it. `imageVolumes` hold the `VOLUME`s of its image, once that is known. */
+export type Asked = { name: string; app: App; askedBy: string; imageVolumes?: readonly string[] | undefined }
 
 type Lack = { verb: string; missing: string }
 
@@ -26,9 +28,21 @@ export class Grants {
   }
 
   /** What the app uses, as far as this node knows without asking a registry. */
-  verbsFor({ name, app }: Pick<Asked, 'name' | 'app'>): string[] {
+  verbsFor({ name, app, imageVolumes = [] }: Omit<Asked, 'askedBy'>): string[] {
     const image = app.image === undefined ? [] : this.#deps.images.verbsFor(app.image)
-    return [...verbsFor(name, app), ...image, ...(app.environments ? ['content:fetch'] : [])]
+    const volumes = imageVolumes.map((volume) => `volume:use ${volume}`)
+    return [...verbsFor(name, app), ...volumes, ...image, ...(app.environments ? ['content:fetch'] : [])]
+  }
+
+  /** An earlier app of the same name may have left its data there. @throws {AgentError} `not-allowed` */
+  expectImageVolume(askedBy: string, volume: string): void {
+    const { network } = this.#deps
+    const [member, verb] = [this.memberOf(askedBy), `volume:use ${volume}`]
+    if (askedBy === network.self || (member && network.membership.allows(member, verb))) return
+    const name = network.nameOf(askedBy)
+    throw new AgentError('not-allowed', `the image keeps its data in a volume, and ${name} does not have ${verb}`, {
+      next: allowHint(name, verb, network.name),
+    })
   }
 
   /** Undefined once it has been revoked, has left or has expired. It need not be online. */

@@ -76,12 +76,13 @@ export class Host implements AsyncDisposable {
   #engineFault: string | undefined
 
   constructor(deps: HostDeps) {
-    const { network, podman, owner, supplies, assignments } = deps
+    const { network, podman, owner, supplies, assignments, grants } = deps
     this.#deps = deps
     this.#instanceDeps = {
       podman,
       owner,
       supplies,
+      grants,
       store: (instance) => {
         try {
           if (this.#isCurrent(instance)) assignments.put(network.id, instance.assignment)

@@ -8,7 +8,7 @@ import { type HealthConfig, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import type { Assignment } from './assignments.ts'
 import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './container-spec.ts'
-import type { Asked } from './grants.ts'
+import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
 import { lastOutput } from './output.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
@@ -25,6 +25,7 @@ export type InstanceDeps = {
   podman: Podman
   owner: string
   supplies: readonly Supply[]
+  grants: Pick<Grants, 'expectImageVolume'>
   /** Stores an assignment that has changed by itself. Never throws. */
   store: (instance: Instance) => void
   onChange: (instance: Instance) => void
@@ -63,9 +64,10 @@ export class Instance implements AsyncDisposable {
 
   /** Its app, or its earlier one if that has the given CID. */
   asked(cid = this.cid): Asked {
-    const { name, askedBy, earlier, earlierBy = askedBy } = this.assignment
-    if (cid === this.cid || !earlier || manifestCid(earlier).toString() !== cid) return { name, app: this.app, askedBy }
-    return { name, app: decodeApp(earlier), askedBy: earlierBy }
+    const { name, askedBy, earlier, earlierBy = askedBy, imageVolumes } = this.assignment
+    if (cid === this.cid || !earlier || manifestCid(earlier).toString() !== cid)
+      return { name, app: this.app, askedBy, imageVolumes }
+    return { name, app: decodeApp(earlier), askedBy: earlierBy, imageVolumes }
   }
 
   /** The names of its volumes, with those of its image. */
@@ -98,11 +100,14 @@ export class Instance implements AsyncDisposable {
 
   /** Fetches what the container needs, and creates it. */
   async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
-    const { podman, owner, supplies } = this.#deps
+    const { podman, owner, supplies, grants } = this.#deps
     const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [], newVolumes: [] }
     const spec = containerSpec(preparation, owner)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
+    // Those that it has already were checked when it was started or replaced.
+    for (const { name } of preparation.imageVolumes)
+      if (!this.assignment.imageVolumes?.includes(name)) grants.expectImageVolume(this.assignment.askedBy, name)
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
     this.assignment.replicated = [...this.replicated]
