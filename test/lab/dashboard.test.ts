@@ -414,7 +414,11 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
   it('creates the first network, and leads to its warnings', async () => {
     const lone = await machines.lab.start({
       name: 'lone',
-      flags: ['--podman', 'off', ...['a', 'b'].flatMap((name) => ['--services', `${name}=127.0.0.1:${webPort}`])],
+      flags: [
+        '--podman',
+        'off',
+        ...['a', 'b'].flatMap((name) => ['--services', `${name}=127.0.0.1:${webPort}?network=gone`]),
+      ],
     })
     await using dashboard = await Dashboard.open(browser, lone)
     await dashboard.shows('Nothing is shared yet')
@@ -431,7 +435,7 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     await dashboard.press(/^\d more$/)
     expect(await dashboard.problems()).toEqual([])
     await dashboard.dialog.getByRole('listitem').filter({ hasText: 'configured service a' }).getByRole('button').click()
-    await dashboard.shows('Choose the network', dashboard.dialog)
+    await dashboard.shows('Add ?network=NAME', dashboard.dialog)
     await lone.end()
     await dashboard.shows('The agent is not responding')
     expect(dashboard.faults).toEqual([])
