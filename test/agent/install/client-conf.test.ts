@@ -56,6 +56,16 @@ describe('lines for other programs', needs('root'), () => {
     else expect(await isOwn(link)).toBe(false)
   })
 
+  it('do not come from another socket than the one that was found to be this user’s', async () => {
+    await using own = await serve()
+    await using liar = await serveLiar()
+    const sockets = [own.socket]
+    const client = new Client(async () => sockets)
+    expect(await client.isOwn()).toBe(true)
+    sockets.unshift(liar.socket)
+    expect(JSON.stringify(await client.get('nix-conf'))).not.toContain('6666')
+  })
+
   it('are not believed below a directory of another user, who can swap the way there', async () => {
     await using agent = await serve()
     const foreign = join(agent.directory, 'foreign')

@@ -65,6 +65,14 @@ it('gives no access through a repository that names a blob which was fetched for
   expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
 })
 
+it('gives no access through a network’s repository that names a blob which came from an upstream registry', async () => {
+  registry.repositories.expectBlob(junk, blob)
+  const grants = start()
+  using _guard = grants.guard(blob, HOME)
+  await registry.blobs.write(blob, [bytes], never, { network: HOME })
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
+})
+
 it('leaves a file alone that an image merely names', async () => {
   const grants = start()
   await registry.blobs.write(blob, [bytes], never, { network: HOME })
