@@ -1,6 +1,6 @@
 /**
  * `npm run build`: bundles the agent as plain JavaScript in dist/, or in a given new directory. The entry points are main.js, the daemon's worker
- * thread, the containers' gateway, the server of an open volume, and a helper process that root starts. The daemon and the heavier commands are separate chunks, loaded on demand.
+ * threads, the containers' gateway, the server of an open volume, and a helper process that root starts. The daemon and the heavier commands are separate chunks, loaded on demand.
  *
  * koffi is not bundled, because its native code must stay next to its own files. QUIC's native code is copied next to main.js for the
  * installed platforms; without it the agent uses TCP only. The output is reproducible.
@@ -80,10 +80,12 @@ export async function bundle(
 ): Promise<Metafile> {
   const { metafile } = await build({
     absWorkingDir: root,
-    // The others are started by file name: see agent/content/bulk/workers.ts, agent/run/vpc/gateway.ts, agent/volumes/open/command.ts and agent/state-work.ts.
+    // The others are started by file name: see agent/content/bulk/workers.ts, agent/mesh/transports/quic-thread.ts,
+    // agent/run/vpc/gateway.ts, agent/volumes/open/command.ts and agent/state-work.ts.
     entryPoints: {
       main: 'agent/main.ts',
       'bulk-worker': 'agent/content/bulk/bulk-worker.ts',
+      'quic-worker': 'agent/mesh/transports/quic-worker.ts',
       'gateway-process': 'agent/run/vpc/gateway/gateway-process.ts',
       'mount-process': 'agent/volumes/open/mount-process.ts',
       'state-process': 'agent/state-process.ts',

@@ -45,7 +45,6 @@ import {
 import type { StreamHandler, Streams } from './streams.ts'
 import { Dialler, type DiallerOptions } from './transports/dialler.ts'
 import { Quic } from './transports/quic.ts'
-import { QuicIntake } from './transports/quic-intake.ts'
 
 /** Default for `max_peers`: enough for gossip and lookups in a network of thousands, at 0.2 MB each. */
 const PEERS_MAX_DEFAULT = 24
@@ -152,7 +151,7 @@ export class Host implements Streams, AsyncDisposable {
     const liveness = new Liveness(log, isBusy)
     const relays = new RelayTransport()
     const strangersTime = new StrangersTime(gate)
-    const quic = await Quic.load(gate, new QuicIntake(() => strangersTime.urgentTurn()), log)
+    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn: () => strangersTime.urgentTurn(), log })
     const newcomers = new Newcomers(gate, (cpuMs) => strangersTime.charge(cpuMs), options.seen)
     const node: Libp2p<Services> = await makeStack({
       privateKey: key.libp2pKey,
@@ -419,6 +418,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#liveness[Symbol.dispose]()
     this.#identifying[Symbol.dispose]()
     await stopStack(this.#node, STOP_MS_MAX)
+    await this.quic?.[Symbol.asyncDispose]()
   }
 
   #listenTo(node: Libp2p<Services>): void {

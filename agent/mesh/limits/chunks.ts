@@ -61,6 +61,6 @@ export function pushMerged(readable: Readable, chunk: Uint8Array): boolean {
 }
 
 /** The chunk itself, or a copy if it uses less than half of the memory that it keeps alive. */
-export function unpinned(chunk: Uint8Array, allocatedBytes = chunk.buffer.byteLength): Uint8Array {
-  return 2 * chunk.byteLength < allocatedBytes ? new Uint8Array(chunk) : chunk
+export function unpinned(chunk: Uint8Array): Uint8Array {
+  return 2 * chunk.byteLength < chunk.buffer.byteLength ? new Uint8Array(chunk) : chunk
 }

@@ -204,7 +204,7 @@ async function dial(many: boolean, work: Dig): Promise<Dug> {
 
 function dialFrom({ address, port }: Place, peer: string, deps: HoleDeps, signal: AbortSignal, msMax: number) {
   const limited = withTimeout(msMax, signal)
-  return deps.quic.dialPunched(multiaddr(`/ip4/${address}/udp/${port}/quic-v1/p2p/${peer}`), peer, limited)
+  return deps.quic.dialPunched(multiaddr(`/ip4/${address}/udp/${port}/quic-v1/p2p/${peer}`), limited)
 }
 
 /** Ties the attempt's resources to the connection's lifetime. */

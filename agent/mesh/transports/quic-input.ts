@@ -5,19 +5,15 @@
  * That includes the packets' own overhead, about 3% of the traffic, which its counters do not separate from data. An idle connection adds nothing, and
  * the muxer caps the estimate at the windows of the open streams.
  */
+import type { QuicStats } from './quic-worker.ts'
 
 /** What the native code keeps for a frame besides its data, which may be one byte. */
 const FRAME_BYTES = 128
-/**
- * Stream frames beyond one per datagram, between two updates. Reassembling this many can take 70 ms. An honest peer shares a datagram among frames only
- * if they belong to different streams.
- */
-export const PACKED_FRAMES_MAX = 10_000
 
-export type InputStats = Record<'udpRxDatagrams' | 'udpRxBytes' | 'frameRxStream', number | bigint>
+type InputStats = Pick<QuicStats, 'udpRxDatagrams' | 'udpRxBytes' | 'frameRxStream'>
 
 export class QuicInput {
-  #last = { datagrams: 0, bytes: 0, frames: 0 }
+  #last: InputStats = { udpRxDatagrams: 0, udpRxBytes: 0, frameRxStream: 0 }
   #arrivedBytes = 0
   #readBytes = 0
 
@@ -30,18 +26,17 @@ export class QuicInput {
     this.#readBytes += sizeBytes
   }
 
-  /** Takes the connection's counters, and tells what has arrived since the last update. */
-  update(stats: InputStats): 'no-data' | 'data' | 'fragments' {
+  /**
+   * Takes the connection's counters. Returns how many stream frames have arrived since the last update beyond one per datagram, or undefined if there were
+   * none at all. An honest peer shares a datagram among frames only if they belong to different streams.
+   */
+  update(now: InputStats): number | undefined {
     const last = this.#last
-    const now = {
-      datagrams: Number(stats.udpRxDatagrams),
-      bytes: Number(stats.udpRxBytes),
-      frames: Number(stats.frameRxStream),
-    }
     this.#last = now
-    if (now.frames === last.frames) return 'no-data'
-    const packedFrames = Math.max(0, now.frames - last.frames - (now.datagrams - last.datagrams))
-    this.#arrivedBytes += now.bytes - last.bytes + packedFrames * FRAME_BYTES
-    return packedFrames > PACKED_FRAMES_MAX ? 'fragments' : 'data'
+    const frames = now.frameRxStream - last.frameRxStream
+    if (frames === 0) return undefined
+    const packedFrames = Math.max(0, frames - (now.udpRxDatagrams - last.udpRxDatagrams))
+    this.#arrivedBytes += now.udpRxBytes - last.udpRxBytes + packedFrames * FRAME_BYTES
+    return packedFrames
   }
 }

@@ -8,7 +8,6 @@ import {
   type AbortOptions,
   ConnectionClosedError,
   type CreateStreamOptions,
-  type MultiaddrConnection,
   StreamMessageEvent,
   type StreamMuxer,
   type StreamMuxerEvents,
@@ -17,8 +16,8 @@ import {
 import { untilAborted } from '../../abort.ts'
 import { countBuffer } from '../limits/buffer-totals.ts'
 import { isRoom } from '../limits/stream-room.ts'
-import { type InputStats, QuicInput } from './quic-input.ts'
-import type { QuicIntake } from './quic-intake.ts'
+import type { QuicConnection } from './quic-connection.ts'
+import { QuicInput } from './quic-input.ts'
 import { type NativeStream, QuicStream, STREAM_WINDOW_BYTES } from './quic-stream.ts'
 
 /** For all streams of a connection, sized for sixteen stalled readers. Tunnels never stall here: see routing/credit-stream.ts. */
@@ -29,23 +28,16 @@ const STREAM_BYTES = 32 * 1024
 const UNPROVEN_BYTES_MAX = 256 * 1024
 /** How often that limit is checked. */
 const UNPROVEN_LOOK_MS = 50
-/** How often a stranger's input is checked after the hello. Keep-alives wake the agent as often. */
-const STRANGER_LOOK_MS = 1_000
+/** How often a stranger's input is checked after the hello. A flood queues up in native memory for this long. */
+const STRANGER_LOOK_MS = 250
+/** How often a member is checked for having become a stranger. Keep-alives wake the agent as often. */
+const MEMBER_LOOK_MS = 1_000
 /** Poll interval while waiting for incoming packets. */
 const HEARD_LOOK_MS = 50
 /** The native code counts whole milliseconds. */
 const RTT_LEAST_MS = 0.5
 /** Time for the last data to arrive after the streams are closed, since QUIC's close discards it. */
 const FAREWELL_MS_MAX = 500
-
-/** The package's native connection. */
-export type NativeConnection = {
-  inboundStream(): Promise<NativeStream>
-  outboundStream(): Promise<NativeStream>
-  rtt(): number
-  stats(): NativeStats
-}
-type NativeStats = InputStats & { frameRxConnectionClose: number | bigint }
 
 const NOTHING = new Uint8Array()
 
@@ -57,12 +49,12 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   turn = (): Promise<void> | undefined => undefined
   /** Resolves when a stream that has just read may read again; undefined if it need not wait. `isRequested`: this node opened it. */
   afterRead = (_sizeBytes: number, _isRequested: boolean): Promise<void> | undefined => undefined
-  readonly #native: NativeConnection
-  readonly #raw: MultiaddrConnection
+  readonly #raw: QuicConnection
   readonly #over = new AbortController()
   readonly #isMember: () => boolean
   readonly #input = new QuicInput()
-  #watching: NodeJS.Timeout
+  readonly #charge: (packedFrames: number) => boolean
+  #nextLook: NodeJS.Timeout
   /** Whether libp2p listens for streams. */
   #isAccepting = false
   /** New streams and reads that wait for their turn. */
@@ -70,39 +62,30 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   /** Streams that have been taken, and for which the native code may hold input. */
   #holding = 0
 
-  constructor(
-    native: NativeConnection,
-    raw: MultiaddrConnection,
-    isMember: () => boolean,
-    intake: Pick<QuicIntake, 'abandon'>,
-  ) {
+  /** `charge` counts a stranger's tiny frames, and returns false if there were too many. */
+  constructor(raw: QuicConnection, isMember: () => boolean, charge: (packedFrames: number) => boolean) {
     super()
-    this.#isMember = isMember
-    this.#native = native
     this.#raw = raw
-    const closed = () => {
-      this.abort(new ConnectionClosedError('the connection was closed'))
-      if (!this.#mayHaveUntaken) return
-      this.#input.update(native.stats())
-      intake.abandon(this.#unreadBytesMax)
-    }
-    raw.addEventListener('close', closed, { once: true })
-    this.#watching = setInterval(() => this.#boundUnproven(), UNPROVEN_LOOK_MS).unref()
+    this.#isMember = isMember
+    this.#charge = charge
+    raw.addEventListener('close', () => this.abort(new ConnectionClosedError('the connection was closed')), {
+      once: true,
+    })
+    // A connection can end before its first check.
+    void raw.ended.then(() => isMember() || charge(this.#input.update(raw.stats) ?? 0))
+    this.#nextLook = setTimeout(() => void this.#look(), UNPROVEN_LOOK_MS).unref()
     countBuffer(raw, () => (isMember() ? 0 : this.#unreadBytesMax + this.#holding * STREAM_BYTES))
   }
 
   /** The hello's stream: the first one that the dialler opens. */
   async first(signal: AbortSignal): Promise<QuicStream> {
     const { direction } = this.#raw
-    const native = direction === 'outbound' ? this.#native.outboundStream() : this.#native.inboundStream()
-    return this.#add(await this.#opened(native, signal), direction)
+    return this.#add(await this.#opened(direction, signal), direction)
   }
 
   async createStream(options?: CreateStreamOptions): Promise<QuicStream> {
     if (this.status !== 'open') throw new Error('the connection is closing')
-    // Waits while the peer's stream limit is reached.
-    const native = await this.#opened(this.#native.outboundStream(), options?.signal)
-    return this.#add(native, 'outbound')
+    return this.#add(await this.#opened('outbound', options?.signal), 'outbound')
   }
 
   // biome-ignore lint/suspicious/noExplicitAny: as it is overloaded in the class
@@ -110,22 +93,22 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     super.addEventListener(...args)
     if (args[0] !== 'stream' || this.#isAccepting || this.status === 'closed') return
     this.#isAccepting = true
-    clearInterval(this.#watching)
-    this.#watching = setInterval(() => this.#watchStranger(), STRANGER_LOOK_MS).unref()
     void this.#accept()
   }
 
   /** For Liveness: as QUIC measures it. */
   get rttMs(): number {
-    return Math.max(RTT_LEAST_MS, this.#native.rtt())
+    return Math.max(RTT_LEAST_MS, this.#raw.stats.rttMs)
   }
 
   /** For Liveness: resolves with the round-trip time once a packet arrives, which QUIC's keep-alive ensures. */
   async ping(): Promise<number> {
-    const before = Number(this.#native.stats().udpRxDatagrams)
+    await this.#raw.refreshStats()
+    const before = this.#raw.stats.udpRxDatagrams
     for (;;) {
       await delay(HEARD_LOOK_MS, undefined, { signal: this.#over.signal, ref: false })
-      if (Number(this.#native.stats().udpRxDatagrams) === before) continue
+      await this.#raw.refreshStats()
+      if (this.#raw.stats.udpRxDatagrams === before) continue
       this.#heard()
       return this.rttMs
     }
@@ -133,7 +116,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
 
   /** For Liveness: 0 if the peer closed the connection gracefully. */
   get remoteGoAway(): 0 | undefined {
-    return Number(this.#native.stats().frameRxConnectionClose) > 0 ? 0 : undefined
+    return this.#raw.stats.frameRxConnectionClose > 0 ? 0 : undefined
   }
 
   async close(options?: AbortOptions): Promise<void> {
@@ -141,7 +124,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     this.status = 'closing'
     try {
       await Promise.all(this.streams.map((stream) => stream.close(options)))
-      const farewellMs = Math.min(FAREWELL_MS_MAX, 20 + 2 * this.#native.rtt())
+      const farewellMs = Math.min(FAREWELL_MS_MAX, 20 + 2 * this.rttMs)
       await delay(farewellMs, undefined, { signal: AbortSignal.any([this.#over.signal, ...signalsOf(options)]) })
     } catch {
       // Streams that do not close in time are reset.
@@ -152,7 +135,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   abort(error: Error): void {
     if (this.status === 'closed') return
     this.status = 'closed'
-    clearInterval(this.#watching)
+    clearTimeout(this.#nextLook)
     this.#over.abort(error)
     for (const stream of this.streams.splice(0)) stream.abort(error)
   }
@@ -160,7 +143,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   async #accept(): Promise<void> {
     try {
       for (;;) {
-        const native = await this.#opened(this.#native.inboundStream())
+        const native = await this.#opened('inbound')
         const turn = this.turn()
         if (turn !== undefined) {
           this.#heard()
@@ -201,13 +184,17 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   }
 
   /** Resets a stream that opens after the signal has fired or the connection has closed. */
-  async #opened(opening: Promise<NativeStream>, signal?: AbortSignal | null): Promise<NativeStream> {
+  async #opened(direction: 'inbound' | 'outbound', signal?: AbortSignal | null): Promise<NativeStream> {
+    const opening = this.#raw.openStream(direction)
     const ended = AbortSignal.any([this.#over.signal, ...(signal ? [signal] : [])])
     try {
       return await untilAborted(opening, ended)
     } catch (error) {
       opening.then(
-        (late) => Promise.all([late.resetWrite(), late.stopRead()]),
+        (late) => {
+          late.reset()
+          late.release()
+        },
         () => undefined,
       )
       throw error
@@ -231,17 +218,25 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     return Math.max(0, Math.min(this.#input.unreadBytes, windowsBytes, CONNECTION_WINDOW_BYTES) - countedBytes)
   }
 
-  #watchStranger(): void {
-    if (this.#isMember()) return
-    const arrived = this.#input.update(this.#native.stats())
-    if (arrived === 'fragments') this.#raw.abort(new Error('too many tiny frames'))
-    // Buffers are measured on input, and no stream reports input that is behind a gap.
-    else if (arrived === 'data') this.#heard()
+  async #look(): Promise<void> {
+    const isTrusted = this.#isAccepting && this.#isMember()
+    if (!isTrusted) {
+      await this.#raw.refreshStats()
+      this.#checkInput()
+    }
+    if (this.status === 'closed') return
+    const provenMs = isTrusted ? MEMBER_LOOK_MS : STRANGER_LOOK_MS
+    this.#nextLook = setTimeout(() => void this.#look(), this.#isAccepting ? provenMs : UNPROVEN_LOOK_MS).unref()
   }
 
-  #boundUnproven(): void {
-    if (Number(this.#native.stats().udpRxBytes) > UNPROVEN_BYTES_MAX)
+  #checkInput(): void {
+    const { stats } = this.#raw
+    const packedFrames = this.#input.update(stats)
+    if (!this.#charge(packedFrames ?? 0)) this.#raw.abort(new Error('too many tiny frames'))
+    else if (!this.#isAccepting && stats.udpRxBytes > UNPROVEN_BYTES_MAX)
       this.#raw.abort(new Error('too much was sent before the hello'))
+    // Buffers are measured on input, and no stream reports input that is behind a gap.
+    else if (this.#isAccepting && packedFrames !== undefined) this.#heard()
   }
 }
 

@@ -5,7 +5,6 @@
 import type { MultiaddrConnection } from '@libp2p/interface'
 import { AbstractStream } from '@libp2p/utils'
 import { countBuffer } from '../limits/buffer-totals.ts'
-import { unpinned } from '../limits/chunks.ts'
 
 /** At 50 ms that is 80 MB/s for one stream. */
 export const STREAM_WINDOW_BYTES = 4 * 1024 * 1024
@@ -16,15 +15,18 @@ const READ_LARGE_BYTES = 64 * 1024
 /** Read-ahead while the consumer is paused or absent. Beyond this, QUIC's flow control stops the sender. */
 const HELD_BYTES_MAX = 256 * 1024
 
-/** The package's native stream. */
+/** A native stream in QUIC's thread. */
 export type NativeStream = {
-  id(): string
-  /** Returns nothing at the end of the stream. */
-  read(bytesMax: number): Promise<Uint8Array | null | undefined>
+  id: string
+  /** Undefined at the end of the stream. */
+  read(bytesMax: number): Promise<Uint8Array | undefined>
+  /** Takes over the buffer. */
   write(data: Uint8Array): Promise<void>
   finishWrite(): Promise<void>
-  resetWrite(): Promise<void>
-  stopRead(): Promise<void>
+  /** Gives up both directions. */
+  reset(): void
+  /** Lets the thread forget the stream once the pending calls have ended. */
+  release(): void
 }
 
 export type QuicStreamInit = {
@@ -43,10 +45,14 @@ export class QuicStream extends AbstractStream {
   #hasRoom: (() => void) | undefined
 
   constructor({ native, direction, log, heard, emptied }: QuicStreamInit) {
-    super({ id: native.id(), direction, log: log.newScope(`stream:${native.id()}`) })
+    super({ id: native.id, direction, log: log.newScope(`stream:${native.id}`) })
     this.#native = native
     this.#heard = heard
-    this.addEventListener('close', () => this.#hasRoom?.(), { once: true })
+    const closed = () => {
+      this.#hasRoom?.()
+      native.release()
+    }
+    this.addEventListener('close', closed, { once: true })
     countBuffer(this, () => this.assumedBytes)
     void this.#read().then(emptied)
   }
@@ -58,16 +64,18 @@ export class QuicStream extends AbstractStream {
 
   override sendData(data: Parameters<AbstractStream['sendData']>[0]): { sentBytes: number; canSendMore: boolean } {
     const { byteLength } = data
-    this.#native.write(data.subarray()).then(
+    const copy = Buffer.allocUnsafeSlow(byteLength)
+    copy.set(data.subarray())
+    this.#native.write(copy).then(
       () => this.safeDispatchEvent('drain'),
       (error: Error) => this.#failed(error),
     )
-    // One write at a time. Reporting a full stream also keeps routing/steady-socket.ts from reusing a buffer that native code may still read.
+    // One write at a time: the native code does not keep their order.
     return { sentBytes: byteLength, canSendMore: false }
   }
 
   override sendReset(): void {
-    this.#giveUp()
+    this.#native.reset()
   }
 
   override async sendCloseWrite(): Promise<void> {
@@ -99,12 +107,11 @@ export class QuicStream extends AbstractStream {
         if (this.#isOver) return
         const chunk = await this.#native.read(wanted)
         if (this.#isOver) return
-        if (chunk === null || chunk === undefined) break
-        const data = unpinned(chunk, wanted)
+        if (chunk === undefined) break
         if (chunk.byteLength === wanted) wanted = READ_LARGE_BYTES
         else if (chunk.byteLength < READ_SMALL_BYTES) wanted = READ_SMALL_BYTES
-        const turn = this.#heard(data.byteLength)
-        this.onData(data)
+        const turn = this.#heard(chunk.byteLength)
+        this.onData(chunk)
         if (turn !== undefined) await turn
       }
       this.onRemoteCloseWrite()
@@ -130,13 +137,8 @@ export class QuicStream extends AbstractStream {
   #failed(error: Error): void {
     if (this.#isOver) return
     if (/(reset|stopped) by peer/.test(error.message)) {
-      this.#giveUp()
+      this.#native.reset()
       this.onRemoteReset()
     } else this.abort(error)
-  }
-
-  #giveUp(): void {
-    void this.#native.resetWrite()
-    void this.#native.stopRead()
   }
 }

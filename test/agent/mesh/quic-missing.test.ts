@@ -3,7 +3,7 @@ import { expect, it, vi } from 'vitest'
 import type { Log } from '../../../agent/log.ts'
 import { addressesOf, join, LOOPBACK, startHost } from './nodes.ts'
 
-vi.mock('@chainsafe/libp2p-quic', () => {
+vi.mock('../../../node_modules/@chainsafe/libp2p-quic/dist/src/napi.js', () => {
   throw new Error('no native code for this platform')
 })
 

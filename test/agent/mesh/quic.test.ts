@@ -295,7 +295,7 @@ describe('a port that waits for one peer', () => {
     const listener = await a.quic?.listenPunched(port, b.peerId)
     onTestFinished(() => listener?.[Symbol.asyncDispose]())
     const come = (host: Host) =>
-      host.quic?.dialPunched(multiaddr(`/ip4/127.0.0.1/udp/${port}/quic-v1/p2p/${a.peerId}`), a.peerId, soon())
+      host.quic?.dialPunched(multiaddr(`/ip4/127.0.0.1/udp/${port}/quic-v1/p2p/${a.peerId}`), soon())
     await expect(come(c)).rejects.toThrow()
     await come(b)
     await listener?.arrived

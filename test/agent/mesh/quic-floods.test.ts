@@ -1,0 +1,108 @@
+/** Floods of QUIC connections and packets. The filter applies to every QUIC socket of the process, so it is tested from outside the hosts. */
+import { createSocket } from 'node:dgram'
+import { once } from 'node:events'
+import { multiaddr } from '@multiformats/multiaddr'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import type { Host } from '../../../agent/mesh/host.ts'
+import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
+import { BLOCK_MS, QuicFilter } from '../../../agent/mesh/transports/quic-filter.ts'
+import { endpointOf, QuicListener } from '../../../agent/mesh/transports/quic-listener.ts'
+import { QuicThread } from '../../../agent/mesh/transports/quic-thread.ts'
+import { addressesOf, join, quiet, startHost, until } from './nodes.ts'
+
+const QUIC = '/ip4/127.0.0.1/udp/0/quic-v1'
+const FLOOD_FRAMES = 50_000
+
+/** Whether the port answers a packet of an unknown version, as every QUIC server must (RFC 9000, 5.2.2). */
+async function answers(host: Host, from: string): Promise<boolean> {
+  const { address, port } = endpointOf(addressesOf(host)[0] ?? multiaddr())
+  await using socket = createSocket(from.includes(':') ? 'udp6' : 'udp4').bind(0, from)
+  const packet = Buffer.alloc(1_200)
+  packet.set([0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8])
+  socket.send(packet, port, address)
+  return await once(socket, 'message', { signal: AbortSignal.timeout(500) }).then(
+    () => true,
+    () => false,
+  )
+}
+
+describe('the listener', () => {
+  it('serves a burst at once, and makes the next connection wait', async () => {
+    const call = vi.fn(async (operation: string) => (operation === 'listen' ? { server: 1, port: 1 } : 2))
+    const accepted = vi.fn(async () => undefined)
+    const thread = { call } as unknown as QuicThread
+    const listener = new QuicListener({ thread, handshakesMax: 1_024, accepted })
+    const startedMs = performance.now()
+    await listener.listen(multiaddr(QUIC))
+    await until('some more are in', () => accepted.mock.calls.length > 1_024 + 16)
+    call.mockRejectedValue(new Error('QUIC has stopped'))
+    expect(accepted.mock.calls.length - 1_024).toBeLessThan(1 + ((performance.now() - startedMs) / 1_000) * 64)
+  })
+
+  it('takes every connection in a turn that is charged to strangers', async () => {
+    using turn = vi.spyOn(StrangersTime.prototype, 'urgentTurn')
+    const host = await startHost({ listen: [QUIC] })
+    await join(await startHost(), host)
+    expect(turn).toHaveBeenCalledTimes(1)
+  })
+})
+
+describe('the filter', () => {
+  it.each([
+    [QUIC, '127.200.3.4', '127.200.3.5', '127.200.4.4'],
+    ['/ip6/::1/udp/0/quic-v1', '::1', '0:0:0:ff00::9', '0:0:1::1'],
+  ])('blocks a site that floods %s with tiny frames, for a while', async (listen, from, neighbour, other) => {
+    const host = await startHost({ listen: [listen] })
+    using filter = new QuicFilter(quiet)
+    expect(filter.charge(other, FLOOD_FRAMES)).toBe(false)
+    expect(filter.charge(neighbour, FLOOD_FRAMES / 2)).toBe(true)
+    await until('another site is not affected', () => answers(host, from))
+    using timers = vi.spyOn(globalThis, 'setTimeout')
+    expect(filter.charge(neighbour, FLOOD_FRAMES)).toBe(false)
+    expect(filter.charge(from, 0)).toBe(false)
+    await until('the site is blocked', async () => !(await answers(host, from)))
+    if (listen === QUIC) await until('the rest still get in', () => answers(host, '127.0.0.1'))
+    expect(await answers(host, from)).toBe(false)
+    timers.mock.calls.find(([, ms]) => ms === BLOCK_MS)?.[0]()
+    await until('the block has ended', () => answers(host, from))
+  })
+
+  it('holds the latest of a thousand blocks', async () => {
+    const host = await startHost({ listen: [QUIC] })
+    const warn = vi.fn()
+    using filter = new QuicFilter(Object.assign(Object.create(quiet), { warn }))
+    for (let nth = 0; nth < 1_000; nth++) filter.charge(`127.${1 + (nth >> 8)}.${nth & 255}.1`, FLOOD_FRAMES)
+    await until('the last is blocked', async () => !(await answers(host, '127.4.231.1')))
+    await until('the first is not', () => answers(host, '127.1.0.1'))
+    expect(warn).not.toHaveBeenCalled()
+  })
+
+  it('pauses QUIC, and no other UDP socket', async () => {
+    const host = await startHost({ listen: [QUIC] })
+    await using other = createSocket('udp4').bind(0, '127.0.0.1')
+    using filter = new QuicFilter(quiet)
+    const paused = filter.pause()
+    await until('it is paused', async () => !(await answers(host, '127.0.0.1')))
+    other.send('hello', other.address().port, '127.0.0.1')
+    await once(other, 'message')
+    paused[Symbol.dispose]()
+    await until('it answers again', () => answers(host, '127.0.0.1'))
+  })
+})
+
+it('pauses input while the thread is stuck on a connection, and only then', async () => {
+  const resume = vi.fn()
+  const pause = vi.fn(() => ({ [Symbol.dispose]: resume }))
+  const thread = new QuicThread({}, { pause })
+  using _call = vi.spyOn(thread, 'call').mockRejectedValue(new Error('the connection was closed'))
+  vi.useFakeTimers()
+  onTestFinished(() => void vi.useRealTimers())
+  await expect(thread.callLocking('stats', 1)).rejects.toThrow()
+  vi.runAllTimers()
+  expect(pause).not.toHaveBeenCalled()
+  const stuck = thread.callLocking('stats', 1)
+  vi.runAllTimers()
+  expect([pause.mock.calls.length, resume.mock.calls.length]).toEqual([1, 0])
+  await expect(stuck).rejects.toThrow()
+  expect(resume).toHaveBeenCalledTimes(1)
+})
