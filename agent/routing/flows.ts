@@ -35,6 +35,8 @@ export type Flow = {
   readonly path: string
   /** The grant that allowed the flow, if this node made the decision. */
   readonly rule?: string
+  /** For an outgoing flow: whether the peer may still serve it. A peer that has lost that right would not reset the flow itself. */
+  readonly mayServe?: () => boolean
   readonly stream: {
     readonly sentBytes: number
     readonly receivedBytes: number
@@ -136,6 +138,7 @@ export class Flows implements Disposable {
       ({ carrier, stream }) => carrier === 'udp' && now - stream.activeMs > DATAGRAM_IDLE_MS_MAX,
       'the tunnel was idle for too long',
     )
+    this.cut(({ mayServe }) => mayServe?.() === false, 'the member may no longer serve this connection')
     for (const [flow, askedMs] of this.#busy)
       if (now - askedMs > CHECK_MS && flow.stream.heldBytes === 0) this.#busy.delete(flow)
     let held = this.#flows.values().reduce((sum, { stream }) => sum + stream.heldBytes, 0)

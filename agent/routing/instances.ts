@@ -130,6 +130,15 @@ export class Instances implements Disposable {
     })
   }
 
+  /** Whether a member may offer a service to this node. */
+  mayOffer(member: Member, service: string): boolean {
+    const { membership, records, takesName } = this.#options
+    // Also for this node's own, since another member may have started the app behind it.
+    if (takesName(member, service)) return false
+    const isOwn = Buffer.compare(member.key, records.publisher) === 0
+    return isOwn || membership.decide(member, membership.self, `service:offer ${service}`).allowed
+  }
+
   /** Calls the listener at any news of a service, including renewals, until disposed. */
   watch(service: string, listener: () => void): Disposable {
     const watcher = { service, listener }
@@ -211,19 +220,12 @@ export class Instances implements Disposable {
 
   /** The publisher, if it is a member that may offer this service to this node. */
   #member({ publisher, body }: Known): Member | undefined {
-    const { members, membership, records, takesName } = this.#options
-    const member = members.of(publisher)
+    const member = this.#options.members.of(publisher)
     if (member === undefined) return undefined
     const { service } = body.offer
     const key = `${hexOf(publisher)} ${service}`
-    let isAllowed = this.#allowed.get(key)
-    if (isAllowed === undefined) {
-      const isOwn = Buffer.compare(publisher, records.publisher) === 0
-      isAllowed = isOwn || membership.decide(member, membership.self, `service:offer ${service}`).allowed
-      // Also this node's own, since another member may have started the app behind it.
-      isAllowed &&= !takesName(member, service)
-      this.#allowed.set(key, isAllowed)
-    }
+    const isAllowed = this.#allowed.get(key) ?? this.mayOffer(member, service)
+    this.#allowed.set(key, isAllowed)
     return isAllowed ? member : undefined
   }
 

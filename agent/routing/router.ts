@@ -130,7 +130,12 @@ export class Router implements AsyncDisposable {
       if (member === undefined || membership.fault() !== undefined) return false
       return membership.decide(membership.self, member, `service:connect ${service}`).allowed
     }
-    const routed: Routed = { name, membership, members, known, instances, offers, acceptor, zone, openStream, mayUse }
+    const mayOffer: RoutedNetwork['mayOffer'] = ({ peerId, service }) => {
+      const member = members.get(peerId)
+      return peerId === host.peerId || (member !== undefined && instances.mayOffer(member, service))
+    }
+    const parts = { membership, members, known, instances, offers, acceptor }
+    const routed: Routed = { name, ...parts, zone, openStream, mayUse, mayOffer }
     this.#networks.set(name, routed)
     stack.defer(this.services.add(routed))
     stack.defer(this.dialable.add({ name, instances: withAway(instances) }))

@@ -51,6 +51,8 @@ export type RoutedNetwork = ServiceSource & {
   readonly instances: Pick<Instances, 'away' | 'watch'>
   /** What the instance's node would say to this one, going by the local policy and certificate. */
   mayUse(instance: Instance): boolean
+  /** Whether the instance's node may still offer it to this one. */
+  mayOffer(instance: Instance): boolean
   /** This node's zone in the network. */
   zone(): string | undefined
   openStream: Streams['openStream']
@@ -270,7 +272,8 @@ export class ServiceDialer implements TunnelDialer, Disposable {
       const { network, service, peerId, node } = instance
       const share = this.#shareOf(instance, client)
       const { tunnel, stream } = await this.shares.open(share, signal, (limited) => open(routed, instance, limited))
-      this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path: tunnel.path, stream })
+      const [{ path }, mayServe] = [tunnel, () => routed.mayOffer(instance)]
+      this.#options.flows.add({ direction: 'out', network, service, peerId, node, carrier, path, stream, mayServe })
       return tunnel
     }
   }

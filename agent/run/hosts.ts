@@ -70,28 +70,36 @@ export class Hosts {
     }
   }
 
-  async #askPeer(peerId: string, request: RunRequest, { signal, input, send }: Exchange): Promise<RunReply> {
+  async #askPeer(peerId: string, request: RunRequest, exchange: Exchange): Promise<RunReply> {
     const name = this.nameOf(peerId)
     const stream = await this.#network.scope
-      .openStream(peerId, RUN_PROTOCOL, withTimeout(OPEN_MS_MAX, signal))
+      .openStream(peerId, RUN_PROTOCOL, withTimeout(OPEN_MS_MAX, exchange.signal))
       .catch((cause: unknown) => {
         throw new AgentError('unavailable', 'cannot be reached', { cause, next: `\`agent ping ${name}\` shows why.` })
       })
     const frames = new Frames(stream)
+    // A host that has lost its grant would not end the session itself.
+    const demoted = new AbortController()
+    const stopWatching = this.#network.membership.onChange(() => {
+      if (request.op === 'exec' && !mayHost(this.#network, peerId, request.name))
+        demoted.abort(new AgentError('not-allowed', `it has lost the grant run:host ${request.name}`))
+    })
+    const signal = AbortSignal.any([exchange.signal, demoted.signal])
     let hasReplied = false
     try {
       await frames.write(encodeCbor(request), signal)
       // A failure to write shows as a failure to read.
-      pump(input, frames, signal).catch(() => undefined)
+      pump(exchange.input, frames, signal).catch(() => undefined)
       for (;;) {
         const frame = await frames.read(signal, REQUEST_BYTES_MAX)
         if (frame === undefined) throw new Error('the stream ended early')
         const reply = decodeRunReply(frame)
         hasReplied = true
         if (reply.type !== 'step' && reply.type !== 'output') return reply
-        await send(reply)
+        await exchange.send(reply)
       }
     } catch (cause) {
+      demoted.signal.throwIfAborted()
       if (cause instanceof AgentError) throw cause
       const undone = request.op === 'run' ? 'It undoes a start that it had not finished. ' : ''
       const upgrade = hasReplied ? '' : ` If this keeps happening, the agent on ${name} may need an upgrade.`
@@ -101,9 +109,16 @@ export class Hosts {
           : `${undone}\`agent ps\` shows what runs.${upgrade}`
       throw new AgentError('unavailable', `the connection was lost (${reasonOf(cause)})`, { cause, next })
     } finally {
+      stopWatching()
       frames.abort(new Error('the request is over'))
     }
   }
+}
+
+/** Whether the policy lets a member run an app for this node. */
+export function mayHost(network: ClosedNetwork, peerId: string, app: string): boolean {
+  const member = network.members.get(peerId)
+  return member !== undefined && network.membership.allows(member, `run:host ${app}`)
 }
 
 async function pump(input: AsyncIterable<RunInput>, frames: Frames, signal: AbortSignal): Promise<void> {

@@ -314,7 +314,7 @@ describe('a service of a network', needs('curl'), () => {
     expect(elapsedMs()).toBeLessThan(LEASE_MS + RECOVERY_MS_MAX)
   })
 
-  test('is cut when the grant is taken, and when the member is revoked', async () => {
+  test('is cut when either end loses its grant, and when the member is revoked', async () => {
     const port = await forward(client, 'bulk')
     const hold = async () => {
       const socket = connect(port, '127.0.0.1')
@@ -322,16 +322,23 @@ describe('a service of a network', needs('curl'), () => {
       await until(async () => apps.waiting.size === 1, { what: 'it is open', ms: SOON_MS_MAX })
       return socket
     }
+    const allowAgain = async () => {
+      await says(first, 'policy', 'set', lab.file('policy.toml', POLICY), '--yes')
+      await until(async () => (await client.client.post<TraceResult>('trace', { name: 'bulk' })).ok, {
+        what: 'allowed again',
+        ms: SOON_MS_MAX,
+      })
+    }
     const open = await hold()
     const cut = failureOf(open)
     await says(first, 'policy', 'set', lab.file('none.toml', POLICY.replace('role=client', 'role=nobody')), '--yes')
     expect(await cut).toBe('ECONNRESET')
     expect(await failureOf(connect(port, '127.0.0.1'))).toBe('ECONNRESET')
-    await says(first, 'policy', 'set', lab.file('policy.toml', POLICY), '--yes')
-    await until(async () => (await client.client.post<TraceResult>('trace', { name: 'bulk' })).ok, {
-      what: 'allowed again',
-      ms: SOON_MS_MAX,
-    })
+    await allowAgain()
+    const served = failureOf(await hold())
+    await says(first, 'deny', 'first', 'service:offer bulk', '--yes')
+    expect(await served).toBe('ECONNRESET')
+    await allowAgain()
     const again = failureOf(await hold())
     await says(first, 'member', 'revoke', 'client', '--yes')
     expect(await again).toBe('ECONNRESET')

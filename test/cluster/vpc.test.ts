@@ -199,16 +199,22 @@ describe('VPCs', needs('rootless podman'), () => {
     const port = await forward('lone', 9000)
     expect(await (await fetch(`http://127.0.0.1:${port}`)).text()).toBe('home/team/app:1')
     expect(await refuses(net.nas, 'service', 'add', 'leak', String(port))).toContain('a port of the agent itself')
-    const cutBy = async (target: number, verb: string) => {
+    const cutBy = async (target: number, verb: string, member = 'nas') => {
       const socket = connect(target, '127.0.0.1')
       socket.write('hello')
       await once(socket, 'data')
       const cut = once(socket, 'error')
-      await says(net.laptop, 'deny', 'nas', verb, '--yes')
+      await says(net.laptop, 'deny', member, verb, '--yes')
       await cut
     }
     await cutBy(await forward('db', 7), 'vpc:use lab')
     expect(await refuses(net.nas, 'exec', 'db', 'true')).toContain('vpc:use lab')
+    await says(net.laptop, 'policy', 'undo', '--yes')
+    await hears('web', ask('db'), 'db@pi')
+    const command = net.nas.run('exec', 'db', '--', 'sh', '-c', 'touch /tmp/in; sleep 100')
+    await hears('db', 'ls /tmp/in', '/tmp/in')
+    await cutBy(await forward('db', 7), 'run:host db', 'pi')
+    expect((await command).stderr).toContain('lost the grant run:host db')
     await says(net.laptop, 'policy', 'undo', '--yes')
     await hears('web', ask('db'), 'db@pi')
     await cutBy(await forward('db', 7), 'run:exec db')

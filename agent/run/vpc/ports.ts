@@ -27,6 +27,7 @@ import { TunnelStream } from '../../routing/tunnel-stream.ts'
 import type { Grants } from '../host/grants.ts'
 import type { Instance } from '../host/instance.ts'
 import { isServing } from '../host/supervisor.ts'
+import { mayHost } from '../hosts.ts'
 import type { VpcCatalog } from './catalog.ts'
 import type { Permits } from './permits.ts'
 import type { Subnets } from './subnets.ts'
@@ -86,7 +87,8 @@ export class Ports implements AsyncDisposable {
       const answer = decodeTunnelAnswer(await tunnel.readFrame(ANSWER_BYTES_MAX, signal))
       if (answer.error !== undefined)
         throw new AgentError(answer.error === 'refused' ? 'not-allowed' : 'failed', answer.why || answer.error)
-      return this.#begin(tunnel, credit && answer.credit === true, { direction: 'out', peerId }, request)
+      const mayServe = () => mayHost(network, peerId, request.app)
+      return this.#begin(tunnel, credit && answer.credit === true, { direction: 'out', peerId, mayServe }, request)
     } catch (error) {
       tunnel.destroy(error as Error)
       throw error
@@ -171,7 +173,7 @@ export class Ports implements AsyncDisposable {
   #begin(
     tunnel: TunnelStream,
     hasCredit: boolean,
-    way: Pick<Flow, 'direction' | 'peerId' | 'rule'>,
+    way: Pick<Flow, 'direction' | 'peerId' | 'rule' | 'mayServe'>,
     { app: service, port }: PortRequest,
   ): TunnelStream | CreditStream {
     const { network, router } = this.#deps

@@ -75,7 +75,9 @@ export class FakeMesh {
     const watchers = new Set<() => void>()
     const mayUse = ({ peerId, service }: Instance) =>
       decide({ grants: this.grants }, subject(name), subject(peerId), `service:connect ${service}`).allowed
-    const routed = () => ({ ...source(instances, away, watchers), zone: () => undefined, openStream, acceptor, mayUse })
+    const openStream = async (peerId: string): Promise<Stream> => this.#open(peerId, name)
+    const rest = { zone: () => undefined, openStream, acceptor, mayUse, mayOffer: () => true }
+    const routed = () => ({ ...source(instances, away, watchers), ...rest })
     const dialer = new ServiceDialer({
       self: name,
       network: (network) => (network === 'home' ? routed() : undefined),
@@ -84,7 +86,6 @@ export class FakeMesh {
       patienceMs: 50,
       awayMs,
     })
-    const openStream = async (peerId: string): Promise<Stream> => this.#open(peerId, name)
     const stop = async () => {
       dialer[Symbol.dispose]()
       await acceptor[Symbol.asyncDispose]()
