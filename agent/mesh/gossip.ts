@@ -20,7 +20,7 @@ import {
 } from '@libp2p/gossipsub'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
-import { guardIntake, Turns } from './limits/gossip-intake.ts'
+import { guardIntake, type PeerTurn, Turns } from './limits/gossip-intake.ts'
 import { dropOverflow, keepStreams, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
 
 type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[string]
@@ -97,11 +97,11 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
   tagMeshPeers: false,
 }
 
-/** Gossipsub of this agent over the given parts of a libp2p host; one of libp2p's `services`. */
-export function makeGossip(components: GossipSubComponents): GossipSub {
+/** Gossipsub of this agent over the given parts of a libp2p host; one of libp2p's `services`. `turn` is for networks with strangers. */
+export function makeGossip(components: GossipSubComponents, turn?: PeerTurn): GossipSub {
   const pubsub = gossipsub(GOSSIP_OPTIONS)(components)
   pubsub.addEventListener('gossipsub:graft', ({ detail }) => offerRecent(pubsub, detail))
-  guardIntake(pubsub, RPC_BYTES_MAX)
+  guardIntake(pubsub, RPC_BYTES_MAX, turn)
   dropOverflow(pubsub, RPC_BYTES_MAX)
   keepStreams(pubsub, (peer) => components.connectionManager.getConnections(peer))
   return pubsub
@@ -199,7 +199,7 @@ export class Topic implements Disposable {
 /** Members are all treated equally. */
 function ownTurns(): (peerId: string) => Promise<void> {
   const turns = new Turns()
-  return () => turns.take()
+  return async () => void (await turns.take())
 }
 
 const RESULTS: Record<Verdict, TopicValidatorResult> = {

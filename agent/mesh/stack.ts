@@ -7,7 +7,7 @@
  */
 import { randomBytes } from 'node:crypto'
 import { yamux } from '@chainsafe/libp2p-yamux'
-import type { GossipSub } from '@libp2p/gossipsub'
+import type { GossipSub, GossipSubComponents } from '@libp2p/gossipsub'
 import { type Identify, type IdentifyPush, identify, identifyPush } from '@libp2p/identify'
 import {
   type Connection,
@@ -177,7 +177,8 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       ping: ping({ maxInboundStreams: 8, maxOutboundStreams: 8 }),
       ...(options.open && {
         dht: (components: DhtComponents) => makeDht(components, options),
-        pubsub: makeGossip,
+        pubsub: (parts: GossipSubComponents) =>
+          makeGossip(parts, (peer) => options.strangers.turn(parts.connectionManager.getConnections(peer)[0])),
       }),
     },
   })) as unknown as Libp2p<Services>

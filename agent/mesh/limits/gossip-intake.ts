@@ -3,7 +3,8 @@
  * stream that violates the protocol but leaves it open, so the peer can keep sending gigabytes.
  *
  * Here a peer's stream is paused while its last RPC is processed, which slows fast senders and bounds the queue. Processing yields to the event loop
- * (`Turns`), and a stream that violates the protocol is reset. The peer may open another.
+ * (`Turns`) and then waits for the peer's own turn, in which a stranger's work is charged. A stream that violates the protocol is reset.
+ * The peer may open another.
  */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { GossipSub } from '@libp2p/gossipsub'
@@ -31,14 +32,16 @@ type Internals = {
   handlePeerReadStreamError(): void
 }
 type Rpc = { subarray(): Uint8Array }
+/** Resolves when a peer's input may be processed. */
+export type PeerTurn = (peer: PeerId) => Promise<void>
 
 /** To be called once, before it starts. Its options must have `awaitRpcHandler` and `awaitRpcMessageHandler`. */
-export function guardIntake(pubsub: GossipSub, rpcBytesMax: number): void {
+export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerTurn): void {
   const insides = pubsub as unknown as Internals
   const read = insides.pipePeerReadStream.bind(pubsub)
   insides.pipePeerReadStream = (peerId, rpcs) => {
     const stream = insides.streamsInbound.get(peerId.toString())?.rawStream
-    return read(peerId, stream ? oneByOne(rpcs, stream, rpcBytesMax) : rpcs)
+    return read(peerId, stream ? oneByOne(rpcs, stream, rpcBytesMax, () => turn?.(peerId)) : rpcs)
   }
   const receive = insides.handleReceivedMessage.bind(pubsub)
   const turns = new Turns()
@@ -47,7 +50,7 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number): void {
     // send only once, possibly before we join.
     if (!pubsub.getTopics().includes(message.topic)) return
     // One RPC may hold thousands of forged signatures, and the library checks the sender's score only once per RPC.
-    await turns.take()
+    if (await turns.take()) await turn?.(from)
     if (insides.acceptFrom(from.toString())) await receive(from, message)
   }
   // The library would forget the peer although it is still connected, which ends gossip in both directions. See gossip-output.ts.
@@ -55,7 +58,12 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number): void {
 }
 
 /** Yields one RPC at a time, pausing the stream while it is processed. */
-async function* oneByOne(rpcs: AsyncIterable<Rpc>, stream: Stream, rpcBytesMax: number): AsyncGenerator<Rpc> {
+async function* oneByOne(
+  rpcs: AsyncIterable<Rpc>,
+  stream: Stream,
+  rpcBytesMax: number,
+  turn: () => Promise<void> | undefined,
+): AsyncGenerator<Rpc> {
   stream.maxReadBufferLength = PAUSED_BYTES_MAX
   const turns = new Turns()
   const framed = (length: number) => varint.encodingLength(length) + length
@@ -67,7 +75,7 @@ async function* oneByOne(rpcs: AsyncIterable<Rpc>, stream: Stream, rpcBytesMax: 
   try {
     for await (const rpc of rpcs) {
       setPaused(stream, true)
-      await turns.take()
+      if (await turns.take()) await turn()
       const bytes = rpc.subarray()
       checkRpc(bytes)
       yield bytes
@@ -95,11 +103,18 @@ export class Turns {
   #sinceMs: number | undefined
   #next: Promise<void> | undefined
 
-  async take(): Promise<void> {
-    while (this.#sinceMs !== undefined && performance.now() - this.#sinceMs > TURN_MS_MAX) await this.#next
-    if (this.#sinceMs !== undefined) return
-    this.#sinceMs = performance.now()
-    this.#next = this.#end()
+  /** Resolves with whether it had to yield. */
+  async take(): Promise<boolean> {
+    let hasYielded = false
+    while (this.#sinceMs !== undefined && performance.now() - this.#sinceMs > TURN_MS_MAX) {
+      await this.#next
+      hasYielded = true
+    }
+    if (this.#sinceMs === undefined) {
+      this.#sinceMs = performance.now()
+      this.#next = this.#end()
+    }
+    return hasYielded
   }
 
   async #end(): Promise<void> {

@@ -7,6 +7,7 @@ import { expect, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { Turns } from '../../../agent/mesh/limits/gossip-intake.ts'
+import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
 import { soon, stopwatch } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
@@ -70,6 +71,26 @@ test.each([
   stream.send(Uint8Array.from(bytes))
   await until('it is reset', () => stream.status !== 'open')
   expect((await a.ping(b.peerId, soon())).rttMs).toBeGreaterThan(0)
+})
+
+test("a stranger's backlog of empty RPCs is worked off in its own turns", async () => {
+  const [a, b] = [await startHost(), await startHost()]
+  const topics = [a, b].map((host) => Topic.join(pubsubOf(host), 't', quiet))
+  await join(a, b)
+  await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
+  const { streamsInbound } = pubsubOf(b) as unknown as { streamsInbound: Map<string, { rawStream: Stream }> }
+  let handled = 0
+  using _handle = vi
+    .spyOn(pubsubOf(b) as unknown as { handleReceivedRpc(): unknown }, 'handleReceivedRpc')
+    .mockImplementation(() => {
+      handled++
+      work()
+    })
+  using turn = vi.spyOn(StrangersTime.prototype, 'turn')
+  streamsInbound.get(a.peerId)?.rawStream.dispatchEvent(new StreamMessageEvent(Buffer.alloc(MESSAGES)))
+  await until('all are processed', () => handled >= MESSAGES)
+  // A turn lasts 10 ms.
+  expect(turn.mock.calls.length).toBeGreaterThan((MESSAGES * WORK_MS) / 10 / 3)
 })
 
 test('a sender cannot get far ahead of the RPCs that have been processed', async () => {
