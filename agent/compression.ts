@@ -3,11 +3,14 @@
  * program if installed, or else WebAssembly on the main thread, which is several times slower and handles one stream at a time.
  *
  * A file may consist of several zstd frames, xz streams or gzip members. Only the compression format is checked: the caller must verify the hash.
+ *
+ * The caller must also limit the output. That bounds the work, since input that yields too little is refused, and the memory, which fills as output is
+ * produced.
  */
 
 import { spawn } from 'node:child_process'
 import { Readable } from 'node:stream'
-import { createBrotliDecompress, createGunzip, createInflate, createZstdDecompress } from 'node:zlib'
+import { constants, createBrotliDecompress, createGunzip, createInflate, createZstdDecompress } from 'node:zlib'
 import { onAbort } from './abort.ts'
 import { AgentError, reasonOf } from './error.ts'
 import { cutAtZstdFrames } from './zstd-frames.ts'
@@ -27,7 +30,14 @@ export const COMPRESSIONS: string = METHODS.map(({ compression }) => compression
 /** How much of the stderr of `xz` goes into an error message. */
 const STDERR_LENGTH_MAX = 200
 /** `xz -9` needs 65 MiB, but a file's header may ask for gigabytes. */
-const XZ_MEMORY_BYTES_MAX = 512 * 1024 * 1024
+const XZ_MEMORY_BYTES_MAX = 80 * 1024 * 1024
+/** How far input may exceed output: more than a decoder reads ahead, and than any format adds to random data. */
+const EXCESS = { bytes: 2 * 1024 * 1024, share: 1 / 8 }
+const PIECE_BYTES_MAX = 128 * 1024
+/** What a zstd frame counts for on top of its length, since each is a job for the thread pool. Attic's smallest hold 16 KiB. */
+const FRAME_BYTES = 512
+/** 8 MiB, the largest window of zstd as a content encoding (RFC 9659). */
+const HTTP_WINDOW_LOG_MAX = 23
 /** The last bytes of every xz stream. */
 const XZ_FOOTER_MAGIC = Buffer.from('YZ')
 
@@ -45,7 +55,7 @@ export function compressionOfFile(file: string): { stem: string; compression: Co
 /** @throws {AgentError} `corrupt` during reading if the data is not in this format; anything that `chunks` throws */
 export async function* decompressed(
   chunks: AsyncIterable<Uint8Array>,
-  compression: Compression | 'deflate',
+  compression: Compression | keyof typeof DECOMPRESSORS,
   signal: AbortSignal,
 ): AsyncGenerator<Uint8Array> {
   if (compression === 'none') {
@@ -55,13 +65,23 @@ export async function* decompressed(
   // Errors from the source must not be reported as corrupt data.
   let failure: unknown
   const input = watched(chunks, (error) => (failure ??= error))
+  let leftBytes = EXCESS.bytes
+  const spend = (sizeBytes: number) => {
+    leftBytes -= sizeBytes
+    if (leftBytes >= 0) return
+    failure ??= new AgentError('corrupt', 'the compressed data is mostly padding')
+    throw failure as Error
+  }
+  const pieces = compression.endsWith('zstd') ? cutAtZstdFrames(input, () => spend(FRAME_BYTES)) : input
   // Object mode preserves the chunk boundaries.
-  const source = Readable.from(compression === 'zstd' ? cutAtZstdFrames(input) : input, { highWaterMark: 1 })
+  const source = Readable.from(counted(pieces, spend), { highWaterMark: 1 })
   // The source may still fail after its reader has left.
   source.on('error', () => undefined)
   try {
-    if (compression === 'xz') yield* unxz(source, signal)
-    else yield* through(source, DECOMPRESSORS[compression](), signal)
+    const output = compression === 'xz' ? unxz(source, signal) : through(source, DECOMPRESSORS[compression](), signal)
+    yield* counted(output, (sizeBytes) => {
+      leftBytes += sizeBytes * (1 + EXCESS.share)
+    })
   } catch (cause) {
     if (failure !== undefined) throw failure as Error
     signal.throwIfAborted()
@@ -77,6 +97,18 @@ const DECOMPRESSORS = {
   deflate: createInflate,
   br: createBrotliDecompress,
   zstd: createZstdDecompress,
+  'HTTP zstd': () => createZstdDecompress({ params: { [constants.ZSTD_d_windowLogMax]: HTTP_WINDOW_LOG_MAX } }),
+}
+
+/** Large chunks are split, so that the input is not counted far ahead of its decoder. */
+async function* counted(chunks: AsyncIterable<Uint8Array>, count: (sizeBytes: number) => void) {
+  for await (const chunk of chunks) {
+    for (let at = 0; at < chunk.byteLength; at += PIECE_BYTES_MAX) {
+      const piece = chunk.subarray(at, at + PIECE_BYTES_MAX)
+      count(piece.byteLength)
+      yield piece
+    }
+  }
 }
 
 async function* watched(chunks: AsyncIterable<Uint8Array>, onError: (error: unknown) => void) {
@@ -120,10 +152,14 @@ function canRun(program: string): Promise<boolean> {
 }
 
 async function* throughProgram(source: Readable, signal: AbortSignal): AsyncGenerator<Uint8Array> {
-  const child = spawn('xz', ['--decompress', '--stdout', `--memlimit-decompress=${XZ_MEMORY_BYTES_MAX}`], {
-    stdio: ['pipe', 'pipe', 'pipe'],
-    detached: true,
-  })
+  const child = spawn(
+    'xz',
+    ['--decompress', '--stdout', '--threads=1', `--memlimit-decompress=${XZ_MEMORY_BYTES_MAX}`],
+    {
+      stdio: ['pipe', 'pipe', 'pipe'],
+      detached: true,
+    },
+  )
   const ended = new Promise<number | null>((resolve) => child.once('close', resolve))
   const failed = new Promise<never>((_, reject) => child.once('error', reject))
   failed.catch(() => undefined)

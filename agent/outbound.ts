@@ -8,7 +8,7 @@
 import { randomUUID } from 'node:crypto'
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import { onAbort } from './abort.ts'
-import { compressionNamed, decompressed } from './compression.ts'
+import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
 import { isLoopbackName } from './loopback-names.ts'
 
@@ -21,8 +21,16 @@ const REDIRECT_PORT_MIN = 1_024
 const LOCAL_ADDRESS = /^\[?(?:(?:::ffff:)?(?:127|169\.254)\.[\d.]+|::1|fe80:.*)\]?$/
 /** How long a server may stay silent while the agent waits for it. Time spent in the reader does not count. */
 const QUIET_MS_MAX = 20_000
-/** Each costs a decoder, and real servers apply one. */
-const ENCODINGS_MAX = 3
+/** Decoders by Content-Encoding. */
+const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
+  ['gzip', 'gzip'],
+  ['x-gzip', 'gzip'],
+  ['deflate', 'deflate'],
+  ['br', 'br'],
+  ['zstd', 'HTTP zstd'],
+  // Nix may upload narinfos this way.
+  ['xz', 'xz'],
+])
 
 /**
  * Sent as CDN-Loop with every request, to detect loops (RFC 8586). Otherwise a redirect to the agent's own port would be served with the rights of
@@ -132,17 +140,11 @@ export class OutboundResponse {
 
   /** Unknown encodings are ignored, because object stores repeat whatever the uploader declared. */
   #decoded(): AsyncIterable<Uint8Array> {
-    const names =
-      this.headers['content-encoding']
-        ?.toLowerCase()
-        .split(',')
-        .map((name) => name.trim()) ?? []
-    if (names.length > ENCODINGS_MAX) throw new Error(`its response has ${names.length} content encodings`)
-    return names.reduceRight<AsyncIterable<Uint8Array>>(
-      (chunks, name) =>
-        decompressed(chunks, name === 'deflate' ? name : (compressionNamed(name) ?? 'none'), this.#request.signal),
-      this.#message,
-    )
+    const names = this.headers['content-encoding']?.toLowerCase().split(',') ?? []
+    const [encoding = 'none', ...others] = names.flatMap((name) => ENCODINGS.get(name.trim()) ?? [])
+    // Real servers apply one. Stacked ones multiply the work that a few bytes can cause.
+    if (others.length > 0) throw new Error('its response has several content encodings')
+    return decompressed(this.#message, encoding, this.#request.signal)
   }
 }
 

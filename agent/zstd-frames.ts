@@ -11,7 +11,10 @@ const RLE_BLOCK = 1
 const NUMBER_BYTES_MAX = 4
 
 /** The same bytes, cut so that no chunk spans two frames. @throws {Error} if they are not a sequence of whole frames */
-export async function* cutAtZstdFrames(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
+export async function* cutAtZstdFrames(
+  chunks: AsyncIterable<Uint8Array>,
+  onFrame: () => void,
+): AsyncGenerator<Uint8Array> {
   let frame: ReturnType<typeof fieldsOfFrame> | undefined
   let [fieldBytes, readBytes, value] = [0, 0, 0]
   for await (const chunk of chunks) {
@@ -29,6 +32,7 @@ export async function* cutAtZstdFrames(chunks: AsyncIterable<Uint8Array>): Async
         value = 0
         if (!next.done) continue
         frame = undefined
+        onFrame()
         yield chunk.subarray(start, at)
         start = at
       }

@@ -119,7 +119,8 @@ export function parseNarinfo(text: string, directory: string): ForeignNarinfo {
   const deriver = single.get('Deriver')
   const ca = single.get('CA')
   if (ca !== undefined && ca !== '' && !CONTENT_ADDRESS_PATTERN.test(ca)) fail(`${shown(ca)} is not a content address`)
-  return {
+  // A slice would keep the whole text in memory, padding included.
+  return structuredClone({
     path,
     narHash: hashOf(need('NarHash')),
     narSize: sizeOf(need('NarSize')),
@@ -130,7 +131,7 @@ export function parseNarinfo(text: string, directory: string): ForeignNarinfo {
     url: urlOf(need('URL')),
     // Nix defaults to bzip2.
     compression: compressionOf(single.get('Compression') ?? 'bzip2'),
-  }
+  })
 }
 
 /** `sha256:` and nix32 or hexadecimal, or SRI. @throws {AgentError} `corrupt` */

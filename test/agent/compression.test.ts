@@ -47,6 +47,27 @@ it('reads zstd frames of every shape, wherever the chunks end', async () => {
   }
 })
 
+it.each<[string, Compression, Buffer, Buffer]>([
+  ['skippable frames', 'zstd', Buffer.alloc(0), Buffer.from('502a4d1800000000', 'hex')],
+  ['frames of 100 bytes', 'zstd', Buffer.alloc(0), zstdCompressSync(Buffer.alloc(100))],
+  ['empty blocks', 'zstd', Buffer.from('28b52ffd0000', 'hex'), Buffer.alloc(3)],
+  ['empty members', 'gzip', Buffer.alloc(0), gzipSync('')],
+  ['zeros', 'xz', Buffer.alloc(0), Buffer.alloc(4)],
+])('gives up on endless %s of %s', async (_what, compression, head, filler) => {
+  async function* endless() {
+    yield head
+    for (const chunk = Buffer.alloc(filler.byteLength * 10_000, filler); ; ) yield chunk
+  }
+  await expect(read(endless(), compression)).rejects.toThrow('mostly padding')
+})
+
+it('reads random data that comes in one piece, in thousands of frames', async () => {
+  const data = randomBytes(32 * 2 ** 20)
+  const frames = await Array.fromAsync(cut(data, 8_192), (part) => zstdCompressSync(part))
+  expect((await read(cut(Buffer.concat(frames), 2 ** 30), 'zstd')).equals(data)).toBe(true)
+  expect((await read(cut(gzipSync(data, { level: 0 }), 2 ** 30), 'gzip')).equals(data)).toBe(true)
+})
+
 function testReading(compression: Compression, file: Buffer): void {
   it('is read in whatever pieces it comes', async () => {
     for (const length of [1_000, 65_536, file.byteLength])

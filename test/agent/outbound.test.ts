@@ -1,6 +1,7 @@
 /** The client for external servers: whatever they do costs one request, and credentials stay with their origin. */
 import { randomBytes } from 'node:crypto'
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import { gzipSync, zstdDecompressSync } from 'node:zlib'
 import { expect, it, vi } from 'vitest'
 import { LOOP_ID, type OutboundRequest, send } from '../../agent/outbound.ts'
 import { rawResponse, rawServer, SHAPES } from '../raw-http.ts'
@@ -62,6 +63,17 @@ it('limits the decoded size', async () => {
   const bomb = rawResponse(Buffer.alloc(1_000_000), { framing: 'close', encoding: 'zstd' })
   using server = await rawServer((socket) => socket.end(bomb))
   expect(await get(server.url)).toBeUndefined()
+})
+
+it('refuses stacked encodings, and a zstd window of more than 8 MiB', async () => {
+  const stacked = rawResponse(gzipSync('ok'), { framing: 'close', encoding: 'gzip' }, ['content-encoding: gzip'])
+  // A frame with a window of 128 MiB, and one raw block.
+  const wide = Buffer.from('28b52ffd00881100006f6b', 'hex')
+  expect(zstdDecompressSync(wide).toString()).toBe('ok')
+  const framed = Buffer.concat([Buffer.from('HTTP/1.0 200 OK\r\ncontent-encoding: zstd\r\n\r\n'), wide])
+  using server = await rawServer((socket, path) => socket.end(path === '/wide' ? framed : stacked))
+  await expect(get(server.url)).rejects.toThrow('several content encodings')
+  await expect(get(new URL('/wide', server.url))).rejects.toThrow('too much memory')
 })
 
 it('reuses a connection, and asks again if the server has closed it', async () => {

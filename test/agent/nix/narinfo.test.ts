@@ -1,7 +1,8 @@
 /** The texts of a binary cache, and what requests for it may say. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { digestOfNarFile, formatNarinfo } from '../../../agent/nix/narinfo.ts'
+import { processHeap } from '../../../agent/memory.ts'
+import { digestOfNarFile, formatNarinfo, parseNarinfo } from '../../../agent/nix/narinfo.ts'
 import { encodeNix32 } from '../../../agent/nix/nix32.ts'
 
 it('writes a narinfo as Nix reads it', () => {
@@ -28,6 +29,18 @@ CA: text:sha256:x
   expect(formatNarinfo({ ...narinfo, signatures: ['a:1'], deriver })).toContain(
     `References: ${'a'.repeat(32)}-hello ${'b'.repeat(32)}-x\nDeriver: ${'c'.repeat(32)}-hello.drv\nSig: a:1\n`,
   )
+})
+
+it('keeps no padding of a narinfo in memory', () => {
+  const path = `/nix/store/${'a'.repeat(32)}-hello`
+  const text = formatNarinfo({ path, narHash: 'a'.repeat(64), narSize: 1, references: [path], signatures: [] })
+  const usedBytes = () => {
+    processHeap().collect()
+    return process.memoryUsage().heapUsed
+  }
+  const before = usedBytes()
+  const all = Array.from({ length: 400 }, () => parseNarinfo(`${text}X: ${'x'.repeat(250_000)}\n`, '/nix/store'))
+  expect(usedBytes() - before).toBeLessThan(all.length * 50_000)
 })
 
 it('knows a NAR by its file name, and no other file', () => {
