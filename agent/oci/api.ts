@@ -86,6 +86,9 @@ export type ImageHistory = z.infer<typeof imageHistory>
 const imageRemoved = z.object({ name: z.string(), digest: z.string() })
 export type ImageRemoved = z.infer<typeof imageRemoved>
 
+const imageForgotten = z.object({ name: z.string() })
+export type ImageForgotten = z.infer<typeof imageForgotten>
+
 const ociConf = z.object({
   program: z.enum(['containerd', 'podman', 'docker']),
   /** This agent's registry. */
@@ -99,7 +102,7 @@ const ociConf = z.object({
 export type OciConf = z.infer<typeof ociConf>
 export type MirroredRegistry = OciConf['registries'][number]
 
-export type ImageApi = Pick<Images, 'list' | 'show' | 'history' | 'remove' | 'conf'>
+export type ImageApi = Pick<Images, 'list' | 'show' | 'history' | 'remove' | 'forget' | 'conf'>
 
 export function imageRoutes(api: ImageApi): Route[] {
   return [
@@ -138,6 +141,15 @@ export function imageRoutes(api: ImageApi): Route[] {
       input: refRequest,
       reply: imageRemoved,
       handle: ({ input, signal }) => api.remove(input.ref, signal),
+    }),
+    route({
+      method: 'DELETE',
+      path: 'images/:ref/name',
+      remote: 'admin',
+      summary: 'Forget a network/repository that has no tags, so that its short name means Docker Hub again',
+      input: refRequest,
+      reply: imageForgotten,
+      handle: ({ input }) => api.forget(input.ref),
     }),
     route({
       method: 'GET',

@@ -27,6 +27,7 @@ import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { type Database, transaction } from '../state/database.ts'
 import { ImageIndex, type ImageKey, type ImageRow } from './image-index.ts'
+import { KnownNames } from './known-names.ts'
 
 /** Renewer renews a tag's record halfway through its lease. */
 export const OCI_TAG_LEASE_MS = 30 * 24 * 3_600_000
@@ -102,6 +103,8 @@ export class ImageTags implements Disposable {
   readonly #records: ImageTagsOptions['records']
   readonly #nodes: ImageTagsOptions['nodes']
   readonly #index: ImageIndex
+  /** Only in a closed network. */
+  readonly #names: KnownNames | undefined
   readonly #mayPush: ImageTagsOptions['mayPush']
   readonly #listeners = new Set<(repository: string, reference: string) => void>()
   readonly #stopFilling: () => void
@@ -113,6 +116,7 @@ export class ImageTags implements Disposable {
     this.#nodes = nodes
     this.#mayPush = mayPush
     this.#index = new ImageIndex(db, (publisher, repository) => this.#isAuthorized(publisher, repository))
+    this.#names = mayPush && new KnownNames(db)
     this.#index.fillPrivacy((key) => this.open(key)?.body.private === true)
     this.#stopFilling = gradually(this.#index.missing(), (key) => {
       const record = records.get(key.publisher, OCI_TAG_KIND, key.name)
@@ -192,6 +196,17 @@ export class ImageTags implements Disposable {
   /** Whether the repository has any valid record. */
   has(repository: string): boolean {
     return this.#index.has(repository, this.#records.now())
+  }
+
+  /** `gone` if this node has seen the repository in a closed network, and it has no tags now. */
+  standingOf(repository: string): 'tagged' | 'gone' | 'unknown' {
+    if (this.tags(repository, '', 1).length > 0) return 'tagged'
+    return this.#names?.has(repository) ? 'gone' : 'unknown'
+  }
+
+  /** Makes a repository that is `gone` unknown. */
+  forget(repository: string): void {
+    this.#names?.forget(repository)
   }
 
   /** Whether any valid record says that the repository required credentials. */
@@ -488,6 +503,8 @@ export class ImageTags implements Disposable {
     const words = `${peerId} ${this.#nodes.nameOf(peerId) ?? ''}`
     const repository = this.#placeOf(publisher, body)
     this.#index.set({ publisher, name, repository, expires: record.expires }, body, words)
+    if (body.gone !== true && !body.upstream && this.#isAuthorized(publisher, repository))
+      this.#names?.add(repository, publisher)
   }
 }
 

@@ -9,7 +9,16 @@ import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
-import type { ImageDetail, ImageHistory, ImageList, ImageRemoved, ImageSignature, ImageView, OciConf } from './api.ts'
+import type {
+  ImageDetail,
+  ImageForgotten,
+  ImageHistory,
+  ImageList,
+  ImageRemoved,
+  ImageSignature,
+  ImageView,
+  OciConf,
+} from './api.ts'
 import { ociConf } from './client-conf.ts'
 import type { ImageTag, ListedTag } from './image-tags.ts'
 import { type OciDigest, parseDigest, parsePath, parseTag, type RepositoryPath, type Tag } from './names.ts'
@@ -119,6 +128,23 @@ export class Images {
       throw new AgentError('not-allowed', `${ref}: ${fault}`, { next: 'Check the policy with `agent policy show`.' })
     await registry.repositories.deleteTag(name, tag, signal)
     return { name: `${name.text}:${tag}`, digest: image.body.digest }
+  }
+
+  /** Lets the name of a repository that is gone mean Docker Hub's again, on this node. */
+  forget(ref: string): ImageForgotten {
+    const { name, called } = this.#located(ref)
+    const tags = this.#deps.registry.network(name.space)?.tags
+    const standing = tags?.standingOf(called) ?? 'unknown'
+    if (standing === 'unknown')
+      throw new AgentError('not-found', `this machine does not remember a repository ${name.text}`, {
+        next: 'Use NETWORK/REPOSITORY, for example home/team/app.',
+      })
+    if (standing === 'tagged')
+      throw new AgentError('usage', `${name.text} still has tags`, {
+        next: '`agent image ls` lists them, and `agent image rm` deletes one.',
+      })
+    tags?.forget(called)
+    return { name: name.text }
   }
 
   conf(program: OciConf['program']): OciConf {

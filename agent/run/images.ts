@@ -33,8 +33,8 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
-  registry: Pick<Registry, 'places' | 'networkOfUpstream' | 'needsLogin'>
-  repositories: Pick<Repositories, 'exists' | 'resolve' | 'blob'>
+  registry: Pick<Registry, 'places' | 'network' | 'networkOfUpstream' | 'needsLogin'>
+  repositories: Pick<Repositories, 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
   passes: Pick<Passes, 'issue'>
   signed: Pick<SignedImages, 'expect' | 'covers'>
@@ -58,7 +58,8 @@ export class AppImages implements Supply {
   }
 
   /**
-   * What a person means by `team/app:1`: the network's image if it has such a repository, and otherwise Docker Hub's. `onHub` may refuse that.
+   * What a person means by `team/app:1`: the network's image if it has such a repository, and Docker Hub's if this node has never known one.
+   * `onHub` may refuse that.
    *
    * @throws {AgentError} `usage`, `not-found`
    */
@@ -68,13 +69,16 @@ export class AppImages implements Supply {
     signal: AbortSignal,
     onHub?: (image: Image) => Promise<void>,
   ): Promise<Image> {
-    const { network, repositories } = this.#deps
+    const { network, registry } = this.#deps
     const { image: said, isOurs } = parseImage(text, network.name)
-    const inNetwork =
-      said.registry === undefined && (isOurs || (await repositories.exists(this.#inNetwork(said), signal)))
+    const isShort = said.registry === undefined && !isOurs
+    const standing = isShort ? registry.network(network.id)?.tags.standingOf(said.repository) : undefined
+    // A digest needs no tag.
+    const inNetwork = isOurs || standing === 'tagged' || (standing === 'gone' && said.digest !== undefined)
     const image = inNetwork ? said : onRegistry(said)
-    if (!inNetwork && said.registry === undefined) {
+    if (isShort && !inNetwork) {
       await onHub?.(image)
+      if (standing === 'gone') throw goneError(network.name, said)
       note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
     }
     const name = this.#nameOf(image)
@@ -384,6 +388,17 @@ function notAnImage(text: string): AgentError {
   return new AgentError('usage', `${JSON.stringify(text)} is not the name of an image`, {
     next: 'Write it like team/app:1 or docker.io/library/nginx:1, in lower case.',
   })
+}
+
+function goneError(network: string, image: Image): AgentError {
+  const [ours, theirs] = [`${network}/${image.repository}`, imageText(onRegistry(image))]
+  return new AgentError(
+    'not-found',
+    `${image.repository} was an image of ${network}, which has no tag of it now; ${theirs} may be a stranger’s`,
+    {
+      next: `If you mean yours, push or build ${ours} again. If you mean Docker Hub’s, write ${theirs}, or run \`agent image forget ${ours}\` to give it the short name.`,
+    },
+  )
 }
 
 function pullError(image: Image, reason: string): AgentError {

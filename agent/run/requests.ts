@@ -416,7 +416,8 @@ async function bake(
 }
 
 /**
- * A repository vanishes with the member that pushed it, and on Docker Hub its name belongs to a stranger.
+ * A repository vanishes with the member that pushed it, and on Docker Hub its name belongs to a stranger. This node may have joined too late to
+ * remember it.
  *
  * @throws {AgentError} `not-found` if an instance runs an image of the network
  */

@@ -22,6 +22,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   folders: 1,
   'former-names': 1,
   'given-names': 2,
+  'image-names': 1,
   images: 3,
   invitations: 2,
   issuing: 1,

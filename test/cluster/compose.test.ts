@@ -297,6 +297,13 @@ services:
     const refusal = new RegExp(`docker.io/lost/site:1 may be a stranger’s.*${adoption}`, 's')
     expect(await refuses(laptop, 'up', project)).toMatch(refusal)
     expect(await refuses(laptop, 'run', '--image', 'lost/site:1', '--name', 'lost-site')).toMatch(refusal)
+    const gone = /lost\/site was an image of home.*write docker.io\/lost\/site:1.*agent image forget home\/lost\/site/s
+    const fresh = ['run', '--image', 'lost/site:1', '--name', 'fresh', '--dry-run']
+    expect(await refuses(laptop, ...fresh)).toMatch(gone)
+    expect(await refuses(nas, 'build', write('heir', { Dockerfile: 'FROM lost/site:1' }), '-t', 'heir')).toMatch(gone)
+    expect(await refuses(laptop, 'image', 'forget', 'home/team/app')).toContain('still has tags')
+    await says(laptop, 'image', 'forget', 'home/lost/site')
+    expect((await laptop.run(...fresh)).stderr).toContain('so this means docker.io/lost/site:1')
     const inFull = write('lost', { 'compose.yaml': 'services: { site: { image: docker.io/lost/site:1 } }' })
     expect((await laptop.run('up', inFull, '--dry-run')).stderr).toContain('Would update lost-site')
 

@@ -5,7 +5,15 @@ import { showShortDuration, showSize } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { printable } from '../../printable.ts'
-import type { ImageDetail, ImageHistory, ImageList, ImageRemoved, ImageSignature, ImageView } from '../api.ts'
+import type {
+  ImageDetail,
+  ImageForgotten,
+  ImageHistory,
+  ImageList,
+  ImageRemoved,
+  ImageSignature,
+  ImageView,
+} from '../api.ts'
 
 const LIMIT_DEFAULT = 50
 /** The most that the agent returns at once. */
@@ -27,6 +35,7 @@ export function addImage(line: CommandLine): void {
   addShow(line, parent)
   addHistory(line, parent)
   addRemove(line, parent)
+  addForget(line, parent)
 }
 
 function addList(line: CommandLine, parent: Command): void {
@@ -112,6 +121,22 @@ function addRemove(line: CommandLine, parent: Command): void {
     const removed = await client.delete<ImageRemoved>(`images/${encodeURIComponent(ref)}`)
     if (isJson) return terminal.json(removed)
     terminal.print(`Deleted ${printable(removed.name)}`, `  ${removed.digest}`)
+  })
+}
+
+function addForget(line: CommandLine, parent: Command): void {
+  const command = line.command({
+    parent,
+    usage: 'forget <repository>',
+    summary: 'let the name of a repository that is gone mean Docker Hub again',
+    details:
+      'A short name that was an image of your network never switches to Docker Hub by itself, since a stranger may own it there. This applies to `agent run`, `agent up` and `agent build` on this machine.',
+    examples: [['image forget home/postgres', 'postgres means docker.io/library/postgres again']],
+  })
+  line.asks<[string], object>(command, async ({ client, terminal, isJson }, _options, ref) => {
+    const forgotten = await client.delete<ImageForgotten>(`images/${encodeURIComponent(ref)}/name`)
+    if (isJson) return terminal.json(forgotten)
+    terminal.print(`Forgot ${printable(forgotten.name)}. On this machine, its short name now means Docker Hub.`)
   })
 }
 

@@ -44,6 +44,7 @@ export function fakeImages(replaced: Partial<ImageApi> = {}): ImageApi {
       ...(ref.startsWith('docker.io') ? upstreamImage : image),
       heldBy: [{ peerId: image.publisher.peerId, name: 'pear', connected: false }],
     }),
+    forget: (name) => ({ name }),
     history: () => ({
       name: image.name,
       moves: [

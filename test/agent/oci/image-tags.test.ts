@@ -99,6 +99,41 @@ describe('in a closed network', () => {
     expect(upgraded.manifestDeletions()).toEqual([{ repository: 'app', digest }])
   })
 
+  it('a name is remembered after its deletion until it is forgotten, unless its publisher could not push', () => {
+    using party = new Party(2)
+    party.only.set('postgres', party.key(1))
+    for (const repository of ['app', 'postgres']) party.at(0).move(repository, '1', manifest('one'))
+    party.meet()
+    expect(['app', 'postgres'].map((one) => party.at(1).standingOf(one))).toEqual(['tagged', 'unknown'])
+    party.at(0).removeManifest('app', manifest('one').digest)
+    party.meet()
+    expect(party.at(1).standingOf('app')).toBe('gone')
+    party.at(1).forget('app')
+    expect(party.tags.map((one) => one.standingOf('app'))).toEqual(['gone', 'unknown'])
+  })
+
+  it('the names of a member that was revoked before the upgrade are remembered', () => {
+    using party = new Party(2)
+    party.at(0).move('app', '1', manifest('one'))
+    party.meet()
+    const { db, records } = party.stores[1] as Store
+    records.expel(() => true)
+    db.exec("DROP TABLE image_names; DELETE FROM schema_versions WHERE part = 'image-names'")
+    using upgraded = new ImageTags({ db, records, nodes: new Nodes(records), mayPush: () => false })
+    expect(upgraded.standingOf('app')).toBe('gone')
+  })
+
+  it('a flood of names is bounded, and displaces neither earlier names nor those of others', () => {
+    using party = new Party(1)
+    const { db } = party.stores[0] as Store
+    db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20500)
+      INSERT INTO image_names SELECT 'flood' || i, x'01' FROM n`)
+    party.at(0).move('app', '1', manifest('one'))
+    party.at(0).remove('app', '1')
+    const standings = ['app', 'flood1', 'flood20000'].map((one) => party.at(0).standingOf(one))
+    expect(standings).toEqual(['gone', 'gone', 'unknown'])
+  })
+
   it('mirrored tags are announced, but not renewed', () => {
     using party = new Party(1)
     party.at(0).move('docker.io/app', '1', manifest('one', { upstream: true }))
