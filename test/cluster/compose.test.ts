@@ -156,10 +156,8 @@ services:
   good: { image: team/app:1 }
   bad:
     image: team/app:1
-    command: sh -c "echo no database; exit 3"
-    depends_on: [good]
-    # Without a check, it counts as up in the moment before it exits.
-    healthcheck: { test: exit 1 }`
+    command: sh -c "echo no database; sleep 0.15; exit 3"
+    depends_on: [good]`
     const { code, stderr } = await net.laptop.run('up', write('broken', { 'compose.yaml': text }))
     expect(code).toBe(1)
     expect(stderr).toMatch(

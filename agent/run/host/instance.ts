@@ -122,12 +122,14 @@ export class Instance implements AsyncDisposable {
 
   /** Begins to supervise the container. With `mustStart`, a job runs again. */
   supervise({ mustStart }: { mustStart: boolean }): void {
-    const { container, health } = this.assignment
+    const { container, health, project } = this.assignment
     this.supervisor = new Supervisor({
       podman: this.#deps.podman,
       container,
       app: this.app,
       health,
+      // Many compose files give their servers no `restart`.
+      isJob: this.app.restart !== 'always' && project === undefined,
       mustStart,
       start: (isMissing, signal) => this.#start(isMissing, signal),
       onChange: (status) => {

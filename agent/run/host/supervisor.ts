@@ -40,6 +40,8 @@ export type SupervisorInit = {
   container: string
   app: App
   health: AppHealth | undefined
+  /** Its exit status is its result, so it counts as running at once. */
+  isJob: boolean
   /** Starts the container even if it has ended for good. */
   mustStart: boolean
   /** Starts the container, after creating it again if it has gone. */
@@ -156,7 +158,13 @@ export class Supervisor implements AsyncDisposable {
     const check = this.#check()
     if (check === undefined) {
       const leftMs = Math.min(startedMs + SETTLE_MS - Date.now(), SETTLE_MS)
-      if (this.#init.app.restart === 'always' && leftMs > 0) await delay(leftMs, undefined, { signal })
+      if (!this.#init.isJob && leftMs > 0) {
+        await delay(leftMs, undefined, { signal })
+        // Podman reports an end only after it has cleaned up, which can take longer.
+        const seen = await inspect(this.#init.podman, this.#init.container).catch(() => undefined)
+        signal.throwIfAborted()
+        if (seen?.State.Running === false) return this.ended()
+      }
       return this.#set({ state: 'running', since: startedMs })
     }
     const { intervalMs, retries, startMs, probe, why } = check
