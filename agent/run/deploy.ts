@@ -268,7 +268,11 @@ async function carryOut(job: Job, step: Step, undo: (() => Promise<unknown>)[]):
   }
   // The clock orders two deployments that did not know of each other.
   const epoch = before?.peerId === peerId ? before.epoch : Math.max(Date.now(), (before?.epoch ?? 0) + 1)
-  const optional = { ...(project && { project }), ...(wanted.isUnnamed && { unnamed: true as const }) }
+  const optional = {
+    ...(project && { project }),
+    ...(wanted.origin && { authors: wanted.origin.authors }),
+    ...(wanted.isUnnamed && { unnamed: true as const }),
+  }
   const request: RunRequest = { op: 'run', name, slot, epoch, app: manifest, until, ...optional }
   const { instance } = await hosts.ask(peerId, { ...request, ...failover }, 'instance', asking)
   if (stoppedMs !== undefined) emit({ type: 'moved', slot, node, gapMs: Math.round(performance.now() - stoppedMs) })

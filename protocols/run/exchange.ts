@@ -23,12 +23,13 @@ const bytes = (max: number) =>
 const count = z.int().min(0)
 const text = z.string().max(MESSAGE_LENGTH_MAX)
 export const terminalSize = z.strictObject({ columns: z.int().min(1).max(9_999), rows: z.int().min(1).max(9_999) })
+const authors = z.array(peerId).min(1).max(AUTHORS_MAX).exactOptional()
 const op = <Op extends string, Shape extends z.ZodRawShape>(word: Op, shape: Shape) =>
   z.strictObject({ op: z.literal(word), name: appName, ...shape })
 
 const request = z.discriminatedUnion('op', [
   /** Whether the node would run this app, also for each of `authors`. The asker leaves out its command, variables and files. */
-  op('fit', { app: bytes(APP_BYTES_MAX), authors: z.array(peerId).min(1).max(AUTHORS_MAX).exactOptional() }),
+  op('fit', { app: bytes(APP_BYTES_MAX), authors }),
   /** Fetches the app's image and copies its replicated volumes, so that a move interrupts it only briefly. `app` is as for `fit`. */
   op('fetch', { app: bytes(APP_BYTES_MAX) }),
   /** Creates or replaces an instance. If that fails, or the stream is reset first, the node undoes it. */
@@ -40,6 +41,8 @@ const request = z.discriminatedUnion('op', [
     /** A job with a made-up name. It is never updated, so its image's volumes go with its container. */
     unnamed: z.literal(true).exactOptional(),
     until: z.enum(['started', 'healthy']),
+    /** As for `fit`, which cannot know the image's volumes. */
+    authors,
     /** Its other voters have taken their seats. */
     failover: group.exactOptional(),
   }),

@@ -237,7 +237,7 @@ export class Host implements AsyncDisposable {
       const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
       const earlierBy = isSame ? old.assignment.earlierBy : old?.assignment.askedBy
       const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy, project, unnamed }
-      return await this.#replace(old, wanted, until, work)
+      return await this.#replace(old, wanted, until, work, request.authors)
     })
   }
 
@@ -355,6 +355,7 @@ export class Host implements AsyncDisposable {
     wanted: Omit<Assignment, 'container' | 'health' | 'ended'>,
     until: 'started' | 'healthy',
     work: Work,
+    authors: readonly string[] = [],
   ): Promise<InstanceBody> {
     const { assignments, network, services } = this.#deps
     const signal = AbortSignal.any([work.signal, this.#stopping.signal])
@@ -373,7 +374,7 @@ export class Host implements AsyncDisposable {
     this.#coming.add(next)
     try {
       this.#watch()
-      await next.create({ step: work.step, undo }, signal)
+      await next.create({ step: work.step, undo }, signal, authors)
       signal.throwIfAborted()
       if (old !== undefined) {
         work.step('stopping the previous version')

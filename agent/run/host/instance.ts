@@ -98,16 +98,22 @@ export class Instance implements AsyncDisposable {
     return this.#deps.supplies.reduce((told, supply) => supply.describe?.(told) ?? told, body)
   }
 
-  /** Fetches what the container needs, and creates it. */
-  async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
+  /** Fetches what the container needs, and creates it. `authors` are the members that its asker has the app from. */
+  async create(
+    progress: Pick<Preparation, 'step' | 'undo'>,
+    signal: AbortSignal,
+    authors: readonly string[] = [],
+  ): Promise<void> {
     const { podman, owner, supplies, grants } = this.#deps
     const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [], newVolumes: [] }
     const spec = containerSpec(preparation, owner)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
-    // Those that it has already were checked when it was started or replaced.
-    for (const { name } of preparation.imageVolumes)
+    for (const { name } of preparation.imageVolumes) {
+      for (const author of authors) grants.expectImageVolume(author, name)
+      // Those that it has already were checked when it was started or replaced.
       if (!this.assignment.imageVolumes?.includes(name)) grants.expectImageVolume(this.assignment.askedBy, name)
+    }
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
     this.assignment.replicated = [...this.replicated]
