@@ -4,6 +4,7 @@ import { once } from 'node:events'
 import { readFileSync, rmSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { InstanceList, StatsList } from '../../agent/run/api.ts'
 import { freePort, until } from '../agents.ts'
@@ -389,6 +390,26 @@ describe('apps', needs('rootless podman'), () => {
     net.nas = await net.lab.restart(net.nas)
     await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
     expect(await net.engines.nas.containers()).toEqual(before)
+  })
+
+  test('removes what an older agent ran under a name like an id, and keeps its data', async () => {
+    const id = `bafyrei${'a'.repeat(52)}`
+    const withData = [...APP, '--node', 'nas', '-v', 'legacy:/data']
+    await Promise.all(['named', 'grouped'].map((name) => says(net.laptop, ...withData, '--name', name)))
+    await says(net.laptop, 'exec', 'named', '--', 'sh', '-c', 'echo kept > /data/note')
+    await net.nas.end('SIGKILL')
+    {
+      using db = new DatabaseSync(join(net.nas.state, 'state.db'))
+      const change = db.prepare('UPDATE run_assignments SET slot = ?, fields = json_set(fields, ?, ?) WHERE slot = ?')
+      change.run(`${id}.0`, '$.name', id, 'named.0')
+      change.run('grouped.0', '$.project', id, 'grouped.0')
+    }
+    net.nas = await net.lab.restart(net.nas)
+    for (const name of ['named', 'grouped']) {
+      await until(async () => (await running('nas', name)).length === 0, soon(`${name} is removed`))
+      await whenInstances(net.laptop, name, (all) => all.length === 0)
+    }
+    expect(await says(net.nas, ...withData, '--', 'cat', '/data/note')).toBe('kept')
   })
 
   test('brings apps back after a power cut, except those that were stopped', async () => {

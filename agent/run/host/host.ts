@@ -101,7 +101,7 @@ export class Host implements AsyncDisposable {
       if (![one.name, one.project ?? ''].some((name) => ID_PATTERN.test(name)))
         this.#instances.set(slotName(one), new Instance(one, this.#instanceDeps))
       else {
-        // An older agent accepted it. Members ignore its record, so nobody could see or stop it.
+        // An older agent accepted it. Members ignore its record, so nobody could see or stop it. Its volumes stay, as after `agent rm`.
         network.log.warn({ instance: slotName(one) }, 'instance.name_refused')
         assignments.delete(network.id, one)
       }

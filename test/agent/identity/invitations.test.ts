@@ -34,6 +34,25 @@ describe('an invitation', () => {
     expect(join(invite(founder), 'phone')).toBe('phone')
   })
 
+  it('still works after the upgrade to version 2, and leaves its name to the member that had it', () => {
+    const founder = makeFounder()
+    const [old, other] = [makeHome(), makeKey()]
+    letIn(founder, old, { name: 'laptop' })
+    const tokens = [{ name: 'laptop', incumbent: old.key.publicKey }, { name: 'phone' }, {}].map((wish) =>
+      invite(founder, wish),
+    )
+    const before = founder.invitations.list()
+    founder.db.exec(`DROP INDEX invitations_by_name; ALTER TABLE invitations DROP COLUMN incumbent;
+      UPDATE schema_versions SET version = 1 WHERE part = 'invitations'`)
+    const { invitations } = founder.restart()
+    expect(invitations.list()).toEqual(before)
+    const isPromisedAway = (key: Uint8Array, name: string) => invitations.isPromisedAway(founder.net.id, { key, name })
+    expect(isPromisedAway(old.key.publicKey, 'laptop')).toBe(false)
+    expect(['laptop', 'phone'].map((name) => isPromisedAway(other.publicKey, name))).toEqual([true, true])
+    const names = tokens.map((token) => given(invitations.redeem(idOf(token), makeKey().publicKey, 'pad')).name)
+    expect(names).toEqual([expect.stringMatching(/^laptop-/), 'phone', 'pad'])
+  })
+
   it('is a token that travels, and a view that tells nothing of it', () => {
     const founder = makeFounder()
     const { token, invitation } = founder.invitations.create({
