@@ -66,7 +66,8 @@ export class Hosts {
       signal.throwIfAborted()
       if (!(cause instanceof AgentError)) throw cause
       const { code, message, next } = cause
-      throw new AgentError(code, errorFrom(this.#network, peerId, message), { cause, ...(next && { next }) })
+      const text = errorFrom(this.#network, peerId, this.#network.known.withFormerNames(message))
+      throw new AgentError(code, text, { cause, ...(next && { next }) })
     }
   }
 

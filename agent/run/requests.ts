@@ -493,6 +493,7 @@ function viewOf(
   const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
   const replaced = directory.of(name).some((one) => one.slot === slot && one.epoch > epoch)
   const group = failover && seats.get(failover.group)?.fields.group
+  const why = placed.why && network.known.withFormerNames(placed.why)
   return {
     id: idOf(placed),
     network: network.name,
@@ -525,7 +526,7 @@ function viewOf(
     since: new Date(Math.min(placed.since, Date.now())).toISOString(),
     restarts,
     exitCode: placed.exitCode ?? null,
-    why: (replaced ? undefined : whyNoTakeover(placed, group, hosts)) ?? placed.why ?? null,
+    why: (replaced ? undefined : whyNoTakeover(placed, group, hosts)) ?? why ?? null,
     failover: failover
       ? {
           standbys: failover.standbys.map((one) => hosts.nameOf(one)),

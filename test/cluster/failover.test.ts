@@ -68,9 +68,11 @@ describe('failover', needs('rootless podman'), () => {
 
     await says(laptop, 'member', 'revoke', 'nas', '--yes')
     const [held] = await shows(laptop, 'pi', 'stopped')
-    expect(held?.why).toContain('no longer a member')
+    expect(held?.why).toMatch(/the former nas \(12D3\w+\), which is no longer a member/)
     expect(await net.engines.pi.containers()).toEqual([])
-    expect(await refuses(laptop, 'resume', 'web')).toContain(`agent run ${held?.app} --name web --failover`)
+    expect(await refuses(laptop, 'resume', 'web')).toMatch(
+      new RegExp(`the former nas.*agent run ${held?.app} --name web --failover`, 's'),
+    )
     expect(await says(laptop, 'run', held?.app ?? '', '--name', 'web')).toContain('web is healthy on pi.')
   })
 
