@@ -236,7 +236,7 @@ describe('apps', needs('rootless podman'), () => {
     expect(await says(net.laptop, 'rm', 'db')).toContain('Its volume "db-www-')
     await whenInstances(net.nas, 'db', (all) => all.length === 0)
     expect(await refuses(net.nas, ...db)).toContain('nas does not have volume:use db-www-')
-    await says(net.nas, 'run', '--image', 'team/db:1', '--name', 'db', '--node', 'nas')
+    await says(net.nas, 'run', '--image', 'team/db:1', '--name', 'db', '--node', 'nas', '-e', 'FROM=nas')
     await whenInstances(net.laptop, 'db', ([one]) => one?.node === 'nas')
     expect(await refuses(net.laptop, 'move', 'db', 'pi', '--force')).toContain('nas does not have volume:use db-www-')
     await says(net.laptop, 'rm', 'db', '--volumes', '--yes')
@@ -395,8 +395,9 @@ describe('apps', needs('rootless podman'), () => {
   test('removes what an older agent ran under a name like an id, and keeps its data', async () => {
     const id = `bafyrei${'a'.repeat(52)}`
     const withData = [...APP, '--node', 'nas', '-v', 'legacy:/data']
-    await Promise.all(['named', 'grouped'].map((name) => says(net.laptop, ...withData, '--name', name)))
-    await says(net.laptop, 'exec', 'named', '--', 'sh', '-c', 'echo kept > /data/note')
+    for (const name of ['named', 'grouped']) await says(net.nas, ...withData, '--name', name)
+    await says(net.nas, 'exec', 'named', '--', 'sh', '-c', 'echo kept > /data/note')
+    await whenInstances(net.laptop, 'grouped', ([one]) => one)
     await net.nas.end('SIGKILL')
     {
       using db = new DatabaseSync(join(net.nas.state, 'state.db'))
