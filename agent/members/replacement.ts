@@ -1,11 +1,13 @@
 /** What a machine gets when it is invited under another's name, and what it does not. Rights hang on keys, so nothing is carried over unasked. */
-import type { Member } from '../../protocols/membership/certificate.ts'
+import type { Delegation, Member } from '../../protocols/membership/certificate.ts'
 import { covers, namesIn, rulesOf, verbFault } from '../../protocols/membership/policy.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { shellWord } from '../printable.ts'
 import { rightsView } from './views.ts'
+
+const DAY_MS = 24 * 3_600_000
 
 /** The key that has or had the name. `labels` is undefined if none of its certificates is known. */
 export type Predecessor = Pick<Member, 'key' | 'name'> & {
@@ -14,7 +16,7 @@ export type Predecessor = Pick<Member, 'key' | 'name'> & {
   readonly standing: 'incumbent' | 'contested' | 'gone'
 }
 
-/** `carryOver` are the commands that give the new machine the old one's denials, grants and labels. `invited` are the invitation's labels. */
+/** `carryOver` are the commands that give the new machine the old one's denials, grants, labels and delegation. `invited` are the invitation's labels. */
 export function replacementNotice(
   membership: Membership,
   { key, name, labels, standing }: Predecessor,
@@ -36,21 +38,23 @@ export function replacementNotice(
   const pairs = Object.entries(labels ?? membership.labelsOf({ key, labels: {} }))
     .filter(([label]) => !Object.hasOwn(invited, label))
     .map((pair) => pair.join('='))
+  const [latest] = membership
+    .delegations()
+    .filter((one) => sameBytes(one.subject, key))
+    .sort((a, b) => b.issued - a.issued)
+  const delegation = latest && rightsView(latest).may.length > 0 && latest.notAfter > Date.now() ? latest : undefined
   const carryOver = typable
     .map((one) => ({ ...one, rank: rank(one) }))
     .sort((a, b) => a.rank - b.rank)
     .map(({ effect, verb }) => `agent ${effect} ${name} ${shellWord(verb)} ${network}`)
     .concat(pairs.length === 0 ? [] : `agent member label ${name} ${pairs.join(' ')} ${network}`)
+    .concat(delegation ? delegateCommand(membership.name, name, delegation) : [])
   const selectors = namesIn(grants).flatMap((pattern) => (fitsName(pattern, name) ? `name:${pattern}` : []))
-  const [delegation] = membership
-    .delegations()
-    .filter((one) => sameBytes(one.subject, key))
-    .sort((a, b) => b.issued - a.issued)
   const lacks = [
     entries.some(({ effect }) => effect === 'deny') && 'denials',
     entries.some(({ effect }) => effect === 'allow') && 'grants',
     (pairs.length > 0 || labels === undefined) && 'labels',
-    delegation !== undefined && rightsView(delegation).may.length > 0 && 'delegation',
+    delegation !== undefined && 'delegation',
   ].filter(Boolean)
   const revoke = `\`agent member revoke ${peerId} ${network}\``
   const text = [
@@ -61,9 +65,24 @@ export function replacementNotice(
     }[standing],
     `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
     lacks.length > 0 && `It does not get the old key's ${lacks.join(', ')}.`,
+    delegation && membership.rootKey === 'absent' && 'Only the machine with the root key can delegate.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
       `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,
   ]
   return { text: text.filter(Boolean).join(' '), carryOver }
+}
+
+/** With the same limits, and for the days that are left. None for a limit to nothing, which cannot be typed. */
+function delegateCommand(network: string, name: string, delegation: Delegation): string[] {
+  const { may, names, labels } = rightsView(delegation)
+  const pairs = labels && Object.entries(labels).flatMap(([label, values]) => values.map((one) => `${label}=${one}`))
+  if (names?.length === 0 || pairs?.length === 0) return []
+  const words = [
+    `agent network delegate ${network} ${name} --may ${may.join(',')}`,
+    ...(names ?? []).map((pattern) => `--names ${shellWord(pattern)}`),
+    ...(pairs ?? []).map((pair) => `--labels ${shellWord(pair)}`),
+    `--days ${Math.ceil((delegation.notAfter - Date.now()) / DAY_MS)}`,
+  ]
+  return [words.join(' ')]
 }

@@ -262,8 +262,10 @@ describe('a household', () => {
     for (const line of ['deny kids *', 'allow kids printer', 'allow name:kids scanner'])
       await type(nas, `${line} --yes`)
     await type(nas, 'member label kids room=den')
+    await type(nas, 'network delegate home kids --may issue,revoke --names ci-* --labels role=* --days 30 --yes')
     const printed = await type(nas, 'invite --name kids')
     expect(printed).toMatch(/grants to everyone, name:kids\. It does not get the old key's denials, grants, labels/)
+    expect(printed).toContain("delegate home kids --may issue,revoke --names 'ci-*' --labels 'role=*' --days 30")
     const commands = [...printed.matchAll(/(?:`|^ +)agent ([^`\n]+)/gm)].map(([, line = '']) =>
       [...line.matchAll(/'(.*?)'|\S+/g)].map(([word, quoted]) => quoted ?? word),
     )
@@ -279,6 +281,7 @@ describe('a household', () => {
     await type(nas, 'policy explain kids nas service:connect other', 4)
     await type(nas, 'policy explain kids nas service:connect printer')
     expect(await type(nas, 'member show kids')).toMatch(/Labels +room=den/)
+    await soon(() => fresh.client.get('networks/home')).toMatchObject({ may: ['issue', 'revoke'] })
   })
 
   test('is asked on a terminal whether to share the Nix store', needs('nix'), async () => {

@@ -106,7 +106,7 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
   if (result.warning !== undefined) terminal.note(`${terminal.styleNote('yellow', '!')} ${printable(result.warning)}`)
   if (result.carryOver !== undefined)
     terminal.note(
-      '  To give it the old rules and labels, run these in order once it has joined:',
+      '  To give it what the old one had, run these in order once it has joined:',
       ...result.carryOver.map((line) => `    ${printable(line)}`),
     )
   if (!terminal.isInteractive) return
