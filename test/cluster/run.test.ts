@@ -395,7 +395,8 @@ describe('apps', needs('rootless podman'), () => {
   test('removes what an older agent ran under a name like an id, and keeps its data', async () => {
     const id = `bafyrei${'a'.repeat(52)}`
     const withData = [...APP, '--node', 'nas', '-v', 'legacy:/data']
-    for (const name of ['named', 'grouped']) await says(net.nas, ...withData, '--name', name)
+    // Together, so that they race to create the volume.
+    await Promise.all(['named', 'grouped'].map((name) => says(net.laptop, ...withData, '--name', name)))
     await says(net.nas, 'exec', 'named', '--', 'sh', '-c', 'echo kept > /data/note')
     await whenInstances(net.laptop, 'grouped', ([one]) => one)
     await net.nas.end('SIGKILL')

@@ -45,7 +45,11 @@ export class Volumes implements Supply {
         newVolumes.push(name)
         undo.defer(() => this.remove(name))
       }
-      await this.#podman.call('POST', '/volumes/create', { json: { Name, Label: { [OWNER_LABEL]: this.#owner } } })
+      const json = { Name, Label: { [OWNER_LABEL]: this.#owner } }
+      await this.#podman.call('POST', '/volumes/create', { json }).catch(async (error: unknown) => {
+        // Another app that shares it may be starting at the same time.
+        if (!(await this.has(name))) throw error
+      })
     }
   }
 
