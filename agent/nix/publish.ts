@@ -23,7 +23,7 @@ import { fromHex } from '../../protocols/hex.ts'
 import type { BlobStore } from '../content/content.ts'
 import { AgentError } from '../error.ts'
 import { architectureOf } from './architecture.ts'
-import { type CacheKey, signerOf } from './signing.ts'
+import type { CacheKey } from './signing.ts'
 import type { NixStore, PathInfo } from './store/nix-store.ts'
 
 /** The per-path limits that readers enforce. */
@@ -156,11 +156,11 @@ function manifestOf(root: string, infos: readonly PathInfo[]): ClosureManifest {
  * make one build count as two.
  */
 export function signaturesOf(info: PathInfo, key: Deps['key']): string[] {
-  const theirs = info.signatures.filter(
-    (signature) => signature.length <= SIGNATURE_LENGTH_MAX && signerOf(signature) !== key.publicKey.name,
-  )
-  const own = info.ultimate || theirs.length === 0 ? [key.sign(info)] : []
-  return [...new Set([...own, ...theirs])].slice(0, SIGNATURES_MAX)
+  // By value, since anyone can give a key the name of ours.
+  const own = key.sign(info)
+  const theirs = info.signatures.filter((signature) => signature !== own)
+  const all = [...(info.ultimate || theirs.length === 0 ? [own] : []), ...theirs]
+  return [...new Set(all)].filter(({ length }) => length <= SIGNATURE_LENGTH_MAX).slice(0, SIGNATURES_MAX)
 }
 
 function prefixesOf(infos: readonly PathInfo[]): Uint8Array<ArrayBuffer> {

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
 import { afterAll, describe, expect, it } from 'vitest'
+import { signaturesOf } from '../../../agent/nix/publish.ts'
 import { CacheKey, fingerprint, isSignedBy, parsePublicKey, signerOf } from '../../../agent/nix/signing.ts'
 
 const directory = mkdtempSync(join(tmpdir(), 'signing-'))
@@ -20,6 +21,20 @@ const facts = {
 }
 
 describe('a signature', () => {
+  it("is not added to a fetched path whose signer has taken the name of this agent's key", () => {
+    const [own, other] = [CacheKey.ephemeral('ci'), CacheKey.ephemeral('other')]
+    const theirs = other.sign(facts).replace(/^[^:]+/, own.publicKey.name)
+    const fetched = {
+      ...facts,
+      signatures: [own.sign(facts), theirs],
+      ultimate: false,
+      ca: undefined,
+      deriver: undefined,
+    }
+    expect(signaturesOf(fetched, own)).toEqual([theirs])
+    expect(signaturesOf({ ...fetched, signatures: [own.sign(facts)] }, own)).toEqual([own.sign(facts)])
+  })
+
   it('is over the fingerprint that Nix signs', () => {
     expect(fingerprint(facts)).toBe(
       `1;${facts.path};sha256:0l1v2mjy9ivhn9njfz2szzh7whr0vj02cysj0xhng9mdi3zfcnpa;120;${facts.references.join(',')}`,
