@@ -98,7 +98,7 @@ export type ArtifactsOptions = {
   >
   /** Resolves publisher names. */
   nodes: Names
-  /** In the open network, where anybody can choose any name: the members of closed networks, whose names are theirs there too. */
+  /** Members' names come first, also in the open network. `memberCalled` throws if a name could mean more than one. */
   members?: { memberCalled(name: string): string | undefined; nameOf(peerId: string): string | null } | undefined
   /** Whether another publisher's artifacts are visible. Checked on every query, because policies change. */
   mayPublish?: PublisherFilter

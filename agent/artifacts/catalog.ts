@@ -1,14 +1,14 @@
 /** Artifacts in each network: the index of what everyone publishes, and this node's own publications. The Nix cache builds on it. */
 
 import type { CID } from 'multiformats/cid'
-import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
-import { publishersOf } from '../networks/closed-network.ts'
+import { ClosedNetwork, publishersOf } from '../networks/closed-network.ts'
+import { findMember } from '../networks/member-named.ts'
 import { PerNetwork, WITHDRAWN_MAX } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
-import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from './artifacts.ts'
+import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts, type ArtifactsOptions } from './artifacts.ts'
 import { Catalogs } from './catalogs.ts'
 import type { PublicationsDeps } from './publications.ts'
 import { Publications } from './publications.ts'
@@ -26,7 +26,7 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
   const part: Part = {
     index(network, stack) {
       const { id, db, records, names, providers } = network
-      const members = id === OPEN_NETWORK_ID ? networks : undefined
+      const members = network instanceof ClosedNetwork ? membersOf(network) : networks
       const index = stack.use(new Artifacts({ db, records, nodes: names, members, ...publishersOf(network) }))
       artifacts.set(network, index)
       const deps = {
@@ -58,4 +58,11 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
     yield* networks.get(id)?.sources(cid.toString(), publishers, signal) ?? []
   }
   return { catalogs, artifacts, publications, sources, part }
+}
+
+function membersOf(network: ClosedNetwork): ArtifactsOptions['members'] {
+  return {
+    memberCalled: (name) => findMember(network, name)?.peerId,
+    nameOf: (peerId) => network.names.nameOf(peerId) ?? null,
+  }
 }

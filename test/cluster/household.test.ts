@@ -250,7 +250,10 @@ describe('a household', () => {
     await type(impostor, `join ${(await laptop.json<InviteResult>('invite', '--name', 'vault')).token}`)
     await soon(() => warningsOf(nas)).toContain('member.name-contested')
     expect(await type(nas, 'member ls')).toContain('vault (contested)')
-    for (const line of ['allow vault api:admin --yes', '--on vault status'])
+    await type(impostor, `publish ${lab.file('tool', 'not yours')}`)
+    await soon(() => type(nas, 'search tool')).toContain('tool')
+    const fetches = [`get vault/tool --network home --to ${lab.path('got')}`, 'run vault/tool --network home']
+    for (const line of ['allow vault api:admin --yes', '--on vault status', ...fetches])
       expect(await refuses(nas, ...line.split(' '))).toContain('did not use the invitation')
     await type(nas, `member revoke ${(await impostor.status()).peerId} --yes`)
     expect(await warningsOf(nas)).not.toContain('member.name-contested')
