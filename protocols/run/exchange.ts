@@ -1,9 +1,10 @@
 /** Requests to a node that runs apps, and its replies. A stream carries one request. See spec.md. */
 import { z } from 'zod'
 import { decodeCbor } from '../cbor.ts'
+import { ordinal } from '../ordinal.ts'
 import { APP_BYTES_MAX, appName, ITEMS_MAX, name } from './app.ts'
 import { call, group, vote } from './failover.ts'
-import { cidText, epoch, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
+import { cidText, groupId, instanceBody, peerId, REPLICAS_MAX, slot } from './instance.ts'
 
 export const RUN_PROTOCOL = '/undernet/run/1'
 /** Per member: a large compose project starts, and has its logs followed, all at once. */
@@ -35,7 +36,7 @@ const request = z.discriminatedUnion('op', [
   /** Creates or replaces an instance. If that fails, or the stream is reset first, the node undoes it. */
   op('run', {
     slot,
-    epoch,
+    epoch: ordinal,
     app: bytes(APP_BYTES_MAX),
     project: appName.exactOptional(),
     /** A job with a made-up name. It is never updated, so its image's volumes go with its container. */

@@ -1,6 +1,7 @@
 /** What the members that watch over an instance with failover say to each other, and the times that they must agree on. See spec.md. */
 import { z } from 'zod'
-import { cidText, epoch, groupId, peerId, STANDBYS_MAX } from './instance.ts'
+import { ordinal } from '../ordinal.ts'
+import { cidText, groupId, peerId, STANDBYS_MAX } from './instance.ts'
 
 /** With two, neither could tell a dead partner from a broken link. */
 export const VOTERS_MIN = 3
@@ -34,9 +35,9 @@ export const group = z
 /** What should run, and where. */
 const term = z.object({
   /** The holder raises it when `app` or `wanted` changes. */
-  revision: z.int().min(0),
+  revision: ordinal,
   /** A takeover raises it. The instance's record has the same. */
-  epoch,
+  epoch: ordinal,
   holder: peerId,
   /** The holder before the last takeover. */
   from: peerId.exactOptional(),

@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { manifestCid, TIME_MS_MAX } from '../artifact/artifact.ts'
 import { encodeCbor } from '../cbor.ts'
+import { ordinal } from '../ordinal.ts'
 import { appName, ID_PATTERN, ITEMS_MAX, name } from './app.ts'
 
 export const INSTANCE_KIND = 'instance'
@@ -35,7 +36,6 @@ export const slot = z
   .int()
   .min(0)
   .max(REPLICAS_MAX - 1)
-export const epoch = z.int().min(0).max(TIME_MS_MAX)
 export const groupId = z.string().regex(/^[0-9a-f]{32}$/)
 export const peerId = z.string().regex(/^[1-9A-HJ-NP-Za-km-z]{32,64}$/)
 
@@ -45,7 +45,7 @@ export const instanceBody = z.object({
   /** Which of the app's replicas this is. */
   slot,
   /** Of two instances with the same name and slot, the one with the lower epoch stops. */
-  epoch,
+  epoch: ordinal,
   app: cidText,
   /** The app that a rollback returns to. */
   earlier: cidText.exactOptional(),

@@ -11,7 +11,6 @@
 import {
   countOf,
   type Entry,
-  EPOCH_MAX,
   LABELS_MAX,
   type Snapshot,
   type Span,
@@ -60,7 +59,7 @@ export class History {
 
   /** The writer that a node becomes by attaching the volume. */
   nextWriter(id: string, node: string, from: string | undefined): Writer {
-    return { id, node, from, epoch: Math.min(EPOCH_MAX, (this.latestWriter()?.epoch ?? 0) + 1) }
+    return { id, node, from, epoch: (this.latestWriter()?.epoch ?? 0) + 1 }
   }
 
   /** A name that no known snapshot has, and that no later writer contains. */

@@ -2,6 +2,7 @@
 import { z } from 'zod'
 import { TIME_MS_MAX } from '../artifact/artifact.ts'
 import { NAME_PATTERN } from '../membership/words.ts'
+import { ordinal } from '../ordinal.ts'
 import { peerId } from '../run/instance.ts'
 import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from './limits.ts'
 
@@ -13,7 +14,6 @@ export const HOLDS_MAX = 112
 export const DROPPED_MAX = 32
 export const LABELS_MAX = 32
 export const TROUBLE_LENGTH_MAX = 400
-export const EPOCH_MAX = 2 ** 48
 
 const WRITER_LENGTH = 16
 
@@ -37,7 +37,7 @@ const body = z.object({
   writing: writerId.optional(),
   sealed: writerId.optional(),
   guest: z.literal(true).optional(),
-  writers: z.array(z.tuple([writerId, count.max(EPOCH_MAX), peerId, snapshotName.nullable()])).max(WRITERS_MAX),
+  writers: z.array(z.tuple([writerId, ordinal, peerId, snapshotName.nullable()])).max(WRITERS_MAX),
   holds: z.array(z.tuple([snapshotName, takenMs, label.nullable()])).max(HOLDS_MAX),
   proofs: z
     .string()

@@ -1,7 +1,7 @@
 /** The body of a `vpc` record, and the request that opens a connection to a port of a container. See spec.md. */
 import { z } from 'zod'
-import { TIME_MS_MAX } from '../artifact/artifact.ts'
 import { decodeCbor } from '../cbor.ts'
+import { ordinal } from '../ordinal.ts'
 import { ITEMS_MAX, name } from '../run/app.ts'
 import { INSTANCES_PER_NODE_MAX, slot } from '../run/instance.ts'
 import { rangeFault } from './range.ts'
@@ -16,7 +16,7 @@ export const NUMBER_MAX = 65_535
 
 const definition = z.object({
   /** The latest definition counts. Milliseconds since 1970. */
-  at: z.int().min(0).max(TIME_MS_MAX),
+  at: ordinal,
   cidr: z
     .string()
     .refine((text) => rangeFault(text) === undefined, 'not the range of a VPC')

@@ -13,7 +13,7 @@ import { Stores } from '../../../agent/volumes/stores.ts'
 import { viewOf } from '../../../agent/volumes/views.ts'
 import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { type Claim, proofOf } from '../../../protocols/volume/proof.ts'
-import { bodyOf, type Entry, EPOCH_MAX, emptyEntry } from '../../../protocols/volume/volume.ts'
+import { bodyOf, type Entry, emptyEntry } from '../../../protocols/volume/volume.ts'
 
 const [self, nas, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
 const KEY = 'db.0123456789abcdef'
@@ -29,7 +29,7 @@ const LIES: Entry = {
   ...EMPTY,
   writing: FORGED,
   writers: [
-    signed(liar, { id: FORGED, epoch: EPOCH_MAX, node: liar.peerId, from: `${REAL}-1000000` }),
+    signed(liar, { id: FORGED, epoch: Date.now(), node: liar.peerId, from: `${REAL}-1000000` }),
     signed(liar, { id: NEXT, epoch: 9, node: nas.peerId, from: undefined }),
     signed(liar, writerOn(liar)),
   ],

@@ -6,12 +6,12 @@
  */
 import { History, type Told } from '../../../protocols/volume/history.ts'
 import { type Claim, Evidence, type Signers } from '../../../protocols/volume/proof.ts'
-import { EPOCH_MAX, type Snapshot, type Writer, writerOf } from '../../../protocols/volume/volume.ts'
+import { type Snapshot, type Writer, writerOf } from '../../../protocols/volume/volume.ts'
 import { randomFrom } from '../../random.ts'
 
 const NODES = 4
 const STEPS = 120
-const INVENTED: Writer = { id: 'f'.repeat(16), epoch: EPOCH_MAX, node: '0', from: undefined }
+const INVENTED: Writer = { id: 'f'.repeat(16), epoch: 2 ** 40 + 1, node: '0', from: undefined }
 
 type Node = {
   id: number
