@@ -144,7 +144,7 @@ export class WayToRegistry implements AsyncDisposable {
         answer.writeHead(401, { 'www-authenticate': 'Basic realm="test"' }).end()
         return
       }
-      const { authorization: _secret, ...headers } = incoming.headers
+      const { authorization: _secret, host: _host, ...headers } = incoming.headers
       const send = async (came: IncomingMessage) => {
         answer.writeHead(came.statusCode ?? 500, came.headers)
         try {

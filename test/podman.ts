@@ -23,11 +23,14 @@ import { type Outcome, type RealAgent, run, until } from './agents.ts'
 import { copy, imageAt } from './images.ts'
 
 export const PODMAN_UID = 41_999
+/** To Podman, a registry on another machine. It is 127.0.0.1, on any port, with plain HTTP. */
+export const REGISTRY_HOST = 'registry.test'
 const BUSYBOX = '/bin/busybox'
 
 /** `$1` is the engine's directory. The service is started again if it is killed, as its socket unit would. */
 const ENTER = `set -e
 mount --bind $1/passwd /etc/passwd; mount --bind $1/subuid /etc/subuid; mount --bind $1/subgid /etc/subgid
+mount --bind $1/hosts /etc/hosts
 mount -t tmpfs tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
@@ -54,8 +57,11 @@ export class TestPodman implements AsyncDisposable {
     const { directory } = podman
     const write = (name: string, text: string) => writeFileSync(join(directory, name), text, { mode: 0o644 })
     chmodSync(directory, 0o755)
-    for (const name of ['home', 'run', 'gateways']) mkdirSync(join(directory, name))
-    for (const name of ['.', 'home']) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
+    const homes = ['home', 'home/.config', 'home/.config/containers']
+    for (const name of [...homes, 'run', 'gateways']) mkdirSync(join(directory, name))
+    for (const name of ['.', ...homes]) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
+    write('hosts', `${readFileSync('/etc/hosts', 'utf8')}\n127.0.0.1 ${REGISTRY_HOST}\n`)
+    write('home/.config/containers/registries.conf', `[[registry]]\nlocation = "${REGISTRY_HOST}"\ninsecure = true\n`)
     writePodmanUser(directory, firstId)
     // crun refuses machines that mix cgroup v1 and v2.
     const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
@@ -116,6 +122,12 @@ export class TestPodman implements AsyncDisposable {
         // It has ended.
       }
     }
+  }
+
+  /** As `podman login` does. `login` is `user:password`. */
+  logIn(host: string, login: string): void {
+    const auths = { [host]: { auth: btoa(login) } }
+    writeFileSync(join(this.directory, 'home/.config/containers/auth.json'), JSON.stringify({ auths }), { mode: 0o644 })
   }
 
   /** Runs the command `podman`. */

@@ -14,7 +14,7 @@ import { type OciDigest, parsePath, parseTag, type Tag } from '../oci/names.ts'
 import type { Passes } from '../oci/passes.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { RepositoryName } from '../oci/repositories.ts'
-import { type Podman, podmanError } from '../podman/podman.ts'
+import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
 import { bytesOf, parseImage } from '../run/images.ts'
 import type { RunSite } from '../run/requests.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
@@ -67,9 +67,9 @@ export class Builder {
     }
     const filed = parseTag(`build-${hashOf(request, bases)}`) as Tag
     const found = request.rebuild ? undefined : this.#find(name, filed, job)
-    const id = found === undefined ? await this.#make(bases, name, job) : undefined
-    await this.#inheritPrivacy(bases, name, job)
-    if (id !== undefined) await this.#push(id, name, filed, job)
+    const made = found === undefined ? await this.#make(bases, name, job) : undefined
+    this.#inheritPrivacy(made?.withLogin ?? [...bases.values()].find((one) => site.images.isPrivate(one)), name, job)
+    if (made !== undefined) await this.#push(made.id, name, filed, job)
     // By digest, since another member may have moved the tag meanwhile.
     const held = await repositories.resolve(name, found ? { digest: found.digest } : { tag: filed }, signal)
     if (held === undefined)
@@ -95,8 +95,8 @@ export class Builder {
     return undefined
   }
 
-  /** Resolves with the image's id. */
-  async #make(bases: ReadonlyMap<string, Image>, name: RepositoryName, job: Job): Promise<string> {
+  /** Resolves with the image's id, and with a base that needed Podman's login, if any did. */
+  async #make(bases: ReadonlyMap<string, Image>, name: RepositoryName, job: Job) {
     const { podman, content } = this.#deps
     const { request, site, say, signal } = job
     this.#expectWritable(name)
@@ -109,8 +109,12 @@ export class Builder {
       .call('POST', '/images/prune', { query: { filters: { until: [CACHE_AGE_MAX] } } })
       .catch(() => undefined)
     const contexts: [string, object][] = []
-    for (const [text, image] of bases)
-      contexts.push([text, { IsImage: true, Value: await site.images.pullBase(image, say, signal) }])
+    let withLogin: Image | undefined
+    for (const [text, image] of bases) {
+      const base = await site.images.pullBase(image, say, signal)
+      contexts.push([text, { IsImage: true, Value: base.id }])
+      if (base.usedLogin) withLogin = image
+    }
     const source = await content.blobs.open(request.context)
     if (source === undefined)
       throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
@@ -129,7 +133,7 @@ export class Builder {
     }
     let id: string | undefined
     try {
-      const call = { query, tar: source.read(0, source.sizeBytes, signal), signal }
+      const call = { query, headers: NO_LOGIN, tar: source.read(0, source.sizeBytes, signal), signal }
       for await (const { stream = '', error } of podman.lines<{ stream?: string; error?: string }>(
         'POST',
         '/build',
@@ -143,17 +147,11 @@ export class Builder {
       await source.close?.()
     }
     if (id === undefined) throw new AgentError('failed', 'Podman ended the build without an image')
-    return id
+    return { id, withLogin }
   }
 
-  /** The result holds its bases' files, perhaps under other digests. */
-  async #inheritPrivacy(
-    bases: ReadonlyMap<string, Image>,
-    name: RepositoryName,
-    { site, say, signal }: Job,
-  ): Promise<void> {
-    const images = [...new Set(bases.values())]
-    const base = images[(await Promise.all(images.map((one) => site.images.isPrivate(one, signal)))).indexOf(true)]
+  /** The result holds the files of its private base, perhaps under other digests. */
+  #inheritPrivacy(base: Image | undefined, name: RepositoryName, { say }: Job): void {
     if (base === undefined) return
     this.#deps.registry.parts.markPrivate(name)
     say(

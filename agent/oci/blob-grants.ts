@@ -21,7 +21,7 @@ const SCHEMA = [
   INSERT INTO oci_fetched SELECT * FROM (${STORED})
     WHERE digest IN (SELECT blob FROM oci_blobs UNION SELECT blob FROM oci_manifests);
   `,
-  // The repository for which peers were asked. Null for what came from an upstream registry.
+  // The repository for which it was fetched; empty if that was several at once. Null for a manifest from an upstream registry.
   'ALTER TABLE oci_fetched ADD COLUMN repository TEXT;',
 ]
 
@@ -63,7 +63,9 @@ export class BlobGrants {
   guard(blob: Digest, network: string, repository?: string): Disposable {
     const key = `${blob} ${network}`
     const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
-    if (!isStored()) this.#sql.add.run(blob, network, repository ?? null)
+    // Otherwise a repository could take over the pieces that arrive for another.
+    const isContested = this.#running.has(key) && this.#sql.find.get(blob, network)?.repository !== (repository ?? null)
+    if (!isStored()) this.#sql.add.run(blob, network, isContested ? '' : (repository ?? null))
     this.#running.set(key, (this.#running.get(key) ?? 0) + 1)
     return {
       [Symbol.dispose]: () => {

@@ -64,3 +64,13 @@ export function ofSha256(hex: string): OciDigest {
 export function ofSha512(hex: string): OciDigest {
   return `sha512:${hex}` as OciDigest
 }
+
+/** One spelling for each registry. It takes a host with or without a port, or a name that begins with one. */
+export function canonicalRegistry(name: string): string {
+  return name.replace(/^[^/]+/, (host) =>
+    host
+      .toLowerCase()
+      .replace(/\.?(?::0*(\d+))?$/, (_, port = '443') => (port === '443' ? '' : `:${port}`))
+      .replace(/^(?:(?:index|registry-1)\.docker\.io|registry\.hub\.docker\.com)$/, 'docker.io'),
+  )
+}

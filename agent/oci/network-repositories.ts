@@ -159,8 +159,8 @@ export class NetworkRepositories implements Repositories {
     const network = this.#networkOf(name)
     const isAvailable = (until: AbortSignal) =>
       network.isHeld(network.tags.publishers(calledIn(network, name)), blob, until)
-    // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users, peers must supply the blob.
-    if (!name.isForAnyone && blobs.has(blob) && algorithmOf(digest) === 'sha256')
+    // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users and apps, peers must supply the blob.
+    if (!name.isForAnyone && !name.isForApp && blobs.has(blob) && algorithmOf(digest) === 'sha256')
       return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, isAvailable, open: () => opened(blobs, blob) }
     if (part.isDisputed) {
       // Only the blob itself shows which manifest is right about its size.

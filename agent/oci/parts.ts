@@ -29,6 +29,18 @@ const SCHEMA = [
   ALTER TABLE oci_parts ADD COLUMN disputed INTEGER NOT NULL DEFAULT 0;
   CREATE INDEX oci_parts_space ON oci_parts (space);
   `,
+  // Earlier versions added a blob to a mirror at its first byte. Where that could expose something, it must be delivered again.
+  `
+  UPDATE oci_blobs AS b SET expected = 1 FROM oci_repositories AS r
+  WHERE r.id = b.repository AND r.space LIKE 'upstream:%' AND (
+    b.blob NOT IN (SELECT digest FROM content_blobs)
+    OR EXISTS (
+      SELECT 1 FROM oci_blobs AS c JOIN oci_repositories AS o ON o.id = c.repository
+      WHERE c.blob = b.blob AND o.id != r.id
+        AND (o.space NOT LIKE 'upstream:%' OR EXISTS (SELECT 1 FROM oci_private WHERE space = o.space AND path = o.path))
+    )
+  );
+  `,
 ]
 
 /** `blob` is undefined for a SHA-512 with no known alias. If manifests disagree on the size, it is disputed, and this is the largest. */

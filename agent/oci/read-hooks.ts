@@ -23,7 +23,7 @@ export function onLastByte(source: BlobSource, then: () => void): BlobSource {
   }
 }
 
-/** Calls `then` before passing on the first chunk. In an upstream response, that chunk shows that the registry has the blob in this repository. */
+/** Calls `then` before passing on the first chunk, which proves nothing about the blob. */
 export async function* onFirstChunk(chunks: AsyncIterable<Uint8Array>, then: () => void): AsyncGenerator<Uint8Array> {
   let hasBegun = false
   for await (const chunk of chunks) {

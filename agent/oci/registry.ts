@@ -6,7 +6,7 @@ import { OCI_TAG_KIND } from '../../protocols/oci-tag/oci-tag.ts'
 import type { Holders } from '../content/holders.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
-import { AgentError, reasonOf } from '../error.ts'
+import { reasonOf } from '../error.ts'
 import { publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { ClosedNetwork } from '../networks/closed-network.ts'
@@ -22,7 +22,14 @@ import type { OciConfig } from './keys.ts'
 import { registryPrefix } from './keys.ts'
 import { LocalRepositories } from './local-repositories.ts'
 import { ManifestWalk } from './manifest-walk.ts'
-import { type OciDigest, parsePath, parseReference, type Reference, type RepositoryPath } from './names.ts'
+import {
+  canonicalRegistry,
+  type OciDigest,
+  parsePath,
+  parseReference,
+  type Reference,
+  type RepositoryPath,
+} from './names.ts'
 import { type ImageNetwork, NetworkRepositories } from './network-repositories.ts'
 import { Parts, type Place } from './parts.ts'
 import type { Repositories, RepositoryName } from './repositories.ts'
@@ -90,11 +97,15 @@ export class Registry {
       answers: new TagCache(db),
       arrivals: {
         open: (wanted, signal) =>
-          this.arrivals.open({ ...wanted, guard: (network) => grants.guard(wanted.digest, network) }, signal),
+          this.arrivals.open(
+            { ...wanted, guard: (network) => grants.guard(wanted.digest, network, wanted.repository) },
+            signal,
+          ),
       },
       ...guarded,
       passThrough,
       upstreamOf: (prefix) => this.#upstreamOf(prefix),
+      isPrivate,
       freshMs: () => this.#config.registryFreshMs,
       log,
     })
@@ -140,22 +151,21 @@ export class Registry {
     return this.#registries.map(({ registry: { prefix, url, outage } }) => ({ prefix, url, outage }))
   }
 
-  /**
-   * Whether Podman would need this user's login for an image on a registry that is not mirrored.
-   *
-   * @throws {AgentError} if there is a login and the registry does not answer
-   */
-  async needsLogin(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal): Promise<boolean> {
-    const { log } = this.#deps
-    const host = prefix === 'docker.io' ? 'registry-1.docker.io' : prefix
-    const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), log)
-    if ((await auth.find([prefix, host], path)) === undefined) return false
+  /** Whether this agent knows a login for a repository. Podman may know more. */
+  async hasLogin(prefix: string, path: RepositoryPath): Promise<boolean> {
+    const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), this.#deps.log)
+    return (await auth.find([prefix], path)) !== undefined
+  }
+
+  /** Whether a registry that is not mirrored shows the image without a login. False if it does not answer. */
+  async isPublic(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal): Promise<boolean> {
+    const url = `https://${prefix === 'docker.io' ? 'registry-1.docker.io' : prefix}`
     try {
-      const anonymous = new UpstreamRegistry({ url: `https://${host}`, prefix, auth: undefined, log })
-      return (await anonymous.head(path, reference, signal)) === undefined
-    } catch (error) {
-      if (error instanceof AgentError && error.code === 'not-allowed') return true
-      throw error
+      const anonymous = new UpstreamRegistry({ url, prefix, auth: undefined, log: this.#deps.log })
+      return (await anonymous.head(path, reference, signal)) !== undefined
+    } catch {
+      signal.throwIfAborted()
+      return false
     }
   }
 
@@ -291,7 +301,12 @@ export class Registry {
 
   #registryNamed(nameOrHost: string): UpstreamRegistry | undefined {
     const all = this.#registries.map(({ registry }) => registry)
-    return all.find(({ prefix }) => prefix === nameOrHost) ?? all.find(({ host }) => host === nameOrHost)
+    const name = canonicalRegistry(nameOrHost)
+    return (
+      all.find(({ prefix }) => prefix === nameOrHost) ??
+      all.find(({ prefix }) => canonicalRegistry(prefix) === name) ??
+      all.find(({ host }) => canonicalRegistry(host) === name)
+    )
   }
 
   #upstreamOf(prefix: string): Upstream | undefined {

@@ -17,6 +17,8 @@ export type RepositoryName = {
   readonly text: string
   /** The client's user is unprivileged and gets only public content: the owner's credentials are never used for it. */
   readonly isForAnyone?: true
+  /** The content goes to a member's app, so a copy that is on disk for something else does not count. */
+  readonly isForApp?: true
 }
 
 /** A handle to content. It holds no file descriptor until opened. */
@@ -27,7 +29,7 @@ export type Held = {
   readonly open: (signal: AbortSignal) => Promise<BlobSource>
   /** Present if the content would have to come from a peer: asks whether any has it. */
   readonly isAvailable?: (signal: AbortSignal) => Promise<boolean>
-  /** Only a member's manifest says that the repository has it. */
+  /** Only a manifest or a registry's HEAD says that the repository has it. */
   readonly isClaimed?: true
 }
 

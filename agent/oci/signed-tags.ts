@@ -5,7 +5,7 @@
  */
 import { withTimeout } from '../abort.ts'
 import { OciError } from './errors.ts'
-import { type OciDigest, parsePath } from './names.ts'
+import { canonicalRegistry, type OciDigest, parsePath } from './names.ts'
 import type { Places, Repositories, RepositoryName } from './repositories.ts'
 import type { Signatures } from './signatures.ts'
 import { prefixOf } from './upstream/repositories.ts'
@@ -40,9 +40,10 @@ export class SignedImages {
 
   /** Whether a pattern covers a repository that this registry does not serve, such as `ghcr.io/team/app`. */
   covers(repository: string): boolean {
-    return this.#patterns.some((one) =>
-      one.endsWith('*') ? repository.startsWith(one.slice(0, -1)) : one === repository,
-    )
+    const name = canonicalRegistry(repository)
+    return this.#patterns
+      .map(canonicalRegistry)
+      .some((one) => (one.endsWith('*') ? name.startsWith(one.slice(0, -1)) : one === name))
   }
 
   /** `what` names the image in errors. @throws {OciError} DENIED; UNAVAILABLE if its signatures cannot be listed */

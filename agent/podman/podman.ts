@@ -26,6 +26,12 @@ const LINE_LENGTH_MAX = 1024 * 1024
 const ENGINE_KEPT_MS = 5 * 60_000
 const SET_UP = 'Run `sudo agent install --run` on that machine; `agent doctor` there shows what is missing.'
 
+/**
+ * Headers that keep a pull or a build from using the logins of Podman's user. With empty credentials, Podman 4.3 would read auth.json all the same.
+ * With a name and no password it does not, and asks for an anonymous token.
+ */
+export const NO_LOGIN = { 'x-registry-auth': btoa(JSON.stringify({ username: 'anonymous' })) }
+
 export type Method = 'GET' | 'HEAD' | 'POST' | 'PUT' | 'DELETE'
 export type Call = {
   /** Objects are sent as JSON, as Podman wants its filters. */

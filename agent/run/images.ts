@@ -1,6 +1,7 @@
 /**
  * The image of an app. The asking node pins a tag to a digest, and the running node has Podman pull that from the agent's own registry, which gets
- * the layers from peers. An image of a registry that the network does not mirror keeps its tag, and Podman pulls it from there.
+ * the layers from peers. An image of a registry that the network does not mirror keeps its tag, and Podman pulls it from there:
+ * first without a login, and with one only under `image:private`. What needed the login is private, whatever its name.
  */
 import { createHash, hash } from 'node:crypto'
 import { type Image, imageText } from '../../protocols/run/app.ts'
@@ -9,7 +10,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Loopback } from '../http/loopback.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { factsOf } from '../oci/image-facts.ts'
-import { algorithmOf, digestHex, type OciDigest, parsePath, parseReference } from '../oci/names.ts'
+import { algorithmOf, canonicalRegistry, digestHex, type OciDigest, parsePath, parseReference } from '../oci/names.ts'
 import type { Passes } from '../oci/passes.ts'
 import type { Registry } from '../oci/registry.ts'
 import type { Held, Repositories, RepositoryName } from '../oci/repositories.ts'
@@ -17,9 +18,10 @@ import type { SignedImages } from '../oci/signed-tags.ts'
 import { prefixOf } from '../oci/upstream/repositories.ts'
 import type { HealthConfig } from '../podman/containers.ts'
 import { CONFIG_BYTES_MAX, exportedConfig } from '../podman/image-config.ts'
-import { type Podman, podmanError } from '../podman/podman.ts'
+import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
 import { imageVolumesOf } from './host/image-volumes.ts'
 import { PROGRESS_MS } from './host/progress.ts'
+import type { Asker } from './host/rights.ts'
 import type { Supply } from './host/supply.ts'
 import type { Unused } from './host/unused.ts'
 import { expectNoTriggers, expectPlain, type Metadata, partsOf, refusal } from './image-checks.ts'
@@ -33,7 +35,7 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
-  registry: Pick<Registry, 'places' | 'networkOfUpstream' | 'needsLogin'>
+  registry: Pick<Registry, 'places' | 'networkOfUpstream' | 'hasLogin' | 'isPublic'>
   repositories: Pick<Repositories, 'exists' | 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
   passes: Pick<Passes, 'issue'>
@@ -42,6 +44,8 @@ export type AppImagesDeps = {
   owner: string
   unused: Unused
 }
+/** `public`: it was pulled without any login. */
+type Access = 'public' | 'any'
 type Inspected = Metadata & {
   Id: string
   ManifestType: string
@@ -84,28 +88,18 @@ export class AppImages implements Supply {
     return image
   }
 
-  /** Call it after `pin` and any pull, which is when a registry asks for credentials. */
-  async isPrivate(image: Image, signal: AbortSignal): Promise<boolean> {
-    const { registry } = this.#deps
-    const name = this.#nameOf(image)
-    if (name !== undefined) return registry.places.isPrivate(name)
-    const [path, reference] = [parsePath(image.repository), parseReference(image.digest ?? image.tag ?? 'latest')]
-    if (path === undefined || reference === undefined) throw notAnImage(image.repository)
-    return await registry.needsLogin(image.registry ?? DOCKER_HUB, path, reference, signal).catch((cause: unknown) => {
-      signal.throwIfAborted()
-      throw new AgentError('failed', `cannot tell whether ${imageText(image)} is private: ${reasonOf(cause)}`, {
-        cause,
-        next: `Try again, or add ${image.registry} to \`registries\`.`,
-      })
-    })
+  /** As far as this node's registry knows. Call it after `pin` and any pull, which is when a registry asks for credentials. */
+  isPrivate(image: Image): boolean {
+    const name = this.#nameOf(image) ?? this.#mirrorOf(image)
+    return name !== undefined && this.#deps.registry.places.isPrivate(name)
   }
 
-  /** None for an image that Podman fetches itself: only its registry can tell whether that is private. */
-  verbsFor(image: Image): string[] {
+  /** What the image needs today. Where only a pull can show whether it is private, `mayBePrivate` assumes so. */
+  verbsFor(image: Image, { mayBePrivate = false } = {}): string[] {
     const name = this.#nameOf(image)
-    if (name === undefined) return []
+    const isPrivate = this.isPrivate(image) || (mayBePrivate && this.#isUnproven(image))
+    if (name === undefined) return isPrivate ? [this.#loginVerbOf(image)] : []
     const repository = image.registry === undefined ? name.path : `${prefixOf(name.space)}/${name.path}`
-    const isPrivate = this.#deps.registry.places.isPrivate(name)
     return [`image:pull ${repository}`, ...(isPrivate ? [`image:private ${repository}`] : [])]
   }
 
@@ -114,10 +108,9 @@ export class AppImages implements Supply {
     const { repositories, podman, signed } = this.#deps
     const name = this.#nameOf(image)
     if (name === undefined) {
-      // Podman would lend its user's login to any asker.
-      if (await this.isPrivate(image, signal).catch(() => true))
-        asker.expect(`image:private ${image.registry}/${image.repository}`)
-      if (!signed.covers(`${image.registry}/${image.repository}`)) return
+      const verb = this.#loginVerbOf(image)
+      if (!asker.may(verb) && (await this.#seemsPrivate(image, asker, signal))) asker.expect(verb)
+      if (!this.#repositoriesOf(image).some((one) => signed.covers(one))) return
       throw new AgentError('not-allowed', `signed_images requires a signature for ${imageText(image)}`, {
         next: `Add ${image.registry} to \`registries\` on that machine, so that its agent can check the signature.`,
       })
@@ -142,7 +135,8 @@ export class AppImages implements Supply {
   prepare: NonNullable<Supply['prepare']> = async (instance, spec, signal) => {
     const { image } = instance.app
     if (image === undefined) return
-    const found = await this.pull(image, instance.step, signal)
+    const found = await this.pull(image, instance.step, signal, () => instance.expect(this.#loginVerbOf(image)))
+    instance.imageVerbs.push(...this.verbsFor(image, { mayBePrivate: found.usedLogin }))
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
     // It is never updated, so its image's volumes stay anonymous and go with its container.
@@ -167,20 +161,37 @@ export class AppImages implements Supply {
     const all = await podman.call<{ Id: string; RepoTags: string[] | null }[]>('GET', '/images/json')
     const ours = all.flatMap(({ RepoTags }) => RepoTags ?? []).filter((tag) => tag.startsWith(`localhost/${owner}:`))
     const apps = () => instances().flatMap(({ app, earlier }) => [app, earlier])
-    const needed = () => apps().flatMap((app) => (app?.image ? [this.#tagOf(app.image)] : []))
+    const needed = () =>
+      apps().flatMap((app) => (app?.image ? [this.#tagOf(app.image), this.#tagOf(app.image, 'public')] : []))
     return await unused.sweep(ours, needed, (tag) => this.#remove(tag))
   }
 
-  /** Brings an image into Podman, unless it is there. It stays for as long as an instance needs it, and for a while longer. */
-  async pull(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
-    const found = await this.#pull(image, step, signal)
+  /**
+   * Brings an image into Podman, unless it is there. It stays for as long as an instance needs it, and for a while longer. `onLogin` may refuse
+   * the use of Podman's login, or of what was pulled with it.
+   */
+  async pull(image: Image, step: (text: string) => void, signal: AbortSignal, onLogin?: () => void) {
+    const access = this.#isUnproven(image) ? 'public' : 'any'
+    let usedLogin = false
+    const found = await this.#pull(image, access, step, signal).catch((error: unknown) => {
+      if (access === 'any' || signal.aborted || !(error instanceof AgentError) || error.code === 'limit') throw error
+      try {
+        onLogin?.()
+      } catch (cause) {
+        if (!(cause instanceof AgentError)) throw cause
+        const next = `${error.next ?? ''} ${cause.next ?? ''}`.trim()
+        throw new AgentError(cause.code, `${cause.message}, and without a login: ${error.message}`, { cause, next })
+      }
+      usedLogin = true
+      return this.#pull(image, 'any', step, signal)
+    })
     // Containers are created by id, which may lead to another manifest than the name does.
     expectPlain(imageText(image), (await this.#inspect(found.Id)) ?? found)
-    return found
+    return { ...found, usedLogin }
   }
 
-  /** Like `pull`, for a build. Resolves with the image's id. */
-  async pullBase(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<string> {
+  /** Like `pull`, for a build, which only this node's own users and admins can ask for. */
+  async pullBase(image: Image, step: (text: string) => void, signal: AbortSignal) {
     const { repositories, podman } = this.#deps
     const found = await this.pull(image, step, signal)
     const name = this.#nameOf(image)
@@ -191,19 +202,20 @@ export class AppImages implements Supply {
         : await exportedConfig(podman, found, signal)
     if (config === undefined) throw refusal(imageText(image), 'its config cannot be read')
     expectNoTriggers(imageText(image), config)
-    return found.Id
+    return { id: found.Id, usedLogin: found.usedLogin }
   }
 
-  async #pull(image: Image, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
-    const { podman, passes, registry, unused } = this.#deps
-    const own = this.#tagOf(image)
+  async #pull(image: Image, access: Access, step: (text: string) => void, signal: AbortSignal): Promise<Inspected> {
+    const { podman, passes, unused } = this.#deps
+    const own = this.#tagOf(image, access)
+    const name = this.#nameOf(image)
     unused.used(own)
     const here = await this.#inspect(own)
     if (here !== undefined) return here
     step(`pulling ${imageText(image)}`)
-    const name = this.#nameOf(image)
     // A public manifest must not lead to the layers of a private image.
-    const source = name && (registry.places.isPrivate(name) ? name : { ...name, isForAnyone: true as const })
+    const isPrivate = access === 'any' && this.isPrivate(image)
+    const source = name && { ...name, ...(isPrivate ? { isForApp: true as const } : { isForAnyone: true as const }) }
     using pass = source && passes.issue(source)
     let fetchedBytes = 0
     using reporting = new DisposableStack()
@@ -221,8 +233,10 @@ export class AppImages implements Supply {
     const digest = source ? await this.#expectWhole(source, image, onBytes, signal) : image.digest
     const version = digest === undefined ? `:${image.tag ?? 'latest'}` : `@${digest}`
     const reference = `${pass ? `${this.address()}/${pass.path}` : `${image.registry}/${image.repository}`}${version}`
-    const query = { reference, quiet: true, ...(pass && { tlsVerify: false }) }
-    for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', { query, signal }))
+    // Podman's store may have the image from somebody else's pull, so the registry must always answer.
+    const query = { reference, policy: 'always', quiet: true, ...(pass && { tlsVerify: false }) }
+    const call = { query, signal, ...(access === 'public' && { headers: NO_LOGIN }) }
+    for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', call))
       if (error) throw pullError(image, pass ? error.replaceAll(pass.path, image.repository) : error)
     const found = await this.#inspect(reference)
     if (found === undefined) throw pullError(image, 'Podman does not have it after pulling it')
@@ -254,7 +268,7 @@ export class AppImages implements Supply {
       const held = await repositories.blob(name, digest, signal)
       if (held === undefined) throw pullError(image, `its repository does not have ${digest}`)
       if (!held.isClaimed) continue
-      // Only the bytes prove a member's claim.
+      // Only the bytes prove a claim.
       try {
         const source = await held.open(signal)
         await using reading = new AsyncDisposableStack()
@@ -264,7 +278,7 @@ export class AppImages implements Supply {
           sum.update(chunk)
           onBytes(chunk.byteLength)
         }
-        if (sum.digest('hex') !== digestHex(digest)) throw new Error(`what members sent is not ${digest}`)
+        if (sum.digest('hex') !== digestHex(digest)) throw new Error(`what arrived is not ${digest}`)
       } catch (error) {
         signal.throwIfAborted()
         throw pullError(image, reasonOf(error))
@@ -278,8 +292,9 @@ export class AppImages implements Supply {
   }
 
   /** Marks the images that this node has pulled for this network. */
-  #tagOf({ registry = '', repository, tag, digest }: Image): string {
-    return `localhost/${this.#deps.owner}:${hash('sha256', `${registry}/${repository} ${digest ?? tag}`)}`
+  #tagOf({ registry = '', repository, tag, digest }: Image, access: Access = 'any'): string {
+    const mark = access === 'public' ? 'public-' : ''
+    return `localhost/${this.#deps.owner}:${mark}${hash('sha256', `${registry}/${repository} ${digest ?? tag}`)}`
   }
 
   /** Only takes the tag away if the image has another, for another network perhaps. */
@@ -303,12 +318,45 @@ export class AppImages implements Supply {
       throw new AgentError('usage', `${imageText(image)} exists on one machine only`, {
         next: `Push it to the network: \`podman push ${imageText(image)} ${this.address()}/${network.name}/${image.repository}\`.`,
       })
-    const path = parsePath(image.repository)
-    const name = path && registry.places.locate(path, image.registry)
+    const name = this.#mirrorOf(image)
     const prefix = name && prefixOf(name.space)
     if (name === undefined || prefix === undefined || registry.networkOfUpstream(prefix) !== network.id)
       return undefined
     return { ...name, text: `${prefix}/${name.path}` }
+  }
+
+  /** Its mirror on this node, whichever network that is shared in. */
+  #mirrorOf(image: Image): RepositoryName | undefined {
+    const { registry, repository } = canonical(image)
+    const path = parsePath(repository)
+    return path && this.#deps.registry.places.locate(path, registry)
+  }
+
+  /** The names in grants and `signed_images` of an image that Podman fetches itself. That of its mirror comes first. */
+  #repositoriesOf(image: Image): string[] {
+    const [mirror, { registry, repository }] = [this.#mirrorOf(image), canonical(image)]
+    const prefix = mirror && prefixOf(mirror.space)
+    return [...(mirror && prefix ? [`${prefix}/${mirror.path}`] : []), `${registry}/${repository}`]
+  }
+
+  /** Whether Podman's login may supply it: now, or under the same tag before its registry was mirrored. */
+  #isUnproven(image: Image): boolean {
+    return this.#nameOf(image) === undefined || (image.registry !== undefined && image.digest === undefined)
+  }
+
+  #loginVerbOf(image: Image): string {
+    return `image:private ${this.#repositoriesOf(image)[0]}`
+  }
+
+  /** For an asker this is only an early refusal, since the pull decides. Nothing is pulled for an author, so there it must fail closed. */
+  async #seemsPrivate(image: Image, { isAuthor }: Asker, signal: AbortSignal): Promise<boolean> {
+    if (this.isPrivate(image)) return true
+    const { registry } = this.#deps
+    const { registry: host = DOCKER_HUB, repository } = canonical(image)
+    const [path, reference] = [parsePath(repository), parseReference(image.digest ?? image.tag ?? 'latest')]
+    if (path === undefined || reference === undefined) throw notAnImage(repository)
+    if (!isAuthor && !(await registry.hasLogin(host, path))) return false
+    return !(await registry.isPublic(host, path, reference, signal))
   }
 
   #inNetwork({ repository }: Image): RepositoryName {
@@ -369,6 +417,11 @@ export function isNetworkImage(source: string): boolean {
 function onRegistry({ registry = DOCKER_HUB, repository, ...version }: Image): Image {
   const isOfficial = registry === DOCKER_HUB && !repository.includes('/')
   return { registry, repository: isOfficial ? `library/${repository}` : repository, ...version }
+}
+
+/** For grants, `signed_images` and mirrors. Podman gets the name as it was written, since it finds its logins by that. */
+function canonical(image: Image): Image {
+  return onRegistry({ ...image, registry: canonicalRegistry(image.registry ?? DOCKER_HUB) })
 }
 
 export async function bytesOf(held: Held, signal: AbortSignal): Promise<Uint8Array> {

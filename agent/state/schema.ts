@@ -33,7 +33,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   oci: 3,
   'oci-answers': 1,
   'oci-fetched': 2,
-  'oci-parts': 2,
+  'oci-parts': 3,
   'oci-uploads': 1,
   peers: 3,
   'piece-lists': 1,

@@ -15,11 +15,12 @@ const LOGIN = btoa('alice:s3cret')
 const layers = new Map<string, string>()
 /** The only blob of an image, where that is not its name. */
 const configs = new Map<string, string>()
-/** Serves `<access>/<image>`, and asks for the login unless the access is `public`. */
+/** Serves `<access>/<image>`, and asks for the login unless the access is `public`. The image `junk` answers with wrong bytes. */
 const upstream = createServer(({ url = '', method, headers }, response) => {
   const [, , access, image = '', kind, reference = ''] = url.split('/')
   if (access !== 'public' && headers.authorization !== `Basic ${LOGIN}`)
     return response.writeHead(401, { 'www-authenticate': 'Basic realm="acme"' }).end()
+  if (image === 'junk') return response.writeHead(200, { 'content-length': 20 }).end('j'.repeat(20))
   if (access === 'public' && method === 'GET' && layers.has(reference)) return response.writeHead(404).end()
   const config = configs.get(image) ?? image
   const body = kind === 'manifests' ? manifestOf(config) : (layers.get(reference) ?? config)
@@ -121,6 +122,30 @@ it.each([20, 300_000, 5_000_000])(
     expect(await obtains(layer)).toBe(false)
   },
 )
+
+it('gives a private layer to no repository that has merely claimed it, before or after it arrives', async () => {
+  const layer = 'y'.repeat(20)
+  const { digest } = descriptorOf(layer)
+  layers.set(digest, layer)
+  const { http } = await owner.status()
+  const read = (image: string) =>
+    fetch(`${http}/v2/hub/public/${image}/blobs/${digest}`)
+      .then((answer) => answer.text())
+      .catch(() => '')
+  await read('junk')
+  await pull(owner, `lent/secret/blobs/${digest}`)
+  expect(await obtains(layer)).toBe(false)
+  for (const image of ['junk', 'bait']) expect(await read(image), image).not.toContain(layer)
+  expect(await obtains(layer)).toBe(false)
+})
+
+it('serves no private manifest because a public repository says that it has it', async () => {
+  await pull(owner, 'lent/hidden/manifests/1')
+  const manifest = manifestOf('hidden')
+  layers.set(descriptorOf(manifest).digest, manifest)
+  const url = `${(await owner.status()).http}/v2/hub/public/bait/manifests/${descriptorOf(manifest).digest}`
+  expect((await fetch(url)).status).toBe(404)
+})
 
 it('keeps a private image from members once its mirror has left the network', async () => {
   await pull(owner, 'lent/left/manifests/1')

@@ -13,7 +13,7 @@ import { AppImages } from '../../agent/run/images.ts'
 import { type RealAgent, run, until } from '../agents.ts'
 import { signer, WayToRegistry } from '../images.ts'
 import { needs } from '../needs.ts'
-import { PODMAN_UID, pushBusybox } from '../podman.ts'
+import { PODMAN_UID, pushBusybox, REGISTRY_HOST } from '../podman.ts'
 import { allSee, findsNamed, refuses, SOON_MS_MAX, says } from './members.ts'
 import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
@@ -159,6 +159,34 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(await refuses(net.nas, 'run', 'hello')).toContain('agent run --env-path hello')
   })
 
+  test('lends a login that only Podman has to no member, and keeps what it pulled private', async () => {
+    const { laptop, nas, engines, lab } = net
+    const target = (await laptop.status()).http ?? ''
+    await using closed = await WayToRegistry.open(target, { login: 'me:secret' })
+    await using open = await WayToRegistry.open(target)
+    const hostOf = ({ url }: WayToRegistry) => `${REGISTRY_HOST}:${new URL(url).port}`
+    engines.nas.logIn(hostOf(closed), 'me:secret')
+    const [secret, free] = [`${hostOf(closed)}/home/team/app:1`, `${hostOf(open)}/home/team/app:1`]
+    const verb = `image:private ${hostOf(closed)}/home/team/app`
+    const app = (name: string, image: string) => ['run', '--image', image, '--name', name, '--node', 'nas', '-d']
+    expect(await refuses(laptop, ...app('thief', secret))).toContain(verb)
+    await says(nas, ...app('lent', secret))
+    // Now it is in Podman's store.
+    expect(await refuses(laptop, ...app('thief', secret))).toContain(verb)
+    await whenInstances(laptop, 'lent', (all) => all.length > 0)
+    expect(await refuses(laptop, 'exec', 'lent', '--', 'true')).toContain(verb)
+
+    await says(nas, ...app('lent', free))
+    await whenInstances(laptop, 'lent', ([one]) => one?.source === free)
+    expect(await says(laptop, 'exec', 'lent', '--', 'echo', 'hi')).toBe('hi')
+    expect(await refuses(laptop, 'rollback', 'lent')).toContain(verb)
+    await says(nas, 'rm', 'lent')
+
+    mkdirSync(lab.path('lent'))
+    writeFileSync(lab.path('lent/Containerfile'), `FROM ${secret}\nENV A=1`)
+    expect((await nas.run('build', lab.path('lent'))).stderr).toContain('image:private lent')
+  })
+
   async function expectPrivateBuild(nas: RealAgent, member: RealAgent): Promise<void> {
     mkdirSync(net.lab.path('derived'))
     const lines = 'FROM team/app:1\nCOPY --from=closed.example/home/team/app:1 /bin/busybox /taken\nLABEL plan=secret'
@@ -206,9 +234,10 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
     await allSee([laptop, nas], ['laptop', 'nas', 'pi'])
     // Not mirrored, so Podman would pull it with the login.
-    expect(await refuses(laptop, 'run', '--image', 'direct.invalid/app:1', '--node', 'nas')).toContain(
-      'image:private direct.invalid/app',
-    )
+    for (const host of ['direct.invalid', 'direct.invalid.:443'])
+      expect(await refuses(laptop, 'run', '--image', `${host}/app:1`, '--node', 'nas')).toContain(
+        'no grant gives image:private direct.invalid/app',
+      )
     await expectPrivateBuild(nas, laptop)
     expect(await refuses(laptop, 'run', '--image', 'site:2', '--node', 'nas')).toContain(
       'not signed by a key in image_keys',
@@ -230,6 +259,12 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     )
     const { stderr } = await laptop.run('run', artifact.cid, '--from', 'open', '--dry-run')
     expect(stderr).toContain('gift was published by a stranger')
+
+    // With two networks, the mirror is shared in neither.
+    await says(nas, 'network', 'create', 'work')
+    expect(await refuses(laptop, 'exec', 'private', '--', 'true')).toContain(
+      'image:private closed.example/home/team/app',
+    )
   })
 
   test('removes images and environments an hour after their last use, but not those of a rollback', async () => {

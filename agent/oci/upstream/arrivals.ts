@@ -84,6 +84,12 @@ export type WantedBlob = {
   repository: string
   /** As in FetchOptions. */
   isPrivate?: boolean
+  /** Only callers with the same audience read one download: anyone can name any digest. */
+  audience: string
+  /** Whether the caller may have a copy that is on disk already. */
+  mayUseCopy: () => boolean
+  /** Called once the sources below have delivered the whole blob, and it is verified and stored. */
+  onStored: () => void
   /** Held for the duration of a shared download. */
   guard?: (network: string) => Disposable
   /** Streams the blob from upstream, starting at an offset. */
@@ -92,7 +98,7 @@ export type WantedBlob = {
   fromHolder: (peerId: string, signal: AbortSignal) => Promise<BlobSource>
 }
 
-type ArrivalInit = { digest: Digest; sizeBytes: number; stopping: AbortSignal; unreadMs?: number }
+type ArrivalInit = { digest: Digest; sizeBytes: number; audience: string; stopping: AbortSignal; unreadMs?: number }
 
 export class Arrivals implements AsyncDisposable {
   readonly #init: ArrivalsInit
@@ -132,11 +138,15 @@ export class Arrivals implements AsyncDisposable {
    */
   async open(wanted: WantedBlob, signal: AbortSignal): Promise<BlobSource> {
     const { digest, network } = wanted
-    for (let tries = 0; ; tries++) {
-      const whole = await this.#init.blobs.open(digest)
+    for (let tries = 0; ; ) {
+      const whole = wanted.mayUseCopy() ? await this.#init.blobs.open(digest) : undefined
       if (whole) return whole
       const key = `${network ?? ''} ${digest}`
       const arrival = this.#arrivals.get(key) ?? this.#begin(key, wanted)
+      if (arrival.audience !== wanted.audience) {
+        await untilAborted(arrival.ended, signal)
+        continue
+      }
       const reader = arrival.reader()
       try {
         const holder = await arrival.begun(signal)
@@ -146,7 +156,7 @@ export class Arrivals implements AsyncDisposable {
       } catch (error) {
         await reader.close()
         signal.throwIfAborted()
-        if (tries > 0 || !(error instanceof AgentError) || error.code !== 'not-found') throw error
+        if (tries++ > 0 || !(error instanceof AgentError) || error.code !== 'not-found') throw error
         // The peer that claimed to have the blob did not serve it.
         this.#noteSpoilt(digest)
       }
@@ -159,8 +169,8 @@ export class Arrivals implements AsyncDisposable {
   }
 
   #begin(key: string, wanted: WantedBlob): Arrival {
-    const { digest, sizeBytes } = wanted
-    const arrival = new Arrival({ digest, sizeBytes, stopping: this.#stopping.signal })
+    const { digest, sizeBytes, audience } = wanted
+    const arrival = new Arrival({ digest, sizeBytes, audience, stopping: this.#stopping.signal })
     this.#arrivals.set(key, arrival)
     // Unregister before signalling completion, so that later callers find the complete blob or start over.
     void arrival.run(async () => {
@@ -186,6 +196,7 @@ export class Arrivals implements AsyncDisposable {
     try {
       const options = { ...(network !== undefined && { network }), onFile: (path: string) => arrival.opens(path) }
       await blobs.write(digest, this.#withDiskRoom(this.#bytes(arrival, wanted, claim)), arrival.signal, options)
+      wanted.onStored()
       log.info({ digest, sizeBytes: wanted.sizeBytes, following: arrival.isFollowing }, 'image.blob_fetched')
     } catch (error) {
       if (error instanceof AgentError && error.code === 'corrupt') this.#noteSpoilt(digest)
@@ -376,6 +387,7 @@ class IdleTimeout implements Disposable {
 class Arrival {
   readonly digest: Digest
   readonly sizeBytes: number
+  readonly audience: string
   /** Fires when the download is abandoned or the agent stops. */
   readonly signal: AbortSignal
   /** Resolves on success or failure. */
@@ -400,9 +412,10 @@ class Arrival {
   #readers = 0
   #timer: NodeJS.Timeout | undefined
 
-  constructor({ digest, sizeBytes, stopping, unreadMs = UNREAD_MS_MAX }: ArrivalInit) {
+  constructor({ digest, sizeBytes, audience, stopping, unreadMs = UNREAD_MS_MAX }: ArrivalInit) {
     this.digest = digest
     this.sizeBytes = sizeBytes
+    this.audience = audience
     this.#unreadMs = unreadMs
     this.signal = AbortSignal.any([stopping, this.#stop.signal])
     const { promise, resolve } = Promise.withResolvers<void>()

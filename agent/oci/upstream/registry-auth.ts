@@ -10,6 +10,7 @@ import { join } from 'node:path'
 import { z } from 'zod'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { canonicalRegistry } from '../names.ts'
 
 /** A person is logged in to a handful of registries. */
 const FILE_BYTES_MAX = 1024 * 1024
@@ -48,7 +49,7 @@ export class RegistryAuth {
     for (const file of this.#files) {
       const auths = await this.#read(file)
       if (auths === undefined) continue
-      const keys = hosts.flatMap((host) => prefixes(`${host}/${repository}`))
+      const keys = hosts.flatMap((host) => prefixes(`${canonicalRegistry(host)}/${repository}`))
       for (const key of keys.sort((a, b) => b.length - a.length)) {
         const entry = auths.get(key)
         const [user, ...rest] = Buffer.from(entry ?? '', 'base64')
@@ -84,7 +85,7 @@ export class RegistryAuth {
 
 /** Docker writes whole URLs: `https://host/v1/`. */
 function registryNameOf(key: string): string {
-  return key.replace(/^https?:\/\//, '').replace(/\/(?:v[12]\/?)?$/, '')
+  return canonicalRegistry(key.replace(/^https?:\/\//, '').replace(/\/(?:v[12]\/?)?$/, ''))
 }
 
 /** `host/a/b`, `host/a`, `host`. */

@@ -4,6 +4,9 @@
  * Tag lookups are cached for the configured time, including those of members that may push to the repository. If the
  * registry is unreachable, the last result is served with a warning. Within the network, and in grants, a repository is
  * named `<prefix>/<path>`. Content fetched with credentials is served only under an `image:private` grant.
+ *
+ * A registry can claim any digest. So a repository holds a blob only once its registry, or a member that was asked for that repository, has
+ * delivered all of it and the hash is right. Only the public repositories of one registry use each other's copies.
  */
 
 import { hash } from 'node:crypto'
@@ -31,9 +34,9 @@ import {
   type Tag,
 } from '../names.ts'
 import { announcementOf, type ImageNetwork } from '../network-repositories.ts'
-import { imagePurpose, type Part, type Parts } from '../parts.ts'
+import { imagePurpose, type Part, type Parts, type Place } from '../parts.ts'
 import { withPrivacy } from '../privacy.ts'
-import { onFirstChunk } from '../read-hooks.ts'
+import { onLastByte } from '../read-hooks.ts'
 import { descriptorOf, matching, mergeReferrers } from '../referrers.ts'
 import type {
   Held,
@@ -74,6 +77,7 @@ export type UpstreamRepositoriesInit = {
   /** Used when there is no space to store a blob. */
   passThrough: Pick<PassThrough, 'open' | 'openFrom'>
   upstreamOf: (prefix: string) => Upstream | undefined
+  isPrivate: (place: Place) => boolean
   /** How long a tag lookup is cached. */
   freshMs: () => number
   log: Log
@@ -170,8 +174,9 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     // Upstream registries identify blobs by SHA-256.
     if (blob === undefined) return undefined
     // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users, check with the registry.
+    const copyBytes = this.#mayUseCopy(name, blob) ? blobs.sizeOf(blob) : undefined
     let sizeBytes =
-      name.isForAnyone || !part ? undefined : (blobs.sizeOf(blob) ?? (part.isDisputed ? undefined : part.sizeBytes))
+      name.isForAnyone || !part ? undefined : (copyBytes ?? (part.isDisputed ? undefined : part.sizeBytes))
     try {
       sizeBytes ??= await target.registry.sizeOf(target.path, digest, signal)
     } catch (error) {
@@ -185,8 +190,9 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       return await this.#fromMembers(target, target.network, { ...known, blob }, signal)
     }
     if (sizeBytes === undefined) return undefined
-    if (blobs.sizeOf(blob) !== undefined) return { digest, sizeBytes, open: () => opened(blobs, blob) }
-    return { digest, sizeBytes, open: (until) => this.#open(target, { digest, blob, sizeBytes }, until) }
+    if (copyBytes !== undefined) return { digest, sizeBytes: copyBytes, open: () => opened(blobs, blob) }
+    const open = (until: AbortSignal) => this.#open(target, { digest, blob, sizeBytes }, until)
+    return { digest, sizeBytes, isClaimed: true, open }
   }
 
   async tags(
@@ -331,6 +337,14 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     return isOutage && network?.tags.has(called) === true && !network.tags.isPrivate(called)
   }
 
+  /** Whether the repository holds the blob, or a public one of the same registry does. */
+  #mayUseCopy({ space, path }: RepositoryName, blob: Digest): boolean {
+    const { parts, isPrivate } = this.#init
+    return parts
+      .placesOf(blob)
+      .some((one) => !one.isExpected && one.space === space && (one.path === path || !isPrivate(one)))
+  }
+
   /** Ignores a copy on disk, which may belong to a private repository. */
   async #fromMembers(
     { registry, path, name }: Target,
@@ -347,12 +361,15 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     }
     local.expectBlob(name, blob)
     const open = (until: AbortSignal) =>
-      withPrivacy(parts, wanted, (terms) => this.#fromHolder(blob, () => ({ ...terms, ...options(until), sizeBytes })))
+      withPrivacy(parts, wanted, (terms) =>
+        this.#fromHolder(name, blob, () => ({ ...terms, ...options(until), sizeBytes })),
+      )
     if (!isDisputed) return { digest, sizeBytes, isClaimed: true, open }
     // Only the blob itself shows which manifest is right about its size.
     await withPrivacy(parts, wanted, (terms) =>
       fetcher.fetch(blob, { ...terms, ...options(signal), sizeBytesMax: sizeBytes }),
     )
+    local.addBlob(name, blob, false)
     return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, open: () => opened(blobs, blob) }
   }
 
@@ -520,7 +537,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     if (network !== undefined && blob !== undefined) {
       try {
         return await withPrivacy(parts, { name, repository, network, needsLogin }, (terms) => {
-          const from = { ...terms, sources: network.sources(near, blob, signal) }
+          const from = { ...terms, sources: network.sources(near, blob, signal), evenIfHere: true }
           return fetched.fetch(name, { digest, blob, sizeBytes, isUnlisted, isMirrored: true }, from, signal)
         })
       } catch (error) {
@@ -560,11 +577,12 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       sizeBytes,
       network: shared,
       ...use,
-      // Members may serve a blob from another repository; the registry never does.
-      fromOutside: (from, until) =>
-        onFirstChunk(registry.blob(path, digest, from, until), () => local.addBlob(name, blob, false)),
+      audience: `${isPrivate ? called : registry.prefix}${name.isForAnyone ? ' for anyone' : ''}`,
+      mayUseCopy: () => this.#mayUseCopy(name, blob),
+      onStored: () => local.addBlob(name, blob, false),
+      fromOutside: (from, until) => registry.blob(path, digest, from, until),
       fromHolder: (peerId, until) =>
-        this.#fromHolder(blob, () => {
+        this.#fromHolder(name, blob, () => {
           const sources = network?.sources([peerId], blob, until) ?? []
           return {
             network: shared ?? '',
@@ -573,6 +591,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
             sources,
             signal: until,
             sizeBytes,
+            evenIfHere: true,
           }
         }),
     }
@@ -585,10 +604,10 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
     }
   }
 
-  async #fromHolder(blob: Digest, options: () => FetchOptions): Promise<BlobSource> {
-    const { fetcher, passThrough } = this.#init
+  async #fromHolder(name: RepositoryName, blob: Digest, options: () => FetchOptions): Promise<BlobSource> {
+    const { local, fetcher, passThrough } = this.#init
     try {
-      return await fetcher.open(blob, options())
+      return onLastByte(await fetcher.open(blob, options()), () => local.addBlob(name, blob, false))
     } catch (error) {
       if (!isLimit(error)) throw error
       return await passThrough.open(blob, options())

@@ -131,7 +131,14 @@ export class Guard {
     await using undo = new AsyncDisposableStack()
     const askedBy = peerIdOf(work.asker.member.key)
     const supplied = { ...slot, app, earlier: undefined, askedBy, container: '', replicated: new Map() }
-    const preparation = { ...supplied, step: work.step, undo, imageVolumes: [], newVolumes: [] }
+    const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
+    const preparation = {
+      ...supplied,
+      ...lists,
+      step: work.step,
+      undo,
+      expect: (verb: string) => work.asker.expect(verb),
+    }
     for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
     undo.move()
     await replicated.copy(app, work)

@@ -23,6 +23,10 @@ export type Assignment = Slot & {
   health: AppHealth | undefined
   /** The names of the volumes that its image declares, or that of an earlier version did. */
   imageVolumes?: string[]
+  /** What its image needed whenever it was pulled. Mirrors come and go, but the container stays what it is. Older agents did not store it. */
+  imageVerbs?: readonly string[] | undefined
+  /** The same for `earlier`. */
+  earlierVerbs?: readonly string[] | undefined
   /** Its replicated volumes, by name. */
   replicated?: [string, Binding][]
   /** Failover has brought it here. */

@@ -8,16 +8,20 @@ import { WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
 import type { ClosedNetwork } from '../../networks/closed-network.ts'
 import { allowHint } from '../../routing/services.ts'
+import type { Assignment } from './assignments.ts'
 import { verbsFor } from './rights.ts'
 
 /** An app under a name, and the peer id of the member that deployed it. `imageVolumes` hold the `VOLUME`s of its image, once that is known. */
-export type Asked = { name: string; app: App; askedBy: string; imageVolumes?: readonly string[] | undefined }
+export type Asked = Pick<Assignment, 'name' | 'askedBy' | 'imageVerbs'> & {
+  app: App
+  imageVolumes?: readonly string[] | undefined
+}
 
 type Lack = { verb: string; missing: string }
 
 export type GrantsDeps = {
   network: ClosedNetwork
-  images: { verbsFor(image: Image): string[] }
+  images: { verbsFor(image: Image, how: { mayBePrivate: boolean }): string[] }
 }
 
 export class Grants {
@@ -27,20 +31,22 @@ export class Grants {
     this.#deps = deps
   }
 
-  /** What the app uses, as far as this node knows without asking a registry. */
-  verbsFor({ name, app, imageVolumes = [] }: Omit<Asked, 'askedBy'>): string[] {
-    const image = app.image === undefined ? [] : this.#deps.images.verbsFor(app.image)
+  /** What a member needs for all that the app uses: what its image needed when it was pulled, and what this node has learnt since. */
+  verbsFor({ name, app, askedBy, imageVerbs, imageVolumes = [] }: Asked, peerId: string): string[] {
+    // An older agent may have pulled it with a login.
+    const mayBePrivate = imageVerbs === undefined && peerId !== askedBy
+    const image = app.image ? [...(imageVerbs ?? []), ...this.#deps.images.verbsFor(app.image, { mayBePrivate })] : []
     const volumes = imageVolumes.map((volume) => `volume:use ${volume}`)
     return [...verbsFor(name, app), ...volumes, ...image, ...(app.environments ? ['content:fetch'] : [])]
   }
 
-  /** An earlier app of the same name may have left its data there. @throws {AgentError} `not-allowed` */
-  expectImageVolume(askedBy: string, volume: string): void {
+  /** For what only the pull of an image shows. `why` says what that is. @throws {AgentError} `not-allowed` */
+  expect(askedBy: string, verb: string, why: string): void {
     const { network } = this.#deps
-    const [member, verb] = [this.memberOf(askedBy), `volume:use ${volume}`]
+    const member = this.memberOf(askedBy)
     if (askedBy === network.self || (member && network.membership.allows(member, verb))) return
     const name = network.nameOf(askedBy)
-    throw new AgentError('not-allowed', `the image keeps its data in a volume, and ${name} does not have ${verb}`, {
+    throw new AgentError('not-allowed', `${why}, and ${name} does not have ${verb}`, {
       next: allowHint(name, verb, network.name),
     })
   }
@@ -58,7 +64,7 @@ export class Grants {
     if (asked.askedBy === network.self) return undefined
     const member = this.memberOf(asked.askedBy)
     if (member === undefined) return `it was deployed by ${asked.askedBy}, which is no longer a member`
-    const lost = [`run:start ${asked.name}`, ...this.verbsFor(asked)].find(
+    const lost = [`run:start ${asked.name}`, ...this.verbsFor(asked, asked.askedBy)].find(
       (verb) => !network.membership.allows(member, verb),
     )
     if (lost === undefined) return undefined

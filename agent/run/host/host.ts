@@ -229,14 +229,15 @@ export class Host implements AsyncDisposable {
         !['exited', 'failed'].includes(old.status.state) &&
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {
-        for (const verb of this.#deps.grants.verbsFor(old.asked())) work.asker.expect(verb)
+        for (const verb of this.#deps.grants.verbsFor(old.asked(), askedBy)) work.asker.expect(verb)
         if (old.assignment.askedBy !== askedBy) this.#store(old, { askedBy })
         return await this.#resume(old, request.until, work)
       }
       const { name, slot, epoch, app: manifest, project, unnamed, until } = request
       const earlier = isSame ? old.assignment.earlier : old?.assignment.manifest
       const earlierBy = isSame ? old.assignment.earlierBy : old?.assignment.askedBy
-      const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy, project, unnamed }
+      const earlierVerbs = isSame ? old.assignment.earlierVerbs : old?.assignment.imageVerbs
+      const wanted = { name, slot, epoch, manifest, askedBy, earlier, earlierBy, earlierVerbs, project, unnamed }
       return await this.#replace(old, wanted, until, work)
     })
   }
@@ -249,7 +250,8 @@ export class Host implements AsyncDisposable {
     return this.#inTurn(wanted, async () => {
       const { assignments, network, grants } = this.#deps
       if (this.find(wanted) !== undefined) throw new AgentError('taken', `${wanted.name} is there already`)
-      const instance = new Instance({ ...wanted, ...this.#fresh(wanted), isTakeover: true }, this.#instanceDeps)
+      const fresh = { ...this.#fresh(wanted), imageVerbs: [], isTakeover: true as const }
+      const instance = new Instance({ ...wanted, ...fresh }, this.#instanceDeps)
       const why = grants.lapseOf(instance.asked())
       if (why !== undefined) instance.assignment.ended = { state: 'stopped', since: Date.now(), restarts: 0, why }
       onFree()
@@ -269,11 +271,13 @@ export class Host implements AsyncDisposable {
   rollback(slot: Slot, work: Work): Promise<InstanceBody> {
     return this.#inTurn(slot, async () => {
       const old = this.get(slot)
-      const { manifest, earlier, askedBy, earlierBy = askedBy } = old.assignment
+      const { manifest, earlier, askedBy, earlierBy = askedBy, imageVerbs, earlierVerbs } = old.assignment
       if (earlier === undefined) throw new AgentError('not-found', `${slot.name} has no earlier version there`)
       this.#expectAsker(old, manifestCid(earlier).toString())
       const swapped = { manifest: earlier, askedBy: earlierBy, earlier: manifest, earlierBy: askedBy }
-      return await this.#replace(old, { ...old.assignment, ...swapped }, 'healthy', work)
+      for (const verb of earlierVerbs ?? []) work.asker.expect(verb)
+      const verbs = { imageVerbs: earlierVerbs, earlierVerbs: imageVerbs }
+      return await this.#replace(old, { ...old.assignment, ...swapped, ...verbs }, 'healthy', work)
     })
   }
 
@@ -367,7 +371,8 @@ export class Host implements AsyncDisposable {
         next: 'Remove some with `agent rm`, or choose another machine with --node.',
       })
     const imageVolumes = old?.assignment.imageVolumes ?? []
-    const next = new Instance({ ...wanted, ...this.#fresh(wanted), imageVolumes }, this.#instanceDeps)
+    const { imageVerbs = [] } = wanted
+    const next = new Instance({ ...wanted, ...this.#fresh(wanted), imageVolumes, imageVerbs }, this.#instanceDeps)
     const undo = new AsyncDisposableStack()
     let mustResume = false
     this.#coming.add(next)

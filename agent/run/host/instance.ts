@@ -25,7 +25,7 @@ export type InstanceDeps = {
   podman: Podman
   owner: string
   supplies: readonly Supply[]
-  grants: Pick<Grants, 'expectImageVolume'>
+  grants: Pick<Grants, 'expect'>
   /** Stores an assignment that has changed by itself. Never throws. */
   store: (instance: Instance) => void
   onChange: (instance: Instance) => void
@@ -64,10 +64,10 @@ export class Instance implements AsyncDisposable {
 
   /** Its app, or its earlier one if that has the given CID. */
   asked(cid = this.cid): Asked {
-    const { name, askedBy, earlier, earlierBy = askedBy, imageVolumes } = this.assignment
+    const { name, askedBy, earlier, earlierBy = askedBy, imageVolumes, imageVerbs, earlierVerbs } = this.assignment
     if (cid === this.cid || !earlier || manifestCid(earlier).toString() !== cid)
-      return { name, app: this.app, askedBy, imageVolumes }
-    return { name, app: decodeApp(earlier), askedBy: earlierBy, imageVolumes }
+      return { name, app: this.app, askedBy, imageVolumes, imageVerbs }
+    return { name, app: decodeApp(earlier), askedBy: earlierBy, imageVolumes, imageVerbs: earlierVerbs }
   }
 
   /** The names of its volumes, with those of its image. */
@@ -101,13 +101,22 @@ export class Instance implements AsyncDisposable {
   /** Fetches what the container needs, and creates it. */
   async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
     const { podman, owner, supplies, grants } = this.#deps
-    const preparation: Preparation = { ...this.supplied, ...progress, imageVolumes: [], newVolumes: [] }
+    const { askedBy, imageVerbs: had } = this.assignment
+    // An app keeps what it was given. One from an older agent was given its image.
+    const expect = (verb: string) => {
+      if (had?.includes(verb) === false) grants.expect(askedBy, verb, 'the image may be private')
+    }
+    const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
+    const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect }
     const spec = containerSpec(preparation, owner)
     spec.hostadd = (await hostsOf(this.app, podman)).map(({ name, address }) => `${name}:${address}`)
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
-    // Those that it has already were checked when it was started or replaced.
+    for (const verb of preparation.imageVerbs) expect(verb)
+    this.assignment.imageVerbs = [...new Set([...(had ?? []), ...preparation.imageVerbs])]
+    // An earlier app of the same name may have left its data in a volume. Those that it has already were checked when it was started or replaced.
     for (const { name } of preparation.imageVolumes)
-      if (!this.assignment.imageVolumes?.includes(name)) grants.expectImageVolume(this.assignment.askedBy, name)
+      if (!this.assignment.imageVolumes?.includes(name))
+        grants.expect(askedBy, `volume:use ${name}`, 'the image keeps its data in a volume')
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
     this.assignment.replicated = [...this.replicated]

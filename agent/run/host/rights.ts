@@ -39,6 +39,8 @@ export type Asker = {
   /** @throws {AgentError} `not-allowed` unless the member has this verb on this node */
   expect(verb: string): void
   may(verb: string): boolean
+  /** It wrote the app, which another member will deploy. */
+  isAuthor?: true
 }
 
 /** Without those for what an app uses. */

@@ -155,7 +155,7 @@ export class RunServer implements AsyncDisposable {
     const asker = this.#askerOf(peerId)
     for (const verb of verbsOf(request)) asker.expect(verb)
     if (entered === undefined || peerId === network.self) return asker
-    for (const verb of grants.verbsFor(entered)) asker.expect(verb)
+    for (const verb of grants.verbsFor(entered, peerId)) asker.expect(verb)
     const lack = grants.missingService(asker.member, entered)
     if (lack !== undefined) throw this.#refusal(peerId, lack.missing, lack.verb)
     return asker
@@ -175,7 +175,7 @@ export class RunServer implements AsyncDisposable {
       expect(`run:start ${name}`)
       const lack = grants.missingService(member, { app, askedBy: peerIdOf(work.asker.member.key) })
       if (lack !== undefined) throw new AgentError('not-allowed', lack.missing)
-      await host.fit(name, app, { ...work, asker: { member, expect, may } })
+      await host.fit(name, app, { ...work, asker: { member, expect, may, isAuthor: true } })
     }
     return await host.fit(name, app, work)
   }

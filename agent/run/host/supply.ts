@@ -32,6 +32,10 @@ export type Preparation = Supplied & {
   step: (text: string) => void
   /** Disposed if the instance does not come up, after its container has been removed. */
   undo: AsyncDisposableStack
+  /** @throws {AgentError} `not-allowed` unless the app may use what this verb covers */
+  expect: (verb: string) => void
+  /** The supply of images adds what the pull has shown that the image needs. */
+  imageVerbs: string[]
   /** The supply of images adds these, for the supplies after it. */
   imageVolumes: ImageVolume[]
   /** The names of the volumes that were empty. The supplies of volumes add them. */

@@ -132,7 +132,7 @@ export class Ports implements AsyncDisposable {
     for (const instance of instances().filter(({ assignment }) => assignment.name === request.app)) {
       const entered = instance.asked()
       const refusal = grants
-        .verbsFor(entered)
+        .verbsFor(entered, peerId)
         .map(decide)
         .find(({ allowed }) => !allowed)
       if (refusal !== undefined) return refusal

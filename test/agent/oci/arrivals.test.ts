@@ -115,6 +115,9 @@ class Crowd implements AsyncDisposable {
     return arrivals.open(
       {
         repository: 'hub/app',
+        audience: 'hub',
+        mayUseCopy: () => true,
+        onStored: () => undefined,
         digest,
         sizeBytes: bytes.byteLength,
         network: NETWORK,
@@ -159,6 +162,20 @@ describe('a blob from outside', () => {
     expect([...crowd.at(0).store.blobs.networksOf(digest)]).toEqual([NETWORK])
     expect((await all(await crowd.want(0))).equals(bytes)).toBe(true)
     expect(crowd.outside.askedFrom).toEqual([0])
+  })
+
+  it('goes to no other audience, neither while it arrives nor from disk', async () => {
+    crowd = await Crowd.of(1)
+    crowd.outside.limitBytes = CHUNK
+    const stored: string[] = []
+    const source = await crowd.want(0, { onStored: () => stored.push('hub') })
+    const junk = new Outside()
+    junk.content = Buffer.alloc(bytes.byteLength)
+    const evil = { audience: 'evil', mayUseCopy: () => false, onStored: () => stored.push('evil') }
+    const other = crowd.want(0, { ...evil, fromOutside: (from, signal) => junk.from(from, signal) }).then(all)
+    crowd.outside.limitBytes = Number.POSITIVE_INFINITY
+    await Promise.all([all(source), expect(other).rejects.toMatchObject({ code: 'corrupt' })])
+    expect(stored).toEqual(['hub'])
   })
 
   it('that is another one is not read to its end, and not kept', async () => {

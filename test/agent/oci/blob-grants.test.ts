@@ -105,6 +105,29 @@ it('serves nothing private in the open network', async () => {
   expect(start().verbsFor(blob, OPEN_NETWORK_ID)).toEqual([])
 })
 
+it('serves an arriving blob under no repository while two fetch it', () => {
+  const grants = start()
+  for (const name of [app, junk]) registry.repositories.expectBlob(name, blob)
+  using _first = grants.guard(blob, HOME, 'app')
+  expect(grants.verbsFor(blob, HOME)).toEqual(['image:pull app'])
+  using _second = grants.guard(blob, HOME, 'junk')
+  expect(grants.verbsFor(blob, HOME)).toEqual([])
+})
+
+it('distrusts what an earlier version added to a mirror, if it is absent or private elsewhere', async () => {
+  const mirror = (path: string) => ({ ...named(`home/${path}`), space: 'upstream:hub' })
+  const [absent, free] = ['0'.repeat(64), digestOf(Buffer.from('free')).slice(7)]
+  await registry.blobs.write(blob, [bytes], never)
+  await registry.blobs.write(free, [Buffer.from('free')], never)
+  for (const one of [blob, absent, free]) registry.repositories.addBlob(mirror('evil'), one, false)
+  registry.repositories.addBlob(mirror('secret'), blob, false)
+  parts.markPrivate(mirror('secret'))
+  registry.db.exec("UPDATE schema_versions SET version = 2 WHERE part = 'oci-parts'")
+  parts = new Parts(registry.db)
+  const holders = (one: string) => parts.placesOf(one).flatMap(({ path, isExpected }) => (isExpected ? [] : path))
+  expect([blob, absent, free].map(holders)).toEqual([['secret'], [], ['evil']])
+})
+
 function start(): BlobGrants {
   const { db, blobs } = registry
   return new BlobGrants({

@@ -4,6 +4,7 @@ import { describe, expect, it } from 'vitest'
 import { OciError } from '../../../agent/oci/errors.ts'
 import {
   algorithmOf,
+  canonicalRegistry,
   digestHex,
   NAME_LENGTH_MAX,
   parseDigest,
@@ -154,4 +155,16 @@ describe('endpoints', () => {
     expect(codeOf('/v2/_other')).toBe('UNSUPPORTED')
     expect(codeOf(`/v2/${'a'.repeat(5_000)}/tags/list`)).toBe('NAME_INVALID')
   })
+})
+
+it.each([
+  ['Index.Docker.io/corp/*', 'docker.io/corp/*'],
+  ['registry-1.docker.io.:0443', 'docker.io'],
+  ['registry.hub.docker.com', 'docker.io'],
+  ['a.example:443/b.:443', 'a.example/b.:443'],
+  ['a.example.:05000', 'a.example:5000'],
+  ['index.docker.io.example', 'index.docker.io.example'],
+  ['*', '*'],
+])('spells the registry of %s as %s', (name, canonical) => {
+  expect(canonicalRegistry(name)).toBe(canonical)
 })

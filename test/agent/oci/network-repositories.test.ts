@@ -91,6 +91,13 @@ it('gives any user of the machine what was pushed to the repository', async () =
   expect((await read(held)).toString()).toBe('pushed')
 })
 
+it('gives an app no layer that is on disk for another repository', async () => {
+  const layer = Buffer.from('not for apps')
+  const digest = await keepPrivate(layer)
+  const name = await publish('baited', layer)
+  await expect(read(repositories.blob({ ...name, isForApp: true }, digest, never))).rejects.toThrow('no peer')
+})
+
 it('stops serving a deleted manifest that another network keeps on disk', async () => {
   const layer = Buffer.from('deleted')
   const name = await publish('deleted', layer)

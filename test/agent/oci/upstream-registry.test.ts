@@ -228,11 +228,14 @@ describe('credentials', () => {
 
   it('are those of the longest name that fits, in the first file that has some', async () => {
     const first = write('first', { auths: { 'a.example': entry('a:1'), 'a.example/team': entry('b:2:3') } })
-    const second = write('second', { auths: { 'https://c.example/v1/': entry('c:4') } })
+    const second = write('second', {
+      auths: { 'https://c.example/v1/': entry('c:4'), 'https://index.docker.io/v1/': entry('d:5') },
+    })
     const auth = new RegistryAuth([join(directory, 'absent'), first, second], log)
     expect(await auth.find(['a.example'], 'team/app')).toEqual({ user: 'b', password: '2:3' })
     expect(await auth.find(['a.example'], 'teams/app')).toEqual({ user: 'a', password: '1' })
     expect(await auth.find(['prefix', 'c.example'], 'x')).toEqual({ user: 'c', password: '4' })
+    expect(await auth.find(['docker.io'], 'x')).toEqual({ user: 'd', password: '5' })
     expect(await auth.find(['d.example'], 'x')).toBeUndefined()
   })
 
