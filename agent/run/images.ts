@@ -135,8 +135,10 @@ export class AppImages implements Supply {
   prepare: NonNullable<Supply['prepare']> = async (instance, spec, signal) => {
     const { image } = instance.app
     if (image === undefined) return
-    const found = await this.pull(image, instance.step, signal, () => instance.expect(this.#loginVerbOf(image)))
-    instance.imageVerbs.push(...this.verbsFor(image, { mayBePrivate: found.usedLogin }))
+    // Its mirror may come or go during the pull.
+    const [before, loginVerb] = [this.verbsFor(image), this.#loginVerbOf(image)]
+    const found = await this.pull(image, instance.step, signal, () => instance.expect(loginVerb))
+    instance.imageVerbs.push(...before, ...this.verbsFor(image), ...(found.usedLogin ? [loginVerb] : []))
     spec.image = found.Id
     if (found.Healthcheck) spec.healthconfig ??= found.Healthcheck
     // It is never updated, so its image's volumes stay anonymous and go with its container.
