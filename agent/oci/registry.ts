@@ -151,22 +151,14 @@ export class Registry {
     return this.#registries.map(({ registry: { prefix, url, outage } }) => ({ prefix, url, outage }))
   }
 
-  /** Whether this agent knows a login for a repository. Podman may know more. */
-  async hasLogin(prefix: string, path: RepositoryPath): Promise<boolean> {
-    const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), this.#deps.log)
-    return (await auth.find([prefix], path)) !== undefined
-  }
-
-  /** Whether a registry that is not mirrored shows the image without a login. False if it does not answer. */
-  async isPublic(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal): Promise<boolean> {
-    const url = `https://${prefix === 'docker.io' ? 'registry-1.docker.io' : prefix}`
-    try {
-      const anonymous = new UpstreamRegistry({ url, prefix, auth: undefined, log: this.#deps.log })
-      return (await anonymous.head(path, reference, signal)) !== undefined
-    } catch {
-      signal.throwIfAborted()
-      return false
-    }
+  /** Whether this agent knows a login for a registry that is not mirrored, and does not get the image without. Podman may know more logins. */
+  async needsLogin(prefix: string, path: RepositoryPath, reference: Reference, signal: AbortSignal): Promise<boolean> {
+    const { log } = this.#deps
+    const host = prefix === 'docker.io' ? 'registry-1.docker.io' : prefix
+    const auth = new RegistryAuth(authFiles(this.#config.registryAuthFile), log)
+    if ((await auth.find([prefix], path)) === undefined) return false
+    const anonymous = new UpstreamRegistry({ url: `https://${host}`, prefix, auth: undefined, log })
+    return (await anonymous.head(path, reference, signal).catch(() => signal.throwIfAborted())) === undefined
   }
 
   /** The id of the network in which an upstream's images are shared. */

@@ -21,7 +21,6 @@ import { CONFIG_BYTES_MAX, exportedConfig } from '../podman/image-config.ts'
 import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
 import { imageVolumesOf } from './host/image-volumes.ts'
 import { PROGRESS_MS } from './host/progress.ts'
-import type { Asker } from './host/rights.ts'
 import type { Supply } from './host/supply.ts'
 import type { Unused } from './host/unused.ts'
 import { expectNoTriggers, expectPlain, type Metadata, partsOf, refusal } from './image-checks.ts'
@@ -35,8 +34,8 @@ const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
 
 export type AppImagesDeps = {
   network: Pick<ClosedNetwork, 'id' | 'name'>
-  registry: Pick<Registry, 'places' | 'networkOfUpstream' | 'hasLogin' | 'isPublic'>
-  repositories: Pick<Repositories, 'exists' | 'resolve' | 'blob'>
+  registry: Pick<Registry, 'places' | 'network' | 'networkOfUpstream' | 'needsLogin'>
+  repositories: Pick<Repositories, 'resolve' | 'blob'>
   loopback: Pick<Loopback, 'url'>
   passes: Pick<Passes, 'issue'>
   signed: Pick<SignedImages, 'expect' | 'covers'>
@@ -62,7 +61,8 @@ export class AppImages implements Supply {
   }
 
   /**
-   * What a person means by `team/app:1`: the network's image if it has such a repository, and otherwise Docker Hub's. `onHub` may refuse that.
+   * What a person means by `team/app:1`: the network's image if it has such a repository, and Docker Hub's if this node has never known one.
+   * `onHub` may refuse that.
    *
    * @throws {AgentError} `usage`, `not-found`
    */
@@ -72,13 +72,16 @@ export class AppImages implements Supply {
     signal: AbortSignal,
     onHub?: (image: Image) => Promise<void>,
   ): Promise<Image> {
-    const { network, repositories } = this.#deps
+    const { network, registry } = this.#deps
     const { image: said, isOurs } = parseImage(text, network.name)
-    const inNetwork =
-      said.registry === undefined && (isOurs || (await repositories.exists(this.#inNetwork(said), signal)))
+    const isShort = said.registry === undefined && !isOurs
+    const standing = isShort ? registry.network(network.id)?.tags.standingOf(said.repository) : undefined
+    // A digest needs no tag.
+    const inNetwork = isOurs || standing === 'tagged' || (standing === 'gone' && said.digest !== undefined)
     const image = inNetwork ? said : onRegistry(said)
-    if (!inNetwork && said.registry === undefined) {
+    if (isShort && !inNetwork) {
       await onHub?.(image)
+      if (standing === 'gone') throw goneError(network.name, said)
       note(`${network.name} has no image ${said.repository}, so this means ${imageText(image)}`)
     }
     const name = this.#nameOf(image)
@@ -109,7 +112,7 @@ export class AppImages implements Supply {
     const name = this.#nameOf(image)
     if (name === undefined) {
       const verb = this.#loginVerbOf(image)
-      if (!asker.may(verb) && (await this.#seemsPrivate(image, asker, signal))) asker.expect(verb)
+      if (!asker.may(verb) && (await this.#seemsPrivate(image, signal))) asker.expect(verb)
       if (!this.#repositoriesOf(image).some((one) => signed.covers(one))) return
       throw new AgentError('not-allowed', `signed_images requires a signature for ${imageText(image)}`, {
         next: `Add ${image.registry} to \`registries\` on that machine, so that its agent can check the signature.`,
@@ -350,15 +353,13 @@ export class AppImages implements Supply {
     return `image:private ${this.#repositoriesOf(image)[0]}`
   }
 
-  /** For an asker this is only an early refusal, since the pull decides. Nothing is pulled for an author, so there it must fail closed. */
-  async #seemsPrivate(image: Image, { isAuthor }: Asker, signal: AbortSignal): Promise<boolean> {
+  /** Only for an early refusal, so that another node is chosen. The pull decides. */
+  async #seemsPrivate(image: Image, signal: AbortSignal): Promise<boolean> {
     if (this.isPrivate(image)) return true
-    const { registry } = this.#deps
-    const { registry: host = DOCKER_HUB, repository } = canonical(image)
+    const { registry = DOCKER_HUB, repository } = canonical(image)
     const [path, reference] = [parsePath(repository), parseReference(image.digest ?? image.tag ?? 'latest')]
     if (path === undefined || reference === undefined) throw notAnImage(repository)
-    if (!isAuthor && !(await registry.hasLogin(host, path))) return false
-    return !(await registry.isPublic(host, path, reference, signal))
+    return await this.#deps.registry.needsLogin(registry, path, reference, signal)
   }
 
   #inNetwork({ repository }: Image): RepositoryName {
@@ -439,6 +440,17 @@ function notAnImage(text: string): AgentError {
   return new AgentError('usage', `${JSON.stringify(text)} is not the name of an image`, {
     next: 'Write it like team/app:1 or docker.io/library/nginx:1, in lower case.',
   })
+}
+
+function goneError(network: string, image: Image): AgentError {
+  const [ours, theirs] = [`${network}/${image.repository}`, imageText(onRegistry(image))]
+  return new AgentError(
+    'not-found',
+    `${image.repository} was an image of ${network}, which has no tag of it now; ${theirs} may be a stranger’s`,
+    {
+      next: `If you mean yours, push or build ${ours} again. If you mean Docker Hub’s, write ${theirs}, or run \`agent image forget ${ours}\` to give it the short name.`,
+    },
+  )
 }
 
 function pullError(image: Image, reason: string): AgentError {

@@ -416,7 +416,8 @@ async function bake(
 }
 
 /**
- * A repository vanishes with the member that pushed it, and on Docker Hub its name belongs to a stranger.
+ * A repository vanishes with the member that pushed it, and on Docker Hub its name belongs to a stranger. This node may have joined too late to
+ * remember it.
  *
  * @throws {AgentError} `not-found` if an instance runs an image of the network
  */
@@ -492,6 +493,7 @@ function viewOf(
   const { name, slot, peerId, epoch, app, source, volumes, vpcs, state, restarts, failover } = placed
   const replaced = directory.of(name).some((one) => one.slot === slot && one.epoch > epoch)
   const group = failover && seats.get(failover.group)?.fields.group
+  const why = placed.why && network.known.withFormerNames(placed.why)
   return {
     id: idOf(placed),
     network: network.name,
@@ -524,7 +526,7 @@ function viewOf(
     since: new Date(Math.min(placed.since, Date.now())).toISOString(),
     restarts,
     exitCode: placed.exitCode ?? null,
-    why: (replaced ? undefined : whyNoTakeover(placed, group, hosts)) ?? placed.why ?? null,
+    why: (replaced ? undefined : whyNoTakeover(placed, group, hosts)) ?? why ?? null,
     failover: failover
       ? {
           standbys: failover.standbys.map((one) => hosts.nameOf(one)),

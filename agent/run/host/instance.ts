@@ -98,13 +98,18 @@ export class Instance implements AsyncDisposable {
     return this.#deps.supplies.reduce((told, supply) => supply.describe?.(told) ?? told, body)
   }
 
-  /** Fetches what the container needs, and creates it. */
-  async create(progress: Pick<Preparation, 'step' | 'undo'>, signal: AbortSignal): Promise<void> {
+  /** Fetches what the container needs, and creates it. `authors` are the members that its asker has the app from. */
+  async create(
+    progress: Pick<Preparation, 'step' | 'undo'>,
+    signal: AbortSignal,
+    authors: readonly string[] = [],
+  ): Promise<void> {
     const { podman, owner, supplies, grants } = this.#deps
     const { askedBy, imageVerbs: had } = this.assignment
     // An app keeps what it was given. One from an older agent was given its image.
     const expect = (verb: string) => {
-      if (had?.includes(verb) === false) grants.expect(askedBy, verb, 'the image may be private')
+      for (const one of had?.includes(verb) === false ? [...authors, askedBy] : authors)
+        grants.expect(one, verb, 'the image may be private')
     }
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
     const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect }
@@ -113,10 +118,11 @@ export class Instance implements AsyncDisposable {
     for (const supply of supplies) await supply.prepare?.(preparation, spec, signal)
     for (const verb of preparation.imageVerbs) expect(verb)
     this.assignment.imageVerbs = [...new Set([...(had ?? []), ...preparation.imageVerbs])]
-    // An earlier app of the same name may have left its data in a volume. Those that it has already were checked when it was started or replaced.
-    for (const { name } of preparation.imageVolumes)
-      if (!this.assignment.imageVolumes?.includes(name))
-        grants.expect(askedBy, `volume:use ${name}`, 'the image keeps its data in a volume')
+    for (const { name } of preparation.imageVolumes) {
+      // An earlier app of the same name may have left its data there. Those that it has already were checked when it was started or replaced.
+      for (const one of this.assignment.imageVolumes?.includes(name) ? authors : [...authors, askedBy])
+        grants.expect(one, `volume:use ${name}`, 'the image keeps its data in a volume')
+    }
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health
     this.assignment.replicated = [...this.replicated]
@@ -131,12 +137,14 @@ export class Instance implements AsyncDisposable {
 
   /** Begins to supervise the container. With `mustStart`, a job runs again. */
   supervise({ mustStart }: { mustStart: boolean }): void {
-    const { container, health } = this.assignment
+    const { container, health, project } = this.assignment
     this.supervisor = new Supervisor({
       podman: this.#deps.podman,
       container,
       app: this.app,
       health,
+      // Many compose files give their servers no `restart`.
+      isJob: this.app.restart !== 'always' && project === undefined,
       mustStart,
       start: (isMissing, signal) => this.#start(isMissing, signal),
       onChange: (status) => {

@@ -175,7 +175,7 @@ export class RunServer implements AsyncDisposable {
       expect(`run:start ${name}`)
       const lack = grants.missingService(member, { app, askedBy: peerIdOf(work.asker.member.key) })
       if (lack !== undefined) throw new AgentError('not-allowed', lack.missing)
-      await host.fit(name, app, { ...work, asker: { member, expect, may, isAuthor: true } })
+      await host.fit(name, app, { ...work, asker: { member, expect, may } })
     }
     return await host.fit(name, app, work)
   }
