@@ -1,0 +1,46 @@
+/** Which grants an app's image needs, however its registry is spelt and whatever has become of its mirror. */
+import { expect, it } from 'vitest'
+import { ImagePlaces } from '../../../agent/oci/image-places.ts'
+import { SignedImages } from '../../../agent/oci/signed-tags.ts'
+import { type Asked, Grants } from '../../../agent/run/host/grants.ts'
+import { Instance } from '../../../agent/run/host/instance.ts'
+import type { Preparation } from '../../../agent/run/host/supply.ts'
+import { AppImages } from '../../../agent/run/images.ts'
+import { encodeApp } from '../../../protocols/run/app.ts'
+import { never } from '../content/peers.ts'
+
+const places = new ImagePlaces({
+  networkNamed: () => undefined,
+  upstreamNamed: (name) => (name === 'corp.example' ? { prefix: 'corp' } : undefined),
+  pushFault: () => undefined,
+  isPrivate: () => false,
+})
+const images = new AppImages({
+  network: { id: 'home' },
+  registry: { places, networkOfUpstream: () => 'work' },
+  signed: new SignedImages({} as never, {} as never, ['index.docker.io/library/*', 'corp/*'], {} as never),
+} as never)
+const grants = new Grants({ network: {} as never, images })
+const appOf = (registry: string) => ({ image: { registry, repository: 'app', tag: '1' } }) as Asked['app']
+
+it('takes an image that an older agent pulled for private, except for the member that deployed it', () => {
+  const asked = { name: 'web', app: appOf('index.docker.io:443'), askedBy: 'nas' }
+  expect(grants.verbsFor(asked, 'nas')).toEqual([])
+  expect(grants.verbsFor(asked, 'mal')).toEqual(['image:private docker.io/library/app'])
+  expect(grants.verbsFor({ ...asked, imageVerbs: [] }, 'mal')).toEqual([])
+})
+
+it.each(['docker.io', 'registry-1.docker.io', 'corp.example:443'])('applies signed_images to %s', async (registry) => {
+  const wanted = { name: 'web', app: appOf(registry), asker: { may: () => true } as never }
+  await expect(images.check(wanted, never)).rejects.toThrow('requires a signature')
+})
+
+it('lends a login only if the app’s authors may have it too', async () => {
+  const manifest = encodeApp(appOf('other.example'))
+  const prepare = (preparation: Preparation) => preparation.expect('image:private other.example/app')
+  const network = { self: 'nas', name: 'home', nameOf: String, memberOf: () => undefined, members: new Map() }
+  const deps = { owner: 'un', supplies: [{ prepare }], grants: new Grants({ network: network as never, images }) }
+  const assignment = { name: 'web', slot: 0, container: 'web', manifest, askedBy: 'nas', imageVerbs: [] }
+  const created = new Instance(assignment as never, deps as never).create({} as never, never, ['mal'])
+  await expect(created).rejects.toThrow('mal does not have image:private other.example/app')
+})
