@@ -1,8 +1,11 @@
 /** `agent exec`: runs a command in an app's container, on any member. */
+import { StringDecoder } from 'node:string_decoder'
 import type { Conversation } from '../../api/client.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
+import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import type { ExecMessage, ExecReply } from '../api.ts'
+import { harmless } from './logs.ts'
 import { instancePath } from './ps.ts'
 
 type Options = { interactive?: boolean; tty?: boolean; user?: string; network?: string }
@@ -18,7 +21,7 @@ export function addExec(line: CommandLine): void {
       flagHints: [[/^-/, 'If it belongs to the command, put -- before that, as in `agent exec web -- ls -l`.']],
     })
     .option('-i, --interactive', 'pass on standard input')
-    .option('-t, --tty', 'give the command a terminal')
+    .option('-t, --tty', 'give the command a terminal, and so control of yours')
     .option('-u, --user <user>', 'user in the container')
     .option(...IN_NETWORK)
   line.asks<[string, string[]], Options>(command, async (session, options, ref, words) => {
@@ -50,12 +53,20 @@ export function addExec(line: CommandLine): void {
       }
       sendInput(socket).catch(() => undefined)
     } else if (!tty) await send({ type: 'end' })
+    const [toStdout, toStderr] = [relayOf(terminal, 'stdout', tty), relayOf(terminal, 'stderr', tty)]
     for await (const message of socket) {
-      if (message instanceof Uint8Array) await terminal.relay('stdout', message)
-      else if (message.type === 'stderr') await terminal.relay('stderr', Buffer.from(message.data, 'base64'))
+      if (message instanceof Uint8Array) await toStdout(message)
+      else if (message.type === 'stderr') await toStderr(Buffer.from(message.data, 'base64'))
       else line.endWith(message.exitCode)
     }
   })
+}
+
+/** Only -t hands the user's terminal to the command. Unlike a log, a prompt cannot wait for the end of its line. */
+function relayOf(terminal: Terminal, stream: 'stdout' | 'stderr', tty: boolean): (bytes: Uint8Array) => Promise<void> {
+  if (tty || !terminal.isShown(stream)) return (bytes) => terminal.relay(stream, bytes)
+  const decoder = new StringDecoder()
+  return (bytes) => terminal.relay(stream, decoder.write(bytes).split(/\r?\n/).map(harmless).join('\n'))
 }
 
 async function sendInput(socket: Conversation<ExecReply, ExecMessage>): Promise<void> {

@@ -59,7 +59,8 @@ export async function showLogs(
   return status
 }
 
-function harmless(text: string): string {
+/** One line, or a part of one, as a terminal may get it. */
+export function harmless(text: string): string {
   const parts = text.split(HARMLESS)
   const reset = text.includes(ESCAPE) ? `${ESCAPE}[0m` : ''
   return parts.map((part, at) => (at % 2 === 1 ? part : printable(part))).join('') + reset
