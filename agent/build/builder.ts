@@ -18,6 +18,7 @@ import { type Podman, podmanError } from '../podman/podman.ts'
 import { bytesOf, parseImage } from '../run/images.ts'
 import type { RunSite } from '../run/requests.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
+import { openStepNetwork } from './step-network.ts'
 
 /** Podman's layer cache is pruned of what is older. */
 const CACHE_AGE_MAX = '168h'
@@ -25,6 +26,7 @@ const ARCHITECTURE = process.arch === 'x64' ? 'amd64' : process.arch
 
 export type BuilderDeps = {
   podman: Podman
+  runSockets: string
   siteOf(network: string | undefined): RunSite
   content: Pick<Content, 'blobs'>
   registry: Pick<Registry, 'parts' | 'places' | 'repositories' | 'tags'>
@@ -111,6 +113,8 @@ export class Builder {
     const contexts: [string, object][] = []
     for (const [text, image] of bases)
       contexts.push([text, { IsImage: true, Value: await site.images.pullBase(image, say, signal) }])
+    await using stack = new AsyncDisposableStack()
+    const confinement = await openStepNetwork(this.#deps, stack, signal)
     const source = await content.blobs.open(request.context)
     if (source === undefined)
       throw new AgentError('not-found', 'the context is no longer stored', { next: 'Try again.' })
@@ -124,6 +128,7 @@ export class Builder {
       nocache: request.rebuild,
       forcerm: true,
       httpproxy: false,
+      ...confinement,
       // The OCI format has no HEALTHCHECK.
       outputformat: 'application/vnd.docker.distribution.manifest.v2+json',
     }

@@ -50,7 +50,9 @@ export function expectConfined(containerfile: string): void {
     joined = text.endsWith('\\') ? text.slice(0, -1) + joined : text
     const line = joined.trim()
     if (left.get(line)?.pop() !== undefined) continue
-    const hasSource = flagsOf(line).some((flag) => !PLAIN_FLAG.test(flag) || /^--(?:from|mount)/.test(flag))
+    const hasSource = flagsOf(line).some(
+      (flag) => !PLAIN_FLAG.test(flag) || /^--(?:from|mount)/.test(flag) || isWider(flag),
+    )
     if (hasSource || ONBUILD.test(line) || WHOLE_FROM.test(line))
       throw refused(line, 'Podman may take this text for an instruction. Move it into a file of its own.')
   }
@@ -65,6 +67,7 @@ function flagFault(flag: string): string | undefined {
   if (!PLAIN_FLAG.test(flag)) return 'Write its flags without spaces, single quotes or backslashes.'
   if (flag.startsWith('--from') && !/^--from=[\w./:@-]+$/.test(flag))
     return 'Give --from a plain name. For a variable, add a stage: FROM $IMAGE AS name.'
+  if (isWider(flag)) return `Leave out ${flag}: a step gets no more of the machine than an app does.`
   if (!flag.startsWith('--mount')) return undefined
   const options = flag.replace(/^--mount=/, '').split(',')
   const odd = options.find((one) => !MOUNT_OPTION.test(one) || one.includes('..'))
@@ -73,6 +76,10 @@ function flagFault(flag: string): string | undefined {
   if (options.includes('type=cache') && !options.some((one) => one.startsWith('id=')))
     return 'Name the cache with one word, as in --mount=type=cache,id=npm,target=/root/.npm.'
   return undefined
+}
+
+function isWider(flag: string): boolean {
+  return /^--(?:network|security|device)/.test(flag) && !/^--(?:network=(?:none|default)|security=sandbox)$/.test(flag)
 }
 
 function refused(line: string, next: string): AgentError {

@@ -15,7 +15,7 @@ ARG UNSET
 from --platform=linux/amd64 \\
   # between the lines
   $REGISTRY/a:$V as Build
-RUN <<EOF python3
+RUN --network=none <<EOF python3
 from os import path
 EOF
 COPY --from=tools:2 /a /b
@@ -48,6 +48,11 @@ it.each([
   'RUN --mount=type=bind,source=link,target=/x true',
   'RUN --mo"unt"=type=cache,id=../a,target=/x true',
   'RUN --mou\\\n# comment\nnt=type=cache,id=../a,target=/x true',
+  'RUN --network=host true',
+  'RUN --network="host" true',
+  'RUN --security=insecure true',
+  'RUN --device=/dev/kvm true',
+  'RUN <<EOF\nRUN --network=host true',
   'COPY --chown="a b" --from=other /a /b',
   'COPY --from=$OTHER /a /b',
   'COPY --from=123 /a /b',
