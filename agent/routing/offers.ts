@@ -18,6 +18,7 @@ import type { Log } from '../log.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 import { type Check, checkIn, checkText, HealthCheck } from './health.ts'
 import { HttpDetection } from './http-detection.ts'
+import type { Place } from './own-ports.ts'
 import { type InstanceState, isUsable, type Proto } from './services.ts'
 
 /** The lease bounds how long peers keep using a dead node's offer. */
@@ -42,14 +43,14 @@ export type Offering = {
   readonly weight: number
   /** Whether to identify the caller to the application with the PROXY protocol. */
   readonly proxyProtocol: boolean
-  /** Set if containers serve it: their ports on `host`. `port` is then only the number that clients use. */
-  readonly instancePorts?: readonly number[]
+  /** Set if containers serve it: where they listen. `port` is then only the number that clients use. */
+  readonly instancePorts?: readonly Place[]
   /** Set if the agent itself serves it: the command that ends the offer. */
   readonly endedBy?: string
 }
 
 /** A service of this node's containers. Without ports it is draining. */
-export type InstanceOffering = { name: string; port: number; proto: 'tcp' | 'udp'; ports: readonly number[] }
+export type InstanceOffering = { name: string; port: number; proto: 'tcp' | 'udp'; ports: readonly Place[] }
 
 export type Offer = Offering & {
   readonly isDeclared: boolean
@@ -173,7 +174,7 @@ export class Offers implements Disposable {
       const before = this.#offers.get(name)
       if (before ? !before.offering.instancePorts : this.#offers.size >= OFFERS_PER_NODE_MAX) continue
       const isSame = before?.offering.port === port && before.offering.proto === proto
-      if (isSame && String(before.offering.instancePorts) === String(ports)) continue
+      if (isSame && JSON.stringify(before.offering.instancePorts) === JSON.stringify(ports)) continue
       const detected = isSame ? before.detected : undefined
       const isChecked = proto === 'tcp' && ports.length > 0
       const offering: Offering = {
@@ -363,7 +364,7 @@ export class Offers implements Disposable {
 
 /** Where the next connection goes. Replicas on one node share the connections at random. */
 export function placeOf({ host, port, instancePorts = [] }: Offering): { host: string; port: number } {
-  return { host, port: instancePorts[Math.floor(Math.random() * instancePorts.length)] ?? port }
+  return instancePorts[Math.floor(Math.random() * instancePorts.length)] ?? { host, port }
 }
 
 type StoredFields = { check: string; isDraining: boolean; sinceMs: number }

@@ -158,7 +158,7 @@ async function attack({ all: [, second] }: ThreeMachines): Promise<undefined> {
 async function outliveAgent({ all: [first, second, third], packages }: ThreeMachines): Promise<string> {
   const identity = () => sh(second, `${SERVER_PIDS}; stat -c %i ${GATEWAY_SOCKETS}`)
   // Podman also holds the port that the agent's check expects to be closed.
-  const held = `ss -Hltnp | grep -E 'rootlessport|pasta' | grep -oE '127.0.0.1:[0-9]+'`
+  const held = `ss -Hltnp | grep -E 'rootlessport|pasta' | grep -oE '127[.0-9]+:[0-9]+'`
   const port = await sh(second, `for one in $(${held}); do curl -fso /dev/null $one && echo $one && break; done`)
   // Connections by name pass through the agent: they wait for it, or go to a second replica.
   await runApp(first, ['--name', 'pair', '--offer', '8080', '--node', second.name, '--node', third.name], SERVE)

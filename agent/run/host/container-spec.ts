@@ -5,6 +5,7 @@ import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { AgentError } from '../../error.ts'
 import type { ContainerSpec } from '../../podman/containers.ts'
 import type { Engine } from '../../podman/podman.ts'
+import { LOCALHOST, secretAddress } from './offered-ports.ts'
 import { closedPortOf } from './port-check.ts'
 import { isPublicFile } from './rights.ts'
 import type { Supplied } from './supply.ts'
@@ -44,6 +45,7 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
   const closed = closedPortOf(app)
   const ports = closed === undefined ? offers : [...offers, { target: closed, proto: 'tcp' }]
   const offered = new Map(ports.map((one) => [portKey(one), one]))
+  const address = secretAddress()
   return {
     name: container,
     hostname: app.hostname ?? (app.hostNetwork ? undefined : name),
@@ -88,11 +90,9 @@ export function containerSpec({ name, app, container }: Supplied, owner: string)
     volumes: [],
     devices: [...devices, ...(app.gpu ? gpuDevices() : [])].map((path) => ({ path })),
     portmappings: [
-      ...offered
-        .values()
-        .map(({ target, proto }) => ({ host_ip: '127.0.0.1', container_port: target, protocol: proto })),
+      ...offered.values().map(({ target, proto }) => ({ host_ip: address, container_port: target, protocol: proto })),
       ...publishes.map(({ port, target, proto, loopback }) => ({
-        ...(loopback && { host_ip: '127.0.0.1' }),
+        ...(loopback && { host_ip: LOCALHOST }),
         host_port: port,
         container_port: target,
         protocol: proto,

@@ -171,6 +171,12 @@ export class Host implements AsyncDisposable {
         next: `\`agent logs ${name}\` shows its output.`,
       }))
     ailing.push(...this.list().flatMap((one) => this.#lapseWarning(one) ?? []))
+    for (const { assignment, cid, body } of this.list().filter(({ supervisor }) => supervisor?.isExposed))
+      ailing.push({
+        code: 'instance.exposed',
+        message: `web pages on this machine can reach ${assignment.name} in ${network}, since an older agent created its container`,
+        next: `\`agent run ${cid} --name ${assignment.name}${body.failover ? ' --failover' : ''}\` replaces the container, and keeps its volumes.`,
+      })
     if (this.#engineFault === undefined || this.#instances.size === 0) return ailing
     const message = `the instances of ${network} are not supervised: ${this.#engineFault}`
     return [{ code: 'podman.unreachable', message, next: '`agent doctor` shows what to do.' }, ...ailing]
@@ -213,7 +219,8 @@ export class Host implements AsyncDisposable {
     for (const one of names) if (replicated.isHere(one) || (await volumes.has(one))) held.push(one)
     const has = { volumes: held, replicated: names.filter((one) => replicated.has(one)) }
     const restarts = this.list()
-      .filter((one) => one.assignment.name === name && !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
+      .filter((one) => one.assignment.name === name)
+      .filter((one) => one.supervisor?.isExposed || !grants.mayPassTo(peerIdOf(asker.member.key), one.asked()))
       .map(({ assignment }) => assignment.slot)
     return { freeBytes, instances: this.#instances.size, ...has, hasGpu: gpuDevices().length > 0, restarts }
   }
@@ -226,6 +233,7 @@ export class Host implements AsyncDisposable {
       const askedBy = peerIdOf(work.asker.member.key)
       if (
         isSame &&
+        !old.supervisor?.isExposed &&
         !['exited', 'failed'].includes(old.status.state) &&
         this.#deps.grants.mayPassTo(askedBy, old.asked())
       ) {

@@ -7,6 +7,7 @@ import type { Flows } from '../../routing/flows.ts'
 import type { InstanceOffering, Offers } from '../../routing/offers.ts'
 import { portKey } from './container-spec.ts'
 import type { Instance } from './instance.ts'
+import type { Place } from './offered-ports.ts'
 import { isServing } from './supervisor.ts'
 
 /** Time for requests in flight before their instance is told to stop. Idle connections would never end by themselves. */
@@ -49,7 +50,7 @@ export class InstanceServices {
   }
 
   update(instances: readonly Instance[]): void {
-    const offerings = new Map<string, InstanceOffering & { ports: number[] }>()
+    const offerings = new Map<string, InstanceOffering & { ports: Place[] }>()
     for (const { assignment, app, supervisor, status, isDraining } of instances) {
       if (!isDraining && !isServing(status)) continue
       for (const offer of servicesOf(assignment.name, app)) {

@@ -8,6 +8,7 @@ import { connect, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { App } from '../../../protocols/run/app.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
+import type { Place } from './offered-ports.ts'
 
 /** The proxy serves connections concurrently, so one refusal may overtake another. */
 const REFUSALS = 3
@@ -23,11 +24,11 @@ export function closedPortOf({ offers = [], publishes = [] }: App): number | und
 }
 
 /** Whether any of `ports` is open. All ports are the proxy's, on loopback. Rejects if the proxy does not answer. */
-export async function listens(ports: readonly number[], closedPort: number, signal: AbortSignal): Promise<boolean> {
+export async function listens(ports: readonly Place[], closedPort: Place, signal: AbortSignal): Promise<boolean> {
   const limited = withTimeout(CHECK_MS_MAX, signal)
   using sockets = new DisposableStack()
-  const open = (port: number) => {
-    const socket = connect({ host: '127.0.0.1', port }).on('error', () => undefined)
+  const open = (place: Place) => {
+    const socket = connect(place).on('error', () => undefined)
     return sockets.adopt(socket.resume(), () => socket.destroy())
   }
   const tried = ports.map(open)

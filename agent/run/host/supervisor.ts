@@ -13,6 +13,7 @@ import { reasonOf } from '../../error.ts'
 import { type Container, inspect } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
 import { portKey } from './container-spec.ts'
+import { LOCALHOST, type Place, placesOf } from './offered-ports.ts'
 import { closedPortOf, listens } from './port-check.ts'
 
 /** The wait before a restart doubles from the first to the second, and is reset by a run that lasts STABLE_MS. */
@@ -51,8 +52,8 @@ export class Supervisor implements AsyncDisposable {
   status: Status = { state: 'unknown', since: Date.now(), restarts: 0 }
   /** Why the last start failed. */
   failure: unknown
-  /** The loopback port of each offered port, by `portKey`. */
-  ports: ReadonlyMap<string, number> = new Map()
+  /** Where Podman listens for each offered port, by `portKey`. */
+  ports: ReadonlyMap<string, Place> = new Map()
   readonly #init: SupervisorInit
   readonly #stopping = new AbortController()
   readonly #done: Promise<void>
@@ -69,6 +70,12 @@ export class Supervisor implements AsyncDisposable {
   /** Resolves at the next change of status. */
   get changed(): Promise<void> {
     return this.#changed.promise
+  }
+
+  /** Whether an older agent has put its offered TCP ports where a web page can find them. */
+  get isExposed(): boolean {
+    const { offers = [] } = this.#init.app
+    return offers.some((one) => one.proto === 'tcp' && this.ports.get(portKey(one))?.host === LOCALHOST)
   }
 
   /** Call when Podman reports that the container is not running. */
@@ -129,7 +136,7 @@ export class Supervisor implements AsyncDisposable {
   async #watch(seen: Container): Promise<'over' | undefined> {
     const until = new AbortController()
     const signal = AbortSignal.any([this.#stopping.signal, this.#ended.signal, until.signal])
-    this.ports = portsOf(seen)
+    this.ports = placesOf(seen)
     const checking = this.#checkHealth(Date.parse(seen.State.StartedAt), signal).catch(() => undefined)
     const why = await this.#outgrown(signal).catch(() => undefined)
     until.abort()
@@ -193,7 +200,8 @@ export class Supervisor implements AsyncDisposable {
     }
     const offers = app.offers?.filter(({ proto }) => proto === 'tcp') ?? []
     if (offers.length === 0) return undefined
-    const local = (target: number | undefined) => this.ports.get(portKey({ target: target ?? 0, proto: 'tcp' })) ?? 0
+    const local = (target: number | undefined) =>
+      this.ports.get(portKey({ target: target ?? 0, proto: 'tcp' })) ?? { host: LOCALHOST, port: 0 }
     const probe = (signal: AbortSignal) =>
       listens(
         offers.map(({ target }) => local(target)),
@@ -243,13 +251,4 @@ function endingOf(
   if (!OOMKilled && !(exitCode === EXIT_KILLED && memoryBytes !== undefined)) return { since, exitCode }
   const limit = memoryBytes === undefined ? '' : ` (${showSize(memoryBytes)})`
   return { since, exitCode, why: `${OOMKilled ? '' : 'probably '}out of memory${limit}` }
-}
-
-function portsOf({ NetworkSettings: { Ports } }: Container): Map<string, number> {
-  return new Map(
-    Object.entries(Ports ?? {}).flatMap(([key, bound]) => {
-      const local = bound?.find(({ HostIp }) => HostIp === '127.0.0.1')
-      return local === undefined ? [] : [[key, Number(local.HostPort)]]
-    }),
-  )
 }
