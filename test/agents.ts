@@ -45,6 +45,8 @@ export type AgentOptions = {
   namespace?: string
   /** Its user, instead of root. It can still read every file. Requires root, and a state directory that this user owns. */
   uid?: number
+  /** A directory with the `passwd` and `subuid` that it sees in /etc. Requires root. */
+  users?: string
   listen?: string | string[]
   /** In place of LOOPBACK. */
   loopback?: Partial<typeof LOOPBACK>
@@ -202,8 +204,10 @@ export class RealAgent implements AsyncDisposable {
     const within = this.#namespace === undefined ? [] : ['ip', 'netns', 'exec', this.#namespace]
     const caps = ['--inh-caps=+dac_override', '--ambient-caps=+dac_override', '--pdeathsig', 'KILL']
     const user = options.uid === undefined ? [] : [SETPRIV, `--reuid=${options.uid}`, ...caps]
+    const binding = 'mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/subuid" /etc/subuid && exec "$@"'
+    const users = options.users ? ['unshare', '--mount', '--propagation=slave', 'sh', '-c', binding, options.users] : []
     // As the service's unit starts it.
-    const command = [...DIES_WITH_US, ...within, ...user, process.execPath, YOUNG_HEAP_FLAG]
+    const command = [...DIES_WITH_US, ...within, ...users, ...user, process.execPath, YOUNG_HEAP_FLAG]
     const child = spawn(command[0] ?? '', [...command.slice(1), ...args], {
       // Nobody's own configuration.
       env: { ...process.env, XDG_CONFIG_HOME: this.state, ...Bundle.shared?.env, ...options.env },

@@ -19,6 +19,7 @@ import {
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Podman } from '../agent/podman/podman.ts'
+import { RUN_USER } from '../agent/systemd/podman-units.ts'
 import { type Outcome, type RealAgent, run, until } from './agents.ts'
 import { copy, imageAt } from './images.ts'
 
@@ -136,10 +137,10 @@ export class TestPodman implements AsyncDisposable {
 
 /** Writes `passwd`, `subuid` and `subgid` with the user PODMAN_UID, to be mounted over those of the machine. */
 export function writePodmanUser(directory: string, firstId = 2_000_000): void {
-  const user = `tested:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`
-  const ids = `tested:${firstId}:65536\n`
+  const user = `${RUN_USER}:x:${PODMAN_UID}:${PODMAN_UID}::${directory}/home:/bin/false\n`
+  const ids = `${RUN_USER}:${firstId}:65536\n`
   for (const [name, text] of Object.entries({
-    passwd: readFileSync('/etc/passwd', 'utf8') + user,
+    passwd: user + readFileSync('/etc/passwd', 'utf8'),
     subuid: ids,
     subgid: ids,
   }))

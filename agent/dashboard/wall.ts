@@ -6,6 +6,7 @@ import { once } from 'node:events'
 import type { Server } from 'node:http'
 import type { AddressInfo, Socket } from 'node:net'
 import { AgentError, reasonOf } from '../error.ts'
+import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { serializeRequests } from '../http/pipelining.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
@@ -115,7 +116,11 @@ export class Wall {
 
 function serverOf(site: Site): Server {
   const { createServer } = process.getBuiltinModule('node:http')
-  const server = createServer(TIMEOUTS_MS, (request, response) => void site.serve(request, response))
+  const server = createServer(TIMEOUTS_MS, (request, response) => {
+    void containerFault(request.socket).then((fault) =>
+      fault === undefined ? site.serve(request, response) : void response.writeHead(403).end(`${fault}\n`),
+    )
+  })
   const connections = new ConnectionLimit(CONNECTIONS_MAX)
   server.on('connection', (socket: Socket) => connections.add(socket, socket))
   server.on('request', ({ socket }, response) => connections.use(socket, response))

@@ -9,6 +9,9 @@ import { readFileSync } from 'node:fs'
 import { readFile } from 'node:fs/promises'
 import type { Socket } from 'node:net'
 import { addressInTable, userName } from '../bound-sockets.ts'
+import { reasonOf } from '../error.ts'
+import { containerUids } from '../run-user.ts'
+import { ownerOfClient } from './socket-owner.ts'
 
 /** /proc/self stays readable even if the rest of /proc is hidden. */
 const TABLES = ['/proc/self/net/tcp', '/proc/self/net/tcp6']
@@ -19,6 +22,8 @@ const TABLES = ['/proc/self/net/tcp', '/proc/self/net/tcp6']
 const LINE_PATTERN = /: ([0-9A-F]+:[0-9A-F]{4} [0-9A-F]+:[0-9A-F]{4}) 0[14589B] \S+ \S+ \S+ +(\d+) +\d+ (?!0 )/g
 /** The prefix of an IPv4-mapped IPv6 address. */
 const MAPPED_PATTERN = /\b0{16}FFFF0000(?=[0-9A-F]{8}:)/g
+
+const LOOPBACK_PATTERN = /^(?:(?:::ffff:)?127\.|::1$)/
 
 /** `_handle` is internal to Node: no public API asks the kernel whether a connection still exists. */
 type Accepted = Socket & { _handle?: { getpeername?: (into: object) => number } | null }
@@ -48,6 +53,24 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
   return `user ${user} has no rights on this agent: ask as root${owner}${joining}`
 }
 
+/**
+ * Why a connection must not be served at all; undefined for an ordinary local user. Every server that acts with this node's grants asks this.
+ *
+ * Podman's user fetches whatever a member's registry or Containerfile points it to, so it is not a local user. On other addresses than loopback, it
+ * carries the traffic of containers, which may use what is open to the LAN. A client that has closed its socket is not refused: it reads no answer.
+ */
+export async function containerFault(socket: Socket): Promise<string | undefined> {
+  if (!LOOPBACK_PATTERN.test(socket.localAddress ?? '')) return undefined
+  try {
+    const ranges = containerUids()
+    const caller = ranges.length === 0 ? undefined : await userOf(socket)
+    if (caller === undefined || !ranges.some(([first, last]) => caller >= first && caller <= last)) return undefined
+    return 'Podman and its containers may not use the agent’s local ports: give an app its services with `agent run --use`'
+  } catch (error) {
+    return `the agent cannot tell which user is asking: ${reasonOf(error)}`
+  }
+}
+
 /** Cached per connection, since all its requests come from the same user. */
 const known = new WeakMap<Socket, Promise<number | undefined>>()
 
@@ -59,7 +82,7 @@ function userOf(socket: Socket): Promise<number | undefined> {
 
 /** The user who holds the other end open. */
 async function lookUp(socket: Accepted): Promise<number | undefined> {
-  const user = (await connectedUsers()).get(endsOf(socket))
+  const user = (await ownerOfClient(socket)) ?? (await connectedUsers()).get(endsOf(socket))
   // While our end exists, no other user can be connected from that port, so check it after reading the table.
   return socket._handle?.getpeername?.({}) === 0 ? user : undefined
 }

@@ -2,7 +2,7 @@
  * The loopback HTTP server on which features register their routes. Connections that start with the HTTP/2 preface go to a separate handler, which
  * web pages cannot reach because browsers speak HTTP/2 only over TLS.
  *
- * Any local program may use the server, but no web page may, with any method. Browsers send a page's GET or simple POST to loopback without a
+ * Any local program but Podman may use the server. No web page may, with any method. Browsers send a page's GET or simple POST to loopback without a
  * preflight, and the request alone can cost disk space and bandwidth or reveal what is stored. `webPageFault` enforces this for all routes.
  */
 import type { IncomingHttpHeaders, Server } from 'node:http'
@@ -17,6 +17,7 @@ import { parseJson } from '../json.ts'
 import type { Log } from '../log.ts'
 import { isLoopbackName } from '../loopback-names.ts'
 import { LOOP_ID } from '../outbound.ts'
+import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
 import { serializeRequests } from './pipelining.ts'
 import { SCHEMALESS } from './schemaless.ts'
@@ -41,6 +42,13 @@ const HTTP2_PREFACE = 'PRI * HTTP/2.0'
 const FIRST_BYTES_MS_MAX = 100
 /** Grace period for requests in flight at shutdown. systemd allows 5 s for the whole shutdown. */
 const CLOSE_MS_MAX = 500
+
+declare module 'fastify' {
+  interface FastifyContextConfig {
+    /** The route calls `containerFault` itself, unless the request has a pass. */
+    takesPasses?: boolean
+  }
+}
 
 export class HttpServer implements AsyncDisposable {
   /** The base URL, such as `http://127.0.0.1:7478`. */
@@ -79,10 +87,11 @@ export class HttpServer implements AsyncDisposable {
         void (reply as unknown as FastifyReply).code(400).type('text/plain').send(`${error.message}\n`),
       http: { headersTimeout: HEADERS_MS_MAX, connectionsCheckingInterval: LATE_EVERY_MS },
     })
-    app.addHook('onRequest', async ({ headers }, reply) => {
+    app.addHook('onRequest', async ({ headers, socket, routeOptions }, reply) => {
       // A browser must never run untrusted content as a page of this origin.
       reply.header('content-security-policy', 'sandbox').header('x-content-type-options', 'nosniff')
-      const fault = loopFault(headers) ?? webPageFault(headers)
+      const reason = routeOptions.config.takesPasses ? undefined : await containerFault(socket)
+      const fault = reason === undefined ? (loopFault(headers) ?? webPageFault(headers)) : { status: 403, reason }
       if (fault !== undefined) await reply.code(fault.status).type('text/plain').send(`${fault.reason}\n`)
     })
     app.setErrorHandler(async (error, request, reply) => {
@@ -155,7 +164,7 @@ function dispatchByVersion(server: Server, http2: (socket: Socket) => void): Rea
       if (start.length < HTTP2_PREFACE.length && HTTP2_PREFACE.startsWith(start)) return
       over()
       socket.unshift(bytes)
-      if (start === HTTP2_PREFACE) http2(socket)
+      if (start === HTTP2_PREFACE) void admit(socket, http2)
       else for (const listener of listeners) listener.call(server, socket)
     }
     socket.on('readable', look)
@@ -164,6 +173,12 @@ function dispatchByVersion(server: Server, http2: (socket: Socket) => void): Rea
     socket.once('close', over)
   })
   return undecided
+}
+
+async function admit(socket: Socket, serve: (socket: Socket) => void): Promise<void> {
+  socket.on('error', () => undefined)
+  if ((await containerFault(socket)) !== undefined || socket.destroyed) socket.destroy()
+  else serve(socket)
 }
 
 /** Refuses requests that the agent itself sent. */

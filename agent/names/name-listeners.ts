@@ -13,7 +13,7 @@
  * Discovery lists services that no local program has asked for by name. Its clients accept any port, so each listed instance gets a separate address,
  * where the agent listens on LISTED_PORT only.
  *
- * Any local program may connect, as with the agent's other entry points: grants apply to nodes, not users.
+ * Any local program but Podman may connect, as with the agent's other entry points: grants apply to nodes, not users.
  */
 import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
@@ -21,6 +21,7 @@ import { createServer, type Socket } from 'node:net'
 import { withTimeout } from '../abort.ts'
 import { type BoundSocket, boundSockets, isListenedOn } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
@@ -425,6 +426,8 @@ export class NameListeners implements AsyncDisposable {
       gone.abort()
     })
     try {
+      const fault = await containerFault(socket)
+      if (fault !== undefined) throw new AgentError('not-allowed', fault)
       const tunnel = await dialer.open(
         entry.target,
         withTimeout(DIAL_MS_MAX, gone.signal, this.#stopping.signal),

@@ -7,6 +7,7 @@ import { once } from 'node:events'
 import type { Server, Socket } from 'node:net'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
+import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
@@ -106,6 +107,7 @@ export class ServiceProxy implements AsyncDisposable {
 /** Dispatches a connection by its first byte. */
 async function serve(socket: Socket, handlers: Handlers, handshakeMs: number): Promise<void> {
   socket.on('error', () => undefined)
+  if ((await containerFault(socket)) !== undefined || socket.destroyed) return void socket.destroy()
   const late = setTimeout(() => socket.destroy(), handshakeMs)
   socket.once('close', () => clearTimeout(late))
   const first = await firstByte(socket)

@@ -3,11 +3,12 @@
  * push, content discovery and content management. request.ts parses requests; pull.ts and push.ts handle them.
  *
  * Any local user may read public content. Writes, and content fetched with credentials, require access to the agent's socket, or a
- * pass (passes.ts).
+ * pass (passes.ts). Podman's user gets nothing without one.
  */
 import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { AgentError, reasonOf } from '../error.ts'
+import { containerFault } from '../http/caller.ts'
 import { refuseNavigation } from '../http/server.ts'
 import type { Log } from '../log.ts'
 import { answerOf, OciError } from './errors.ts'
@@ -53,7 +54,8 @@ export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void 
     // Treat every body as a stream, regardless of its content type.
     scope.removeAllContentTypeParsers()
     scope.addContentTypeParser('*', (_request, payload, done) => done(null, payload))
-    for (const url of ['/v2', '/v2/*']) scope.route({ method: METHODS, url, exposeHeadRoute: false, handler })
+    const config = { takesPasses: true }
+    for (const url of ['/v2', '/v2/*']) scope.route({ method: METHODS, url, exposeHeadRoute: false, config, handler })
   })
 }
 
@@ -67,12 +69,14 @@ async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDep
     const query = new URLSearchParams(search)
     const isRead = request.method === 'GET' || request.method === 'HEAD'
     if (endpoint.kind === 'version' && isRead) return await sendJson(reply, 'application/json', {})
+    const passed = 'path' in endpoint ? deps.passes?.redeem(endpoint.path, request.raw.socket, isRead) : undefined
+    const barred = passed === undefined ? await containerFault(request.raw.socket) : undefined
+    if (barred !== undefined) throw new OciError('DENIED', barred)
     if (endpoint.kind === 'catalog' && isRead)
       return await answerCatalog({ reply, query }, await listable(request, query, deps))
     const act = 'path' in endpoint ? handlersOf(endpoint, deps)[isRead ? 'GET' : request.method] : undefined
     if (!('path' in endpoint) || act === undefined)
       throw new OciError('UNSUPPORTED', `${request.method} is not supported on this endpoint`)
-    const passed = deps.passes?.redeem(endpoint.path, request.raw.socket, isRead)
     if (!isRead && passed === undefined) await requireRights(request, deps)
     const located = passed ?? locate(endpoint.path, query, reply, deps)
     const name = isRead && passed === undefined ? await readable(located, request, deps) : located

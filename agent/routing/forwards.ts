@@ -10,6 +10,7 @@ import { withTimeout } from '../abort.ts'
 import { holderOf, isListenedOn, type Protocol } from '../bound-sockets.ts'
 import { showHttp } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
@@ -178,6 +179,8 @@ export class Forward implements AsyncDisposable {
     socket.on('error', () => undefined)
     const signal = withTimeout(OPEN_MS_MAX, this.#stopping.signal, gone.signal)
     try {
+      const fault = await containerFault(socket)
+      if (fault !== undefined) throw new AgentError('not-allowed', fault)
       const { services, webHosts, name, log } = this.#options
       const target = this.#target()
       const tunnel = await this.#options.dialer.open(target, signal, socket)

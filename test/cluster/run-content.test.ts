@@ -1,6 +1,10 @@
 /** What apps are made of, on real agents with real rootless Podmans: Nix environments, builds, published apps, and images that need rights. */
 import { randomBytes } from 'node:crypto'
-import { copyFileSync, mkdirSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { once } from 'node:events'
+import { copyFileSync, mkdirSync, readlinkSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import { createServer } from 'node:http'
+import type { AddressInfo } from 'node:net'
+import { networkInterfaces } from 'node:os'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
 import type { PublishResult } from '../../agent/artifacts/api.ts'
 import type { Built } from '../../agent/build/api.ts'
@@ -13,7 +17,7 @@ import { AppImages } from '../../agent/run/images.ts'
 import { type RealAgent, run, until } from '../agents.ts'
 import { signer, WayToRegistry } from '../images.ts'
 import { needs } from '../needs.ts'
-import { PODMAN_UID, pushBusybox } from '../podman.ts'
+import { pushBusybox } from '../podman.ts'
 import { allSee, findsNamed, refuses, SOON_MS_MAX, says } from './members.ts'
 import { instancesOf, openRunLab, type RunLab, whenInstances } from './run-lab.ts'
 
@@ -109,6 +113,35 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(await says(net.laptop, ...job)).toBe(`. ./link ./logs ./logs/kept\n${salt}`)
   })
 
+  test('lets a build reach the LAN, but not the machine’s loopback or namespaces, nor the agent by ADD', async () => {
+    const lan = Object.values(networkInterfaces())
+      .flat()
+      .find((one) => one?.family === 'IPv4' && !one.internal)
+    const server = createServer(({ socket }, response) => response.end(`reached ${socket.localAddress}\n`))
+    await once(server.listen(0, '0.0.0.0'), 'listening')
+    onTestFinished(() => void server.close())
+    const { port } = server.address() as AddressInfo
+    const kinds = ['net', 'pid', 'ipc', 'uts', 'cgroup']
+    const steps = [
+      // 10.0.2.2 is slirp4netns's address for the machine's loopback.
+      `for host in 127.0.0.1 10.0.2.2 ${lan?.address ?? ''}; do timeout 5 wget -qO- http://$host:${port}; done`,
+      `for kind in ${kinds.join(' ')}; do readlink /proc/self/ns/$kind; done`,
+      'cat /etc/resolv.conf; grep CapEff /proc/self/status',
+    ]
+    mkdirSync(net.lab.path('probe'))
+    const file = `FROM team/app:1\nRUN ${steps.join('; ')}\nADD ${(await net.nas.status()).http}/v2/_catalog /got`
+    writeFileSync(net.lab.path('probe/Containerfile'), file)
+    const said = await refuses(net.nas, 'build', net.lab.path('probe'))
+    expect(said.match(/reached \S+/g) ?? []).toEqual(lan ? [`reached ${lan.address}`] : [])
+    expect(said.match(/^\w+:\[\d+\]$/gm)).toHaveLength(kinds.length)
+    for (const kind of kinds) expect(said).not.toContain(readlinkSync(`/proc/self/ns/${kind}`))
+    expect(/nameserver (\S+)/.exec(said)?.[1]).toMatch(/^(?:10\.0\.2\.3|169\.254\.)/)
+    const NET_RAW = 0x2000
+    expect(Number(`0x${/CapEff: (\w+)/.exec(said)?.[1]}`) & NET_RAW).toBe(0)
+    expect(said).toMatch(/_catalog.*403/)
+    expect((await net.engines.nas.containers()).flatMap(({ Names }) => Names).join()).not.toContain('undernet-build')
+  })
+
   test('builds the services of a compose file', async () => {
     const file = net.lab.file('compose.yaml', '')
     mkdirSync(net.lab.path('project'))
@@ -175,7 +208,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     await expect.poll(async () => (await member.run(...job)).stdout, { timeout: SOON_MS_MAX }).toBe('hi\n')
     for (const one of [nas, net.pi]) {
       const anonymous = `busybox wget -qO- ${(await one.status()).http}/v2/home/derived/manifests/1`
-      expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
+      expect((await run('setpriv', ['--reuid', '65534', 'sh', '-c', anonymous])).stderr).toContain('403')
     }
     // A member that may use the base, but not another's result, builds its own.
     writeFileSync(net.lab.path('derived/Containerfile'), 'FROM derived:1\nENV A=1')
@@ -203,7 +236,7 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     const job = ['--name', 'private', '--restart', 'no', '--node', 'nas', '-v', 'data', '--', 'echo', 'hi']
     expect(await says(nas, 'run', '--image', 'closed.example/home/team/app:1', ...job)).toBe('hi')
     const anonymous = `busybox wget -qO- ${(await nas.status()).http}/v2/closed.example/home/team/app/manifests/1`
-    expect((await run('setpriv', ['--reuid', `${PODMAN_UID}`, 'sh', '-c', anonymous])).stderr).toContain('403')
+    expect((await run('setpriv', ['--reuid', '65534', 'sh', '-c', anonymous])).stderr).toContain('403')
     await allSee([laptop, nas], ['laptop', 'nas', 'pi'])
     // Not mirrored, so Podman would pull it with the login.
     expect(await refuses(laptop, 'run', '--image', 'direct.invalid/app:1', '--node', 'nas')).toContain(

@@ -16,7 +16,7 @@ export async function openRunLab(env: Record<string, string> = {}) {
   const laptop = await lab.start({ name: 'laptop', env, flags: ['--no-open', '--podman', lab.path('absent.sock')] })
   const bootstrap = [await laptop.address()]
   const start = (name: 'nas' | 'pi') =>
-    lab.start({ name, bootstrap, env, flags: ['--no-open', ...engines[name].flags] })
+    lab.start({ name, bootstrap, env, users: engines[name].directory, flags: ['--no-open', ...engines[name].flags] })
   const [nas, pi] = await Promise.all([start('nas'), start('pi')])
   await laptop.json('network', 'create', 'home', '--as', 'laptop')
   const token = await invite(laptop, '--uses', '2')

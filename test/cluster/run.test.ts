@@ -1,14 +1,17 @@
 /** Apps on real agents with real rootless Podmans: started from another machine, updated, inspected, and back after crashes. */
 import { spawn } from 'node:child_process'
+import { Resolver } from 'node:dns/promises'
 import { once } from 'node:events'
 import { readFileSync, rmSync } from 'node:fs'
 import { createServer } from 'node:net'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import type { DnsConfView } from '../../agent/names/api.ts'
+import { inspect, removeContainer } from '../../agent/podman/containers.ts'
 import type { InstanceList, StatsList } from '../../agent/run/api.ts'
-import { freePort, until } from '../agents.ts'
+import { freePort, run, until } from '../agents.ts'
 import { needs } from '../needs.ts'
-import { pushBusybox } from '../podman.ts'
+import { PODMAN_UID, pushBusybox } from '../podman.ts'
 import { refuses, SOON_MS_MAX, says } from './members.ts'
 import { instancesOf, openRunLab, pageOf, type RunLab, whenInstances } from './run-lab.ts'
 
@@ -16,7 +19,7 @@ const APP = ['run', '--image', 'team/app:1']
 const WEB = ['--name', 'web', '--offer', '80:8080']
 const soon = (what: string) => ({ what, ms: SOON_MS_MAX, everyMs: 100 })
 
-describe('apps', needs('rootless podman'), () => {
+describe('apps', needs('rootless podman', 'curl'), () => {
   let net: RunLab
   const over = new AbortController()
   let page: () => Promise<string>
@@ -57,6 +60,78 @@ describe('apps', needs('rootless podman'), () => {
     const child = spawn(node, [...entry, 'exec', '-i', 'web', '--socket', net.pi.socket, '--', 'wc', '-c'])
     child.stdin.end(Buffer.alloc(3_000_000))
     expect((await Array.fromAsync(child.stdout)).join('')).toBe('3000000\n')
+  })
+
+  test('keeps a command’s escape sequences from a terminal without -t, and gives a pipe every byte', async () => {
+    const script = `printf '\\033]52;c;eA==\\007out'; printf '\\033]0;title\\007err' >&2`
+    const onTerminal = async (...flags: string[]) => {
+      const words = [...net.lab.command, 'exec', ...flags, 'web', '--socket', net.pi.socket, '--', 'sh', '-c']
+      return (await run('script', ['-qec', `${words.join(' ')} "$SCRIPT"`, '/dev/null'], { SCRIPT: script })).stdout
+    }
+    const shown = await onTerminal()
+    for (const word of ['out', 'err']) expect(shown).toContain(word)
+    expect(shown).not.toContain('\x1b]')
+    expect(await onTerminal('-t')).toContain('\x1b]52')
+    const piped = { code: 0, stdout: '\x1b]52;c;eA==\x07out', stderr: '\x1b]0;title\x07err' }
+    expect(await net.pi.run('exec', 'web', '--', 'sh', '-c', script)).toEqual(piped)
+  })
+
+  test('serves Podman’s user and its subordinate ids at none of its local ports', async () => {
+    const [proxy, forward] = [`127.0.0.1:${await freePort()}`, await freePort()]
+    const flags = ['--no-open', ...net.engines.pi.flags]
+    net.pi = await net.lab.restart(net.pi, {
+      loopback: { proxy, dns: '127.0.0.1:0' },
+      flags: [...flags, '--forwards', `web.home=127.0.0.1:${forward}`],
+    })
+    const resolver = new Resolver()
+    resolver.setServers([(await net.pi.client.get<DnsConfView>('dns-conf')).address])
+    const [address] = await until(() => resolver.resolve4('web.home.internal').catch(() => undefined), soon('a name'))
+    const { http } = await net.pi.status()
+    const doors = [
+      ...['v2/_catalog', 'v2/home/team/app/tags/list', 'nix/nix-cache-info', 'v1/http_sd', 'metrics', ''].map(
+        (path) => `-f ${http}/${path}`,
+      ),
+      `--http2-prior-knowledge ${http}`,
+      ...['http', 'socks5h'].map((kind) => `-f -x ${kind}://${proxy} http://web.home.internal/`),
+      `-f --resolve web.home.internal:80:${address} http://web.home.internal/`,
+      `-f http://127.0.0.1:${forward}/`,
+    ]
+    const openTo = async (uid: number) => {
+      const script = doors.map((door) => `curl -sm 10 -o /dev/null ${door} && echo '${door}'`).join('\n')
+      const { stdout } = await run('setpriv', [`--reuid=${uid}`, 'env', '-i', 'sh', '-c', script])
+      return stdout.split('\n').filter(Boolean)
+    }
+    await expect.poll(() => openTo(65_534), { timeout: SOON_MS_MAX }).toEqual(doors)
+    expect([await openTo(PODMAN_UID), await openTo(2_000_033)]).toEqual([[], []])
+    net.pi = await net.lab.restart(net.pi, { loopback: {}, flags })
+  })
+
+  test('keeps an offered port off 127.0.0.1, and moves that of an older container when asked', async () => {
+    const engine = net.engines.nas
+    const published = async () => {
+      const [{ Names: [name = ''] = [] } = {}] = await running('nas', 'web')
+      return { name, bound: (await inspect(engine.api, name))?.NetworkSettings.Ports?.['8080/tcp'] }
+    }
+    const secret = [{ HostIp: expect.stringMatching(/^127\.[1-9]/) }]
+    const { name, bound } = await published()
+    expect(bound).toMatchObject(secret)
+
+    await net.lab.end(net.nas)
+    const path = `/containers/${name}/json`
+    const { Image, Config } = await engine.api.call<{ Image: string; Config: { Labels: object } }>('GET', path)
+    await removeContainer(engine.api, name)
+    const portmappings = [8080, 1].map((port) => ({ host_ip: '127.0.0.1', container_port: port }))
+    await engine.api.call('POST', '/containers/create', {
+      json: { name, image: Image, labels: Config.Labels, portmappings },
+    })
+    await engine.api.call('POST', `/containers/${name}/start`)
+    net.nas = await net.lab.restart(net.nas)
+    await until(async () => (await page()) === 'home/team/app:1', soon('web answers'))
+    const [, cid = ''] = /web pages.*agent\s+run\s+(\w+)/s.exec((await net.nas.run('status')).stdout) ?? []
+    await whenInstances(net.laptop, 'web', ([one]) => one?.online && one.state === 'healthy')
+    await says(net.laptop, 'run', cid, '--name', 'web')
+    expect((await published()).bound).toMatchObject(secret)
+    await until(async () => (await page()) === 'home/team/app:1', soon('web answers again'))
   })
 
   test('lists apps with --on for a reader, and shows logs and runs commands only for an admin', async () => {

@@ -8,12 +8,12 @@ import { createHash } from 'node:crypto'
 import { open, readFile } from 'node:fs/promises'
 import { AgentError } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
+import { runUid } from '../../run-user.ts'
 import { RUN_USER } from '../../systemd/podman-units.ts'
 import { listChains } from './firewalls.ts'
 import { CONTAINER_DEVICES, TABLE } from './names.ts'
 import { attempt, listed, run } from './programs.ts'
 import { MTU, tunnelMtu } from './routing.ts'
-import { runUid } from './run-user.ts'
 import { engine } from './wireguard.ts'
 
 const VPC_TABLE = `${TABLE}-vpc`
@@ -137,7 +137,7 @@ function rulesFor(addresses: readonly string[], mtu: number): string {
 
 /** `directory` is that of a process in /proc. All four of its user ids must match. */
 async function belongsToPodman(directory: string): Promise<boolean> {
-  const uid = await runUid()
+  const uid = runUid()
   const status = await readFile(`${directory}/status`, 'utf8')
   return uid !== undefined && status.split('\n').includes(['Uid:', uid, uid, uid, uid].join('\t'))
 }

@@ -7,6 +7,7 @@ import { join } from 'node:path'
 import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
+import { containerUids } from '../../run-user.ts'
 import { permitted, readAllowed } from './allowed.ts'
 import { ContainerLinks, workingAmong } from './container-links.ts'
 import { firewallsAmong, isFilterStrict, listChains } from './firewalls.ts'
@@ -14,7 +15,6 @@ import { TABLE } from './names.ts'
 import { run } from './programs.ts'
 import { devicesFor, routingFaults, setAddresses, setRoutes, waysTo } from './routing.ts'
 import { NO_RULES, rulesetOf } from './ruleset.ts'
-import { containerUids } from './run-user.ts'
 import { type Attachment, type Endpoints, type NetStatus, type Wanted, wanted as wantedSchema } from './wanted.ts'
 import * as wireguard from './wireguard.ts'
 
@@ -154,7 +154,11 @@ export class Machine {
 
   async #setRules(wanted: Wanted, forwarding: readonly string[], isChecking: boolean): Promise<void> {
     const ways = await waysTo(wanted.circuits.flat().map(({ address }) => address))
-    const ruleset = rulesetOf(wanted, { ways, forwarding, containerUids: await containerUids() })
+    const ruleset = rulesetOf(wanted, {
+      ways,
+      forwarding,
+      containerUids: containerUids().map(([first, last]) => (first === last ? `${first}` : `${first}-${last}`)),
+    })
     const chains = await listChains()
     if (isChecking || this.#applied.ruleset === '') this.#seen.firewalls = await firewallsAmong(chains)
     const isPresent = chains.some(({ table, name }) => table === TABLE && name === FIREWALL_CHAIN)

@@ -4,6 +4,7 @@ import { createConnection, createServer, type Socket, type TcpNetConnectOpts } f
 import { setImmediate } from 'node:timers/promises'
 import { afterEach, describe, expect, it } from 'vitest'
 import { callerFault, connectedUsers, ownRules } from '../../../agent/http/caller.ts'
+import { ownerOfClient } from '../../../agent/http/socket-owner.ts'
 
 const UNKNOWN = 'cannot tell which user'
 const stack: (() => void)[] = []
@@ -51,6 +52,8 @@ describe('a caller', () => {
   ])('at %s with %j may push as the user that the agent runs as, or as root', async (host, options) => {
     const connect = await serverAt(host)
     const { accepted } = await connect(options)
+    // Without reading the whole table.
+    expect(await ownerOfClient(accepted)).toBe(process.getuid?.())
     expect(await callerFault(accepted, ownRules(false))).toBeUndefined()
     const others = await callerFault(accepted, { uid: 12_345, gid: undefined })
     if (process.getuid?.() === 0) expect(others).toBeUndefined()
