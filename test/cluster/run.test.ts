@@ -109,7 +109,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
   test('keeps an offered port off 127.0.0.1, and moves that of an older container when asked', async () => {
     const engine = net.engines.nas
     const published = async () => {
-      const [{ Names: [name = ''] = [] } = {}] = await running('nas', 'web')
+      const name = (await running('nas', 'web'))[0]?.Names[0] ?? ''
       return { name, bound: (await inspect(engine.api, name))?.NetworkSettings.Ports?.['8080/tcp'] }
     }
     const secret = [{ HostIp: expect.stringMatching(/^127\.[1-9]/) }]
