@@ -151,8 +151,9 @@ export class Host implements Streams, AsyncDisposable {
     const liveness = new Liveness(log, isBusy)
     const relays = new RelayTransport()
     const strangersTime = new StrangersTime(gate)
-    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn: () => strangersTime.urgentTurn(), log })
     const newcomers = new Newcomers(gate, (cpuMs) => strangersTime.charge(cpuMs), options.seen)
+    const [turn, familiar] = [() => strangersTime.urgentTurn(), () => newcomers.familiar()]
+    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn, familiar, log })
     const node: Libp2p<Services> = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,

@@ -85,6 +85,11 @@ export class Newcomers {
     }
   }
 
+  /** The address ranges that members have used, the latest last. */
+  familiar(): string[] {
+    return [...this.#familiar].filter((group) => !group.startsWith('relay '))
+  }
+
   /** For libp2p's `connectionGater`. Connections that pass here are then checked by `others`. */
   gater(others: ConnectionGater & Upgraded): ConnectionGater {
     return {
@@ -93,6 +98,11 @@ export class Newcomers {
       denyInboundUpgradedConnection: (peer, raw) => {
         this.proven(raw, this.#gate.isMember(peer.toString()))
         return others.denyInboundUpgradedConnection(peer, raw)
+      },
+      denyOutboundUpgradedConnection: (peer, raw) => {
+        const host = hostIn(raw.remoteAddr)
+        if (host !== undefined && this.#gate.isMember(peer.toString())) this.#noteFamiliar(rangeOf(host))
+        return others.denyOutboundUpgradedConnection?.(peer, raw) ?? false
       },
     }
   }
@@ -167,11 +177,15 @@ export class Newcomers {
     if (newcomer === undefined) return
     this.#all.delete(raw)
     if (!isMember) return
-    this.#familiar.delete(newcomer.group)
-    this.#familiar.add(newcomer.group)
+    this.#noteFamiliar(newcomer.group)
+    this.#end(newcomer)
+  }
+
+  #noteFamiliar(group: string): void {
+    this.#familiar.delete(group)
+    this.#familiar.add(group)
     const [oldest = ''] = this.#familiar
     if (this.#familiar.size > FAMILIAR_MAX) this.#familiar.delete(oldest)
-    this.#end(newcomer)
   }
 
   #makeRoom(group: string): void {

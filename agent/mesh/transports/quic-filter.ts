@@ -3,6 +3,8 @@
  * (https://docs.kernel.org/networking/filter.html) needs no privileges.
  *
  * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake, so the source is not forged.
+ * - After many handshakes of strangers (quic-leftovers.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
+ *   forge a first packet, they take no new connections.
  * - All input is paused while the QUIC thread is stuck (quic-thread.ts).
  */
 import { readdirSync } from 'node:fs'
@@ -17,8 +19,12 @@ const FRAME_CPU_MS = 0.007
 const SITE_SHARE = 0.05
 const SITES_MAX = 4_096
 export const BLOCK_MS = 10 * 60_000
-/** A program of this length fits twice in the 20 KiB that older kernels allow a socket. The oldest block ends first. */
-const BLOCKED_MAX = 128
+/** Of blocked sites, and of members' sites; the oldest go first. Such a program fits twice in the 20 KiB that older kernels allow a socket. */
+const LISTED_MAX = 128
+/** Leftovers from which the ports are reserved, and from which they are closed to new connections. */
+export const LEFTOVERS = { reserved: 256, closed: 768 }
+/** How often reserved ports learn of members' new sites. */
+const RESERVED_LOOK_MS = 5_000
 
 const SOL_SOCKET = 1
 const SO_ATTACH_FILTER = 26
@@ -33,10 +39,25 @@ const PMTUDISC_PROBE = 3
 
 /** Classic BPF: an opcode, the jumps if true and if false, and an operand. */
 type Instruction = [code: number, ifTrue: number, ifFalse: number, operand: number]
-const OP = { loadWord: 0x20, loadHalf: 0x28, loadByte: 0x30, and: 0x54, multiply: 0x24, addX: 0x0c, toX: 0x07 }
+const OP = {
+  loadWord: 0x20,
+  loadHalf: 0x28,
+  loadByte: 0x30,
+  loadLength: 0x80,
+  and: 0x54,
+  multiply: 0x24,
+  addX: 0x0c,
+  toX: 0x07,
+}
 const JUMP = { always: 0x05, ifEqual: 0x15, ifAtLeast: 0x35 }
 const DROP: Instruction = [0x06, 0, 0, 0]
 const ACCEPT: Instruction = [0x06, 0, 0, 0xffff_ffff]
+/** Other offsets are in the UDP header. */
+const UDP = { destinationPort: 2, payload: 8 }
+/** The bits of the first byte that mark an Initial packet (RFC 9000, 17.2.2). */
+const INITIAL = { mask: 0xb0, value: 0x80 }
+/** From this size on, the kernel may have joined an Initial packet to another datagram. */
+const JOINED_BYTES_MIN = 2_400
 /** SKF_NET_OFF: offsets from here are in the IP header. */
 const IP_HEADER = -0x10_0000
 /** Spreads the last 16 bits of an IPv6 site over a word, so that one comparison suffices. */
@@ -61,11 +82,17 @@ export class QuicFilter implements Disposable {
   readonly #budgets = new Map<string, CpuBudget>()
   /** By site, oldest first, with the timer that ends the block. */
   readonly #blocked = new Map<string, NodeJS.Timeout>()
+  readonly #ports: number[] = []
+  readonly #familiar: () => string[]
+  #state: 'open' | keyof typeof LEFTOVERS = 'open'
+  #refreshing: NodeJS.Timeout | undefined
   #pauses = 0
   #attach: Promise<(program: Instruction[]) => void> | undefined
 
-  constructor(log: Log) {
+  /** `familiar` lists the address ranges of members, the latest last. */
+  constructor(log: Log, familiar: () => string[]) {
     this.#log = log
+    this.#familiar = familiar
   }
 
   /** Counts frames that shared a datagram. Returns false if the host's site is blocked. */
@@ -82,10 +109,28 @@ export class QuicFilter implements Disposable {
       return true
     }
     this.#log.info({ host, forMs: BLOCK_MS }, 'quic.range_blocked')
-    if (this.#blocked.size >= BLOCKED_MAX) this.#unblock(this.#blocked.keys().next().value ?? '')
+    if (this.#blocked.size >= LISTED_MAX) this.#unblock(this.#blocked.keys().next().value ?? '')
     this.#blocked.set(site, setTimeout(() => this.#unblock(site), BLOCK_MS).unref())
     this.#apply()
     return false
+  }
+
+  /** Makes `restrict` apply to a listening port, until the result is disposed. */
+  guard(port: number): Disposable {
+    this.#ports.push(port)
+    if (this.#state !== 'open' || this.#blocked.size > 0) this.#apply()
+    return { [Symbol.dispose]: () => void this.#ports.splice(this.#ports.indexOf(port), 1) }
+  }
+
+  /** Takes the number of leftovers whenever it changes. */
+  restrict(leftovers: number): void {
+    const state = leftovers >= LEFTOVERS.closed ? 'closed' : leftovers >= LEFTOVERS.reserved ? 'reserved' : 'open'
+    if (state === this.#state) return
+    this.#state = state
+    this.#log.info({ state }, 'quic.ports_restricted')
+    clearInterval(this.#refreshing)
+    if (state !== 'open') this.#refreshing = setInterval(() => this.#apply(), RESERVED_LOOK_MS).unref()
+    this.#apply()
   }
 
   /** Drops all packets until the result is disposed. */
@@ -99,6 +144,7 @@ export class QuicFilter implements Disposable {
   }
 
   [Symbol.dispose](): void {
+    this.restrict(0)
     for (const site of this.#blocked.keys()) this.#unblock(site)
   }
 
@@ -111,14 +157,41 @@ export class QuicFilter implements Disposable {
   #apply(): void {
     this.#attach ??= loadAttach()
     this.#attach
-      .then((attach) => attach(this.#pauses > 0 ? [DROP] : blocking([...this.#blocked.keys()])))
+      .then((attach) => attach(this.#program()))
       .catch((error: unknown) => this.#log.warn({ reason: reasonOf(error) }, 'quic.filter_failed'))
+  }
+
+  #program(): Instruction[] {
+    if (this.#pauses > 0) return [DROP]
+    if (this.#blocked.size === 0 && this.#state === 'open') return [ACCEPT]
+    const familiar = this.#familiar().slice(-LISTED_MAX).map(siteOf)
+    const dropAtPorts: Instruction[] = [[OP.loadHalf, 0, 0, UDP.destinationPort], ...ifAmong(this.#ports, DROP)]
+    return [
+      ...(this.#state === 'closed' ? ifInitial(dropAtPorts) : []),
+      ...LOAD_KEY,
+      ...ifAmong([...this.#blocked.keys()].map(keyOf), DROP),
+      ...(this.#state === 'open' ? [] : [...ifAmong(familiar.map(keyOf), ACCEPT), ...dropAtPorts]),
+      ACCEPT,
+    ]
   }
 }
 
-function blocking(sites: string[]): Instruction[] {
-  if (sites.length === 0) return [ACCEPT]
-  return [...LOAD_KEY, ...sites.flatMap((site): Instruction[] => [[JUMP.ifEqual, 0, 1, keyOf(site)], DROP]), ACCEPT]
+/** Runs at most 255 instructions for packets that may start a connection. */
+function ifInitial(then: Instruction[]): Instruction[] {
+  return [
+    [OP.loadByte, 0, 0, UDP.payload],
+    [OP.and, 0, 0, INITIAL.mask],
+    [JUMP.ifEqual, 2, 0, INITIAL.value],
+    [OP.loadLength, 0, 0, 0],
+    [JUMP.ifAtLeast, 0, then.length, JOINED_BYTES_MIN],
+    ...then,
+  ]
+}
+
+/** Compares the accumulator with at most 255 values. */
+function ifAmong(values: number[], verdict: Instruction): Instruction[] {
+  const comparisons = values.map((value, nth): Instruction => [JUMP.ifEqual, values.length - nth, 0, value])
+  return [...comparisons, [JUMP.always, 0, 0, 1], verdict]
 }
 
 function keyOf(site: string): number {

@@ -1,18 +1,14 @@
-/** A QUIC port. The native code completes a handshake before admission sees it, so this limits how many it starts. */
+/** A QUIC port. */
 import { networkInterfaces } from 'node:os'
-import { setTimeout as delay } from 'node:timers/promises'
 import { type Listener, type ListenerEvents, TypedEventEmitter } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import type { Place } from '../../../protocols/reflect/reflect.ts'
+import type { QuicFilter } from './quic-filter.ts'
 import type { QuicThread } from './quic-thread.ts'
-
-/** The same rate as for TCP (admission/newcomers.ts). */
-const HANDSHAKES_PER_SECOND = 64
 
 export type QuicListenerInit = {
   thread: Pick<QuicThread, 'call'>
-  /** Concurrent handshakes, and so the largest burst. */
-  handshakesMax: number
+  filter: Pick<QuicFilter, 'guard'>
   /** Receives the number of each connection. The signal fires when the listener closes. */
   accepted: (connection: number, signal: AbortSignal) => Promise<void>
 }
@@ -21,8 +17,7 @@ export class QuicListener extends TypedEventEmitter<ListenerEvents> implements L
   readonly #init: QuicListenerInit
   readonly #closing = new AbortController()
   #bound: { server: number; host: string; port: number } | undefined
-  /** When the handshakes so far will have been paid for. */
-  #paidMs = 0
+  #guard: Disposable | undefined
 
   constructor(init: QuicListenerInit) {
     super()
@@ -33,7 +28,8 @@ export class QuicListener extends TypedEventEmitter<ListenerEvents> implements L
     const { address: host, port } = endpointOf(address)
     this.#bound = { host, ...(await this.#init.thread.call('listen', host, port)) }
     if (this.#closing.signal.aborted) return await this.close()
-    for (let nth = 0; nth < this.#init.handshakesMax; nth++) void this.#accept(this.#bound.server)
+    this.#guard = this.#init.filter.guard(this.#bound.port)
+    void this.#accept(this.#bound.server)
     this.safeDispatchEvent('listening')
   }
 
@@ -60,6 +56,7 @@ export class QuicListener extends TypedEventEmitter<ListenerEvents> implements L
     if (bound === undefined) return
     // It fails only if the thread has stopped.
     await this.#init.thread.call('unlisten', bound.server).catch(() => undefined)
+    this.#guard?.[Symbol.dispose]()
     this.safeDispatchEvent('close')
   }
 
@@ -70,8 +67,6 @@ export class QuicListener extends TypedEventEmitter<ListenerEvents> implements L
       if (connection === undefined) return
       // A failed upgrade concerns only that peer.
       accepted(connection, this.#closing.signal).catch(() => undefined)
-      this.#paidMs = Math.max(this.#paidMs, performance.now()) + 1_000 / HANDSHAKES_PER_SECOND
-      await delay(this.#paidMs - performance.now(), undefined, { ref: false })
     }
   }
 }

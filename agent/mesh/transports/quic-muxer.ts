@@ -61,6 +61,7 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   #waiting = 0
   /** Streams that have been taken, and for which the native code may hold input. */
   #holding = 0
+  #unwrittenBytes = 0
 
   /** `charge` counts a stranger's tiny frames, and returns false if there were too many. */
   constructor(raw: QuicConnection, isMember: () => boolean, charge: (packedFrames: number) => boolean) {
@@ -74,7 +75,9 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     // A connection can end before its first check.
     void raw.ended.then(() => isMember() || charge(this.#input.update(raw.stats) ?? 0))
     this.#nextLook = setTimeout(() => void this.#look(), UNPROVEN_LOOK_MS).unref()
-    countBuffer(raw, () => (isMember() ? 0 : this.#unreadBytesMax + this.#holding * STREAM_BYTES))
+    countBuffer(raw, () =>
+      isMember() ? 0 : this.#unreadBytesMax + this.#unwrittenBytes + this.#holding * STREAM_BYTES,
+    )
   }
 
   /** The hello's stream: the first one that the dialler opens. */
@@ -174,7 +177,11 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
       return turn && this.#wait(turn)
     }
     this.#holding++
-    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard, emptied: () => this.#holding-- })
+    const emptied = () => this.#holding--
+    const writing = (sizeBytes: number) => {
+      this.#unwrittenBytes += sizeBytes
+    }
+    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard, emptied, writing })
     this.streams.push(stream)
     const forget = () => {
       this.streams = this.streams.filter((one) => one !== stream)

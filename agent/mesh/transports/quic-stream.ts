@@ -37,17 +37,21 @@ export type QuicStreamInit = {
   heard: (sizeBytes: number) => Promise<void> | undefined
   /** Called once the native code holds no more input for the stream. After a reset, that waits for the pending read, which the peer can withhold. */
   emptied: () => void
+  /** Called with the size of a write, and with its negative once the native code is done. A reset waits for that, which the peer can withhold too. */
+  writing: (sizeBytes: number) => void
 }
 
 export class QuicStream extends AbstractStream {
   readonly #native: NativeStream
   readonly #heard: QuicStreamInit['heard']
+  readonly #writing: QuicStreamInit['writing']
   #hasRoom: (() => void) | undefined
 
-  constructor({ native, direction, log, heard, emptied }: QuicStreamInit) {
+  constructor({ native, direction, log, heard, emptied, writing }: QuicStreamInit) {
     super({ id: native.id, direction, log: log.newScope(`stream:${native.id}`) })
     this.#native = native
     this.#heard = heard
+    this.#writing = writing
     const closed = () => {
       this.#hasRoom?.()
       native.release()
@@ -66,7 +70,9 @@ export class QuicStream extends AbstractStream {
     const { byteLength } = data
     const copy = Buffer.allocUnsafeSlow(byteLength)
     copy.set(data.subarray())
-    this.#native.write(copy).then(
+    this.#writing(byteLength)
+    const written = this.#native.write(copy).finally(() => this.#writing(-byteLength))
+    written.then(
       () => this.safeDispatchEvent('drain'),
       (error: Error) => this.#failed(error),
     )

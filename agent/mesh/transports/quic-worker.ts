@@ -2,6 +2,7 @@
  * The thread that owns QUIC's native objects. Their synchronous methods and their finalizers wait for a lock, which a peer can keep busy by sending
  * frames that are slow to process. That must not stop the event loop, so it knows the objects only by number (quic-thread.ts).
  */
+import { setTimeout as delay } from 'node:timers/promises'
 import { parentPort, workerData } from 'node:worker_threads'
 // The package does not export this file.
 import * as napi from '../../../node_modules/@chainsafe/libp2p-quic/dist/src/napi.js'
@@ -9,6 +10,8 @@ import { giveBack, processHeap } from '../../memory.ts'
 
 /** A closed connection keeps 200 KB and its unread input until it is collected, and V8 does not know that size. */
 const COLLECT_AFTER_MS = 250
+/** A flood starts about 200 handshakes in this time. */
+const HANDSHAKES_LOOK_MS = 100
 
 export type QuicStats = {
   udpRxDatagrams: number
@@ -19,7 +22,12 @@ export type QuicStats = {
   rttMs: number
 }
 
-type Server = { port(): number; inboundConnection(): Promise<Connection>; abort(): Promise<void> }
+type Server = {
+  port(): number
+  stats(): { acceptedHandshakes: number | bigint }
+  inboundConnection(): Promise<Connection>
+  abort(): Promise<void>
+}
 type Client = { outboundConnection(host: string, port: number): Promise<Connection>; abort(): void }
 type Connection = {
   inboundStream(): Promise<Stream>
@@ -44,7 +52,7 @@ export type QuicResponse = { call: number; value?: unknown; error?: string }
 
 const config: unknown = new napi.QuinnConfig(workerData)
 const heap = processHeap()
-const servers = new Map<number, Server>()
+const servers = new Map<number, { native: Server; handshakes: number }>()
 /** By `napi.SocketFamily`. */
 const clients = new Map<number, Client>()
 const connections = new Map<number, { native: Connection; streams: Map<number, Stream> }>()
@@ -54,22 +62,33 @@ let isCollectionDue = false
 const operations = {
   listen(host: string, port: number): { server: number; port: number } {
     const server: Server = new napi.Server(config, host, port)
-    servers.set(++count, server)
+    servers.set(++count, { native: server, handshakes: 0 })
     return { server: count, port: server.port() }
   },
 
-  /** Undefined once the server has closed. */
-  async accept(server: number): Promise<number | undefined> {
-    for (let native = servers.get(server); native !== undefined; native = servers.get(server)) {
-      // A failed handshake concerns only that peer.
-      const connection = await native.inboundConnection().catch(() => undefined)
-      if (connection !== undefined) return add(connection)
+  /** The next connection whose handshake has succeeded. Fails once the server has closed. */
+  async accept(server: number): Promise<number> {
+    const found = servers.get(server)
+    if (found === undefined) throw new Error('the port was closed')
+    return add(await found.native.inboundConnection())
+  },
+
+  /** Waits for handshakes on any port, and returns their number. The native code starts them by itself, and reports no failed ones. */
+  async newHandshakes(): Promise<number> {
+    let handshakes = 0
+    while (handshakes === 0) {
+      await delay(HANDSHAKES_LOOK_MS)
+      for (const server of servers.values()) {
+        const before = server.handshakes
+        server.handshakes = Number(server.native.stats().acceptedHandshakes)
+        handshakes += server.handshakes - before
+      }
     }
-    return undefined
+    return handshakes
   },
 
   async unlisten(server: number): Promise<void> {
-    const native = servers.get(server)
+    const native = servers.get(server)?.native
     servers.delete(server)
     await native?.abort()
   },

@@ -24,11 +24,12 @@ import type { Place } from '../../../protocols/reflect/reflect.ts'
 import { untilAborted } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
-import { peerIdIn } from '../addresses.ts'
+import { peerIdIn, rangeOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
 import { QuicConnection } from './quic-connection.ts'
 import { QuicFilter } from './quic-filter.ts'
+import { Leftovers } from './quic-leftovers.ts'
 import { endpointOf, QuicListener } from './quic-listener.ts'
 import { CONNECTION_WINDOW_BYTES, QuicMuxer } from './quic-muxer.ts'
 import { STREAM_WINDOW_BYTES } from './quic-stream.ts'
@@ -44,13 +45,8 @@ const IDLE_MS = 5_000
 const KEEP_ALIVE_MS = 1_000
 /** Buffer size of dialling sockets; the system may grant less. */
 const SOCKET_BYTES = 2 * 1024 * 1024
-/**
- * Concurrent inbound handshakes. A stalled one holds its slot for IDLE_MS, so locking others out takes about 200 per second, and they can still use TCP.
- * The native code reveals no address before a handshake completes, so slots cannot be shared fairly as in admission/newcomers.ts.
- */
-const HANDSHAKES_MAX = 1_024
-/** The same on a punched port, which expects one peer. */
-const PUNCHED_HANDSHAKES_MAX = 4
+/** With more leftovers of dials than this, only members' address ranges are dialled. */
+const DIALLED_MAX = 256
 /** How long a closing port waits for its connections to end. */
 const SHUTDOWN_MS_MAX = 3_000
 
@@ -64,6 +60,8 @@ export type QuicInit = {
   gate: Pick<Gate, 'streamed' | 'isMember'>
   /** Resolves when the next inbound connection may be set up, and charges for that. */
   turn: () => Promise<void>
+  /** The address ranges that members have used, the latest last. */
+  familiar: () => string[]
   log: Log
 }
 type Components = { upgrader: Upgrader; logger: ComponentLogger }
@@ -81,11 +79,14 @@ export class Quic implements AsyncDisposable {
   readonly #punched = new WeakSet<MultiaddrConnection>()
   /** Where members' QUIC connections came from, including those that were refused as duplicates. */
   readonly #from = new Map<string, { place: Place; ms: number }>()
+  readonly #dialled = new Leftovers()
+  readonly #accepted = new Leftovers((count) => this.#filter.restrict(count))
+  #counting: Promise<void> | undefined
   #components: Components | undefined
 
   private constructor(init: QuicInit) {
     this.#init = init
-    this.#filter = new QuicFilter(init.log)
+    this.#filter = new QuicFilter(init.log, init.familiar)
     const config = {
       privateKeyProto: new Uint8Array(privateKeyToProtobuf(init.privateKey)),
       maxIdleTimeout: IDLE_MS,
@@ -145,15 +146,13 @@ export class Quic implements AsyncDisposable {
   async listenPunched(port: number, peer: string): Promise<PunchedListener> {
     const arrived = Promise.withResolvers<MultiaddrConnection>()
     let isTaken = false
-    const accepted = (number: number, signal: AbortSignal) =>
-      this.#adopt(number, 'inbound', async (raw) => {
-        if (isTaken || raw.remotePeer.toString() !== peer) throw new Error('the punched port is for another peer')
-        isTaken = true
-        this.#punched.add(raw)
-        await this.#upgradeInbound(raw, this.#libp2p.upgrader, signal)
-        arrived.resolve(raw)
-      })
-    const listener = new QuicListener({ thread: this.#thread, handshakesMax: PUNCHED_HANDSHAKES_MAX, accepted })
+    const listener = this.#port(async (raw, signal) => {
+      if (isTaken || raw.remotePeer.toString() !== peer) throw new Error('the punched port is for another peer')
+      isTaken = true
+      this.#punched.add(raw)
+      await this.#upgradeInbound(raw, this.#libp2p.upgrader, signal)
+      arrived.resolve(raw)
+    })
     await listener.listen(multiaddr(`/ip4/0.0.0.0/udp/${port}/quic-v1`))
     return { arrived: arrived.promise, [Symbol.asyncDispose]: () => listener.close() }
   }
@@ -165,12 +164,15 @@ export class Quic implements AsyncDisposable {
 
   async [Symbol.asyncDispose](): Promise<void> {
     await this.#thread[Symbol.asyncDispose]()
+    await this.#counting
     this.#filter[Symbol.dispose]()
   }
 
   async #dial(address: Multiaddr, upgrader: Upgrader, signal: AbortSignal, isPunched = false): Promise<Connection> {
     signal.throwIfAborted()
     const { address: host, port } = endpointOf(address)
+    if (!isPunched && this.#dialled.count >= DIALLED_MAX && !this.#init.familiar().includes(rangeOf(host)))
+      throw new Error('too many strangers were dialled over QUIC lately')
     const upgrade = async (raw: QuicConnection) => {
       signal.throwIfAborted()
       const [expected, found] = [peerIdIn(address), raw.remotePeer.toString()]
@@ -179,14 +181,17 @@ export class Quic implements AsyncDisposable {
       return await upgrader.upgradeOutbound(raw, this.#upgradeOptions(raw, signal))
     }
     // The native dial cannot be cancelled, so a late connection is closed.
-    const dialling = this.#thread.call('dial', host, port).then((number) => this.#adopt(number, 'outbound', upgrade))
+    const dialling = this.#thread.call('dial', host, port).then(async (number) => {
+      this.#dialled.add(1)
+      const connection = await this.#adopt(number, 'outbound', upgrade)
+      if (this.#isMember(connection)) this.#dialled.takeBack()
+      return connection
+    })
     return await untilAborted(dialling, signal)
   }
 
   #listener(upgrader: Upgrader): Listener {
-    const accepted = (number: number, signal: AbortSignal) =>
-      this.#adopt(number, 'inbound', (raw) => this.#upgradeInbound(raw, upgrader, signal))
-    const listener = new QuicListener({ thread: this.#thread, handshakesMax: HANDSHAKES_MAX, accepted })
+    const listener = this.#port((raw, signal) => this.#upgradeInbound(raw, upgrader, signal))
     const listen = listener.listen.bind(listener)
     // Not fatal: only TCP is essential.
     listener.listen = (address) =>
@@ -194,6 +199,29 @@ export class Quic implements AsyncDisposable {
         this.#init.log.warn({ address: address.toString(), reason: reasonOf(error) }, 'quic.listen_failed'),
       )
     return listener
+  }
+
+  #port(upgrade: (raw: QuicConnection, signal: AbortSignal) => Promise<void>): QuicListener {
+    this.#counting ??= this.#countHandshakes()
+    const accepted = (number: number, signal: AbortSignal) =>
+      this.#adopt(number, 'inbound', (raw) =>
+        // A member's upgrade fails if it is connected already.
+        upgrade(raw, signal).finally(() => this.#isMember(raw) && this.#accepted.takeBack()),
+      )
+    return new QuicListener({ thread: this.#thread, filter: this.#filter, accepted })
+  }
+
+  /** Until the thread stops. */
+  async #countHandshakes(): Promise<void> {
+    for (;;) {
+      const count = await this.#thread.call('newHandshakes').catch(() => undefined)
+      if (count === undefined) return
+      this.#accepted.add(count)
+    }
+  }
+
+  #isMember({ remotePeer }: Pick<Connection, 'remotePeer'>): boolean {
+    return this.#init.gate.isMember(remotePeer.toString())
   }
 
   /** Closes the connection if `upgrade` fails. */
@@ -226,7 +254,7 @@ export class Quic implements AsyncDisposable {
     const { remotePeer } = raw
     const { address } = endpointOf(raw.remoteAddr)
     const charge = (packedFrames: number) => this.#filter.charge(address, packedFrames)
-    const muxer = new QuicMuxer(raw, () => gate.isMember(remotePeer.toString()), charge)
+    const muxer = new QuicMuxer(raw, () => this.#isMember(raw), charge)
     gate.streamed(raw, (within) => muxer.first(within))
     const muxerFactory = { protocol: muxer.protocol, createStreamMuxer: () => muxer }
     return { skipEncryption: true as const, skipProtection: true, remotePeer, muxerFactory, signal }

@@ -5,20 +5,23 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
-import { BLOCK_MS, QuicFilter } from '../../../agent/mesh/transports/quic-filter.ts'
-import { endpointOf, QuicListener } from '../../../agent/mesh/transports/quic-listener.ts'
+import { BLOCK_MS, LEFTOVERS, QuicFilter } from '../../../agent/mesh/transports/quic-filter.ts'
+import { LEFTOVER_MS, Leftovers } from '../../../agent/mesh/transports/quic-leftovers.ts'
+import { endpointOf } from '../../../agent/mesh/transports/quic-listener.ts'
 import { QuicThread } from '../../../agent/mesh/transports/quic-thread.ts'
+import { soon } from '../../waiting.ts'
+import { makeNetwork } from './member-hosts.ts'
 import { addressesOf, join, quiet, startHost, until } from './nodes.ts'
+import { member, QUIC } from './quic-members.ts'
 
-const QUIC = '/ip4/127.0.0.1/udp/0/quic-v1'
 const FLOOD_FRAMES = 50_000
 
 /** Whether the port answers a packet of an unknown version, as every QUIC server must (RFC 9000, 5.2.2). */
-async function answers(host: Host, from: string): Promise<boolean> {
+async function answers(host: Host, from: string, firstByte = 0xc0): Promise<boolean> {
   const { address, port } = endpointOf(addressesOf(host)[0] ?? multiaddr())
   await using socket = createSocket(from.includes(':') ? 'udp6' : 'udp4').bind(0, from)
   const packet = Buffer.alloc(1_200)
-  packet.set([0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8])
+  packet.set([firstByte, 0x1a, 0x2a, 0x3a, 0x4a, 8])
   socket.send(packet, port, address)
   return await once(socket, 'message', { signal: AbortSignal.timeout(500) }).then(
     () => true,
@@ -27,16 +30,31 @@ async function answers(host: Host, from: string): Promise<boolean> {
 }
 
 describe('the listener', () => {
-  it('serves a burst at once, and makes the next connection wait', async () => {
-    const call = vi.fn(async (operation: string) => (operation === 'listen' ? { server: 1, port: 1 } : 2))
-    const accepted = vi.fn(async () => undefined)
-    const thread = { call } as unknown as QuicThread
-    const listener = new QuicListener({ thread, handshakesMax: 1_024, accepted })
-    const startedMs = performance.now()
-    await listener.listen(multiaddr(QUIC))
-    await until('some more are in', () => accepted.mock.calls.length > 1_024 + 16)
-    call.mockRejectedValue(new Error('QUIC has stopped'))
-    expect(accepted.mock.calls.length - 1_024).toBeLessThan(1 + ((performance.now() - startedMs) / 1_000) * 64)
+  it("counts strangers' handshakes, also those that it refuses, but not members'", async () => {
+    using restrict = vi.spyOn(QuicFilter.prototype, 'restrict')
+    const network = makeNetwork()
+    const [{ host }, friend, stranger] = [await member([network]), await member([network]), await member([])]
+    const dial = (from: Host) => from.dial(addressesOf(host), soon())
+    for (let nth = 0; nth < 3; nth++) await expect(dial(stranger.host)).rejects.toThrow()
+    await until('they are counted', () => restrict.mock.lastCall?.[0] === 3)
+    restrict.mockClear()
+    await dial(friend.host)
+    await until('the member is counted and taken back', () => restrict.mock.calls.length === 2)
+    expect(restrict).toHaveBeenLastCalledWith(3)
+  })
+
+  it('forgets leftovers after a while', () => {
+    vi.useFakeTimers()
+    onTestFinished(() => void vi.useRealTimers())
+    const counts: number[] = []
+    const leftovers = new Leftovers((count) => counts.push(count))
+    leftovers.takeBack()
+    leftovers.add(5)
+    vi.advanceTimersByTime(LEFTOVER_MS / 2)
+    leftovers.add(2)
+    leftovers.takeBack()
+    vi.advanceTimersByTime(LEFTOVER_MS)
+    expect(counts).toEqual([5, 7, 6, 1, 0])
   })
 
   it('takes every connection in a turn that is charged to strangers', async () => {
@@ -53,7 +71,7 @@ describe('the filter', () => {
     ['/ip6/::1/udp/0/quic-v1', '::1', '0:0:0:ff00::9', '0:0:1::1'],
   ])('blocks a site that floods %s with tiny frames, for a while', async (listen, from, neighbour, other) => {
     const host = await startHost({ listen: [listen] })
-    using filter = new QuicFilter(quiet)
+    using filter = new QuicFilter(quiet, () => [])
     expect(filter.charge(other, FLOOD_FRAMES)).toBe(false)
     expect(filter.charge(neighbour, FLOOD_FRAMES / 2)).toBe(true)
     await until('another site is not affected', () => answers(host, from))
@@ -70,17 +88,33 @@ describe('the filter', () => {
   it('holds the latest of a thousand blocks', async () => {
     const host = await startHost({ listen: [QUIC] })
     const warn = vi.fn()
-    using filter = new QuicFilter(Object.assign(Object.create(quiet), { warn }))
+    using filter = new QuicFilter(Object.assign(Object.create(quiet), { warn }), () => [])
     for (let nth = 0; nth < 1_000; nth++) filter.charge(`127.${1 + (nth >> 8)}.${nth & 255}.1`, FLOOD_FRAMES)
     await until('the last is blocked', async () => !(await answers(host, '127.4.231.1')))
     await until('the first is not', () => answers(host, '127.1.0.1'))
     expect(warn).not.toHaveBeenCalled()
   })
 
+  it("reserves a port for members' sites, and then closes it to new connections", async () => {
+    const [host, other] = [await startHost({ listen: [QUIC] }), await startHost({ listen: [QUIC] })]
+    const familiar = Array.from({ length: 1_000 }, (_, nth) => `127.${1 + (nth >> 8)}.${nth & 255}`)
+    using filter = new QuicFilter(quiet, () => familiar)
+    using _guard = filter.guard(endpointOf(addressesOf(host)[0] ?? multiaddr()).port)
+    filter.restrict(LEFTOVERS.reserved)
+    await until('strangers are out', async () => !(await answers(host, '127.0.0.1')))
+    await until('a member is not', () => answers(host, '127.4.231.7'))
+    await until('nor is the other port affected', () => answers(other, '127.0.0.1'))
+    filter.restrict(LEFTOVERS.closed)
+    await until("the member's first packets are dropped", async () => !(await answers(host, '127.4.231.7')))
+    await until('its others are not', () => answers(host, '127.4.231.7', 0xe0))
+    filter.restrict(LEFTOVERS.reserved - 1)
+    await until('it is open again', () => answers(host, '127.0.0.1'))
+  })
+
   it('pauses QUIC, and no other UDP socket', async () => {
     const host = await startHost({ listen: [QUIC] })
     await using other = createSocket('udp4').bind(0, '127.0.0.1')
-    using filter = new QuicFilter(quiet)
+    using filter = new QuicFilter(quiet, () => [])
     const paused = filter.pause()
     await until('it is paused', async () => !(await answers(host, '127.0.0.1')))
     other.send('hello', other.address().port, '127.0.0.1')

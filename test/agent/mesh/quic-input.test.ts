@@ -53,11 +53,11 @@ function connection(roomBytes: number, isMember = false) {
       ended.resolve()
       await ended.promise
     },
-    open(read: NativeStream['read'] = never) {
+    open(read: NativeStream['read'] = never, write: NativeStream['write'] = done) {
       openStream.mockResolvedValueOnce({
         id: '0',
         read,
-        write: done,
+        write,
         finishWrite: done,
         reset: vi.fn(),
         release: vi.fn(),
@@ -94,6 +94,17 @@ it('counts streams that carry nothing', async () => {
   const one = connection(MIB)
   one.admit()
   for (let nth = 0; nth < 100; nth++) await one.open()
+  one.arrive(1)
+  await one.second()
+  expect(one.aborted).toEqual(['too much is buffered for strangers'])
+})
+
+it('counts writes that a reset stream still waits for', async () => {
+  const one = connection(MIB)
+  one.admit()
+  const stream = await one.open(never, never)
+  stream.send(new Uint8Array(MIB))
+  stream.abort(new Error('no'))
   one.arrive(1)
   await one.second()
   expect(one.aborted).toEqual(['too much is buffered for strangers'])

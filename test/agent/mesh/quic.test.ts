@@ -9,18 +9,16 @@ import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p } from 'libp2p'
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
-import { Gate } from '../../../agent/mesh/admission/gate.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { openSocket } from '../../../agent/mesh/nat/stun-client.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { HELLO_PROTOCOL } from '../../../protocols/hello/hello.ts'
-import { type Key, type TestNetwork, TestParty } from '../../protocols/membership/people.ts'
 import { soon, stopwatch } from '../../waiting.ts'
 import { makeNetwork } from './member-hosts.ts'
-import { addressesOf, LOOPBACK, quiet, startHost, until } from './nodes.ts'
+import { addressesOf, LOOPBACK, startHost, until } from './nodes.ts'
+import { member, QUIC } from './quic-members.ts'
 
-const QUIC = '/ip4/127.0.0.1/udp/0/quic-v1'
 const ECHO = '/test/echo/1'
 
 const quicOf = (host: Host) => addressesOf(host).filter((address) => address.toString().includes('/quic-v1'))
@@ -48,19 +46,6 @@ async function bareStreams(node: Libp2p, address: Multiaddr): Promise<{ connecti
 
 async function pair(listen = [QUIC]): Promise<[Host, Host]> {
   return [await startHost({ listen }), await startHost({ listen })]
-}
-
-async function member(
-  networks: readonly TestNetwork[],
-  open = false,
-): Promise<{ host: Host; gate: Gate; party: TestParty }> {
-  const key = ephemeralNodeKey()
-  const party = new TestParty(key as unknown as Key, Date.now())
-  party.open = open
-  for (const network of networks) party.join(network, network.certify(key.publicKey, { name: 'one' }))
-  const gate = new Gate({ party, log: quiet })
-  onTestFinished(() => gate[Symbol.dispose]())
-  return { host: await startHost({ key, gate, open, listen: [QUIC] }), gate, party }
 }
 
 /** Answers each frame with its hash, and ends when the other side does. */
