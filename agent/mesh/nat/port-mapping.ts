@@ -9,6 +9,7 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
+import { WireError } from '../../../protocols/error.ts'
 import { withTimeout } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
@@ -58,11 +59,14 @@ export type MappingView = {
   readonly reason?: string
 }
 
+/** Only NAT-PMP reports the lease. */
+type Granted = { externalPort: number; leaseSeconds?: number }
+
 /** One of the two protocols, once it has answered. */
 type Router = {
   readonly protocol: 'nat-pmp' | 'upnp'
   externalAddress(signal: AbortSignal): Promise<string>
-  map(wish: Mapping & { leaseSeconds: number }, signal: AbortSignal): Promise<{ externalPort: number }>
+  map(wish: Mapping & { leaseSeconds: number }, signal: AbortSignal): Promise<Granted>
   unmap(mapping: Mapping, signal: AbortSignal): Promise<unknown>
   [Symbol.dispose](): void
 }
@@ -188,6 +192,8 @@ export class PortMapping implements AsyncDisposable {
         const isOurs = taken.some((one) => one.transport === port.transport && one.externalPort === externalPort)
         if (isOurs) throw new PortTaken('mapped to another port of ours')
         const granted = await router.map({ ...port, externalPort, leaseSeconds: LEASE_SECONDS }, signal)
+        if (granted.externalPort === 0 || granted.leaseSeconds === 0)
+          throw new WireError('refused', `the router granted no mapping for port ${port.port}`)
         return { ...port, externalPort: granted.externalPort }
       } catch (error) {
         if (!(error instanceof PortTaken) || tries === PORTS_TRIED_MAX) throw error

@@ -186,6 +186,14 @@ describe('mapping', () => {
     await full.mapping[Symbol.asyncDispose]()
   })
 
+  it.each([{ externalPort: 0 }, { externalPort: 7477, leaseSeconds: 0 }])('takes %j for a refusal', async (granted) => {
+    const { mapping, told } = start({ map: async () => granted })
+    await settled(mapping)
+    expect(mapping.view).toMatchObject({ state: 'refused', reason: 'the router granted no mapping for port 7477' })
+    expect(told).toEqual([])
+    await mapping[Symbol.asyncDispose]()
+  })
+
   it.each(['10.0.0.1', '100.64.3.4', '192.168.0.1', '127.0.0.1', '0.0.0.0', '224.0.0.1'])(
     'tells nobody of a router that says it is at %s',
     async (address) => {
