@@ -42,7 +42,7 @@ const CONNECTIONS_PER_PEER_MAX = 4
 const CONNECTIONS_MAX = 64
 /** The share of strangers in one address range. */
 const CONNECTIONS_PER_RANGE_MAX = 16
-/** Pending handshakes; beyond this, one is evicted (mesh/limits/yielding.ts). */
+/** Pending handshakes, for those that are expected from members and the others separately; beyond this, one is evicted (mesh/limits/yielding.ts). */
 const HANDSHAKES_MAX = 32
 const HANDSHAKE_MS_MAX = 5_000
 /** Idle timeout for a control stream without connections or offers. */
@@ -88,7 +88,7 @@ export class BulkServer implements AsyncDisposable {
   /** The control stream whose offer each handshake used. */
   readonly #used = new WeakMap<TLSSocket, ControlStream>()
   readonly #controlStreams = new Set<ControlStream>()
-  readonly #handshakes = new Map<Socket, Holder & { socket: Socket }>()
+  readonly #handshakes = new Map<Socket, Holder & { socket: Socket; isExpected: boolean }>()
   readonly #stopping = new AbortController()
   readonly #serving = new Set<Promise<void>>()
   #tls: TlsServer | undefined
@@ -248,11 +248,13 @@ export class BulkServer implements AsyncDisposable {
       return
     }
     const group = rangeOf(socket.remoteAddress ?? '')
-    if (this.#handshakes.size >= HANDSHAKES_MAX) yielding(this.#handshakes.values(), group)?.socket.destroy()
-    this.#handshakes.set(socket, { socket, group, activeMs: performance.now() })
-    socket.once('close', () => this.#handshakes.delete(socket))
     const offer = this.#offers.values().find(({ expected }) => expected === group)
-    if (offer !== undefined) {
+    const isExpected = offer !== undefined
+    const alike = [...this.#handshakes.values()].filter((one) => one.isExpected === isExpected && !one.socket.destroyed)
+    if (alike.length >= HANDSHAKES_MAX) yielding(alike, group)?.socket.destroy()
+    this.#handshakes.set(socket, { socket, group, isExpected, activeMs: performance.now() })
+    socket.once('close', () => this.#handshakes.delete(socket))
+    if (isExpected) {
       offer.expected = undefined
       tls.emit('connection', socket)
       return
