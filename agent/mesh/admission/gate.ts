@@ -110,6 +110,15 @@ type Live = {
   repeatMs: number
 }
 
+/** A guest's connection. */
+export type Guest = {
+  readonly peerId: string
+  readonly pass: Pass
+  readonly address: MultiaddrConnection['remoteAddr']
+  readonly sinceMs: number
+  cut(why: string): void
+}
+
 type OpenFirst = (signal: AbortSignal) => Promise<Stream>
 
 export class Gate implements Disposable {
@@ -206,11 +215,15 @@ export class Gate implements Disposable {
     this.#door = door
   }
 
-  /** The number of connections admitted only to be relayed to this member. */
-  guestsOf(issuer: Uint8Array): number {
-    const isGuest = ({ admission: { guest, members } }: Live) =>
-      guest !== undefined && members.length === 0 && sameBytes(guest.issuer, issuer)
-    return [...this.#live.values()].flat().filter(isGuest).length
+  /** The open connections admitted only to be relayed to this member. */
+  guestsOf(issuer: Uint8Array): Guest[] {
+    return [...this.#live.values()].flat().flatMap((live) => {
+      const { peerId, raw, sinceMs, admission } = live
+      const { guest: pass, members } = admission
+      if (pass === undefined || members.length > 0 || !sameBytes(pass.issuer, issuer)) return []
+      if (raw.status !== 'open') return []
+      return [{ peerId, pass, address: raw.remoteAddr, sinceMs, cut: (why: string) => this.#cut(live, why) }]
+    })
   }
 
   /** What a connected peer proved; undefined if it is not admitted. */

@@ -13,16 +13,17 @@ import { RELAY_GUEST_PROTOCOL } from '../../../protocols/relay/exchange.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
-import { dialable, withPeer } from '../addresses.ts'
-import type { Gate } from '../admission/gate.ts'
+import { dialable, hostIn, rangeOf, withPeer } from '../addresses.ts'
+import type { Gate, Guest } from '../admission/gate.ts'
 import { refusalIn } from '../admission/refusals.ts'
 import type { Host } from '../host.ts'
+import { yielding } from '../limits/yielding.ts'
 import { isRelayed, relayIn } from './relay-transport.ts'
 import type { Relays } from './relays.ts'
 
 /** Head start for a direct dial. */
 const RELAY_AFTER_MS = 300
-/** Per member: a token holder can generate any number of keys, and each would hold a connection for a minute. */
+/** Per member: a token holder can generate any number of keys, and each would hold a connection for a minute. Beyond this, one is evicted. */
 const GUESTS_MAX = 8
 /** Per guest: one stream and one retry. */
 const STREAMS_MAX = 2
@@ -31,7 +32,7 @@ const CIRCUIT = '/p2p-circuit'
 
 export type GuestsOptions = {
   host: Pick<Host, 'dial' | 'handle' | 'unhandle'>
-  gate: Pick<Gate, 'admitted' | 'guestsOf' | 'passes' | 'refresh' | 'useDoor'>
+  gate: Pick<Gate, 'admitted' | 'guestsOf' | 'onProven' | 'passes' | 'refresh' | 'useDoor'>
   relays: Pick<Relays, 'admitsGuestOf' | 'carryGuest' | 'reachAsGuest'>
   log: Log
 }
@@ -41,18 +42,17 @@ type Invited = { readonly addresses: readonly Multiaddr[]; readonly pass?: Uint8
 
 export class Guests implements AsyncDisposable {
   readonly #options: GuestsOptions
+  readonly #unsubscribe: () => void
 
   private constructor(options: GuestsOptions) {
     this.#options = options
+    this.#unsubscribe = options.gate.onProven((peerId) => this.#makeRoomFor(peerId))
   }
 
   static async start(options: GuestsOptions): Promise<Guests> {
     const guests = new Guests(options)
     const { host, gate, relays } = options
-    gate.useDoor({
-      admits: ({ network, issuer }) =>
-        gate.guestsOf(issuer) < GUESTS_MAX && relays.admitsGuestOf(hexOf(network), peerIdOf(issuer)),
-    })
+    gate.useDoor({ admits: ({ network, issuer }) => relays.admitsGuestOf(hexOf(network), peerIdOf(issuer)) })
     await host.handle(RELAY_GUEST_PROTOCOL, (stream, peerId) => guests.#carry(stream, peerId), {
       maxInboundStreams: STREAMS_MAX,
     })
@@ -89,7 +89,21 @@ export class Guests implements AsyncDisposable {
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
+    this.#unsubscribe()
     await this.#options.host.unhandle(RELAY_GUEST_PROTOCOL)
+  }
+
+  #makeRoomFor(peerId: string): void {
+    const { gate } = this.#options
+    const pass = gate.admitted(peerId)?.guest
+    if (pass === undefined) return
+    const guests = gate.guestsOf(pass.issuer)
+    const newcomer = guests.findLast((one) => one.peerId === peerId)
+    if (newcomer === undefined || guests.length <= GUESTS_MAX) return
+    const others = guests.filter((one) => one !== newcomer)
+    yieldingTo(newcomer, others).cut('the guest had to make room for another')
+    // A repeated hello makes guests of all the peer's connections at once.
+    this.#makeRoomFor(peerId)
   }
 
   async #reachThroughAny(
@@ -142,4 +156,16 @@ export class Guests implements AsyncDisposable {
 /** The address at which a relay admits a member's guests. */
 export function guestAddress(relay: Multiaddr, peerId: string): Multiaddr {
   return withPeer(relay, peerId).encapsulate(CIRCUIT)
+}
+
+/** The oldest guest of the busiest address range, among those with the most used pass. `others` is not empty. */
+function yieldingTo(newcomer: Guest, others: Guest[]): Guest {
+  const passOf = ({ pass }: Guest) => `${hexOf(pass.network)} ${pass.expires}`
+  const by = (groupOf: (guest: Guest) => string, guests: Guest[]) => {
+    const holders = guests.map((guest) => ({ guest, group: groupOf(guest), activeMs: guest.sinceMs }))
+    return yielding(holders, groupOf(newcomer))?.guest as Guest
+  }
+  const busiest = passOf(by(passOf, others))
+  const alike = others.filter((one) => passOf(one) === busiest)
+  return by(({ address }) => rangeOf(hostIn(address) ?? ''), alike)
 }

@@ -1,4 +1,7 @@
 /** Guests of a relay over real hosts on loopback: carried to whose pass they have, and let in for nothing else. */
+import { once } from 'node:events'
+import { type AddressInfo, connect, createServer } from 'node:net'
+import { pipeline } from 'node:stream'
 import { multiaddr } from '@multiformats/multiaddr'
 import { expect, it, onTestFinished } from 'vitest'
 import { Guests, guestAddress } from '../../../agent/mesh/relay/guests.ts'
@@ -76,24 +79,45 @@ it('a guest is carried to nobody else, and not for who lets nobody in', async ()
   expect(unissuing.newcomer.gate.admitted(unissuing.relay.peerId)).toBeUndefined()
 })
 
-it('eight of one member at a time, however many keys somebody makes: the ninth is let in when one has gone', async () => {
+it('a ninth guest of one member replaces the oldest of the most used pass, however many keys its holder makes', async () => {
   const { network, issuer, relay, token } = await parts()
-  const all: Station[] = []
-  const comes = async (newcomer: Station) => {
-    await newcomer.guests.reach(token, issuer.peerId, soon()).catch(() => undefined)
-    return newcomer.gate.admitted(relay.peerId)?.guest !== undefined
+  const comes = async (pass: Uint8Array) => {
+    const newcomer = await station('newcomer', [], () => false)
+    await newcomer.guests.reach({ ...token, pass }, issuer.peerId, soon()).catch(() => undefined)
+    return newcomer.peerId
   }
-  for (let nth = 0; nth < 8; nth++) {
-    const newcomer = await station(`newcomer-${nth}`, [], () => false)
-    expect(await comes(newcomer)).toBe(true)
-    all.push(newcomer)
-  }
-  const ninth = await station('ninth', [], () => false)
-  expect(await comes(ninth)).toBe(false)
+  const passFor = (ms: number) => encodePass({ network: network.id, expires: Date.now() + ms }, issuer.key).bytes
+  const early = await comes(passFor(600_000))
+  const greedy: string[] = []
+  for (let nth = 0; nth < 8; nth++) greedy.push(await comes(token.pass))
+  const late = await comes(passFor(1_200_000))
+  expect(relay.gate.guestsOf(issuer.key.publicKey).map(({ peerId }) => peerId)).toEqual([
+    early,
+    ...greedy.slice(2),
+    late,
+  ])
   expect(relay.streams.of(network.id).connected()).toEqual([issuer.peerId])
-  await all[0]?.host[Symbol.asyncDispose]()
-  await until('one has gone', () => relay.gate.guestsOf(issuer.key.publicKey) < 8)
-  expect(await comes(ninth)).toBe(true)
+})
+
+it('guests with the same pass share the places by address range', async () => {
+  const { issuer, relay, token } = await parts()
+  const port = Number(/tcp\/(\d+)/.exec(relay.host.addresses().join())?.[1])
+  const comesFrom = async (localAddress: string) => {
+    const proxy = createServer((near) => {
+      pipeline(near, connect({ host: '127.0.0.1', port, localAddress }), near, () => undefined)
+    })
+    await once(proxy.listen(0, '127.0.0.1'), 'listening')
+    onTestFinished(() => void proxy.close())
+    const way = multiaddr(`/ip4/127.0.0.1/tcp/${(proxy.address() as AddressInfo).port}`)
+    const newcomer = await station('newcomer', [], () => false)
+    const addresses = [guestAddress(way, relay.peerId)]
+    await newcomer.guests.reach({ ...token, addresses }, issuer.peerId, soon()).catch(() => undefined)
+    return newcomer.peerId
+  }
+  const early = await comesFrom('127.0.1.1')
+  const greedy: string[] = []
+  for (let nth = 1; nth <= 8; nth++) greedy.push(await comesFrom(`127.0.2.${nth}`))
+  expect(relay.gate.guestsOf(issuer.key.publicKey).map(({ peerId }) => peerId)).toEqual([early, ...greedy.slice(1)])
 })
 
 it('a member who is no guest is not carried as one', async () => {
