@@ -7,6 +7,7 @@
 
 import { randomUUID } from 'node:crypto'
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
+import type { Socket } from 'node:net'
 import { onAbort } from './abort.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
@@ -21,6 +22,8 @@ const REDIRECT_PORT_MIN = 1_024
 const LOCAL_ADDRESS = /^\[?(?:(?:::ffff:)?(?:127|169\.254)\.[\d.]+|::1|fe80:.*)\]?$/
 /** How long a server may stay silent while the agent waits for it. Time spent in the reader does not count. */
 const QUIET_MS_MAX = 20_000
+/** What TLS may add to a server's data; full records add 1/700. Tiny records and key updates would otherwise keep the event loop busy. */
+const OVERHEAD = { bytes: 128 * 1024, share: 1 / 8, lookMs: 50 }
 /** Decoders by Content-Encoding. */
 const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
   ['gzip', 'gzip'],
@@ -37,6 +40,9 @@ const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
  * the agent's user, who may read everything.
  */
 export const LOOP_ID = `undernet-${randomUUID()}`
+
+/** Connections whose overhead is being watched. */
+const watched = new WeakSet<Socket>()
 
 export type OutboundRequest = {
   method?: 'GET' | 'HEAD' | 'POST'
@@ -179,6 +185,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
     })
+    if (url.protocol === 'https:') outgoing.on('socket', limitOverhead)
     outgoing.on('response', (message) => {
       clearTimeout(timer)
       // The reader receives the error when it gets there.
@@ -199,6 +206,21 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
     })
     outgoing.end(body)
   })
+}
+
+/** Watches a TLS connection until it closes, also while it waits in the pool. */
+function limitOverhead(socket: Socket): void {
+  if (watched.has(socket) || socket.destroyed) return
+  watched.add(socket)
+  const looking = setInterval(() => {
+    // Private in Node: the TCP handle below TLS.
+    const tcp = (socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent
+    // Each request pays for the records of a small response.
+    const earnedBytes = socket.bytesRead * (1 + OVERHEAD.share) + socket.bytesWritten
+    if ((tcp?.bytesRead ?? 0) > earnedBytes + OVERHEAD.bytes)
+      socket.destroy(new Error('it sends too many TLS records for its data'))
+  }, OVERHEAD.lookMs).unref()
+  socket.once('close', () => clearInterval(looking))
 }
 
 /** A remote server must not point the agent at forwarded services, other local programs or a cloud's metadata. */

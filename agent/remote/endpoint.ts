@@ -11,6 +11,7 @@ import type { Audit } from '../identity/audit.ts'
 import { writeKeyFile } from '../identity/key-file.ts'
 import type { Log } from '../log.ts'
 import { pinOf, selfSigned } from './certificate.ts'
+import { ClientSocket } from './client-socket.ts'
 import type { Address } from './keys.ts'
 import { verify } from './signature.ts'
 import { Strangers } from './strangers.ts'
@@ -30,8 +31,7 @@ export class Endpoint implements Disposable {
   /** Never listens: it is given only the connections that pass the limits. */
   readonly #tls: TlsServer
   readonly #strangers = new Strangers()
-  /** By their addresses, which is all that links a TLS socket to the socket below it. */
-  readonly #sockets = new Map<string, Socket>()
+  readonly #sockets = new Set<Socket>()
   /** The access token of each connection's latest request. */
   readonly #users = new Map<Socket, string>()
 
@@ -41,9 +41,9 @@ export class Endpoint implements Disposable {
       this.#accept(socket),
     )
     this.#tls = createTlsServer(certificate.tls, (secure) => {
-      const socket = this.#sockets.get(endsOf(secure))
-      if (socket === undefined) secure.destroy()
-      else deps.server.serve(secure, this.#guard(socket))
+      const client = ClientSocket.below(secure)
+      if (client === undefined) secure.destroy()
+      else deps.server.serve(secure, this.#guard(client))
     })
     this.#tls.on('tlsClientError', (_error, secure) => secure.destroy())
   }
@@ -77,7 +77,7 @@ export class Endpoint implements Disposable {
 
   [Symbol.dispose](): void {
     this.#listener.close()
-    for (const socket of this.#sockets.values()) socket.destroy()
+    for (const socket of this.#sockets) socket.destroy()
   }
 
   #accept(socket: Socket): void {
@@ -87,16 +87,16 @@ export class Endpoint implements Disposable {
       socket.destroy()
       return
     }
-    const ends = endsOf(socket)
-    this.#sockets.set(ends, socket)
+    this.#sockets.add(socket)
     socket.once('close', () => {
-      if (this.#sockets.get(ends) === socket) this.#sockets.delete(ends)
+      this.#sockets.delete(socket)
       this.#users.delete(socket)
     })
-    this.#tls.emit('connection', socket)
+    this.#tls.emit('connection', new ClientSocket(socket))
   }
 
-  #guard(socket: Socket): Guard {
+  #guard(client: ClientSocket): Guard {
+    const { socket } = client
     const { audit } = this.#deps
     const address = socket.remoteAddress
     return async (presented) => {
@@ -104,6 +104,7 @@ export class Endpoint implements Disposable {
         audit.append({ event: 'access.refused', address, why: `endpoint: ${reasonOf(error)}` })
         throw error
       })
+      client.release()
       const who = { name: `access token ${token.name}`, rule: token.accessToken, address }
       return ({ right, action }) => {
         if (right === 'admin' && token.may !== 'admin') {
@@ -154,8 +155,4 @@ export function loadCertificate(file: string | undefined, keyFile: string): Cert
           : 'endpoint_cert must be a PEM file that the agent can read, with the certificate chain and its private key.',
     })
   }
-}
-
-function endsOf({ remoteAddress, remotePort, localAddress }: Socket): string {
-  return `${remoteAddress} ${remotePort} ${localAddress}`
 }

@@ -1,9 +1,11 @@
 /** The client for external servers over HTTPS: certificates are checked, and a broken connection costs one request. */
 import { execFileSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
-import { getCACertificates, setDefaultCACertificates } from 'node:tls'
+import { setTimeout as delay } from 'node:timers/promises'
+import { getCACertificates, setDefaultCACertificates, type TLSSocket } from 'node:tls'
 import { beforeAll, describe, expect, it } from 'vitest'
 import { type OutboundRequest, send } from '../../agent/outbound.ts'
+import { until } from '../agents.ts'
 import { needs } from '../needs.ts'
 import { rawResponse, rawServer, SHAPES } from '../raw-http.ts'
 
@@ -54,6 +56,33 @@ describe('an HTTPS server', needs('openssl'), () => {
     )
     for (let at = 0; at < OK.length; at++) await expect(get(new URL(`/${at}`, server.url))).rejects.toThrow()
     expect(await get(new URL(`/${OK.length}`, server.url))).toBe('ok')
+  })
+
+  it.each([
+    ['before a response', ''],
+    ['on an idle connection', OK],
+  ])('is cut off when it sends tiny records without end %s', async (_when, first) => {
+    using server = await rawServer(async (socket) => {
+      socket.write(first)
+      while (!socket.destroyed) await new Promise((resolve) => socket.write('\n', () => setImmediate(resolve)))
+    }, trusted)
+    if (first === '') await expect(get(server.url)).rejects.toThrow('too many TLS records')
+    else expect(await get(server.url)).toBe('ok')
+    await until(() => server.sockets.size === 0, { what: 'the connection is closed' })
+  })
+
+  it('may send much in records of one packet each, to a slow reader', async () => {
+    const content = randomBytes(2_000_000).toString('hex')
+    using server = await rawServer((socket) => {
+      ;(socket as TLSSocket).setMaxSendFragment(1_200)
+      socket.end(rawResponse(Buffer.from(content), { framing: 'close', encoding: 'identity' }))
+    }, trusted)
+    let bytes = 0
+    for await (const chunk of (await send(server.url, { signal })).body()) {
+      if (bytes === 0) await delay(200)
+      bytes += chunk.byteLength
+    }
+    expect(bytes).toBe(content.length)
   })
 
   it.each(['', OK])('fails one request when it answers the handshake with %j', async (text) => {

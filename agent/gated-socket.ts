@@ -1,0 +1,56 @@
+/** A TCP socket to put below TLS, so that a subclass decides when its input is decrypted. Output passes unchanged. */
+import type { Socket } from 'node:net'
+import { Duplex } from 'node:stream'
+import type { TLSSocket } from 'node:tls'
+
+export abstract class GatedSocket extends Duplex {
+  readonly socket: Socket
+  readonly #slices: AsyncIterator<Buffer, void>
+
+  /** The socket of this class below a TLS socket, if there is one. */
+  static below<One>(this: new (socket: Socket) => One, tls: TLSSocket): One | undefined {
+    const stream = (tls as unknown as Wrapping)._handle?._parentWrap?.stream
+    // biome-ignore lint/complexity/noThisInStatic: the subclass is meant
+    return stream instanceof this ? stream : undefined
+  }
+
+  constructor(socket: Socket) {
+    super({ allowHalfOpen: false, readableHighWaterMark: 1 })
+    this.socket = socket
+    this.#slices = this.slices()
+    socket.once('close', () => this.destroy())
+  }
+
+  /** The socket's input, as TLS may have it. Throwing closes the connection. */
+  protected abstract slices(): AsyncGenerator<Buffer, void>
+
+  override _read(): void {
+    this.#slices.next().then(
+      ({ value }) => this.push(value ?? null),
+      () => this.destroy(),
+    )
+  }
+
+  override _write(chunk: Buffer, _encoding: string, done: (error?: Error | null) => void): void {
+    this.socket.write(chunk, done)
+  }
+
+  override _writev(chunks: { chunk: Buffer }[], done: (error?: Error | null) => void): void {
+    this.socket.cork()
+    for (const [at, { chunk }] of chunks.entries())
+      this.socket.write(chunk, at === chunks.length - 1 ? done : undefined)
+    this.socket.uncork()
+  }
+
+  override _final(done: () => void): void {
+    this.socket.end(done)
+  }
+
+  override _destroy(error: Error | null, done: (error: Error | null) => void): void {
+    this.socket.destroy()
+    done(error)
+  }
+}
+
+/** Private in Node, but present since 10. */
+type Wrapping = { _handle?: { _parentWrap?: { stream?: unknown } } | null }

@@ -1,0 +1,61 @@
+/** What the HTTPS endpoint decrypts before and after a client has authenticated. */
+import { generateKeyPairSync } from 'node:crypto'
+import { once } from 'node:events'
+import { connect } from 'node:tls'
+import { expect, it, onTestFinished } from 'vitest'
+import type { Guard } from '../../../agent/api/remote-server.ts'
+import { selfSigned } from '../../../agent/remote/certificate.ts'
+import { Endpoint } from '../../../agent/remote/endpoint.ts'
+import { signedHeaders } from '../../../agent/remote/signature.ts'
+import { Tokens } from '../../../agent/remote/tokens.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
+import { until } from '../../agents.ts'
+import { quiet } from '../mesh/nodes.ts'
+
+it('decrypts only the first records of a client, and the rest once it has authenticated', async () => {
+  const { privateKey } = generateKeyPairSync('ec', { namedCurve: 'P-256' })
+  const key = String(privateKey.export({ type: 'pkcs8', format: 'pem' }))
+  const tls = { key, cert: selfSigned(privateKey).toString(), minVersion: 'TLSv1.3' } as const
+  using db = openDatabase(':memory:')
+  const tokens = new Tokens(db)
+  const served: { guard: Guard; bytes: number }[] = []
+  using endpoint = await Endpoint.start(
+    { host: '127.0.0.1', port: 0 },
+    { tls, pin: null },
+    {
+      server: {
+        serve(connection, guard) {
+          const one = { guard, bytes: 0 }
+          served.push(one)
+          connection.on('error', () => undefined).on('data', (chunk: Buffer) => (one.bytes += chunk.byteLength))
+        },
+      },
+      tokens,
+      audit: { append: () => undefined },
+      log: quiet,
+    },
+  )
+  const sent = async (records: number, record: Buffer) => {
+    const nth = served.length
+    const socket = connect({ host: '127.0.0.1', port: endpoint.port, rejectUnauthorized: false })
+    onTestFinished(() => void socket.destroy())
+    await once(socket, 'secureConnect')
+    socket.on('error', () => undefined)
+    for (let count = 0; count < records; count++) await new Promise((resolve) => socket.write(record, resolve))
+    return await until(() => served[nth], { what: 'the connection is served' })
+  }
+  const tiny = await sent(1_000, Buffer.alloc(1))
+  const authenticate = async (secretKey: string) => {
+    const request = { method: 'POST', path: '/v1/upload', body: undefined, isUpload: true }
+    const signed = Object.entries(signedHeaders('nas', request, { ...token, secretKey }))
+    const headers = Object.fromEntries(signed.map(([name, value]) => [name.toLowerCase(), value]))
+    await tiny.guard({ request: { ...request, url: request.path, headers }, body: undefined })
+  }
+  const token = tokens.create({ name: 'test', may: 'admin' })
+  await expect(authenticate('guess')).rejects.toThrow('does not match')
+  const large = await sent(1, Buffer.alloc(2 ** 21))
+  await until(() => large.bytes === 2 ** 21, { what: 'a large body has arrived' })
+  expect(tiny.bytes).toBeLessThan(128)
+  await authenticate(token.secretKey)
+  await until(() => tiny.bytes === 1_000, { what: 'the rest has arrived' })
+})
