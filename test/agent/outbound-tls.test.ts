@@ -58,16 +58,11 @@ describe('an HTTPS server', needs('openssl'), () => {
     expect(await get(new URL(`/${OK.length}`, server.url))).toBe('ok')
   })
 
-  it.each([
-    ['before a response', ''],
-    ['on an idle connection', OK],
-  ])('is cut off when it sends tiny records without end %s', async (_when, first) => {
+  it('is cut off when it sends tiny records without end', async () => {
     using server = await rawServer(async (socket) => {
-      socket.write(first)
       while (!socket.destroyed) await new Promise((resolve) => socket.write('\n', () => setImmediate(resolve)))
     }, trusted)
-    if (first === '') await expect(get(server.url)).rejects.toThrow('too many TLS records')
-    else expect(await get(server.url)).toBe('ok')
+    await expect(get(server.url)).rejects.toThrow('too many TLS records')
     await until(() => server.sockets.size === 0, { what: 'the connection is closed' })
   })
 

@@ -46,7 +46,7 @@ it('decrypts only the first records of a client, and the rest once it has authen
   }
   const tiny = await sent(1_000, Buffer.alloc(1))
   const authenticate = async (secretKey: string) => {
-    const request = { method: 'POST', path: '/v1/upload', body: undefined, isUpload: true }
+    const request = { method: 'POST', path: '/v1/upload', body: undefined, isUpload: true } as const
     const signed = Object.entries(signedHeaders('nas', request, { ...token, secretKey }))
     const headers = Object.fromEntries(signed.map(([name, value]) => [name.toLowerCase(), value]))
     await tiny.guard({ request: { ...request, url: request.path, headers }, body: undefined })
