@@ -41,7 +41,9 @@ function makeNode() {
     records: store.records,
     members: {
       of: (publisher) =>
-        state.gone.has(peerIdOf(publisher)) ? undefined : ({ name: nameOf(publisher), labels: { zone: 'a' } } as never),
+        state.gone.has(peerIdOf(publisher))
+          ? undefined
+          : ({ key: publisher, name: nameOf(publisher), labels: { zone: 'a' } } as never),
       nameOf: (peerId) => (peerId === alice.peerId ? 'alice' : 'me'),
       onChange: on(listeners.members) as never,
     },
