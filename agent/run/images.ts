@@ -108,6 +108,7 @@ export class AppImages implements Supply {
 
   check: NonNullable<Supply['check']> = async ({ app: { image }, asker }, signal) => {
     if (image === undefined) return
+    expectQualified(image)
     const { repositories, podman, signed } = this.#deps
     const name = this.#nameOf(image)
     if (name === undefined) {
@@ -214,6 +215,7 @@ export class AppImages implements Supply {
     const { podman, passes, unused } = this.#deps
     const own = this.#tagOf(image, access)
     const name = this.#nameOf(image)
+    expectQualified(image)
     unused.used(own)
     const here = await this.#inspect(own)
     if (here !== undefined) return here
@@ -241,10 +243,14 @@ export class AppImages implements Supply {
     // Podman's store may have the image from somebody else's pull, so the registry must always answer.
     const query = { reference, policy: 'always', quiet: true, ...(pass && { tlsVerify: false }) }
     const call = { query, signal, ...(access === 'public' && { headers: NO_LOGIN }) }
-    for await (const { error } of podman.lines<{ error?: string }>('POST', '/images/pull', call))
+    let pulledId: string | undefined
+    for await (const { error, id } of podman.lines<{ error?: string; id?: string }>('POST', '/images/pull', call)) {
       if (error) throw pullError(image, pass ? error.replaceAll(pass.path, image.repository) : error)
+      pulledId = id ?? pulledId
+    }
     const found = await this.#inspect(reference)
-    if (found === undefined) throw pullError(image, 'Podman does not have it after pulling it')
+    // The name may lead to another image, such as one that was pulled with the login meanwhile.
+    if (found === undefined || found.Id !== pulledId) throw pullError(image, 'Podman does not have it after pulling it')
     const [repo, tag] = own.split(':')
     await podman.call('POST', `/images/${found.Id}/tag`, { query: { repo, tag } })
     return found
@@ -415,6 +421,11 @@ export function parseImage(text: string, network: string): { image: Image; isOur
 export function isNetworkImage(source: string): boolean {
   const [first = '', ...rest] = source.split('/')
   return /[:@]/.test(source) && !(rest.length > 0 && HOST.test(first))
+}
+
+/** Podman would take any other registry for part of a short name, and match that against the images in its store. @throws {AgentError} `usage` */
+function expectQualified(image: Image): void {
+  if (image.registry !== undefined && !HOST.test(image.registry)) throw notAnImage(imageText(image))
 }
 
 function onRegistry({ registry = DOCKER_HUB, repository, ...version }: Image): Image {

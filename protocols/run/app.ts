@@ -49,7 +49,7 @@ const path = z
 const flag = z.literal(true).exactOptional()
 const list = <T extends z.ZodType>(item: T, max = ITEMS_MAX) => z.array(item).max(max).exactOptional()
 
-/** Without `registry`, the repository belongs to the network in which the app runs. */
+/** Without `registry`, the repository belongs to the network in which the app runs. A node refuses a registry that has neither a dot nor a port. */
 const image = z.strictObject({
   registry: z
     .string()

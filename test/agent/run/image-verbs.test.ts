@@ -35,6 +35,14 @@ it.each(['docker.io', 'registry-1.docker.io', 'corp.example:443'])('applies sign
   await expect(images.check(wanted, never)).rejects.toThrow('requires a signature')
 })
 
+it('refuses a registry that Podman would take for part of a short name', async () => {
+  const app = appOf('team')
+  await expect(images.check({ name: 'web', app, asker: {} as never }, never)).rejects.toThrow(
+    'not the name of an image',
+  )
+  await expect(images.pull(app.image as never, () => undefined, never)).rejects.toThrow('not the name of an image')
+})
+
 it('lends a login only if the app’s authors may have it too', async () => {
   const manifest = encodeApp(appOf('other.example'))
   const prepare = (preparation: Preparation) => preparation.expect('image:private other.example/app')
