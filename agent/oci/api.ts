@@ -71,6 +71,8 @@ export type ImageList = z.infer<typeof imageList>
 const imageDetail = z.intersection(
   image,
   z.object({
+    /** Its repository needs `image:private`. */
+    private: z.boolean(),
     heldBy: z.array(z.object({ ...node, connected: z.boolean() })),
   }),
 )
@@ -89,6 +91,13 @@ export type ImageRemoved = z.infer<typeof imageRemoved>
 const imageForgotten = z.object({ name: z.string() })
 export type ImageForgotten = z.infer<typeof imageForgotten>
 
+const imageMadePublic = z.object({
+  name: z.string(),
+  /** The members whose records keep it private. */
+  privateAt: z.array(publisher),
+})
+export type ImageMadePublic = z.infer<typeof imageMadePublic>
+
 const ociConf = z.object({
   program: z.enum(['containerd', 'podman', 'docker']),
   /** This agent's registry. */
@@ -102,7 +111,7 @@ const ociConf = z.object({
 export type OciConf = z.infer<typeof ociConf>
 export type MirroredRegistry = OciConf['registries'][number]
 
-export type ImageApi = Pick<Images, 'list' | 'show' | 'history' | 'remove' | 'forget' | 'conf'>
+export type ImageApi = Pick<Images, 'list' | 'show' | 'history' | 'remove' | 'forget' | 'makePublic' | 'conf'>
 
 export function imageRoutes(api: ImageApi): Route[] {
   return [
@@ -150,6 +159,14 @@ export function imageRoutes(api: ImageApi): Route[] {
       input: refRequest,
       reply: imageForgotten,
       handle: ({ input }) => api.forget(input.ref),
+    }),
+    route({
+      method: 'DELETE',
+      path: 'images/:ref/privacy',
+      summary: 'Stop treating a repository as private on this node',
+      input: refRequest,
+      reply: imageMadePublic,
+      handle: ({ input }) => api.makePublic(input.ref),
     }),
     route({
       method: 'GET',

@@ -202,6 +202,11 @@ export class ImageIndex {
     return this.#counting('privacy', { repository }, now, 1).some(() => true)
   }
 
+  /** Those whose records make the repository private. */
+  privacyPublishers(repository: string, now: number): Uint8Array[] {
+    return Array.from(this.#counting('privacy', { repository }, now, 1), ({ publisher }) => publisher)
+  }
+
   newestTagged(repository: string, limit: number, now: number): ImageRow[] {
     const rows = this.#counting('publisher', { repository }, now, limit, 'tag IS NOT NULL AND digest IS NOT NULL')
     return newestFirst(rows).slice(0, limit)

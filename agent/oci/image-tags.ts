@@ -209,6 +209,15 @@ export class ImageTags implements Disposable {
     this.#names?.forget(repository)
   }
 
+  /** Takes `private` out of this node's records of the repository. Returns the peer ids of the members that still say it. */
+  makePublic(repository: string): string[] {
+    for (const { body } of this.own()) {
+      const { private: isPrivate, ...rest } = body
+      if (isPrivate && body.repository === repository) this.#publish(rest)
+    }
+    return this.#index.privacyPublishers(repository, this.#records.now()).map(peerIdOf)
+  }
+
   /** Whether any valid record says that the repository required credentials. */
   isPrivate(repository: string): boolean {
     return this.#index.hasPrivate(repository, this.#records.now())

@@ -14,6 +14,7 @@ import type {
   ImageForgotten,
   ImageHistory,
   ImageList,
+  ImageMadePublic,
   ImageRemoved,
   ImageSignature,
   ImageView,
@@ -91,6 +92,7 @@ export class Images {
     const peers = [...(heldBy.get(hexOf(found.image.body.blob)) ?? [])]
     return {
       ...view,
+      private: this.#deps.registry.places.isPrivate(found.name),
       heldBy: peers.map((peerId) => ({
         peerId,
         name: this.#deps.nameOf(peerId, found.image.network),
@@ -145,6 +147,19 @@ export class Images {
       })
     tags?.forget(called)
     return { name: name.text }
+  }
+
+  /** Withdraws this node's word that a repository is private. Any member that may push there can have caused that, and it outlasts the member. */
+  makePublic(ref: string): ImageMadePublic {
+    const { registry, nameOf } = this.#deps
+    const { name, network, called } = this.#located(ref)
+    if (!registry.places.isPrivate(name))
+      throw new AgentError('not-found', `this machine has no private repository ${name.text}`, {
+        next: 'Use NETWORK/REPOSITORY, for example home/team/app, or a name such as docker.io/library/nginx.',
+      })
+    registry.markPublic(name, network, called)
+    const others = registry.network(network)?.tags.makePublic(called) ?? []
+    return { name: name.text, privateAt: others.map((peerId) => ({ peerId, name: nameOf(peerId, network) })) }
   }
 
   conf(program: OciConf['program']): OciConf {

@@ -75,6 +75,7 @@ export class Parts {
       ),
       drop: db.prepare('DELETE FROM oci_parts WHERE space = ? AND path = ? AND digest = ?'),
       hide: db.prepare('INSERT OR IGNORE INTO oci_private VALUES (?, ?, ?)'),
+      unhide: db.prepare('DELETE FROM oci_private WHERE space = ? AND path = ?'),
       isPrivate: db.prepare('SELECT 1 FROM oci_private WHERE space = ? AND path = ? LIMIT 1'),
       forget: db.prepare('DELETE FROM oci_parts WHERE space = ?'),
       places: db.prepare(`
@@ -116,9 +117,13 @@ export class Parts {
     return row && { digest, blob: row.blob ?? undefined, sizeBytes: row.sizeBytes, isDisputed: row.disputed === 1 }
   }
 
-  /** Records that the repository required credentials, or was built on one that did. This covers all of its content, and is never undone. */
+  /** Records that the repository required credentials, or was built on one that did. This covers all of its content, until the user undoes it. */
   markPrivate({ space, path }: Place): void {
     this.#sql.hide.run(space, path, KNOWN)
+  }
+
+  markPublic({ space, path }: Place): void {
+    this.#sql.unhide.run(space, path)
   }
 
   isPrivate({ space, path }: Place): boolean {

@@ -309,6 +309,14 @@ export class Registry {
     return { registry, anonymous, network: id === undefined ? undefined : this.network(id) }
   }
 
+  /** A mirrored repository has a second name in its network, `called`, and either may have been marked. */
+  markPublic(place: Place, network: string, called: string): void {
+    const path = called as RepositoryPath
+    const mirrored = this.#mirroredAs(path)
+    for (const one of [place, { space: network, path }]) this.parts.markPublic(one)
+    if (mirrored !== undefined) this.parts.markPublic({ ...mirrored, space: upstreamSpace(mirrored.prefix) })
+  }
+
   #isPrivate(place: Place): boolean {
     if (this.parts.isPrivate(place)) return true
     const { space, path } = place

@@ -107,6 +107,26 @@ it.each(['erased', 'pinned'])('keeps an image private that no record calls so: %
     expect((await fetch(`${atCurious}/${path}`)).ok, path).toBe(false)
 })
 
+it('makes a repository public again once every member that says otherwise has taken that back', async () => {
+  const [repository, manifest] = ['home/hub/lent/pinned', manifestOf('pinned'.repeat(1_000_000))]
+  const atOwner = `${(await owner.status()).http}/v2/${repository}/manifests/own`
+  const body = JSON.stringify({ schemaVersion: 2, mediaType: OCI_INDEX, manifests: [], annotations: { by: 'owner' } })
+  expect((await fetch(atOwner, { method: 'PUT', body })).status).toBe(201)
+  expect(await says(owner, 'image', 'show', `${repository}:own`)).toMatch(/Private +yes/)
+  const makePublic = (agent: RealAgent) => says(agent, 'image', 'make-public', repository, '--yes')
+  expect(await makePublic(owner)).toMatch(/still private, because of trusted/)
+  await until(async () => (await makePublic(trusted)).includes('no longer private'), {
+    ms: SOON_MS_MAX,
+    what: 'trusted is the last to say so',
+  })
+  const atCurious = `${(await curious.status()).http}/v2/${repository}/manifests/kept`
+  const isPublic = async () => {
+    for (const agent of [owner, curious]) await agent.run('image', 'make-public', repository, '--yes')
+    return (await (await fetch(atCurious)).text()) === manifest
+  }
+  await until(isPublic, { ms: SOON_MS_MAX, what: 'a member without image:private gets it' })
+})
+
 it.each([20, 300_000, 5_000_000])(
   'does not launder a private layer of %d bytes as a file or a public image',
   async (size) => {

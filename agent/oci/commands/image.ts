@@ -1,5 +1,6 @@
 /** `agent image`: lists and inspects images, shows a tag's history, and deletes tags. */
 import type { Command } from 'commander'
+import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { showShortDuration, showSize } from '../../cli/measures.ts'
 import { fields, table } from '../../cli/table.ts'
@@ -10,6 +11,7 @@ import type {
   ImageForgotten,
   ImageHistory,
   ImageList,
+  ImageMadePublic,
   ImageRemoved,
   ImageSignature,
   ImageView,
@@ -36,6 +38,7 @@ export function addImage(line: CommandLine): void {
   addHistory(line, parent)
   addRemove(line, parent)
   addForget(line, parent)
+  addMakePublic(line, parent)
 }
 
 function addList(line: CommandLine, parent: Command): void {
@@ -140,6 +143,31 @@ function addForget(line: CommandLine, parent: Command): void {
   })
 }
 
+function addMakePublic(line: CommandLine, parent: Command): void {
+  const command = line
+    .command({
+      parent,
+      usage: 'make-public <repository>',
+      summary: 'stop treating a repository as private',
+      details:
+        'A repository stays private once a member that may push there has said so, even if that member is revoked. Run this on each machine that has used it since. All its images then need only image:pull, and every local user can read them.',
+      examples: [['image make-public home/web/site --yes', 'after a member has marked it by mistake']],
+    })
+    .option('-y, --yes', 'do not ask')
+  line.asks<[string], { yes?: boolean }>(command, async (session, { yes = false }, ref) => {
+    const { client, terminal, isJson } = session
+    await agreed(session, yes, `Make every image in ${printable(ref)} public, including any that needed a login?`)
+    const result = await client.delete<ImageMadePublic>(`images/${encodeURIComponent(ref)}/privacy`)
+    if (isJson) return terminal.json(result)
+    const [name, others] = [printable(result.name), result.privateAt.map(publisherText).join(', ')]
+    if (others === '') return terminal.print(`${name} is no longer private on this machine.`)
+    terminal.print(
+      `${name} is still private, because of ${others}.`,
+      'Run the same command there, and then here again.',
+    )
+  })
+}
+
 export function imageTable(
   images: readonly ImageView[],
   terminal: Pick<Terminal, 'style' | 'columns'>,
@@ -173,6 +201,7 @@ function imageScreen(image: ImageDetail, terminal: Terminal, nowMs: number): str
   const entries: [string, string | string[]][] = [
     ['Digest', image.digest],
     ['Network', printable(image.network ?? '')],
+    ['Private', image.private ? 'yes: other members need image:private' : ''],
     ['Type', printable(image.artifactType ?? image.mediaType)],
     ['Platforms', image.platforms.map(printable).join(', ')],
     ['Size', `${showSize(image.sizeBytes)} (${image.sizeBytes} bytes)`],

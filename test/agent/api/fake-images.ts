@@ -42,9 +42,11 @@ export function fakeImages(replaced: Partial<ImageApi> = {}): ImageApi {
     list: async () => ({ images: [image, upstreamImage], truncated: false }),
     show: async (ref) => ({
       ...(ref.startsWith('docker.io') ? upstreamImage : image),
+      private: false,
       heldBy: [{ peerId: image.publisher.peerId, name: 'pear', connected: false }],
     }),
     forget: (name) => ({ name }),
+    makePublic: (name) => ({ name, privateAt: [] }),
     history: () => ({
       name: image.name,
       moves: [
