@@ -60,7 +60,7 @@ const HELLO_MS_MAX = 3_000
 /** Time for a refused peer that knows one of our networks to read the reason before it is disconnected. */
 const PARTING_MS_MAX = 250
 /** A guest (relay/guests.ts) must become a member within this time. */
-const GUEST_MS_MAX = 60_000
+export const GUEST_MS_MAX = 60_000
 /** Time to redial a peer that was just connected and to exchange the hello. */
 const TELL_MS_MAX = 5_000
 /** Hellos repeated per check after the clock was corrected; each takes a few milliseconds. */

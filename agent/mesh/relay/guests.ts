@@ -6,15 +6,16 @@
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
-import type { Multiaddr } from '@multiformats/multiaddr'
+import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { hexOf } from '../../../protocols/hex.ts'
 import { decodePass, type Pass } from '../../../protocols/membership/pass.ts'
+import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { RELAY_GUEST_PROTOCOL } from '../../../protocols/relay/exchange.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
 import { dialable, hostIn, rangeOf, withPeer } from '../addresses.ts'
-import type { Gate, Guest } from '../admission/gate.ts'
+import { type Gate, GUEST_MS_MAX, type Guest } from '../admission/gate.ts'
 import { refusalIn } from '../admission/refusals.ts'
 import type { Host } from '../host.ts'
 import { yielding } from '../limits/yielding.ts'
@@ -32,7 +33,7 @@ const CIRCUIT = '/p2p-circuit'
 
 export type GuestsOptions = {
   host: Pick<Host, 'dial' | 'handle' | 'unhandle'>
-  gate: Pick<Gate, 'admitted' | 'guestsOf' | 'onProven' | 'passes' | 'refresh' | 'useDoor'>
+  gate: Pick<Gate, 'admitted' | 'guestsOf' | 'memberOf' | 'onProven' | 'passes' | 'refresh' | 'useDoor'>
   relays: Pick<Relays, 'admitsGuestOf' | 'carryGuest' | 'reachAsGuest'>
   log: Log
 }
@@ -43,6 +44,8 @@ type Invited = { readonly addresses: readonly Multiaddr[]; readonly pass?: Uint8
 export class Guests implements AsyncDisposable {
   readonly #options: GuestsOptions
   readonly #unsubscribe: () => void
+  /** Relayed streams are limited by themselves, because a repeated hello can end a connection's standing as a guest. */
+  readonly #carried = new Set<Guest>()
 
   private constructor(options: GuestsOptions) {
     this.#options = options
@@ -147,9 +150,25 @@ export class Guests implements AsyncDisposable {
 
   async #carry(stream: Stream, peerId: string): Promise<void> {
     const { gate, relays } = this.#options
-    const guest = gate.admitted(peerId)?.guest
-    if (guest === undefined) stream.abort(new Error('the peer is not a guest'))
-    else await relays.carryGuest(stream, peerId, hexOf(guest.network), peerIdOf(guest.issuer))
+    const pass = gate.admitted(peerId)?.guest
+    if (pass === undefined) return stream.abort(new Error('the peer is not a guest'))
+    const address = gate.guestsOf(pass.issuer).find((one) => one.peerId === peerId)?.address ?? multiaddr()
+    const cut = (why: string) => {
+      this.#carried.delete(guest)
+      stream.abort(new Error(why))
+    }
+    const guest: Guest = { peerId, pass, address, sinceMs: Date.now(), cut }
+    const isWaiting = (one: Guest) => gate.memberOf(one.pass.network, one.peerId) === undefined
+    const others = [...this.#carried].filter((one) => sameBytes(one.pass.issuer, pass.issuer) && isWaiting(one))
+    if (others.length >= GUESTS_MAX) yieldingTo(guest, others).cut('the guest had to make room for another')
+    this.#carried.add(guest)
+    // Repeatedly, since a member may be revoked later.
+    using _deadline = setInterval(() => isWaiting(guest) && cut('the guest did not join in time'), GUEST_MS_MAX).unref()
+    try {
+      await relays.carryGuest(stream, peerId, hexOf(pass.network), peerIdOf(pass.issuer))
+    } finally {
+      this.#carried.delete(guest)
+    }
   }
 }
 

@@ -3,11 +3,13 @@ import { once } from 'node:events'
 import { type AddressInfo, connect, createServer } from 'node:net'
 import { pipeline } from 'node:stream'
 import { multiaddr } from '@multiformats/multiaddr'
-import { expect, it, onTestFinished } from 'vitest'
+import { expect, it, onTestFinished, vi } from 'vitest'
+import { GUEST_MS_MAX } from '../../../agent/mesh/admission/gate.ts'
 import { Guests, guestAddress } from '../../../agent/mesh/relay/guests.ts'
 import { Relays } from '../../../agent/mesh/relay/relays.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { encodePass } from '../../../protocols/membership/pass.ts'
+import { RELAY_GUEST_PROTOCOL } from '../../../protocols/relay/exchange.ts'
 import type { TestNetwork } from '../../protocols/membership/people.ts'
 import { soon } from '../../waiting.ts'
 import { type MemberHost, makeNetwork, startMember } from './member-hosts.ts'
@@ -118,6 +120,28 @@ it('guests with the same pass share the places by address range', async () => {
   const greedy: string[] = []
   for (let nth = 1; nth <= 8; nth++) greedy.push(await comesFrom(`127.0.2.${nth}`))
   expect(relay.gate.guestsOf(issuer.key.publicKey).map(({ peerId }) => peerId)).toEqual([early, ...greedy.slice(1)])
+})
+
+it('carries eight streams of guests at most, for a minute, whatever their connections have become', async () => {
+  const { issuer, relay, newcomer, token } = await parts()
+  await newcomer.guests.reach(token, issuer.peerId, soon()).catch(() => undefined)
+  const admission = relay.gate.admitted(newcomer.peerId)
+  // As after repeated hellos without the pass.
+  using _uncounted = vi.spyOn(relay.gate, 'guestsOf').mockReturnValue([])
+  using _admitted = vi.spyOn(relay.gate, 'admitted').mockReturnValue(admission)
+  using carry = vi.spyOn(relay.relays, 'carryGuest').mockReturnValue(new Promise(() => undefined))
+  using timers = vi.spyOn(globalThis, 'setInterval')
+  const open = () => carry.mock.calls.filter(([stream]) => stream.status === 'open').length
+  for (let nth = 1; nth <= 12; nth++) {
+    const stream = await newcomer.host.openStream(relay.peerId, RELAY_GUEST_PROTOCOL, soon())
+    stream.send(Uint8Array.of(0))
+    await until('it is carried', () => carry.mock.calls.length === nth)
+    // A connection may have only two streams of this protocol.
+    Object.assign(carry.mock.lastCall?.[0] ?? {}, { protocol: 'uncounted' })
+  }
+  expect(open()).toBe(8)
+  for (const [look, ms] of timers.mock.calls) if (ms === GUEST_MS_MAX) look()
+  expect(open()).toBe(0)
 })
 
 it('a member who is no guest is not carried as one', async () => {
