@@ -1,4 +1,12 @@
 /** Parses untrusted JSON. JSON.parse is fast on long strings but slow on many small values, so values are counted first. */
+import { z } from 'zod'
+import { FIRST_FAULT } from '../protocols/cbor.ts'
+
+/** In place of `z.record`, which builds an error for every wrong value, at 5 µs each. */
+export const textMap = z.custom<Record<string, string>>(
+  (value) =>
+    typeof value === 'object' && value !== null && Object.values(value).every((one) => typeof one === 'string'),
+)
 
 const [QUOTE, BACKSLASH, COMMA, LIST, MAP] = Buffer.from('"\\,[{')
 
@@ -10,6 +18,15 @@ export function parseJson(bytes: Uint8Array, valuesMax: number): unknown {
   } catch {
     // The parser's message quotes the input, which the requester may have named by its hash without being allowed to read it.
     throw new SyntaxError('its syntax or encoding is wrong')
+  }
+}
+
+/** Undefined unless `parseJson` accepts the bytes, and they fit the schema. */
+export function jsonIn<T>(bytes: Uint8Array, schema: z.ZodType<T>, valuesMax: number): T | undefined {
+  try {
+    return schema.safeParse(parseJson(bytes, valuesMax), FIRST_FAULT).data
+  } catch {
+    return undefined
   }
 }
 

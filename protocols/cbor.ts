@@ -19,7 +19,7 @@ export const VALUES_MAX = 1_024
 /** zod words every fault once it is asked for one, at several microseconds each. */
 const EXPLAINED_VALUES_MAX = 8 * VALUES_MAX
 /** Stops at the first value of a wrong type. zod has this option for its own `validate`. */
-const FIRST_FAULT = { abortEarly: true } as Parameters<ZodType['safeParse']>[1]
+export const FIRST_FAULT = { abortEarly: true } as Parameters<ZodType['safeParse']>[1]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 

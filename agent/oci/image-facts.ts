@@ -11,7 +11,7 @@ import {
   LABELS_MAX,
   PLATFORMS_MAX,
 } from '../../protocols/oci-tag/oci-tag.ts'
-import { parseJson } from '../json.ts'
+import { jsonIn, textMap } from '../json.ts'
 import { type Manifest, readManifest, VALUES_MAX } from './manifests.ts'
 import { type OciDigest, parseDigest } from './names.ts'
 
@@ -21,7 +21,7 @@ const CONFIG_BYTES_MAX = 1024 * 1024
 const text = z.string().nullish()
 const platformShape = z.object({ os: text, architecture: text, variant: text })
 const configShape = platformShape.extend({
-  config: z.object({ Labels: z.record(z.string(), z.string()).nullish() }).nullish(),
+  config: z.object({ Labels: textMap.nullish() }).nullish(),
 })
 const indexShape = z.object({ manifests: z.array(z.object({ digest: z.string(), platform: platformShape.nullish() })) })
 const imageShape = z.object({ config: z.object({ digest: z.string(), mediaType: z.string() }) })
@@ -96,15 +96,15 @@ function isImage({ artifactType }: Manifest): boolean {
 }
 
 async function configOf(bytes: Uint8Array, read: ReadPart): Promise<z.infer<typeof configShape> | undefined> {
-  const named = imageShape.safeParse(jsonOf(bytes)).data?.config
+  const named = jsonIn(bytes, imageShape, VALUES_MAX)?.config
   const digest =
     named && /image\.(config|v1)|container\.image/.test(named.mediaType) ? parseDigest(named.digest) : undefined
   const config = digest && (await read(digest, CONFIG_BYTES_MAX))
-  return config && configShape.safeParse(jsonOf(config)).data
+  return config && jsonIn(config, configShape, VALUES_MAX)
 }
 
 function platformsIn(bytes: Uint8Array): [OciDigest, string][] {
-  const { manifests = [] } = indexShape.safeParse(jsonOf(bytes)).data ?? {}
+  const { manifests = [] } = jsonIn(bytes, indexShape, VALUES_MAX) ?? {}
   return manifests.flatMap(({ digest, platform }) => {
     const [parsed, shown] = [parseDigest(digest), platform && platformText(platform)]
     return parsed !== undefined && shown ? [[parsed, shown] as [OciDigest, string]] : []
@@ -121,14 +121,6 @@ function platformText({ os, architecture, variant }: z.infer<typeof platformShap
 function readOrNothing(bytes: Uint8Array): Manifest | undefined {
   try {
     return readManifest(bytes, undefined)
-  } catch {
-    return undefined
-  }
-}
-
-function jsonOf(bytes: Uint8Array): unknown {
-  try {
-    return parseJson(bytes, VALUES_MAX)
   } catch {
     return undefined
   }

@@ -11,10 +11,9 @@ import { basename } from 'node:path'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { z } from 'zod'
 import { AgentError, reasonOf } from '../error.ts'
-import { parseJson } from '../json.ts'
+import { jsonIn, textMap } from '../json.ts'
 import type { Log } from '../log.ts'
 import { wholeOf } from './fetched-manifests.ts'
-import { VALUES_MAX } from './manifests.ts'
 import { algorithmOf, digestHex, type OciDigest, parseDigest, parseTag, type Tag } from './names.ts'
 import type { Descriptor, Repositories, RepositoryName } from './repositories.ts'
 
@@ -25,6 +24,8 @@ const CANDIDATES_MAX = 1_024
 const LAYERS_MAX = 16
 const PAYLOAD_BYTES_MAX = 64 * 1024
 const MANIFEST_BYTES_MAX = 256 * 1024
+/** A manifest has about ten for each signature, and a bundle a hundred. */
+const VALUES_MAX = 4_096
 /** Results are cached, because a digest's content never changes. */
 const VERDICTS_MAX = 10_000
 
@@ -49,7 +50,7 @@ const manifestShape = z.object({
         mediaType: z.string(),
         digest: z.string(),
         size: z.number(),
-        annotations: z.record(z.string(), z.string()).optional(),
+        annotations: textMap.optional(),
       }),
     )
     .max(1_024),
@@ -66,7 +67,7 @@ const bundleShape = z.object({
 })
 const statementShape = z.object({
   predicateType: z.literal(SIGN_PREDICATE),
-  subject: z.array(z.object({ digest: z.record(z.string(), z.string()) })),
+  subject: z.array(z.object({ digest: textMap })),
 })
 
 /** A message that endorses an image, and its unverified signature in base64. */
@@ -144,7 +145,7 @@ export class Signatures {
     return { ...found, verified: verdict === undefined ? undefined : verdict !== false, key: verdict || undefined }
   }
 
-  /** The name of the signing key; false if no key matches or the signature is for another image. */
+  /** The name of the signing key; false if no key matches, or the signature is malformed or for another image. */
   async #check(
     name: RepositoryName,
     image: OciDigest,
@@ -155,7 +156,7 @@ export class Signatures {
     if (manifest === undefined || manifest.sizeBytes > MANIFEST_BYTES_MAX)
       throw new AgentError('not-found', 'the signature is not available')
     const bytes = await wholeOf(await manifest.open(signal), manifest.sizeBytes, signal)
-    const { layers } = manifestShape.parse(parseJson(bytes, VALUES_MAX))
+    const layers = jsonIn(bytes, manifestShape, VALUES_MAX)?.layers ?? []
     for (const { mediaType, digest: named, size, annotations } of layers.slice(0, LAYERS_MAX)) {
       const part = parseDigest(named)
       const isBundle = mediaType.startsWith(BUNDLE_TYPE)
@@ -207,7 +208,7 @@ function candidatesOf(tagged: OciDigest | undefined, referrers: readonly Descrip
 
 /** Undefined unless the payload names this image. */
 function simpleClaim(payload: Uint8Array, signature: string | undefined, image: OciDigest): Claim | undefined {
-  const critical = parsed(payloadShape, payload)?.critical
+  const critical = jsonIn(payload, payloadShape, VALUES_MAX)?.critical
   const isOfImage =
     critical?.image['docker-manifest-digest'] === image && critical.type === 'cosign container image signature'
   return isOfImage && signature !== undefined ? { message: payload, signature } : undefined
@@ -215,10 +216,10 @@ function simpleClaim(payload: Uint8Array, signature: string | undefined, image: 
 
 /** Undefined unless the bundle's statement names this image. */
 function bundleClaim(bundle: Uint8Array, image: OciDigest): Claim | undefined {
-  const envelope = parsed(bundleShape, bundle)?.dsseEnvelope
+  const envelope = jsonIn(bundle, bundleShape, VALUES_MAX)?.dsseEnvelope
   if (envelope === undefined) return undefined
   const statement = Buffer.from(envelope.payload, 'base64')
-  const subjects = parsed(statementShape, statement)?.subject ?? []
+  const subjects = jsonIn(statement, statementShape, VALUES_MAX)?.subject ?? []
   if (!subjects.some(({ digest }) => digest[algorithmOf(image)] === digestHex(image))) return undefined
   // DSSE's pre-authentication encoding.
   const header = `DSSEv1 ${STATEMENT_TYPE.length} ${STATEMENT_TYPE} ${statement.byteLength} `
@@ -231,13 +232,5 @@ function isSignedBy({ message, signature }: Claim, key: KeyObject): boolean {
     return hashes.some((hash) => verify(hash, message, key, Buffer.from(signature, 'base64')))
   } catch {
     return false
-  }
-}
-
-function parsed<T>(shape: z.ZodType<T>, bytes: Uint8Array): T | undefined {
-  try {
-    return shape.parse(parseJson(bytes, VALUES_MAX))
-  } catch {
-    return undefined
   }
 }

@@ -1,7 +1,8 @@
 /** Refuses images that would make Podman do more than run their files: act on their metadata, or hand over a layer of another image. */
 import { z } from 'zod'
 import { AgentError } from '../error.ts'
-import { isIndex, readManifest } from '../oci/manifests.ts'
+import { jsonIn } from '../json.ts'
+import { isIndex, readManifest, VALUES_MAX } from '../oci/manifests.ts'
 import { type OciDigest, parseDigest } from '../oci/names.ts'
 
 /** Podman copies a manifest's annotations to the container, where it, its hooks and the runtimes take these as settings. */
@@ -53,7 +54,7 @@ export function partsOf(
     if (blobs.some(({ isForeign }) => isForeign)) throw refusal(image, 'it has a foreign layer')
     return { manifests: [], blobs: blobs.map(({ digest }) => digest) }
   }
-  const manifests = (index.safeParse(JSON.parse(new TextDecoder().decode(bytes))).data?.manifests ?? [])
+  const manifests = (jsonIn(bytes, index, VALUES_MAX)?.manifests ?? [])
     .filter(({ platform }) => (platform?.os || 'linux') === 'linux')
     .filter(({ platform }) => (platform?.architecture || architecture) === architecture)
     .flatMap(({ digest }) => parseDigest(digest) ?? [])

@@ -1,7 +1,8 @@
 /** JSON of others: as JSON.parse reads it, and no more values than the reader wants. */
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { parseJson } from '../../agent/json.ts'
+import { z } from 'zod'
+import { jsonIn, parseJson, textMap } from '../../agent/json.ts'
 
 const bytesOf = (text: string) => new TextEncoder().encode(text)
 
@@ -31,4 +32,14 @@ it('reads what has as many values as are allowed, and refuses one more', () => {
 it('refuses what is not JSON in UTF-8', () => {
   for (const bytes of [bytesOf(''), bytesOf('{'), bytesOf('"\\'), Uint8Array.of(0x22, 0xff, 0x22)])
     expect(() => parseJson(bytes, 100)).toThrow()
+})
+
+it('stops at the first value that does not fit', () => {
+  let looks = 0
+  const counted = z.custom(() => ++looks < 0)
+  const bytesOf = (value: unknown) => Buffer.from(JSON.stringify(value))
+  expect(jsonIn(bytesOf(Array.from({ length: 1_000 }, () => 0)), z.array(counted), 2_000)).toBeUndefined()
+  expect(looks).toBe(1)
+  expect(textMap.safeParse({ a: 1, b: 2 }).error?.issues).toHaveLength(1)
+  expect(jsonIn(bytesOf({ a: 'b' }), textMap, 10)).toEqual({ a: 'b' })
 })
