@@ -22,8 +22,15 @@ const REDIRECT_PORT_MIN = 1_024
 const LOCAL_ADDRESS = /^\[?(?:(?:::ffff:)?(?:127|169\.254)\.[\d.]+|::1|fe80:.*)\]?$/
 /** How long a server may stay silent while the agent waits for it. Time spent in the reader does not count. */
 const QUIET_MS_MAX = 20_000
-/** What TLS may add to a server's data; full records add 1/700. Tiny records and key updates would otherwise keep the event loop busy. */
-const OVERHEAD = { bytes: 128 * 1024, share: 1 / 8, lookMs: 50 }
+/**
+ * What TLS and HTTP may add to a response's body, including what is read ahead. Tiny records or chunks, key updates and interim responses would otherwise keep
+ * the event loop busy.
+ */
+const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
+/** A server that ignores Range repeats the start of the body. If that is compressed better than this, it costs us far more than the server. */
+const REPEATED_RATIO_MAX = 64
+/** An attempt at a download that gets no further than this has failed. */
+export const PROGRESS_BYTES_MIN = 64 * 1024
 /** Decoders by Content-Encoding. */
 const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
   ['gzip', 'gzip'],
@@ -41,8 +48,9 @@ const ENCODINGS = new Map<string, Parameters<typeof decompressed>[1]>([
  */
 export const LOOP_ID = `undernet-${randomUUID()}`
 
-/** Connections whose overhead is being watched. */
-const watched = new WeakSet<Socket>()
+/** For each response, and for the connection that it is the latest of: what that had read before, and the size of the body so far. */
+const meters = new WeakMap<Socket | IncomingMessage, Meter>()
+type Meter = { earlierBytes: number; bodyBytes: number }
 
 export type OutboundRequest = {
   method?: 'GET' | 'HEAD' | 'POST'
@@ -90,6 +98,7 @@ export class OutboundResponse {
   readonly headers: IncomingHttpHeaders
   readonly #message: IncomingMessage
   readonly #request: OutboundRequest
+  readonly #meter: Meter
 
   constructor(message: IncomingMessage, request: OutboundRequest) {
     this.status = message.statusCode ?? 0
@@ -97,6 +106,7 @@ export class OutboundResponse {
     this.headers = message.headers
     this.#message = message
     this.#request = request
+    this.#meter = meters.get(message) as Meter
   }
 
   /** The decoded body, from the offset that a Range header asked for. A server may ignore that header, so earlier bytes are skipped. */
@@ -108,9 +118,12 @@ export class OutboundResponse {
       const [, start = from] = /^bytes (\d+)-/.exec(this.headers['content-range'] ?? '') ?? []
       let skip = this.status === 206 ? from - Number(start) : from
       if (skip < 0) throw new Error('it sent the wrong range')
+      const repeatedBytes = skip
       for await (const chunk of this.#decoded()) {
         const rest = chunk.subarray(Math.min(skip, chunk.byteLength))
         skip -= chunk.byteLength - rest.byteLength
+        if (repeatedBytes - skip > REPEATED_RATIO_MAX * (this.#meter.bodyBytes + PROGRESS_BYTES_MIN))
+          throw new Error('it cannot resume the download')
         isWaiting = false
         if (rest.byteLength > 0) yield rest
         signal.throwIfAborted()
@@ -185,11 +198,12 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
     })
-    if (url.protocol === 'https:') outgoing.on('socket', limitOverhead)
+    outgoing.on('socket', limitOverhead)
     outgoing.on('response', (message) => {
       clearTimeout(timer)
       // The reader receives the error when it gets there.
       incoming = message.on('error', ignore)
+      countBody(message)
       resolve(message)
     })
     outgoing.on('error', (error) => {
@@ -208,19 +222,34 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
   })
 }
 
-/** Watches a TLS connection until it closes, also while it waits in the pool. */
+/** Call for each request. Watches a connection until it closes, also while it waits in the pool. */
 function limitOverhead(socket: Socket): void {
-  if (watched.has(socket) || socket.destroyed) return
-  watched.add(socket)
+  const isWatched = meters.has(socket)
+  meters.set(socket, { earlierBytes: wireBytesOf(socket), bodyBytes: 0 })
+  if (isWatched || socket.destroyed) return
   const looking = setInterval(() => {
-    // Private in Node: the TCP handle below TLS.
-    const tcp = (socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent
-    // Each request pays for the records of a small response.
-    const earnedBytes = socket.bytesRead * (1 + OVERHEAD.share) + socket.bytesWritten
-    if ((tcp?.bytesRead ?? 0) > earnedBytes + OVERHEAD.bytes)
-      socket.destroy(new Error('it sends too many TLS records for its data'))
+    const { earlierBytes, bodyBytes } = meters.get(socket) as Meter
+    if (wireBytesOf(socket) - earlierBytes > bodyBytes * (1 + OVERHEAD.share) + OVERHEAD.bytes)
+      socket.destroy(new Error('it sends too much TLS or HTTP overhead for its data'))
   }, OVERHEAD.lookMs).unref()
   socket.once('close', () => clearInterval(looking))
+}
+
+/** As it arrives, which may be long before it is read. */
+function countBody(message: IncomingMessage): void {
+  const meter = meters.get(message.socket) as Meter
+  meters.set(message, meter)
+  const push = message.push.bind(message)
+  message.push = (chunk: Buffer | null) => {
+    meter.bodyBytes += chunk?.byteLength ?? 0
+    return push(chunk)
+  }
+}
+
+function wireBytesOf(socket: Socket): number {
+  // Private in Node: the TCP handle below TLS.
+  const tcp = (socket as unknown as { _handle?: { _parent?: { bytesRead: number } } })._handle?._parent
+  return (tcp ?? socket).bytesRead
 }
 
 /** A remote server must not point the agent at forwarded services, other local programs or a cloud's metadata. */

@@ -9,7 +9,7 @@
 import { performance } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
 import { AgentError, reasonOf } from '../error.ts'
-import { type OutboundRequest, type OutboundResponse, send } from '../outbound.ts'
+import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../outbound.ts'
 import { NARINFO_BYTES_MAX } from './narinfo.ts'
 import type { Netrc } from './netrc.ts'
 
@@ -119,12 +119,13 @@ export class Upstream implements Disposable {
       } catch (error) {
         signal.throwIfAborted()
         if (error instanceof AgentError && error.code === 'not-found') throw error
-        if (at > before) failures = 0
+        const hasAdvanced = at - before >= PROGRESS_BYTES_MIN
+        if (hasAdvanced) failures = 0
         if (++failures >= ATTEMPTS_MAX || this.#stopping.signal.aborted) {
           this.#failed(reasonOf(error))
           throw new AgentError('failed', `${this.host} failed to serve the NAR: ${reasonOf(error)}`, { cause: error })
         }
-        if (at > before) continue
+        if (hasAdvanced) continue
         const { retryAfterMs = 0 } = error as { retryAfterMs?: number }
         const pauseMs = Math.max(this.#pauseMs * 2 ** (failures - 1), retryAfterMs)
         await delay(Math.min(pauseMs, PAUSE_MS_MAX), undefined, { signal })

@@ -62,7 +62,7 @@ describe('an HTTPS server', needs('openssl'), () => {
     using server = await rawServer(async (socket) => {
       while (!socket.destroyed) await new Promise((resolve) => socket.write('\n', () => setImmediate(resolve)))
     }, trusted)
-    await expect(get(server.url)).rejects.toThrow('too many TLS records')
+    await expect(get(server.url)).rejects.toThrow('too much TLS or HTTP overhead')
     await until(() => server.sockets.size === 0, { what: 'the connection is closed' })
   })
 

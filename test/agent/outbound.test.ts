@@ -76,6 +76,22 @@ it('refuses stacked encodings, and a zstd window of more than 8 MiB', async () =
   await expect(get(new URL('/wide', server.url))).rejects.toThrow('too much memory')
 })
 
+it.each([
+  ['chunks of one byte', 'HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n', '1\r\nx\r\n'],
+  ['interim responses', '', 'HTTP/1.1 102 Processing\r\n\r\n'],
+])('gives up on a flood of %s', async (_what, head, filler) => {
+  using server = await rawServer((socket) => socket.write(head + filler.repeat(1_000_000 / filler.length)))
+  const reading = send(server.url, { signal }).then((response) => response.whole(Number.POSITIVE_INFINITY))
+  await expect(reading).rejects.toThrow('overhead')
+})
+
+it('does not decompress much just to skip it', async () => {
+  const bomb = rawResponse(Buffer.alloc(2 ** 26), { framing: 'close', encoding: 'zstd' })
+  using server = await rawServer((socket) => socket.end(bomb))
+  const response = await send(server.url, { signal })
+  await expect(Array.fromAsync(response.body(2 ** 26 - 1))).rejects.toThrow('cannot resume')
+})
+
 it('reuses a connection, and asks again if the server has closed it', async () => {
   let requests = 0
   using server = await rawServer((socket) => (++requests === 2 ? socket.destroy() : socket.write(OK)))

@@ -30,6 +30,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
 import type { Streams } from '../../mesh/streams.ts'
+import { PROGRESS_BYTES_MIN } from '../../outbound.ts'
 import { OciError } from '../errors.ts'
 import { onFirstChunk } from '../read-hooks.ts'
 
@@ -236,7 +237,7 @@ export class Arrivals implements AsyncDisposable {
         if (error instanceof AgentError && (error.code === 'not-found' || error.code === 'not-allowed')) throw error
         // The registry is busy, and asking again at once would make that worse.
         if (error instanceof OciError && (error.status === 429 || error.status === 503)) throw error
-        failures = at > before ? 1 : failures + 1
+        failures = at - before >= PROGRESS_BYTES_MIN ? 1 : failures + 1
         this.#init.log.debug({ digest, at, reason: reasonOf(error) }, 'image.source_failed')
         if (failures >= FAILURES_MAX) throw error
       }
