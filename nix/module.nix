@@ -337,7 +337,8 @@ in
     }
     // lib.optionalAttrs cfg.run.enable { undernet-run = { }; };
 
-    environment.systemPackages = [ cfg.package ];
+    # Podman's hook runs nft.
+    environment.systemPackages = [ cfg.package ] ++ lib.optional cfg.run.enable pkgs.nftables;
     environment.etc = {
       "undernet/agent.toml".source = configFile;
     }

@@ -124,7 +124,11 @@ export function runJson(): string {
   return json({
     home: podman.RUN_HOME,
     tmpfiles: podman.RUN_TMPFILES,
-    etc: { ...conf('containers.conf', podman.CONTAINERS_CONF), ...conf('storage.conf', podman.STORAGE_CONF) },
+    etc: {
+      ...conf('hooks/loopback.json', podman.LOOPBACK_HOOK),
+      ...conf('containers.conf', podman.CONTAINERS_CONF),
+      ...conf('storage.conf', podman.STORAGE_CONF),
+    },
     socket: unitOptions(podman.PODMAN_SOCKET_UNIT),
     service: unitOptions(podman.PODMAN_SERVICE_UNIT),
     manager: Object.fromEntries(['ExecStartPre', 'ExecStop'].map((key) => [key, managerCommands(key)])),

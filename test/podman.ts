@@ -19,7 +19,7 @@ import {
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Podman } from '../agent/podman/podman.ts'
-import { RUN_USER } from '../agent/systemd/podman-units.ts'
+import { CONTAINERS_CONF, LOOPBACK_HOOK, PODMAN_CONFIG, RUN_USER } from '../agent/systemd/podman-units.ts'
 import { type Outcome, type RealAgent, run, until } from './agents.ts'
 import { copy, imageAt } from './images.ts'
 
@@ -59,14 +59,16 @@ export class TestPodman implements AsyncDisposable {
     const write = (name: string, text: string) => writeFileSync(join(directory, name), text, { mode: 0o644 })
     chmodSync(directory, 0o755)
     const homes = ['home', 'home/.config', 'home/.config/containers']
-    for (const name of [...homes, 'run', 'gateways']) mkdirSync(join(directory, name))
+    for (const name of [...homes, 'run', 'gateways', 'hooks']) mkdirSync(join(directory, name))
     for (const name of ['.', ...homes]) chownSync(join(directory, name), PODMAN_UID, PODMAN_UID)
     write('hosts', `${readFileSync('/etc/hosts', 'utf8')}\n127.0.0.1 ${REGISTRY_HOST}\n`)
     write('home/.config/containers/registries.conf', `[[registry]]\nlocation = "${REGISTRY_HOST}"\ninsecure = true\n`)
     writePodmanUser(directory, firstId)
+    write('hooks/loopback.json', LOOPBACK_HOOK.join('\n'))
+    const hooks = CONTAINERS_CONF.find((line) => line.startsWith('hooks_dir'))?.replace(PODMAN_CONFIG, directory) ?? ''
     // crun refuses machines that mix cgroup v1 and v2.
     const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
-    write('containers.conf', `${engine}[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
+    write('containers.conf', `${engine}${hooks}\n[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
     write(
       'storage.conf',
       `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,

@@ -28,6 +28,9 @@ const LOOPBACK_PATTERN = /^(?:(?:::ffff:)?127\.|::1$)/
 /** `_handle` is internal to Node: no public API asks the kernel whether a connection still exists. */
 type Accepted = Socket & { _handle?: { getpeername?: (into: object) => number } | null }
 
+const UNKNOWN_USER =
+  'the agent cannot tell which user is asking: connect without a proxy in between, and stay connected until the response arrives'
+
 export type CallerRules = {
   /** The user that the agent runs as. */
   uid: number
@@ -43,8 +46,7 @@ export function ownRules(isShared: boolean): CallerRules {
 /** Why the calling user may not make changes, and how to fix that. Undefined if the user is authorized. */
 export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Promise<string | undefined> {
   const caller = await userOf(socket)
-  if (caller === undefined)
-    return 'the agent cannot tell which user is asking: connect without a proxy in between, and stay connected until the response arrives'
+  if (caller === undefined) return UNKNOWN_USER
   if (caller === uid || caller === 0 || (gid !== undefined && isMember(caller, gid))) return undefined
   const user = userName(caller)
   const owner = uid === 0 ? '' : ` or as ${userName(uid)}`
@@ -57,14 +59,20 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
  * Why a connection must not be served at all; undefined for an ordinary local user. Every server that acts with this node's grants asks this.
  *
  * Podman's user fetches whatever a member's registry or Containerfile points it to, so it is not a local user. On other addresses than loopback, it
- * carries the traffic of containers, which may use what is open to the LAN. A client that has closed its socket is not refused: it reads no answer.
+ * carries the traffic of containers, which may use what is open to the LAN.
+ *
+ * A client that has hung up may have been Podman's user, so it is refused too. `mayHangUp` is for ports that carry any protocol, where sending and
+ * closing at once is ordinary use.
  */
-export async function containerFault(socket: Socket): Promise<string | undefined> {
-  if (!LOOPBACK_PATTERN.test(socket.localAddress ?? '')) return undefined
+export async function containerFault(socket: Socket, { mayHangUp = false } = {}): Promise<string | undefined> {
+  // A closed socket has no address.
+  if (socket.localAddress !== undefined && !LOOPBACK_PATTERN.test(socket.localAddress)) return undefined
   try {
     const ranges = containerUids()
-    const caller = ranges.length === 0 ? undefined : await userOf(socket)
-    if (caller === undefined || !ranges.some(([first, last]) => caller >= first && caller <= last)) return undefined
+    if (ranges.length === 0) return undefined
+    const caller = await userOf(socket)
+    if (caller === undefined) return mayHangUp ? undefined : UNKNOWN_USER
+    if (!ranges.some(([first, last]) => caller >= first && caller <= last)) return undefined
     return 'Podman and its containers may not use the agent’s local ports: give an app its services with `agent run --use`'
   } catch (error) {
     return `the agent cannot tell which user is asking: ${reasonOf(error)}`

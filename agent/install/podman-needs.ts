@@ -19,9 +19,9 @@ const PACKAGES: readonly { name: string; files: string[]; isForOld?: boolean }[]
   { name: 'netavark', files: helper('netavark') },
   { name: 'aardvark-dns', files: helper('aardvark-dns') },
   { name: 'catatonit', files: [...helper('catatonit'), ...inBin('catatonit')] },
+  { name: 'nftables', files: inBin('nft') },
   { name: 'iptables', files: inBin('iptables'), isForOld: true },
   { name: 'slirp4netns', files: inBin('slirp4netns'), isForOld: true },
-  { name: 'nftables', files: inBin('nft'), isForOld: false },
   { name: 'passt', files: inBin('pasta'), isForOld: false },
 ]
 

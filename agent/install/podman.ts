@@ -11,6 +11,7 @@ import {
   CONTAINERS_CONF,
   GATEWAY_ACCESS,
   LINGER_FILE,
+  LOOPBACK_HOOK,
   MANAGER_SETTINGS,
   PODMAN_CONFIG,
   PODMAN_SERVICE_UNIT,
@@ -67,6 +68,7 @@ export function podmanFiles(root: Root): Wanted[] {
   return [
     file(SYSUSERS_FILE, RUN_SYSUSERS),
     file(TMPFILES_FILE, RUN_TMPFILES),
+    file(`${PODMAN_CONFIG}/hooks/loopback.json`, LOOPBACK_HOOK),
     file(`${PODMAN_CONFIG}/containers.conf`, CONTAINERS_CONF),
     file(`${PODMAN_CONFIG}/storage.conf`, STORAGE_CONF),
     file(`${USER_UNITS}/${PODMAN_UNIT}.service`, PODMAN_SERVICE_UNIT),

@@ -426,7 +426,7 @@ export class NameListeners implements AsyncDisposable {
       gone.abort()
     })
     try {
-      const fault = await containerFault(socket)
+      const fault = await containerFault(socket, { mayHangUp: true })
       if (fault !== undefined) throw new AgentError('not-allowed', fault)
       const tunnel = await dialer.open(
         entry.target,

@@ -179,7 +179,7 @@ export class Forward implements AsyncDisposable {
     socket.on('error', () => undefined)
     const signal = withTimeout(OPEN_MS_MAX, this.#stopping.signal, gone.signal)
     try {
-      const fault = await containerFault(socket)
+      const fault = await containerFault(socket, { mayHangUp: true })
       if (fault !== undefined) throw new AgentError('not-allowed', fault)
       const { services, webHosts, name, log } = this.#options
       const target = this.#target()

@@ -72,9 +72,41 @@ export const CONTAINERS_CONF = [
   '[engine]',
   'cgroup_manager = "systemd"',
   'events_logger = "file"',
+  `hooks_dir = ["/usr/share/containers/oci/hooks.d", "${PODMAN_CONFIG}/hooks"]`,
   '[network]',
   'network_backend = "netavark"',
 ]
+
+const LOOPBACK_RULES = [
+  'add table inet loopback',
+  // A gateway may join a namespace that has the rules already.
+  'flush table inet loopback',
+  'add chain inet loopback out { type filter hook output priority 0; }',
+  'add rule inet loopback out oif != lo ip daddr { 0.0.0.0, 127.0.0.0/8 } drop',
+  'add rule inet loopback out oif != lo ip6 daddr { ::/127, ::ffff:0:0/96 } drop',
+]
+
+/**
+ * An OCI hook that keeps packets for loopback addresses inside their container. Any process can send one out by naming the device (SO_BINDTODEVICE,
+ * IP_PKTINFO), and slirp4netns delivers it to the machine's loopback.
+ */
+export const LOOPBACK_HOOK = JSON.stringify(
+  {
+    version: '1.0.0',
+    when: { always: true },
+    // In the container's namespaces, but still with the machine's files.
+    stages: ['createContainer'],
+    hook: {
+      path: '/bin/sh',
+      // It fails on the machine's own network, which Podman's user may not change.
+      args: ['sh', '-c', `nft '${LOOPBACK_RULES.join('; ')}' || true`],
+      // Without this, it would get the container's variables, such as LD_PRELOAD. The last directory is for NixOS.
+      env: ['PATH=/usr/sbin:/usr/bin:/usr/local/bin:/run/current-system/sw/bin'],
+    },
+  },
+  undefined,
+  2,
+).split('\n')
 
 export const STORAGE_CONF = [
   '[storage]',

@@ -194,7 +194,7 @@ const app = appFields
 const OUTLINE = new Set<keyof App>([
   ...(['image', 'environments', 'memoryBytes', 'milliCpus', 'diskBytes', 'processes', 'gpu'] as const),
   ...(['offers', 'publishes', 'uses', 'vpcs', 'volumes', 'binds', 'devices'] as const),
-  ...(['addCapabilities', 'unconfined', 'hostNetwork', 'hostProcesses', 'privileged'] as const),
+  ...(['addCapabilities', 'sysctls', 'unconfined', 'hostNetwork', 'hostProcesses', 'privileged'] as const),
 ])
 
 export type App = z.infer<typeof app>

@@ -281,6 +281,27 @@ services:
     expect(await says(net.nas, 'logs', 'wide-host')).toBe(readlinkSync('/proc/self/ns/net'))
   })
 
+  test('needs run:privileged for a sysctl that is more than tuning, and warns of an app that has one without it', async () => {
+    const { laptop, nas, pi } = net
+    const project = write('tuned', {
+      'compose.yaml': `
+services:
+  plain: { image: team/app:1, network_mode: bridge, sysctls: { net.ipv4.tcp_keepalive_time: 60 } }
+  local: { image: team/app:1, network_mode: bridge, sysctls: { net.ipv4.conf.all.route_localnet: 1 } }`,
+    })
+    const up = () => pi.run('up', project, '--node', 'nas')
+    const refused = await up()
+    expect(refused).toMatchObject({ code: 4, stderr: expect.stringContaining('run:privileged tuned-local') })
+    expect(refused.stderr).not.toContain('Starting')
+    await says(laptop, 'allow', 'pi', 'run:privileged tuned-local')
+    await expect.poll(async () => (await up()).code, { timeout: SOON_MS_MAX }).toBe(0)
+    await says(laptop, 'deny', 'pi', 'run:privileged tuned-local', '--yes')
+    await expect
+      .poll(async () => (await nas.run('status')).stdout, { timeout: SOON_MS_MAX })
+      .toMatch(/tuned-local in home still runs.*run:privileged/s)
+    await says(nas, 'down', 'tuned')
+  })
+
   test('keeps a revoked member’s service from Docker Hub, and lets another adopt it without the file', async () => {
     const { laptop, nas, pi } = net
     await pushBusybox(pi, 'home/lost/site:1')

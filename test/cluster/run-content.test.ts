@@ -1,5 +1,6 @@
 /** What apps are made of, on real agents with real rootless Podmans: Nix environments, builds, published apps, and images that need rights. */
 import { randomBytes } from 'node:crypto'
+import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { copyFileSync, mkdirSync, readlinkSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
 import { createServer } from 'node:http'
@@ -140,6 +141,27 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(Number(`0x${/CapEff: (\w+)/.exec(said)?.[1]}`) & NET_RAW).toBe(0)
     expect(said).toMatch(/_catalog.*403/)
     expect((await net.engines.nas.containers()).flatMap(({ Names }) => Names).join()).not.toContain('undernet-build')
+  })
+
+  test('lets no datagram of a build or an app out to the machine’s loopback', async () => {
+    const heard: string[] = []
+    await using socket = createSocket('udp6').on('message', (bytes) => heard.push(String(bytes)))
+    await once(socket.bind(0), 'listening')
+    const { port } = socket.address()
+    // Busybox cannot name the device (option 25 is SO_BINDTODEVICE), so the image gets this machine's Perl.
+    const script = `for $to (pack('Sna4x8', 2, ${port}, "\\x7f\\0\\0\\1"), pack('Snx19Cx4', 10, ${port}, 1)) {
+      socket(S, unpack('S', $to), 2, 0) or next; setsockopt(S, 1, 25, 'tap0') or die $!; send(S, 'out', 0, $to); close S }
+      sleep 1; print "tried\\n"`
+    const context = net.lab.path('sender')
+    mkdirSync(context)
+    await run('sh', ['-c', `cp -L --parents /usr/bin/perl $(ldd /usr/bin/perl | grep -o '/[^ ]*') ${context}`])
+    writeFileSync(`${context}/send`, script)
+    writeFileSync(`${context}/Containerfile`, 'FROM team/app:1\nCOPY . /\nRUN /usr/bin/perl /send')
+    await says(net.nas, 'build', context, '--name', 'sender:1')
+    expect(await says(net.nas, 'run', '--image', 'sender:1', '--node', 'nas', '--', '/usr/bin/perl', '/send')).toBe(
+      'tried',
+    )
+    expect(heard).toEqual([])
   })
 
   test('builds the services of a compose file', async () => {

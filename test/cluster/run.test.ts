@@ -107,6 +107,46 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     net.pi = await net.lab.restart(net.pi, { loopback: {}, flags })
   })
 
+  test('takes nothing through the proxy from a user who has hung up, but delivers it through a forward', async () => {
+    const heard: string[] = []
+    const vault = createServer((socket) =>
+      socket
+        .on('error', () => undefined)
+        .once('data', (bytes) => {
+          heard.push(/\/(\w+) HTTP/.exec(String(bytes))?.[1] ?? String(bytes))
+          socket.end('HTTP/1.0 200 OK\r\n\r\n')
+        }),
+    )
+    const [port, proxy, forward] = [await freePort(), await freePort(), await freePort()]
+    await once(vault.listen(port, '127.0.0.1'), 'listening')
+    onTestFinished(() => void vault.close())
+    await says(net.pi, 'service', 'add', 'vault', String(port))
+    const flags = ['--no-open', ...net.engines.pi.flags]
+    net.pi = await net.lab.restart(net.pi, {
+      loopback: { proxy: `127.0.0.1:${proxy}` },
+      flags: [...flags, '--forwards', `vault.home=127.0.0.1:${forward}`],
+    })
+    const waits = async () =>
+      (await run('curl', ['-fx', `127.0.0.1:${proxy}`, 'http://vault.home.internal/waits'])).code === 0
+    await until(waits, soon('the vault answers'))
+    const send = (uid: number, to: number, text: string) =>
+      run('setpriv', [`--reuid=${uid}`, 'env', '-i', 'bash', '-c', `printf '${text}' > /dev/tcp/127.0.0.1/${to}`])
+    const post = 'POST http://vault.home.internal/blind HTTP/1.1\\r\\nHost: x\\r\\nContent-Length: 0\\r\\n\\r\\n'
+    // So that they are gone before the agent looks.
+    process.kill(net.pi.pid, 'SIGSTOP')
+    try {
+      await send(PODMAN_UID, proxy, post)
+      await send(65_534, forward, 'note')
+    } finally {
+      process.kill(net.pi.pid, 'SIGCONT')
+    }
+    await until(() => heard.includes('note'), soon('the note arrives'))
+    await until(waits, soon('the vault answers again'))
+    expect(heard).not.toContain('blind')
+    await says(net.pi, 'service', 'rm', 'vault')
+    net.pi = await net.lab.restart(net.pi, { loopback: {}, flags })
+  })
+
   test('keeps an offered port off 127.0.0.1, and moves that of an older container when asked', async () => {
     const engine = net.engines.nas
     const published = async () => {

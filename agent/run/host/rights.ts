@@ -12,6 +12,15 @@ const PLAIN_CAPABILITIES = [
   ...'AUDIT_WRITE IPC_LOCK SYS_NICE SYS_RESOURCE'.split(' '),
 ]
 
+/** Limits and tuning. Others change which packets a container sends, accepts or forwards: `route_localnet` lets the machine's loopback answer it. */
+const PLAIN_SYSCTLS = [
+  /^(?:kernel|fs\.mqueue|net\.unix)\./,
+  /^net\.core\.(?:somaxconn|[rw]mem_\w+)$/,
+  /^net\.ipv4\.(?:tcp_\w+|udp_[rw]mem_min|ping_group_range)$/,
+  /^net\.ipv4\.ip_(?:unprivileged_port_start|local_port_range|local_reserved_ports)$/,
+  /^net\.ipv6\.conf\.[\w-]+\.disable_ipv6$/,
+]
+
 const VERBS: Record<Exclude<RunRequest['op'], 'volumes'>, string> = {
   fit: 'run:start',
   fetch: 'run:start',
@@ -66,13 +75,14 @@ export function verbsFor(name: string, app: App): string[] {
 
 /** Whether the app could reach beyond its container, and so control every container of this node, in any network. */
 export function isPrivileged(app: App): boolean {
-  const { devices = [], unconfined = [], binds = [], addCapabilities = [] } = app
+  const { devices = [], unconfined = [], binds = [], addCapabilities = [], sysctls = {} } = app
   return (
     (app.privileged ?? app.hostNetwork ?? app.hostProcesses ?? false) ||
     devices.length > 0 ||
     unconfined.length > 0 ||
     binds.some(({ source }) => !isPublicFile(source)) ||
-    addCapabilities.some((one) => !PLAIN_CAPABILITIES.includes(one))
+    addCapabilities.some((one) => !PLAIN_CAPABILITIES.includes(one)) ||
+    Object.keys(sysctls).some((key) => !PLAIN_SYSCTLS.some((plain) => plain.test(key)))
   )
 }
 

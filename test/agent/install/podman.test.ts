@@ -13,9 +13,9 @@ import { Tree } from './tree.ts'
 
 it('names the missing packages that this version of Podman needs', () => {
   const exists = (path: string) => !/iptables|nft|slirp|pasta|uidmap/.test(path)
-  expect(missingPackages(exists, 'podman version 4.3.1')).toEqual(['uidmap', 'iptables', 'slirp4netns'])
+  expect(missingPackages(exists, 'podman version 4.3.1')).toEqual(['uidmap', 'nftables', 'iptables', 'slirp4netns'])
   expect(missingPackages(exists, 'podman version 5.4.2')).toEqual(['uidmap', 'nftables', 'passt'])
-  expect(missingPackages(exists)).toEqual(['uidmap'])
+  expect(missingPackages(exists)).toEqual(['uidmap', 'nftables'])
   expect(missingPackages(() => false, 'podman: command not found')).toHaveLength(10)
 })
 
