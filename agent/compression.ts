@@ -86,7 +86,11 @@ export async function* decompressed(
     if (failure !== undefined) throw failure as Error
     signal.throwIfAborted()
     if (cause instanceof AgentError) throw cause
-    throw new AgentError('corrupt', `the bytes are not compressed with ${compression}: ${reasonOf(cause)}`, { cause })
+    throw new AgentError(
+      'corrupt',
+      `the bytes are not compressed with ${compression}, or need too much memory: ${reasonOf(cause)}`,
+      { cause },
+    )
   } finally {
     source.destroy()
   }

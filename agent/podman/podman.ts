@@ -26,11 +26,16 @@ const LINE_LENGTH_MAX = 1024 * 1024
 const ENGINE_KEPT_MS = 5 * 60_000
 const SET_UP = 'Run `sudo agent install --run` on that machine; `agent doctor` there shows what is missing.'
 
-/**
- * Headers that keep a pull or a build from using the logins of Podman's user. With empty credentials, Podman 4.3 would read auth.json all the same.
- * With a name and no password it does not, and asks for an anonymous token.
- */
+/** Headers that keep a build from using the logins of Podman's user. With empty credentials, Podman 4.3 would read auth.json all the same. */
 export const NO_LOGIN = { 'x-registry-auth': btoa(JSON.stringify({ username: 'anonymous' })) }
+
+/**
+ * The same for a pull, which must still work: some token servers refuse any name without a password. Podman takes a password without a name only for a
+ * given registry, and then sends the token server neither.
+ */
+export function noLoginAt(registry: string): typeof NO_LOGIN {
+  return { 'x-registry-auth': btoa(JSON.stringify({ [registry]: { password: 'none' } })) }
+}
 
 export type Method = 'GET' | 'HEAD' | 'POST' | 'PUT' | 'DELETE'
 export type Call = {

@@ -18,7 +18,7 @@ import type { SignedImages } from '../oci/signed-tags.ts'
 import { prefixOf } from '../oci/upstream/repositories.ts'
 import type { HealthConfig } from '../podman/containers.ts'
 import { CONFIG_BYTES_MAX, exportedConfig } from '../podman/image-config.ts'
-import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
+import { noLoginAt, type Podman, podmanError } from '../podman/podman.ts'
 import { imageVolumesOf } from './host/image-volumes.ts'
 import { PROGRESS_MS } from './host/progress.ts'
 import type { Supply } from './host/supply.ts'
@@ -242,7 +242,11 @@ export class AppImages implements Supply {
     const reference = `${pass ? `${this.address()}/${pass.path}` : `${image.registry}/${image.repository}`}${version}`
     // Podman's store may have the image from somebody else's pull, so the registry must always answer.
     const query = { reference, policy: 'always', quiet: true, ...(pass && { tlsVerify: false }) }
-    const call = { query, signal, ...(access === 'public' && { headers: NO_LOGIN }) }
+    const call = {
+      query,
+      signal,
+      ...(access === 'public' && { headers: noLoginAt(reference.slice(0, reference.indexOf('/'))) }),
+    }
     let pulledId: string | undefined
     for await (const { error, id } of podman.lines<{ error?: string; id?: string }>('POST', '/images/pull', call)) {
       if (error) throw pullError(image, pass ? error.replaceAll(pass.path, image.repository) : error)
