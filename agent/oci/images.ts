@@ -86,7 +86,7 @@ export class Images {
   async show(ref: string, signal: AbortSignal): Promise<ImageDetail> {
     const found = this.#resolve(ref)
     const [view] = await this.#views([found], signal)
-    if (view === undefined) throw unknown(ref)
+    if (view === undefined) throw this.#unknown(ref)
     const heldBy = await this.#holdersOf([found], signal)
     const connected = new Set(this.#deps.networks.get(found.image.network)?.connected())
     const peers = [...(heldBy.get(hexOf(found.image.body.blob)) ?? [])]
@@ -104,7 +104,7 @@ export class Images {
   history(ref: string, limit: number): ImageHistory {
     const { name, tag, network, called } = this.#located(ref)
     const moves = this.#deps.registry.network(network)?.tags.history(called, tag, limit) ?? []
-    if (moves.length === 0) throw unknown(ref)
+    if (moves.length === 0) throw this.#unknown(ref)
     return {
       name: `${name.text}:${tag}`,
       moves: moves.map(({ moved, digest, peerId, counts }) => ({
@@ -121,7 +121,7 @@ export class Images {
     const { name, tag } = this.#located(ref)
     if (prefixOf(name.space) !== undefined) {
       throw new AgentError('usage', `${ref} belongs to an upstream registry and cannot be deleted here`, {
-        next: 'The cached copy is evicted when space is needed, or by `agent gc --all`.',
+        next: this.#inFull(ref) ?? 'The cached copy is evicted when space is needed, or by `agent gc --all`.',
       })
     }
     const { image } = this.#resolve(ref)
@@ -139,7 +139,7 @@ export class Images {
     const standing = tags?.standingOf(called) ?? 'unknown'
     if (standing === 'unknown')
       throw new AgentError('not-found', `this machine does not remember a repository ${name.text}`, {
-        next: 'Use NETWORK/REPOSITORY, for example home/team/app.',
+        next: this.#inFull(ref) ?? 'Use NETWORK/REPOSITORY, for example home/team/app.',
       })
     if (standing === 'tagged')
       throw new AgentError('usage', `${name.text} still has tags`, {
@@ -155,7 +155,9 @@ export class Images {
     const { name, network, called } = this.#located(ref)
     if (!registry.places.isPrivate(name))
       throw new AgentError('not-found', `this machine has no private repository ${name.text}`, {
-        next: 'Use NETWORK/REPOSITORY, for example home/team/app, or a name such as docker.io/library/nginx.',
+        next:
+          this.#inFull(ref) ??
+          'Use NETWORK/REPOSITORY, for example home/team/app, or a name such as docker.io/library/nginx.',
       })
     registry.markPublic(name, network, called)
     const others = registry.network(network)?.tags.makePublic(called) ?? []
@@ -322,7 +324,7 @@ export class Images {
   #resolve(ref: string): Found {
     const { name, tag, network, called } = this.#located(ref)
     const image = this.#deps.registry.network(network)?.tags.get(called, tag)
-    if (image === undefined) throw unknown(ref)
+    if (image === undefined) throw this.#unknown(ref)
     return { name, tag, image, isNamed: true }
   }
 
@@ -338,7 +340,7 @@ export class Images {
     }
     const { registry } = this.#deps
     const name = registry.places.locate(path, undefined)
-    if (name === undefined) throw unknown(ref)
+    if (name === undefined) throw this.#unknown(ref)
     const prefix = prefixOf(name.space)
     const network = prefix === undefined ? name.space : (registry.networkOfUpstream(prefix) ?? '')
     const called =
@@ -346,6 +348,26 @@ export class Images {
         ? (registry.network(name.space)?.tags.callOf(name.path) ?? name.path)
         : `${prefix}/${name.path}`
     return { name, tag, network, called }
+  }
+
+  #unknown(ref: string): AgentError {
+    return new AgentError('not-found', `no image ${ref} is known here`, {
+      next:
+        this.#inFull(ref) ??
+        '`agent image ls` lists the known images. Images of upstream registries appear once they have been pulled.',
+    })
+  }
+
+  /** Advice for a name without its network, as `agent run` takes it. Never suggests the open network, where strangers choose the names. */
+  #inFull(ref: string): string | undefined {
+    const { registry, networks } = this.#deps
+    const [repository = ''] = ref.split(':')
+    const names = networks
+      .list()
+      .filter(({ id }) => id !== OPEN_NETWORK_ID)
+      .filter(({ id }) => (registry.network(id)?.tags.standingOf(repository) ?? 'unknown') !== 'unknown')
+      .map(({ id }) => `${networks.localName(id)}/${ref}`)
+    return names.length === 0 ? undefined : `Did you mean ${names.join(' or ')}?`
   }
 }
 
@@ -358,10 +380,4 @@ function manifestKey({ name, image }: Found): string {
 /** Strangers' tags sort last, since anyone can publish any number of them. */
 function isFromStranger({ network, isOwn }: Pick<ImageTag, 'network' | 'isOwn'>): boolean {
   return network === OPEN_NETWORK_ID && !isOwn
-}
-
-function unknown(ref: string): AgentError {
-  return new AgentError('not-found', `no image ${ref} is known here`, {
-    next: '`agent image ls` lists the known images. Images of upstream registries appear once they have been pulled.',
-  })
 }

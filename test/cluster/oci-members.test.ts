@@ -8,7 +8,7 @@ import { OCI_INDEX, OCI_MANIFEST } from '../../agent/oci/manifests.ts'
 import { digestOf } from '../agent/oci/registry.ts'
 import { until } from '../agents.ts'
 import { BUNDLE_TYPE, signer } from '../images.ts'
-import { invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
+import { invite, joinWith, Lab, refuses, SOON_MS_MAX, says } from './members.ts'
 
 type Content = ReturnType<typeof contentOf>
 
@@ -141,6 +141,8 @@ describe('images pushed by digest', () => {
 describe('an image that has lost its tag', () => {
   it('can be pulled by digest on other nodes', async () => {
     const images = [await pushImage(`${a}/former`, '1'), await pushImage(`${a}/former`, '1')]
+    for (const command of ['show', 'history', 'rm', 'forget', 'make-public --yes'])
+      expect(await refuses(first, 'image', ...command.split(' '), 'former:1')).toContain('Did you mean home/former:1?')
     await says(first, 'image', 'rm', 'home/former:1')
     for (const { digest, layer } of images) {
       await answers(`${b}/former/manifests/${digest}`, 200)
