@@ -15,6 +15,7 @@ import type {
   ImageRemoved,
   ImageSignature,
   ImageView,
+  OciConf,
 } from '../api.ts'
 
 const LIMIT_DEFAULT = 50
@@ -61,8 +62,14 @@ function addList(line: CommandLine, parent: Command): void {
       client.get<ImageList>('images', { q: words.join(' '), network, ...page }),
     )
     if (isJson) return terminal.json(result)
-    if (result.images.length === 0)
-      return terminal.print('No images yet. Push one: podman push 127.0.0.1:7478/NETWORK/REPOSITORY:TAG')
+    if (result.images.length === 0 && words.length > 0)
+      return terminal.print(printable(`No image matches "${words.join(' ')}". \`agent image ls\` lists them all.`))
+    if (result.images.length === 0) {
+      // Fails if the registry is off.
+      const conf = await client.get<OciConf>('oci-conf/podman').catch(() => undefined)
+      const hint = conf ? ` Push one: podman push ${new URL(conf.url).host}/${network ?? 'NETWORK'}/REPOSITORY:TAG` : ''
+      return terminal.print(printable(`No images${network === undefined ? '' : ` in ${network}`} yet.${hint}`))
+    }
     terminal.print(...imageTable(result.images, terminal, Date.now()))
     if (result.truncated) terminal.note(`There are more results: try --limit ${Number(limit) * 2}.`)
   })

@@ -23,12 +23,18 @@ describe('images', () => {
     expect(asked).toEqual([['two words', 7, 'home']])
     expect(out).toMatch(/^IMAGE +PLATFORMS +SIZE +PUBLISHER +UPDATED +HELD BY +HERE +SIGNED\n/)
     expect(out).toMatch(/home\/team\/app:1 +linux\/amd64, linux\/arm64\/v8 +47\.7 MiB +pear .* 3 +part +ci\.pub/)
-    expect((await ask(['image', 'ls'], { list: async () => ({ images: [], truncated: false }) })).out).toContain(
-      'podman push',
-    )
     expect(JSON.parse((await ask(['image', 'ls', '--json'])).out)).toMatchObject({
       images: [{ name: 'home/team/app:1' }, {}],
     })
+  })
+
+  it('are said to be missing, with the agent’s own port, or not to match', async () => {
+    const none: Partial<ImageApi> = {
+      list: async () => ({ images: [], truncated: false }),
+      conf: (program) => ({ ...fakeImages().conf(program), url: 'http://127.0.0.1:9000' }),
+    }
+    expect((await ask(['image', 'ls'], none)).out).toContain('No images yet. Push one: podman push 127.0.0.1:9000/')
+    expect((await ask(['image', 'ls', 'nosuch'], none)).out).toMatch(/^No image matches "nosuch"/)
   })
 
   it('are shown whole, and an answer that is old is marked', async () => {
