@@ -298,6 +298,14 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     await says(net.laptop, 'rm', 'deaf')
   })
 
+  test('says what a slow start waits for, and for how long', async () => {
+    const app = { image: 'team/app:1', offers: [{ port: 80, target: 99, proto: 'tcp' }], restart: 'always' }
+    const request = { name: 'slow', nodes: ['pi'], app: { ...app, command: ['sh', '-c', 'sleep 8; httpd -f -p 99'] } }
+    const events = await Array.fromAsync(net.laptop.client.events('apps', request, over.signal))
+    expect(events).toContainEqual(expect.objectContaining({ text: 'waiting up to 2 min for it to listen on port 99' }))
+    await says(net.laptop, 'rm', 'slow')
+  })
+
   test('says what is wrong with a request, and leaves nothing behind', async () => {
     const taken = createServer().listen(await freePort())
     onTestFinished(() => void taken.close())

@@ -397,7 +397,7 @@ export class Host implements AsyncDisposable {
       work.step('starting')
       undo.use(next)
       next.supervise({ mustStart: true })
-      await next.comeUp(until, signal)
+      await next.comeUp(until, work.step, signal)
       assignments.put(network.id, next.assignment)
       this.#instances.set(slotName(wanted), next)
       return next.body
@@ -434,7 +434,7 @@ export class Host implements AsyncDisposable {
         for (const supply of this.#deps.supplies) await supply.claim?.(instance.supplied, { ...work, signal })
         instance.supervise({ mustStart: true })
       }
-      await instance.comeUp(until, signal)
+      await instance.comeUp(until, work.step, signal)
       return instance.body
     } catch (error) {
       if (wasDown) await this.#keepStopped(instance).catch(() => undefined)

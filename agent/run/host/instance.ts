@@ -11,6 +11,7 @@ import { containerSpec, healthConfig, NS_PER_MS, STOP_SECONDS } from './containe
 import type { Asked, Grants } from './grants.ts'
 import { hostsOf } from './host-gateway.ts'
 import { lastOutput } from './output.ts'
+import { PROGRESS_MS } from './progress.ts'
 import { isServing, type Status, Supervisor } from './supervisor.ts'
 import type { Binding, Preparation, Supplied, Supply } from './supply.ts'
 
@@ -158,8 +159,14 @@ export class Instance implements AsyncDisposable {
   }
 
   /** Waits for the start to succeed. A job that has ended counts, whatever its exit code. @throws {AgentError} if it fails */
-  async comeUp(until: 'started' | 'healthy', signal: AbortSignal): Promise<void> {
+  async comeUp(until: 'started' | 'healthy', step: (text: string) => void, signal: AbortSignal): Promise<void> {
     const { supervisor } = this
+    const explain = () => {
+      const text = supervisor?.status.state === 'starting' ? supervisor.awaited() : undefined
+      if (text === undefined) timer.refresh()
+      else step(text)
+    }
+    using timer = setTimeout(explain, PROGRESS_MS)
     while (supervisor !== undefined) {
       const { changed, status } = supervisor
       if (isServing(status) || status.state === 'exited') return

@@ -8,7 +8,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import type { App, AppHealth } from '../../../protocols/run/app.ts'
 import { type InstanceBody, WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
 import { withTimeout } from '../../abort.ts'
-import { showSize } from '../../cli/measures.ts'
+import { showDuration, showSize } from '../../cli/measures.ts'
 import { reasonOf } from '../../error.ts'
 import { type Container, inspect } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
@@ -190,6 +190,14 @@ export class Supervisor implements AsyncDisposable {
     }
   }
 
+  /** What a container that is starting must do, and how long it has; undefined if nothing is checked. */
+  awaited(): string | undefined {
+    const check = this.#check()
+    if (check === undefined) return undefined
+    const { startMs, retries, intervalMs, goal } = check
+    return `waiting up to ${showDuration((startMs + retries * intervalMs) / 1_000)} for ${goal}`
+  }
+
   #check() {
     const { podman, container, app, health } = this.#init
     if (health !== undefined && health.command.length > 0) {
@@ -204,7 +212,7 @@ export class Supervisor implements AsyncDisposable {
           throw error
         }
       }
-      return { ...health, probe, why: 'its health check fails' }
+      return { ...health, probe, goal: 'its health check to pass', why: 'its health check fails' }
     }
     const offers = app.offers?.filter(({ proto }) => proto === 'tcp') ?? []
     if (offers.length === 0) return undefined
@@ -216,8 +224,9 @@ export class Supervisor implements AsyncDisposable {
         local(closedPortOf(app)),
         signal,
       )
-    const why = `nothing in the container listens on port ${offers[0]?.target} (it must listen on 0.0.0.0, not 127.0.0.1)`
-    return { ...PORT_CHECK, probe, why }
+    const port = `port ${offers[0]?.target}`
+    const why = `nothing in the container listens on ${port} (the app may use another port, or listen on 127.0.0.1 instead of 0.0.0.0)`
+    return { ...PORT_CHECK, probe, goal: `it to listen on ${port}`, why }
   }
 
   #set({ why, ...rest }: Omit<Status, 'restarts'>): void {
