@@ -28,6 +28,8 @@ import { expectNoTriggers, expectPlain, type Metadata, partsOf, refusal } from '
 const DOCKER_HUB = 'docker.io'
 /** Through these, an asker could read the images of this node's other networks. */
 const LOOPBACK = /^(?:localhost|.*\.localhost|127\.[\d.]+|0[\d.x]*|\d+)\.?(?::\d+)?$/
+/** How Podman says that it could not reach a registry. */
+const NETWORK_FAILURE = /\bdial (?:tcp|udp)\b|i\/o timeout|TLS handshake timeout/
 /** A first component that names a registry: it has a dot or a port, or is localhost. */
 const HOST = /^(?=localhost$|.*[.:])[a-z0-9][a-z0-9.-]*(?::\d+)?$/i
 const REFERENCE = /^(?<path>[^@]+?)(?::(?<tag>[^:/@]+))?(?:@(?<digest>.+))?$/
@@ -185,6 +187,9 @@ export class AppImages implements Supply {
         onLogin?.()
       } catch (cause) {
         if (!(cause instanceof AgentError)) throw cause
+        // No grant would help.
+        if (NETWORK_FAILURE.test(error.message))
+          throw new AgentError(cause.code, error.message, { cause, ...(error.next && { next: error.next }) })
         const next = `${error.next ?? ''} ${cause.next ?? ''}`.trim()
         throw new AgentError(cause.code, `${cause.message}, and without a login: ${error.message}`, { cause, next })
       }

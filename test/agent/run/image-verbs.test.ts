@@ -1,5 +1,6 @@
 /** Which grants an app's image needs, however its registry is spelt and whatever has become of its mirror. */
 import { expect, it } from 'vitest'
+import { AgentError } from '../../../agent/error.ts'
 import { ImagePlaces } from '../../../agent/oci/image-places.ts'
 import { SignedImages } from '../../../agent/oci/signed-tags.ts'
 import { type Asked, Grants } from '../../../agent/run/host/grants.ts'
@@ -51,4 +52,24 @@ it('lends a login only if the app’s authors may have it too', async () => {
   const assignment = { name: 'web', slot: 0, container: 'web', manifest, askedBy: 'nas', imageVerbs: [] }
   const created = new Instance(assignment as never, deps as never).create({} as never, never, ['mal'])
   await expect(created).rejects.toThrow('mal does not have image:private other.example/app')
+})
+
+it.each([
+  ['dial tcp: lookup other.example: no such host', /^cannot pull other.example\/app:1: dial tcp/, false],
+  ['requested access to the resource is denied', /^the image may be private, and without a login: cannot pull/, true],
+])('advises a grant only if the registry answered: %s', async (error, message, isAdvised) => {
+  const podman = { find: async () => undefined, lines: () => [{ error }] }
+  const deps = { network: { id: 'home' }, registry: { places }, podman, unused: { used: () => undefined } }
+  const onLogin = () => {
+    throw new AgentError('not-allowed', 'the image may be private', { next: 'Run `agent allow`.' })
+  }
+  const pulled = new AppImages(deps as never).pull(
+    appOf('other.example').image as never,
+    () => undefined,
+    never,
+    onLogin,
+  )
+  const refusal = (await pulled.catch((cause: unknown) => cause)) as AgentError
+  expect(refusal).toMatchObject({ code: 'not-allowed', message: expect.stringMatching(message) })
+  expect(refusal.next?.includes('agent allow')).toBe(isAdvised)
 })
