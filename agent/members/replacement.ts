@@ -64,7 +64,7 @@ export function replacementNotice(
       gone: `${name} was the name of ${peerId}.`,
     }[standing],
     `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
-    lacks.length > 0 && `It does not get the old key's ${lacks.join(', ')}.`,
+    lacks.length > 0 && `It does not get the old key's ${lacks.join(', ').replace(/, (?=\w+$)/, ' or ')}.`,
     delegation && membership.rootKey === 'absent' && 'Only the machine with the root key can delegate.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&

@@ -267,7 +267,9 @@ describe('a household', () => {
     await type(nas, 'member label kids room=den')
     await type(nas, 'network delegate home kids --may issue,revoke --names ci-* --labels role=* --days 30 --yes')
     const printed = await type(nas, 'invite --name kids')
-    expect(printed).toMatch(/grants to everyone, name:kids\. It does not get the old key's denials, grants, labels/)
+    expect(printed).toMatch(
+      /grants to everyone, name:kids\. It does not get the old key's denials, grants, labels or delegation\./,
+    )
     expect(printed).toContain("delegate home kids --may issue,revoke --names 'ci-*' --labels 'role=*' --days 30")
     const commands = [...printed.matchAll(/(?:`|^ +)agent ([^`\n]+)/gm)].map(([, line = '']) =>
       [...line.matchAll(/'(.*?)'|\S+/g)].map(([word, quoted]) => quoted ?? word),
