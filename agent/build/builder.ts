@@ -18,6 +18,7 @@ import { NO_LOGIN, type Podman, podmanError } from '../podman/podman.ts'
 import { bytesOf, parseImage } from '../run/images.ts'
 import type { RunSite } from '../run/requests.ts'
 import type { BuildRequest, Built, ContextReply } from './api.ts'
+import { BUILD_ELSEWHERE } from './elsewhere.ts'
 import { openStepNetwork } from './step-network.ts'
 
 /** Podman's layer cache is pruned of what is older. */
@@ -104,7 +105,7 @@ export class Builder {
     this.#expectWritable(name)
     await podman.engine().catch((cause: unknown) => {
       if (!(cause instanceof AgentError)) throw cause
-      const next = `${cause.next ?? ''} Or build on another member: \`agent --on NAME build\`.`.trim()
+      const next = `${cause.next ?? ''} Or build on another member: \`${BUILD_ELSEWHERE}\`.`.trim()
       throw new AgentError(cause.code, `cannot build ${name.path} here: ${cause.message}`, { cause, next })
     })
     await podman

@@ -268,6 +268,19 @@ networks: { back: { internal: true } }`
     expect(await inside('cloned-a', 'cat /src/word')).toBe('cloned')
   })
 
+  test('tells a machine without Podman how to build a service on another', async () => {
+    const { laptop, nas } = net
+    const project = write('afar', {
+      'compose.yaml': 'services: { a: { build: { context: src, dockerfile: Other, target: one, args: { V: "1" } } } }',
+      'src/Other': 'ARG V\nFROM team/app:$V AS one\nCMD true',
+    })
+    const [, advised = ''] = /`agent --on NAME (build [^`]+)`/.exec(await refuses(laptop, 'up', project)) ?? []
+    await says(nas, ...advised.split(' '))
+    await expect.poll(() => says(laptop, 'image', 'ls'), { timeout: SOON_MS_MAX }).toContain('afar-a:latest')
+    expect((await laptop.run('up', project, '-d')).stderr).toContain('Using the image of a that nas has built.')
+    await says(nas, 'down', 'afar')
+  })
+
   test('needs run:privileged to leave the container, and starts nothing without it', async () => {
     const text = `
 services:

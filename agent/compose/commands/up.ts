@@ -1,6 +1,7 @@
 /** `agent up`: runs a compose file, or updates what it runs already. */
 import { Option } from 'commander'
 import { buildImage } from '../../build/commands/image.ts'
+import { BUILD_ELSEWHERE, buildElsewhere } from '../../build/elsewhere.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
 import { fields } from '../../cli/table.ts'
@@ -65,7 +66,16 @@ async function up(session: Session, plan: Plan, options: Options): Promise<void>
     const { context: from, file } = build
     if (typeof from !== 'string') say(`Fetching ${showRepository(from)}.`)
     const context = typeof from === 'string' ? from : await checkOut(from, file, fetched, signal)
-    const { image, foundOn } = await buildImage(session, { ...build, context, name, network }, signal)
+    const wanted = { ...build, context, name, network }
+    const { image, foundOn } = await buildImage(session, wanted, signal).catch((cause: unknown) => {
+      if (!(cause instanceof AgentError && cause.next?.includes(BUILD_ELSEWHERE))) throw cause
+      const command =
+        typeof from === 'string'
+          ? `\`${buildElsewhere(wanted)}\``
+          : `\`${buildElsewhere({ ...wanted, context: '.' })}\` in a checkout of ${showRepository(from)}`
+      const next = cause.next.replace(`\`${BUILD_ELSEWHERE}\``, () => `${command}, then run \`agent up\` again`)
+      throw new AgentError(cause.code, cause.message, { cause, next })
+    })
     say(foundOn === null ? `Built ${service}.` : `Using the image of ${service} that ${foundOn} has built.`)
     app.image = image
   }
