@@ -21,6 +21,7 @@ import { VERSION } from '../version.ts'
 import { OPEN_NETWORK_NAME } from './admission-control.ts'
 import type { ClosedNetworkDeps } from './closed-network.ts'
 import { ClosedNetwork, removeNetwork } from './closed-network.ts'
+import { lapseOf } from './lapse.ts'
 import { Network } from './network.ts'
 
 const DATABASE = /^([0-9a-f]{64})\.db$/
@@ -141,13 +142,7 @@ export class RunningNetworks {
   absenceFrom({ id, name }: { id: string; name: string }): AgentError | undefined {
     if (this.get(id) === undefined)
       return new AgentError('not-found', `the network "${name}" is not running`, { next: '`agent status` shows why.' })
-    const lapse = this.#memberships.get(id)?.fault()
-    if (lapse === undefined) return undefined
-    const message =
-      lapse.fault === 'revoked'
-        ? `this machine was revoked from ${name}`
-        : `this machine is not a member of ${name} now: ${lapse.why}`
-    return new AgentError('not-found', message, { next: `\`agent network show ${name}\` explains how to rejoin.` })
+    return lapseOf({ name, membership: this.#memberships.get(id) })
   }
 
   /** The closed network that something is put into when none is named: undefined unless this node is in exactly one. */

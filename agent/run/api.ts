@@ -109,7 +109,11 @@ const instanceView = z.object({
   /** `standbys` are the machines that could take over now, and `from` is the one that this machine took over from. */
   failover: z.object({ standbys: z.array(z.string()), from: z.string().nullable() }).nullable(),
 })
-const instanceList = z.object({ instances: z.array(instanceView) })
+const instanceList = z.object({
+  instances: z.array(instanceView),
+  /** Why the list may be out of date. */
+  notes: z.array(z.string()).exactOptional(),
+})
 
 const planStep = z.object({
   slot: z.int(),

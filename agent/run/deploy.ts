@@ -12,6 +12,7 @@ import { withTimeout } from '../abort.ts'
 import type { MemberView } from '../catalog/members.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { lapseOf } from '../networks/lapse.ts'
 import { memberNamed } from '../networks/member-named.ts'
 import { allowHint } from '../routing/services.ts'
 import type { Volumes } from '../volumes/volumes.ts'
@@ -211,7 +212,10 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
         next: allowHint('everyone', "'run:*'", network.name),
       })
     if (!hosts.isOnline(peerId))
-      throw new AgentError('failed', `${node}: offline`, { next: '`agent member ls` shows who is online.' })
+      throw (
+        lapseOf(network) ??
+        new AgentError('failed', `${node}: offline`, { next: '`agent member ls` shows who is online.' })
+      )
     const { room } = await askRoom(peerId)
     // Asked separately, so that a refusal is known to be about the authors.
     if (origin !== undefined)
@@ -339,6 +343,8 @@ function takenBy({ name, project }: Placed): AgentError {
 }
 
 function unreachable({ site, wanted }: Job, away: Placed, used: ReadonlySet<string>): AgentError {
+  const lapse = lapseOf(site.network)
+  if (lapse !== undefined) return lapse
   const { name, peerId } = away
   const node = site.hosts.nameOf(peerId)
   const flags = wanted.nodes?.length ? '--force' : '`--force --node MACHINE`'

@@ -13,6 +13,7 @@ import {
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
+import { lapseOf } from '../networks/lapse.ts'
 import { errorFrom } from '../networks/member-named.ts'
 import type { Exchange, RunServer } from './host/server.ts'
 
@@ -66,6 +67,8 @@ export class Hosts {
       signal.throwIfAborted()
       if (!(cause instanceof AgentError)) throw cause
       const { code, message, next } = cause
+      const lapse = code === 'unavailable' && !isLocal ? lapseOf(this.#network) : undefined
+      if (lapse !== undefined) throw new AgentError(code, lapse.message, { cause, next: lapse.next ?? '' })
       const text = errorFrom(this.#network, peerId, this.#network.known.withFormerNames(message))
       throw new AgentError(code, text, { cause, ...(next && { next }) })
     }

@@ -101,7 +101,7 @@ function nowhere(name: string, candidates: readonly Candidate[]): AgentError {
   const [first] = refusals
   if (first !== undefined && candidates.length === 1) return first
   const full = candidates.flatMap(({ name, room }) => (room ? [`${name}: not enough memory for another replica`] : []))
-  const lines = [...full, ...refusals.map(({ message }) => message)]
+  const lines = [...full, ...new Set(refusals.map(({ message }) => message))]
   const more = lines.length > REFUSALS_MAX ? [`and ${lines.length - REFUSALS_MAX} more`] : []
   const advice = [...new Set(refusals.flatMap(({ next }) => next ?? []))].slice(0, 2).join(' ')
   const code = refusals.every((one) => one.code === first?.code) ? (first?.code ?? 'limit') : 'failed'

@@ -9,6 +9,7 @@ import { withTimeout } from '../abort.ts'
 import type { PublishResult } from '../artifacts/api.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { lapseOf } from '../networks/lapse.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import type {
@@ -165,7 +166,12 @@ export class RunRequests {
   }
 
   list(asked: Filter): InstanceList {
-    return { instances: this.#all(asked).flatMap(({ site, instances }) => instances.map((one) => viewOf(site, one))) }
+    const found = this.#all(asked)
+    const notes = found
+      .flatMap(({ site }) => lapseOf(site.network) ?? [])
+      .map(({ message, next }) => `${message}, so the others look offline. ${next}`)
+    const instances = found.flatMap(({ site, instances }) => instances.map((one) => viewOf(site, one)))
+    return { instances, ...(notes.length > 0 && { notes }) }
   }
 
   /** One replica after the other, so that the others go on serving. */
@@ -549,7 +555,9 @@ function base64Of(bytes: Uint8Array): string {
   return Buffer.from(bytes).toString('base64')
 }
 
-function offline({ hosts }: Site, { name, peerId, replicated = [] }: Placed): AgentError {
+function offline({ hosts, network }: Site, { name, peerId, replicated = [] }: Placed): AgentError {
+  const lapse = lapseOf(network)
+  if (lapse !== undefined) return lapse
   const node = hosts.nameOf(peerId)
   const elsewhere =
     replicated.length > 0

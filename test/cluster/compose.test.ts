@@ -325,6 +325,10 @@ services:
     await says(laptop, 'member', 'revoke', 'pi', '--yes')
     const isGone = async () => !(await laptop.run('image', 'ls')).stdout.includes('lost/site')
     await until(isGone, { what: 'laptop forgets the image', ms: SOON_MS_MAX })
+    const revoked = 'this machine was revoked from home'
+    await expect.poll(async () => (await pi.run('ps')).stderr, { timeout: SOON_MS_MAX }).toContain(revoked)
+    for (const typed of ['exec lost-site true', 'run --image lost/site:1 --node nas -- true'])
+      expect(await refuses(pi, ...typed.split(' ')), typed).toContain(revoked)
 
     const refusal = new RegExp(`docker.io/lost/site:1 may be a stranger’s.*${adoption}`, 's')
     expect(await refuses(laptop, 'up', project)).toMatch(refusal)

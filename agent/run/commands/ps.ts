@@ -35,6 +35,7 @@ export function addPs(line: CommandLine): void {
     const list = await client.get<InstanceList>('instances', { network, ref })
     const { instances } = list
     if (isJson) return terminal.json(list)
+    for (const note of list.notes ?? []) terminal.note(printable(`Note: ${note}`))
     if (instances.length === 0) return terminal.note('No apps. Start one with `agent run` or `agent up`.')
     const style = (text: string, row: number) => terminal.style(styleOf(instances[row]), text)
     const columns: Column[] = [

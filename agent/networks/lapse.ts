@@ -1,0 +1,16 @@
+/** The error for a node that is no longer a member. To such a node all others look offline, so this replaces errors that would blame them. */
+import { AgentError } from '../error.ts'
+import type { Membership } from '../identity/membership.ts'
+
+type Joined = { name: string; membership: Pick<Membership, 'fault'> | undefined }
+
+/** Undefined while this node is a member. */
+export function lapseOf({ name, membership }: Joined): AgentError | undefined {
+  const lapse = membership?.fault()
+  if (lapse === undefined) return undefined
+  const message =
+    lapse.fault === 'revoked'
+      ? `this machine was revoked from ${name}`
+      : `this machine is not a member of ${name} now: ${lapse.why}`
+  return new AgentError('not-found', message, { next: `\`agent network show ${name}\` explains how to rejoin.` })
+}
