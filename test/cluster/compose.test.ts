@@ -268,6 +268,19 @@ networks: { back: { internal: true } }`
     expect(await inside('cloned-a', 'cat /src/word')).toBe('cloned')
   })
 
+  test('tells a machine without Podman how to build a service on another', async () => {
+    const { laptop, nas } = net
+    const project = write('afar', {
+      'compose.yaml': 'services: { a: { build: { context: src, dockerfile: Other, target: one, args: { V: "1" } } } }',
+      'src/Other': 'ARG V\nFROM team/app:$V AS one\nCMD true',
+    })
+    const [, advised = ''] = /`agent --on NAME (build [^`]+)`/.exec(await refuses(laptop, 'up', project)) ?? []
+    await says(nas, ...advised.split(' '))
+    await expect.poll(() => says(laptop, 'image', 'ls'), { timeout: SOON_MS_MAX }).toContain('afar-a:latest')
+    expect((await laptop.run('up', project, '-d')).stderr).toContain('Using the image of a that nas has built.')
+    await says(nas, 'down', 'afar')
+  })
+
   test('needs run:privileged to leave the container, and starts nothing without it', async () => {
     const text = `
 services:
@@ -312,6 +325,10 @@ services:
     await says(laptop, 'member', 'revoke', 'pi', '--yes')
     const isGone = async () => !(await laptop.run('image', 'ls')).stdout.includes('lost/site')
     await until(isGone, { what: 'laptop forgets the image', ms: SOON_MS_MAX })
+    const revoked = 'this machine was revoked from home'
+    await expect.poll(async () => (await pi.run('ps')).stderr, { timeout: SOON_MS_MAX }).toContain(revoked)
+    for (const typed of ['exec lost-site true', 'run --image lost/site:1 --node nas -- true'])
+      expect(await refuses(pi, ...typed.split(' ')), typed).toContain(revoked)
 
     const refusal = new RegExp(`docker.io/lost/site:1 may be a stranger’s.*${adoption}`, 's')
     expect(await refuses(laptop, 'up', project)).toMatch(refusal)
