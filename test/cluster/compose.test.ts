@@ -275,7 +275,7 @@ networks: { back: { internal: true } }`
       'src/Other': 'ARG V\nFROM team/app:$V AS one\nCMD true',
     })
     const [, advised = ''] = /`agent --on NAME (build [^`]+)`/.exec(await refuses(laptop, 'up', project)) ?? []
-    await says(nas, ...advised.split(' '))
+    await says(nas, ...advised.replace('V=VALUE', 'V=1').split(' '))
     await expect.poll(() => says(laptop, 'image', 'ls'), { timeout: SOON_MS_MAX }).toContain('afar-a:latest')
     expect((await laptop.run('up', project, '-d')).stderr).toContain('Using the image of a that nas has built.')
     await says(nas, 'down', 'afar')
