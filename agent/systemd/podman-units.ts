@@ -87,6 +87,18 @@ const LOOPBACK_RULES = [
 ]
 
 /**
+ * The hook runs under the app's own limits, which could make `nft` fail, so any failure stops the container. The exceptions are not the app's to choose:
+ * the machine has no nftables, or this is its own network, which Podman's user may not change.
+ */
+const LOOPBACK_SCRIPT = [
+  'command -v nft >/dev/null || exit 0',
+  `said=$(nft '${LOOPBACK_RULES.join('; ')}' 2>&1) && exit 0`,
+  'case $said in *"not permitted"* | *"not supported"*) exit 0 ;; esac',
+  'echo "cannot isolate the loopback network; raise the limits of the app: $said" >&2',
+  'exit 1',
+]
+
+/**
  * An OCI hook that keeps packets for loopback addresses inside their container. Any process can send one out by naming the device (SO_BINDTODEVICE,
  * IP_PKTINFO), and slirp4netns delivers it to the machine's loopback.
  */
@@ -98,8 +110,7 @@ export const LOOPBACK_HOOK = JSON.stringify(
     stages: ['createContainer'],
     hook: {
       path: '/bin/sh',
-      // It fails on the machine's own network, which Podman's user may not change.
-      args: ['sh', '-c', `nft '${LOOPBACK_RULES.join('; ')}' || true`],
+      args: ['sh', '-c', LOOPBACK_SCRIPT.join('\n')],
       // Without this, it would get the container's variables, such as LD_PRELOAD. The last directory is for NixOS.
       env: ['PATH=/usr/sbin:/usr/bin:/usr/local/bin:/run/current-system/sw/bin'],
     },

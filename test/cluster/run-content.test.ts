@@ -161,6 +161,10 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(await says(net.nas, 'run', '--image', 'sender:1', '--node', 'nas', '--', '/usr/bin/perl', '/send')).toBe(
       'tried',
     )
+    // The hook runs under the app's limits, and this one makes nft crash.
+    const starved = `name: starved
+services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/perl /send", ulimits: { stack: { soft: 65536, hard: 8388608 } } } }`
+    expect((await net.nas.run('up', net.lab.file('starved.yaml', starved), '--node', 'nas')).code).not.toBe(0)
     expect(heard).toEqual([])
   })
 
