@@ -15,6 +15,7 @@ import {
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
 import { intended } from '../config/nearest.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { canonicalRegistry } from '../oci/names.ts'
 
 export type Effect = 'allow' | 'deny'
 
@@ -72,5 +73,14 @@ function verbMistake(verb: string): string | undefined {
   const fault = verbFault(verb)
   const [word = ''] = verb.split(' ')
   const near = fault && intended(word, VERB_WORDS)
+  if (fault === undefined) return word.startsWith('image:') ? spellingMistake(verb) : undefined
   return near === undefined || near === word ? fault : `"${word}" is not a verb; did you mean "${near}"?`
+}
+
+/** Grants are checked under one name of each registry, so a denial under another would do nothing. */
+function spellingMistake(verb: string): string | undefined {
+  const [word, name = ''] = verb.split(' ')
+  if (!name.includes('/')) return undefined
+  const usual = canonicalRegistry(name).replace(/^docker\.io\/(?=[^/*]+$)/, 'docker.io/library/')
+  return usual === name ? undefined : `"${name}" would match no image; write "${word} ${usual}"`
 }

@@ -47,7 +47,13 @@ export type Deployment = Omit<DeployRequest, 'app' | 'cid' | 'published' | 'from
   origin?: Origin | undefined
 }
 /** An app goes only where each of its `authors` (peer ids) could run it too. Otherwise the user reads `text`, and `next` on how to allow it. */
-export type Origin = { authors: string[]; text: string; next: string }
+export type Origin = {
+  authors: string[]
+  text: string
+  next: string
+  /** It comes from another network and wants only a container, so what remains to check is what the pull shows. */
+  isForeign?: boolean
+}
 /** `before` is what holds the slot now. With failover, `standbys` are the members that may stand by, best first. */
 type Step = PlanStep & { before: Placed | undefined; standbys?: Candidate[] }
 
@@ -218,7 +224,7 @@ async function candidatesOf({ site, wanted, signal }: Job, app: App, involved: S
       )
     const { room } = await askRoom(peerId)
     // Asked separately, so that a refusal is known to be about the authors.
-    if (origin !== undefined)
+    if (origin !== undefined && !origin.isForeign)
       await askRoom(peerId, { authors: origin.authors }).catch((cause: unknown) => {
         throw new AgentError('not-allowed', `${origin.text} (${reasonOf(cause)})`, { cause, next: origin.next })
       })

@@ -115,8 +115,9 @@ export class PublishedApps {
       throw new AgentError('not-allowed', text, { next })
     note(text)
     source.records.noteUse(entry.peerId)
-    const origin: Origin | undefined =
-      isChosen || source !== network ? undefined : { authors: [entry.peerId], text, next }
+    const origin: Origin | undefined = isChosen
+      ? undefined
+      : { authors: [entry.peerId], text, next, isForeign: source !== network }
     return { manifest, origin }
   }
 }

@@ -37,7 +37,7 @@ import { isServing } from './host/supervisor.ts'
 import { type AppImages, isNetworkImage } from './images.ts'
 import type { PublishedApps } from './published.ts'
 import type { Vpcs } from './vpc/start.ts'
-import { adoptionHint, wantsOf, wantsText } from './wants.ts'
+import { adoptionHint, wantsText } from './wants.ts'
 
 /** For a node's record to arrive after its reply, so that the next command sees the change. */
 const RECORD_MS_MAX = 3_000
@@ -157,8 +157,8 @@ export class RunRequests {
     const { site, one } = found
     const { app: manifest } = await manifestOf(site, one.app, signal)
     const app = decodeApp(manifest)
-    // Others trust a published app as far as they trust its publisher.
-    if (ref !== one.app && wantsOf(app).length > 0 && !this.#deployed.has(site.network.id, one.name, one.app))
+    // Others trust a published app as far as they trust its publisher. Even a plain container may name an image that is private somewhere.
+    if (ref !== one.app && !this.#deployed.has(site.network.id, one.name, one.app))
       throw new AgentError('not-allowed', `${ref} is not an app that this machine deployed; it ${wantsText(app)}`, {
         next: `If you trust it, publish it by its CID: ${one.app}`,
       })

@@ -110,7 +110,7 @@ export function startRun({ config, db, key, log }: Context<RunConfig>, deps: Dep
     supplies.push(...vpcs.supplies, seats)
     const { gate, audit } = admission
     const keeper = stack.use(new Keeper({ network, directory, podman, host, seats }))
-    const guard = new Guard({ network, host, seats, keeper, fetchers, replicated })
+    const guard = new Guard({ network, host, seats, keeper, grants, fetchers, replicated })
     const server = stack.use(await RunServer.start({ network, host, guard, grants, podman, gate, audit }))
     const site = {
       network,

@@ -48,7 +48,7 @@ const request = z.discriminatedUnion('op', [
     failover: group.exactOptional(),
   }),
   /** Takes a seat in a failover group. Only its hosts get the app. */
-  op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: appName.exactOptional() }),
+  op('standby', { slot, group, app: bytes(APP_BYTES_MAX).exactOptional(), project: appName.exactOptional(), authors }),
   op('vote', { slot, group: groupId, call }),
   op('rollback', { slot }),
   /** `from` is the node of a move that failed. If that has the app's volumes and does not answer, they are taken over. */

@@ -15,7 +15,12 @@ const REFUSALS_MAX = 4
 
 type Job = {
   site: { network: ClosedNetwork; hosts: Hosts }
-  wanted: { name: string; manifest: Uint8Array; project?: string | undefined }
+  wanted: {
+    name: string
+    manifest: Uint8Array
+    project?: string | undefined
+    origin?: { authors: string[] } | undefined
+  }
   emit: (event: DeployEvent) => void
   signal: AbortSignal
 }
@@ -72,13 +77,17 @@ export function chooseGroup(name: string, holder: string, candidates: readonly C
 /** Seats everybody but the holder. A member that refuses is left out, if the rest suffice. @throws {AgentError} */
 export async function formGroup(job: Job, slot: number, holder: string, all: readonly Candidate[]): Promise<Group> {
   const { site, wanted, emit, signal } = job
-  const { name, manifest, project } = wanted
+  const { name, manifest, project, origin } = wanted
   for (let voters = votersOf(job); ; ) {
     const group = chooseGroup(name, holder, all, voters)
     const seat = async (peerId: string) => {
       const node = site.hosts.nameOf(peerId)
       const step = (text: string) => emit({ type: 'step', slot, node, text })
-      const app = group.hosts.includes(peerId) && { app: manifest, ...(project && { project }) }
+      const app = group.hosts.includes(peerId) && {
+        app: manifest,
+        ...(project && { project }),
+        ...(origin && { authors: origin.authors }),
+      }
       try {
         await site.hosts.ask(peerId, { op: 'standby', name, slot, group, ...app }, 'seated', {
           signal,

@@ -10,9 +10,10 @@ import { withTimeout } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 import { peerIdOf } from '../../identity/peer-id.ts'
 import { containerSpec } from '../host/container-spec.ts'
+import type { Grants } from '../host/grants.ts'
 import type { Replicated } from '../host/replicated.ts'
 import type { Asker } from '../host/rights.ts'
-import type { Supply, Work } from '../host/supply.ts'
+import type { Preparation, Supply, Work } from '../host/supply.ts'
 import { expectMovable } from './groups.ts'
 import { type Keeper, type KeeperDeps, wishOf } from './keeper.ts'
 import { nowMs, type Seat } from './seats.ts'
@@ -24,6 +25,7 @@ const UNUSED_MAX = 2
 
 export type GuardDeps = Pick<KeeperDeps, 'network' | 'host' | 'seats'> & {
   keeper: Keeper
+  grants: Pick<Grants, 'expectOfAuthors'>
   /** Those that download what a container needs. */
   fetchers: readonly Supply[]
   replicated: Pick<Replicated, 'has' | 'copy'>
@@ -43,7 +45,8 @@ export class Guard {
   }
 
   /** Takes a seat in a new group. A standby fetches now what it would need later, when the holder may be gone. */
-  async standBy({ name, slot, group, app: manifest, project }: RequestOf<'standby'>, work: Work): Promise<void> {
+  async standBy(request: RequestOf<'standby'>, work: Work): Promise<void> {
+    const { name, slot, group, app: manifest, project, authors } = request
     const { network, seats, keeper, replicated } = this.#deps
     const askedBy = peerIdOf(work.asker.member.key)
     const [first = ''] = group.hosts
@@ -56,7 +59,7 @@ export class Guard {
     if (manifest !== undefined) {
       const app = decodeApp(manifest)
       expectMovable(name, app, replicated)
-      await this.#fetch({ name, slot }, app, work)
+      await this.#fetch({ name, slot }, app, work, authors)
       // A rollback returns to the app that runs now.
       const earlier = seats
         .at({ name, slot })
@@ -125,21 +128,27 @@ export class Guard {
     })
   }
 
-  async #fetch(slot: Slot, app: App, work: Work): Promise<void> {
-    const { host, fetchers, replicated } = this.#deps
+  async #fetch(slot: Slot, app: App, work: Work, authors: readonly string[] = []): Promise<void> {
+    const { host, fetchers, replicated, grants } = this.#deps
     await host.fit(slot.name, app, work)
     await using undo = new AsyncDisposableStack()
     const askedBy = peerIdOf(work.asker.member.key)
     const supplied = { ...slot, app, earlier: undefined, askedBy, container: '', replicated: new Map() }
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
-    const preparation = {
+    const preparation: Preparation = {
       ...supplied,
       ...lists,
       step: work.step,
       undo,
-      expect: (verb: string) => work.asker.expect(verb),
+      expect(verb) {
+        grants.expectOfAuthors(authors, verb)
+        work.asker.expect(verb)
+      },
     }
     for (const supply of fetchers) await supply.prepare?.(preparation, containerSpec(preparation, ''), work.signal)
+    // A takeover uses this image, and no longer knows the authors.
+    for (const verb of [...preparation.imageVerbs, ...preparation.imageVolumes.map(({ name }) => `volume:use ${name}`)])
+      grants.expectOfAuthors(authors, verb)
     undo.move()
     await replicated.copy(app, work)
   }

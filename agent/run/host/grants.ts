@@ -40,6 +40,19 @@ export class Grants {
     return [...verbsFor(name, app), ...volumes, ...image, ...(app.environments ? ['content:fetch'] : [])]
   }
 
+  /** As `expect`, for those whom the asker has the app from. They need not be members, and so need no `image:pull`. @throws {AgentError} `not-allowed` */
+  expectOfAuthors(authors: readonly string[], verb: string): void {
+    if (verb.startsWith('image:pull ')) return
+    const why = verb.startsWith('volume:') ? 'the image keeps its data in a volume' : 'the image may be private'
+    for (const author of authors) {
+      if (author !== this.#deps.network.self && this.memberOf(author) === undefined)
+        throw new AgentError('not-allowed', `${why}, and the app’s author ${author} is not a member`, {
+          next: `If you trust the app with ${verb}, run it by its CID.`,
+        })
+      this.expect(author, verb, why)
+    }
+  }
+
   /** For what only the pull of an image shows. `why` says what that is. @throws {AgentError} `not-allowed` */
   expect(askedBy: string, verb: string, why: string): void {
     const { network } = this.#deps

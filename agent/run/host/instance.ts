@@ -26,7 +26,7 @@ export type InstanceDeps = {
   podman: Podman
   owner: string
   supplies: readonly Supply[]
-  grants: Pick<Grants, 'expect'>
+  grants: Pick<Grants, 'expect' | 'expectOfAuthors'>
   /** Stores an assignment that has changed by itself. Never throws. */
   store: (instance: Instance) => void
   onChange: (instance: Instance) => void
@@ -109,8 +109,8 @@ export class Instance implements AsyncDisposable {
     const { askedBy, imageVerbs: had } = this.assignment
     // An app keeps what it was given. One from an older agent was given its image.
     const expect = (verb: string) => {
-      for (const one of had?.includes(verb) === false ? [...authors, askedBy] : authors)
-        grants.expect(one, verb, 'the image may be private')
+      grants.expectOfAuthors(authors, verb)
+      if (had?.includes(verb) === false) grants.expect(askedBy, verb, 'the image may be private')
     }
     const lists = { imageVerbs: [], imageVolumes: [], newVolumes: [] }
     const preparation: Preparation = { ...this.supplied, ...progress, ...lists, expect }
@@ -121,8 +121,9 @@ export class Instance implements AsyncDisposable {
     this.assignment.imageVerbs = [...new Set([...(had ?? []), ...preparation.imageVerbs])]
     for (const { name } of preparation.imageVolumes) {
       // An earlier app of the same name may have left its data there. Those that it has already were checked when it was started or replaced.
-      for (const one of this.assignment.imageVolumes?.includes(name) ? authors : [...authors, askedBy])
-        grants.expect(one, `volume:use ${name}`, 'the image keeps its data in a volume')
+      grants.expectOfAuthors(authors, `volume:use ${name}`)
+      if (!this.assignment.imageVolumes?.includes(name))
+        grants.expect(askedBy, `volume:use ${name}`, 'the image keeps its data in a volume')
     }
     const health = this.app.health ?? imageHealth(spec.healthconfig)
     this.assignment.health = health

@@ -86,6 +86,15 @@ describe('agent policy', () => {
     expect(asked).toEqual([{ text: '' }])
   })
 
+  it.each([
+    ['index.docker.io/team/*', 'docker.io/team/*'],
+    ['docker.io/nginx', 'docker.io/library/nginx'],
+  ])('may not name images as %s, which would match none', async (name, usual) => {
+    const file = fileOf('alias.toml', `[[grants]]\nfrom = "*"\nto = "*"\nallow = ["image:private ${name}"]\n`)
+    const { err } = await run(['policy', 'check', file], { socket: join(directory, 'no.sock') })
+    expect(err).toContain(`write "image:private ${usual}"`)
+  })
+
   it('is checked without an agent, with the place of each mistake', async () => {
     const socket = join(directory, 'no.sock')
     expect(await run(['policy', 'check', fileOf('good.toml', NEW)], { socket })).toMatchObject({ status: 0, err: '' })

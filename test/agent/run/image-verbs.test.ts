@@ -3,6 +3,7 @@ import { expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
 import { ImagePlaces } from '../../../agent/oci/image-places.ts'
 import { SignedImages } from '../../../agent/oci/signed-tags.ts'
+import { Guard } from '../../../agent/run/failover/guard.ts'
 import { type Asked, Grants } from '../../../agent/run/host/grants.ts'
 import { Instance } from '../../../agent/run/host/instance.ts'
 import type { Preparation } from '../../../agent/run/host/supply.ts'
@@ -51,7 +52,7 @@ it('lends a login only if the app’s authors may have it too', async () => {
   const deps = { owner: 'un', supplies: [{ prepare }], grants: new Grants({ network: network as never, images }) }
   const assignment = { name: 'web', slot: 0, container: 'web', manifest, askedBy: 'nas', imageVerbs: [] }
   const created = new Instance(assignment as never, deps as never).create({} as never, never, ['mal'])
-  await expect(created).rejects.toThrow('mal does not have image:private other.example/app')
+  await expect(created).rejects.toThrow('may be private, and the app’s author mal is not a member')
 })
 
 it.each([
@@ -72,4 +73,23 @@ it.each([
   const refusal = (await pulled.catch((cause: unknown) => cause)) as AgentError
   expect(refusal).toMatchObject({ code: 'not-allowed', message: expect.stringMatching(message) })
   expect(refusal.next?.includes('agent allow')).toBe(isAdvised)
+})
+
+it.each([
+  ['image:private other.example/app', 'is not a member'],
+  ['image:pull other.example/app', 'accepted'],
+])('checks %s for the authors when it stands by', async (verb, outcome) => {
+  const network = { self: 'nas', memberOf: () => undefined, members: new Map() }
+  const guard = new Guard({
+    network,
+    host: { fit: async () => undefined },
+    grants: new Grants({ network: network as never, images }),
+    fetchers: [{ prepare: ({ imageVerbs }: Preparation) => imageVerbs.push(verb) }],
+    replicated: { copy: () => Promise.reject(new Error('accepted')) },
+  } as never)
+  const app = encodeApp({ ...appOf('other.example'), restart: 'always' })
+  const group = { id: '1', voters: ['mal', 'nas'], hosts: ['mal', 'nas'] }
+  const work = { asker: { member: { key: new Uint8Array(32) }, expect: () => undefined } } as never
+  const request = { op: 'standby' as const, name: 'web', slot: 0, group, app, authors: ['mal'] }
+  await expect(guard.standBy(request, work)).rejects.toThrow(outcome)
 })
