@@ -16,6 +16,7 @@ import {
   noteForward,
   pageRefusal,
   type Site,
+  turnFault,
 } from './web-pages.ts'
 
 /** Held back for one request. Servers take less. */
@@ -43,6 +44,7 @@ export function readChecked(socket: Socket, site: Site) {
     const heads = new RequestHeads()
     let held: Buffer[] = []
     let heldBytes = 0
+    let isFirst = true
     const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
       early.release()
@@ -63,6 +65,9 @@ export function readChecked(socket: Socket, site: Site) {
       })
     }
     const look = (chunk: Buffer) => {
+      const fault = isFirst ? turnFault(chunk, site.target.service) : undefined
+      if (fault !== undefined) return refuse(answerOf(403, 'Forbidden', fault))
+      isFirst = false
       let isProgram = false
       for (const head of heads.read(chunk)) {
         // The service is a proxy. Pages cannot make such requests, and the host is not the service's.

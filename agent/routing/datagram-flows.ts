@@ -7,6 +7,7 @@
 import { withTimeout } from '../abort.ts'
 import { type AgentError, reasonOf } from '../error.ts'
 import type { DatagramTunnel } from './dialer.ts'
+import { turnFault } from './web-pages.ts'
 
 /** NATs keep a UDP flow for 30 to 180 s. */
 const IDLE_MS = 60_000
@@ -33,7 +34,7 @@ export class DatagramFlows implements Disposable {
   readonly #flowsMax: number
   readonly #onRefused: (error: AgentError | Error, key: string) => void
 
-  /** `onRefused` receives the error when a flow's tunnel cannot be opened. */
+  /** `onRefused` receives the error when a flow's tunnel cannot be opened, or a datagram is refused. */
   constructor(onRefused: (error: Error, key: string) => void, flowsMax = FLOWS_MAX) {
     this.#flowsMax = flowsMax
     this.#onRefused = onRefused
@@ -48,7 +49,7 @@ export class DatagramFlows implements Disposable {
     if (!this.#flows.has(key) && !this.#makeRoom()) return
     const flow = this.#flows.get(key) ?? this.#begin(key, open, reply)
     this.#touch(key, flow)
-    if (flow.tunnel !== undefined) flow.tunnel.send(bytes)
+    if (flow.tunnel !== undefined) this.#pass(key, flow.tunnel, bytes)
     else if (flow.waiting.length < WAITING_MAX) flow.waiting.push(bytes)
   }
 
@@ -86,12 +87,18 @@ export class DatagramFlows implements Disposable {
         reply(bytes)
       })
       tunnel.onClose(() => this.#close(key, flow))
-      for (const bytes of flow.waiting.splice(0)) tunnel.send(bytes)
+      for (const bytes of flow.waiting.splice(0)) this.#pass(key, tunnel, bytes)
     } catch (error) {
       if (signal.aborted) return
       this.#onRefused(error instanceof Error ? error : new Error(reasonOf(error)), key)
       this.#close(key, flow)
     }
+  }
+
+  #pass(key: string, tunnel: DatagramTunnel, bytes: Uint8Array): void {
+    const fault = turnFault(bytes, tunnel.instance.service)
+    if (fault === undefined) tunnel.send(bytes)
+    else this.#onRefused(new Error(fault), key)
   }
 
   /** Marks the flow as most recently used. */

@@ -4,6 +4,7 @@
  * - A page can point its own name at such an address (DNS rebinding), so the Host must name the service or be impossible to rebind.
  * - A page can send requests to the service's real name, so it must be local: on this machine, or a service of the same network. Links from
  *   anywhere work.
+ * - Through WebRTC, a page can send text of its choice to any port, as the user name in a TURN request.
  *
  * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
  */
@@ -30,6 +31,9 @@ const SAME_SITE_SECONDS = 400 * 24 * 3_600
 /** Ends the query of a request that was given that cookie. Another cookie would not show this: some requests carry none. */
 const REDIRECTED = 'undernet-redirected'
 const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
+
+/** The type of a TURN Allocate request, and the cookie of every STUN message (RFC 8656, RFC 8489). */
+const TURN = { allocate: 0x0003, cookie: 0x2112_a442 }
 
 export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
 
@@ -105,6 +109,14 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
 If ${name} is a name of this machine, or a site of your own reverse proxy, ${howToAllow(name, site)}`
   return answerOf(421, 'Misdirected Request', text)
+}
+
+/** Why the start of a stream, or a datagram, must not reach the service. One that is named as a TURN server gets everything. */
+export function turnFault(bytes: Uint8Array, service: string): string | undefined {
+  const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength)
+  const isTurn = bytes.byteLength >= 8 && view.getUint16(0) === TURN.allocate && view.getUint32(4) === TURN.cookie
+  if (!isTurn || /(?:^|-)(?:co)?turn(?:$|-)/.test(service)) return undefined
+  return `${service} refused a TURN request, which any web page can send. If it is a TURN server, name the service ${service}-turn.`
 }
 
 /** A page can change its User-Agent, but only after a preflight, which has an Origin. */

@@ -21,3 +21,21 @@ it('evicts flows that have their answer, not those that wait for it', async () =
   await until(() => answered.has('later'), { what: 'a later client finds room' })
   expect(flows.size).toBe(256)
 })
+
+it.each([
+  ['statsd', [1]],
+  ['return', [1]],
+  ['coturn', [8, 1]],
+  ['calls-turn', [8, 1]],
+])('passes a TURN request to %s only if it is named as a TURN server', async (service, lengths) => {
+  using flows = new DatagramFlows(() => undefined)
+  const arrived: number[] = []
+  const open = async () => {
+    const { near, far } = localDatagrams({ ...instance(), service })
+    far.onDatagram(({ byteLength }) => arrived.push(byteLength))
+    return near
+  }
+  for (const hex of ['000300002112a442', '01']) flows.send('page', Buffer.from(hex, 'hex'), open, () => undefined)
+  await until(() => arrived.includes(1), { what: 'the last one has arrived' })
+  expect(arrived).toEqual(lengths)
+})

@@ -86,6 +86,12 @@ it.each([
   expect(sent(requestOf(method, fields))).toEqual({ passed: '', told })
 })
 
+it('passes no TURN request, whose user name a page chooses, but other STUN', () => {
+  const rest = '\x00\x10\x21\x12\xa4\x42123456789012\x00\x06\x00\x0c\r\nFLUSHALL\r\n'
+  expect(sent(`\x00\x03${rest}`)).toEqual({ passed: '', told: expect.stringContaining('name the service web-turn') })
+  expect(sent(`\x00\x01${rest}`).passed).toBe(`\x00\x01${rest}`)
+})
+
 it('passes requests to a service that is a proxy', () => {
   const request = requestOf('GET', ['Host: example.org']).replace('/', 'http://example.org/')
   expect(sent(request)).toEqual({ passed: request, told: '' })
