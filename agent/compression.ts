@@ -80,7 +80,8 @@ export async function* decompressed(
   try {
     const output = compression === 'xz' ? unxz(source, signal) : through(source, DECOMPRESSORS[compression](), signal)
     yield* counted(output, (sizeBytes) => {
-      leftBytes += sizeBytes * (1 + EXCESS.share)
+      // Not saved up, or a run of zeros would pay for any amount of costly input.
+      leftBytes = Math.min(EXCESS.bytes, leftBytes + sizeBytes * (1 + EXCESS.share))
     })
   } catch (cause) {
     if (failure !== undefined) throw failure as Error

@@ -4,8 +4,7 @@ import { FIRST_FAULT } from '../protocols/cbor.ts'
 
 /** In place of `z.record`, which builds an error for every wrong value, at 5 µs each. */
 export const textMap = z.custom<Record<string, string>>(
-  (value) =>
-    typeof value === 'object' && value !== null && Object.values(value).every((one) => typeof one === 'string'),
+  (value) => isMap(value) && Object.values(value).every((one) => typeof one === 'string'),
 )
 
 const [QUOTE, BACKSLASH, COMMA, LIST, MAP] = Buffer.from('"\\,[{')
@@ -28,6 +27,10 @@ export function jsonIn<T>(bytes: Uint8Array, schema: z.ZodType<T>, valuesMax: nu
   } catch {
     return undefined
   }
+}
+
+export function isMap(value: unknown): value is Record<string, unknown> {
+  return typeof value === 'object' && value !== null && !Array.isArray(value)
 }
 
 /** Each value but the outermost follows a comma, or what opens a list or map. */

@@ -29,6 +29,10 @@ const QUIET_MS_MAX = 20_000
 const OVERHEAD = { bytes: 384 * 1024, share: 1 / 8, lookMs: 50 }
 /** A server that ignores Range repeats the start of the body. If that is compressed better than this, it costs us far more than the server. */
 const REPEATED_RATIO_MAX = 64
+/** The same for a content encoding over a file that is compressed already, whose own decoder may be slow. */
+const RECOMPRESSED_RATIO_MAX = 4
+/** Responses with a status of 1xx, for one request. */
+const INTERIM_MAX = 8
 /** An attempt at a download that gets no further than this has failed. */
 export const PROGRESS_BYTES_MIN = 64 * 1024
 /** Decoders by Content-Encoding. */
@@ -61,6 +65,8 @@ export type OutboundRequest = {
   namedBy?: URL
   redirect?: 'follow' | 'error'
   quietMs?: number | undefined
+  /** The caller decompresses the body. */
+  isCompressed?: boolean
   /** Also covers reading the body. */
   signal: AbortSignal
 }
@@ -111,7 +117,7 @@ export class OutboundResponse {
 
   /** The decoded body, from the offset that a Range header asked for. A server may ignore that header, so earlier bytes are skipped. */
   async *body(from = 0): AsyncGenerator<Uint8Array> {
-    const { signal, quietMs = QUIET_MS_MAX } = this.#request
+    const { signal, quietMs = QUIET_MS_MAX, isCompressed = false } = this.#request
     let isWaiting = true
     const timer = setTimeout(() => isWaiting && this.#message.destroy(silence(quietMs)), quietMs)
     try {
@@ -119,11 +125,15 @@ export class OutboundResponse {
       let skip = this.status === 206 ? from - Number(start) : from
       if (skip < 0) throw new Error('it sent the wrong range')
       const repeatedBytes = skip
+      let decodedBytes = 0
       for await (const chunk of this.#decoded()) {
         const rest = chunk.subarray(Math.min(skip, chunk.byteLength))
         skip -= chunk.byteLength - rest.byteLength
-        if (repeatedBytes - skip > REPEATED_RATIO_MAX * (this.#meter.bodyBytes + PROGRESS_BYTES_MIN))
-          throw new Error('it cannot resume the download')
+        decodedBytes += chunk.byteLength
+        const paidBytes = this.#meter.bodyBytes + PROGRESS_BYTES_MIN
+        if (repeatedBytes - skip > REPEATED_RATIO_MAX * paidBytes) throw new Error('it cannot resume the download')
+        if (isCompressed && decodedBytes > RECOMPRESSED_RATIO_MAX * paidBytes)
+          throw new Error('its compressed file shrinks too much under its content encoding')
         isWaiting = false
         if (rest.byteLength > 0) yield rest
         signal.throwIfAborted()
@@ -199,6 +209,11 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       else check()
     })
     outgoing.on('socket', limitOverhead)
+    let interim = 0
+    outgoing.on(
+      'information',
+      () => ++interim === INTERIM_MAX && fail(new Error('it sends too many interim responses')),
+    )
     outgoing.on('response', (message) => {
       clearTimeout(timer)
       // The reader receives the error when it gets there.

@@ -10,7 +10,7 @@ import { performance } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
 import { AgentError, reasonOf } from '../error.ts'
 import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../outbound.ts'
-import { NARINFO_BYTES_MAX } from './narinfo.ts'
+import { type ForeignNarinfo, NARINFO_BYTES_MAX } from './narinfo.ts'
 import type { Netrc } from './netrc.ts'
 
 /** Together with the preceding peer lookup, this must stay below Nix's timeout. */
@@ -103,7 +103,10 @@ export class Upstream implements Disposable {
    * Streams a NAR file without decompressing it, and resumes after interruptions.
    * @throws {AgentError} during reading: `not-found`, `failed`
    */
-  async *nar(url: string, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+  async *nar(
+    { url, compression }: Pick<ForeignNarinfo, 'url' | 'compression'>,
+    signal: AbortSignal,
+  ): AsyncGenerator<Uint8Array> {
     const target = new URL(url, this.url)
     if (target.origin !== new URL(this.url).origin)
       throw new AgentError('corrupt', `its NAR is on another host, ${target.origin}`)
@@ -111,7 +114,7 @@ export class Upstream implements Disposable {
     for (let failures = 0; ; ) {
       const before = at
       try {
-        for await (const chunk of this.#part(target, at, signal)) {
+        for await (const chunk of this.#part(target, at, compression !== 'none', signal)) {
           at += chunk.byteLength
           yield chunk
         }
@@ -137,10 +140,10 @@ export class Upstream implements Disposable {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
   }
 
-  async *#part(target: URL, at: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+  async *#part(target: URL, at: number, isCompressed: boolean, signal: AbortSignal): AsyncGenerator<Uint8Array> {
     const limited = AbortSignal.any([signal, this.#stopping.signal])
     const get = (headers: Record<string, string>) =>
-      this.#send(target, { headers, quietMs: this.#quietMs, signal: limited })
+      this.#send(target, { headers, quietMs: this.#quietMs, isCompressed, signal: limited })
     let response = await get(at > 0 ? { range: `bytes=${at}-` } : {})
     // A range counts encoded bytes, but `at` counts decoded ones.
     if (response.status === 416 || (response.status === 206 && response.headers['content-encoding'] !== undefined)) {

@@ -209,7 +209,7 @@ export class Upstreams implements AsyncDisposable {
     const { blobs, held, log } = this.#init
     if (narinfo === undefined)
       throw new AgentError('failed', `${upstream.host} is down, and no member supplied the NAR`)
-    const bytes = decompressed(upstream.nar(narinfo.url, signal), narinfo.compression, signal)
+    const bytes = decompressed(upstream.nar(narinfo, signal), narinfo.compression, signal)
     const options = network === undefined ? { isLate: true } : { isLate: true, network }
     await blobs.write(info.narHash, this.#counted(bytes, info.narSize), signal, options)
     held.put(info)

@@ -5,8 +5,9 @@
  * It is as lenient as Docker's registry, whose images a mirror has to pass on: Go programs write empty values as null or omit them.
  */
 import { z } from 'zod'
+import { FIRST_FAULT } from '../../protocols/cbor.ts'
 import { reasonOf } from '../error.ts'
-import { parseJson } from '../json.ts'
+import { isMap, parseJson } from '../json.ts'
 import { OciError } from './errors.ts'
 import { type OciDigest, parseDigest } from './names.ts'
 
@@ -36,13 +37,13 @@ const FOREIGN = /^application\/vnd\.(?:docker\.image\.rootfs\.foreign|oci\.image
 
 const mediaType = z.string().regex(MEDIA_TYPE_PATTERN, 'not a media type')
 const optionalType = z.union([mediaType, z.literal('')]).nullish()
-const annotations = z.record(
-  z.string(),
-  z
-    .string()
-    .nullable()
-    .transform((text) => text ?? ''),
-)
+/** Not `z.record`: see `textMap`. */
+const annotations = z
+  .custom<Record<string, string | null>>(
+    (value) => isMap(value) && Object.values(value).every((text) => text === null || typeof text === 'string'),
+    'not a map of strings',
+  )
+  .transform((all) => Object.fromEntries(Object.entries(all).map(([key, text]) => [key, text ?? ''])))
 const descriptor = z.object({
   mediaType: optionalType,
   digest: z.string().transform((text, context) => {
@@ -142,7 +143,7 @@ function typeOf(json: unknown, contentType: string | undefined): string {
 }
 
 function checked<T>(schema: z.ZodType<T>, json: unknown): T {
-  const { success, data, error } = schema.safeParse(json)
+  const { success, data, error } = schema.safeParse(json, FIRST_FAULT)
   if (success) return data
   const [issue] = error.issues
   throw invalid(`${issue?.path.join('.') || 'it'}: ${issue?.message}`)

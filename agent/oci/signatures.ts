@@ -153,8 +153,8 @@ export class Signatures {
     signal: AbortSignal,
   ): Promise<string | false> {
     const manifest = await this.#repositories.resolve(name, { digest }, signal)
-    if (manifest === undefined || manifest.sizeBytes > MANIFEST_BYTES_MAX)
-      throw new AgentError('not-found', 'the signature is not available')
+    if (manifest === undefined) throw new AgentError('not-found', 'the signature is not available')
+    if (manifest.sizeBytes > MANIFEST_BYTES_MAX) return false
     const bytes = await wholeOf(await manifest.open(signal), manifest.sizeBytes, signal)
     const layers = jsonIn(bytes, manifestShape, VALUES_MAX)?.layers ?? []
     for (const { mediaType, digest: named, size, annotations } of layers.slice(0, LAYERS_MAX)) {
@@ -197,8 +197,10 @@ export function uncheckedSignatures(tagged: OciDigest | undefined, referrers: re
 }
 
 function candidatesOf(tagged: OciDigest | undefined, referrers: readonly Descriptor[]): Candidate[] {
-  const referring = referrers.flatMap(({ digest, artifactType = '', annotations }) =>
-    SIGNATURE_TYPES.test(artifactType) && (annotations?.[PREDICATE_ANNOTATION] ?? SIGN_PREDICATE) === SIGN_PREDICATE
+  const referring = referrers.flatMap(({ digest, size, artifactType = '', annotations }) =>
+    size <= MANIFEST_BYTES_MAX &&
+    SIGNATURE_TYPES.test(artifactType) &&
+    (annotations?.[PREDICATE_ANNOTATION] ?? SIGN_PREDICATE) === SIGN_PREDICATE
       ? [{ digest, artifactType }]
       : [],
   )

@@ -61,6 +61,12 @@ it.each<[string, Compression, Buffer, Buffer]>([
   await expect(read(endless(), compression)).rejects.toThrow('mostly padding')
 })
 
+it('lets no run of zeros pay for later padding', async () => {
+  const padding = Buffer.concat([Buffer.from('502a4d1800008000', 'hex'), Buffer.alloc(2 ** 23)])
+  const file = Buffer.concat([zstdCompressSync(Buffer.alloc(2 ** 25)), padding])
+  await expect(read(cut(file, 65_536), 'zstd')).rejects.toThrow('mostly padding')
+})
+
 it('reads random data that comes in one piece, in thousands of frames', async () => {
   const data = randomBytes(32 * 2 ** 20)
   const frames = await Array.fromAsync(cut(data, 8_192), (part) => zstdCompressSync(part))

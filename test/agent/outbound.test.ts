@@ -82,7 +82,19 @@ it.each([
 ])('gives up on a flood of %s', async (_what, head, filler) => {
   using server = await rawServer((socket) => socket.write(head + filler.repeat(1_000_000 / filler.length)))
   const reading = send(server.url, { signal }).then((response) => response.whole(Number.POSITIVE_INFINITY))
-  await expect(reading).rejects.toThrow('overhead')
+  await expect(reading).rejects.toThrow(/overhead|too many interim/)
+})
+
+it('refuses a few interim responses, before they add up over redirects', async () => {
+  using server = await rawServer((socket) => socket.write('HTTP/1.1 102 Processing\r\n\r\n'.repeat(8) + OK))
+  await expect(get(server.url)).rejects.toThrow('too many interim responses')
+})
+
+it('does not let a content encoding multiply the input of another decoder', async () => {
+  const bomb = rawResponse(Buffer.alloc(1_000_000), { framing: 'close', encoding: 'zstd' })
+  using server = await rawServer((socket) => socket.end(bomb))
+  const response = await send(server.url, { signal, isCompressed: true })
+  await expect(response.whole(Number.POSITIVE_INFINITY)).rejects.toThrow('shrinks too much')
 })
 
 it('does not decompress much just to skip it', async () => {

@@ -10,7 +10,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { z } from 'zod'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { parseJson } from '../../json.ts'
+import { parseJson, textMap } from '../../json.ts'
 import type { Log } from '../../log.ts'
 import { type OutboundRequest, type OutboundResponse, send } from '../../outbound.ts'
 import { OciError } from '../errors.ts'
@@ -55,7 +55,7 @@ const descriptor = z.object({
   digest: z.string().refine((text) => parseDigest(text) !== undefined),
   size: z.int().min(0),
   artifactType: z.string().max(255).optional(),
-  annotations: z.record(z.string(), z.string()).optional(),
+  annotations: textMap.optional(),
 })
 
 export type RegistryInit = {
