@@ -352,11 +352,11 @@ export class AppImages implements Supply {
     return path && this.#deps.registry.places.locate(path, registry)
   }
 
-  /** The names in grants and `signed_images` of an image that Podman fetches itself. That of its mirror comes first. */
+  /** The names in grants and `signed_images` of an image that Podman fetches itself. That of its mirror comes first. A port follows a hyphen, as in a mirror's default prefix. */
   #repositoriesOf(image: Image): string[] {
     const [mirror, { registry, repository }] = [this.#mirrorOf(image), canonical(image)]
     const prefix = mirror && prefixOf(mirror.space)
-    return [...(mirror && prefix ? [`${prefix}/${mirror.path}`] : []), `${registry}/${repository}`]
+    return [...(mirror && prefix ? [`${prefix}/${mirror.path}`] : []), `${registry?.replace(':', '-')}/${repository}`]
   }
 
   /** Whether Podman's login may supply it: now, or under the same tag before its registry was mirrored. */

@@ -226,7 +226,7 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     const hostOf = ({ url }: WayToRegistry) => `${REGISTRY_HOST}:${new URL(url).port}`
     engines.nas.logIn(hostOf(closed), 'me:secret')
     const [secret, free] = [`${hostOf(closed)}/home/team/app:1`, `${hostOf(open)}/home/team/app:1`]
-    const verb = `image:private ${hostOf(closed)}/home/team/app`
+    const verb = `image:private ${hostOf(closed).replace(':', '-')}/home/team/app`
     const app = (name: string, image: string) => ['run', '--image', image, '--name', name, '--node', 'nas', '-d']
     expect(await refuses(laptop, ...app('thief', secret))).toContain(verb)
     await says(nas, ...app('lent', secret))
@@ -239,6 +239,8 @@ services: { a: { image: "sender:1", command: sh -c "ulimit -s 8192; /usr/bin/per
     await whenInstances(laptop, 'lent', ([one]) => one?.source === free)
     expect(await says(laptop, 'exec', 'lent', '--', 'echo', 'hi')).toBe('hi')
     expect(await refuses(laptop, 'rollback', 'lent')).toContain(verb)
+    await says(laptop, 'allow', 'laptop', ...verb.split(' '), '--yes')
+    await expect.poll(async () => (await laptop.run('rollback', 'lent')).code).toBe(0)
     await says(nas, 'rm', 'lent')
 
     mkdirSync(lab.path('lent'))

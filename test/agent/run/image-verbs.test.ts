@@ -20,7 +20,12 @@ const places = new ImagePlaces({
 const images = new AppImages({
   network: { id: 'home' },
   registry: { places, networkOfUpstream: () => 'work' },
-  signed: new SignedImages({} as never, {} as never, ['index.docker.io/library/*', 'corp/*'], {} as never),
+  signed: new SignedImages(
+    {} as never,
+    {} as never,
+    ['index.docker.io/library/*', 'corp/*', 'nas-5000/*'],
+    {} as never,
+  ),
 } as never)
 const grants = new Grants({ network: {} as never, images })
 const appOf = (registry: string) => ({ image: { registry, repository: 'app', tag: '1' } }) as Asked['app']
@@ -32,10 +37,13 @@ it('takes an image that an older agent pulled for private, except for the member
   expect(grants.verbsFor({ ...asked, imageVerbs: [] }, 'mal')).toEqual([])
 })
 
-it.each(['docker.io', 'registry-1.docker.io', 'corp.example:443'])('applies signed_images to %s', async (registry) => {
-  const wanted = { name: 'web', app: appOf(registry), asker: { may: () => true } as never }
-  await expect(images.check(wanted, never)).rejects.toThrow('requires a signature')
-})
+it.each(['docker.io', 'registry-1.docker.io', 'corp.example:443', 'nas:5000'])(
+  'applies signed_images to %s',
+  async (registry) => {
+    const wanted = { name: 'web', app: appOf(registry), asker: { may: () => true } as never }
+    await expect(images.check(wanted, never)).rejects.toThrow('requires a signature')
+  },
+)
 
 it('refuses a registry that Podman would take for part of a short name', async () => {
   const app = appOf('team')
