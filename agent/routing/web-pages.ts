@@ -63,13 +63,18 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
   if (isUnmarked && !couldBeFromPage(head)) return undefined
   const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
   // Browser extensions and desktop apps have other schemes.
-  if (page !== null && (!/^https?:$/.test(page.protocol) || isLocalPage(page, host, site))) return undefined
-  if (relation === undefined && (page === null || isUnmarked)) return cookieRefusal(head, page, site)
+  const seemsLocal = page !== null && (!/^https?:$/.test(page.protocol) || isLocalPage(page, host, site))
+  // A page can forge its Referer. So that alone admits only a GET whose answer stays hidden, and only if the browser says no more or the user allowed the name.
+  const isBelieved = origin === undefined ? isUnmarked || isAllowed(page?.host ?? '', site) : origin !== 'null'
+  if (seemsLocal && isBelieved) return undefined
+  const foreign = seemsLocal ? null : page
+  if (relation === undefined && (foreign === null || isUnmarked)) return cookieRefusal(head, foreign, site)
   // The ports of one host are one site, whichever networks they lead to.
   const isOneNetwork =
     parseForwardedName(withoutPort(host)) !== undefined ||
     networkByPort.values().every((network) => network === site.target.network)
-  return page === null && relation === 'same-site' && isOneNetwork ? undefined : forbidden(page, host, site)
+  if (foreign === null && relation === 'same-site' && isOneNetwork) return undefined
+  return forbidden(origin === 'null' ? null : page, host, site)
 }
 
 /**

@@ -51,7 +51,7 @@ beforeEach(async () => {
 function browserArguments(url: string): string[] {
   const profile = mkdtempSync(join(tmpdir(), 'undernet-browser-'))
   stack.defer(() => rmSync(profile, { recursive: true, force: true, maxRetries: 5 }))
-  const resolved = `--host-resolver-rules=MAP ${REBOUND} 127.0.0.1, MAP *.internal 127.0.0.1`
+  const resolved = `--host-resolver-rules=MAP ${REBOUND} 127.0.0.1, MAP hop.example 127.0.0.9, MAP *.internal 127.0.0.1`
   return ['--headless', '--no-sandbox', '--no-first-run', ...QUIET, resolved, `--user-data-dir=${profile}`, url]
 }
 
@@ -78,6 +78,14 @@ function hostilePage(target: string): string {
       await load('iframe', '/iframe')
       await submit()
       await upgrade()
+      // With this base and a redirect, the Origin is null and the Referer is local.
+      const base = document.head.appendChild(Object.assign(document.createElement('base'), { href: 'http://localhost/' }))
+      const forged = location.origin.replace('127.0.0.9', 'hop.example') + '/go/' + target + '/import'
+      await new Promise((done) => {
+        window.imported = done
+        document.body.append(Object.assign(document.createElement('script'), { text: 'import("' + forged + '").then(imported, imported)' }))
+      })
+      base.remove()
       document.head.append(Object.assign(document.createElement('meta'), { name: 'referrer', content: 'no-referrer' }))
       await submit()
       await load('iframe', '/rebound', target.replace(new URL(target).hostname, '${REBOUND}'))
@@ -92,6 +100,8 @@ async function visitHostilePage(target: string): Promise<void> {
   const done = Promise.withResolvers<void>()
   const site = createServer((request, response) => {
     if (request.method === 'POST') done.resolve()
+    if (request.url?.startsWith('/go/'))
+      return void response.writeHead(307, { location: request.url.slice(4), 'access-control-allow-origin': '*' }).end()
     response.setHeader('content-type', 'text/html').end(request.url === '/' ? hostilePage(target) : '')
   }).listen(0, '127.0.0.9')
   await once(site, 'listening')
@@ -204,6 +214,7 @@ it('refuses every request of a web page', needs('chromium'), async () => {
     'GET /iframe 403',
     'POST /form 403',
     'GET /websocket 403',
+    'GET /import 403',
     'GET /rebound 421',
     'GET /prefetch 403',
   ])
