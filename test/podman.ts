@@ -37,7 +37,7 @@ mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
 mount --make-rshared /; cd $1
 while :; do
-  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=/usr/bin:/usr/sbin HOME=$1/home XDG_RUNTIME_DIR=$1/run \\
+  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=/usr/bin:/usr/sbin HOME=$1/home TMPDIR=$1/home XDG_RUNTIME_DIR=$1/run \\
     CONTAINERS_CONF=$1/containers.conf CONTAINERS_STORAGE_CONF=$1/storage.conf podman system service -t 0 unix://$1/podman.sock || sleep 0.1
 done`
 

@@ -1,85 +1,156 @@
-/** Finds the images that a Containerfile names, so that the agent can fetch them, and refuses what would reach beyond them. Podman interprets the rest. */
+/**
+ * Finds the images that a Containerfile names, so that the agent can fetch them, and refuses what would reach beyond them.
+ *
+ * Podman gets the file as it was read here, one instruction per line and without comments, so it cannot split the lines differently.
+ */
+import { posix } from 'node:path'
 import { AgentError } from '../error.ts'
+import { confineMount, LOCK_MOUNT, type Mount, stampMount } from './mounts.ts'
 
-const HEREDOC = /(?<!<)<<-?(["']?)([A-Za-z_]\w*)\1(?=\s|$)/g
-const FROM = /^FROM\s+(?:--\S+\s+)*(\S+)(?:\s+AS\s+(\S+))?/i
+/** Podman 4.3 silently ignores a longer line, and all that follows it. */
+const LINE_BYTES_MAX = 65_000
+/** Go and JavaScript disagree about other blanks, so those may appear only within the arguments. */
+const INSTRUCTION = /^([a-z]+)((?:[ \t]+--[^ \t]*)*)(?:[ \t]+(?![\s\u0085]|--)(.*))?$/is
+const HEREDOC = /(?<!<)<<(-?)(["']?)([A-Za-z_]\w*)\2(?=\s|$)/g
+const BASE = /^([!-~]+)(?:[ \t]+AS[ \t]+([!-~]+))?$/i
+/** Not a stage's number, nor the start of an image's id. */
+const STAGE = /^(?!\d[\da-f]*$)\w[\w.-]*$/i
 const SOURCE = /(?:--|,|--mount=)from=([^\s,]+)/gi
 const VARIABLE = /\$(?:(\w+)|\{(\w+)(?::?([-+])([^}]{0,1024}))?\})/g
-const FLAGS = /^(?:RUN|COPY|ADD|FROM)((?:\s+--\S*)+)/i
-/** Printable ASCII, without escapes or a quotation that goes on in the next word. */
-const PLAIN_FLAG = /^(?=[!-~]+$)--[a-z-]+(?:=(?:[^"'\\]|"[^"'\\]*")*)?$/
-const WHOLE_FROM = /^FROM\s+(?:--\S+\s+)*\S+(?:\s+AS\s.*)?$/i
-/** Go reads İ as i. */
-const ONBUILD = /^ONBU\SLD\s/i
-/** Podman would split the lines differently. */
-const ODD_SYNTAX = /^\s*#\s*escape\s*=\s*[^\s\\]|^(?![ \t]*#).*(?:[^\S \t\r]|\u0085|\r.)/is
-/** Podman joins `id` and `source` to paths of the machine, and follows links in them. */
-const MOUNT_OPTION =
-  /^(?:type=(?:bind|cache|tmpfs|secret|ssh)|(?:target|dst|destination|from)=[\w./:@+~-]+|id=\w[\w.-]*|(?:source|src)=[./]|(?:sharing|mode|uid|gid|size)=\w+|(?:ro|rw|readonly|readwrite|required)(?:=\w+)?|[zZ])$/
+/** Printable ASCII, without escapes, nested quotes or a quotation that goes on in the next word. */
+const PLAIN_FLAG = /^(?=[!-~]+$)--[a-z-]+(?:=(?:[^"'\\]|"[^"'\\]*"|'[^"'\\]*')*)?$/
+const ODD_BLANK = /[^\S \t]|\u0085/
+
+export type Confined = {
+  /** The paths that steps bind from the context; '' is all of it. The sender must make sure that none is a link or lies behind one. */
+  bound: string[]
+  /** The file for Podman. `digestOf` stands for the contents of a bound path. */
+  write: (digestOf: (path: string) => string) => string
+}
+/** `keyword` is in upper case, and empty if the line is malformed. `document` has the lines of its here-documents. */
+type Instruction = { line: string; keyword: string; flags: string[]; rest: string; document: string[] }
+type Step = Instruction & { mounts: Mount[] }
+/** `directory` is undefined unless the file spells it out. */
+type Stage = { name: string | undefined; directory: string | undefined }
 
 /** @throws {AgentError} `usage` if a step could read or write outside the context, the stages and the images that `basesOf` finds */
-export function expectConfined(containerfile: string): void {
-  const lines = containerfile.replace(/^\uFEFF/, '').split('\n')
-  for (const line of lines)
-    if (ODD_SYNTAX.test(line)) throw refused(line, 'Use only spaces and tabs as blanks, and \\ to continue a line.')
-  const instructions = [...instructionsOf(containerfile)]
-  const stages: (string | undefined)[] = []
-  for (const line of instructions) {
-    if (ONBUILD.test(line)) throw refused(line, 'Put that step into the Containerfile that needs it.')
-    const [, base, stage] = FROM.exec(line) ?? []
-    const flags = flagsOf(line)
-    const fault = flags.map(flagFault).find(Boolean)
+export function confine(containerfile: string): Confined {
+  const [directive] = /^\uFEFF?[ \t]*#[ \t]*escape[ \t]*=[ \t]*[^\s\\]/im.exec(containerfile) ?? []
+  if (directive !== undefined) throw refused(directive, 'Use \\ to continue a line.')
+  const stages: Stage[] = []
+  const steps: Step[] = []
+  for (const instruction of instructionsOf(containerfile)) {
+    const { line, keyword, rest, document } = instruction
+    if (keyword === '' || line.endsWith('\\'))
+      throw refused(line, 'Start it with an instruction, and put only spaces or tabs around its flags.')
+    if (keyword === 'ONBUILD') throw refused(line, 'Put that step into the Containerfile that needs it.')
+    const fault = instruction.flags.map(flagFault).find(Boolean)
     if (fault !== undefined) throw refused(line, fault)
-    const sources = [...flags.join(' ').matchAll(SOURCE)].map(([, source = '']) => source)
-    // Podman would look for an image of that name or id in its store.
-    const isStray = (name: string) =>
-      /^\d+$/.test(name)
-        ? base !== undefined || Number(name) >= stages.length - 1
-        : !stages.includes(name) && stages.some((one) => one?.toLowerCase() === name.toLowerCase())
-    if ([...sources, ...(base ? [base] : [])].some((name) => isStray(name.replace(/["']/g, ''))))
-      throw refused(line, 'Name an earlier stage exactly as its FROM line does.')
-    if (stage !== undefined && !/^[a-z][\w.-]*$/i.test(stage)) throw refused(line, 'Name the stage with a plain word.')
-    if (base !== undefined) stages.push(stage)
+    expectInert(document)
+    const flags = instruction.flags.map(unquote)
+    for (const source of sourcesOf(flags)) expectEarlier(source, stages, stages.length - 1, line)
+    const stage = stages.at(-1)
+    if (keyword === 'FROM') stages.push(stageOf(instruction, stages))
+    if (keyword === 'WORKDIR' && stage !== undefined) stage.directory = directoryOf(unquote(rest), stage.directory)
+    const mounts = flags
+      .filter(isMount)
+      .map((flag) => confineMount(flag, stage?.directory, (next) => refused(line, next)))
+    steps.push({ ...instruction, flags: flags.filter((flag) => !isMount(flag)), mounts })
   }
-  // An older Podman knows no here-documents, and takes their lines for instructions.
-  const left = Map.groupBy(instructions, (one) => one)
+  const bound = new Set(steps.flatMap(({ mounts }) => mounts.flatMap((one) => one.bound ?? [])))
+  // Podman 4.3 lets a step write to the context itself, so it could put a link on another mount's path.
+  for (const { line, mounts } of steps)
+    for (const { bound: path, isWritable } of mounts)
+      if (isWritable && path !== undefined && [...bound].some((other) => other !== path && isWithin(other, path)))
+        throw refused(line, 'Leave out rw, since another mount binds a part of the same files.')
+  return { bound: [...bound], write: (digestOf) => steps.map((step) => textOf(step, digestOf)).join('') }
+}
+
+/** Both are paths in the context. */
+export function isWithin(path: string, directory: string): boolean {
+  return directory === '' || `${path}/`.startsWith(`${directory}/`)
+}
+
+function textOf({ line, keyword, flags, mounts, rest, document }: Step, digestOf: (path: string) => string): string {
+  const words = [
+    keyword,
+    ...flags,
+    ...mounts.flatMap(({ flag, bound }) => (bound === undefined ? flag : [flag, stampMount(digestOf(bound))])),
+    ...(mounts.some((one) => one.isLocked) ? [LOCK_MOUNT] : []),
+    rest,
+  ]
+  const text = words.join(' ')
+  if (Buffer.byteLength(text) > LINE_BYTES_MAX)
+    throw new AgentError('usage', `this instruction is too long for Podman: ${JSON.stringify(line.slice(0, 200))}`, {
+      next: 'Move its text into a file of its own.',
+    })
+  return `${[text, ...document].join('\n')}\n`
+}
+
+function stageOf({ line, rest }: Instruction, stages: Stage[]): Stage {
+  const [, written, name] = BASE.exec(rest) ?? []
+  if (written === undefined) throw refused(line, 'Write it as FROM IMAGE, or FROM IMAGE AS NAME.')
+  if (name !== undefined && !STAGE.test(name)) throw refused(line, 'Name the stage with a plain word.')
+  const base = unquote(written)
+  expectEarlier(base, stages, /^\d+$/.test(base) ? 0 : stages.length, line)
+  return { name, directory: stages.findLast((one) => one.name === base)?.directory }
+}
+
+/** If `name` looks like a stage, it must be among the first `count`. Otherwise Podman would look for an image of that name or id in its store. */
+function expectEarlier(name: string, stages: Stage[], count: number, line: string): void {
+  const isStray = /^\d+$/.test(name)
+    ? Number(name) >= count
+    : !stages.slice(0, count).some((one) => one.name === name) &&
+      stages.some((one) => one.name?.toLowerCase() === name.toLowerCase())
+  if (isStray) throw refused(line, 'Name an earlier stage exactly as its FROM line does.')
+}
+
+function directoryOf(path: string, current: string | undefined): string | undefined {
+  if (!/^[\w./@+~-]+$/.test(path)) return undefined
+  return path.startsWith('/') ? path : current && posix.join(current, path)
+}
+
+/** An older Podman knows no here-documents, and takes their lines for instructions. */
+function expectInert(document: string[]): void {
   let joined = ''
-  for (const raw of lines.toReversed()) {
+  for (const raw of document.toReversed()) {
+    if (/^[ \t]*(?:#|$)/.test(raw)) continue
     const text = raw.trimEnd()
-    if (/^\s*(?:#|$)/.test(text)) continue
     joined = text.endsWith('\\') ? text.slice(0, -1) + joined : text
-    const line = joined.trim()
-    if (left.get(line)?.pop() !== undefined) continue
-    const hasSource = flagsOf(line).some(
-      (flag) => !PLAIN_FLAG.test(flag) || /^--(?:from|mount)/.test(flag) || isWider(flag),
+    const { line, keyword, flags, rest } = parse(joined.trim())
+    const hasSource = flags.some((flag) => flagFault(flag) !== undefined || /^--(?:from|mount)/.test(flag))
+    // Go reads İ as i.
+    if (
+      ODD_BLANK.test(raw) ||
+      hasSource ||
+      /^ONBU\SLD\s/i.test(line) ||
+      (keyword === 'FROM' && /^\S+(?:\s+AS\s.*)?$/i.test(rest))
     )
-    if (hasSource || ONBUILD.test(line) || WHOLE_FROM.test(line))
       throw refused(line, 'Podman may take this text for an instruction. Move it into a file of its own.')
   }
 }
 
-function flagsOf(instruction: string): string[] {
-  return FLAGS.exec(instruction)?.[1]?.trim().split(/\s+/) ?? []
-}
-
-/** What to do instead; undefined for a harmless flag. */
-function flagFault(flag: string): string | undefined {
-  if (!PLAIN_FLAG.test(flag)) return 'Write its flags without spaces, single quotes or backslashes.'
+/** What to do instead; undefined for a mount or a harmless flag. */
+function flagFault(written: string): string | undefined {
+  if (!PLAIN_FLAG.test(written)) return 'Write its flags without spaces or backslashes.'
+  const flag = unquote(written)
   if (flag.startsWith('--from') && !/^--from=[\w./:@-]+$/.test(flag))
     return 'Give --from a plain name. For a variable, add a stage: FROM $IMAGE AS name.'
-  if (isWider(flag)) return `Leave out ${flag}: a step gets no more of the machine than an app does.`
-  if (!flag.startsWith('--mount')) return undefined
-  const options = flag.replace(/^--mount=/, '').split(',')
-  const odd = options.find((one) => !MOUNT_OPTION.test(one) || one.includes('..'))
-  if (odd !== undefined)
-    return `Leave out ${odd}. A mount takes no variables, an id is one word, and only a whole context or stage can be bound: COPY a part.`
-  if (options.includes('type=cache') && !options.some((one) => one.startsWith('id=')))
-    return 'Name the cache with one word, as in --mount=type=cache,id=npm,target=/root/.npm.'
+  if (/^--(?:network|security|device)/.test(flag) && !/^--(?:network=(?:none|default)|security=sandbox)$/.test(flag))
+    return `Leave out ${flag}: a step gets no more of the machine than an app does.`
   return undefined
 }
 
-function isWider(flag: string): boolean {
-  return /^--(?:network|security|device)/.test(flag) && !/^--(?:network=(?:none|default)|security=sandbox)$/.test(flag)
+function isMount(flag: string): boolean {
+  return flag.startsWith('--mount')
+}
+
+function sourcesOf(flags: string[]): string[] {
+  return [...unquote(flags.join(' ')).matchAll(SOURCE)].map(([, source = '']) => source)
+}
+
+function unquote(text: string): string {
+  return text.replace(/["']/g, '')
 }
 
 function refused(line: string, next: string): AgentError {
@@ -91,7 +162,7 @@ function refused(line: string, next: string): AgentError {
 export function basesOf(containerfile: string, args: Readonly<Record<string, string>>): Record<string, string> {
   const values = new Map<string, string>()
   const expand = (text: string) =>
-    text.replace(/["']/g, '').replace(VARIABLE, (_, bare?: string, braced?: string, sign?: string, word?: string) => {
+    unquote(text).replace(VARIABLE, (_, bare?: string, braced?: string, sign?: string, word?: string) => {
       const value = values.get(bare ?? braced ?? '') ?? ''
       return (sign === '+' ? value && word : value || word) ?? ''
     })
@@ -102,37 +173,52 @@ export function basesOf(containerfile: string, args: Readonly<Record<string, str
     if (!stages.has(name.toLowerCase()) && !/^\d*$/.test(name)) bases.set(written, name)
   }
   let hasStage = false
-  for (const line of instructionsOf(containerfile)) {
-    const [, base, stage] = FROM.exec(line) ?? []
-    if (base !== undefined) {
+  for (const { keyword, flags, rest } of instructionsOf(containerfile)) {
+    if (keyword === 'FROM') {
+      const [, base = '', stage] = BASE.exec(rest) ?? []
       hasStage = true
       add(base)
       if (stage !== undefined) stages.add(stage.toLowerCase())
-    } else if (!hasStage && /^ARG\s/i.test(line)) {
-      for (const [, name = '', value = ''] of line.slice(3).matchAll(/(\w+)(?:=("[^"]*"|\S*))?/g))
+    } else if (!hasStage && keyword === 'ARG') {
+      for (const [, name = '', value = ''] of rest.matchAll(/(\w+)(?:=("[^"]*"|\S*))?/g))
         values.set(name, Object.hasOwn(args, name) ? (args[name] ?? '') : expand(value))
-    } else {
-      const [flags = ''] = /^(?:COPY|RUN)(?:\s+--\S+)+/i.exec(line) ?? []
-      for (const [, source = ''] of flags.matchAll(SOURCE)) add(source)
-    }
+    } else for (const source of sourcesOf(flags)) add(source)
   }
   return Object.fromEntries(bases)
 }
 
-/** Joins continued lines, and skips comments and here-documents. */
-function* instructionsOf(text: string): Generator<string> {
+/** Joins continued lines, and skips comments. */
+function* instructionsOf(text: string): Generator<Instruction> {
+  const lines = text
+    .replace(/^\uFEFF/, '')
+    .split(/\r?\n/)
+    .values()
   let joined = ''
-  let ends: string[] = []
-  for (const raw of text.replace(/^\uFEFF/, '').split('\n')) {
-    const line = raw.trim()
-    if (ends.length > 0) ends = line === ends[0] ? ends.slice(1) : ends
-    else if (line.startsWith('#') || line === '') continue
-    else if (line.endsWith('\\')) joined += raw.trimEnd().slice(0, -1)
-    else {
-      const instruction = (joined + raw).trim()
-      joined = ''
-      if (/^(?:RUN|COPY|ADD)\s/i.test(instruction)) ends = [...instruction.matchAll(HEREDOC)].map((one) => one[2] ?? '')
-      yield instruction
+  for (const raw of lines) {
+    if (/^\s*(?:#|$)/.test(raw)) continue
+    const line = raw.trimEnd()
+    if (line.endsWith('\\')) {
+      joined += line.slice(0, -1)
+      continue
     }
+    const instruction = parse((joined + line).trim())
+    joined = ''
+    const openings = /^(?:RUN|COPY|ADD)$/.test(instruction.keyword) ? instruction.rest.matchAll(HEREDOC) : []
+    for (const [, dash, , end] of openings)
+      for (const next of lines) {
+        instruction.document.push(next)
+        if ((dash ? next.replace(/^\t+/, '') : next) === end) break
+      }
+    yield instruction
   }
+  if (joined.trim() !== '') yield parse(joined.trim())
+}
+
+/** Only the flags of the instructions that can name a source are set apart. */
+function parse(line: string): Instruction {
+  const [, word = '', words = '', rest = ''] = INSTRUCTION.exec(line) ?? []
+  const keyword = word.toUpperCase()
+  return /^(?:RUN|COPY|ADD|FROM)$/.test(keyword)
+    ? { line, keyword, flags: words.match(/[^ \t]+/g) ?? [], rest, document: [] }
+    : { line, keyword, flags: [], rest: line.slice(word.length).trimStart(), document: [] }
 }

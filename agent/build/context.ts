@@ -3,10 +3,12 @@
  *
  * The same files give the same archive on every machine: times, owners and the umask are left out, and names are sorted.
  */
-import { createReadStream, existsSync, lstatSync, readdirSync, readFileSync, readlinkSync } from 'node:fs'
+import { createHash } from 'node:crypto'
+import { createReadStream, existsSync, lstatSync, readdirSync, readFileSync, readlinkSync, type Stats } from 'node:fs'
 import { join } from 'node:path'
 import { AgentError } from '../error.ts'
 import { tarEnd, tarHeader, tarPadding } from '../tar.ts'
+import { type Confined, isWithin } from './containerfile.ts'
 
 /** The Containerfile may be ignored, or lie outside the directory, so the archive has its own copy. */
 export const PACKED_CONTAINERFILE = '.undernet.Containerfile'
@@ -15,35 +17,50 @@ export const IGNORE_FILES = ['.containerignore', '.dockerignore'] as const
 /** 1980, since ZIP tools in a build reject anything earlier. */
 const TIME_MS = 315_619_200_000
 
-export async function* packContext(directory: string, containerfile: string): AsyncGenerator<Uint8Array> {
-  const own = new Map([
-    [PACKED_CONTAINERFILE, containerfile],
-    [IGNORE_FILES[0], `${PACKED_CONTAINERFILE}\n${IGNORE_FILES[0]}\n`],
-  ])
-  for (const [name, text] of own) {
+/** @throws {AgentError} `usage` if a step binds a path that is a link or lies behind one */
+export async function* packContext(directory: string, containerfile: Confined): AsyncGenerator<Uint8Array> {
+  const hashes = new Map(containerfile.bound.map((path) => [path, createHash('sha256')]))
+  for (const name of namesIn(directory, '', await rulesOf(directory))) {
+    if (name === PACKED_CONTAINERFILE || name === IGNORE_FILES[0]) continue
+    const path = join(directory, name)
+    const stats = lstatSync(path)
+    const behind = stats.isSymbolicLink() ? containerfile.bound.find((one) => isWithin(one, name)) : undefined
+    if (behind !== undefined)
+      throw new AgentError('usage', `a step binds ${behind}, but ${path} is a link and could lead outside the build`, {
+        next: 'Give source= the path that the link leads to, or use COPY.',
+      })
+    const covering = [...hashes].filter(([bound]) => isWithin(name, bound))
+    for await (const bytes of entryOf(path, name, stats)) {
+      for (const [, hash] of covering) hash.update(bytes)
+      yield bytes
+    }
+  }
+  const own = {
+    [PACKED_CONTAINERFILE]: containerfile.write((path) => hashes.get(path)?.copy().digest('hex') ?? ''),
+    [IGNORE_FILES[0]]: `${PACKED_CONTAINERFILE}\n${IGNORE_FILES[0]}\n`,
+  }
+  for (const [name, text] of Object.entries(own)) {
     const sizeBytes = Buffer.byteLength(text)
     const header = tarHeader({ type: 'file', name, mode: 0o644, sizeBytes }, TIME_MS)
     yield Buffer.concat([header, Buffer.from(text), tarPadding(sizeBytes)])
   }
-  for (const name of namesIn(directory, '', await rulesOf(directory))) {
-    if (own.has(name)) continue
-    const path = join(directory, name)
-    const stats = lstatSync(path)
-    if (stats.isDirectory()) yield tarHeader({ type: 'directory', name, mode: 0o755 }, TIME_MS)
-    else if (stats.isSymbolicLink())
-      yield tarHeader({ type: 'symlink', name, mode: 0o777, target: readlinkSync(path, 'buffer') }, TIME_MS)
-    else if (stats.isFile()) {
-      yield tarHeader({ type: 'file', name, mode: stats.mode & 0o100 ? 0o755 : 0o644, sizeBytes: stats.size }, TIME_MS)
-      const stream = createReadStream(path)
-      yield* stream
-      if (stream.bytesRead !== stats.size)
-        throw new AgentError('failed', `${path} changed while it was being read`, {
-          next: 'Try again, or list it in .containerignore.',
-        })
-      yield tarPadding(stats.size)
-    }
-  }
   yield tarEnd()
+}
+
+async function* entryOf(path: string, name: string, stats: Stats): AsyncGenerator<Uint8Array> {
+  if (stats.isDirectory()) yield tarHeader({ type: 'directory', name, mode: 0o755 }, TIME_MS)
+  else if (stats.isSymbolicLink())
+    yield tarHeader({ type: 'symlink', name, mode: 0o777, target: readlinkSync(path, 'buffer') }, TIME_MS)
+  else if (stats.isFile()) {
+    yield tarHeader({ type: 'file', name, mode: stats.mode & 0o100 ? 0o755 : 0o644, sizeBytes: stats.size }, TIME_MS)
+    const stream = createReadStream(path)
+    yield* stream
+    if (stream.bytesRead !== stats.size)
+      throw new AgentError('failed', `${path} changed while it was being read`, {
+        next: 'Try again, or list it in .containerignore.',
+      })
+    yield tarPadding(stats.size)
+  }
 }
 
 type Rules = { ignores(name: string): boolean; mayKeepBelow(name: string): boolean }

@@ -2,7 +2,17 @@
 import { randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { copyFileSync, mkdirSync, readlinkSync, rmSync, symlinkSync, utimesSync, writeFileSync } from 'node:fs'
+import {
+  chmodSync,
+  copyFileSync,
+  mkdirSync,
+  readdirSync,
+  readlinkSync,
+  rmSync,
+  symlinkSync,
+  utimesSync,
+  writeFileSync,
+} from 'node:fs'
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { networkInterfaces } from 'node:os'
@@ -112,6 +122,65 @@ describe('the content of apps', needs('rootless podman', 'nix'), () => {
     expect(found).toEqual({ image: built.image.replace('latest', '2'), foundOn: 'nas' })
     const job = ['run', '--image', 'site:2', '--name', 'site', '--restart', 'no', '--node', 'pi', '-e', 'TOKEN=1']
     expect(await says(net.laptop, ...job)).toBe(`. ./link ./logs ./logs/kept\n${salt}`)
+  })
+
+  test('builds with caches and parts of the context, and again when a bound file changes', async () => {
+    const directory = net.lab.path('mounts')
+    mkdirSync(`${directory}/src/deep`, { recursive: true })
+    writeFileSync(`${directory}/src/deep/a`, 'deep')
+    // Podman reuses no layer on top of team/app:1, whose history has no dates.
+    const file = `FROM scratch AS _base
+COPY --from=team/app:1 /bin /bin
+WORKDIR /app
+FROM _base AS 3rdparty
+RUN --mount=type=cache,target=/a,sharing=locked --mount=type=cache,id=a/b,target=b,sharing=locked \\
+  --mount=type=bind,source=lock,target=lock --mount=source=src/deep,target=/deep \\
+  cat lock /deep/a | tee -a /a/log >> b/log && echo "ran $(cat /a/log) $(cat b/log)\u3000SELECT \\
+  FROM users" | tee /said
+FROM scratch
+LABEL greeting="Bonjour\u00a0!"
+COPY --from="3rdparty" --chown='1:1' /said /said`
+    writeFileSync(`${directory}/Containerfile`, file)
+    const buildWith = async (name: string, text: string) => {
+      writeFileSync(`${directory}/${name}`, text)
+      const built = await net.nas.run('build', directory)
+      expect(built).toMatchObject({ code: 0 })
+      return /^ran (.*)\sSELECT +FROM users$/m.exec(built.stderr)?.[1]
+    }
+    expect(await buildWith('lock', '1')).toBe('1deep 1deep')
+    expect(await buildWith('unbound', '')).toBeUndefined()
+    expect(await buildWith('lock', '2')).toBe('1deep2deep 1deep2deep')
+  })
+
+  test('follows no link out of a build, whether it is in the context, a stage or a cache', async () => {
+    const outside = `${net.engines.nas.directory}/outside`
+    mkdirSync(outside)
+    chmodSync(outside, 0o777)
+    writeFileSync(`${outside}/secret`, '')
+    const directory = net.lab.path('links')
+    mkdirSync(`${directory}/plain`, { recursive: true })
+    symlinkSync(outside, `${directory}/plain/link`)
+    const build = async (steps: string) => {
+      writeFileSync(`${directory}/Containerfile`, `FROM team/app:1 AS a\n${steps}`)
+      return await net.nas.run('build', directory)
+    }
+    const plant = `ln -s ${outside}`
+    for (const [steps, reason] of Object.entries({
+      'RUN --mount=source=plain/link,target=/x true': 'is a link',
+      'RUN --mount=source=/plain//link/./secret,target=/x true': 'is a link',
+      [`RUN --mount=target=/x,rw ${plant} /x/new\nRUN --mount=source=new,target=/x true`]: 'Leave out rw',
+      [`RUN ${plant} /link\nFROM a\nRUN --mount=from=a,source=link,target=/x true`]: 'Only a whole stage',
+    }))
+      expect(await build(steps)).toMatchObject({ code: 2, stderr: expect.stringContaining(reason) })
+
+    const cache = '--mount=type=cache,target=/cache'
+    const planted = `RUN ${cache} ${plant} /cache/link && ${plant}/lock /cache/buildah-cache-lockfile`
+    const followed = `RUN ${cache}/link --mount=type=cache,id=cache/link,target=/x --mount=source=plain,target=/plain \\
+  ! ls /cache/link/secret && ! ls /x/secret && ! ls /plain/link/secret && ! ${plant} /plain/new
+RUN ${cache},sharing=locked test -L /cache/link && ! touch /dev/.undernet-lock/new`
+    expect(await build(`${planted}\n${followed}`)).toMatchObject({ code: 0 })
+    expect(await build(followed)).toMatchObject({ code: 0 })
+    expect(readdirSync(outside)).toEqual(['secret'])
   })
 
   test('lets a build reach the LAN, but not the machine’s loopback or namespaces, nor the agent by ADD', async () => {

@@ -5,7 +5,7 @@ import type { Session } from '../../cli/command-line.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { BuildEvent, BuildRequest, Built, ContextReply } from '../api.ts'
-import { basesOf, expectConfined } from '../containerfile.ts'
+import { basesOf, confine } from '../containerfile.ts'
 import { PACKED_CONTAINERFILE, packContext } from '../context.ts'
 
 /** `context` is a directory, and `file` is relative to it. */
@@ -24,9 +24,8 @@ export async function buildImage(session: Session, wanted: ImageBuild, signal: A
   } catch (cause) {
     throw new AgentError('usage', `cannot read the Containerfile: ${reasonOf(cause)}`, { cause })
   }
-  expectConfined(containerfile)
   const bases = basesOf(containerfile, rest.args ?? {})
-  const tar = packContext(directory, containerfile)
+  const tar = packContext(directory, confine(containerfile))
   const { context } = await client.upload<ContextReply>('builds/context', {}, tar, signal)
   const request: BuildRequest = { ...rest, context, file: PACKED_CONTAINERFILE, bases }
   let built: Built | undefined

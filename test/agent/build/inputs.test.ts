@@ -5,8 +5,9 @@ import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
 import fc from 'fast-check'
 import { expect, it, onTestFinished } from 'vitest'
-import { basesOf, expectConfined } from '../../../agent/build/containerfile.ts'
+import { basesOf, confine } from '../../../agent/build/containerfile.ts'
 import { packContext } from '../../../agent/build/context.ts'
+import { LOCK_MOUNT } from '../../../agent/build/mounts.ts'
 
 it('finds base images, but not stages or what only looks like an instruction', () => {
   const file = `# FROM comment
@@ -38,14 +39,57 @@ EOF
 FROM Build
 COPY --from=0 --chown="$U:$G" /a /b
 COPY --from=team/tools:2 /a /b`
-  expect(() => expectConfined(file)).not.toThrow()
+  expect(() => confine(file)).not.toThrow()
+})
+
+it('gives Podman one instruction per line, and mounts that name no path of the machine', () => {
+  const file = `# syntax=docker/dockerfile:1
+from a AS _base
+WORKDIR /app
+FROM _base
+RUN --mount=type=cache,target=/a/link,sharing=locked \\
+  # between the lines
+  --mount='src=./b/,dst=b' c \\
+FROM d
+RUN <<-A cat <<B
+ # kept \\
+\tA
+B
+COPY --from="other" /a /b \\`
+  const { bound, write } = confine(file)
+  expect([bound, basesOf(file, {})]).toEqual([['b'], { a: 'a', other: 'other' }])
+  expect(write(() => 'DIGEST').replace(/[\da-f]{64}/, 'HASH')).toBe(`FROM a AS _base
+WORKDIR /app
+FROM _base
+RUN --mount=type=cache,target=/a/link,id=HASH --mount=type=bind,source=./b/,target=/app/b --mount=type=secret,id=DIGEST ${LOCK_MOUNT} c FROM d
+RUN <<-A cat <<B
+ # kept \\
+\tA
+B
+COPY --from=other /a /b
+`)
+  expect(() => confine(`RUN ${'a \\\n'.repeat(40_000)}`).write(String)).toThrow('too long')
 })
 
 it.each([
   'RUN --mount=type=cache,id=../../home,target=/x true',
-  'RUN --mount=type=cache,target=/cache/link true',
   'RUN --mount=type=cache,id=a,target=/$MORE true',
-  'RUN --mount=type=bind,source=link,target=/x true',
+  'RUN --mount=type=bind,from=a,source=link,target=/x true',
+  'RUN --mount=src=link,fr"om"=a,target=/x true',
+  'RUN --mount=type=bind,type=cache,source=link,target=/x true',
+  'RUN --mount=source=../a,target=/x true',
+  'RUN --mount=target=/x,rw true\nRUN --mount=source=link,target=/x true',
+  'RUN --mount=source=a/link,target=/x true\nRUN --mount=source=./a/,target=/x,ro=false true',
+  'RUN \v--mount=type=cache,id=../a,target=/x true',
+  'RUN --network=none\r--mount=type=cache,id=../a,target=/x true',
+  'RUN true \\\\',
+  'RUN <<EOF\nRUN --mount=target=/x,rw true\nEOF',
+  'RUN <<EOF\nRUN \\\n\v--mount=target=/x,rw true\nEOF',
+  'RUN <<other\nFROM \\\nother',
+  'FROM \u00a0other',
+  'FROM a AS 123abc',
+  'FROM a AS abc123\nCOPY --from=abc123 /a /b',
+  'ONBUİLD RUN true',
   'RUN --mo"unt"=type=cache,id=../a,target=/x true',
   'RUN --mou\\\n# comment\nnt=type=cache,id=../a,target=/x true',
   'RUN --network=host true',
@@ -60,11 +104,10 @@ it.each([
   'ONBUILD COPY --from=other /a /b',
   'RUN <<EOF\nCOPY --from=other /a /b',
   'RUN <<EOF\nFROM other',
-  'COPY --from=other /a /b \\',
   '\u0085COPY --from=other /a /b',
   '# escape=`',
 ])('refuses the step %j', (step) => {
-  expect(() => expectConfined(`FROM a\n${step}`)).toThrow('could reach outside the build')
+  expect(() => confine(`FROM a\n${step}`)).toThrow('could reach outside the build')
 })
 
 it('reads any text as a Containerfile', () => {
@@ -104,10 +147,10 @@ it('packs the same files into the same archive, which tar can read', async () =>
     writeFileSync(join(directory, name), text)
   }
   symlinkSync(long, join(directory, 'link'))
-  const pack = async () => Buffer.concat(await Array.fromAsync(packContext(directory, 'FROM scratch')))
+  const pack = async () => Buffer.concat(await Array.fromAsync(packContext(directory, confine('FROM scratch'))))
   const input = await pack()
   const listed = execFileSync('tar', ['--quoting-style=literal', '-tvf', '-'], { input }).toString().trim().split('\n')
-  const names = listed.map((line) => line.replace(/^.*\d\d:\d\d /, '')).slice(2)
+  const names = listed.map((line) => line.replace(/^.*\d\d:\d\d /, '')).slice(0, -2)
   expect(names).toEqual(['.dockerignore', 'cache/a/kept', `link -> ${long}`, 'src', long])
   utimesSync(join(directory, long), 1, 1)
   chmodSync(join(directory, long), 0o664)
