@@ -589,8 +589,20 @@ export class MemberRequests {
       throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
     }
     const kept = references.includes('*') ? this.#onlyBy(membership, key) : references.map(select)
-    const renamed = kept.find((one) => one.name !== asCertified(one).name && !references.includes(peerIdOf(one.key)))
-    if (renamed === undefined) return kept
+    const implied = kept.filter((one) => !references.includes(peerIdOf(one.key)))
+    const renamed = implied.find((one) => one.name !== asCertified(one).name)
+    if (renamed === undefined) {
+      // Its next certificate would no longer show that the name came from a delegate.
+      const namesake = implied.find((one) => !this.#isMeant(membership, one))
+      if (namesake === undefined) return kept
+      throw new AgentError(
+        'usage',
+        `${issuer} gave the name ${namesake.name} to ${peerIdOf(namesake.key)}, but it has also meant another machine`,
+        {
+          next: `Keeping that member would confirm its name. List the members to keep instead of *, and add its peer id only if \`agent status\` on your ${namesake.name} shows it.`,
+        },
+      )
+    }
     throw new AgentError(
       'usage',
       `${renamed.name} uses a certificate from ${issuer} with the name ${asCertified(renamed).name}, which would stay valid`,

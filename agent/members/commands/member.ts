@@ -179,7 +179,12 @@ function addRevoke(line: CommandLine, parent: Command): void {
         'usage',
         `${printable(plan.name ?? ref)} let in ${others.join(', ')}, and they would be removed too`,
         {
-          next: `Add --keep ${others.join(',')} to keep them, or --yes to remove them.`,
+          next: [
+            keepable(plan, others).length === 0
+              ? 'Add --yes to remove them.'
+              : `Add --keep ${keepable(plan, others).join(',')} to keep them, or --yes to remove them.`,
+            ...namesakeNotes(plan, others),
+          ].join(' '),
         },
       )
     if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
@@ -387,6 +392,21 @@ function outWith({ outWith: all }: RevocationPlan, { keep }: RevokeOptions): str
   return all.filter(isOut).map(({ name, peerId, sharesName }) => printable(sharesName ? peerId : name))
 }
 
+/** Those of `outWith` whose names nobody disputes. Keeping a member confirms its name. */
+function keepable(plan: RevocationPlan, names: string[]): string[] {
+  return names.filter((name) => !plan.outWith.some(({ peerId }) => printable(peerId) === name))
+}
+
+function namesakeNotes(plan: RevocationPlan, names: string[]): string[] {
+  return plan.outWith
+    .filter(({ peerId }) => names.includes(printable(peerId)))
+    .map(({ name, peerId }) =>
+      printable(
+        `${peerId} is called ${name}, as another machine is or was: add it to --keep only if it is the real one.`,
+      ),
+    )
+}
+
 function rootKeyText({ name, peerId }: RevocationPlan): string {
   return `${printable(name ?? peerId)} seems to hold the root key: revoking it stops it from inviting machines and renewing certificates, and only the root key can undo that`
 }
@@ -398,9 +418,16 @@ function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOption
   const names = outWith(plan, options)
   if (names.length === 0) return `Permanently revoke ${who}${inNetwork}?`
   const where = network === undefined ? '' : ` --network ${printable(network)}`
+  const removed = `${printable(name ?? ref)} also let in ${names.join(', ')}. They will be removed too.`
+  const more = keepable(plan, names)
   return [
-    `${printable(name ?? ref)} also let in ${names.join(', ')}. They will be removed too. To keep them, answer n and run:`,
-    `  agent member revoke ${printable(ref)}${where} --keep ${[...(keep === undefined ? [] : keptOf(keep)), ...names].join(',')}`,
+    ...(more.length === 0
+      ? [removed]
+      : [
+          `${removed} To keep them, answer n and run:`,
+          `  agent member revoke ${printable(ref)}${where} --keep ${[...(keep === undefined ? [] : keptOf(keep)), ...more].join(',')}`,
+        ]),
+    ...namesakeNotes(plan, names),
     `Permanently revoke ${who} and ${names.join(', ')}${inNetwork}?`,
   ].join('\n')
 }

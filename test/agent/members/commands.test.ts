@@ -228,7 +228,7 @@ describe('agent member', () => {
     expect(await revoked(false)).not.toContain('root key')
   })
 
-  it('does not offer to keep a namesake by its name', async () => {
+  it('warns of a namesake, and does not offer to keep it', async () => {
     const outWith = [{ name: 'web', peerId: '12D3KooWThief', sharesName: true }]
     const revocationPlan = () => ({
       network: 'home',
@@ -238,7 +238,11 @@ describe('agent member', () => {
       lostLabels: [],
       outWith,
     })
-    expect((await ask(['member', 'revoke', 'pear'], { revocationPlan })).err).toContain('--keep 12D3KooWThief')
+    for (const terminal of [undefined, { answers: ['n'] }]) {
+      const { err } = await ask(['member', 'revoke', 'pear'], { revocationPlan }, terminal)
+      expect(err).toContain('12D3KooWThief is called web, as another machine')
+      expect(err).not.toMatch(/--keep (web|12D3)/)
+    }
   })
 
   it('names those who go with it, and what to type so that they stay, or come back', async () => {

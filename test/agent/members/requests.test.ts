@@ -90,6 +90,18 @@ describe('the name in an invitation', () => {
     expect(redeem().name).toBe('nas')
   })
 
+  it.each(['promised', 'borne before'])(
+    'if %s, is not confirmed by keeping all that a delegate admitted',
+    async (how) => {
+      const { requests, admit, invite } = makeNetwork()
+      if (how === 'promised') invite('nas')
+      else admit('nas')
+      const { peerId } = admit('nas')
+      await expect(requests.revoke('gate', { keep: ['*'] })).rejects.toThrow('it has also meant another machine')
+      expect(await requests.revoke('gate', { keep: [peerId] })).toHaveProperty('kept.length', 1)
+    },
+  )
+
   it('stays contested for a week after the invitation expires, and a second invitation still gets it', () => {
     const { clock, admit, invite, meant } = makeNetwork()
     invite('nas')
