@@ -61,7 +61,7 @@ export function parseOffer(text: string): WrittenOffer {
   const proto = named === null ? undefined : protoIn(named)
   const check = query.get('check') ?? (proto === 'udp' ? 'none' : 'tcp')
   if (!CHECK_PATTERN.test(check) || (proto === 'udp' && check !== 'none'))
-    throw new Error(`has the check ${quoted(check)}; use tcp, http:/path or none (UDP supports only none)`)
+    throw new Error(`has an invalid check; use tcp, http:/path or none (UDP supports only none)`)
   const weight = Number(query.get('weight') ?? 1)
   if (!Number.isInteger(weight) || weight < 0 || weight > WEIGHT_MAX)
     throw new Error(`has a weight that is not a whole number from 0 to ${WEIGHT_MAX}`)
@@ -106,11 +106,18 @@ export function endpointIn(text: string): { host: string; port: number } {
 
 function parts(text: string, known: readonly string[]) {
   const [, name = '', where = '', search = ''] = WRITTEN_PATTERN.exec(text) ?? []
-  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text)}`)
+  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text.replace(/\?.+/s, '?…'))}`)
   const query = new URLSearchParams(search)
-  const other = [...query.keys()].find((key) => !known.includes(key))
-  if (other !== undefined)
-    throw new Error(`has the unknown option ${quoted(other)}; valid options are ${known.join(', ')}`)
+  const keys = [...query.keys()]
+  const other = keys.find((key) => !known.includes(key))
+  if (other !== undefined) {
+    // It may be the rest of the check's query.
+    const isSecret = keys.slice(0, keys.indexOf(other)).includes('check')
+    const which = isSecret
+      ? 'an unknown option after its check (write & in a check as %26)'
+      : `the unknown option ${quoted(other)}`
+    throw new Error(`has ${which}; valid options are ${known.join(', ')}`)
+  }
   return { name, query, ...endpointIn(where) }
 }
 
@@ -121,7 +128,7 @@ function protoIn(text: string): (typeof PROTOS)[number] {
 }
 
 function checked(raw: unknown, parse: (text: string) => unknown): string {
-  if (typeof raw !== 'string') throw new Error(`must be a string, not ${quoted(raw)}`)
+  if (typeof raw !== 'string') throw new Error(`must be a string, like "web=127.0.0.1:8080"`)
   parse(raw)
   return raw
 }

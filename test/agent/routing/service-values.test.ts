@@ -39,7 +39,7 @@ describe('an offer in the configuration', () => {
     ['web=0', 'needs the port'],
     ['web=65536', 'neither a port'],
     ['web=a:b', 'neither a port'],
-    ['web=80?check=ping', 'has the check'],
+    ['web=80?check=ping', 'has an invalid check'],
     ['web=80?proto=udp&check=tcp', 'UDP supports only none'],
     ['web=80?proto=sctp', 'has the protocol'],
     ['web=80?weight=1.5', 'has a weight'],
@@ -48,6 +48,11 @@ describe('an offer in the configuration', () => {
   ])('is refused as %s', (text, why) => {
     expect(() => offerText.read(text, '/')).toThrow(why)
   })
+
+  it.each(['web=80?check=/hunter2', 'web=80?check=http:/h?a=1&hunter2', '80?check=http:/hunter2'])(
+    'is refused as %s without repeating the secret',
+    (text) => expect(() => offerText.read(text, '/')).toThrow(/^(?!.*hunter2)/),
+  )
 })
 
 describe('a forward in the configuration', () => {
