@@ -37,7 +37,7 @@ mount -t tmpfs -o mode=1777 tmpfs /dev/shm
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
 mount --make-rshared /; cd $1
 while :; do
-  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=/usr/bin:/usr/sbin HOME=$1/home TMPDIR=$1/home XDG_RUNTIME_DIR=$1/run \\
+  setpriv --reuid ${PODMAN_UID} --regid ${PODMAN_UID} --clear-groups env -i PATH=/usr/bin:/usr/sbin HOME=$1/home XDG_RUNTIME_DIR=$1/run \\
     CONTAINERS_CONF=$1/containers.conf CONTAINERS_STORAGE_CONF=$1/storage.conf podman system service -t 0 unix://$1/podman.sock || sleep 0.1
 done`
 
@@ -65,10 +65,11 @@ export class TestPodman implements AsyncDisposable {
     write('home/.config/containers/registries.conf', `[[registry]]\nlocation = "${REGISTRY_HOST}"\ninsecure = true\n`)
     writePodmanUser(directory, firstId)
     write('hooks/loopback.json', LOOPBACK_HOOK.join('\n'))
-    const hooks = CONTAINERS_CONF.find((line) => line.startsWith('hooks_dir'))?.replace(PODMAN_CONFIG, directory) ?? ''
+    const installed = CONTAINERS_CONF.filter((line) => /^(?:hooks_dir|image_copy_tmp_dir) /.test(line))
+    const paths = installed.join('\n').replace(PODMAN_CONFIG, directory)
     // crun refuses machines that mix cgroup v1 and v2.
     const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'
-    write('containers.conf', `${engine}${hooks}\n[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
+    write('containers.conf', `${engine}${paths}\n[engine.volume_plugins]\nundernet = "${podman.driverSocket}"\n`)
     write(
       'storage.conf',
       `[storage]\ndriver = "overlay"\ngraphroot = "${directory}/home/storage"\nrunroot = "${directory}/run/storage"\n`,

@@ -72,6 +72,8 @@ export const CONTAINERS_CONF = [
   '[engine]',
   'cgroup_manager = "systemd"',
   'events_logger = "file"',
+  '# Builds keep their caches here. In /var/tmp, other users could read them, or create their directory first.',
+  'image_copy_tmp_dir = "storage"',
   `hooks_dir = ["/usr/share/containers/oci/hooks.d", "${PODMAN_CONFIG}/hooks"]`,
   '[network]',
   'network_backend = "netavark"',

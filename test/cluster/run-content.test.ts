@@ -181,6 +181,16 @@ RUN ${cache},sharing=locked test -L /cache/link && ! touch /dev/.undernet-lock/n
     expect(await build(`${planted}\n${followed}`)).toMatchObject({ code: 0 })
     expect(await build(followed)).toMatchObject({ code: 0 })
     expect(readdirSync(outside)).toEqual(['secret'])
+    const caches = await run('find', [
+      net.engines.nas.directory,
+      '-maxdepth',
+      '7',
+      '-name',
+      'buildah-cache*',
+      '-type',
+      'd',
+    ])
+    expect(caches.stdout).toContain('/storage/tmp/buildah-cache')
   })
 
   test('lets a build reach the LAN, but not the machine’s loopback or namespaces, nor the agent by ADD', async () => {
