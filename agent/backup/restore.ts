@@ -28,6 +28,7 @@ import { databaseFiles, RESTORING, StateDirectory } from '../state/directory.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
+import { removeDamagedBlobs } from './kept-blobs.ts'
 import { readBackup } from './read.ts'
 
 /** Holds extracted files until they are verified. */
@@ -53,6 +54,8 @@ export type Restored = {
   replaced: string | undefined
   /** Where the backup's configuration was written. Undefined if it has none or an identical one exists. */
   config: string | undefined
+  /** Blobs that were deleted because they did not match their hash. */
+  damagedBlobs: number
 }
 
 /**
@@ -74,6 +77,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
     checkFiles(arriving, manifest)
+    const damagedBlobs = await removeDamagedBlobs(state.file('blobs'))
     rmSync(state.file(RESTORING), { recursive: true, force: true })
     renameSync(arriving, state.file(RESTORING))
     sync(directory)
@@ -84,7 +88,7 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     sync(directory)
     rmSync(state.file(RESTORING), { recursive: true })
     sync(directory)
-    return { manifest, replaced, config }
+    return { manifest, replaced, config, damagedBlobs }
   } catch (error) {
     rmSync(arriving, { recursive: true, force: true })
     throw error

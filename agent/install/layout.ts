@@ -14,6 +14,7 @@ import { MAIN, NODE, type Program } from './program.ts'
 export const UNIT = `${SERVICE_NAME}.service`
 export const SOCKET_UNIT = `${SERVICE_NAME}.socket`
 export const SYSUSERS = `${SERVICE_NAME}.conf`
+/** Only older versions made the second. */
 export const STATE_DIRECTORIES = [`/var/lib/${SERVICE_NAME}`, `/var/cache/${SERVICE_NAME}`]
 export const PROGRAMS = `/usr/local/lib/${SERVICE_NAME}`
 /** A symlink to the active version. */

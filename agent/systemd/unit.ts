@@ -8,7 +8,7 @@
  */
 import { KEYS } from '../keys.ts'
 
-/** Names the unit, the user, the group and the directories under /etc, /var/lib, /var/cache and /run. */
+/** Names the unit, the user, the group and the directories under /etc, /var/lib and /run. */
 export const SERVICE_NAME = 'undernet'
 /** See socket-unit.ts. */
 export const IPV6_SOCKET_UNIT = `${SERVICE_NAME}-ipv6.socket`
@@ -134,8 +134,6 @@ function directories(): Setting[] {
   return [
     { key: 'StateDirectory', value: SERVICE_NAME },
     { key: 'StateDirectoryMode', value: '0700' },
-    { key: 'CacheDirectory', value: SERVICE_NAME },
-    { key: 'CacheDirectoryMode', value: '0700' },
     { key: 'RuntimeDirectory', value: SERVICE_NAME, comment: 'Contains the socket, which group members may use.' },
     { key: 'RuntimeDirectoryMode', value: '0750' },
     ...[...KEYS.values()]

@@ -3,6 +3,7 @@
 import { existsSync } from 'node:fs'
 import { resolve } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
+import { count } from '../../cli/measures.ts'
 import { knownPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { configFile, hasService, SERVICE_CONFIG, SERVICE_STATE } from '../../config/paths.ts'
@@ -19,7 +20,7 @@ export function addRestore(line: CommandLine): void {
       usage: 'restore [file]',
       summary: 'restore a node from a backup; its agent must be stopped',
       details:
-        'The restored node keeps its peer id, its memberships and its records. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
+        'The restored node keeps its peer id, its memberships and its records. Content that is already there stays if it matches its hash, which takes a while to check. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
       examples: [
         ['restore node.age', 'asks for the passphrase'],
         ['restore node.age --state ./node --passphrase-file pass', 'into another directory, without a prompt'],
@@ -45,7 +46,7 @@ export function addRestore(line: CommandLine): void {
     }
     if (file === undefined) return await undo(directory, terminal, isJson)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config } = await workOnState('restore', {
+    const { manifest, replaced, config, damagedBlobs } = await workOnState('restore', {
       file,
       directory,
       passphrase: await knownPassphrase(terminal, options.passphraseFile),
@@ -55,9 +56,19 @@ export function addRestore(line: CommandLine): void {
     })
     const { peerId, name, made } = manifest
     if (isJson)
-      return terminal.json({ state: directory, peerId, name, made, replaced: replaced ?? null, config: config ?? null })
+      return terminal.json({
+        state: directory,
+        peerId,
+        name,
+        made,
+        replaced: replaced ?? null,
+        config: config ?? null,
+        damagedBlobs,
+      })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
     if (replaced !== undefined) terminal.print(`The previous state was moved to ${replaced}.`)
+    if (damagedBlobs > 0)
+      terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)
     if (config !== undefined) terminal.print(`Its configuration is in ${config}.`)
     if (config !== undefined && config !== configPlace)
       terminal.print(`The agent reads ${configPlace} instead. To see what differs: diff -N ${configPlace} ${config}`)

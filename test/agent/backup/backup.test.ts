@@ -183,6 +183,25 @@ describe('restoring', () => {
     db.close()
   })
 
+  it('keeps only the content that matches its hash', async () => {
+    const { file, directory } = await backedUp()
+    const [good = '', changed = '', linked = ''] = ['good', 'changed', 'linked'].map((text) => {
+      const digest = createHash('sha256').update(text).digest('hex')
+      mkdirSync(join(directory, 'blobs', digest.slice(0, 2)), { recursive: true })
+      return join(directory, 'blobs', digest.slice(0, 2), digest)
+    })
+    const other = join(directory, 'blobs', 'other')
+    for (const [path, text] of [
+      [good, 'good'],
+      [changed, 'evil'],
+      [other, 'linked'],
+    ] as const)
+      writeFileSync(path, text)
+    symlinkSync(other, linked)
+    expect(await into(directory, file, { replace: true })).toMatchObject({ damagedBlobs: 2 })
+    expect([good, changed, linked, other].filter(existsSync)).toEqual([good, other])
+  })
+
   it('refuses where there is a node, and with replace puts that aside', async () => {
     const { file, configFile } = await backedUp()
     const { directory, db } = node()
