@@ -1,5 +1,5 @@
 /** Checks whether the target machine allows an installation, and runs commands on it. */
-import { execFile } from 'node:child_process'
+import { type ExecFileException, execFile } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { existsSync, mkdirSync } from 'node:fs'
 import { dirname, join } from 'node:path'
@@ -7,11 +7,17 @@ import { promisify } from 'node:util'
 import { PACKAGE_UNITS, stateDirectory, UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { lockFile } from '../file-lock.ts'
+import { TIMED_OUT, WITH_DEADLINE } from '../systemd/deadline.ts'
+import { JOB_SECONDS_MAX, SERVICE_NAME } from '../systemd/unit.ts'
 import { UNIT } from './layout.ts'
 import { AS_ROOT, type Root } from './root.ts'
 
-/** Starting may involve a database migration, for which systemd allows five minutes. */
-const COMMAND_MS_MAX = 6 * 60_000
+/** Leaves `with_deadline` time to end first. */
+const COMMAND_MS_MAX = (JOB_SECONDS_MAX + 60) * 1_000
+/** A command that starts or stops one of our services, or the service manager of the user who runs containers. The service must come last. */
+const SERVICE_JOB = new RegExp(
+  String.raw`^systemctl (start|stop|restart|try-restart) (.+ )?(${SERVICE_NAME}[\w-]*|user@\d+)\.service$`,
+)
 const OUTPUT_BYTES_MAX = 1024 * 1024
 /** An exit status of systemctl. */
 export const NO_SUCH_UNIT = 5
@@ -21,13 +27,18 @@ type Outcome = { status: number; output: string }
 export type Run = (command: Command) => Promise<Outcome>
 
 /** Runs a command to completion. A missing command has status 127, as in a shell. */
-export const runCommand: Run = async ([program, ...words]) => {
+export const runCommand: Run = async (command) => {
+  const isJob = SERVICE_JOB.test(command.join(' '))
+  const [program, ...words] = isJob
+    ? ['/bin/sh', '-c', `${WITH_DEADLINE}\nwith_deadline "$@"`, 'sh', ...command]
+    : command
   const options = { timeout: COMMAND_MS_MAX, maxBuffer: OUTPUT_BYTES_MAX, env: { ...process.env, LC_ALL: 'C' } }
   try {
     const { stdout, stderr } = await promisify(execFile)(program, words, options)
     return { status: 0, output: `${stdout}${stderr}` }
   } catch (error) {
-    const { code, stdout = '', stderr = '' } = error as { code?: number | string; stdout?: string; stderr?: string }
+    const { code, killed, stdout = '', stderr = '' } = error as ExecFileException
+    if (killed || code === TIMED_OUT) return { status: TIMED_OUT, output: 'it did not finish in time' }
     if (code === 'ENOENT') return { status: 127, output: `${program}: command not found` }
     return { status: typeof code === 'number' ? code : 1, output: `${stdout}${stderr}`.trim() }
   }

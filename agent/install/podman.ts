@@ -119,7 +119,9 @@ export function stopPodmanCommands(root: Root, manifest: Manifest, isPurge: bool
     return []
   // The slice holds the manager and the unit that provides its runtime directory.
   const stop: Command[] =
-    root.isMachine && accountOf(root, RUN_USER) ? [['systemctl', 'stop', `user-${uidOf(root)}.slice`]] : []
+    root.isMachine && accountOf(root, RUN_USER)
+      ? [['systemctl', 'stop', `user-${uidOf(root)}.slice`, managerUnit(root)]]
+      : []
   const paths = RUN_DIRECTORIES.map(({ path }) => path).filter((path) => isPurge || path !== RUN_HOME)
   return [...stop, ['rm', '-rf', '--one-file-system', '--', ...paths.map((path) => root.at(path))]]
 }

@@ -13,6 +13,9 @@ export const SERVICE_NAME = 'undernet'
 /** See socket-unit.ts. */
 export const IPV6_SOCKET_UNIT = `${SERVICE_NAME}-ipv6.socket`
 
+/** How long anyone waits for a start or a stop: a minute more than TimeoutStartSec. */
+export const JOB_SECONDS_MAX = 360
+
 /** The first systemd version that supports restart backoff. */
 const BACKS_OFF_SINCE = 254
 /** The version in Debian 12. */
@@ -62,6 +65,11 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
           comment: 'Stop that unit to stop both: while it is active, any client starts the agent again.',
         },
         { key: 'StartLimitIntervalSec', value: '0', comment: 'Never give up restarting.' },
+        {
+          key: 'JobRunningTimeoutSec',
+          value: `${JOB_SECONDS_MAX}s`,
+          comment: 'A compromised agent can extend the other timeouts forever.',
+        },
       ],
     },
     {

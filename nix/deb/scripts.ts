@@ -3,6 +3,7 @@
  * The service keeps running while its files are replaced and restarts afterwards. Disabled or masked units stay that way. Removal keeps
  * the state; purge deletes the state and the user.
  */
+import { WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
 import { VOLUMES_IMAGES, VOLUMES_UNIT } from '../../agent/systemd/volumes-unit.ts'
@@ -62,6 +63,8 @@ export const maintainerScripts: Readonly<Record<'preinst' | 'postinst' | 'prerm'
   postinst: `#!/bin/sh
 set -e
 
+${WITH_DEADLINE}
+
 case "$1" in
   configure | abort-upgrade | abort-deconfigure | abort-remove)
     systemd-sysusers \${DPKG_ROOT:+--root="$DPKG_ROOT"} ${SERVICE_NAME}.conf
@@ -77,10 +80,10 @@ case "$1" in
     if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
       systemctl --system daemon-reload >/dev/null || true
       for helper in ${VOLUMES_UNIT} ${NET_UNIT}; do
-        systemctl try-restart $helper.service >/dev/null 2>&1 || true
+        with_deadline systemctl try-restart $helper.service >/dev/null 2>&1 || true
       done
       if [ -n "$2" ]; then action=restart; else action=start; fi
-      deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
+      with_deadline deb-systemd-invoke "$action" ${UNIT} >/dev/null || true
       # What 'agent install' wrote for an earlier version may have holes that this one closes.
       if [ "$1" = configure ]; then
         agent install --refresh >/dev/null || echo "Warning: fix that, then run: sudo agent install --refresh" >&2
@@ -102,6 +105,8 @@ set -e
 [ "$1" = remove ] || exit 0
 record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
 
+${WITH_DEADLINE}
+
 undo() {
   [ -d "$record" ] || return 0
   said=$(agent uninstall "$@") || return
@@ -118,7 +123,7 @@ if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   for part in run volumes vpn; do
     undo --$part || echo "Warning: the setup for --$part is left. To remove it, fix that, then install and remove the package again." >&2
   done
-  deb-systemd-invoke stop ${UNITS} >/dev/null || true
+  with_deadline deb-systemd-invoke stop ${UNITS} >/dev/null || true
 elif [ -d "$record" ]; then
   echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can take the ports that they name." >&2
 fi

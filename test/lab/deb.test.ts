@@ -115,7 +115,7 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
       directory,
     )
     const removed = (failing: string) => {
-      const programs = `agent() { [ "$2" != ${failing} ] && echo "$*"; }; say() { echo "$*" >&3; }; alias deb-systemd-invoke=say; exec 3>&1`
+      const programs = `agent() { [ "$2" != ${failing} ] && echo "$*"; }; timeout() { echo "$*" >&3; }; systemctl() { :; }; exec 3>&1`
       const { status, stdout } = spawnSync('sh', ['-c', `${programs}\n${prerm}`, 'prerm', 'remove'], {
         encoding: 'utf8',
       })

@@ -1,0 +1,39 @@
+/**
+ * Limits how long root waits for a unit, in `agent install`, `agent uninstall` and the package's scripts.
+ *
+ * systemd's own timeouts are not enough: a service that may notify it can extend them forever (EXTEND_TIMEOUT_USEC), and no setting forbids that.
+ */
+import { JOB_SECONDS_MAX, SERVICE_NAME } from './unit.ts'
+
+/** Beyond the agent's TimeoutStopSec, so systemd would have killed an honest one by then. */
+const AGENT_STOP_SECONDS_MAX = 20
+/** A user's service manager has two minutes for its containers, and two for itself. */
+const STOP_SECONDS_MAX = 240
+const CHECKS_PER_SECOND = 2
+/** The exit status of timeout(1). */
+export const TIMED_OUT = 124
+
+/**
+ * A shell function. `with_deadline COMMAND... SERVICE` runs the command, and kills the service if it takes too long to stop, also if it began to stop
+ * by itself. A service that is starting is never killed, since it may be migrating its database: root only stops waiting.
+ */
+export const WITH_DEADLINE = `# A compromised service can extend systemd's timeouts forever. The last argument names the service.
+with_deadline() {
+  for service; do :; done
+  checks_max=${STOP_SECONDS_MAX * CHECKS_PER_SECOND}
+  [ "$service" != ${SERVICE_NAME}.service ] || checks_max=${AGENT_STOP_SECONDS_MAX * CHECKS_PER_SECOND}
+  timeout ${JOB_SECONDS_MAX} "$@" &
+  job=$!
+  checks=0
+  for _ in $(seq ${JOB_SECONDS_MAX * CHECKS_PER_SECOND}); do
+    if [ "$(systemctl is-active "$service" 2>/dev/null)" = deactivating ]; then
+      checks=$((checks + 1))
+      [ $checks -le $checks_max ] || systemctl kill --signal=KILL "$service" 2>/dev/null || true
+    else
+      checks=0
+      kill -0 $job 2>/dev/null || break
+    fi
+    sleep ${1 / CHECKS_PER_SECOND}
+  done
+  wait $job
+}`
