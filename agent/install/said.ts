@@ -4,6 +4,7 @@
  * lines and commands are generated here. An agent that the calling user started is as trusted as that user, and supplies its own addresses.
  */
 import { dirname } from 'node:path'
+import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { matching, validated } from '../cli/reply-form.ts'
 import { SERVICE_CONFIG, SERVICE_SOCKET, SERVICE_STATE } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
@@ -74,6 +75,8 @@ export async function dnsConfOf(agent: Asking): Promise<DnsConfView> {
   return validated('dns-conf', () => {
     const address = configured ?? dns.read(reply.address, '')
     if (address === undefined) throw new Error('it has no address')
+    // One more for the open network.
+    if (reply.domains.length > NETWORKS_MAX + 1) throw new Error('it has too many domains')
     const domains = reply.domains.map((domain) => matching(domain, DOMAIN_PATTERN))
     const reserved = domains.find((domain) => RESERVED_NETWORK_NAMES.has(domain.replace(/\..*/, '')))
     if (reserved !== undefined) throw new Error(`${reserved} is a reserved domain`)

@@ -25,12 +25,12 @@ import { decodePass, type Pass } from '../membership/pass.ts'
 import type { Revocations } from '../membership/revocation.ts'
 import { SKEW_MS_MAX, type StatementSigner, sameBytes } from '../membership/statement.ts'
 import { type Token, tokenId } from '../membership/token.ts'
+import { NETWORKS_MAX } from './limits.ts'
 import {
   CHAINS_BYTES_MAX,
   decodeOpening,
   encodeOpening,
   MESSAGE_BYTES_MAX,
-  NETWORKS_MAX,
   NONCE_BYTES,
   OPENING_BYTES_MAX,
   type Opening,

@@ -8,12 +8,11 @@ import { deriveKey, type NetworkSecret, SECRET_BYTES } from '../membership/netwo
 import { PASS_BYTES_MAX } from '../membership/pass.ts'
 import { bytes32, memberName, type StatementSigner, verifySignature } from '../membership/statement.ts'
 import { TOKEN_ID_BYTES, type Token, tokenKey } from '../membership/token.ts'
+import { NETWORKS_MAX } from './limits.ts'
 
 export const VERSION = 1
 export const NONCE_BYTES = 32
 export const TAG_BYTES = 16
-/** This many tags are always sent, which hides the real number of networks. */
-export const NETWORKS_MAX = 16
 /** The first message comes from an unauthenticated peer. */
 export const OPENING_BYTES_MAX = 1_024
 /** A chain for each network. */

@@ -199,7 +199,10 @@ async function placeParts(
   const placed: { path: string; isNew: boolean }[] = []
   for (const part of parts) {
     async function* bytes() {
+      let leftBytes = part.sizeBytes
       for await (const chunk of client.download(`blobs/${part.digest}`, signal)) {
+        leftBytes -= chunk.byteLength
+        if (leftBytes < 0) throw wrongAnswer(destination.name)
         doneBytes += chunk.byteLength
         progress.show(doneBytes, totalBytes)
         yield chunk
@@ -215,9 +218,15 @@ function checkResult(ref: string, { artifact, parts }: FetchResult): void {
   const areStorePaths = parts.every(({ kind, path }) => kind === 'nar' && path !== undefined)
   const isNamed = CID_PATTERN.test(ref) || artifact.name === nameIn(ref)
   const isEntry = isNamed && parts.length === 1 && parts[0]?.path === undefined
-  // Digests become part of a request's path.
-  if ((areStorePaths || isEntry) && parts.every(({ digest }) => /^[0-9a-f]{64}$/.test(digest))) return
-  throw new AgentError('corrupt', `the agent answered with something other than ${ref}`, {
+  // Digests become part of a request's path, and sizes limit what is written.
+  const areValid = parts.every(
+    ({ digest, sizeBytes }) => /^[0-9a-f]{64}$/.test(digest) && Number.isInteger(sizeBytes) && sizeBytes >= 0,
+  )
+  if (!((areStorePaths || isEntry) && areValid)) throw wrongAnswer(ref)
+}
+
+function wrongAnswer(ref: string): AgentError {
+  return new AgentError('corrupt', `the agent answered with something other than ${ref}`, {
     next: 'Nothing was written. Check the agent with `agent doctor`.',
   })
 }

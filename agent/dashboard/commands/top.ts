@@ -1,5 +1,6 @@
 /** `agent top`: the dashboard in a terminal. This file asks the agent and owns the screen; top-frame.ts lays it out. */
 import { setTimeout as delay } from 'node:timers/promises'
+import { NETWORKS_MAX } from '../../../protocols/hello/limits.ts'
 import { untilAborted } from '../../abort.ts'
 import type { Client } from '../../api/client.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
@@ -89,7 +90,8 @@ async function overviewOf(client: Client, earlier?: Overview): Promise<Overview>
     client.get<TransferList>('transfers'),
   ])
   if (earlier && earlier.lost === undefined) return { ...earlier, status, transfers }
-  const closed = status.networks.filter(({ kind }) => kind === 'closed')
+  // A compromised agent could list millions, and each takes a request.
+  const closed = status.networks.filter(({ kind }) => kind === 'closed').slice(0, NETWORKS_MAX)
   // A network that does not run has no lists, and the status says so.
   const optional = <Reply>(path: string, network?: string) =>
     client.get<Reply>(path, { network }).catch(() => undefined)

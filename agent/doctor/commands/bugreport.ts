@@ -5,6 +5,7 @@ import { homedir, hostname, release, type as systemName, totalmem } from 'node:o
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { createGzip } from 'node:zlib'
+import { NETWORKS_MAX } from '../../../protocols/hello/limits.ts'
 import type { Client } from '../../api/client.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { filesEnvironment } from '../../config/paths.ts'
@@ -96,7 +97,8 @@ async function namesIn(client: Client, status: Status | { error: string }): Prom
     name,
   }))
   if ('error' in status) return machine.filter(isTelling)
-  const closed = status.networks.filter(({ kind }) => kind === 'closed')
+  // A compromised agent could list millions, and each takes a request.
+  const closed = status.networks.filter(({ kind }) => kind === 'closed').slice(0, NETWORKS_MAX)
   const lists = await Promise.all(
     closed.map(({ id }) => client.get<MemberList>('members', { network: id }).catch(() => undefined)),
   )
