@@ -14,6 +14,8 @@ import { printable } from './printable.ts'
 
 /** A response holds only findings about a few databases, or some paths. */
 const ANSWER_BYTES_MAX = 256 * 1024
+/** The directory's owner can suspend the helper. Checking or restoring the largest databases takes minutes. */
+const WORK_MS_MAX = 60 * 60_000
 const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' : './state-process.js', import.meta.url)
 
 /** Each operation loads its code and opens any root-only files before it drops privileges. */
@@ -27,10 +29,10 @@ const WORK = {
     becomeOwner(directory)
     return examine(directory, examineState)
   },
-  restore: async (options: import('./backup/restore.ts').RestoreOptions) => {
+  restore: async (options: import('./backup/restore.ts').RestoreOptions & { trustedOwners: number[] }) => {
     const [{ restoreBackup }, { becomeOwner }] = await Promise.all([import('./backup/restore.ts'), owners()])
     await using backup = await open(options.file)
-    becomeOwner(options.directory)
+    becomeOwner(options.directory, options.trustedOwners)
     return await restoreBackup(options, backup)
   },
   undoUpgrade: async ({ directory }: { directory: string }) => {
@@ -71,6 +73,8 @@ async function askProcess(request: string): Promise<Answer | undefined> {
     // A new session has no controlling terminal.
     detached: true,
     env: {},
+    timeout: WORK_MS_MAX,
+    killSignal: 'SIGKILL',
     stdio: ['pipe', 'pipe', 'ignore'],
   })
   try {

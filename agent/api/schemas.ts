@@ -5,19 +5,12 @@ import { z } from 'zod'
 const NETWORK_LENGTH_MAX = 128
 /** Long enough for a CID, a qualified name, a store path or a multiaddr. */
 export const REF_LENGTH_MAX = 512
-/** Shorter passphrases can be guessed, even with scrypt. */
-const PASSPHRASE_LENGTH_MIN = 8
-export const PASSPHRASE_LENGTH_MAX = 1_024
 
 export const count = z.int().min(0)
 export const time = z.iso.datetime()
 export const ref = z.string().min(1).max(REF_LENGTH_MAX)
 /** A network's local name, or a prefix of its id. Replies always use the local name. */
 export const networkRef = z.string().min(1).max(NETWORK_LENGTH_MAX)
-export const newPassphrase = z
-  .string()
-  .min(PASSPHRASE_LENGTH_MIN, `must have at least ${PASSPHRASE_LENGTH_MIN} characters`)
-  .max(PASSPHRASE_LENGTH_MAX)
 /** The fields that identify a node. `name` is null until it is known. */
 export const node = { peerId: z.string(), name: z.string().nullable() }
 

@@ -1,21 +1,18 @@
-/** The local API for backups. A backup is an age file (age-encryption.org/v1) with the node's state, but not its content. */
+/** The local API for backups. The reply is not encrypted: the caller does that, because the passphrase may also open older backups. */
 import { z } from 'zod'
 import type { BlobReader } from '../api/blob-reader.ts'
 import { type Route, route } from '../api/route.ts'
-import { newPassphrase } from '../api/schemas.ts'
 
-const backupRequest = z.strictObject({ passphrase: newPassphrase })
-export type BackupRequest = z.infer<typeof backupRequest>
-
-export function backupRoutes(backup: (request: BackupRequest) => Promise<BlobReader>): Route[] {
+export function backupRoutes(backup: () => Promise<BlobReader>): Route[] {
   return [
     route({
       method: 'POST',
       path: 'backup',
-      summary: 'Back up keys, networks, policies, names, pins and configuration, encrypted with a passphrase',
-      input: backupRequest,
+      summary: 'Back up keys, networks, policies, names, pins and configuration, as a tar.gz that is not encrypted',
+      // Refuses an older command, which would send a passphrase and expect encryption.
+      input: z.strictObject({}),
       answers: 'bytes',
-      handle: ({ input }) => backup(input),
+      handle: backup,
     }),
   ]
 }

@@ -17,11 +17,9 @@ import {
 } from 'node:fs'
 import { join } from 'node:path'
 import { backup, DatabaseSync } from 'node:sqlite'
-import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { createGzip } from 'node:zlib'
 import { AgentError } from '../error.ts'
-import { encrypterFor } from '../identity/passphrase.ts'
 import { databaseFiles } from '../state/directory.ts'
 import { type TarFile, writeTar } from '../tar.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY, MANIFEST } from './format.ts'
@@ -44,8 +42,6 @@ export type BackupSource = {
   /** Undefined if there is no configuration file. */
   configFile: string | undefined
   node: Pick<BackupManifest, 'version' | 'peerId' | 'name'>
-  /** age's work factor. Tests lower it. */
-  workFactor?: number
   now?: () => number
 }
 
@@ -55,13 +51,12 @@ export function clearBackup(directory: string): void {
 }
 
 /**
- * Returns the path of an encrypted backup. The caller reads it and then calls `clearBackup`.
+ * Returns the path of a tar.gz, which is not yet encrypted. The caller reads it and then calls `clearBackup`.
  *
- * @throws {AgentError} `taken` if a backup is in progress, `usage` if the passphrase is too short
+ * @throws {AgentError} `taken` if a backup is in progress
  */
-export async function makeBackup(source: BackupSource, passphrase: string): Promise<string> {
+export async function makeBackup(source: BackupSource): Promise<string> {
   const { directory, configFile, node, now = Date.now } = source
-  const encrypter = await encrypterFor(passphrase, source.workFactor)
   const work = join(directory, WORK)
   if (existsSync(work))
     throw new AgentError('taken', 'a backup is already in progress', { next: 'Wait for it to finish.' })
@@ -78,13 +73,9 @@ export async function makeBackup(source: BackupSource, passphrase: string): Prom
     for (const [name, read] of contents) files.push({ name, ...(await measure(read())) })
     const madeMs = now()
     const manifest: BackupManifest = { v: 1, ...node, made: new Date(madeMs).toISOString(), schema, files }
-    const plain = createGzip()
-    // A failure destroys `plain`, and so reaches its reader below.
-    pipeline(writeTar(entries(manifest, contents), madeMs), plain).catch(() => undefined)
-    const sealed = await encrypter.encrypt(Readable.toWeb(plain) as ReadableStream<Uint8Array>)
-    const out = join(work, 'backup.age')
-    const bytes = Readable.fromWeb(sealed as Parameters<typeof Readable.fromWeb>[0])
-    await pipeline(bytes, createWriteStream(out, { flags: 'wx', mode: 0o600 }))
+    const out = join(work, 'backup.tar.gz')
+    const archive = writeTar(entries(manifest, contents), madeMs)
+    await pipeline(archive, createGzip(), createWriteStream(out, { flags: 'wx', mode: 0o600 }))
     for (const name of databases) rmSync(join(work, name))
     return out
   } catch (error) {

@@ -10,6 +10,11 @@ import { PassphraseIdentity, wrongPassphrase } from '../identity/passphrase.ts'
 import { readTar } from '../tar.ts'
 import { BACKUP_BYTES_MAX, type BackupManifest, MANIFEST, MANIFEST_BYTES_MAX, readManifest } from './format.ts'
 
+/** An age header for a passphrase takes 150 bytes. The library would buffer one of any length. */
+const HEADER_BYTES_MAX = 16 * 1024
+/** What a tar holds besides the listed files: the manifest, headers and padding. */
+const OVERHEAD_BYTES_MAX = MANIFEST_BYTES_MAX + 16 * 1024 * 1024
+
 /** Receives a file's bytes, which must not be trusted until the whole backup has been read. */
 export type Keep = (name: string, bytes: AsyncIterable<Uint8Array>) => Promise<void>
 
@@ -41,8 +46,10 @@ export async function readBackup(
     }
   }
   try {
-    const plain = await decrypter.decrypt(Readable.toWeb(sealed) as ReadableStream<Uint8Array>)
-    const files = readTar(unzipped(Readable.fromWeb(plain as Parameters<typeof Readable.fromWeb>[0])))
+    const plain = await decrypter.decrypt(ReadableStream.from(withShortHeader(sealed)))
+    let listedBytes = 0
+    const zipped = Readable.fromWeb(plain as Parameters<typeof Readable.fromWeb>[0])
+    const files = readTar(unzipped(zipped, () => listedBytes + OVERHEAD_BYTES_MAX))
     const first = (await files.next()).value
     if (first?.name !== MANIFEST || first.sizeBytes > MANIFEST_BYTES_MAX)
       throw new Error('it does not start with a manifest')
@@ -51,7 +58,8 @@ export async function readBackup(
     const manifest = readManifest(Buffer.concat(chunks).toString())
     await runCallback(() => judge(manifest))
     const wanted = [...manifest.files]
-    if (wanted.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0) > BACKUP_BYTES_MAX) throw new Error('it is too large')
+    listedBytes = wanted.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0)
+    if (listedBytes > BACKUP_BYTES_MAX) throw new Error('it is too large')
     for await (const file of files) {
       const listed = wanted.shift()
       if (listed?.name !== file.name || listed.sizeBytes !== file.sizeBytes)
@@ -94,11 +102,27 @@ async function* checked(bytes: AsyncIterable<Uint8Array>, listed: { name: string
   if (hash.digest('hex') !== listed.sha256) throw new DamagedError(`${listed.name} does not match its checksum`)
 }
 
+async function* withShortHeader(sealed: AsyncIterable<Buffer>): AsyncGenerator<Uint8Array> {
+  let start = ''
+  for await (const chunk of sealed) {
+    if (start.length < HEADER_BYTES_MAX) {
+      start += chunk.toString('latin1', 0, HEADER_BYTES_MAX - start.length)
+      if (start.length === HEADER_BYTES_MAX && !/\n--- .*\n/.test(start)) throw new Error('it has no valid header')
+    }
+    yield chunk
+  }
+}
+
 /** Propagates errors from the source stream. */
-async function* unzipped(opened: Readable): AsyncGenerator<Uint8Array> {
+async function* unzipped(opened: Readable, bytesMax: () => number): AsyncGenerator<Uint8Array> {
   const unzip = createGunzip()
   opened.on('error', (error) => unzip.destroy(error))
-  for await (const chunk of opened.pipe(unzip)) yield chunk as Uint8Array
+  let sizeBytes = 0
+  for await (const chunk of opened.pipe(unzip) as AsyncIterable<Uint8Array>) {
+    sizeBytes += chunk.byteLength
+    if (sizeBytes > bytesMax()) throw new Error('it is larger than its manifest says')
+    yield chunk
+  }
 }
 
 /** zod's messages are long lists, so they are summarized. */

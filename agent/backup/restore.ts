@@ -3,17 +3,21 @@
  *
  * The whole backup is verified before any existing file is touched. The old state then moves to `replaced-<time>`. During the swap, a `restoring`
  * directory keeps agents from starting, so an interruption cannot give the node a new identity. Running the restore again completes it.
+ * If a step of the swap fails, the earlier ones are undone.
  */
 import {
+  chmodSync,
   closeSync,
   createWriteStream,
   existsSync,
   fsyncSync,
+  lstatSync,
   mkdirSync,
   openSync,
   readdirSync,
   readFileSync,
   renameSync,
+  rmdirSync,
   rmSync,
   writeFileSync,
 } from 'node:fs'
@@ -22,7 +26,7 @@ import { dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
-import { AgentError } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { loadNodeKey } from '../identity/node-key.ts'
 import { databaseFiles, RESTORING, StateDirectory } from '../state/directory.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
@@ -32,8 +36,8 @@ import { readBackup } from './read.ts'
 
 /** Holds extracted files until they are verified. */
 const ARRIVING = 'restore.new'
-/** Left in place: blobs, which are content-addressed, and the files of running processes and of restores. */
-const STAYS = /^(blobs|lock|lock-.*|holder\.json|restoring|restore\.new|replaced-.*|.*\.sock)$/
+/** Left in place: blobs, which are content-addressed, other members' backups, and the files of the disk, of running processes and of restores. */
+const STAYS = /^(blobs|restic|lost\+found|lock|lock-.*|holder\.json|restoring|restore\.new|replaced-.*|.*\.sock)$/
 
 export type RestoreOptions = {
   /** The backup file and the target state directory. */
@@ -46,6 +50,8 @@ export type RestoreOptions = {
   replace: boolean
   now?: () => Date
 }
+
+type Moves = { makeDirectory(path: string): void; rename(from: string, to: string): void }
 
 export type Restored = {
   manifest: BackupManifest
@@ -74,20 +80,24 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
     checkFiles(arriving, manifest)
-    rmSync(state.file(RESTORING), { recursive: true, force: true })
-    renameSync(arriving, state.file(RESTORING))
+    const restoring = state.file(RESTORING)
+    const { replaced, config } = allOrNothing(directory, (moves) => {
+      rmSync(restoring, { recursive: true, force: true })
+      // The marker of an earlier attempt must outlast a failure of this one.
+      if (isUnfinished) mkdirSync(restoring, { mode: 0o700 })
+      else moves.makeDirectory(restoring)
+      sync(directory)
+      const aside = putAside(directory, now(), moves)
+      for (const name of readdirSync(arriving))
+        if (name !== dirname(CONFIG_FILE)) moves.rename(join(arriving, name), state.file(name))
+      return { replaced: aside, config: putConfig(join(arriving, CONFIG_FILE), configFile, directory) }
+    })
     sync(directory)
-    const replaced = putAside(directory, now())
-    for (const name of readdirSync(state.file(RESTORING)))
-      if (name !== dirname(CONFIG_FILE)) renameSync(state.file(join(RESTORING, name)), state.file(name))
-    const config = putConfig(state.file(join(RESTORING, CONFIG_FILE)), configFile, directory)
-    sync(directory)
-    rmSync(state.file(RESTORING), { recursive: true })
+    rmSync(restoring, { recursive: true })
     sync(directory)
     return { manifest, replaced, config }
-  } catch (error) {
+  } finally {
     rmSync(arriving, { recursive: true, force: true })
-    throw error
   }
 }
 
@@ -104,15 +114,18 @@ export function undoUpgrade(directory: string, now = () => new Date()): { databa
       next: 'Copies are kept for a month. Install the newer agent again, or restore a backup.',
     })
   const replaced = asideName(directory, now())
-  mkdirSync(state.file(join(replaced, KEY_DIRECTORY)), { recursive: true, mode: 0o700 })
   const databases = copies.map((copy) => copy.slice(0, -COPY_SUFFIX.length))
-  for (const database of databases) {
-    for (const suffix of ['', '-wal', '-shm']) {
-      const path = state.file(`${database}${suffix}`)
-      if (existsSync(path)) renameSync(path, state.file(join(replaced, `${database}${suffix}`)))
+  allOrNothing(directory, (moves) => {
+    moves.makeDirectory(state.file(replaced))
+    moves.makeDirectory(state.file(join(replaced, KEY_DIRECTORY)))
+    for (const database of databases) {
+      for (const suffix of ['', '-wal', '-shm']) {
+        const path = state.file(`${database}${suffix}`)
+        if (existsSync(path)) moves.rename(path, state.file(join(replaced, `${database}${suffix}`)))
+      }
+      moves.rename(state.file(`${database}${COPY_SUFFIX}`), state.file(database))
     }
-    renameSync(state.file(`${database}${COPY_SUFFIX}`), state.file(database))
-  }
+  })
   sync(directory)
   return { databases, replaced: state.file(replaced) }
 }
@@ -171,14 +184,44 @@ function putConfig(from: string, to: string | undefined, directory: string): str
   return beside
 }
 
-function putAside(directory: string, time: Date): string | undefined {
+function putAside(directory: string, time: Date, moves: Moves): string | undefined {
   const there = readdirSync(directory).filter((name) => !STAYS.test(name) && name !== 'agent.toml.restored')
   if (there.length === 0) return undefined
   const name = asideName(directory, time)
   const aside = join(directory, name)
-  mkdirSync(aside, { mode: 0o700 })
-  for (const one of there) renameSync(join(directory, one), join(aside, one))
+  moves.makeDirectory(aside)
+  for (const one of there) moves.rename(join(directory, one), join(aside, one))
   return aside
+}
+
+/** Undoes the moves, last first, if the work fails. If that fails too, a restore's marker stays. @throws {AgentError} `failed` */
+function allOrNothing<Result>(directory: string, work: (moves: Moves) => Result): Result {
+  const undo: (() => void)[] = []
+  try {
+    return work({
+      makeDirectory(path) {
+        mkdirSync(path, { mode: 0o700 })
+        undo.push(() => rmdirSync(path))
+      },
+      rename(from, to) {
+        const stats = lstatSync(from)
+        // Only a writable directory can move to another parent.
+        if (stats.isDirectory() && (stats.mode & 0o200) === 0) {
+          chmodSync(from, 0o700)
+          undo.push(() => chmodSync(from, stats.mode))
+        }
+        renameSync(from, to)
+        undo.push(() => renameSync(to, from))
+      },
+    })
+  } catch (cause) {
+    for (const step of undo.toReversed()) step()
+    sync(directory)
+    throw new AgentError('failed', `the state in ${directory} cannot be replaced: ${reasonOf(cause)}`, {
+      cause,
+      next: 'Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again.',
+    })
+  }
 }
 
 function nodeExistsError(directory: string): AgentError {

@@ -16,9 +16,9 @@ export function startBackup(
 ): Part {
   const { state: directory, name } = config
   clearBackup(directory)
-  const routes = backupRoutes(async ({ passphrase }) => {
+  const routes = backupRoutes(async () => {
     const node = { version: VERSION, peerId: key.peerId, name }
-    const path = await makeBackup({ directory, configFile: configFile(), node }, passphrase)
+    const path = await makeBackup({ directory, configFile: configFile(), node })
     const sizeBytes = statSync(path).size
     audit.append({ event: 'backup.made' })
     log.info({ sizeBytes }, 'backup.made')

@@ -3,7 +3,7 @@ import { AgentError } from '../error.ts'
 import type { Terminal } from './terminal.ts'
 import { readText } from './text-input.ts'
 
-/** The API's limit; a shorter passphrase could be guessed. */
+/** A shorter passphrase could be guessed. */
 const LENGTH_MIN = 8
 const LENGTH_MAX = 1_024
 /** Attempts at entering a new passphrase. */

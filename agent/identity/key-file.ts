@@ -11,6 +11,7 @@ import {
   openSync,
   readFileSync,
   renameSync,
+  rmSync,
   statSync,
   unlinkSync,
   writeSync,
@@ -66,7 +67,9 @@ export function formatKey(key: KeyObject): string {
 export function writeKeyFile(path: string, key: KeyObject): void {
   if (existsSync(path)) throw new AgentError('taken', `there is a key in ${path} already`)
   const partial = `${path}.${process.pid}.new`
-  const fd = openSync(partial, 'w', 0o600)
+  // An existing file would keep its owner, who may be someone who controls a directory above.
+  rmSync(partial, { force: true })
+  const fd = openSync(partial, 'wx', 0o600)
   try {
     writeSync(fd, formatKey(key))
     fsyncSync(fd)

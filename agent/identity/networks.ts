@@ -8,7 +8,7 @@ import { randomBytes } from 'node:crypto'
 import { inspect } from 'node:util'
 import { WireError } from '../../protocols/error.ts'
 import type { Joined, Party } from '../../protocols/hello/hello.ts'
-import { NETWORKS_MAX } from '../../protocols/hello/messages.ts'
+import { NETWORKS_MAX } from '../../protocols/hello/limits.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import {
   type Chain,
@@ -31,7 +31,7 @@ import { signerOf } from './key-file.ts'
 import { checkLabels, toMemberName } from './member-names.ts'
 import { Membership, type MembershipChange } from './membership.ts'
 import { type NetworkRow, NetworkRows } from './network-rows.ts'
-import { type ExportedRoot, openRoot, sealRoot } from './root-export.ts'
+import { type ExportedRoot, formatRoot, parseRoot } from './root-export.ts'
 import { RootKeys } from './root-keys.ts'
 
 /** The shortest id prefix that users may type. Anything shorter is treated as a name. */
@@ -258,30 +258,30 @@ export class Networks {
   }
 
   /**
-   * Exports the root key, and everything else needed to rejoin, as an armored age file.
+   * Exports the root key, and everything else needed to rejoin. The caller encrypts it.
    *
-   * @throws {AgentError} `not-found` when it is not here; `usage` when the passphrase is too short
+   * @throws {AgentError} `not-found` when it is not here
    */
-  async exportRoot(id: string, passphrase: string, workFactor?: number): Promise<string> {
+  exportRoot(id: string): string {
     const membership = this.find(id)
     const { name, secret } = membership
     const rootKey = this.#roots.secret(membership.id)
     if (rootKey === undefined) throw rootAbsent(membership)
-    const armored = await sealRoot({ id: membership.id, name, secret, rootKey }, passphrase, workFactor)
+    const text = formatRoot({ id: membership.id, name, secret, rootKey })
     this.#rows.setRootExported(membership.id, this.now())
     this.#exported.add(membership.id)
     membership.rootChanged()
-    return armored
+    return text
   }
 
   /**
    * Imports a network's root key.
    *
-   * @throws {AgentError} `not-allowed` for a wrong passphrase; `corrupt`; `usage` if it belongs to another network
+   * @throws {AgentError} `corrupt`; `usage` if it belongs to another network
    */
-  async importRoot(id: string, armored: string, passphrase: string): Promise<void> {
+  importRoot(id: string, text: string): void {
     const membership = this.find(id)
-    const root = await openRoot(armored, passphrase)
+    const root = parseRoot(text)
     if (root.id !== membership.id)
       throw new AgentError('usage', `this is the root key of another network, called "${root.name}" where it was made`)
     this.#takeRoot(membership, root)
@@ -292,8 +292,8 @@ export class Networks {
    *
    * @throws {AgentError} as importRoot; `taken` when this node is in the network
    */
-  async restore(armored: string, passphrase: string, own: Own): Promise<Membership> {
-    const root = await openRoot(armored, passphrase)
+  restore(text: string, own: Own): Membership {
+    const root = parseRoot(text)
     const { id, name, secret } = root
     const present = this.#all.get(id)
     if (present !== undefined)

@@ -15,15 +15,14 @@ import {
 } from '../../protocols/membership/words.ts'
 import { type Caller, networkFor, sees } from '../api/caller.ts'
 import { type Route, route } from '../api/route.ts'
-import { count, networkRef, newPassphrase, PASSPHRASE_LENGTH_MAX, time } from '../api/schemas.ts'
+import { count, networkRef, time } from '../api/schemas.ts'
+import { EXPORT_LENGTH_MAX } from '../identity/sealed-root.ts'
 import type { MemberRequests } from './members.ts'
 
 /** Long enough for a peer id, or a verb with its service. */
 export const REF_LENGTH_MAX = 128
 /** The limit in protocols/membership/token.ts, plus line breaks added by email. */
 const TOKEN_LENGTH_MAX = 8_192
-/** An age file with a 32-byte key has about 500 characters. */
-const ARMORED_LENGTH_MAX = 16 * 1024
 /** Matches protocols/membership/certificate.ts. */
 const LISTED_MAX = 16
 const DAYS_MAX = 3_650
@@ -64,7 +63,6 @@ const memberRequest = z.strictObject({ member, network: network.exactOptional() 
 const invitationRequest = z.strictObject({
   id: z.string().regex(/^[0-9a-f]{4,16}$/, 'must be 4 to 16 hexadecimal digits'),
 })
-const exportRequest = z.strictObject({ network, passphrase: newPassphrase })
 
 const createNetworkRequest = z.strictObject({
   name: memberName,
@@ -75,10 +73,8 @@ const createNetworkRequest = z.strictObject({
 })
 export type CreateNetworkRequest = z.infer<typeof createNetworkRequest>
 
-const exported = {
-  armored: z.string().min(1).max(ARMORED_LENGTH_MAX),
-  passphrase: z.string().min(1).max(PASSPHRASE_LENGTH_MAX),
-}
+/** What an exported file contains once it is decrypted. */
+const exported = { root: z.string().max(EXPORT_LENGTH_MAX) }
 const importRequest = z.strictObject({
   network,
   ...exported,
@@ -257,8 +253,8 @@ const networkList = z.object({
 })
 export type NetworkList = z.infer<typeof networkList>
 
-/** An ASCII-armored age file (age-encryption.org/v1). The client stores it; the agent only marks the key as exported. */
-const exportedRoot = z.object({ armored: z.string() })
+/** The client encrypts and stores it; the agent only marks the key as exported. */
+const exportedRoot = z.object({ root: z.string() })
 export type ExportedRoot = z.infer<typeof exportedRoot>
 
 /** Members that stay, each with the labels that it would lose. */
@@ -438,10 +434,10 @@ function networkRoutes(api: MembershipApi): Route[] {
     route({
       method: 'POST',
       path: 'networks/:network/root/export',
-      summary: 'Export the root key, encrypted with a passphrase (armored age)',
-      input: exportRequest,
+      summary: 'Export the root key, for the caller to encrypt',
+      input: networkRequest,
       reply: exportedRoot,
-      handle: ({ input }) => api.exportRoot(input.network, input.passphrase),
+      handle: ({ input }) => api.exportRoot(input.network),
     }),
     route({
       method: 'POST',

@@ -128,25 +128,25 @@ export class MemberRequests {
     return before
   }
 
-  async exportRoot(reference: string, passphrase: string): Promise<{ armored: string }> {
+  exportRoot(reference: string): { root: string } {
     const { networks, audit } = this.#parts
     const { id, name } = networks.find(reference)
-    const armored = await networks.exportRoot(id, passphrase)
+    const root = networks.exportRoot(id)
     audit.append({ event: 'root.exported', network: name })
-    return { armored }
+    return { root }
   }
 
-  async importRoot(reference: string, { armored, passphrase }: ImportRootRequest): Promise<NetworkDetail> {
+  importRoot(reference: string, { root }: ImportRootRequest): NetworkDetail {
     const { networks, audit } = this.#parts
     const { id, name } = networks.find(reference)
-    await networks.importRoot(id, armored, passphrase)
+    networks.importRoot(id, root)
     audit.append({ event: 'root.imported', network: name })
     return this.network(id)
   }
 
-  async restoreNetwork({ armored, passphrase, as }: RestoreRequest): Promise<NetworkDetail> {
+  async restoreNetwork({ root, as }: RestoreRequest): Promise<NetworkDetail> {
     const { networks, running, audit } = this.#parts
-    const membership = await networks.restore(armored, passphrase, { memberName: as ?? this.#parts.name })
+    const membership = networks.restore(root, { memberName: as ?? this.#parts.name })
     await running.settled()
     this.#parts.joining.present()
     const { name, self } = membership

@@ -3,9 +3,11 @@
  * damaged databases at any time, even right after a check. After the switch, the process can do only what the owner
  * could do anyway. See state-work.ts for its further restrictions.
  */
-import { lstatSync, readdirSync, readFileSync, readlinkSync } from 'node:fs'
+import { lstatSync, readdirSync, readFileSync, readlinkSync, statSync } from 'node:fs'
 import { dirname, join, resolve } from 'node:path'
+import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
+import { shellWord } from '../printable.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40
@@ -24,14 +26,29 @@ export function otherOwner(directory: string): Owner | undefined {
   return process.getuid?.() === 0 ? ownerOf(directory) : undefined
 }
 
+/** The users to whom root hands a node's keys: the service's, and whoever ran sudo. Anyone else may just have created the directory first. */
+export function trustedOwners(): number[] {
+  if (process.getuid?.() !== 0) return []
+  const service = statSync(SERVICE_STATE, { throwIfNoEntry: false })?.uid
+  return [service, Number(process.env.SUDO_UID)].filter((uid): uid is number => Number.isInteger(uid))
+}
+
 /**
- * Permanently switches a root process to the directory's owner. Open root-only files first.
+ * Permanently switches a root process to the directory's owner. Open root-only files first. Pass `trusted` if the work leaves secrets there.
  *
- * @throws {AgentError} as otherOwner does
+ * @throws {AgentError} `not-allowed` if the owner is not trusted, and as otherOwner does
  */
-export function becomeOwner(directory: string): void {
+export function becomeOwner(directory: string, trusted?: readonly number[]): void {
   const owner = otherOwner(directory)
   if (owner === undefined) return
+  if (trusted?.includes(owner.uid) === false)
+    throw new AgentError(
+      'not-allowed',
+      `${directory} or a directory above it belongs to the user with uid ${owner.uid}, who would get the node’s keys`,
+      {
+        next: `Choose another directory with --state. If the node is meant for that user, run the command as them: sudo -u '#${owner.uid}' agent restore FILE --state ${shellWord(directory)}`,
+      },
+    )
   process.setgroups?.([])
   process.setgid?.(owner.gid)
   process.setuid?.(owner.uid)

@@ -103,7 +103,7 @@ describe('the dashboard', needs('chromium', 'btrfs', 'rootless podman'), () => {
     await dashboard.press('Save a copy')
     await dashboard.shows('agent network export-root home')
     await dashboard.press('Close')
-    await laptop.client.post('networks/home/root/export', { passphrase: 'long enough' })
+    await laptop.client.post('networks/home/root/export', {})
     await dashboard.shows('All is well 3 machines, 3 online')
     const stop = new AbortController()
     const getting = Array.fromAsync(laptop.client.events('fetch', { ref: 'nas/holiday.mkv' }, stop.signal)).catch(

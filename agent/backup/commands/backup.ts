@@ -3,12 +3,9 @@
  * encrypted file, from which `agent restore` recreates the node.
  */
 import { existsSync } from 'node:fs'
-import { link, open, rm } from 'node:fs/promises'
-import { dirname } from 'node:path'
 import type { CommandLine } from '../../cli/command-line.ts'
 import { showSize } from '../../cli/measures.ts'
 import { newPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
-import { AgentError } from '../../error.ts'
 
 export function addBackup(line: CommandLine): void {
   const command = line
@@ -26,55 +23,19 @@ export function addBackup(line: CommandLine): void {
   type Options = { passphraseFile?: string }
   line.asks<[string], Options>(command, async (session, { passphraseFile }, file) => {
     const { client, terminal, isJson } = session
-    if (existsSync(file)) throw exists(file)
+    const { existsError, writeBackup } = await import('../write.ts')
+    if (existsSync(file)) throw existsError(file)
     const passphrase = await newPassphrase(terminal, passphraseFile)
-    const signal = session.interrupted()
-    const { sizeBytes, peerId, files } = await writeBackup(file, passphrase, (words) =>
-      client.download('backup', signal, words),
-    )
+    const { sizeBytes, peerId, files } = await writeBackup({
+      file,
+      passphrase,
+      download: (signal) => client.download('backup', signal, {}),
+      signal: session.interrupted(),
+    })
     if (isJson) return terminal.json({ file, sizeBytes, peerId, files })
     terminal.print(`Wrote and verified ${file}: ${files} files of ${peerId}, ${showSize(sizeBytes)}.`)
     terminal.note(
       'Store it on another machine, separately from the passphrase. `agent restore` recreates this node from it.',
     )
-  })
-}
-
-type Written = { sizeBytes: number; peerId: string; files: number }
-
-/** The file appears only once it is complete and verified, and only its owner can read it. */
-async function writeBackup(
-  file: string,
-  passphrase: string,
-  download: (json: { passphrase: string }) => AsyncIterable<Uint8Array>,
-): Promise<Written> {
-  const partial = `${file}.${process.pid}.new`
-  try {
-    let sizeBytes = 0
-    {
-      await using out = await open(partial, 'wx', 0o600)
-      for await (const chunk of download({ passphrase })) {
-        await out.writeFile(chunk)
-        sizeBytes += chunk.byteLength
-      }
-      await out.sync()
-    }
-    const { readBackup } = await import('../read.ts')
-    const { peerId, files } = await readBackup(partial, passphrase)
-    // Never overwrite: the existing file may be an older backup.
-    await link(partial, file).catch((cause: NodeJS.ErrnoException) => {
-      throw cause.code === 'EEXIST' ? exists(file) : cause
-    })
-    await using directory = await open(dirname(file), 'r')
-    await directory.sync()
-    return { sizeBytes, peerId, files: files.length }
-  } finally {
-    await rm(partial, { force: true })
-  }
-}
-
-function exists(file: string): AgentError {
-  return new AgentError('taken', `${file} exists`, {
-    next: 'Choose a new file name, for example one that includes the date.',
   })
 }

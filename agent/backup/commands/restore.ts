@@ -9,6 +9,7 @@ import { configFile, hasService, SERVICE_CONFIG, SERVICE_STATE } from '../../con
 import { AgentError } from '../../error.ts'
 import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
+import { trustedOwners } from '../../state/owner.ts'
 import { workOnState } from '../../state-work.ts'
 
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }
@@ -52,6 +53,7 @@ export function addRestore(line: CommandLine): void {
       // The agent wrote the backup, and root trusts its own configuration and the service's: a person has to look at it first.
       configFile: isRoot || configPlace === SERVICE_CONFIG ? undefined : configPlace,
       replace: options.replace === true,
+      trustedOwners: trustedOwners(),
     })
     const { peerId, name, made } = manifest
     if (isJson)

@@ -13,6 +13,7 @@ import { matching, validated } from '../../cli/reply-form.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
+import { EXPORT_LENGTH_MAX, openRoot, sealRoot } from '../../identity/sealed-root.ts'
 import { printable } from '../../printable.ts'
 import type { DelegationPlan, DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
 import { limitsText, lostLabelsLines, rightsText } from './delegation.ts'
@@ -21,9 +22,8 @@ import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
 import { furtherNetworkNotice, networkNamed, networkPath } from './network-named.ts'
 
-/** An age file with one key is some 500 bytes. */
-const ARMORED_BYTES_MAX = 16 * 1024
-const ARMORED_PATTERN = /^-----BEGIN AGE ENCRYPTED FILE-----\n[A-Za-z0-9+/=\n]+-----END AGE ENCRYPTED FILE-----\n?$/
+/** One line of JSON, of a few hundred characters. */
+const ROOT_PATTERN = /^\{.{0,4096}\}$/
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 const DAYS_DEFAULT = 90
 const DAYS_MAX = 3_650
@@ -56,8 +56,9 @@ function addExport(line: CommandLine, parent: Command): void {
     const { id, name } = await networkNamed(client, named)
     const asked = async () => {
       const passphrase = await newPassphrase(terminal, passphraseFile)
-      const { armored } = await client.post<ExportedRoot>(`${networkPath(id)}/root/export`, { passphrase })
-      return validated('root/export', () => matching(armored, ARMORED_PATTERN))
+      const { root } = await client.post<ExportedRoot>(`${networkPath(id)}/root/export`, {})
+      const text = validated('root/export', () => matching(root, ROOT_PATTERN))
+      return await sealRoot(text, passphrase)
     }
     if (to === '-') return terminal.print((await asked()).trimEnd())
     await writeNew(to, asked)
@@ -125,8 +126,8 @@ async function readExported(terminal: Terminal, file: string, passphraseFile: st
     throw new AgentError('usage', 'standard input cannot supply both the key and the passphrase', {
       next: 'Give --passphrase-file FILE.',
     })
-  const armored = await readText(file, terminal, ARMORED_BYTES_MAX)
-  return { armored, passphrase: await knownPassphrase(terminal, passphraseFile) }
+  const armored = await readText(file, terminal, EXPORT_LENGTH_MAX)
+  return { root: await openRoot(armored, await knownPassphrase(terminal, passphraseFile)) }
 }
 
 function addRemove(line: CommandLine, parent: Command): void {

@@ -125,10 +125,8 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     }),
     network: () => home,
     leaveNetwork: async () => home,
-    exportRoot: async () => ({
-      armored: '-----BEGIN AGE ENCRYPTED FILE-----\nYWdl\n-----END AGE ENCRYPTED FILE-----\n',
-    }),
-    importRoot: async () => ({ ...home, rootKey: 'exported' }),
+    exportRoot: () => ({ root: '{}' }),
+    importRoot: () => ({ ...home, rootKey: 'exported' }),
     restoreNetwork: async () => ({ ...home, rootKey: 'exported' }),
     removeRoot: () => ({ ...home, rootKey: 'absent', may: [], issues: false }),
     delegationPlan: () => ({ peerId: pear.peerId, name: pear.name, lostRights: [], lostLabels: [] }),

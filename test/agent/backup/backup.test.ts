@@ -1,10 +1,12 @@
 /** Backups: what goes in comes out; who has no passphrase, or half a file, is told so and changes nothing; nothing that was there is lost. */
 import { execFileSync, spawnSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
+import { once } from 'node:events'
 import {
   appendFileSync,
   chmodSync,
-  copyFileSync,
+  chownSync,
+  createReadStream,
   existsSync,
   lstatSync,
   mkdirSync,
@@ -17,15 +19,18 @@ import {
   symlinkSync,
   writeFileSync,
 } from 'node:fs'
+import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { fileURLToPath } from 'node:url'
-import { gzipSync } from 'node:zlib'
+import { gunzipSync, gzipSync } from 'node:zlib'
 import { afterAll, describe, expect, it } from 'vitest'
+import { Client } from '../../../agent/api/client.ts'
 import { clearBackup, makeBackup } from '../../../agent/backup/make.ts'
 import { readBackup } from '../../../agent/backup/read.ts'
 import { restoreBackup, undoUpgrade } from '../../../agent/backup/restore.ts'
+import { type WriteOptions, writeBackup } from '../../../agent/backup/write.ts'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
 import { encrypterFor } from '../../../agent/identity/passphrase.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
@@ -69,14 +74,28 @@ const source = (directory: string, configFile?: string) => ({
   directory,
   configFile,
   node: { version: '0.1.0', peerId: ELDER.peerId, name: 'elder' },
-  workFactor: WORK_FACTOR,
 })
+
+/** Encrypts what an agent sends into a new file. */
+async function sealed(download: WriteOptions['download'], more: Partial<WriteOptions> = {}): Promise<string> {
+  const { signal } = new AbortController()
+  const options = { file: join(scratch(), 'node.age'), passphrase: PASSPHRASE, workFactor: WORK_FACTOR, ...more }
+  await writeBackup({ download, signal, ...options })
+  return options.file
+}
+const sealedFile = (archive: string) => sealed(() => createReadStream(archive))
+
+/** Undo it with `using`. */
+function mounted(path: string, size = '1m'): Disposable {
+  mkdirSync(path, { recursive: true })
+  execFileSync('mount', ['-t', 'tmpfs', '-o', `size=${size}`, 'tmpfs', path])
+  return { [Symbol.dispose]: () => void execFileSync('umount', [path]) }
+}
 
 /** A backup file of a node. */
 async function backedUp(): Promise<{ file: string; configFile: string; directory: string }> {
   const { directory, configFile, db } = node()
-  const file = join(scratch(), 'node.age')
-  copyFileSync(await makeBackup(source(directory, configFile), PASSPHRASE), file)
+  const file = await sealedFile(await makeBackup(source(directory, configFile)))
   clearBackup(directory)
   db.close()
   return { file, configFile, directory }
@@ -108,7 +127,7 @@ describe('a backup', () => {
       grow()
       return Date.now()
     }
-    const { files } = await readBackup(await makeBackup({ ...source(directory), now }, PASSPHRASE), PASSPHRASE)
+    const { files } = await readBackup(await sealedFile(await makeBackup({ ...source(directory), now })), PASSPHRASE)
     expect(files).toContainEqual(expect.objectContaining({ name: 'audit.jsonl', sizeBytes: 3 }))
     db.close()
   })
@@ -116,7 +135,7 @@ describe('a backup', () => {
   it('has keys, root keys, databases and configuration, each as it is at that moment, and no content', async () => {
     const { directory, configFile, db } = node()
     db.exec('BEGIN IMMEDIATE; DELETE FROM trusted_keys')
-    const out = await makeBackup(source(directory, configFile), PASSPHRASE)
+    const out = await sealedFile(await makeBackup(source(directory, configFile)))
     expect(statSync(out).mode & 0o777).toBe(0o600)
     const files: Record<string, Buffer> = {}
     const manifest = await readBackup(out, PASSPHRASE, async (name, bytes) => {
@@ -149,10 +168,12 @@ describe('a backup', () => {
 
   it('is one at a time, and wants a passphrase that is not a slip', async () => {
     const { directory, db } = node()
-    await makeBackup(source(directory), PASSPHRASE)
-    await expect(makeBackup(source(directory), PASSPHRASE)).rejects.toMatchObject({ code: 'taken' })
+    const archive = await makeBackup(source(directory))
+    await expect(makeBackup(source(directory))).rejects.toMatchObject({ code: 'taken' })
+    await expect(sealed(() => createReadStream(archive), { passphrase: 'short' })).rejects.toMatchObject({
+      code: 'usage',
+    })
     clearBackup(directory)
-    await expect(makeBackup(source(directory), 'short')).rejects.toMatchObject({ code: 'usage' })
     expect(existsSync(join(directory, 'backup.new'))).toBe(false)
     db.close()
   })
@@ -165,7 +186,71 @@ describe('a backup', () => {
   })
 })
 
+describe('a backup from a compromised agent', () => {
+  it('stops before the disk is full, and leaves nothing', needs('mounts'), async () => {
+    const disk = scratch()
+    using _disk = mounted(disk)
+    async function* endless() {
+      for (;;) yield Buffer.alloc(4_096)
+    }
+    await expect(sealed(endless, { file: join(disk, 'node.age') })).rejects.toMatchObject({ code: 'limit' })
+    expect(readdirSync(disk)).toEqual([])
+  })
+
+  it('ends when the agent falls silent', async () => {
+    const socket = join(scratch(), 'agent.sock')
+    await using server = createServer((_, response) => void response.write('x'))
+    await once(server.listen(socket), 'listening')
+    const client = new Client(async () => [socket])
+    const writing = sealed((signal) => client.download('backup', signal, {}), { silenceMsMax: 200 })
+    await expect(writing).rejects.toThrow('did not send the backup in time')
+  })
+
+  it('is refused if it unpacks to more than it lists', async () => {
+    const { directory, db } = node()
+    const archive = await makeBackup(source(directory))
+    db.close()
+    writeFileSync(archive, gzipSync(Buffer.concat([gunzipSync(readFileSync(archive)), Buffer.alloc(32 * 2 ** 20)])))
+    await expect(sealedFile(archive)).rejects.toThrow('larger than its manifest says')
+  })
+
+  it('is refused if its header does not end', async () => {
+    const file = join(scratch(), 'node.age')
+    writeFileSync(file, `age-encryption.org/v1\n-> scrypt ${'A'.repeat(2 ** 20)}`)
+    await expect(readBackup(file, PASSPHRASE)).rejects.toThrow('it has no valid header')
+  })
+})
+
 describe('restoring', () => {
+  it('leaves other members’ repositories in place, also on a disk of their own', needs('mounts'), async () => {
+    const { file, directory } = await backedUp()
+    using _disk = mounted(join(directory, 'restic'))
+    writeFileSync(join(directory, 'restic', 'config'), 'theirs')
+    await into(directory, file, { replace: true })
+    expect(readFileSync(join(directory, 'restic', 'config'), 'utf8')).toBe('theirs')
+  })
+
+  it('changes nothing if something cannot be moved', needs('mounts'), async () => {
+    const { file, directory } = await backedUp()
+    const there = () =>
+      readdirSync(directory, { recursive: true, encoding: 'utf8' })
+        .filter((name) => !/^(lock|holder)/.test(name))
+        .map((name) => `${name} ${lstatSync(join(directory, name)).ino}`)
+        .sort()
+    const refused = { code: 'failed', next: expect.stringContaining('Nothing was changed') }
+    {
+      using _disk = mounted(join(directory, 'volumes'))
+      const before = there()
+      await expect(into(directory, file, { replace: true })).rejects.toMatchObject(refused)
+      expect(there()).toEqual(before)
+    }
+    using _disk = mounted(join(directory, 'networks'))
+    for (const name of ['a.db', 'a.db.before-upgrade']) writeFileSync(join(directory, 'networks', name), '')
+    const before = there()
+    expect(() => undoUpgrade(directory)).toThrow(expect.objectContaining(refused))
+    expect(there()).toEqual(before)
+  })
+
   it('makes the same files of it, for their owner only', async () => {
     const { file, directory: old } = await backedUp()
     const directory = join(scratch(), 'new')
@@ -293,7 +378,7 @@ describe('restoring', () => {
   it('refuses a backup of a newer agent', async () => {
     const { directory, db } = node()
     db.prepare("UPDATE schema_versions SET version = 9 WHERE part = 'catalog'").run()
-    const file = await makeBackup(source(directory), PASSPHRASE)
+    const file = await sealedFile(await makeBackup(source(directory)))
     await expect(into(scratch(), file)).rejects.toMatchObject({
       code: 'failed',
       message: expect.stringContaining('newer agent'),
@@ -340,7 +425,7 @@ describe('root, in a state of another user', needs('root'), () => {
   const root = (place: string, ...words: string[]) =>
     spawnSync(process.execPath, [PROGRAM, ...words], {
       encoding: 'utf8',
-      env: { PATH: process.env.PATH, HOME: place, XDG_CONFIG_HOME: place },
+      env: { PATH: process.env.PATH, HOME: place, XDG_CONFIG_HOME: place, SUDO_UID: String(OTHER) },
       timeout: 30_000,
     })
 
@@ -353,12 +438,29 @@ describe('root, in a state of another user', needs('root'), () => {
     const passphrase = join(place, 'passphrase')
     writeFileSync(passphrase, PASSPHRASE, { mode: 0o600 })
     chmodSync(file, 0o600)
+    chmodSync(join(state, 'networks'), 0o500)
     const told = ['--passphrase-file', passphrase, '--state', state, '--replace']
     expect(root(place, 'restore', file, ...told)).toMatchObject({ status: 0 })
     expect(files()).toEqual(before)
     for (const name of ['node.key', 'state.db', 'networks', `networks/${'ab'.repeat(32)}.root`, 'agent.toml.restored'])
       expect([name, lstatSync(join(state, name)).uid]).toEqual([name, OTHER])
     expect(readFileSync(join(state, 'agent.toml.restored'), 'utf8')).toBe('name = "elder"\n')
+  })
+
+  it('gives no keys to a user who did not run sudo, and made the directory or one above it', async () => {
+    const { file } = await backedUp()
+    const place = scratch()
+    chmodSync(place, 0o755)
+    const [passphrase, theirs] = [join(place, 'passphrase'), join(place, 'theirs')]
+    writeFileSync(passphrase, PASSPHRASE, { mode: 0o600 })
+    mkdirSync(theirs)
+    chownSync(theirs, OTHER + 1, OTHER + 1)
+    for (const state of [theirs, join(theirs, 'node')])
+      expect(root(place, 'restore', file, '--passphrase-file', passphrase, '--state', state)).toMatchObject({
+        status: 4,
+        stderr: expect.stringContaining(`sudo -u '#${OTHER + 1}' agent restore`),
+      })
+    expect(readdirSync(theirs)).toEqual([])
   })
 
   it('does not make the configuration in a backup root’s own', async () => {

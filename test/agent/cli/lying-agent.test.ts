@@ -117,10 +117,21 @@ it('a root key is written only if it looks like one', async () => {
   const [file, passphrase] = [join(directory, 'root.age'), join(directory, 'passphrase')]
   writeFileSync(passphrase, 'correct horse battery staple', { mode: 0o600 })
   const home = { id: 'a'.repeat(64), name: 'home' }
-  const reply = { ...home, networks: [home], open: null, armored: '#!/bin/sh\nid' }
+  const reply = { ...home, networks: [home], open: null, root: '#!/bin/sh\nid' }
   const words = ['network', 'export-root', 'home', '--to', file, '--passphrase-file', passphrase]
   expect(await ask(words, reply)).toMatchObject(REFUSED)
   expect(existsSync(file)).toBe(false)
+})
+
+it('a file is not written beyond the size that the agent gave', async () => {
+  const reply = (sizeBytes: number) => ({
+    type: 'done',
+    result: { artifact, parts: [{ kind: 'file', digest: 'a'.repeat(64), sizeBytes }] },
+  })
+  for (const sizeBytes of [1, -1]) {
+    const { err } = await ask(['get', artifact.name, '--to', directory], reply(sizeBytes))
+    expect(err).toContain('answered with something other than')
+  }
 })
 
 it('a store path is quoted in a suggested command', async () => {

@@ -5,7 +5,8 @@ import { armor, Decrypter, Encrypter } from 'age-encryption'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
-import { openRoot } from '../../../agent/identity/root-export.ts'
+import { parseRoot } from '../../../agent/identity/root-export.ts'
+import { openRoot, sealRoot } from '../../../agent/identity/sealed-root.ts'
 import { runAge } from '../../age.ts'
 import { needs } from '../../needs.ts'
 import { makeFounder, makeHome, QUICK } from './homes.ts'
@@ -14,12 +15,13 @@ const PASSPHRASE = 'burst swarm slender curve'
 
 async function exported() {
   const founder = makeFounder()
-  return { ...founder, armored: await founder.networks.exportRoot('lab', PASSPHRASE, QUICK) }
+  const armored = await sealRoot(founder.networks.exportRoot('lab'), PASSPHRASE, QUICK)
+  return { ...founder, armored, root: await openRoot(armored, PASSPHRASE) }
 }
 
 describe('an exported root key', () => {
   it('can leave the node and come back', async () => {
-    const { networks, net, armored, restart, directory } = await exported()
+    const { networks, net, armored, root, restart, directory } = await exported()
     expect(armored).toMatch(/^-----BEGIN AGE ENCRYPTED FILE-----\n/)
     expect(net.rootKey).toBe('exported')
     const heard: string[] = []
@@ -31,9 +33,9 @@ describe('an exported root key', () => {
     const again = restart()
     expect(again.networks.find('lab').rootKey).toBe('absent')
     expect(() => again.networks.removeRoot('lab')).toThrow(expect.objectContaining({ code: 'not-found' }))
-    await expect(again.networks.exportRoot('lab', PASSPHRASE)).rejects.toMatchObject({ code: 'not-found' })
-    await again.networks.importRoot('lab', armored, PASSPHRASE)
-    await again.networks.importRoot('lab', armored, PASSPHRASE)
+    expect(() => again.networks.exportRoot('lab')).toThrow(expect.objectContaining({ code: 'not-found' }))
+    again.networks.importRoot('lab', root)
+    again.networks.importRoot('lab', root)
     expect(again.networks.find('lab').rootKey).toBe('exported')
     expect(again.networks.find('lab').can('issue')).toBeDefined()
     const second = again.restart()
@@ -42,7 +44,7 @@ describe('an exported root key', () => {
     const path = join(directory, 'networks', `${net.id}.root`)
     writeFileSync(path, 'broken')
     const third = second.restart()
-    await third.networks.importRoot('lab', armored, PASSPHRASE)
+    third.networks.importRoot('lab', root)
     expect(third.restart().networks.find('lab').can('issue')).toBeDefined()
     expect(readFileSync(`${path}.unusable`, 'utf8')).toBe('broken')
   })
@@ -55,27 +57,25 @@ describe('an exported root key', () => {
   })
 
   it('brings a new node into the network when all others are lost', async () => {
-    const { net, armored } = await exported()
+    const { net, root } = await exported()
     const fresh = makeHome()
-    const restored = await fresh.networks.restore(armored, PASSPHRASE, { memberName: 'New box' })
+    const restored = fresh.networks.restore(root, { memberName: 'New box' })
     expect(restored).toMatchObject({ id: net.id, name: 'lab', rootKey: 'exported' })
     expect(restored.secret).toEqual(net.secret)
     expect(restored.self.name).toBe('new-box')
     expect(restored.fault()).toBeUndefined()
-    await expect(fresh.networks.restore(armored, PASSPHRASE, { memberName: 'a' })).rejects.toMatchObject({
-      code: 'taken',
-    })
+    expect(() => fresh.networks.restore(root, { memberName: 'a' })).toThrow(expect.objectContaining({ code: 'taken' }))
     expect(fresh.restart().networks.find('lab').can('issue')).toBeDefined()
   })
 
   it('is of no use with another passphrase, in another network, or damaged', async () => {
-    const { networks, armored } = await exported()
-    await expect(networks.importRoot('lab', armored, 'another one')).rejects.toMatchObject({
+    const { root, armored } = await exported()
+    await expect(openRoot(armored, 'another one')).rejects.toMatchObject({
       code: 'not-allowed',
       message: expect.stringContaining('passphrase'),
     })
     const other = makeFounder()
-    await expect(other.networks.importRoot('lab', armored, PASSPHRASE)).rejects.toMatchObject({ code: 'usage' })
+    expect(() => other.networks.importRoot('lab', root)).toThrow(expect.objectContaining({ code: 'usage' }))
     for (const bad of [
       '',
       'x',
@@ -83,8 +83,8 @@ describe('an exported root key', () => {
       armored.replace('END', 'DNE'),
       `${armored}${' '.repeat(20_000)}x`,
     ])
-      await expect(networks.importRoot('lab', bad, PASSPHRASE)).rejects.toMatchObject({ code: 'corrupt' })
-    await expect(networks.exportRoot('lab', 'short')).rejects.toMatchObject({ code: 'usage' })
+      await expect(openRoot(bad, PASSPHRASE)).rejects.toMatchObject({ code: 'corrupt' })
+    await expect(sealRoot(root, 'short')).rejects.toMatchObject({ code: 'usage' })
   })
 
   it('is not taken out of what is no export, and what is in there is not told', async () => {
@@ -92,7 +92,9 @@ describe('an exported root key', () => {
       const encrypter = new Encrypter()
       encrypter.setPassphrase(PASSPHRASE)
       encrypter.setScryptWorkFactor(QUICK)
-      const error = await openRoot(armor.encode(await encrypter.encrypt(text)), PASSPHRASE).catch((one: unknown) => one)
+      const error = await openRoot(armor.encode(await encrypter.encrypt(text)), PASSPHRASE)
+        .then(parseRoot)
+        .catch((one: unknown) => one)
       expect(error).toMatchObject({ code: 'corrupt' })
       expect(JSON.stringify([(error as Error).message, (error as Error).cause])).not.toContain('secret words')
     }
@@ -135,13 +137,13 @@ describe('an exported root key', () => {
       string,
       string,
     ]
-    writeFileSync(file, await networks.exportRoot('lab', PASSPHRASE))
+    writeFileSync(file, await sealRoot(networks.exportRoot('lab'), PASSPHRASE))
     expect(await runAge(`-d -o ${plain} ${file}`, 'wrong passphrase')).not.toBe(0)
     expect(await runAge(`-d -o ${plain} ${file}`, PASSPHRASE)).toBe(0)
     expect(JSON.parse(readFileSync(plain, 'utf8'))).toMatchObject({ v: 1, network: net.id, name: 'lab' })
     expect(await runAge(`-p -a -o ${back} ${plain}`, PASSPHRASE)).toBe(0)
     networks.removeRoot('lab')
-    await networks.importRoot('lab', readFileSync(back, 'utf8'), PASSPHRASE)
+    networks.importRoot('lab', await openRoot(readFileSync(back, 'utf8'), PASSPHRASE))
     expect(net.can('issue')).toBeDefined()
   })
 })

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import { AgentError } from '../../../agent/error.ts'
+import { openRoot, sealRoot } from '../../../agent/identity/sealed-root.ts'
 import type { MembershipApi } from '../../../agent/members/api.ts'
 import type { AgentApi } from '../api/fake-agent.ts'
 import { artifact, notFound, serve } from '../api/fake-agent.ts'
@@ -101,26 +102,22 @@ describe('agent network', () => {
 })
 
 describe('a root key', () => {
-  const exported = { armored: '-----BEGIN AGE ENCRYPTED FILE-----\nYWdl\n-----END AGE ENCRYPTED FILE-----\n' }
+  const exported = { root: '{"v":1}' }
 
   it('is exported to a new file of its owner, with a passphrase that is asked for twice and never shown', async () => {
-    const given: unknown[] = []
-    const exportRoot: MembershipApi['exportRoot'] = async (_network, passphrase) => {
-      given.push(passphrase)
-      return exported
-    }
+    const exportRoot = () => exported
     const to = join(directory, 'root.age')
     const words = ['network', 'export-root', 'home', '--to', to]
     const { status, out, err } = await ask(words, { exportRoot }, { columns: 100, answers: [PASSPHRASE, PASSPHRASE] })
-    expect([status, given]).toEqual([0, [PASSPHRASE]])
+    expect(status).toBe(0)
     expect(out + err).not.toContain(PASSPHRASE)
-    expect(readFileSync(to, 'utf8')).toBe(exported.armored)
+    expect(await openRoot(readFileSync(to, 'utf8'), PASSPHRASE)).toBe(exported.root)
     expect(statSync(to).mode & 0o777).toBe(0o600)
     expect(err).toMatch(/agent network remove-root home/)
   })
 
   it('is not exported with a passphrase that is short, or not the same twice', async () => {
-    const exportRoot = () => Promise.reject(new Error('asked'))
+    const exportRoot = () => expect.unreachable()
     const to = join(directory, 'root.age')
     const words = ['network', 'export-root', 'home', '--to', to]
     const answers = ['short', PASSPHRASE, 'another one', PASSPHRASE, 'mistyped']
@@ -132,19 +129,11 @@ describe('a root key', () => {
   })
 
   it('takes the first line of a file as the passphrase, and needs one when nobody can be asked', async () => {
-    const given: unknown[] = []
-    const exportRoot: MembershipApi['exportRoot'] = async (_network, passphrase) => {
-      given.push(passphrase)
-      return exported
-    }
+    const exportRoot = () => exported
     const file = fileOf('pass', `${PASSPHRASE}\r\nsecond line\n`)
     const words = ['network', 'export-root', 'home', '--to', '-']
-    expect(await ask([...words, '--passphrase-file', file], { exportRoot })).toMatchObject({
-      status: 0,
-      out: exported.armored,
-      err: '',
-    })
-    expect(given).toEqual([PASSPHRASE])
+    const { status, out, err } = await ask([...words, '--passphrase-file', file], { exportRoot })
+    expect([status, await openRoot(out, PASSPHRASE), err]).toEqual([0, exported.root, ''])
     expect(await ask(words)).toMatchObject({ status: 2, err: expect.stringMatching(/--passphrase-file FILE/) })
     expect(await ask([...words, '--passphrase-file', fileOf('empty', '\n')])).toMatchObject({ status: 2 })
     expect(await ask([...words, '--passphrase-file', fileOf('short', 'short\n')])).toMatchObject({ status: 2 })
@@ -157,7 +146,7 @@ describe('a root key', () => {
     let isAsked = false
     const exportRoot = () => {
       isAsked = true
-      return Promise.reject(new AgentError('not-found', 'the root key is not here'))
+      throw new AgentError('not-found', 'the root key is not here')
     }
     expect(await ask(['network', 'export-root', 'home', '--to', taken, ...pass], { exportRoot })).toMatchObject({
       status: 1,
@@ -172,20 +161,16 @@ describe('a root key', () => {
 
   it('comes back from a file or standard input', async () => {
     const given: unknown[] = []
-    const importRoot: MembershipApi['importRoot'] = async (_network, request) => {
+    const importRoot: MembershipApi['importRoot'] = (_network, request) => {
       given.push(request)
       return home
     }
-    const file = fileOf('root.age', 'AGE FILE\n')
+    const armored = await sealRoot(exported.root, PASSPHRASE, 1)
+    const file = fileOf('root.age', armored)
     await ask(['network', 'import-root', 'home', file], { importRoot }, { answers: [PASSPHRASE] })
     const pass = fileOf('pass', PASSPHRASE)
-    await ask(
-      ['network', 'import-root', 'home', '-', '--passphrase-file', pass],
-      { importRoot },
-      { input: 'AGE FILE\n' },
-    )
-    const request = { armored: 'AGE FILE\n', passphrase: PASSPHRASE }
-    expect(given).toEqual([request, request])
+    await ask(['network', 'import-root', 'home', '-', '--passphrase-file', pass], { importRoot }, { input: armored })
+    expect(given).toEqual([exported, exported])
     expect(await ask(['network', 'import-root', 'home', '-'], { importRoot })).toMatchObject({ status: 2 })
     expect(await ask(['network', 'import-root', 'home', fileOf('large', 'x'.repeat(20_000))])).toMatchObject({
       status: 2,

@@ -10,7 +10,7 @@ import { DELEGATION_KIND } from '../../../protocols/records/delegation.ts'
 import type { SignedRecord } from '../../../protocols/records/record.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
 import { keptLog } from '../catalog/catalog.ts'
-import { DAY, type Home, letIn, makeFounder, makeHome, NOW, QUICK } from '../identity/homes.ts'
+import { DAY, type Home, letIn, makeFounder, makeHome, NOW } from '../identity/homes.ts'
 
 /** A node's records of the network, with delegations running on them. */
 function start({ db, key, clock }: Pick<Home, 'db' | 'key' | 'clock'>, membership: Membership) {
@@ -88,7 +88,7 @@ describe('a delegation', () => {
     const revocation = issueRevocation(fields, founder.net.can('issue')?.signer as StatementSigner)
     founder.issuer.delegate(founder.net, guest.key.publicKey, wish)
     start(founder, founder.net).stop()
-    await founder.networks.exportRoot('lab', 'burst swarm slender', QUICK)
+    founder.networks.exportRoot('lab')
     founder.networks.removeRoot('lab')
     founder.clock.at += 50 * DAY
     const second = start(founder, founder.net)
