@@ -14,6 +14,8 @@ import { printable } from './printable.ts'
 
 /** A response holds only findings about a few databases, or some paths. */
 const ANSWER_BYTES_MAX = 256 * 1024
+/** The directory's owner can suspend the helper. Checking the largest databases takes minutes. A restore has no limit, since it reads all content. */
+const WORK_MS_MAX = 60 * 60_000
 const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' : './state-process.js', import.meta.url)
 
 /** Each operation loads its code and opens any root-only files before it drops privileges. */
@@ -27,10 +29,10 @@ const WORK = {
     becomeOwner(directory)
     return examine(directory, examineState)
   },
-  restore: async (options: import('./backup/restore.ts').RestoreOptions) => {
+  restore: async (options: import('./backup/restore.ts').RestoreOptions & { trustedOwners: number[] }) => {
     const [{ restoreBackup }, { becomeOwner }] = await Promise.all([import('./backup/restore.ts'), owners()])
     await using backup = await open(options.file)
-    becomeOwner(options.directory)
+    becomeOwner(options.directory, options.trustedOwners)
     return await restoreBackup(options, backup)
   },
   undoUpgrade: async ({ directory }: { directory: string }) => {
@@ -49,7 +51,7 @@ export type Answer = { result: unknown } | { error: Explained }
 export async function workOnState<N extends Name>(name: N, options: Options<N>): Promise<Result<N>> {
   const { otherOwner } = await owners()
   if (otherOwner(options.directory) === undefined) return await workHere(name, options)
-  const answer = await askProcess(JSON.stringify([name, options]))
+  const answer = await askProcess(JSON.stringify([name, options]), name === 'restore' ? undefined : WORK_MS_MAX)
   if (answer === undefined)
     throw new AgentError('failed', `the helper process for ${options.directory} exited without a result`, {
       next: 'The directory’s owner may have killed it. Run the command again.',
@@ -66,11 +68,13 @@ export async function workHere<N extends Name>(name: N, options: Options<N>): Pr
 }
 
 /** The owner may control the response, as with a running agent, so it is only displayed and never acted on. */
-async function askProcess(request: string): Promise<Answer | undefined> {
+async function askProcess(request: string, msMax: number | undefined): Promise<Answer | undefined> {
   const child = spawn(process.execPath, ['--disable-sigusr1', fileURLToPath(PROCESS)], {
     // A new session has no controlling terminal.
     detached: true,
     env: {},
+    timeout: msMax,
+    killSignal: 'SIGKILL',
     stdio: ['pipe', 'pipe', 'ignore'],
   })
   try {
