@@ -48,6 +48,8 @@ const volumeView = z.object({
       takenMs: count,
       label: z.string().optional(),
       isMain: z.boolean(),
+      /** Its writer has been revoked or has lost `volume:use`, and may have taken it since. Only `restore` fetches it. */
+      isDoubted: z.boolean(),
       holders: z.array(holder),
     }),
   ),

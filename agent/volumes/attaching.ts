@@ -46,6 +46,8 @@ export async function attach(deps: AttachDeps, key: string, how: How, work: Work
     throw new AgentError('failed', `the newest state of ${name} is on ${where}, which cannot be reached`, {
       next: `To continue from an older copy, run \`agent volume attach ${name}\`.`,
     })
+  if (isOrphan)
+    work.step(`Warning: no member with volume:use vouches for ${name}. A revoked machine may have written this state.`)
   const answered = [...replies.keys()]
   return { snapshot: await goOnFrom(deps, volume, head.name, { ...work, answered }), isComplete: false }
 }

@@ -42,8 +42,13 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   isRemoved: boolean
   /** Only members without `volume:use` tell of it, so they may have invented it. Its name alone never means it. */
   isOrphan: boolean
-  /** What counts of a snapshot that a member without `volume:use` names. */
-  vouch: (snapshot: Snapshot) => Snapshot | undefined
+  /**
+   * The holders again, with only their doubted snapshots: those of a writer that is no longer a user, beyond what any user lists. They are the last
+   * work of a lost machine or that of its thief, so only a person may choose one.
+   */
+  doubted: readonly Holder[]
+  /** What counts of a snapshot that a member without `volume:use` names. Doubted ones count up to the one that a person has `chosen`. */
+  vouch: (snapshot: Snapshot, chosen?: string) => Snapshot | undefined
 }
 
 export class VolumeCatalog implements Disposable {
@@ -125,6 +130,11 @@ export class VolumeCatalog implements Disposable {
 
   own(key: string): Entry | undefined {
     return this.#said.get(key)?.get(this.#network.self)?.entry
+  }
+
+  /** What each node says that it has, by peer id, whether or not that counts here. */
+  told(key: string): [string, Entry][] {
+    return [...(this.#said.get(key) ?? [])].map(([peerId, { entry }]) => [peerId, entry])
   }
 
   /** Publishes this node's entry, with the writers and proofs that its snapshots need; or withdraws it. It is on disk when this returns. */
@@ -210,12 +220,9 @@ export class VolumeCatalog implements Disposable {
   }
 
   #signersOf(key: string): Signers {
-    const { id: network, members } = this.#network
+    const { id: network } = this.#network
     return {
-      standingOf: (node) => {
-        if (this.allows(node, 'use', key)) return 'user'
-        return (this.#network.memberOf(node) ?? members.get(node)) === undefined ? 'gone' : 'member'
-      },
+      isUser: (node) => this.allows(node, 'use', key),
       hasSigned: (node, claim) => {
         const checked = this.#checked.get(claim)
         if (checked?.node === node) return checked.isSigned
@@ -270,16 +277,22 @@ export class VolumeCatalog implements Disposable {
     if (first === undefined) return undefined
     const { sizeBytes, copies } = first
     const isRemoved = entries.some(({ removed }) => removed)
-    const vouch = (snapshot: Snapshot) => evidence.snapshot(snapshot)
-    return { key, name: nameOf(key), sizeBytes, copies, history, entries, writer, isRemoved, isOrphan, vouch }
+    const doubted = unproven.map((one): Holder => {
+      const holds = one.holds.flatMap((claim) => (evidence.snapshot(claim) ? [] : (evidence.signed(claim) ?? [])))
+      return { ...one, ...ignored, writers: [], holds }
+    })
+    const vouch = (claim: Snapshot, chosen?: string) =>
+      chosen !== undefined && history.contains(chosen, claim.name) ? evidence.signed(claim) : evidence.snapshot(claim)
+    return { key, name: nameOf(key), sizeBytes, copies, history, entries, writer, isRemoved, isOrphan, doubted, vouch }
   }
 }
 
 /** Nobody is left to vouch for an orphan. Whoever attaches it by its id takes its holders' word, within numbers that leave it usable. */
-const ON_TRUST: Pick<Evidence, 'claims' | 'snapshot'> = {
+const ON_TRUST: Pick<Evidence, 'claims' | 'snapshot' | 'signed'> = {
   claims: ({ writers, holds }: Claims) => ({
     writers: writers.filter(({ epoch, from = '' }) => Math.max(epoch, countOf(from)) <= UNPROVEN_NUMBER_MAX),
     holds: holds.flatMap((one) => ON_TRUST.snapshot(one) ?? []),
   }),
   snapshot: (one) => (countOf(one.name) <= UNPROVEN_NUMBER_MAX ? one : undefined),
+  signed: (one) => ON_TRUST.snapshot(one),
 }

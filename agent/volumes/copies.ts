@@ -3,7 +3,7 @@
  * is surplus leaves by itself, after the others have told it that they have everything.
  */
 import { createHash } from 'node:crypto'
-import { TROUBLE_LENGTH_MAX } from '../../protocols/volume/volume.ts'
+import { TROUBLE_LENGTH_MAX, writerOf } from '../../protocols/volume/volume.ts'
 import { withTimeout } from '../abort.ts'
 import { count } from '../cli/measures.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -122,10 +122,12 @@ export class Copies {
 
   /** A node that still lacks something after a whole round may not be getting our records, or we not its. */
   async #tellThoseBehind(signal: AbortSignal): Promise<void> {
-    const { peers } = this.#deps
+    const { peers, catalog } = this.#deps
     const { volume, entry } = this.#replica
     const { history, entries, writer } = volume
-    const previous = this.#previous.filter((name) => history.isValid(name))
+    // The others may doubt the snapshots of a writer that is no longer a user, and would then seem behind for ever.
+    const isByUser = (name: string) => catalog.allows(history.writer(writerOf(name))?.node ?? '', 'use', volume.key)
+    const previous = this.#previous.filter((name) => history.isValid(name) && isByUser(name))
     this.#previous = history.heads([entry]).map(({ name }) => name)
     const lackedBy = (node: Holder) => previous.filter((name) => !history.covers(node, name)).join()
     const isBehind = (node: Holder) => lackedBy(node) !== '' && (node !== writer || lackedBy(node) !== this.#toldWriter)

@@ -21,8 +21,17 @@ const OPEN_MS_MAX = 15_000
 /** A dead connection is noticed within five seconds. */
 const STATE_MS_MAX = 8_000
 
-/** Something that somebody waits for. `isRemote` if that is another member. In a takeover, only the members in `answered` count as online. */
-export type Work = { step: (text: string) => void; signal: AbortSignal; isRemote?: true; answered?: readonly string[] }
+/** Something that somebody waits for. */
+export type Work = {
+  step: (text: string) => void
+  signal: AbortSignal
+  /** Another member has asked for it. */
+  isRemote?: true
+  /** In a takeover, only these members count as online. */
+  answered?: readonly string[]
+  /** The snapshot that a person has named. It may be a doubted one. */
+  chosen?: string
+}
 
 /** A request that has been sent. Its methods throw AgentErrors. */
 export type Conversation = Disposable & {

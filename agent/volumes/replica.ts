@@ -245,10 +245,11 @@ export class Replica {
     if (this.#pulling && !peers.isOnline(this.#pulling.peerId)) this.#pulling.stop.abort(new Error('it is offline'))
     const fetchFromAny = async () => {
       await this.open()
-      const { entries, writer, name } = this.volume
+      const { entries, doubted, writer, name } = this.volume
       const rank = (one: (typeof entries)[number]) =>
         Number(one === writer) * 4 + Number(one.mayUse) * 2 + Number(one.store === 'image')
-      const sources = entries.filter((one) => one.peerId !== self && peers.isOnline(one.peerId) && found(one))
+      const all = work.chosen === want ? [...entries, ...doubted] : entries
+      const sources = all.filter((one) => one.peerId !== self && peers.isOnline(one.peerId) && found(one))
       let failure: unknown
       for (const { peerId } of sources.sort((a, b) => rank(b) - rank(a))) {
         work.signal.throwIfAborted()
@@ -323,15 +324,18 @@ export class Replica {
     })
     let name = ''
     await pull({ peers, peerId, key: this.key, signal }, request, async ({ snapshot: named, parent }, stream) => {
-      const { history, vouch } = this.volume
-      const snapshot = catalog.allows(peerId, 'use', this.key) ? named : vouch(named)
-      if (snapshot === undefined) throw new AgentError('failed', `${node} sent a snapshot that no writer has signed`)
+      const { history } = this.volume
+      const vouched = () =>
+        catalog.allows(peerId, 'use', this.key) ? named : catalog.get(this.key)?.vouch(named, work.chosen)
+      const snapshot = vouched()
+      if (snapshot === undefined)
+        throw new AgentError('failed', `${node} sent a snapshot that no writer with volume:use has signed`)
       const isRelated = history.contains(snapshot.name, request.want) || history.contains(request.want, snapshot.name)
       const isKnown = history.writer(writerOf(snapshot.name)) !== undefined
       if (!isKnown || !isRelated || (parent !== undefined && !request.have.includes(parent)))
         throw new AgentError('failed', `${node} sent a snapshot that was not asked for`)
       const check = () =>
-        this.#mayDeliver(peerId, snapshot, work) ||
+        (vouched() !== undefined && this.#mayDeliver(peerId, snapshot, work)) ||
         stop.abort(new AgentError('not-allowed', `${node} is not trusted with that snapshot`))
       check()
       signal.throwIfAborted()

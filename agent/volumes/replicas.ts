@@ -180,7 +180,7 @@ export class Replicas implements AsyncDisposable {
     const { catalog, network } = this.#deps
     if (own === undefined) return
     const others = catalog.get(key)?.entries.filter(({ peerId }) => peerId !== network.self) ?? []
-    const holds = [own, ...others].flatMap((one) => one.holds)
+    const holds = [own, ...others, ...(catalog.get(key)?.doubted ?? [])].flatMap((one) => one.holds)
     const dropped = own.dropped.filter((span) => holds.some(({ name }) => isIn(span, name)))
     const unlabeled = own.unlabeled.filter((one) =>
       holds.some(({ name, label }) => name === one && label !== undefined),

@@ -24,6 +24,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 import { allowHint } from '../routing/services.ts'
+import { refusalOf } from './askers.ts'
 import { MemberSlots } from './member-slots.ts'
 import { push, SILENCE_MS_MAX } from './transfer.ts'
 import type { Volumes } from './volumes.ts'
@@ -103,11 +104,15 @@ export class VolumeServer implements AsyncDisposable {
     const { network, catalog, peers } = volumes
     const [verb, name] = [op === 'state' || op === 'pull' ? 'hold' : 'use', peers.nameOf(peerId)] as const
     const check = () => {
-      if (network.memberOf(peerId) !== undefined && catalog.allows(peerId, verb, key)) return
       const grant = `volume:${verb} ${nameOf(key)}`
-      const why = `${name} lacks the grant ${grant}`
-      audit.append({ event: 'access.refused', network: network.name, peerId, name, why })
-      abort.abort(new AgentError('not-allowed', why, { next: allowHint(name, `'${grant}'`, network.name) }))
+      const next = allowHint(name, `'${grant}'`, network.name)
+      const refusal =
+        network.memberOf(peerId) !== undefined && catalog.allows(peerId, verb, key)
+          ? refusalOf(volumes, peerId, key, op)
+          : new AgentError('not-allowed', `${name} lacks the grant ${grant}`, { next })
+      if (refusal === undefined) return
+      audit.append({ event: 'access.refused', network: network.name, peerId, name, why: refusal.message })
+      abort.abort(refusal)
     }
     check()
     abort.signal.throwIfAborted()

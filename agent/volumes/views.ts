@@ -6,6 +6,7 @@ import type { Warning } from '../api/schemas.ts'
 import type { VolumeView } from './api.ts'
 import type { Holder, Volume } from './catalog.ts'
 import { holdersOf } from './copies.ts'
+import { choiceAbout, doubtAbout } from './doubt.ts'
 import type { Peers } from './peers.ts'
 
 /** btrfs keeps about a tenth for itself. */
@@ -19,7 +20,7 @@ type Surroundings = {
 }
 
 export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Surroundings): VolumeView {
-  const { key, name, sizeBytes, copies, history, entries, writer, isOrphan } = volume
+  const { key, name, sizeBytes, copies, history, entries, doubted, writer, isOrphan } = volume
   const nodeOf = ({ peerId, trouble }: Holder) => ({
     peerId,
     node: peers.nameOf(peerId),
@@ -48,12 +49,14 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
     Boolean,
   )
   const counted = `${good.length} of ${copies}${names.length > 0 ? `: ${names.join('; ')}` : ''}`
-  const branchHeads = heads.filter((one) => one !== main)
+  const branchHeads = [...heads.filter((one) => one !== main), ...history.heads(doubted)]
+  const doubtedNames = new Set(history.held(doubted).map((one) => one.name))
+  const isDoubted = (one: Snapshot) => doubtedNames.has(one.name)
   const nodeOfBranch = ({ name: head }: Snapshot) => peers.nameOf(history.writer(writerOf(head))?.node ?? '')
   const users = entries.filter(({ mayUse, peerId }) => mayUse && peers.isOnline(peerId))
   // Nothing proves the content, so a member without `volume:use` is not offered as the only source of a state that the users have left behind.
   const sourcesOf = (snapshot: string) => {
-    const all = entries.filter(({ holds }) => holds.some((one) => one.name === snapshot))
+    const all = [...entries, ...doubted].filter(({ holds }) => holds.some((one) => one.name === snapshot))
     const isLeftBehind = !users.some((one) => all.includes(one)) && users.some((one) => history.covers(one, snapshot))
     return all.filter(({ mayUse }) => mayUse || !isLeftBehind)
   }
@@ -72,16 +75,21 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
     holders,
     apps,
     snapshots: history
-      .held(entries)
+      .held([...entries, ...doubted])
       .map(({ proof: _, ...one }) => ({
         ...one,
         isMain: isMain(one),
+        isDoubted: isDoubted(one),
         holders: sourcesOf(one.name).map((holder) => ({ ...nodeOf(holder), canAttach: holder.store === 'image' })),
       }))
       .filter((one) => one.holders.length > 0),
     branches: branchHeads.map((head) => {
       const isUnique = branchHeads.every((one) => one === head || nodeOfBranch(one) !== nodeOfBranch(head))
-      return { name: isUnique ? nodeOfBranch(head) : head.name, node: nodeOfBranch(head), snapshot: head.name }
+      return {
+        name: isUnique && !isDoubted(head) ? nodeOfBranch(head) : head.name,
+        node: nodeOfBranch(head),
+        snapshot: head.name,
+      }
     }),
   }
 }
@@ -130,10 +138,13 @@ export function warningsAbout(view: VolumeView, network: { name: string; self: s
   if (ref !== name)
     warn('namesake', `two volumes are called ${name}`, `Delete one, such as with \`agent volume rm ${ref}\`.`)
   for (const branch of branches) {
-    if (!snapshots.find((one) => one.name === branch.snapshot)?.holders.some(({ isOnline }) => isOnline)) continue
+    const head = snapshots.find((one) => one.name === branch.snapshot)
+    if (!head?.holders.some(({ isOnline }) => isOnline)) continue
     const at = `${ref}@${branch.name}`
     const next = `Look at it with \`agent volume open ${at} DIR\`, then delete it with \`agent volume rm ${at}\`.`
-    warn('branch', `${branch.node} wrote to the volume ${ref} before it was taken over; that is kept as ${at}`, next)
+    if (head.isDoubted) warn('doubted', doubtAbout(at), choiceAbout(at))
+    else
+      warn('branch', `${branch.node} wrote to the volume ${ref} before it was taken over; that is kept as ${at}`, next)
   }
   return warnings
 }

@@ -243,7 +243,8 @@ export class Volumes implements AsyncDisposable {
       case 'restore': {
         const { replica } = this.keptOf(key)
         using _pin = replica.pin(request.snapshot)
-        return { snapshot: await replica.restore(await replica.fetch(request.snapshot, true, work)) }
+        const content = await replica.fetch(request.snapshot, true, { ...work, chosen: request.snapshot })
+        return { snapshot: await replica.restore(content) }
       }
       case 'release':
         await untilAborted(Promise.all([...this.#users].map(async (one) => one.known?.())), work.signal)

@@ -5,7 +5,7 @@
 import { encodeCbor } from '../cbor.ts'
 import { type StatementSigner, verifySignature } from '../membership/statement.ts'
 import { type Told, withoutLabel } from './history.ts'
-import { type Snapshot, type Writer, writerOf } from './volume.ts'
+import { countOf, type Snapshot, type Writer, writerOf } from './volume.ts'
 
 const DOMAIN = Buffer.from('undernet/volume/1\0')
 
@@ -16,8 +16,8 @@ export type Claims = Pick<Told, 'writers' | 'holds'>
 
 /** What the reader knows about the nodes that sign. */
 export type Signers = {
-  /** `user` has `volume:use`, `member` lacks it, and `gone` is no member. */
-  standingOf(node: string): 'user' | 'member' | 'gone'
+  /** Whether it is a member with `volume:use`. */
+  isUser(node: string): boolean
   hasSigned(node: string, claim: Claim): boolean
 }
 
@@ -35,6 +35,8 @@ export class Evidence {
   readonly #signers: Signers
   readonly #writers = new Map<string, Writer>()
   readonly #listed = new Map<string, Snapshot>()
+  /** By writer: the last count that a user lists, or has gone on from. */
+  readonly #lastCounts = new Map<string, number>()
 
   constructor(users: readonly Claims[], holders: readonly Claims[], signers: Signers) {
     this.#signers = signers
@@ -43,9 +45,11 @@ export class Evidence {
       for (const snapshot of holds) this.#listed.set(snapshot.name, snapshot)
     }
     for (const writer of holders.flatMap(({ writers }) => writers)) {
-      if (this.#writers.has(writer.id) || signers.standingOf(writer.node) !== 'user') continue
+      if (this.#writers.has(writer.id) || !signers.isUser(writer.node)) continue
       if (signers.hasSigned(writer.node, writer)) this.#writers.set(writer.id, writer)
     }
+    for (const name of [...this.#listed.keys(), ...this.#writers.values().flatMap(({ from }) => (from ? [from] : []))])
+      this.#lastCounts.set(writerOf(name), Math.max(this.#lastCounts.get(writerOf(name)) ?? 0, countOf(name)))
   }
 
   /** The part of a holder's record that counts. */
@@ -56,12 +60,20 @@ export class Evidence {
     }
   }
 
-  /** A snapshot that a holder names, as its writer or a user describes it. A lost machine is often revoked before its volume is taken over. */
+  /** Like `signed`, if the snapshot counts. A writer that is no longer a user can still sign, so its word goes only as far as that of a user. */
   snapshot(claim: Snapshot): Snapshot | undefined {
+    const writer = writerOf(claim.name)
+    const node = this.#writers.get(writer)?.node
+    const isReached = countOf(claim.name) <= (this.#lastCounts.get(writer) ?? 0)
+    return isReached || (node !== undefined && this.#signers.isUser(node)) ? this.signed(claim) : undefined
+  }
+
+  /** A snapshot that a holder names, as a user or its writer describes it. */
+  signed(claim: Snapshot): Snapshot | undefined {
     const listed = this.#listed.get(claim.name)
     const node = this.#writers.get(writerOf(claim.name))?.node
     if (listed !== undefined || node === undefined) return listed
-    if (this.#signers.standingOf(node) === 'member' || !this.#signers.hasSigned(node, claim)) return undefined
+    if (!this.#signers.hasSigned(node, claim)) return undefined
     // A label can be deleted, so no signature covers it.
     return withoutLabel(claim)
   }

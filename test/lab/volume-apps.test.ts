@@ -174,4 +174,18 @@ describe('apps with replicated volumes', needs('rootless podman', 'btrfs'), () =
     await says(pi.agent, 'volume', 'move', 'own', 'pi')
     expect(await succeeds(pi, ...run, '--rm', image, 'cat', '/data/a')).toBe('hello\n')
   })
+
+  test('brings no volume to an app from a machine where its asker may not use it', async () => {
+    const grants = [
+      ['*', '*', '"run:start *", "run:host *", "image:pull *", "image:push *"'],
+      ['name:nas', '*', '"volume:use *"'],
+      ['name:pi', '*', '"volume:use *"'],
+      ['name:laptop', 'name:nas', '"volume:use *"'],
+    ].map(([from, to, verbs]) => `[[grants]]\nfrom = "${from}"\nto = "${to}"\nallow = [${verbs}]\n`)
+    writeFileSync(net.lab.path('policy.toml'), grants.join(''))
+    await says(net.laptop, 'policy', 'set', net.lab.path('policy.toml'), '--yes')
+    expect(await refuses(net.laptop, ...APP, '-v', 'own:/data', '--node', 'nas', '--', 'true')).toContain(
+      'laptop lacks the grant volume:use own on pi',
+    )
+  })
 })

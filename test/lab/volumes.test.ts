@@ -133,6 +133,52 @@ describe('a volume with copies', needs('btrfs'), () => {
     await on('nas', 'move', 'wanted', 'box')
     expect(await fails('nas', 'move', 'unwanted', 'box')).toContain('box: no room within `volume_room`')
     expect(await net.imagesOn('box')).toHaveLength(1)
+    await on('nas', 'rm', 'wanted', 'unwanted')
+  })
+
+  test('is not moved for a member that may use it only on the target', async () => {
+    const grants = [
+      ['name:nas', '*', 'volume:use *'],
+      ['name:pi', '*', 'volume:use *'],
+      ['name:box', '*', 'volume:hold *'],
+      ['name:laptop', 'name:pi', 'volume:use *'],
+      // Otherwise its own agent would hide the volume.
+      ['name:laptop', 'name:nas', 'volume:hold *'],
+    ].map(([from, to, verb]) => `[[grants]]\nfrom = "${from}"\nto = "${to}"\nallow = ["${verb}"]\n`)
+    writeFileSync(net.lab.path('policy.toml'), grants.join(''))
+    await says(net.agents.laptop, 'policy', 'set', net.lab.path('policy.toml'), '--yes')
+    await on('nas', 'create', 'secret', ...SMALL)
+    for (const node of ['laptop', 'pi'] as const) await net.when(node, 'secret', ({ writer }) => writer?.isOnline)
+    expect(await fails('laptop', 'move', 'secret', 'pi')).toContain(
+      'pi: laptop lacks the grant volume:use secret on nas',
+    )
+    expect(await net.imagesOn('pi')).toEqual([])
+  })
+
+  test('goes on from what only a holder has of a revoked writer if a person chooses that, and not before', async () => {
+    await on('nas', 'create', 'db', ...SMALL, '--copies', '2')
+    const path = await net.pathOf('nas', 'db')
+    commit(path, 'saved')
+    await on('nas', 'save', 'db')
+    await net.agents.pi.end('SIGKILL')
+    commit(path, 'late')
+    await on('nas', 'save', 'db', '--copies', '1')
+    await net.agents.nas.end('SIGKILL')
+    await says(net.agents.laptop, 'member', 'revoke', 'nas', '--yes')
+    await Promise.all([net.restart('box'), net.restart('pi')])
+    const { branches } = await net.when(
+      'pi',
+      'db',
+      ({ snapshots: [last] }) => last?.isDoubted && last.holders[0]?.isOnline,
+    )
+    const at = `db@${branches[0]?.name}`
+    expect(await says(net.agents.pi, 'status')).toContain(`${at} comes from a machine that has been revoked`)
+    expect(await on('pi', 'attach', 'db')).toContain(`agent volume restore ${at}`)
+    expect(committed(await net.pathOf('pi', 'db'))).toEqual(['saved'])
+    expect((await net.agents.pi.run('volume', 'restore', at, '--yes')).stderr).toContain(`Warning: ${at} comes from`)
+    expect(committed(await net.pathOf('pi', 'db'))).toEqual(['saved', 'late'])
+    await on('pi', 'rm', at)
+    await net.when('box', 'db', ({ branches: left }) => left.length === 0)
   })
 })
 

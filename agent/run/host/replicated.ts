@@ -6,8 +6,10 @@
  */
 import { randomBytes } from 'node:crypto'
 import { AgentError } from '../../error.ts'
+import { peerIdOf } from '../../identity/peer-id.ts'
 import { type ContainerSpec, removeContainer } from '../../podman/containers.ts'
 import type { Podman } from '../../podman/podman.ts'
+import { refusalOf } from '../../volumes/askers.ts'
 import type { Volumes as NetworkVolumes } from '../../volumes/volumes.ts'
 import type { Directory } from '../directory.ts'
 import type { Seats } from '../failover/seats.ts'
@@ -65,8 +67,9 @@ export class Replicated implements Supply, Disposable {
     return volumes.find(ref)?.writer?.peerId === volumes.network.self
   }
 
-  check: NonNullable<Supply['check']> = async ({ app }) => {
-    for (const { name } of app.volumes ?? []) if (this.has(name)) await this.#expectUsable(name)
+  check: NonNullable<Supply['check']> = async ({ app, asker }) => {
+    for (const { name } of app.volumes ?? [])
+      if (this.has(name)) await this.#expectUsable(name, peerIdOf(asker.member.key))
   }
 
   /** Copies an app's volumes here while they are still in use elsewhere. */
@@ -106,6 +109,7 @@ export class Replicated implements Supply, Disposable {
       const ref = this.#refOf(instance, name)
       if (this.isHere(ref)) continue
       work.asker.expect(`volume:use ${name}`)
+      for (const askedBy of [peerIdOf(work.asker.member.key), instance.askedBy]) this.#expectAsker(ref, askedBy)
       using _waiting = this.#wait(instance)
       await volumes.attach(ref, 'move', work).catch((cause: unknown) => {
         const writer = volumes.find(ref)?.writer
@@ -135,12 +139,13 @@ export class Replicated implements Supply, Disposable {
   async #bind(instance: Preparation, name: string, work: Pick<Work, 'step' | 'signal'>): Promise<void> {
     const { volumes } = this.#deps
     const { id } = this.#find(instance, name)
-    await this.#expectUsable(name)
+    await this.#expectUsable(name, instance.askedBy)
     if (!instance.isTakeover) {
       await volumes.attach(name, 'move', work)
       return void instance.replicated.set(name, { id })
     }
     await this.#lease(instance, work.signal)
+    this.#expectAsker(name, instance.askedBy)
     const { takenMs, isComplete } = await volumes.attach(name, 'anyway', work)
     const ageSeconds = Math.max(0, Math.round((Date.now() - takenMs) / 1_000))
     instance.replicated.set(name, isComplete ? { id } : { id, ageSeconds })
@@ -170,8 +175,16 @@ export class Replicated implements Supply, Disposable {
     )
   }
 
+  /** @throws {AgentError} `not-allowed` unless the member could have this node attach the volume */
+  #expectAsker(ref: string, askedBy: string): void {
+    const { volumes } = this.#deps
+    const refusal = refusalOf(volumes, askedBy, volumes.volumeOf(ref).key, 'attach')
+    if (refusal !== undefined) throw refusal
+  }
+
   /** @throws {AgentError} */
-  async #expectUsable(name: string): Promise<void> {
+  async #expectUsable(name: string, askedBy: string): Promise<void> {
+    this.#expectAsker(name, askedBy)
     const { volumes, plain } = this.#deps
     const { members, self } = volumes.network
     if (await plain.has(name))

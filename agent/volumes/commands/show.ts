@@ -10,6 +10,7 @@ import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { printable } from '../../printable.ts'
 import type { VolumeList } from '../../run/volumes/api.ts'
 import type { VolumeView } from '../api.ts'
+import { choiceAbout, doubtAbout } from '../doubt.ts'
 import { showTime } from './moment.ts'
 
 type Options = { network?: string; node?: string }
@@ -132,10 +133,15 @@ function linesOf(volume: VolumeView, width: number | undefined): string[] {
       history.flatMap((row) => (row ? [row] : [])),
       width,
     ),
-    ...branches.flatMap(({ name, node }) => [
-      '',
-      `${ref}@${name} has what ${node} wrote that ${ref} does not contain.`,
-      `Read it with \`agent volume open ${ref}@${name} DIR\`, and delete it with \`agent volume rm ${ref}@${name}\`.`,
-    ]),
+    ...branches.flatMap(({ name, node, snapshot }) => {
+      const at = `${ref}@${name}`
+      if (snapshots.some((one) => one.name === snapshot && one.isDoubted))
+        return ['', `${doubtAbout(at)}.`, choiceAbout(at)]
+      return [
+        '',
+        `${at} has what ${node} wrote that ${ref} does not contain.`,
+        `Read it with \`agent volume open ${at} DIR\`, and delete it with \`agent volume rm ${at}\`.`,
+      ]
+    }),
   ]
 }

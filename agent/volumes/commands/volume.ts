@@ -11,6 +11,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { VolumeList } from '../../run/volumes/api.ts'
 import type { VolumeDone, VolumeEvent, VolumeView } from '../api.ts'
+import { choiceAbout, doubtAbout } from '../doubt.ts'
 import { addClose, addOpen } from '../open/command.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from './moment.ts'
 import { addRemove } from './remove.ts'
@@ -177,11 +178,13 @@ function addRestore(line: CommandLine, parent: Command): void {
         throw new AgentError('usage', `which state of ${ref} should be restored?`, {
           next: `Add --at with ${MOMENT_HELP}.`,
         })
-      const { name: snapshot, takenMs } = snapshotAt(
-        await session.client.get<VolumeView>(volumePath(ref), { network }),
-        what,
-      )
+      const {
+        name: snapshot,
+        takenMs,
+        isDoubted,
+      } = snapshotAt(await session.client.get<VolumeView>(volumePath(ref), { network }), what)
       const state = `its state of ${showTime(takenMs)} (${ageOf(takenMs)})`
+      if (isDoubted) session.terminal.note(`Warning: ${doubtAbout(`${ref}@${snapshot}`)}.`)
       await agreed(session, yes, `Return ${ref} to ${state}?`)
       await act(
         session,
@@ -209,11 +212,15 @@ async function act(
   }
 }
 
-function attachedText({ volume: { ref, writer }, from, isComplete, takenMs = 0 }: VolumeDone): string {
+function attachedText({ volume, from, isComplete, takenMs = 0 }: VolumeDone): string {
+  const { ref, writer } = volume
   if (isComplete)
     return from ? `Moved ${ref} from ${from} to ${writer?.node}.` : `${ref} is attached on ${writer?.node} already.`
   const lost = from ? ` It lacks anything that ${from} wrote after that.` : ''
-  return `Attached ${ref} on ${writer?.node}, from the copy of ${showTime(takenMs)} (${ageOf(takenMs)}).${lost}`
+  const doubted = volume.snapshots.find(({ isDoubted }) => isDoubted)
+  const at = doubted && `${ref}@${doubted.name}`
+  const later = at ? ` Another state was left out: ${doubtAbout(at)}. ${choiceAbout(at)}` : ''
+  return `Attached ${ref} on ${writer?.node}, from the copy of ${showTime(takenMs)} (${ageOf(takenMs)}).${lost}${later}`
 }
 
 function readCopies(text: string): number {

@@ -54,9 +54,9 @@ export class FileReader {
       Number(peerId === network.self) +
       2 * Number(catalog.allows(peerId, 'use', volume))
     const failedMs = (peerId: string) => this.#failedMs.get(peerId) ?? 0
-    const all = catalog
-      .expect(volume)
-      .entries.filter(({ store, holds }) => store === 'image' && holds.some(({ name }) => name === snapshot))
+    const { entries, doubted } = catalog.expect(volume)
+    const all = [...entries, ...doubted]
+      .filter(({ store, holds }) => store === 'image' && holds.some(({ name }) => name === snapshot))
       .map(({ peerId }) => peerId)
       .sort((a, b) => rank(b) - rank(a) || failedMs(a) - failedMs(b))
     const online = all.filter((peerId) => peers.isOnline(peerId))

@@ -3,6 +3,7 @@ import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { refusalOf } from '../../../agent/volumes/askers.ts'
 import { VolumeCatalog } from '../../../agent/volumes/catalog.ts'
 import type { Disks } from '../../../agent/volumes/disk/disks.ts'
 import { Inventory } from '../../../agent/volumes/inventory.ts'
@@ -43,6 +44,7 @@ const LIES: Entry = {
 /** A machine without an entry is no member. */
 type Grants = { nas?: string; liar?: string }
 const USUAL = { nas: 'volume:use db', liar: 'volume:hold db' }
+const REVOKED = { liar: USUAL.liar }
 
 function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
   const onChange = () => () => undefined
@@ -125,12 +127,40 @@ describe('a member with only volume:hold', () => {
     const writers = [signed(nas, { id: NEXT, epoch: 2, node: nas.peerId, from: `${REAL}-2` })]
     const holds = [{ ...signed(nas, nth(1, NEXT)), label: 'x' }]
     expect(heldIn(catalogWith({ writers, holds }))).toEqual([nth(1, NEXT), nth(2)])
-    expect(heldIn(catalogWith({ writers, holds }, { liar: USUAL.liar }))).toEqual([nth(2)])
+    expect(heldIn(catalogWith({ writers, holds }, REVOKED))).toEqual([nth(2)])
   })
 
-  it('proves the last snapshot of a revoked writer, but adds none to what it once wrote itself', () => {
-    expect(heldIn(catalogWith({ holds: [signed(nas, nth(3))] }, { liar: USUAL.liar }))).toEqual([nth(3), nth(2)])
+  it('proves the snapshots of a writer that is out only as far as a user lists them', () => {
+    const holds = [nth(3), nth(1)].map((one) => signed(nas, one))
+    for (const grants of [REVOKED, { ...USUAL, nas: 'volume:hold db' }]) {
+      const catalog = catalogWith({ holds: [signed(liar, nth(4)), ...holds] }, grants)
+      expect(heldIn(catalog)).toEqual([nth(2), nth(1)])
+      expect(catalog.expect(KEY).doubted).toMatchObject([{ holds: [nth(3)] }])
+    }
     expect(heldIn(catalogWith({ holds: [signed(liar, nth(3))] }, USUAL, liar))).toEqual([nth(2)])
+  })
+
+  it('delivers a later snapshot of a revoked writer only up to the one that a person has chosen', async () => {
+    const catalog = catalogWith({ holds: [signed(nas, nth(3))] }, REVOKED)
+    const work = { step: () => undefined, signal: new AbortController().signal }
+    const fetch = (count: number, choice = {}) =>
+      replicaIn(catalog, { answer: signed(nas, nth(count)) }).fetch(nth(3).name, true, { ...work, ...choice })
+    await expect(fetch(3)).rejects.toThrow('no machine that is online has that state')
+    await expect(fetch(4, { chosen: nth(3).name })).rejects.toThrow('no writer with volume:use has signed')
+    expect(await fetch(3, { chosen: nth(3).name })).toBe(nth(3).name)
+  })
+
+  it('cannot finish a transfer once its writer is revoked', async () => {
+    const grants: Grants = { ...USUAL }
+    const catalog = catalogWith({ holds: [signed(nas, nth(3))] }, grants)
+    const replica = replicaIn(catalog, { answer: signed(nas, nth(3)) })
+    vi.spyOn(replica.store, 'receive').mockImplementation(async (_increment, _stream, signal) => {
+      delete grants.nas
+      catalog.hear(liar.peerId, KEY, { seq: 2, body: bodyOf(EMPTY) })
+      signal.throwIfAborted()
+    })
+    const fetching = replica.fetch(nth(3).name, true, { step: () => undefined, signal: new AbortController().signal })
+    await expect(fetching).rejects.toThrow('not trusted with that snapshot')
   })
 
   it('delivers no files while the writer is online, unless a takeover finds it silent', async () => {
@@ -153,7 +183,7 @@ describe('a member with only volume:hold', () => {
     const catalog = catalogWith({ holds: [signed(nas, nth(3))] })
     const work = { step: () => undefined, signal: new AbortController().signal }
     const fetch = (answer: ReturnType<typeof nth>) => replicaIn(catalog, { answer }).fetch(`${REAL}-3`, false, work)
-    await expect(fetch(signed(liar, nth(999_999_999_999_999)))).rejects.toThrow('no writer has signed')
+    await expect(fetch(signed(liar, nth(999_999_999_999_999)))).rejects.toThrow('no writer with volume:use has signed')
     await fetch(signed(nas, nth(4)))
     expect(catalog.own(KEY)?.holds[0]).toEqual(signed(nas, nth(4)))
   })
@@ -182,6 +212,37 @@ describe('a member with only volume:hold', () => {
     vi.advanceTimersByTime(41_000)
     await replica.prune()
     expect(replica.entry.holds).toMatchObject([nth(3)])
+  })
+})
+
+describe('a member that asks this node to act on a volume', () => {
+  const pi = ephemeralNodeKey()
+  /** nas writes, pi has a copy, and the liar poses as a later writer. Only the liar lacks grants: it has them on the nodes in `at`. */
+  function refused(at: NodeKey[], { isWriterGone = false } = {}) {
+    const get = (peerId: string) => (isWriterGone && peerId === nas.peerId ? undefined : peerId)
+    const decide = (from: string, to: string) => ({
+      allowed: from !== liar.peerId || at.some(({ peerId }) => peerId === to),
+    })
+    const network = Object.assign(networkWith({}), { memberOf: get, nameOf: String })
+    Object.assign(network.membership, { self: self.peerId, decide, allows: () => true })
+    const catalog = new VolumeCatalog(network, new Inventory(openDatabase(':memory:')), self)
+    const copy = { ...EMPTY, writers: [writerOn(nas)], holds: [nth(1)] }
+    catalog.hear(nas.peerId, KEY, { seq: 1, body: bodyOf({ ...copy, writing: REAL }) })
+    catalog.hear(pi.peerId, KEY, { seq: 1, body: bodyOf(copy) })
+    catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf({ ...LIES, removed: undefined }) })
+    const ops = ['state', 'hold', 'copy', 'attach', 'restore', 'remove'] as const
+    return ops.filter((op) => refusalOf({ network, catalog }, liar.peerId, KEY, op))
+  }
+  const ALL = ['hold', 'copy', 'attach', 'restore', 'remove']
+
+  it('needs its own grant at the writer, even if it poses as a later one', () => {
+    expect(refused([self, liar, pi])).toEqual(ALL)
+    expect(refused([self, nas])).toEqual([])
+  })
+
+  it('needs it at each copy once the writer is gone', () => {
+    expect(refused([self, liar, nas], { isWriterGone: true })).toEqual(ALL)
+    expect(refused([self, pi], { isWriterGone: true })).toEqual([])
   })
 })
 

@@ -33,7 +33,7 @@ export type Result = { lostWrites: boolean; isAgreed: boolean; writers: number; 
 const proofOf = (node: string, claim: Claim) =>
   `${node} ${'id' in claim ? `${claim.id} ${claim.epoch} ${claim.from}` : claim.name}`
 export const SIGNERS: Signers = {
-  standingOf: () => 'user',
+  isUser: () => true,
   hasSigned: (node, claim) => claim.proof === proofOf(node, claim),
 }
 
