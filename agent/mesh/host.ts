@@ -111,6 +111,7 @@ export class Host implements Streams, AsyncDisposable {
   #lan: Lan | undefined
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
   #announced: DiallerOptions['announced'] = () => undefined
+  #isBootstrap: StackOptions['isBootstrap'] = () => false
 
   private constructor(
     node: Libp2p<Services>,
@@ -168,6 +169,7 @@ export class Host implements Streams, AsyncDisposable {
         note: (from, peerId, addresses) => host.#noteClaim(from, peerId, addresses),
         dial: (peer, signal) => host.#dialler.dialQueried(peer, signal),
       },
+      isBootstrap: (peerId) => host.#isBootstrap(peerId),
       open: options.open,
       metrics: options.metrics,
     })
@@ -279,6 +281,11 @@ export class Host implements Streams, AsyncDisposable {
   /** Sets where to look up whether a peer that is not connected is a member, and the addresses that it gave. */
   useAnnounced(announced: DiallerOptions['announced']): void {
     this.#announced = announced
+  }
+
+  /** Sets where to look up whether a peer is a configured bootstrap, which the DHT asks first. */
+  useBootstraps(isBootstrap: StackOptions['isBootstrap']): void {
+    this.#isBootstrap = isBootstrap
   }
 
   /** For Relays: ensures a direct connection. */

@@ -44,6 +44,8 @@ import { inputGuards, KAD_PROTOCOL, type Strangers } from './limits/stream-input
 import { roomed, STREAMS_MAX } from './limits/stream-room.ts'
 import { withBufferLimits } from './limits/yamux-buffers.ts'
 import { BoundedDatastore, type Owners } from './peering/datastore.ts'
+import { type LookupParts, steerLookups } from './peering/dht-lookups.ts'
+import { DhtTable } from './peering/dht-table.ts'
 import { guardPeerStore } from './peering/peer-store.ts'
 import type { RelayTransport } from './relay/relay-transport.ts'
 import { eager } from './transports/eager-noise.ts'
@@ -78,8 +80,12 @@ const ASKED_MAX = 3
  * learns from every connection and query.
  */
 const KAD_REFRESH_MS = 60 * 60_000
-/** Per response: twice what a lookup wants. They are drawn at random, so that neither the first nor the last to announce can hide the rest. */
+/** So deep that no bucket is ever full. The library would refuse the newcomer, whoever it is; peering/dht-table.ts limits the table instead. */
+const KAD_PREFIX_BITS = 256
+/** Per response: twice what a lookup wants. The datastore puts them in a fair order. */
 const PROVIDERS_LISTED_MAX = 40
+/** From this node's own store, per lookup. With twenty there, which any stranger can arrange, the library would ask nobody. */
+const PROVIDERS_STORED_MAX = 10
 /** Peers of a response that are processed in one turn, at about a millisecond each. */
 const TURN_PEERS = 10
 
@@ -107,6 +113,7 @@ export type StackOptions = {
   strangers: Strangers
   /** Takes the addresses in the DHT's responses, and dials for its queries. */
   heard: Heard
+  isBootstrap: (peerId: string) => boolean
   /** Whether to take part in the open network: its DHT and its gossip. */
   open: boolean
   /** Receives libp2p's own metrics. */
@@ -263,6 +270,14 @@ export async function findNeighbours(node: Libp2p<Services>, signal: AbortSignal
 type DhtComponents = Parameters<ReturnType<typeof kadDHT>>[0]
 
 function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
+  const table = new DhtTable({
+    connections: (peer) => components.connectionManager.getConnections(peer),
+    isMember: options.gate.isMember,
+    isBootstrap: options.isBootstrap,
+    // Only the removal of the peer's tag can fail, and nothing reads that.
+    onRemoved: (peer) => void parts.routingTable.remove(peer).catch(() => undefined),
+  })
+  components.events.addEventListener('peer:disconnect', ({ detail }) => table.disconnected(detail))
   const dht = kadDHT({
     protocol: KAD_PROTOCOL,
     // The default waits for a public address, and drops private ones.
@@ -274,11 +289,15 @@ function makeDht(components: DhtComponents, options: StackOptions): KadDHT {
     initialQuerySelfInterval: KAD_SELF_QUERY_MS,
     // Alpha 10 asks half of a small network at once; 3 is what Kademlia was designed with.
     alpha: 3,
-  })(connectedOnly(components, options.heard))
-  const parts = dht as unknown as KadParts
+    prefixLength: KAD_PREFIX_BITS,
+    // Silent peers would stretch the adaptive timeout to a minute, so that no lookup lasts long enough to see them fail.
+    networkDialTimeout: { maxTimeout: DIAL_MS_MAX },
+  })(connectedOnly(components, options.heard, table))
+  const parts: KadParts = dht as unknown as KadParts
   parts.routingTableRefresh.refreshInterval = KAD_REFRESH_MS
   filterResponses(parts, components, options)
   limitProviders(parts)
+  steerLookups(parts, table, components.peerId)
   // Agents store no values. Without a handler, the library resets the stream.
   delete parts.rpc.handlers.PUT_VALUE
   return dht
@@ -295,7 +314,8 @@ function filterResponses(parts: KadParts, components: DhtComponents, { strangers
   network._writeReadMessage = async (stream, ...request) => {
     const connection = components.connectionManager.getConnections().find(({ streams }) => streams.includes(stream))
     const response = await exchange(stream, ...request)
-    response.providers = sample(response.providers, PROVIDERS_LISTED_MAX)
+    if (response.providers.length > PROVIDERS_LISTED_MAX)
+      response.providers = sample(response.providers, PROVIDERS_LISTED_MAX)
     for (const [nth, peer] of [...response.closer, ...response.providers].entries()) {
       if (nth % TURN_PEERS === 0) await strangers.turn(connection)
       const peerId = base58btc.baseEncode(peer.id)
@@ -312,9 +332,11 @@ function filterResponses(parts: KadParts, components: DhtComponents, { strangers
 }
 
 /** The library lists every provider of a key, and fails the request if it cannot look up one of them. It omits those without addresses. */
-function limitProviders({ providers, rpc }: KadParts): void {
+function limitProviders({ providers, contentRouting, rpc }: KadParts): void {
   const all = providers.getProviders.bind(providers)
-  providers.getProviders = async (...query) => sample(await all(...query), PROVIDERS_LISTED_MAX)
+  providers.getProviders = async (...query) => (await all(...query)).slice(0, PROVIDERS_LISTED_MAX)
+  const getProviders = async (...query: unknown[]) => (await all(...query)).slice(0, PROVIDERS_STORED_MAX)
+  contentRouting.providers = withThese(providers, { getProviders })
   const handler = rpc.handlers.GET_PROVIDERS
   const { peerStore } = handler
   handler.peerStore = { get: (id) => peerStore.get(id).catch(() => ({ id, addresses: [] })) }
@@ -329,16 +351,18 @@ function sample<One>(peers: One[], count: number): One[] {
 }
 
 /**
- * The DHT pings each discovered peer before adding it to its table, which would connect every node to every other. Here only connected peers pass;
- * others enter the table when a query connects to them. A direct connection needs no ping, since liveness.ts watches it: the DHT tries once, and would
+ * The DHT pings each discovered peer before adding it to its table, which would connect every node to every other. Here only connected peers pass, if
+ * `table` has a place for them; others enter the table when a query connects to them. A direct connection needs no ping, since liveness.ts watches it: the DHT tries once, and would
  * never ask a peer that was busy at that moment. Queries connect through `heard`, not through libp2p's dial queue.
  */
-function connectedOnly(components: DhtComponents, heard: Heard): DhtComponents {
+function connectedOnly(components: DhtComponents, heard: Heard, table: DhtTable): DhtComponents {
   const quietPing: Pick<Ping, 'ping'> = {
     ping: async (peer, options) => {
       const connections = components.connectionManager.getConnections(peer as PeerId)
       if (connections.length === 0) throw new Error('not connected')
-      return connections.some(({ direct }) => direct) ? 0 : components.ping.ping(peer, options)
+      const rttMs = connections.some(({ direct }) => direct) ? 0 : await components.ping.ping(peer, options)
+      if (!table.admit(peer as PeerId)) throw new Error('no place in the routing table')
+      return rttMs
     },
   }
   const openStream = async (peer: PeerId, protocol: string, options: { signal: AbortSignal }) => {
@@ -397,12 +421,14 @@ function ownersIn(node: () => Libp2p<Services>, gate: Pick<Gate, 'isMember'>): O
 }
 
 /** kad-dht's parts, which its interface does not show (16.x). */
-type KadParts = {
+type KadParts = LookupParts & {
+  routingTable: { remove(peer: PeerId): Promise<void> }
   network: KadNetwork
   /** Offers a peer to the routing table. */
   onPeerConnect(peer: { id: PeerId; multiaddrs: Multiaddr[] }): Promise<void>
   routingTableRefresh: { refreshInterval: number }
   providers: { getProviders(...query: unknown[]): Promise<PeerId[]> }
+  contentRouting: { providers: KadParts['providers'] }
   rpc: {
     handlers: {
       PUT_VALUE?: unknown

@@ -80,6 +80,7 @@ export type KeptHost = Pick<
   | 'onPeerGone'
   | 'refreshAddresses'
   | 'useAnnounced'
+  | 'useBootstraps'
 >
 
 export type ConnectionManagerOptions = {
@@ -145,6 +146,7 @@ export class ConnectionManager implements AsyncDisposable {
     connectionManager.#bootstraps.set(options.bootstrap)
     connectionManager.#recall()
     options.host.useAnnounced((peerId) => connectionManager.#candidates.announced(peerId))
+    options.host.useBootstraps((peerId) => connectionManager.#bootstraps.has(peerId))
     connectionManager.#unlisten.push(
       connectionManager.#host.onFound((found) => connectionManager.#found(found)),
       connectionManager.#host.onPeer((peerId, direction) => connectionManager.#connected(peerId, direction)),

@@ -6,6 +6,7 @@
  * Entries are indexed by parent path, so a provider query reads only one content id's entries, whereas datastore-core's MemoryDatastore scans them all.
  * Nothing survives a restart: useful peers are in the peer book, and this node announces its content again.
  */
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { NotFoundError } from '@libp2p/interface'
 import { BaseDatastore } from 'datastore-core/base'
 import { Key, type KeyQuery, type Pair, type Query } from 'interface-datastore'
@@ -27,6 +28,8 @@ const ENTRY_BYTES_MAX = 16 * 1024
 const CHILDREN_MAX = 500
 /** Evicting in batches amortises the ranking of all entries. */
 const EVICT_SHARE = 0.02
+/** Entries that a query yields in one turn of the event loop. The DHT's hourly sweep reads them all, at 15 µs each. */
+const SLICE_ENTRIES = 512
 /** Queries below these paths name a parent path, as libp2p 3 makes them. */
 const LISTED = ['/peers/', '/dht/provider/']
 
@@ -97,8 +100,9 @@ export class BoundedDatastore extends BaseDatastore {
     this.#remove(key.toString())
   }
 
-  override *_all(query: Query): Generator<Pair> {
-    for (const name of this.#namesUnder(query.prefix)) {
+  override async *_all(query: Query): AsyncGenerator<Pair> {
+    for (const [nth, name] of this.#namesUnder(query.prefix).entries()) {
+      if (nth > 0 && nth % SLICE_ENTRIES === 0) await nextTurn()
       const value = this.#sectionOf(name).entries.get(name)?.value
       if (value !== undefined) yield { key: new Key(name, false), value }
     }
@@ -112,7 +116,8 @@ export class BoundedDatastore extends BaseDatastore {
   #namesUnder(prefix: string | undefined): string[] {
     if (prefix === undefined || !LISTED.some((path) => prefix.startsWith(path)))
       return [...this.#peers.entries.keys(), ...this.#providers.entries.keys()]
-    return Array.from(this.#children.get(prefix.replace(/\/$/, '')) ?? [], ({ name }) => name)
+    const children = [...(this.#children.get(prefix.replace(/\/$/, '')) ?? [])]
+    return (this.#sectionOf(prefix) === this.#providers ? listingOrder(children) : children).map(({ name }) => name)
   }
 
   #sectionOf(name: string): Section {
@@ -138,6 +143,12 @@ export class BoundedDatastore extends BaseDatastore {
       if (!pinned.has(name)) this.#remove(name)
     }
   }
+}
+
+/** Only the first providers are used. Ranges take turns, in random order, so that neither the first nor the last to announce can hide the rest. */
+function listingOrder(providers: Entry[]): Entry[] {
+  const shuffled = providers.map((entry) => ({ entry, rank: Math.random() })).sort((a, b) => a.rank - b.rank)
+  return inTurns(shuffled, ({ entry }) => entry.standing.group).map(({ one }) => one.entry)
 }
 
 function evictionOrder(oldestFirst: Iterable<Entry>): Entry[] {

@@ -158,17 +158,28 @@ export class Dialler {
     return (await peerStore.has(peer)) ? (await peerStore.get(peer)).addresses.map(({ multiaddr }) => multiaddr) : []
   }
 
-  /** For a peer that moved. */
+  /** For a peer that moved. The first response may be false or out of date, so the lookup goes on until a dial succeeds. */
   async #dialByDht(peer: PeerId, signal: AbortSignal, isNeeded: boolean): Promise<void> {
     const { node, isDirect, log } = this.#options
     if (node.services.dht === undefined || isDirect(peer)) return
-    const limited = withTimeout(DIAL_MS_MAX, signal)
-    try {
-      const { multiaddrs } = await node.peerRouting.findPeer(peer, { signal: limited, useCache: false })
-      await this.dialHeard(peer, multiaddrs, limited, isNeeded)
-    } catch (error) {
-      log.debug({ peerId: peer.toString(), reason: reasonOf(error) }, 'peer.dial_failed')
+    const reached = new AbortController()
+    const limited = withTimeout(DIAL_MS_MAX, AbortSignal.any([signal, reached.signal]))
+    const onError = (error: unknown) => {
+      if (!reached.signal.aborted) log.debug({ peerId: peer.toString(), reason: reasonOf(error) }, 'peer.dial_failed')
     }
+    const dial = (heard: Multiaddr[]) =>
+      this.dialHeard(peer, heard, limited, isNeeded).then(() => reached.abort(), onError)
+    const dials = new Map<string, Promise<void>>()
+    try {
+      for await (const event of node.services.dht.findPeer(peer, { signal: limited, useCache: false })) {
+        if (event.name !== 'FINAL_PEER') continue
+        const claim = event.peer.multiaddrs.map(String).sort().join()
+        if (!dials.has(claim)) dials.set(claim, dial(event.peer.multiaddrs))
+      }
+    } catch (error) {
+      onError(error)
+    }
+    await Promise.all(dials.values())
   }
 
   /** Tries each source's addresses in parallel, so that none can hold up another's. */

@@ -37,6 +37,7 @@ function keep(
     sourceOf: () => '',
     dropSpare() {},
     useAnnounced() {},
+    useBootstraps() {},
     hangUp: async (peerId) => void closed.push(peerId),
     isConnected: () => false,
     isDirect: () => true,

@@ -27,17 +27,37 @@ describe('BoundedDatastore', () => {
     expect(store.has(new Key('/peers/a'))).toBe(false)
   })
 
-  test('lists what is below a path, and nothing for a path that has nothing', () => {
+  test('lists what is below a path, and nothing for a path that has nothing', async () => {
     const store = storeOf()
     for (const name of ['/peers/a', '/peers/b', '/dht/provider/x/a', '/dht/provider/y/a']) {
       store.put(new Key(name), bytes(1))
     }
-    const names = (prefix: string) =>
-      [...(store.query({ prefix }) as Generator<{ key: Key }>)].map(({ key }) => key.toString())
-    expect(names('/peers/')).toEqual(['/peers/a', '/peers/b'])
-    expect(names('/dht/provider/x')).toEqual(['/dht/provider/x/a'])
-    expect(names('/dht/provider/z')).toEqual([])
-    expect(names('/dht/provider')).toEqual(['/dht/provider/x/a', '/dht/provider/y/a'])
+    const names = (prefix: string) => Array.fromAsync(store.query({ prefix }), ({ key }) => key.toString())
+    expect(await names('/peers/')).toEqual(['/peers/a', '/peers/b'])
+    expect(await names('/dht/provider/x')).toEqual(['/dht/provider/x/a'])
+    expect(await names('/dht/provider/z')).toEqual([])
+    expect(await names('/dht/provider')).toEqual(['/dht/provider/x/a', '/dht/provider/y/a'])
+  })
+
+  test('lists the providers of a content id with their ranges in turns', async () => {
+    const store = storeOf()
+    for (let at = 0; at < 400; at++)
+      store.put(new Key(`/dht/provider/x/${at === 200 ? 'honest' : 'flood'}+${at}`), bytes(1))
+    const names = await Array.fromAsync(store.query({ prefix: '/dht/provider/x' }), ({ key }) => key.toString())
+    expect(names.slice(0, 2)).toContain('/dht/provider/x/honest+200')
+  })
+
+  test('lets other work run while all provider records are read', async () => {
+    const store = storeOf()
+    for (let at = 0; at < 5_000; at++) store.put(new Key(`/dht/provider/${at}/a`), bytes(1))
+    let [read, inTurn, mostInTurn] = [0, 0, 0]
+    for await (const _ of store.query({ prefix: '/dht/provider' })) {
+      if (inTurn++ === 0) setImmediate(() => (inTurn = 0))
+      mostInTurn = Math.max(mostInTurn, inTurn)
+      read++
+    }
+    expect(read).toBe(5_000)
+    expect(mostInTurn).toBeLessThan(1_000)
   })
 
   test('lets the least recently used go when it is full, and never what is pinned', () => {
@@ -90,19 +110,19 @@ describe('BoundedDatastore', () => {
     expect(() => store.put(new Key('/peers/a'), bytes(17 * 1024))).toThrow(RangeError)
   })
 
-  test('stays within its bounds whatever is done to it', () => {
+  test('stays within its bounds whatever is done to it', async () => {
     const names = fc.constantFrom('/peers/a', '/peers/b', '/peers/c', '/dht/provider/x/a', '/dht/provider/x/b')
     const step = fc.oneof(
       fc.record({ act: fc.constant('put' as const), name: names, size: fc.nat(400) }),
       fc.record({ act: fc.constant('delete' as const), name: names, size: fc.constant(0) }),
     )
-    fc.assert(
-      fc.property(fc.array(step), (steps) => {
+    await fc.assert(
+      fc.asyncProperty(fc.array(step), async (steps) => {
         const store = storeOf(800)
         for (const { act, name, size } of steps) {
           if (act === 'put') store.put(new Key(name), bytes(size))
           else store.delete(new Key(name))
-          const held = [...(store.query({}) as Generator<{ key: Key; value: Uint8Array }>)]
+          const held = await Array.fromAsync(store.query({}))
           const total = held.reduce((sum, { key, value }) => sum + key.toString().length + value.byteLength, 0)
           expect(total).toBeLessThanOrEqual(2 * (800 - 200))
         }
