@@ -62,6 +62,8 @@ export class Connections {
   readonly #isPunched: ConnectionsInit['isPunched']
   readonly #gate: ConnectionsInit['gate']
   readonly #inboundMax: number
+  /** Evicted connections, which report 'open' until their streams have closed. */
+  readonly #leaving = new WeakSet<Connection>()
 
   constructor({ node, liveness, isPunched, gate, maxPeers }: ConnectionsInit) {
     this.#node = node
@@ -98,15 +100,19 @@ export class Connections {
     const isMember = this.#gate.isMember(newcomer.remotePeer.toString())
     const others = this.#node
       .getConnections()
-      .filter((one) => one !== newcomer && one.direction === 'inbound' && one.status === 'open')
+      .filter(
+        (one) => one !== newcomer && one.direction === 'inbound' && one.status === 'open' && !this.#leaving.has(one),
+      )
       .filter(({ remotePeer }) => this.#gate.isMember(remotePeer.toString()) === isMember)
     if (others.length < this.#inboundMax) return
     const leaving = yielding(
       others.map((connection) => this.#holderOf(connection)),
       groupOf(newcomer),
     )?.connection
+    if (leaving === undefined) return
+    this.#leaving.add(leaving)
     const signal = AbortSignal.timeout(CLOSING_MS_MAX)
-    leaving?.close({ signal }).catch((error: unknown) => leaving.abort(error as Error))
+    leaving.close({ signal }).catch((error: unknown) => leaving.abort(error as Error))
   }
 
   /** Closes idle relayed connections to peers that have a stable direct one. */

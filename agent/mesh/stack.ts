@@ -36,6 +36,7 @@ import type { Newcomers } from './admission/newcomers.ts'
 import { standingOf } from './connections.ts'
 import { makeGossip } from './gossip.ts'
 import { mergeInLibp2p } from './limits/chunks.ts'
+import { heldUntilOpen } from './limits/early-input.ts'
 import { limitNegotiation, type Negotiators } from './limits/negotiation.ts'
 import { limitedNoise } from './limits/noise-limits.ts'
 import { ADDRESSES_MAX } from './limits/protobuf.ts'
@@ -148,7 +149,7 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     ],
     connectionProtector,
     connectionEncrypters: [options.newcomers.paced(options.gate.secure(quick(connectionEncrypter)))],
-    streamMuxers: [roomed(thrifty(endable(withBufferLimits(WINDOW_BYTES_MAX, muxer))))],
+    streamMuxers: [heldUntilOpen(roomed(thrifty(endable(withBufferLimits(WINDOW_BYTES_MAX, muxer)))))],
     connectionGater: {
       ...options.gater,
       denyDialMultiaddr: () => false,

@@ -10,7 +10,8 @@
  *
  * A replaced connection is aborted, and all listeners are notified, before the new one opens.
  *
- * These hooks run after the hello (gate.ts), so a peer that was not admitted can neither replace a connection nor trigger a liveness probe.
+ * These hooks run after the hello (gate.ts), so a peer that was not admitted can neither replace a connection nor trigger a liveness probe, nor
+ * take a place in the queue of the peer that it claims to be. A waiting connection's input is left unread (limits/early-input.ts).
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection, ConnectionGater, MultiaddrConnection, PeerId } from '@libp2p/interface'
@@ -20,6 +21,10 @@ import { isQuic } from '../transports/quic.ts'
 
 /** A live peer answers in a round trip; a link slower than this is not worth waiting for at connecting time. */
 const PROOF_MS = 1_500
+/** Per peer. An honest one dials a few addresses at once, while this node may be dialling it too. */
+const WAITING_MAX = 8
+/** For a verdict: enough for another connection's probe, and then its own. */
+const WAIT_MS_MAX = 3_500
 /** Simultaneous dials complete within this time of each other. */
 const YOUNG_MS = 5_000
 /** libp2p notifies its topologies (gossip, DHT) of a closed connection a few event loop turns later. */
@@ -38,8 +43,8 @@ export type Guarded = {
 export class Admission {
   readonly #self: string
   readonly #log: Log
-  /** The check in progress for each peer id; the next one for the same peer waits for it. */
-  readonly #judging = new Map<string, Promise<boolean>>()
+  /** The checks in progress for each peer id. Each waits for the one before it. */
+  readonly #judging = new Map<string, Promise<boolean>[]>()
   #host: Guarded | undefined
 
   constructor(self: string, log: Log) {
@@ -64,27 +69,33 @@ export class Admission {
 
   async #inTurn(peer: PeerId, raw: MultiaddrConnection, direction: Direction): Promise<boolean> {
     const id = peer.toString()
-    const before = this.#judging.get(id)
+    const queue = this.#judging.get(id) ?? []
+    if (queue.length >= WAITING_MAX) return false
+    const before = queue.at(-1)
+    const deadline = setTimeout(() => raw.abort(new Error('waited too long behind other connections')), WAIT_MS_MAX)
     const verdict = (async () => {
       // The previous connection is registered a few microtasks after its verdict, so wait a full event loop turn.
       if (before !== undefined) await before.then(() => delay(0))
-      return this.#judge(peer, raw, direction)
+      return (await this.#judge(peer, raw, direction)) && raw.status === 'open'
     })()
-    this.#judging.set(id, verdict)
+    this.#judging.set(id, [...queue, verdict])
     try {
       return await verdict
     } finally {
-      if (this.#judging.get(id) === verdict) setImmediate(() => this.#forget(id, verdict))
+      clearTimeout(deadline)
+      setImmediate(() => this.#forget(id, verdict))
     }
   }
 
   #forget(id: string, verdict: Promise<boolean>): void {
-    if (this.#judging.get(id) === verdict) this.#judging.delete(id)
+    const rest = (this.#judging.get(id) ?? []).filter((one) => one !== verdict)
+    if (rest.length > 0) this.#judging.set(id, rest)
+    else this.#judging.delete(id)
   }
 
   async #judge(peer: PeerId, raw: MultiaddrConnection, direction: Direction): Promise<boolean> {
     const host = this.#host
-    if (host === undefined) return false
+    if (host === undefined || raw.status !== 'open') return false
     for (const open of host.connections(peer)) {
       if (open.status !== 'open') continue
       // A direct connection may join a relayed one until it has proven stable (connections.ts), but never the other way round.

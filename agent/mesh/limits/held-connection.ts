@@ -59,9 +59,10 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
     }
   }
   const hold = () => {
-    if (isHeld || raw.status !== 'open') return
-    isHeld = true
+    // Also while it closes, which takes seconds if the peer does not read.
     if (raw.readStatus === 'readable') raw.pause()
+    if (isHeld) return
+    isHeld = true
     account.inTurn(goOn)
   }
   const take = (data: Uint8Array) => {

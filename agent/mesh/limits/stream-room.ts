@@ -1,7 +1,6 @@
 /**
  * Limits the streams that a peer may open on a connection. Tunnels, which only members can open, are counted separately (routing/acceptor.ts), so their
- * high limit does not benefit strangers. The same limit applies while our side is still setting up the connection, when the library would accept ten
- * streams and abort them all at the eleventh.
+ * high limit does not benefit strangers.
  */
 import type { yamux } from '@chainsafe/libp2p-yamux'
 import type { Stream } from '@libp2p/interface'
@@ -17,7 +16,7 @@ const TUNNEL = NETWORK_PROTOCOL + TUNNEL_PROTOCOL
 
 type Factory = ReturnType<ReturnType<typeof yamux>>
 /** Yamux's private handling of inbound streams. */
-type Opened = { streams: Stream[]; maxEarlyStreams: number; onRemoteStream(stream: Stream): void }
+type Opened = { streams: Stream[]; onRemoteStream(stream: Stream): void }
 
 /** Wraps the muxer with these limits. */
 export function roomed(make: ReturnType<typeof yamux>): ReturnType<typeof yamux> {
@@ -27,8 +26,6 @@ export function roomed(make: ReturnType<typeof yamux>): ReturnType<typeof yamux>
     factory.createStreamMuxer = (channel): ReturnType<Factory['createStreamMuxer']> => {
       const muxer = create(channel)
       const opened = muxer as unknown as Opened
-      // A peer with many requests opens many streams right away.
-      opened.maxEarlyStreams = OTHER_STREAMS_MAX
       const take = opened.onRemoteStream.bind(muxer)
       opened.onRemoteStream = (stream) => {
         const isTaken = isRoom(opened.streams)

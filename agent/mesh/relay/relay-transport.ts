@@ -29,6 +29,8 @@ const CODE_P2P = 421
  * run on it (host.ts).
  */
 const CARRIED = {}
+/** For unsent data, after the peer has ended its side. */
+const CLOSING_MS_MAX = 1_000
 
 /** Opens a stream to the peer through a relay. */
 export type Carry = (relay: string, peer: string, signal: AbortSignal) => Promise<Stream>
@@ -141,7 +143,9 @@ class CarriedConnection extends AbstractMultiaddrConnection {
     // A half-closed connection is useless, so close our side too.
     const end = () => {
       this.onTransportClosed()
-      stream.close().catch((error: unknown) => stream.abort(error as Error))
+      stream
+        .close({ signal: AbortSignal.timeout(CLOSING_MS_MAX) })
+        .catch((error: unknown) => stream.abort(error as Error))
     }
     stream.addEventListener('end', end, { once: true })
     stream.addEventListener('close', ({ error }) => this.onTransportClosed(error), { once: true })

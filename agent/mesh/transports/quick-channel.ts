@@ -67,6 +67,7 @@ export function quick<Components>(make: MakeEncrypter<Components>): MakeEncrypte
       openAtOnce(secured.connection)
       writeAtOnce(raw)
       readInTurns(raw)
+      destroyWhenClosed(raw)
       return secured
     }
     return {
@@ -137,6 +138,11 @@ function readInTurns(connection: MessageStream): void {
     socket.pause()
     setImmediate(() => raw.readStatus === 'paused' || socket.resume())
   })
+}
+
+/** When the peer ends its side, libp2p forgets the connection, but Node keeps the socket until the peer has read everything, which may be never. */
+function destroyWhenClosed(connection: MessageStream): void {
+  connection.addEventListener('close', () => (connection as unknown as Raw).socket?.destroy(), { once: true })
 }
 
 function writeAtOnce(connection: MessageStream): void {

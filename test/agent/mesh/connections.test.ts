@@ -28,7 +28,7 @@ class Crowd {
     maxPeers: 24,
   })
 
-  connect(host: string, { isMember = false, isBusy = false, direction = 'inbound' } = {}): Connection {
+  connect(host: string, { isMember = false, isBusy = false, isSlow = false, direction = 'inbound' } = {}): Connection {
     const connection = {
       remotePeer: peerIdFromString(ephemeralNodeKey().peerId),
       remoteAddr: multiaddr(`/ip4/${host}/tcp/1`),
@@ -37,7 +37,7 @@ class Crowd {
       timeline: { open: this.connections.length },
       streams: isBusy ? [{ protocol: '/undernet/pieces/1' }] : [],
       close: async () => {
-        Object.assign(connection, { status: 'closed' })
+        if (!isSlow) Object.assign(connection, { status: 'closed' })
         this.closed.push(connection)
       },
     } as unknown as Connection
@@ -58,6 +58,12 @@ describe('when there are too many connections', () => {
     expect(crowd.closed).toEqual([])
     crowd.connect('203.0.113.1')
     expect(crowd.closed).toEqual([idle])
+  })
+
+  test('each newcomer takes the place of another, however slowly those close', () => {
+    const crowd = new Crowd()
+    for (let nth = 0; nth < ROOM + 10; nth++) crowd.connect('198.51.100.1', { isSlow: true })
+    expect(new Set(crowd.closed).size).toBe(10)
   })
 
   test('strangers take no place of a member, and none of a peer that this node dialled', () => {

@@ -5,9 +5,10 @@ import { connect, createServer } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
-import { describe, expect, onTestFinished, test } from 'vitest'
+import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
+import { Liveness } from '../../../agent/mesh/liveness.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
 import { soon } from '../../waiting.ts'
@@ -170,6 +171,58 @@ describe('one connection per peer', () => {
     await until('the second is gone', () => second.links().length === 0)
     expect(first.connected()).toEqual([a.peerId])
     expect((await first.ping(a.peerId, soon())).rttMs).toBeLessThan(1_000)
+  })
+
+  test('duplicates that wait for a slow probe are few, and do not wait for long', async () => {
+    const [key, own] = [ephemeralNodeKey(), ephemeralNodeKey()]
+    const gate = openGate(own)
+    const hooks = gate.gater()
+    const ends: string[] = []
+    gate.gater = () => ({
+      ...hooks,
+      denyInboundEncryptedConnection: (peer, raw) => {
+        raw.addEventListener('close', ({ error }) => ends.push(String(error?.message)))
+        return hooks.denyInboundEncryptedConnection(peer, raw)
+      },
+    })
+    const a = await startHost({ key: own, gate, open: false })
+    const start = () => startHost({ key, open: false, listen: [] })
+    const [first, twins] = [await start(), await Promise.all(Array.from({ length: 12 }, start))]
+    await join(first, a)
+    await until('connected', () => a.links()[0]?.rttMs !== undefined)
+    const probe = Promise.withResolvers<boolean>()
+    using _slow = vi.spyOn(Liveness.prototype, 'isAlive').mockReturnValue(probe.promise)
+    await Promise.allSettled(twins.map((twin) => join(twin, a)))
+    await until('all are gone', () => ends.length === twins.length)
+    expect(ends.filter((why) => why.includes('waited too long'))).toHaveLength(8)
+    probe.resolve(true)
+    expect((await first.ping(a.peerId, soon())).peerId).toBe(a.peerId)
+  })
+
+  test('a waiting duplicate gets no answer from yamux', async () => {
+    const key = ephemeralNodeKey()
+    const [a, first, twin] = [await startHost(), await startHost({ key }), await startHost({ key })]
+    await join(first, a)
+    await until('connected', () => a.connected().length === 1)
+    using _slow = vi.spyOn(Liveness.prototype, 'isAlive').mockReturnValue(new Promise(() => undefined))
+    await join(twin, a)
+    await until('its first ping is answered, or it is gone', () =>
+      twin.links().every(({ rttMs }) => rttMs !== undefined),
+    )
+    expect(twin.links()).toEqual([])
+  })
+
+  test('whoever cannot sign the hello for a key does not even trigger a probe of its connection', async () => {
+    const key = ephemeralNodeKey()
+    const [a, first] = [await startHost(), await startHost({ key })]
+    await join(first, a)
+    await until('connected', () => a.connected().length === 1)
+    using probe = vi.spyOn(Liveness.prototype, 'isAlive').mockResolvedValue(false)
+    const gate = openGate({ publicKey: key.publicKey, sign: () => new Uint8Array(64) })
+    const pretender = await startHost({ key, gate })
+    await join(pretender, a).catch(() => undefined)
+    await until('it is gone', () => pretender.links().length === 0)
+    expect([probe.mock.calls, first.connected()]).toEqual([[], [a.peerId]])
   })
 
   test('dialling an address with no peer id, of a peer that is connected, gives its id and no second connection', async () => {

@@ -5,6 +5,7 @@ import type { Stream, StreamMuxer } from '@libp2p/interface'
 import { tcp } from '@libp2p/tcp'
 import { createLibp2p, type Libp2p } from 'libp2p'
 import { expect, it, onTestFinished, vi } from 'vitest'
+import { heldUntilOpen } from '../../../agent/mesh/limits/early-input.ts'
 import { roomed } from '../../../agent/mesh/limits/stream-room.ts'
 import { SOON_MS_MAX } from '../../waiting.ts'
 
@@ -54,7 +55,7 @@ it('is there for all that is opened before the connection is made on the other s
     Array.from({ length: EARLY }, () => connection.newStream('/echo/1', { maxOutboundStreams: EARLY })),
   )
   opening.catch(() => undefined)
-  await vi.waitFor(() => expect(listener.muxers[0]?.streams).toHaveLength(EARLY), SOON_MS_MAX)
+  await vi.waitFor(() => expect([listener.muxers.length, connection.streams.length]).toEqual([1, EARLY]), SOON_MS_MAX)
   made.resolve(false)
   await expect(opening).resolves.toHaveLength(EARLY)
 })
@@ -67,8 +68,8 @@ async function host(isRefused: () => Promise<boolean>): Promise<{ node: Libp2p; 
     transports: [tcp()],
     connectionEncrypters: [noise()],
     streamMuxers: [
-      () => {
-        const factory = roomed(yamux())()
+      (components) => {
+        const factory = heldUntilOpen(roomed(yamux()))(components)
         const create = factory.createStreamMuxer.bind(factory)
         factory.createStreamMuxer = (channel) => {
           const muxer = create(channel)

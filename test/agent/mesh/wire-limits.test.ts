@@ -118,6 +118,28 @@ test('a flood of empty Noise messages ends the connection', async () => {
   await until('it is aborted', () => far.status === 'aborted')
 })
 
+test('a socket with unsent data is closed when the peer ends its side without reading', async () => {
+  const { near, far } = await connected()
+  const [ours, theirs] = [near, far].map(({ maConn }) => Reflect.get(maConn, 'socket')) as [Socket, Socket]
+  theirs.removeAllListeners('data')
+  theirs.on('readable', () => undefined)
+  ours.write(Buffer.alloc(32 * MIB))
+  theirs.end()
+  await until('libp2p has forgotten it', () => near.status !== 'open')
+  expect([near.status, ours.destroyed]).toEqual(['closed', true])
+})
+
+test("a stranger's input is throttled while its connection closes", async () => {
+  const { near } = await connected()
+  const raw = near.maConn as MessageStream & { readStatus: string }
+  await until('it reads', () => raw.readStatus === 'readable')
+  raw.status = 'closing'
+  Reflect.get(near.muxer, 'onData')(Buffer.alloc(12 * 50_000, header(WINDOW_UPDATE, '1001', 0)))
+  expect(raw.readStatus).toBe('paused')
+  raw.status = 'open'
+  near.abort(new Error('done'))
+})
+
 test('sockets share the time for reading in one turn of the event loop', async () => {
   const { near, far } = await connected()
   const [busy, other] = [near, far].map(({ maConn }) => Reflect.get(maConn, 'socket')) as [Socket, Socket]
