@@ -98,7 +98,14 @@ function gateOf(key: NodeKey, open: boolean, membership: Membership | undefined)
   const read = chains.map(decodeChain)
   let next = 0
   const networks = () => (network && secret ? [{ network, secret, chain: read[next++ % read.length] as Chain }] : [])
-  const party: Party = { key, networks, isOpen: () => open, revocations: () => revocations, hear() {}, now: Date.now }
+  const party: Party = {
+    key,
+    networks,
+    isOpen: () => open,
+    revocations: () => revocations,
+    hear: () => false,
+    now: Date.now,
+  }
   return new Gate({ party, log: pino({ level: 'silent' }) })
 }
 

@@ -92,7 +92,7 @@ function partyOf(key: StatementSigner, home: SoakedNetwork): Party {
     networks: () => credentials,
     isOpen: () => true,
     revocations: () => home.revocations,
-    hear() {},
+    hear: () => false,
     now: () => NOW + 1,
   }
 }

@@ -17,5 +17,5 @@ function openParty(key: Key): Party {
     undoings: () => [],
     reprieves: 0,
   }
-  return { key, networks: () => [], isOpen: () => true, revocations: () => unrevoked, hear() {}, now: Date.now }
+  return { key, networks: () => [], isOpen: () => true, revocations: () => unrevoked, hear: () => false, now: Date.now }
 }

@@ -331,16 +331,18 @@ export class Networks {
   }
 
   /** Anyone who knows the secret can send one in a hello, so what a revoked key signed must come through a member. */
-  #hear(id: string, revocation: Uint8Array): void {
+  #hear(id: string, revocation: Uint8Array): boolean {
     const membership = this.#all.get(id)
-    if (membership === undefined) return
+    if (membership === undefined) return false
     try {
       const { revocations, network } = membership
       const heard = decodeRevocation(revocation, network)
       const isFromOutside = heard.delegation !== undefined && revocations.isRevoked(heard.statement.issuer)
       if (!revocations.noteIfVoid(heard) && !isFromOutside) membership.takeRevocation(revocation)
+      return true
     } catch (error) {
       this.#log.warn({ network: id, reason: reasonOf(error) }, 'revocation.refused')
+      return false
     }
   }
 

@@ -19,7 +19,7 @@ import type { Log } from '../log.ts'
 import { fromStranger, hostIn, parseAddress, siteOf } from './addresses.ts'
 import { Admission } from './admission/duplicates.ts'
 import type { Gate } from './admission/gate.ts'
-import { Newcomers } from './admission/newcomers.ts'
+import { Newcomers, type Seen } from './admission/newcomers.ts'
 import { Connections, groupOf, isBusy, isGone, type Link, standingOf } from './connections.ts'
 import type { PubSub } from './gossip.ts'
 import { Identifying } from './identifying.ts'
@@ -66,11 +66,11 @@ export type HostOptions = {
   listen: readonly string[]
   mdns: boolean
   /** Admits peers. The caller disposes it. */
-  gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember'>
+  gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember' | 'revocationTest'>
   /** Whether to take part in the open network. Otherwise there is neither a DHT nor gossip here. */
   open: boolean
   /** Earlier addresses of members, which get priority when many peers connect. */
-  seen?: readonly string[]
+  seen?: readonly Seen[]
   log: Log
   maxPeers?: number
   /** Shown to peers, as `undernet/<version>`. */

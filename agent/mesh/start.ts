@@ -21,7 +21,7 @@ export async function startMesh(
 ): Promise<Mesh> {
   const { listen, mdns, open, maxPeers, relay, reflectPort, punch } = config
   const book = new PeerBook(db)
-  const seen = book.recent(MEMBERS_SEEN_MAX).flatMap(({ isMember, addresses }) => (isMember ? addresses : []))
+  const seen = book.recent(MEMBERS_SEEN_MAX).filter(({ isMember }) => isMember)
   const version = VERSION
   const host = stack.use(await Host.start({ key, listen, mdns, gate, open, maxPeers, seen, version, metrics, log }))
   const streams = stack.use(await NetworkStreams.start({ host, gate, log }))

@@ -34,6 +34,7 @@ import {
   NONCE_BYTES,
   OPENING_BYTES_MAX,
   type Opening,
+  type Proof,
   REFUSAL_BYTES_MAX,
   type Refused,
   TAG_BYTES,
@@ -63,8 +64,8 @@ export type Party = {
   /** Whether this node takes part in the open network. */
   isOpen(): boolean
   revocations(network: Uint8Array): Pick<Revocations, 'faultOf' | 'against' | 'isRevoked' | 'undoings' | 'reprieves'>
-  /** Applies a valid revocation that the peer cited. Never throws, which would reveal to strangers which networks exist. */
-  hear(network: Uint8Array, revocation: Uint8Array): void
+  /** Applies a revocation that the peer cited, and returns whether it is valid. Never throws, which would reveal to strangers which networks exist. */
+  hear(network: Uint8Array, revocation: Uint8Array): boolean
   now(): number
 }
 
@@ -173,7 +174,7 @@ export async function greet(
   const silence = token === undefined ? 'the peer shares no network with this node' : tokenFaultText('unknown-token')
   const reply = transcript.readReply(await readOr(options, silence))
   const open = opening.open && reply.open
-  hear(party, reply.undoings)
+  hear(party, reply)
   const judged = judgeAll(reply.chains, credentials, options)
   const shown = credentials.filter(({ network }) => judged.members.some((one) => sameBytes(one.network, network)))
   const chains = shown.map(({ chain }) => chain.bytes)
@@ -228,8 +229,7 @@ export async function answer(options: ListenerOptions): Promise<Admission> {
 
   const expected = token && transcript.tokenProof(token)
   const proof = transcript.readProof(await readOr(options, 'the peer gave up'))
-  hear(party, proof.undoings)
-  hear(party, proof.refused)
+  hear(party, proof)
   const judged = { open, ...judgeAll(proof.chains, shared, options), ...(guest && { guest }) }
   const isProven = expected !== undefined && proof.token !== undefined && timingSafeEqual(expected, proof.token)
   const shown = opening.token && { id: opening.token, isProven, network: token?.network, wished: proof.name }
@@ -324,7 +324,7 @@ function guestBy(bytes: Uint8Array | undefined, { party, door }: ListenerOptions
 async function readVerdict(options: HelloOptions, transcript: Transcript): Promise<Verdict> {
   const bytes = await readOr(options, 'the peer ended the connection without giving a reason')
   const verdict = bytes.byteLength === 0 ? {} : transcript.readVerdict(bytes)
-  hear(options.party, verdict.refused)
+  hear(options.party, verdict)
   return verdict
 }
 
@@ -346,8 +346,15 @@ function undoingsOf(party: Party, networks: readonly Credentials[], parts: reado
   return fitting.length === 0 ? undefined : fitting
 }
 
-function hear(party: Party, cited: readonly Omit<Refused[number], 'fault'>[] = []): void {
-  for (const { network, revocation } of cited) if (revocation !== undefined) party.hear(network, revocation)
+/** Each revocation costs a signature check, so a network's first invalid one is its last, and so is its first refusal. */
+function hear(party: Party, { undoings = [], refused = [] }: Pick<Proof, 'undoings' | 'refused'>): void {
+  const done = new Set<string>()
+  for (const { network, revocation } of undoings)
+    if (!done.has(hexOf(network)) && !party.hear(network, revocation)) done.add(hexOf(network))
+  for (const { network, revocation } of refused) {
+    if (revocation !== undefined && !done.has(hexOf(network))) party.hear(network, revocation)
+    done.add(hexOf(network))
+  }
 }
 
 /** The networks in which this node's certificate is within its validity period. */

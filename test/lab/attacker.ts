@@ -78,7 +78,7 @@ export class Attacker implements AsyncDisposable {
         undoings: () => [],
         reprieves: 0,
       }),
-      hear() {},
+      hear: () => false,
       now: Date.now,
     }
     const joined = (brought: Joined) => void noted.credentials.push(brought)

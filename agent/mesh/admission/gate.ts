@@ -46,7 +46,7 @@ import type { Token } from '../../../protocols/membership/token.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
 import { onAbort, withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { peerIdOf } from '../../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
 import { Prelude } from '../transports/prelude.ts'
 import { type Refusal, refusal, refusalIn, toError, without } from './refusals.ts'
@@ -233,6 +233,18 @@ export class Gate implements Disposable {
 
   /** Whether a connected peer shares a closed network with this node. */
   readonly isMember = (peerId: string): boolean => (this.admitted(peerId)?.members.length ?? 0) > 0
+
+  /** Returns a test of whether a member has been revoked since. For one that is not connected now, only its key is known, and not its issuer. */
+  revocationTest(peerId: string): () => boolean {
+    const { party } = this.#options
+    const members = this.admitted(peerId)?.members ?? []
+    const key = publisherOf(peerId)
+    return () => {
+      if (this.isMember(peerId)) return false
+      if (members.length > 0) return members.every((one) => party.revocations(one.network).faultOf(one) !== undefined)
+      return key === undefined || party.networks().some(({ network }) => party.revocations(network).isRevoked(key))
+    }
+  }
 
   /** A peer's membership in the network; undefined if it is not a connected member. */
   memberOf(network: Uint8Array, peerId: string): Member | undefined {

@@ -2,8 +2,8 @@
  * Limits inbound connections until they have authenticated. Anyone who reaches the port can open them, so none may lock out another:
  *
  * - A silent connection costs only a socket. When there are too many, one is evicted (limits/yielding.ts).
- * - Handshakes cost CPU and are rate-limited and charged to the strangers' time; those that prove membership are not counted. A connection queues for one
- *   only when its first Noise message is complete.
+ * - Handshakes cost CPU and are rate-limited, the more so the more they cost. Their measured time, with the hello, is charged to the strangers' time, in
+ *   both directions; those that prove membership are not counted. A connection queues for one only when its first Noise message is complete.
  * - Next in line is the site (addresses.ts) with the fewest under way, then a range that members have used, then the site and range that have asked least
  *   of late, then the newest connection: an honest peer asks once and speaks at once, and must not queue behind a flood.
  *
@@ -21,23 +21,29 @@ import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../../protocols/error.ts'
 import { untilAborted } from '../../abort.ts'
 import { hostIn, rangeOf, siteOf } from '../addresses.ts'
+import { CpuBudget } from '../limits/cpu-budget.ts'
+import { SetupTime } from '../limits/setup-time.ts'
 import { type Holder, yielding } from '../limits/yielding.ts'
 import { relayIn } from '../relay/relay-transport.ts'
 import { isQuic } from '../transports/quic.ts'
+import { Familiar } from './familiar.ts'
 import type { Gate } from './gate.ts'
 
 /** About 15 KB per socket. The kernel hands over up to 511 at once, so a lower limit could evict an honest peer before its data is read. */
 const UNPROVEN_MAX = 1_024
-/** Handshakes that may begin within HANDSHAKE_MS: at HANDSHAKE_CPU_MS each, a sixth of a core. */
+/** Handshakes that may begin within HANDSHAKE_MS. */
 const HANDSHAKES_MAX = 64
 const HANDSHAKE_MS = 1_000
-const HANDSHAKE_CPU_MS = 2.5
+/** Of the event loop's time. Beyond it, slots are freed more slowly ... */
+const HANDSHAKES_SHARE = 1 / 4
+/** ... but at least this often, since a member may be waiting for the next. */
+const RELEASE_MS_MAX = 250
+/** Charged on top of the measured time, for the socket, its timers and its garbage. */
+const UNMEASURED_MS = 2
 /** For one site, apart from its ranges that members have used: a burst, as when many nodes start, and then a rate that even a slow machine hardly notices. */
 const RANGE = { burst: 128, everyMs: 100 }
 /** A dialler sends about 100 bytes and then waits for the reply. */
 const WAITING_BYTES_MAX = 64 * 1024
-/** How many recent address ranges of members are remembered. */
-const FAMILIAR_MAX = 1_024
 /** Requests for a handshake are remembered for one or two periods. A period ends early when it has seen this many sites and ranges: about 1 MB. */
 const ASKED = { periodMs: 60_000, max: 16_384 }
 /** `/multistream/1.0.0` as a frame. A dialler may wait for our answer before it sends more. */
@@ -49,10 +55,14 @@ type Newcomer = Holder & {
   readonly raw: MultiaddrConnection
   /** A range that members have used is a site of its own. */
   readonly site: string
+  readonly isFamiliar: boolean
   activeMs: number
   /** True when its handshake may start, false if it closed before. */
   readonly turn: PromiseWithResolvers<boolean>
 }
+
+/** A member's earlier addresses. */
+export type Seen = { readonly peerId: string; readonly addresses: readonly string[] }
 
 type MakeEncrypter<Components> = (components: Components) => ConnectionEncrypter
 type Upgraded = Required<Pick<ConnectionGater, 'denyInboundUpgradedConnection'>>
@@ -66,7 +76,9 @@ export class Newcomers {
   readonly #handshakes = new Set<Newcomer>()
   /** Those of them that are older than HANDSHAKE_MS, oldest first. */
   readonly #expired = new Set<Newcomer>()
-  readonly #familiar = new Set<string>()
+  readonly #familiar: Familiar
+  readonly #times = new WeakMap<MessageStream, SetupTime>()
+  readonly #budget = new CpuBudget(HANDSHAKES_SHARE)
   readonly #charge: (cpuMs: number) => void
   /** When each site's handshakes will have been paid for. Sites that owe nothing are dropped. */
   readonly #paidMs = new Map<string, number>()
@@ -75,19 +87,25 @@ export class Newcomers {
   #isReleasing = false
   #retry: NodeJS.Timeout | undefined
 
-  /** `seen` lists earlier addresses of members. */
-  constructor(gate: Pick<Gate, 'isMember'>, charge: (cpuMs: number) => void, seen: readonly string[] = []) {
+  /** `seen` has the most recent first. */
+  constructor(
+    gate: Pick<Gate, 'isMember' | 'revocationTest'>,
+    charge: (cpuMs: number) => void,
+    seen: readonly Seen[] = [],
+  ) {
     this.#charge = charge
     this.#gate = gate
-    for (const address of seen) {
-      const host = hostIn(multiaddr(address))
-      if (host !== undefined && this.#familiar.size < FAMILIAR_MAX) this.#familiar.add(rangeOf(host))
-    }
+    this.#familiar = new Familiar(gate)
+    for (const { peerId, addresses } of seen.toReversed())
+      for (const address of addresses) {
+        const host = hostIn(multiaddr(address))
+        if (host !== undefined) this.#familiar.note(rangeOf(host), peerId)
+      }
   }
 
   /** The address ranges that members have used, the latest last. */
   familiar(): string[] {
-    return [...this.#familiar].filter((group) => !group.startsWith('relay '))
+    return this.#familiar.list().filter((group) => !group.startsWith('relay '))
   }
 
   /** For libp2p's `connectionGater`. Connections that pass here are then checked by `others`. */
@@ -95,13 +113,23 @@ export class Newcomers {
     return {
       ...others,
       denyInboundConnection: async (raw) => !(await this.admits(raw)),
-      denyInboundUpgradedConnection: (peer, raw) => {
-        this.proven(raw, this.#gate.isMember(peer.toString()))
-        return others.denyInboundUpgradedConnection(peer, raw)
+      denyInboundUpgradedConnection: async (peer, raw) => {
+        if (this.#gate.isMember(peer.toString())) this.proven(raw, peer.toString())
+        // A stranger counts here until it is open.
+        if (await others.denyInboundUpgradedConnection(peer, raw)) return true
+        this.proven(raw, undefined)
+        return false
+      },
+      denyOutboundConnection: (_peer, raw) => {
+        this.#times.set(raw, new SetupTime(raw, this.#charge))
+        return false
       },
       denyOutboundUpgradedConnection: (peer, raw) => {
         const host = hostIn(raw.remoteAddr)
-        if (host !== undefined && this.#gate.isMember(peer.toString())) this.#noteFamiliar(rangeOf(host))
+        if (this.#gate.isMember(peer.toString())) {
+          this.#times.get(raw)?.waive()
+          if (host !== undefined) this.#familiar.note(rangeOf(host), peer.toString())
+        } else this.#times.get(raw)?.end()
         return others.denyOutboundUpgradedConnection?.(peer, raw) ?? false
       },
     }
@@ -129,8 +157,16 @@ export class Newcomers {
     const host = hostIn(raw.remoteAddr)
     // A relay can make up any number of peers, so they share one range.
     const group = host === undefined ? `relay ${relayIn(raw.remoteAddr)}` : rangeOf(host)
-    const site = this.#familiar.has(group) ? group : siteOf(group)
-    const newcomer: Newcomer = { raw, group, site, activeMs: performance.now(), turn: Promise.withResolvers() }
+    const isFamiliar = this.#familiar.has(group)
+    const site = isFamiliar ? group : siteOf(group)
+    const newcomer: Newcomer = {
+      raw,
+      group,
+      site,
+      isFamiliar,
+      activeMs: performance.now(),
+      turn: Promise.withResolvers(),
+    }
     const { maxReadBufferLength } = raw
     raw.maxReadBufferLength = WAITING_BYTES_MAX
     const turn = newcomer.turn.promise.finally(() => {
@@ -171,21 +207,18 @@ export class Newcomers {
     return false
   }
 
-  /** Marks the connection as authenticated. */
-  proven(raw: MultiaddrConnection, isMember: boolean): void {
+  /** Marks the connection as authenticated. `member` is the peer id, unless it is a stranger's. */
+  proven(raw: MultiaddrConnection, member: string | undefined): void {
     const newcomer = this.#all.get(raw)
     if (newcomer === undefined) return
     this.#all.delete(raw)
-    if (!isMember) return
-    this.#noteFamiliar(newcomer.group)
+    if (member === undefined) {
+      this.#times.get(raw)?.end()
+      return
+    }
+    this.#times.get(raw)?.waive()
+    this.#familiar.note(newcomer.group, member)
     this.#end(newcomer)
-  }
-
-  #noteFamiliar(group: string): void {
-    this.#familiar.delete(group)
-    this.#familiar.add(group)
-    const [oldest = ''] = this.#familiar
-    if (this.#familiar.size > FAMILIAR_MAX) this.#familiar.delete(oldest)
   }
 
   #makeRoom(group: string): void {
@@ -218,6 +251,7 @@ export class Newcomers {
       this.#waiting.delete(next)
       this.#handshakes.add(next)
       setTimeout(() => this.#expire(next), HANDSHAKE_MS).unref()
+      this.#times.set(next.raw, new SetupTime(next.raw, this.#pay))
       next.turn.resolve(true)
     }
   }
@@ -228,22 +262,27 @@ export class Newcomers {
     const asked = (key: string) => (this.#asked.now.get(key) ?? 0) + (this.#asked.before.get(key) ?? 0)
     const compare = (a: Newcomer, b: Newcomer) =>
       (underWay.get(a.site) ?? 0) - (underWay.get(b.site) ?? 0) ||
-      Number(this.#familiar.has(b.group)) - Number(this.#familiar.has(a.group)) ||
+      Number(b.isFamiliar) - Number(a.isFamiliar) ||
       asked(a.site) - asked(b.site) ||
       asked(a.group) - asked(b.group)
     let next: Newcomer | undefined
     const dueMs = performance.now() + RANGE.burst * RANGE.everyMs
     for (const one of this.#waiting) {
-      const mayBegin = this.#familiar.has(one.group) || (this.#paidMs.get(one.site) ?? 0) < dueMs
+      const mayBegin = one.isFamiliar || (this.#paidMs.get(one.site) ?? 0) < dueMs
       if (mayBegin && (next === undefined || compare(one, next) <= 0)) next = one
     }
     return next
   }
 
-  #bill({ group, site }: Newcomer): void {
+  #bill({ isFamiliar, site }: Newcomer): void {
     const nowMs = performance.now()
     for (const [one, paidMs] of this.#paidMs) if (paidMs <= nowMs) this.#paidMs.delete(one)
-    if (!this.#familiar.has(group)) this.#paidMs.set(site, (this.#paidMs.get(site) ?? nowMs) + RANGE.everyMs)
+    if (!isFamiliar) this.#paidMs.set(site, (this.#paidMs.get(site) ?? nowMs) + RANGE.everyMs)
+  }
+
+  readonly #pay = (workedMs: number): void => {
+    this.#budget.charge(workedMs + UNMEASURED_MS)
+    this.#charge(workedMs + UNMEASURED_MS)
   }
 
   #expire(newcomer: Newcomer): void {
@@ -257,8 +296,8 @@ export class Newcomers {
     const [oldest] = this.#expired
     this.#isReleasing = oldest !== undefined
     if (oldest === undefined) return
-    setTimeout(() => this.#release(), HANDSHAKE_MS / HANDSHAKES_MAX).unref()
-    this.#charge(HANDSHAKE_CPU_MS)
+    const pauseMs = Math.max(HANDSHAKE_MS / HANDSHAKES_MAX, Math.min(this.#budget.waitMs, RELEASE_MS_MAX))
+    setTimeout(() => this.#release(), pauseMs).unref()
     this.#end(oldest)
   }
 

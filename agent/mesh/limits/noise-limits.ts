@@ -1,6 +1,6 @@
 /**
- * Bounds what a peer can make Noise do before its connection is open. Until then, its input is not metered (strangers-time.ts), and a handshake is
- * charged a flat price (admission/newcomers.ts).
+ * Bounds what a peer can make Noise do before its connection is open. Until then, its input does not wait for a turn (strangers-time.ts), and is
+ * charged only afterwards (admission/newcomers.ts).
  */
 import { type ICryptoInterface, noise } from '@chainsafe/libp2p-noise'
 import type {

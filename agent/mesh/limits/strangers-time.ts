@@ -61,7 +61,7 @@ export class StrangersTime {
     return () => this.#cancel(range, work)
   }
 
-  /** Charges for work that was neither measured nor delayed. Callers must limit their own rate. */
+  /** Charges for work that was not delayed. Callers must limit their own rate. */
   charge(costMs: number): void {
     this.#spend(costMs, 0)
   }
@@ -93,7 +93,6 @@ export class StrangersTime {
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
     const range = groupOf(connection)
-    for (const stream of connection.streams) if (stream.direction === 'inbound') this.hold(stream, connection)
     muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
     const account: Account = {
       isMember: () => this.#isMember(connection),

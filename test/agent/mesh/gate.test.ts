@@ -250,6 +250,20 @@ describe('a connection', () => {
     expect(a.gate?.recheck()).toBe(0)
   })
 
+  it("leaves a test that tells when the peer's issuer is revoked later", async () => {
+    const [network, key, issuer] = [new TestNetwork(Date.now()), makeKey(), makeKey()]
+    const chain = network.certify(key.publicKey, {}, issuer, network.delegate(issuer.publicKey))
+    const [a, b] = [await start(network.member()), await start(new TestParty(key).join(network, chain))]
+    await dial(b, a)
+    await until('b is in', () => a.gate?.admitted(b.peerId) !== undefined)
+    const isRevoked = a.gate?.revocationTest(b.peerId)
+    await b.node.stop()
+    await until('b is gone', () => a.gate?.admitted(b.peerId) === undefined)
+    expect(isRevoked?.()).toBe(false)
+    network.revoke(issuer.publicKey, { scope: 'issuer' })
+    expect(isRevoked?.()).toBe(true)
+  })
+
   it('is cut by itself when a certificate ends', async () => {
     const now = Date.now()
     const [a, b] = [await start(home.member()), await start(home.member({ name: 'brief', notAfter: now + 3_600_000 }))]

@@ -1,10 +1,15 @@
 /** Connections that have not proven who they are: those that say nothing or fail keep nobody else out. */
+import { peerIdFromString } from '@libp2p/peer-id'
 import { AbstractMultiaddrConnection } from '@libp2p/utils'
 import { multiaddr } from '@multiformats/multiaddr'
 import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { Gate } from '../../../agent/mesh/admission/gate.ts'
 import { Newcomers } from '../../../agent/mesh/admission/newcomers.ts'
+import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { relayedAddress } from '../../../agent/mesh/relay/relay-transport.ts'
+import { TestNetwork } from '../../protocols/membership/people.ts'
+import { quiet } from './nodes.ts'
 
 const SOCKETS_MAX = 1_024
 const HANDSHAKES_MAX = 64
@@ -46,6 +51,8 @@ function arrive(newcomers: Newcomers, host: string, count: number) {
   return { sockets, begun }
 }
 
+const GATE = { isMember: () => false, revocationTest: () => () => false }
+const seenAt = (...addresses: string[]) => [{ peerId: 'member', addresses }]
 const charge = vi.fn<(cpuMs: number) => void>()
 const settled = () => new Promise((resolve) => setImmediate(resolve))
 
@@ -54,7 +61,7 @@ describe('newcomers', () => {
   afterEach(() => void vi.useRealTimers())
 
   test('what a peer says first is there for its handshake; one that says nothing has none', async () => {
-    const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }, charge), '192.0.2.1', 2)
+    const { sockets, begun } = arrive(new Newcomers(GATE, charge), '192.0.2.1', 2)
     const [speaker] = sockets
     speaker?.say()
     await settled()
@@ -66,7 +73,7 @@ describe('newcomers', () => {
   })
 
   test('of too many sockets one of the range that holds most goes, which said nothing, and not the one that speaks', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const honest = arrive(newcomers, '192.0.2.1', 1)
     const many = arrive(newcomers, '198.51.100.1', SOCKETS_MAX - 1)
     const neighbour = arrive(newcomers, '198.51.100.2', 1)
@@ -79,7 +86,7 @@ describe('newcomers', () => {
   })
 
   test('handshakes that come to nothing are so many a second; other ranges go first, then the newest', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX + 10)
     for (const socket of flood.sockets) socket.say()
     await settled()
@@ -106,7 +113,7 @@ describe('newcomers', () => {
       (socket: Socket) => socket.say(WORD.slice(-4)).abort(new Error('gone')),
     ],
   ])('sockets that send %s hold no slot', async (_what, act) => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
     const honest = arrive(newcomers, '192.0.2.1', 1)
     for (const socket of flood.sockets) socket.say(WORD.slice(0, -4))
@@ -118,7 +125,7 @@ describe('newcomers', () => {
   })
 
   test('a socket that sends something other than a Noise message is closed', async () => {
-    const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }, charge), '192.0.2.1', 1)
+    const { sockets, begun } = arrive(new Newcomers(GATE, charge), '192.0.2.1', 1)
     sockets[0]?.say(new Uint8Array(64))
     await settled()
     expect([sockets[0]?.status, begun]).toEqual(['aborted', []])
@@ -128,7 +135,7 @@ describe('newcomers', () => {
     ['ranges that have asked before', (nth: number) => `198.51.${nth % 128}.1`, '192.0.2.1'],
     ['fresh ranges of one IPv6 /48', (nth: number) => `2001:db8:1:${nth.toString(16)}00::1`, '2001:db8:2::1'],
   ])('a fresh range goes before a flood from %s', async (_what, hostOf, host) => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const honest = arrive(newcomers, host, 1)
     for (let nth = 0; nth < 256; nth++) {
       if (nth === 100) honest.sockets[0]?.say()
@@ -139,57 +146,54 @@ describe('newcomers', () => {
   })
 
   test('of too many sockets, one of the fullest IPv6 /48 goes', () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const honest = arrive(newcomers, '2001:db8:2::1', 8)
     for (let nth = 0; nth < 256; nth++) arrive(newcomers, `2001:db8:1:${nth.toString(16)}00::1`, 4)
     expect(honest.sockets.filter(({ status }) => status !== 'open')).toEqual([])
   })
 
   test('relayed handshakes are limited too, and all peers behind one relay count as one range', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const behind = (relay: string) => relayedAddress(relay, ephemeralNodeKey().peerId).toString()
     const [relay, other] = [ephemeralNodeKey().peerId, ephemeralNodeKey().peerId]
     const flood = Array.from({ length: HANDSHAKES_MAX + 1 }, () => arrive(newcomers, behind(relay), 1))
     const honest = arrive(newcomers, behind(other), 1)
     for (const { sockets } of flood.toSpliced(HANDSHAKES_MAX, 0, honest)) sockets[0]?.say()
     await settled()
-    newcomers.proven(flood[0]?.sockets[0] as Socket, true)
+    newcomers.proven(flood[0]?.sockets[0] as Socket, 'member')
     await settled()
     expect([honest.begun.length, flood.at(-1)?.begun.length]).toEqual([1, 0])
   })
 
   test('of ranges that have as many under way, one where members were before goes first', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge, [
-      '/ip4/192.0.2.9/tcp/7477',
-      '/dns4/host.example/tcp/1',
-    ])
+    const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.9/tcp/7477', '/dns4/host.example/tcp/1'))
     const flood = arrive(newcomers, '198.51.100.1', HANDSHAKES_MAX)
     const [familiar, other] = [arrive(newcomers, '192.0.2.1', 1), arrive(newcomers, '203.0.113.1', 1)]
     for (const socket of [...flood.sockets, ...familiar.sockets, ...other.sockets]) socket.say()
     await settled()
-    newcomers.proven(flood.sockets[0] as Socket, true)
+    newcomers.proven(flood.sockets[0] as Socket, 'member')
     await settled()
     expect([familiar.begun.length, other.begun.length]).toEqual([1, 0])
   })
 
   test('a member that has proven itself makes room for the next at once, a stranger does not', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge)
+    const newcomers = new Newcomers(GATE, charge)
     const { sockets, begun } = arrive(newcomers, '192.0.2.1', HANDSHAKES_MAX + 2)
     for (const socket of sockets) socket.say()
     await settled()
     const [member, stranger] = sockets
     if (member === undefined || stranger === undefined) throw new Error('there are more')
-    newcomers.proven(stranger, false)
+    newcomers.proven(stranger, undefined)
     await settled()
     expect(begun).toHaveLength(HANDSHAKES_MAX)
-    newcomers.proven(member, true)
+    newcomers.proven(member, 'member')
     await settled()
     expect(begun).toHaveLength(HANDSHAKES_MAX + 1)
   })
 
   test('a lasting flood from one range slows to ten a second, unless members have used that range', async () => {
     const begunIn = async (seen: string[]) => {
-      const { sockets, begun } = arrive(new Newcomers({ isMember: () => false }, charge, seen), '192.0.2.1', 600)
+      const { sockets, begun } = arrive(new Newcomers(GATE, charge, seenAt(...seen)), '192.0.2.1', 600)
       for (const socket of sockets) socket.say()
       await vi.advanceTimersByTimeAsync(5_000)
       const before = begun.length
@@ -200,13 +204,73 @@ describe('newcomers', () => {
     expect(await begunIn(['/ip4/192.0.2.9/tcp/7477'])).toBeGreaterThan(50)
   })
 
-  test('strangers are charged for their handshakes, and members are not', async () => {
-    const newcomers = new Newcomers({ isMember: () => false }, charge.mockClear())
+  test('strangers are charged what their handshakes took, and members are not', async () => {
+    const newcomers = new Newcomers(GATE, charge.mockClear())
     const { sockets } = arrive(newcomers, '192.0.2.1', 3)
+    const [member, stranger, refused] = sockets as [Socket, Socket, Socket]
+    for (const socket of sockets) socket.say()
+    // A peer can keep its proof back until its slot is free again.
+    await vi.advanceTimersByTimeAsync(2_000)
+    for (const socket of sockets) await cost(socket, 20)
+    newcomers.proven(member, 'member')
+    newcomers.proven(stranger, undefined)
+    refused.abort(new Error('refused'))
+    await settled()
+    expect(charge.mock.calls.map(([ms]) => ms > 20)).toEqual([true, true])
+  })
+
+  test('strangers that this node dials are charged too', async () => {
+    const gater = new Newcomers(GATE, charge.mockClear()).gater({ denyInboundUpgradedConnection: () => false })
+    const [peer, socket] = [peerIdFromString(ephemeralNodeKey().peerId), new Socket('192.0.2.1')]
+    await gater.denyOutboundConnection?.(peer, socket)
+    await cost(socket, 20)
+    await gater.denyOutboundUpgradedConnection?.(peer, socket)
+    await settled()
+    expect(charge.mock.calls.map(([ms]) => ms >= 20)).toEqual([true])
+  })
+
+  test('costly handshakes slow a flood down even in a familiar range, and another member waits only a moment', async () => {
+    const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.9/tcp/1', '/ip4/203.0.113.9/tcp/1'))
+    const { sockets, begun } = arrive(newcomers, '192.0.2.1', 200)
     for (const socket of sockets) socket.say()
     await settled()
-    newcomers.proven(sockets[0] as Socket, true)
-    vi.advanceTimersByTime(2_000)
-    expect(charge).toHaveBeenCalledTimes(2)
+    let usedMs = 0
+    using _clock = vi.spyOn(process, 'threadCpuUsage').mockImplementation(() => ({ user: usedMs * 1_000, system: 0 }))
+    for (const socket of begun) {
+      socket.say().abort(new Error('refused'))
+      usedMs += 25
+      await settled()
+    }
+    await vi.advanceTimersByTimeAsync(3_000)
+    expect(begun.length).toBeLessThan(HANDSHAKES_MAX + 12)
+    const member = arrive(newcomers, '203.0.113.1', 1)
+    member.sockets[0]?.say()
+    await vi.advanceTimersByTimeAsync(300)
+    expect(member.begun).toHaveLength(1)
+  })
+
+  test('a range stays familiar until every member that has used it is revoked', () => {
+    const network = new TestNetwork()
+    const keys = [ephemeralNodeKey(), ephemeralNodeKey()]
+    const seen = keys.map(({ peerId }) => ({ peerId, addresses: ['/ip4/192.0.2.9/tcp/1'] }))
+    const newcomers = new Newcomers(new Gate({ party: network.member(), log: quiet }), charge, seen)
+    const left = keys.map(({ publicKey }) => {
+      network.revoke(publicKey)
+      return newcomers.familiar().length
+    })
+    expect(left).toEqual([1, 0])
   })
 })
+
+/** Delivers input that takes this long to process, after a few awaits. */
+async function cost(socket: Socket, ms: number): Promise<void> {
+  await settled()
+  const work = async () => {
+    for (let nth = 0; nth < 10; nth++) await Promise.resolve()
+    const endMs = cpuMs() + ms
+    while (cpuMs() < endMs);
+  }
+  socket.addEventListener('message', () => void work(), { once: true })
+  socket.say()
+  await settled()
+}

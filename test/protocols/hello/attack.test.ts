@@ -1,9 +1,9 @@
 /** The hello against those who sit on the wire: mirrors, relays, replays, and whoever changes, cuts or invents messages. */
 import fc from 'fast-check'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { encodeCbor } from '../../../protocols/cbor.ts'
 import { WireError } from '../../../protocols/error.ts'
-import { MESSAGE_BYTES_MAX, OPENING_BYTES_MAX } from '../../../protocols/hello/messages.ts'
+import { MESSAGE_BYTES_MAX, OPENING_BYTES_MAX, Transcript } from '../../../protocols/hello/messages.ts'
 import { stopwatch } from '../../waiting.ts'
 import { makeKey, TestNetwork, TestParty } from '../membership/people.ts'
 import { converse, type Said, view } from './conversation.ts'
@@ -49,6 +49,22 @@ describe('an attacker', () => {
       expect(view(dialler)).toMatch(/^refused/)
       expect(told(said, 'listener')).toEqual([])
     }
+  })
+
+  it.each([
+    ['forged', false, 1],
+    ['valid', true, 9],
+  ])('who cites 24 %s revocations gets only a few checked', async (_what, isValid, checks) => {
+    const listener = home.member()
+    const hear = vi.spyOn(listener, 'hear').mockReturnValue(isValid)
+    const cited = { network: home.id, revocation: new Uint8Array(100) }
+    const extra = { undoings: Array(8).fill(cited), refused: Array(16).fill({ ...cited, fault: 'revoked' }) }
+    const sign = Reflect.get(Transcript.prototype, 'sign')
+    using _sign = vi.spyOn(Transcript.prototype, 'sign').mockImplementation(function (this: Transcript, message, key) {
+      return sign.call(this, key === alice.key ? { ...message, ...extra } : message, key)
+    })
+    await converse(alice, listener)
+    expect(hear).toHaveBeenCalledTimes(checks)
   })
 
   it('who is a member itself cannot pass as another one', async () => {

@@ -112,9 +112,10 @@ export class TestParty implements Party {
     return this.known.get(hex(network)) ?? new Revocations(network)
   }
 
-  hear(network: Uint8Array, revocation: Uint8Array): void {
+  hear(network: Uint8Array, revocation: Uint8Array): boolean {
     const known = this.known.get(hex(network))
     if (known?.noteIfVoid(decodeRevocation(revocation, network)) === false) known.add(revocation)
+    return known !== undefined
   }
 
   now(): number {

@@ -1,0 +1,40 @@
+/** The address ranges that members have used. A range stays familiar for as long as one of those members has not been revoked. */
+import type { Gate } from './gate.ts'
+
+const RANGES_MAX = 1_024
+/** Per range, the latest. One is enough to keep it familiar. */
+const MEMBERS_MAX = 16
+
+export class Familiar {
+  readonly #gate: Pick<Gate, 'revocationTest'>
+  /** By range and then by peer id, the latest last: whether that member has been revoked. */
+  readonly #ranges = new Map<string, Map<string, () => boolean>>()
+
+  constructor(gate: Pick<Gate, 'revocationTest'>) {
+    this.#gate = gate
+  }
+
+  note(range: string, peerId: string): void {
+    const members = this.#ranges.get(range) ?? new Map<string, () => boolean>()
+    setLatest(members, peerId, this.#gate.revocationTest(peerId), MEMBERS_MAX)
+    setLatest(this.#ranges, range, members, RANGES_MAX)
+  }
+
+  has(range: string): boolean {
+    for (const isRevoked of this.#ranges.get(range)?.values() ?? []) if (!isRevoked()) return true
+    this.#ranges.delete(range)
+    return false
+  }
+
+  /** The latest last. */
+  list(): string[] {
+    return [...this.#ranges.keys()].filter((range) => this.has(range))
+  }
+}
+
+function setLatest<Value>(map: Map<string, Value>, key: string, value: Value, sizeMax: number): void {
+  map.delete(key)
+  map.set(key, value)
+  const [oldest = ''] = map.keys()
+  if (map.size > sizeMax) map.delete(oldest)
+}
