@@ -37,18 +37,12 @@ export class SetupTime {
   #measure(): void {
     if (this.#isOver || isMeasuring) return
     isMeasuring = true
-    const startedMs = exactCpuMs()
+    const startedMs = cpuMs()
     afterMicrotasks(() => {
       isMeasuring = false
-      this.#workedMs += exactCpuMs() - startedMs
+      this.#workedMs += cpuMs() - startedMs
     })
   }
-}
-
-/** Linux updates a thread's time only every few milliseconds, which misses most of a short burst. Asking for the process's time updates it. */
-function exactCpuMs(): number {
-  process.cpuUsage()
-  return cpuMs()
 }
 
 /** Node runs a tick that a microtask has queued only when no microtask is left. */

@@ -1,6 +1,6 @@
 /** The budget for decoding strangers' input. */
 import { expect, it, onTestFinished, vi } from 'vitest'
-import { CpuBudget } from '../../../agent/mesh/limits/cpu-budget.ts'
+import { CpuBudget, cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 
 it('allows a burst, then only its share, and charges for failures too', () => {
   let [nowMs, usedMs] = [0, 0]
@@ -14,4 +14,15 @@ it('allows a burst, then only its share, and charges for failures too', () => {
   }
   for (; nowMs < 10_000; nowMs += 50) if (budget.waitMs === 0) expect(() => budget.spend(decode)).toThrow()
   expect(usedMs).toBe(1_300)
+})
+
+it('measures bursts that are shorter than a tick of the kernel', async () => {
+  const measured: number[] = []
+  for (let burst = 0; burst < 41; burst++) {
+    await new Promise((resolve) => setImmediate(resolve))
+    const [startedMs, endMs] = [cpuMs(), performance.now() + 0.2]
+    while (performance.now() < endMs);
+    measured.push(cpuMs() - startedMs)
+  }
+  expect(measured.toSorted((a, b) => a - b)[20]).toBeGreaterThan(0.1)
 })
