@@ -30,8 +30,8 @@ export type Confined = {
 /** `keyword` is in upper case, and empty if the line is malformed. `document` has the lines of its here-documents. */
 type Instruction = { line: string; keyword: string; flags: string[]; rest: string; document: string[] }
 type Step = Instruction & { mounts: Mount[] }
-/** `directory` is undefined unless the file spells it out. */
-type Stage = { name: string | undefined; directory: string | undefined }
+/** `directory` is undefined unless the file spells it out. `writes` has the mounts of each step so far that may have written there. */
+type Stage = { name: string | undefined; directory: string | undefined; writes: Mount[][] }
 
 /** @throws {AgentError} `usage` if a step could read or write outside the context, the stages and the images that `basesOf` finds */
 export function confine(containerfile: string): Confined {
@@ -55,6 +55,11 @@ export function confine(containerfile: string): Confined {
     const mounts = flags
       .filter(isMount)
       .map((flag) => confineMount(flag, stage?.directory, (next) => refused(line, next)))
+    for (const mount of mounts) expectNothingBeneath(mount, stage?.writes ?? [], line)
+    const isCopy = /^(?:COPY|ADD)$/.test(keyword)
+    const mayWrite =
+      stage?.directory === undefined ? isCopy && sourcesOf(flags).length === 0 : isCopy || keyword === 'RUN'
+    if (mayWrite) stage?.writes.push(mounts)
     steps.push({ ...instruction, flags: flags.filter((flag) => !isMount(flag)), mounts })
   }
   const bound = new Set(steps.flatMap(({ mounts }) => mounts.flatMap((one) => one.bound ?? [])))
@@ -93,7 +98,22 @@ function stageOf({ line, rest }: Instruction, stages: Stage[]): Stage {
   if (name !== undefined && !STAGE.test(name)) throw refused(line, 'Name the stage with a plain word.')
   const base = unquote(written)
   expectEarlier(base, stages, /^\d+$/.test(base) ? 0 : stages.length, line)
-  return { name, directory: stages.findLast((one) => one.name === base)?.directory }
+  const parent = stages.findLast((one) => one.name === base)
+  return { name, directory: parent?.directory, writes: [...(parent?.writes ?? [])] }
+}
+
+/**
+ * After a step, Podman 4.3 deletes its mounts' targets from the image, and everything if a target is above Podman's storage. It refuses a relative
+ * target, so making one absolute must not turn that error into a wrong image.
+ */
+function expectNothingBeneath({ target, isRelative }: Mount, writes: Stage['writes'], line: string): void {
+  const isCovering = isRelative && !writes.every((mounts) => mounts.some((one) => one.target === target))
+  if (!isCovering && !/^\/(?:var(?:\/lib)?\/?)?$/.test(target)) return
+  throw new AgentError('usage', `Podman could delete files from the image at ${JSON.stringify(line.slice(0, 200))}`, {
+    next: isCovering
+      ? `Podman 4.3 deletes a mount's target after the step. If the image needs nothing there, write target=${target}. Otherwise mount elsewhere.`
+      : 'Mount a directory further down.',
+  })
 }
 
 /** If `name` looks like a stage, it must be among the first `count`. Otherwise Podman would look for an image of that name or id in its store. */

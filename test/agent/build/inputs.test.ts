@@ -110,6 +110,19 @@ it.each([
   expect(() => confine(`FROM a\n${step}`)).toThrow('could reach outside the build')
 })
 
+it.each([
+  'WORKDIR /app\nRUN touch kept\nRUN --mount=target=. true',
+  'COPY f /app/\nWORKDIR /app\nFROM base\nRUN --mount=source=f,target=f true',
+  'RUN --mount=type=tmpfs,target=/var/lib true',
+])('refuses a mount for which Podman would delete files: %j', (steps) => {
+  expect(() => confine(`FROM a AS base\n${steps}`)).toThrow('Podman could delete files')
+})
+
+it('takes a relative target that earlier steps have only mounted', () => {
+  const step = 'RUN --mount=source=f,target=f true'
+  expect(confine(`FROM a\nRUN install\nWORKDIR /app\n${step}\n${step}`).bound).toEqual(['f'])
+})
+
 it('reads any text as a Containerfile', () => {
   const word = fc.constantFrom(
     'FROM ',
