@@ -64,8 +64,9 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
   const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
   // Browser extensions and desktop apps have other schemes.
   const seemsLocal = page !== null && (!/^https?:$/.test(page.protocol) || isLocalPage(page, host, site))
-  // A page can forge its Referer. So that alone admits only a GET whose answer stays hidden, and only if the browser says no more or the user allowed the name.
-  const isBelieved = origin === undefined ? isUnmarked || isAllowed(page?.host ?? '', site) : origin !== 'null'
+  // A page can forge the Referer of what it loads, though not that of a frame. It counts elsewhere only if the browser says no more.
+  const isBelieved =
+    origin === undefined ? isUnmarked || head.headers['sec-fetch-mode'] === 'navigate' : origin !== 'null'
   if (seemsLocal && isBelieved) return undefined
   const foreign = seemsLocal ? null : page
   if (relation === undefined && (foreign === null || isUnmarked)) return cookieRefusal(head, foreign, site)
@@ -74,7 +75,7 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
     parseForwardedName(withoutPort(host)) !== undefined ||
     networkByPort.values().every((network) => network === site.target.network)
   if (foreign === null && relation === 'same-site' && isOneNetwork) return undefined
-  return forbidden(origin === 'null' ? null : page, host, site)
+  return forbidden(isBelieved ? page : null, host, site)
 }
 
 /**
@@ -193,7 +194,7 @@ function forbidden(page: URL | null, host: string, site: Site): Answer {
   if (name !== undefined)
     return answerOf(403, 'Forbidden', `${refused} on ${name}. If you trust that page, ${howToAllow(name, site)}`)
   const own = normalName(withoutPort(host)) ?? 'localhost'
-  const text = `${refused} that has no name. If that is the app's own page, use \`agent open ${serviceName(site.target)}\`.
+  const text = `${refused} whose origin is unknown. If that is the app's own page, use \`agent open ${serviceName(site.target)}\`.
 To allow all pages at ${own}, ${howToAllow(own, site)}`
   return answerOf(403, 'Forbidden', text)
 }
