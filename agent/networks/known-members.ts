@@ -7,7 +7,8 @@
  * Nor does a name that this node has promised in an invitation, if a delegate gives it to a key first.
  */
 import { hexOf } from '../../protocols/hex.ts'
-import type { Member } from '../../protocols/membership/certificate.ts'
+import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { Members } from '../catalog/members.ts'
@@ -85,7 +86,7 @@ export class KnownMembers {
     // A decoy that came and went takes nothing from the member that this node gave the name to.
     if (member === undefined || this.#assignedAs(reference).length > 0) return member
     const bearers = distinct([...this.#bearers(reference), member.key])
-    if (bearers.length > 1 && !isSuccessor(member, bearers)) throw this.#ambiguity(reference, bearers)
+    if (bearers.length > 1 && !this.#isSuccessor(member, bearers)) throw this.#ambiguity(reference, bearers)
     return member
   }
 
@@ -165,6 +166,21 @@ export class KnownMembers {
     )
   }
 
+  /**
+   * Whether the root key gave the name to the member, the last of its bearers. A certificate does not show that if the root key has kept members of a
+   * revoked delegate, since their renewals omit it. Then the name passes only from members that have been renamed.
+   */
+  #isSuccessor({ key, name, chain }: Member, bearers: readonly Uint8Array[]): boolean {
+    const earlier = bearers.slice(0, -1)
+    if (earlier.some((one) => sameBytes(one, key)) || !isByRootAlone(chain)) return false
+    const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
+    const keepsMembers = ({ statement, delegation }: Revocation) =>
+      delegation === undefined &&
+      statement.delegatedBefore === undefined &&
+      (statement.keeps ?? statement.issuedAfter) !== undefined
+    return earlier.every((one) => isRenamed(this.of(one))) || !this.#membership.revocations.list().some(keepsMembers)
+  }
+
   /** The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick. */
   #bearers(name: string): Uint8Array[] {
     const { id, self, revocations } = this.#membership
@@ -210,10 +226,8 @@ export class KnownMembers {
   }
 }
 
-/** Whether the member is the last of a name's bearers, and no delegate had a part in its certificate. */
-function isSuccessor({ key, chain }: Member, bearers: readonly Uint8Array[]): boolean {
-  const isLast = bearers.findIndex((one) => sameBytes(one, key)) === bearers.length - 1
-  return isLast && chain.delegation === undefined && chain.statement.renews === undefined
+function isByRootAlone({ delegation, statement }: Chain): boolean {
+  return delegation === undefined && statement.renews === undefined
 }
 
 function distinct(keys: readonly Uint8Array[]): Uint8Array[] {

@@ -213,6 +213,22 @@ describe('a name that has meant two keys', () => {
     expect(() => reached([publicKey, earlier])).toThrow(usage)
   })
 
+  it('does not pass to a member that may have been kept from a revoked delegate, unless the first was renamed', () => {
+    const earlier = makeKey().publicKey
+    const reached = (others: Record<string, Uint8Array>) => {
+      const { net, issuer, network } = makeViews({ tv: publicKey, ...others })
+      const gate = makeKey()
+      const delegation = issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
+      const fields = { network: net.network, name: 'tv', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + DAY }
+      const kept = issueCertificate({ ...fields, subject: publicKey }, gate, delegation)
+      issuer.revoke(net, { key: gate.publicKey, scope: 'member', keeps: [kept] })
+      for (const key of [earlier, publicKey]) issuer.names.note(net.id, [{ key, name: 'tv' }])
+      return memberNamed(network, 'tv').key
+    }
+    expect(() => reached({})).toThrow(usage)
+    expect(reached({ 'old-tv': earlier })).toEqual(publicKey)
+  })
+
   it('is released by a revocation made here, but not by a delegate’s', () => {
     const { net, issuer, views, laptop, revoke } = makeStandIn()
     revoke(laptop)
