@@ -36,6 +36,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
+import { type LocalCopies, reusableIn } from './local-copies.ts'
 import { checkSize } from './stated-size.ts'
 import { resolveVersion } from './versions.ts'
 
@@ -70,6 +71,8 @@ export type FetchArtifactDeps = {
   onProgress: (doneBytes: number, totalBytes: number) => void
   /** A pin reason that stays until the caller removes it. By default, blobs are pinned only during the fetch. */
   pin?: string
+  /** Whether a local copy will do. By default, any does. */
+  isReusable?: (digest: Digest) => boolean
   /** Stops at the manifest of a tree. */
   isLazy?: boolean
   /** Additional blobs that the manifest does not list: a closure's signatures. */
@@ -85,7 +88,7 @@ export type FetchArtifactDeps = {
 
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
-  content: Pick<Content, 'blobs' | 'holdings' | 'fetcher' | 'downloads'>
+  content: LocalCopies & Pick<Content, 'fetcher' | 'downloads'>
   networks: Pick<RunningNetworks, 'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
@@ -127,7 +130,8 @@ export async function fetchByRef(
   // Content requested by hash verifies itself, so it needs neither a record nor a signature.
   if (cid !== undefined && catalogs.holders(cid.toString(), wanted).length === 0) {
     const network = wanted ?? OPEN_NETWORK_ID
-    const fetched = await fetchArtifact(cid, { ...deps, network }, signal)
+    const isReusable = reusableIn(content, network, blobOf(cid).digest)
+    const fetched = await fetchArtifact(cid, { ...deps, network, isReusable }, signal)
     return { cid, network, entry: undefined, fetched, digests: digestsOf(cid, fetched, []) }
   }
   const entry = resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
@@ -142,9 +146,11 @@ export async function fetchByRef(
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
   // Anyone can publish a record for a CID, so its size binds only when the user chose the record.
   const size = cid === undefined && { sizeBytes: body.sizeBytes }
+  const isTrusted = entry.isOwn || (cid === undefined && body.type === 'nix')
+  const reuse = !isTrusted && { isReusable: reusableIn(content, network, cid && blobOf(cid).digest) }
   const fetched = await fetchArtifact(
     body.cid,
-    { ...deps, ...size, sources: withPublisher, network, name, type: body.type, also },
+    { ...deps, ...size, ...reuse, sources: withPublisher, network, name, type: body.type, also },
     signal,
   ).catch(fail)
   networks.get(network)?.records.noteUse(entry.peerId)
@@ -204,10 +210,11 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     pinned.add(wanted)
     deps.blobs.pin(wanted, pin)
     const { network } = deps
-    const hereBytes = await sizeHere(deps.holdings, wanted)
+    const evenIfHere = deps.isReusable?.(wanted) === false
+    const hereBytes = evenIfHere ? undefined : await sizeHere(deps.holdings, wanted)
     if (hereBytes === undefined) {
       const sources = deps.sources(cid, network, both)
-      await deps.fetcher.fetch(wanted, { ...terms, network, sources, signal: both, onProgress })
+      await deps.fetcher.fetch(wanted, { ...terms, network, sources, signal: both, onProgress, evenIfHere })
     } else if (terms.purpose) deps.downloads?.skip(terms.purpose, network, terms.sizeBytes ?? 0)
     // The fetcher checks only the size of what it transfers.
     const sizeBytes = hereBytes ?? deps.blobs.sizeOf(wanted) ?? 0

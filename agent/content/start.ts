@@ -72,7 +72,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const { config, state, db, key, log, stack } = context
   const { quotaBytes, lanePort: port } = config
   const [streams, self, { isMember }] = [host, host.peerId, access.gate]
-  const { onFault, onLie, ...rules } = contentRules(context, access)
+  const { onFault, onLie, verbsOf, ...rules } = contentRules(context, access)
   const { mayFetch } = rules
 
   const lists = new PieceLists(db)
@@ -130,6 +130,10 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   return {
     blobs,
     holdings,
+    /** Whether the blob is served in the network under `content:fetch`, rather than as part of an image or not at all. */
+    isFileIn: (digest: Digest, network: string) =>
+      new Set(holdings.networksOf(digest)).has(network) &&
+      (verbsOf(digest, network)?.includes('content:fetch') ?? true),
     holders: stack.use(new Holders(host, log)),
     pins,
     fetcher,
@@ -151,6 +155,8 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
   const faults = new Sides(() => new RecentWarnings())
   let isOpen = false
   const describe = (digest: Digest) => kinds.flatMap((kind) => kind.describe?.(digest) ?? [])[0] ?? `blob ${digest}`
+  const verbsOf = (digest: Digest, network: string, use?: BlobUse) =>
+    kinds.map((kind) => kind.verbs?.(digest, network, use)).find((some) => some !== undefined)
   const noteFault = (peerId: string, about: string, reason: string, next?: string, isResolved?: () => boolean) =>
     faults[access.gate.isMember(peerId) ? 'closed' : 'open'].set(
       `${peerId} ${about}`,
@@ -167,13 +173,14 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
     faults,
     describe,
     noteFault,
+    verbsOf,
     register: (kind: BlobKind) => void kinds.push(kind),
     /** Call once all kinds are registered: before that, a private blob would pass for an ordinary one. */
     open: () => {
       isOpen = true
     },
     mayFetch: (peerId: string, network: string, digest: Digest, use?: BlobUse) => {
-      const verbs = kinds.map((kind) => kind.verbs?.(digest, network, use)).find((some) => some !== undefined)
+      const verbs = verbsOf(digest, network, use)
       return isOpen && verbs?.length !== 0 && access.mayFetch(peerId, network, verbs)
     },
     onFault: ({ peerId, digest, reason }: Fault) => noteFault(peerId, describe(digest), reason),

@@ -1,5 +1,8 @@
 /** Folders: publishing them from a client that reads the files, and fetching their blocks for a client that writes them. */
+import { blobOf } from '../../protocols/artifact/artifact.ts'
 import { type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
+import { cidIn } from '../artifacts/fetch.ts'
+import { reusableIn } from '../artifacts/local-copies.ts'
 import type { BlobSource, FetchOptions } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
@@ -27,10 +30,13 @@ async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: Abor
   const likely = [...(publisher === undefined ? [] : [publisher]), ...catalog.catalogs.holders(cid, network)]
   const moreBytes = request.moreBytes + totalBytesOf(blobs)
   const purpose = download && { key: download.id, name, totalBytes: download.totalBytes }
+  const root = cidIn(cid)
+  const isReusable = reusableIn(content, network, root && blobOf(root).digest)
   const read = async ({ digest, sizeBytes }: SizedBlob) => {
+    const evenIfHere = !isReusable(digest)
     const sources = () => networks.get(network)?.sources(cid, likely, signal) ?? []
-    const options = () => ({ network, sizeBytes, moreBytes, purpose, signal, sources: sources() })
-    const here = await content.holdings.open(digest)
+    const options = () => ({ network, sizeBytes, moreBytes, purpose, signal, evenIfHere, sources: sources() })
+    const here = evenIfHere ? undefined : await content.holdings.open(digest)
     if (here && purpose) content.downloads.skip(purpose, network, sizeBytes)
     const source = here ?? (await fetchBlob(content, digest, name, options))
     try {

@@ -1,5 +1,6 @@
 /** What a member without `image:private` gets of a mirror that has a login, and what a stranger's images cost a listing. */
 import { once } from 'node:events'
+import { mkdirSync } from 'node:fs'
 import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { afterAll, beforeAll, expect, it } from 'vitest'
@@ -8,7 +9,7 @@ import { OCI_INDEX, OCI_MANIFEST } from '../../agent/oci/manifests.ts'
 import { fileCid } from '../../protocols/artifact/artifact.ts'
 import { digestOf } from '../agent/oci/registry.ts'
 import { type RealAgent, until } from '../agents.ts'
-import { invite, joinWith, Lab, SOON_MS_MAX, says } from './members.ts'
+import { findsNamed, invite, joinWith, Lab, refuses, SOON_MS_MAX, says } from './members.ts'
 
 const LOGIN = btoa('alice:s3cret')
 /** Further blobs, by digest. A public image can claim to have one, but cannot deliver it. */
@@ -196,6 +197,21 @@ it('lists nested indexes without expanding them, and without fetching a stranger
   const registry = (await owner.status()).http
   for (const { name } of listed) await fetch(`${registry}/v2/${name.replace(':', '/manifests/')}`, { method: 'HEAD' })
   expect(new Set((await list(owner)).map(({ here }) => here))).toEqual(new Set(['all']))
+})
+
+it('puts no private layer into a member’s file or folder that lists its hash', async () => {
+  await pull(owner, `prod/lone/blobs/${descriptorOf('lone').digest}`)
+  await says(owner, 'allow', 'everyone', 'content:publish', '--network', 'home', '--yes')
+  mkdirSync(lab.path('bait'))
+  const file = lab.file('bait/file', 'lone')
+  await expect.poll(async () => (await curious.run('publish', file, '--network', 'home')).code).toBe(0)
+  await says(curious, 'publish', lab.path('bait'), '--network', 'home')
+  for (const name of ['file', 'bait']) await findsNamed(owner, name, 'home')
+  await says(owner, 'show', 'bait')
+  // As a member that knows only the hash, it delivers nothing.
+  await curious.end()
+  for (const name of ['file', 'bait'])
+    expect(await refuses(owner, 'get', name, '--to', lab.path(`got-${name}`))).toMatch(/is offline|no reachable machine/)
 })
 
 /** Retries, because the policy and the records may still be on their way. */
