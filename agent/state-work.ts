@@ -16,6 +16,7 @@ import { printable } from './printable.ts'
 const ANSWER_BYTES_MAX = 256 * 1024
 /** The directory's owner can suspend the helper. Checking the largest databases takes minutes. A restore has no limit, since it reads all content. */
 const WORK_MS_MAX = 60 * 60_000
+const ENDING_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP']
 const PROCESS = new URL(import.meta.url.endsWith('.ts') ? './state-process.ts' : './state-process.js', import.meta.url)
 
 /** Each operation loads its code and opens any root-only files before it drops privileges. */
@@ -77,6 +78,12 @@ async function askProcess(request: string, msMax: number | undefined): Promise<A
     killSignal: 'SIGKILL',
     stdio: ['pipe', 'pipe', 'ignore'],
   })
+  // The terminal's signals do not reach the helper, and it cannot notice a closed pipe while it is blocked.
+  const end = (signal: NodeJS.Signals) => {
+    child.kill('SIGKILL')
+    process.kill(process.pid, signal)
+  }
+  for (const signal of ENDING_SIGNALS) process.once(signal, end)
   try {
     const failed = new Promise<never>((_, reject) => child.once('error', reject))
     // A failed write shows up in the response.
@@ -87,6 +94,7 @@ async function askProcess(request: string, msMax: number | undefined): Promise<A
     if (text === '') return undefined
     return JSON.parse(text, (_, value: unknown) => (typeof value === 'string' ? printable(value) : value)) as Answer
   } finally {
+    for (const signal of ENDING_SIGNALS) process.off(signal, end)
     child.kill('SIGKILL')
   }
 }

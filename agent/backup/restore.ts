@@ -3,7 +3,7 @@
  *
  * The whole backup is verified before any existing file is touched. The old state then moves to `replaced-<time>`. During the swap, a `restoring`
  * directory keeps agents from starting, so an interruption cannot give the node a new identity. Running the restore again completes it.
- * If a step of the swap fails, the earlier ones are undone.
+ * If a step of the swap fails, the earlier ones are undone. Only after the swap is anything deleted from what stays in place (kept.ts).
  */
 import {
   chmodSync,
@@ -18,7 +18,6 @@ import {
   readFileSync,
   renameSync,
   rmdirSync,
-  rmSync,
   writeFileSync,
 } from 'node:fs'
 import type { FileHandle } from 'node:fs/promises'
@@ -28,17 +27,18 @@ import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { AgentError, reasonOf } from '../error.ts'
 import { loadNodeKey } from '../identity/node-key.ts'
-import { databaseFiles, RESTORING, StateDirectory } from '../state/directory.ts'
+import { databaseFiles, LOCK_FILES, RESTORING, StateDirectory } from '../state/directory.ts'
+import { entriesOf, inside, type Path, remove } from '../state/entries.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
-import { removeDamagedBlobs } from './kept-blobs.ts'
+import { isKept, surveyKept } from './kept.ts'
 import { readBackup } from './read.ts'
 
 /** Holds extracted files until they are verified. */
 const ARRIVING = 'restore.new'
-/** Left in place: blobs, which are content-addressed, other members' backups, and the files of the disk, of running processes and of restores. */
-const STAYS = /^(blobs|restic|lost\+found|lock|lock-.*|holder\.json|restoring|restore\.new|replaced-.*|.*\.sock)$/
+/** The restore has made or checked these itself by the time of the swap. */
+const OWN = [...LOCK_FILES, RESTORING, ARRIVING]
 
 export type RestoreOptions = {
   /** The backup file and the target state directory. */
@@ -52,7 +52,7 @@ export type RestoreOptions = {
   now?: () => Date
 }
 
-type Moves = { makeDirectory(path: string): void; rename(from: string, to: string): void }
+type Moves = { makeDirectory(path: string): void; rename(from: Path, to: Path): void }
 
 export type Restored = {
   manifest: BackupManifest
@@ -60,8 +60,10 @@ export type Restored = {
   replaced: string | undefined
   /** Where the backup's configuration was written. Undefined if it has none or an identical one exists. */
   config: string | undefined
-  /** Blobs that were deleted because they did not match their hash. */
+  /** Blobs that were deleted because they were not as the backup lists them. */
   damagedBlobs: number
+  /** Symbolic links that were not kept: `blobs`, `restic` or parts of repositories. */
+  links: number
 }
 
 /**
@@ -76,17 +78,19 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
   const isUnfinished = existsSync(state.file(RESTORING))
   if (!replace && !isUnfinished && existsSync(state.file('node.key'))) throw nodeExistsError(directory)
   const arriving = state.file(ARRIVING)
-  rmSync(arriving, { recursive: true, force: true })
+  remove(arriving)
   mkdirSync(join(arriving, KEY_DIRECTORY), { recursive: true, mode: 0o700 })
   mkdirSync(join(arriving, dirname(CONFIG_FILE)), { mode: 0o700 })
   try {
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
     checkFiles(arriving, manifest)
-    const damagedBlobs = await removeDamagedBlobs(state.file('blobs'))
+    const { strays, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch((cause: unknown) => {
+      throw unchangedError(directory, cause)
+    })
     const restoring = state.file(RESTORING)
     const { replaced, config } = allOrNothing(directory, (moves) => {
-      rmSync(restoring, { recursive: true, force: true })
+      remove(restoring)
       // The marker of an earlier attempt must outlast a failure of this one.
       if (isUnfinished) mkdirSync(restoring, { mode: 0o700 })
       else moves.makeDirectory(restoring)
@@ -97,11 +101,12 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
       return { replaced: aside, config: putConfig(join(arriving, CONFIG_FILE), configFile, directory) }
     })
     sync(directory)
-    rmSync(restoring, { recursive: true })
+    removeStrays(strays, directory)
+    rmdirSync(restoring)
     sync(directory)
-    return { manifest, replaced, config, damagedBlobs }
+    return { manifest, replaced, config, ...found }
   } finally {
-    rmSync(arriving, { recursive: true, force: true })
+    remove(arriving)
   }
 }
 
@@ -183,19 +188,32 @@ function putConfig(from: string, to: string | undefined, directory: string): str
     }
   }
   const beside = join(directory, 'agent.toml.restored')
-  rmSync(beside, { recursive: true, force: true })
   writeFileSync(beside, text, { mode: 0o600, flag: 'wx' })
   return beside
 }
 
 function putAside(directory: string, time: Date, moves: Moves): string | undefined {
-  const there = readdirSync(directory).filter((name) => !STAYS.test(name) && name !== 'agent.toml.restored')
+  const there = entriesOf(directory).filter(({ name, path }) => !OWN.includes(name) && !isKept(name, path))
   if (there.length === 0) return undefined
   const name = asideName(directory, time)
   const aside = join(directory, name)
   moves.makeDirectory(aside)
-  for (const one of there) moves.rename(join(directory, one), join(aside, one))
+  for (const { path, bytes } of there) moves.rename(path, inside(aside, bytes))
   return aside
+}
+
+/** Syncs too, or a power cut could bring them back after the marker is gone. @throws {AgentError} `failed` */
+function removeStrays(strays: Buffer[], directory: string): void {
+  try {
+    for (const path of strays) remove(path)
+    for (const parent of new Set(strays.map((path) => dirname(path.toString('latin1')))))
+      sync(Buffer.from(parent, 'latin1'))
+  } catch (cause) {
+    throw new AgentError('failed', `restoring a backup into ${directory} did not finish: ${reasonOf(cause)}`, {
+      cause,
+      next: 'Move or delete that path as root, and run the command again. The agent will not start until then.',
+    })
+  }
 }
 
 /** Undoes the moves, last first, if the work fails. If that fails too, a restore's marker stays. @throws {AgentError} `failed` */
@@ -221,11 +239,15 @@ function allOrNothing<Result>(directory: string, work: (moves: Moves) => Result)
   } catch (cause) {
     for (const step of undo.toReversed()) step()
     sync(directory)
-    throw new AgentError('failed', `the state in ${directory} cannot be replaced: ${reasonOf(cause)}`, {
-      cause,
-      next: 'Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again.',
-    })
+    throw unchangedError(directory, cause)
   }
+}
+
+function unchangedError(directory: string, cause: unknown): AgentError {
+  return new AgentError('failed', `the state in ${directory} cannot be replaced: ${reasonOf(cause)}`, {
+    cause,
+    next: 'Nothing was changed. Unmount that path, or make it writable for the agent’s user, and run the command again.',
+  })
 }
 
 function nodeExistsError(directory: string): AgentError {
@@ -242,11 +264,11 @@ function asideName(directory: string, time: Date): string {
     .replaceAll(':', '-')}`
   for (let count = 1; ; count++) {
     const tried = count === 1 ? name : `${name}-${count}`
-    if (!existsSync(join(directory, tried))) return tried
+    if (lstatSync(join(directory, tried), { throwIfNoEntry: false }) === undefined) return tried
   }
 }
 
-function sync(path: string): void {
+function sync(path: Path): void {
   const fd = openSync(path, 'r')
   fsyncSync(fd)
   closeSync(fd)

@@ -8,10 +8,10 @@ import {
   chmodSync,
   constants,
   existsSync,
+  lstatSync,
   mkdirSync,
   readdirSync,
   readFileSync,
-  rmSync,
   statSync,
   writeFileSync,
 } from 'node:fs'
@@ -20,12 +20,16 @@ import { DatabaseSync } from 'node:sqlite'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { diskError } from './disk.ts'
+import { remove } from './entries.ts'
 import { otherOwner } from './owner.ts'
 
 /** A marker file that exists during a restore, while the state is inconsistent. */
 export const RESTORING = 'restoring'
 
+const LOCK = 'lock'
 const HOLDER = 'holder.json'
+/** While the directory is held, these are an empty file and one that the holder wrote. */
+export const LOCK_FILES = [LOCK, HOLDER]
 type Holder = { pid: number; since: string }
 
 export class StateDirectory implements Disposable {
@@ -49,7 +53,7 @@ export class StateDirectory implements Disposable {
       mkdirSync(path, { recursive: true, mode: 0o700 })
       // Another user may have created it first.
       refuseRoot(path)
-      if ((statSync(path).mode & 0o077) !== 0) chmodSync(path, 0o700)
+      if ((statSync(path).mode & 0o777) !== 0o700) chmodSync(path, 0o700)
     } catch (cause) {
       throw cause instanceof AgentError ? cause : unusable(path, cause)
     }
@@ -89,12 +93,13 @@ export function databaseFiles(path: string, suffix = '.db'): string[] {
 function hold(path: string): DatabaseSync {
   let lock: DatabaseSync | undefined
   try {
-    lock = new DatabaseSync(join(path, 'lock'), { timeout: 0 })
-    lock.exec('BEGIN IMMEDIATE')
+    clearLock(join(path, LOCK))
+    lock = new DatabaseSync(join(path, LOCK), { timeout: 0 })
+    lock.exec('PRAGMA journal_mode = MEMORY; BEGIN IMMEDIATE')
     const holder: Holder = { pid: process.pid, since: new Date().toISOString() }
     const file = join(path, HOLDER)
     // Remove whatever is there first: writing to a pipe would block forever.
-    rmSync(file, { recursive: true, force: true })
+    remove(file)
     writeFileSync(file, JSON.stringify(holder), { mode: 0o600, flag: 'wx' })
     return lock
   } catch (cause) {
@@ -105,6 +110,13 @@ function hold(path: string): DatabaseSync {
       next: 'Stop it first (the service: sudo systemctl stop undernet.socket), or give this one its own state directory with --state DIR.',
     })
   }
+}
+
+/** An agent's lock is an empty file. SQLite would refuse anything else, or block on it, and likewise with a journal. */
+function clearLock(file: string): void {
+  const stats = lstatSync(file, { throwIfNoEntry: false })
+  if (stats && !(stats.isFile() && stats.size === 0 && (stats.mode & 0o600) === 0o600)) remove(file)
+  for (const suffix of ['-journal', '-wal']) remove(`${file}${suffix}`)
 }
 
 /** ` (process 1234, since ...)`; empty when the other agent has not written it yet. */

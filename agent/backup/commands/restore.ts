@@ -21,7 +21,7 @@ export function addRestore(line: CommandLine): void {
       usage: 'restore [file]',
       summary: 'restore a node from a backup; its agent must be stopped',
       details:
-        'The restored node keeps its peer id, its memberships and its records. Content that is already there stays if it matches its hash, which takes a while to check. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
+        'The restored node keeps its peer id, its memberships and its records. Content that is already there stays if the backup lists it and it matches its hash, which takes a while to check. Only one machine may run as this node, so never start the old one again. If the service is installed, run this with sudo.',
       examples: [
         ['restore node.age', 'asks for the passphrase'],
         ['restore node.age --state ./node --passphrase-file pass', 'into another directory, without a prompt'],
@@ -47,7 +47,7 @@ export function addRestore(line: CommandLine): void {
     }
     if (file === undefined) return await undo(directory, terminal, isJson)
     const configPlace = isService || directory === SERVICE_STATE ? SERVICE_CONFIG : configFile(process.env)
-    const { manifest, replaced, config, damagedBlobs } = await workOnState('restore', {
+    const { manifest, replaced, config, damagedBlobs, links } = await workOnState('restore', {
       file,
       directory,
       passphrase: await knownPassphrase(terminal, options.passphraseFile),
@@ -66,11 +66,16 @@ export function addRestore(line: CommandLine): void {
         replaced: replaced ?? null,
         config: config ?? null,
         damagedBlobs,
+        links,
       })
     terminal.print(`Restored ${printable(name)} (${peerId}) as of ${made} to ${directory}.`)
     if (replaced !== undefined) terminal.print(`The previous state was moved to ${replaced}.`)
     if (damagedBlobs > 0)
       terminal.print(`Deleted ${count(damagedBlobs, 'stored item')} that had been damaged or changed.`)
+    if (links > 0)
+      terminal.print(
+        `Did not keep ${count(links, 'symbolic link')} at blobs or restic. To use another disk, mount it there before you start the agent, and restore again.`,
+      )
     if (config !== undefined) terminal.print(`Its configuration is in ${config}.`)
     if (config !== undefined && config !== configPlace)
       terminal.print(`The agent reads ${configPlace} instead. To see what differs: diff -N ${configPlace} ${config}`)

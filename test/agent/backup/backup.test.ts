@@ -1,5 +1,5 @@
 /** Backups: what goes in comes out; who has no passphrase, or half a file, is told so and changes nothing; nothing that was there is lost. */
-import { execFileSync, spawnSync } from 'node:child_process'
+import { execFileSync, spawn, spawnSync } from 'node:child_process'
 import { createHash } from 'node:crypto'
 import { once } from 'node:events'
 import {
@@ -8,6 +8,7 @@ import {
   chownSync,
   createReadStream,
   existsSync,
+  linkSync,
   lstatSync,
   mkdirSync,
   mkdtempSync,
@@ -17,11 +18,12 @@ import {
   rmSync,
   statSync,
   symlinkSync,
+  truncateSync,
   writeFileSync,
 } from 'node:fs'
 import { createServer } from 'node:http'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { fileURLToPath } from 'node:url'
 import { gunzipSync, gzipSync } from 'node:zlib'
@@ -39,6 +41,7 @@ import { SCHEMA_VERSIONS } from '../../../agent/state/schema.ts'
 import { writeTar } from '../../../agent/tar.ts'
 import { ELDER, oldState } from '../../first-days.ts'
 import { needs } from '../../needs.ts'
+import { SOON_MS_MAX } from '../../waiting.ts'
 
 const PASSPHRASE = 'correct horse battery'
 /** As quick as age lets it be. */
@@ -92,9 +95,30 @@ function mounted(path: string, size = '1m'): Disposable {
   return { [Symbol.dispose]: () => void execFileSync('umount', [path]) }
 }
 
-/** A backup file of a node. */
-async function backedUp(): Promise<{ file: string; configFile: string; directory: string }> {
+const digestOf = (text: string) => createHash('sha256').update(text).digest('hex')
+const blobOf = (text: string) => join('blobs', digestOf(text).slice(0, 2), digestOf(text))
+const REPOSITORY = join('restic', 'ab'.repeat(32), 'laptop')
+
+function put(path: string, text: string): void {
+  mkdirSync(dirname(path), { recursive: true })
+  writeFileSync(path, text)
+}
+
+/** Relative paths of all that is not a directory. */
+const filesIn = (directory: string, ...names: string[]) =>
+  execFileSync('find', [...names, '!', '-type', 'd'], { cwd: directory, encoding: 'utf8' })
+    .split('\n')
+    .filter(Boolean)
+    .sort()
+
+/** A backup file of a node that stores these texts. */
+async function backedUp(...texts: string[]): Promise<{ file: string; configFile: string; directory: string }> {
   const { directory, configFile, db } = node()
+  rmSync(join(directory, 'blobs'), { recursive: true })
+  for (const text of texts) {
+    new BlobIndex(db).put({ digest: digestOf(text), sizeBytes: text.length, usedMs: 0 })
+    put(join(directory, blobOf(text)), text)
+  }
   const file = await sealedFile(await makeBackup(source(directory, configFile)))
   clearBackup(directory)
   db.close()
@@ -222,16 +246,23 @@ describe('a backup from a compromised agent', () => {
 })
 
 describe('restoring', () => {
-  it('leaves other members’ repositories in place, also on a disk of their own', needs('mounts'), async () => {
-    const { file, directory } = await backedUp()
-    using _disk = mounted(join(directory, 'restic'))
-    writeFileSync(join(directory, 'restic', 'config'), 'theirs')
-    await into(directory, file, { replace: true })
-    expect(readFileSync(join(directory, 'restic', 'config'), 'utf8')).toBe('theirs')
-  })
+  it(
+    'leaves content and other members’ repositories in place, also on disks of their own',
+    needs('mounts'),
+    async () => {
+      const { file, directory } = await backedUp('good')
+      using _blobs = mounted(join(directory, 'blobs'))
+      using _restic = mounted(join(directory, 'restic'))
+      const kept = [blobOf('good'), 'blobs/lost+found/1', `${REPOSITORY}/config`, 'restic/notes'].sort()
+      for (const name of [...kept, 'blobs/incoming/x/y']) put(join(directory, name), 'good')
+      await into(directory, file, { replace: true })
+      expect(filesIn(directory, 'blobs', 'restic')).toEqual(kept)
+    },
+  )
 
   it('changes nothing if something cannot be moved', needs('mounts'), async () => {
     const { file, directory } = await backedUp()
+    put(join(directory, blobOf('newer than the backup')), 'newer than the backup')
     const there = () =>
       readdirSync(directory, { recursive: true, encoding: 'utf8' })
         .filter((name) => !/^(lock|holder)/.test(name))
@@ -268,23 +299,54 @@ describe('restoring', () => {
     db.close()
   })
 
-  it('keeps only the content that matches its hash', async () => {
+  it('keeps only plain files with the size and hash that the backup lists', async () => {
+    const { file, directory } = await backedUp('good', 'changed', 'linked', 'shared', 'huge')
+    const at = (text: string) => join(directory, blobOf(text))
+    writeFileSync(at('changed'), 'CHANGED')
+    renameSync(at('linked'), join(directory, 'blobs', 'other'))
+    symlinkSync('../other', at('linked'))
+    linkSync(at('shared'), join(scratch(), 'shared'))
+    truncateSync(at('huge'), 2 ** 40)
+    put(at('unlisted'), 'unlisted')
+    symlinkSync('../networks', join(directory, 'blobs', 'incoming'))
+    symlinkSync('../networks', join(directory, 'blobs', '00'))
+    expect(await into(directory, file, { replace: true })).toMatchObject({ damagedBlobs: 4 })
+    expect(filesIn(directory, 'blobs')).toEqual([blobOf('good')])
+    expect(filesIn(directory, 'networks')).toHaveLength(2)
+  })
+
+  it('keeps nothing because of its name', async () => {
+    const { file, directory } = await backedUp('good')
+    renameSync(join(directory, 'blobs'), join(directory, 'lock-b'))
+    const links = [
+      'blobs',
+      'restic',
+      'lost+found',
+      'agent.sock',
+      'agent.toml.restored',
+      'replaced-1970-01-01T00-00-00Z',
+    ]
+    for (const name of links) symlinkSync('/run/nothing/../lock-b', join(directory, name))
+    const restored = await into(directory, file, { replace: true, now: () => new Date(0) })
+    expect(restored.links).toBe(2)
+    for (const name of [...links, 'lock-b']) {
+      expect(readdirSync(directory)).not.toContain(name)
+      expect(readdirSync(restored.replaced ?? '')).toContain(name)
+    }
+  })
+
+  it('leaves no way from a repository to the rest of the state', async () => {
     const { file, directory } = await backedUp()
-    const [good = '', changed = '', linked = ''] = ['good', 'changed', 'linked'].map((text) => {
-      const digest = createHash('sha256').update(text).digest('hex')
-      mkdirSync(join(directory, 'blobs', digest.slice(0, 2)), { recursive: true })
-      return join(directory, 'blobs', digest.slice(0, 2), digest)
-    })
-    const other = join(directory, 'blobs', 'other')
-    for (const [path, text] of [
-      [good, 'good'],
-      [changed, 'evil'],
-      [other, 'linked'],
-    ] as const)
-      writeFileSync(path, text)
-    symlinkSync(other, linked)
-    expect(await into(directory, file, { replace: true })).toMatchObject({ damagedBlobs: 2 })
-    expect([good, changed, linked, other].filter(existsSync)).toEqual([good, other])
+    put(join(directory, REPOSITORY, 'keys', 'key'), 'theirs')
+    symlinkSync(join(directory, 'node.key'), join(directory, REPOSITORY, 'config'))
+    for (const name of [`${REPOSITORY}/data`, `restic/${'cd'.repeat(32)}`, 'restic/arriving'])
+      symlinkSync(join(directory, 'networks'), join(directory, name))
+    execFileSync('mkfifo', [join(directory, REPOSITORY, 'keys', 'pipe')])
+    writeFileSync(join(directory, 'lock'), '')
+    linkSync(join(directory, 'lock'), join(directory, REPOSITORY, 'keys', 'lock'))
+    expect(await into(directory, file, { replace: true })).toMatchObject({ links: 3 })
+    expect(filesIn(directory, 'restic')).toEqual([`${REPOSITORY}/keys/key`])
+    expect(filesIn(directory, 'networks')).toHaveLength(2)
   })
 
   it('refuses where there is a node, and with replace puts that aside', async () => {
@@ -464,6 +526,50 @@ describe('root, in a state of another user', needs('root'), () => {
     for (const name of ['node.key', 'state.db', 'networks', `networks/${'ab'.repeat(32)}.root`, 'agent.toml.restored'])
       expect([name, lstatSync(join(state, name)).uid]).toEqual([name, OTHER])
     expect(readFileSync(join(state, 'agent.toml.restored'), 'utf8')).toBe('name = "elder"\n')
+  })
+
+  it.each([
+    'yes | head -c 9999 > lock; mkfifo lock-journal; mkdir lock-wal; rm holder.json; trap_at holder.json',
+    'mkfifo lock; ln -s nowhere lock-journal; trap_at restoring; touch "$(printf "\\377")"',
+  ])('is not stopped by what an intruder left: %s', async (commands) => {
+    const { file, directory } = await backedUp('good')
+    const { state, place } = planted(directory)
+    const script = `
+      trap_at() (mkdir -p $1; cd $1; for i in $(seq 20); do n=$(printf '\\377%0250d' 0); mkdir $n; chmod 500 .; cd $n; done)
+      rm -f lock; ${commands}
+      for place in restore.new blobs/incoming blobs/aa/x restic/arriving ${REPOSITORY}/x; do trap_at $place; done
+      chmod 0 ${dirname(blobOf('good'))} blobs restic; chmod 500 .`
+    execFileSync('bash', ['-ec', script], { cwd: state, uid: OTHER, gid: OTHER })
+    const passphrase = join(place, 'passphrase')
+    writeFileSync(passphrase, PASSPHRASE, { mode: 0o600 })
+    const told = ['--passphrase-file', passphrase, '--state', state, '--replace']
+    expect(root(place, 'restore', file, ...told)).toMatchObject({ status: 0 })
+    expect(readdirSync(join(state, 'blobs'))).not.toContain('incoming')
+    expect(filesIn(state, 'blobs', 'restic')).toEqual([blobOf('good')])
+    execFileSync('rm', ['-rf', state])
+  })
+
+  it('ends a blocked helper on Ctrl-C', async () => {
+    const { state, place } = planted(scratch())
+    const [passphrase, pipe] = [join(place, 'passphrase'), join(state, 'pipe.db')]
+    writeFileSync(passphrase, PASSPHRASE, { mode: 0o600 })
+    const command = spawn(process.execPath, [
+      PROGRAM,
+      'restore',
+      pipe,
+      '--passphrase-file',
+      passphrase,
+      '--state',
+      state,
+    ])
+    const read = (path: string) => (existsSync(path) ? readFileSync(path, 'utf8').trim() : '')
+    const helper = () => `/proc/${read(`/proc/${command.pid}/task/${command.pid}/children`) || command.pid}`
+    const isBlocked = (task: string) => /wait_for_partner|fifo_open/.test(read(`${helper()}/task/${task}/wchan`))
+    await expect.poll(() => readdirSync(`${helper()}/task`).some(isBlocked), { timeout: SOON_MS_MAX }).toBe(true)
+    const commandLine = `${helper()}/cmdline`
+    command.kill('SIGINT')
+    await once(command, 'exit')
+    await expect.poll(() => read(commandLine) === '', { timeout: SOON_MS_MAX }).toBe(true)
   })
 
   it('gives no keys to a user who did not run sudo, and made the directory or one above it', async () => {

@@ -1,0 +1,102 @@
+/**
+ * What a restore leaves in place: content, and other members' restic repositories. Whoever made the restore necessary may have changed both, and
+ * the agent uses them on trust, so nothing stays just because of its name.
+ */
+import { createHash } from 'node:crypto'
+import { createReadStream, existsSync, lstatSync } from 'node:fs'
+import { join } from 'node:path'
+import { DatabaseSync } from 'node:sqlite'
+import { entriesOf, isDirectory, type Path } from '../state/entries.ts'
+
+const BLOBS = 'blobs'
+const RESTIC = 'restic'
+const PREFIX = /^[0-9a-f]{2}$/
+const NETWORK_ID = /^[0-9a-f]{64}$/
+/** A network's repositories need four levels. Paths of this many still fit the kernel's limit. */
+const RESTIC_DEPTH_MAX = 12
+
+export type Survey = {
+  /** What has to be deleted before an agent starts. */
+  strays: Buffer[]
+  /** How many of them take the place of a blob that the backup lists. */
+  damagedBlobs: number
+  /** Links in place of `blobs`, `restic` or a part of a repository. A person may have made them, and has to be told. */
+  links: number
+}
+
+/** Whether an entry of the state directory stays. These are directories, which may be mount points. */
+export function isKept(name: string, path: Path): boolean {
+  return name === BLOBS || name === RESTIC ? isDirectory(path) : isLostAndFound(name, path)
+}
+
+/** Deletes nothing, so the restore can still fail. `database` is the backup's `state.db`. */
+export async function surveyKept(directory: string, database: string): Promise<Survey> {
+  const [blobs, restic] = [join(directory, BLOBS), join(directory, RESTIC)]
+  const survey: Survey = { strays: [], damagedBlobs: 0, links: [blobs, restic].filter(isLink).length }
+  if (isDirectory(blobs)) await surveyBlobs(blobs, blobSizes(database), survey)
+  if (isDirectory(restic))
+    for (const { name, path } of entriesOf(restic)) {
+      if (name === 'arriving') survey.strays.push(path)
+      // The agent opens nothing else here, and it may be a person's.
+      else if (NETWORK_ID.test(name)) surveyRepositories(path, 1, survey)
+    }
+  return survey
+}
+
+/** Unfinished transfers go too, since the agent trusts their saved progress. */
+async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
+  for (const prefix of entriesOf(directory)) {
+    if (isLostAndFound(prefix.name, prefix.path)) continue
+    if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
+      survey.strays.push(prefix.path)
+      continue
+    }
+    for (const { name, path } of entriesOf(prefix.path)) {
+      const sizeBytes = name.startsWith(prefix.name) ? sizes.get(name) : undefined
+      if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) continue
+      survey.strays.push(path)
+      if (sizeBytes !== undefined) survey.damagedBlobs++
+    }
+  }
+}
+
+/**
+ * Hard links stay: the agent never writes into an object, so they give no more than a copy would, and this may be a member's only backup. Empty
+ * files go, since restic stores none and one could be the state's lock, which closing it would release.
+ */
+function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
+  const stats = lstatSync(path)
+  if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
+    for (const entry of entriesOf(path)) surveyRepositories(entry.path, depth + 1, survey)
+  else if (!stats.isFile() || stats.size === 0) survey.strays.push(path)
+  if (stats.isSymbolicLink()) survey.links++
+}
+
+function blobSizes(database: string): Map<string, number> {
+  if (!existsSync(database)) return new Map()
+  using db = new DatabaseSync(database, { readOnly: true })
+  const rows = db.prepare('SELECT digest, size_bytes FROM content_blobs').iterate()
+  return new Map(rows.map((row) => [String(row.digest), Number(row.size_bytes)]))
+}
+
+/** The size comes first, so that the backup limits how much is read. */
+async function isIntact(path: Buffer, digest: string, sizeBytes: number): Promise<boolean> {
+  const stats = lstatSync(path)
+  if (!stats.isFile() || stats.nlink !== 1 || stats.size !== sizeBytes) return false
+  return (await hashOf(path).catch(() => undefined)) === digest
+}
+
+async function hashOf(path: Buffer): Promise<string> {
+  const hash = createHash('sha256')
+  for await (const chunk of createReadStream(path, { highWaterMark: 1024 * 1024 })) hash.update(chunk as Buffer)
+  return hash.digest('hex')
+}
+
+/** The disk's own, which only root can make or move. */
+function isLostAndFound(name: string, path: Path): boolean {
+  return name === 'lost+found' && isDirectory(path) && lstatSync(path).uid === 0
+}
+
+function isLink(path: string): boolean {
+  return lstatSync(path, { throwIfNoEntry: false })?.isSymbolicLink() === true
+}

@@ -1,0 +1,57 @@
+/** Lists and deletes what an intruder may have left in the state directory: links, pipes, locked or very deep directories, names that are not UTF-8. */
+import { randomUUID } from 'node:crypto'
+import { chmodSync, lstatSync, readdirSync, renameSync, rmdirSync, unlinkSync } from 'node:fs'
+
+export type Path = string | Buffer
+/** `name` is only for comparing: it has lost any bytes that are not UTF-8. */
+type Entry = { name: string; path: Buffer; bytes: Buffer }
+
+export function inside(directory: Path, name: Path): Buffer {
+  return Buffer.concat([directory, '/', name].map((part) => Buffer.from(part)))
+}
+
+/** False for a link to a directory. */
+export function isDirectory(path: Path): boolean {
+  return lstatSync(path, { throwIfNoEntry: false })?.isDirectory() === true
+}
+
+/** Gives the owner full access to the directory first. */
+export function entriesOf(directory: Path): Entry[] {
+  unlock(directory)
+  return readdirSync(directory, 'buffer').map((bytes) => ({
+    name: bytes.toString(),
+    path: inside(directory, bytes),
+    bytes,
+  }))
+}
+
+/** Deletes whatever is there, and follows no links. */
+export function remove(path: Path): void {
+  const stats = lstatSync(path, { throwIfNoEntry: false })
+  if (stats === undefined) return
+  if (stats.isDirectory()) removeDirectory(path)
+  else unlinkSync(path)
+}
+
+function removeDirectory(path: Path): void {
+  for (let entries = entriesOf(path); entries.length > 0; entries = entriesOf(path)) {
+    for (const entry of entries) {
+      if (!isDirectory(entry.path)) {
+        unlinkSync(entry.path)
+        continue
+      }
+      // Its contents move up, since a tree can be deeper than a path can be long.
+      for (const below of entriesOf(entry.path)) {
+        unlock(below.path)
+        renameSync(below.path, inside(path, randomUUID()))
+      }
+      rmdirSync(entry.path)
+    }
+  }
+  rmdirSync(path)
+}
+
+function unlock(path: Path): void {
+  const stats = lstatSync(path)
+  if (stats.isDirectory() && (stats.mode & 0o700) !== 0o700) chmodSync(path, 0o700)
+}
