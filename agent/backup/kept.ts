@@ -11,6 +11,7 @@ import { entriesOf, isDirectory, type Path } from '../state/entries.ts'
 const BLOBS = 'blobs'
 const RESTIC = 'restic'
 const PREFIX = /^[0-9a-f]{2}$/
+const UNFINISHED = ['incoming', 'partial', 'uploads']
 const NETWORK_ID = /^[0-9a-f]{64}$/
 /** A network's repositories need four levels. Paths of this many still fit the kernel's limit. */
 const RESTIC_DEPTH_MAX = 12
@@ -46,7 +47,8 @@ export async function surveyKept(directory: string, database: string): Promise<S
 /** Unfinished transfers go too, since the agent trusts their saved progress. */
 async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
   for (const prefix of entriesOf(directory)) {
-    if (isLostAndFound(prefix.name, prefix.path)) continue
+    // As in `restic`, the rest may be a person's.
+    if (!PREFIX.test(prefix.name) && !UNFINISHED.includes(prefix.name)) continue
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
       survey.strays.push(prefix.path)
       continue

@@ -311,7 +311,7 @@ describe('restoring', () => {
     symlinkSync('../networks', join(directory, 'blobs', 'incoming'))
     symlinkSync('../networks', join(directory, 'blobs', '00'))
     expect(await into(directory, file, { replace: true })).toMatchObject({ damagedBlobs: 4 })
-    expect(filesIn(directory, 'blobs')).toEqual([blobOf('good')])
+    expect(filesIn(directory, 'blobs')).toEqual([blobOf('good'), 'blobs/other'])
     expect(filesIn(directory, 'networks')).toHaveLength(2)
   })
 
