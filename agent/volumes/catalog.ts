@@ -43,12 +43,12 @@ export type Volume = Pick<Entry, 'sizeBytes' | 'copies'> & {
   /** Only members without `volume:use` tell of it, so they may have invented it. Its name alone never means it. */
   isOrphan: boolean
   /**
-   * The holders again, with only their doubted snapshots: those of a writer that is no longer a user, beyond what any user lists. They are the last
+   * The holders again, with only their doubted snapshots: those of a writer that is no longer a user, unless a user lists them. They may be the last
    * work of a lost machine or that of its thief, so only a person may choose one.
    */
   doubted: readonly Holder[]
-  /** What counts of a snapshot that a member without `volume:use` names. Doubted ones count up to the one that a person has `chosen`. */
-  vouch: (snapshot: Snapshot, chosen?: string) => Snapshot | undefined
+  /** What counts of a snapshot that a member without `volume:use` names. Doubted ones count if `goal` contains them. */
+  vouch: (snapshot: Snapshot, goal?: string) => Snapshot | undefined
 }
 
 export class VolumeCatalog implements Disposable {
@@ -281,8 +281,8 @@ export class VolumeCatalog implements Disposable {
       const holds = one.holds.flatMap((claim) => (evidence.snapshot(claim) ? [] : (evidence.signed(claim) ?? [])))
       return { ...one, ...ignored, writers: [], holds }
     })
-    const vouch = (claim: Snapshot, chosen?: string) =>
-      chosen !== undefined && history.contains(chosen, claim.name) ? evidence.signed(claim) : evidence.snapshot(claim)
+    const vouch = (claim: Snapshot, goal?: string) =>
+      goal !== undefined && history.contains(goal, claim.name) ? evidence.signed(claim) : evidence.snapshot(claim)
     return { key, name: nameOf(key), sizeBytes, copies, history, entries, writer, isRemoved, isOrphan, doubted, vouch }
   }
 }

@@ -326,7 +326,9 @@ export class Replica {
     await pull({ peers, peerId, key: this.key, signal }, request, async ({ snapshot: named, parent }, stream) => {
       const { history } = this.volume
       const vouched = () =>
-        catalog.allows(peerId, 'use', this.key) ? named : catalog.get(this.key)?.vouch(named, work.chosen)
+        catalog.allows(peerId, 'use', this.key)
+          ? named
+          : catalog.get(this.key)?.vouch(named, work.chosen ?? this.#goalAt(peerId, request.want))
       const snapshot = vouched()
       if (snapshot === undefined)
         throw new AgentError('failed', `${node} sent a snapshot that no writer with volume:use has signed`)
@@ -347,6 +349,15 @@ export class Replica {
       this.update({ holds: [snapshot, ...this.entry.holds] })
     })
     return name
+  }
+
+  /**
+   * `want`, while the member has it, or a later state, in a snapshot that counts. Its stream files may begin with links that no user lists any more.
+   * Taking those trusts it with no more than the files of `want` do.
+   */
+  #goalAt(peerId: string, want: string): string | undefined {
+    const volume = this.#deps.catalog.get(this.key)
+    return volume?.entries.some((one) => one.peerId === peerId && volume.history.covers(one, want)) ? want : undefined
   }
 
   /** No signature covers a snapshot's files, so a member with only `volume:hold` is the last resort. */

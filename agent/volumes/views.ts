@@ -49,7 +49,6 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
     Boolean,
   )
   const counted = `${good.length} of ${copies}${names.length > 0 ? `: ${names.join('; ')}` : ''}`
-  const branchHeads = [...heads.filter((one) => one !== main), ...history.heads(doubted)]
   const doubtedNames = new Set(history.held(doubted).map((one) => one.name))
   const isDoubted = (one: Snapshot) => doubtedNames.has(one.name)
   const nodeOfBranch = ({ name: head }: Snapshot) => peers.nameOf(history.writer(writerOf(head))?.node ?? '')
@@ -60,6 +59,10 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
     const isLeftBehind = !users.some((one) => all.includes(one)) && users.some((one) => history.covers(one, snapshot))
     return all.filter(({ mayUse }) => mayUse || !isLeftBehind)
   }
+  const branchHeads = [
+    ...heads.filter((one) => one !== main),
+    ...history.heads(doubted).filter((one) => sourcesOf(one.name).length > 0),
+  ]
   return {
     name,
     id: key.slice(name.length + 1),
@@ -78,7 +81,7 @@ export function viewOf(volume: Volume, { peers, network, hasNamesake, apps }: Su
       .held([...entries, ...doubted])
       .map(({ proof: _, ...one }) => ({
         ...one,
-        isMain: isMain(one),
+        isMain: isMain(one) && !isDoubted(one),
         isDoubted: isDoubted(one),
         holders: sourcesOf(one.name).map((holder) => ({ ...nodeOf(holder), canAttach: holder.store === 'image' })),
       }))

@@ -5,7 +5,7 @@
 import { encodeCbor } from '../cbor.ts'
 import { type StatementSigner, verifySignature } from '../membership/statement.ts'
 import { type Told, withoutLabel } from './history.ts'
-import { countOf, type Snapshot, type Writer, writerOf } from './volume.ts'
+import { type Snapshot, type Writer, writerOf } from './volume.ts'
 
 const DOMAIN = Buffer.from('undernet/volume/1\0')
 
@@ -35,8 +35,6 @@ export class Evidence {
   readonly #signers: Signers
   readonly #writers = new Map<string, Writer>()
   readonly #listed = new Map<string, Snapshot>()
-  /** By writer: the last count that a user lists, or has gone on from. */
-  readonly #lastCounts = new Map<string, number>()
 
   constructor(users: readonly Claims[], holders: readonly Claims[], signers: Signers) {
     this.#signers = signers
@@ -48,8 +46,6 @@ export class Evidence {
       if (this.#writers.has(writer.id) || !signers.isUser(writer.node)) continue
       if (signers.hasSigned(writer.node, writer)) this.#writers.set(writer.id, writer)
     }
-    for (const name of [...this.#listed.keys(), ...this.#writers.values().flatMap(({ from }) => (from ? [from] : []))])
-      this.#lastCounts.set(writerOf(name), Math.max(this.#lastCounts.get(writerOf(name)) ?? 0, countOf(name)))
   }
 
   /** The part of a holder's record that counts. */
@@ -60,12 +56,13 @@ export class Evidence {
     }
   }
 
-  /** Like `signed`, if the snapshot counts. A writer that is no longer a user can still sign, so its word goes only as far as that of a user. */
+  /**
+   * Like `signed`, if the snapshot counts. A writer that is no longer a user can still sign, and it chose its own counts and `from`. So no order tells
+   * its earlier snapshots from its later ones, and only those count that a user lists.
+   */
   snapshot(claim: Snapshot): Snapshot | undefined {
-    const writer = writerOf(claim.name)
-    const node = this.#writers.get(writer)?.node
-    const isReached = countOf(claim.name) <= (this.#lastCounts.get(writer) ?? 0)
-    return isReached || (node !== undefined && this.#signers.isUser(node)) ? this.signed(claim) : undefined
+    const node = this.#writers.get(writerOf(claim.name))?.node
+    return node !== undefined && this.#signers.isUser(node) ? this.signed(claim) : this.#listed.get(claim.name)
   }
 
   /** A snapshot that a holder names, as a user or its writer describes it. */

@@ -14,9 +14,9 @@ import { Stores } from '../../../agent/volumes/stores.ts'
 import { viewOf } from '../../../agent/volumes/views.ts'
 import { Volumes } from '../../../agent/volumes/volumes.ts'
 import { type Claim, proofOf } from '../../../protocols/volume/proof.ts'
-import { bodyOf, type Entry, emptyEntry } from '../../../protocols/volume/volume.ts'
+import { bodyOf, type Entry, emptyEntry, type Snapshot } from '../../../protocols/volume/volume.ts'
 
-const [self, nas, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
+const [self, nas, pi, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
 const KEY = 'db.0123456789abcdef'
 const [REAL, NEXT, FORGED] = ['a'.repeat(16), 'b'.repeat(16), 'f'.repeat(16)]
 const EMPTY: Entry = { ...emptyEntry({ sizeBytes: 2 ** 30, copies: 1 }), store: 'image' }
@@ -42,13 +42,15 @@ const LIES: Entry = {
 }
 
 /** A machine without an entry is no member. */
-type Grants = { nas?: string; liar?: string }
+type Grants = { nas?: string; pi?: string; liar?: string }
 const USUAL = { nas: 'volume:use db', liar: 'volume:hold db' }
 const REVOKED = { liar: USUAL.liar }
+const QUIETLY = { step: () => undefined, signal: new AbortController().signal }
 
 function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
   const onChange = () => () => undefined
-  const get = (peerId: string) => ({ [nas.peerId]: grants.nas, [liar.peerId]: grants.liar })[peerId]
+  const get = (peerId: string) =>
+    ({ [nas.peerId]: grants.nas, [pi.peerId]: grants.pi, [liar.peerId]: grants.liar })[peerId]
   return {
     id: 'home',
     self: self.peerId,
@@ -86,17 +88,20 @@ function heldIn(catalog: VolumeCatalog) {
   return history.held(entries).map(({ proof: _, ...one }) => one)
 }
 
-/** This node's replica, on a disk with everything that its record lists. Whoever is asked for a snapshot offers `answer`. */
-function replicaIn(catalog: VolumeCatalog, { answer = nth(3), freeBytes = 2 ** 29 }) {
+/** This node's replica, on a disk with everything that its record lists. Whoever is asked for a snapshot offers the next of `answers`, and then `answer`. */
+function replicaIn(
+  catalog: VolumeCatalog,
+  { answer = nth(3), answers = [] as Snapshot[], freeBytes = 2 ** 29, offline = self },
+) {
   const snapshots = catalog.own(KEY)?.holds.map(({ name }) => ({ name, createdMs: 0 }))
   const state = { sizeBytes: 2 ** 30, usedBytes: 2 ** 30 - freeBytes, freeBytes, hasLive: true, snapshots }
   const disks = { mount: async () => state, receive: async () => undefined, prune: async () => undefined }
   const peers = {
-    isOnline: () => true,
+    isOnline: (peerId: string) => peerId === self.peerId || peerId !== offline.peerId,
     nameOf: () => 'liar',
     pulls: { take: async () => new DisposableStack() },
     open: async () => ({
-      reply: async () => ({ type: 'stream', snapshot: answer }),
+      reply: async () => ({ type: 'stream', snapshot: answers.shift() ?? answer }),
       [Symbol.dispose]: () => undefined,
     }),
   } as unknown as Peers
@@ -130,14 +135,48 @@ describe('a member with only volume:hold', () => {
     expect(heldIn(catalogWith({ writers, holds }, REVOKED))).toEqual([nth(2)])
   })
 
-  it('proves the snapshots of a writer that is out only as far as a user lists them', () => {
+  it('proves the snapshots of a writer that is out only if a user lists them', () => {
     const holds = [nth(3), nth(1)].map((one) => signed(nas, one))
     for (const grants of [REVOKED, { ...USUAL, nas: 'volume:hold db' }]) {
       const catalog = catalogWith({ holds: [signed(liar, nth(4)), ...holds] }, grants)
-      expect(heldIn(catalog)).toEqual([nth(2), nth(1)])
-      expect(catalog.expect(KEY).doubted).toMatchObject([{ holds: [nth(3)] }])
+      expect(heldIn(catalog)).toEqual([nth(2)])
+      expect(catalog.expect(KEY).doubted).toMatchObject([{ holds: [nth(3), nth(1)] }])
     }
     expect(heldIn(catalogWith({ holds: [signed(liar, nth(3))] }, USUAL, liar))).toEqual([nth(2)])
+  })
+
+  const HUGE = 10 ** 12
+  it.each<[string, Partial<Entry>]>([
+    ['a writer that follows itself', { writers: [{ ...writerOn(nas), from: nth(HUGE).name }] }],
+    [
+      'a second writer',
+      {
+        writers: [writerOn(nas), { id: NEXT, epoch: 2, node: nas.peerId, from: nth(HUGE).name }],
+        holds: [nth(1, NEXT)],
+      },
+    ],
+    ['a gap in its counts', { holds: [nth(HUGE)] }],
+  ])('proves no snapshot that a revoked writer has made room for with %s', (_, taken) => {
+    const catalog = catalogOf(REVOKED)
+    catalog.put(KEY, { ...EMPTY, writers: [writerOn(nas)], holds: [nth(2)], ...taken })
+    const before = heldIn(catalog)
+    catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf({ ...EMPTY, holds: [signed(nas, nth(3))] }) })
+    expect(heldIn(catalog)).toEqual(before)
+  })
+
+  it('raises no doubt with an old snapshot of a revoked writer', () => {
+    const volume = catalogWith({ holds: [signed(nas, nth(1))] }, REVOKED).expect(KEY)
+    const peers = { nameOf: String, isOnline: () => true, errorFrom: String }
+    const view = viewOf(volume, { peers, network: '', hasNamesake: false, apps: [] })
+    expect(view).toMatchObject({ snapshots: [nth(2)], branches: [] })
+  })
+
+  it('delivers the links of a revoked writer that lead to a snapshot that counts', async () => {
+    const catalog = catalogWith({ holds: [signed(nas, nth(4))] }, { ...REVOKED, pi: 'volume:use db' })
+    catalog.hear(pi.peerId, KEY, { seq: 1, body: bodyOf({ ...EMPTY, holds: [nth(4)] }) })
+    const answers = [nth(3), nth(4)].map((one) => signed(nas, one))
+    const replica = replicaIn(catalog, { answers, offline: pi })
+    expect(await replica.fetch(nth(4).name, true, QUIETLY)).toBe(nth(4).name)
   })
 
   it('delivers a later snapshot of a revoked writer only up to the one that a person has chosen', async () => {
@@ -216,7 +255,6 @@ describe('a member with only volume:hold', () => {
 })
 
 describe('a member that asks this node to act on a volume', () => {
-  const pi = ephemeralNodeKey()
   /** nas writes, pi has a copy, and the liar poses as a later writer. Only the liar lacks grants: it has them on the nodes in `at`. */
   function refused(at: NodeKey[], { isWriterGone = false } = {}) {
     const get = (peerId: string) => (isWriterGone && peerId === nas.peerId ? undefined : peerId)
