@@ -50,6 +50,6 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'used-publishers': 1,
   'volume-driver': 2,
   'volume-leases': 1,
-  volumes: 1,
+  volumes: 2,
   vpn: 1,
 }

@@ -1,44 +1,81 @@
-/** A node that acts on a volume for another member uses its own grants at third nodes. The asker must gain nothing by that: protocols/volume/spec.md. */
-import type { Member } from '../../protocols/membership/certificate.ts'
+/**
+ * A node that acts on a volume for another member uses its own grants at third nodes. The asker must gain nothing by that: protocols/volume/spec.md.
+ *
+ * A request is checked against the records that are known when it arrives. The asker can choose that moment, so a copy that was made for it is
+ * checked again at each node that it is fetched from.
+ */
 import type { VolumeRequest } from '../../protocols/volume/exchange.ts'
 import { History } from '../../protocols/volume/history.ts'
-import { nameOf } from '../../protocols/volume/volume.ts'
+import { type Entry, nameOf } from '../../protocols/volume/volume.ts'
 import { AgentError } from '../error.ts'
+import type { Judged } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { ClosedNetwork } from '../networks/closed-network.ts'
 import { allowHint } from '../routing/services.ts'
 import type { VolumeCatalog } from './catalog.ts'
 
 type Deps = { network: ClosedNetwork; catalog: VolumeCatalog }
+/** Another node that has the volume, and the writer that its record names. */
+type Place = { key: string; peerId: string; writer: string | undefined }
 
 /** The error for a member that lacks a grant elsewhere for this request. Its grant on this node is checked by the caller. */
 export function refusalOf(deps: Deps, askedBy: string, key: string, op: VolumeRequest['op']): AgentError | undefined {
   const { network, catalog } = deps
-  const { members, membership, self } = network
-  if (askedBy === self || !reachesOthers(deps, key, op)) return undefined
-  const memberOf = (peerId = '') => network.memberOf(peerId) ?? members.get(peerId)
-  const [use, hold] = [`volume:use ${nameOf(key)}`, `volume:hold ${nameOf(key)}`]
-  const has = (from: Member | undefined, to: Member | undefined, verb: string) =>
-    from !== undefined && to !== undefined && [use, verb].some((one) => membership.decide(from, to, one).allowed)
-  const asker = memberOf(askedBy)
+  if (askedBy === network.self || !reachesOthers(deps, key, op)) return undefined
+  const others = catalog.told(key).filter(([peerId]) => peerId !== network.self && peerId !== askedBy)
+  const withWriter = others.filter(([, { writers }]) => writers.length > 0)
+  // An empty copy does not say whose it is. Without a better record, it may be the volume itself, which is just being created.
+  const records = withWriter.length > 0 ? withWriter : others.filter(([, { store }]) => store !== undefined)
   // Each record by itself, since the asker can pose as the writer in its own.
-  for (const [peerId, entry] of catalog.told(key)) {
-    if (peerId === self || peerId === askedBy || entry.writers.length === 0) continue
-    const node = memberOf(peerId)
-    const verb = [use, hold].find((one) => has(membership.self, node, one))
-    if (verb === undefined || has(asker, node, verb)) continue
-    const writer = memberOf(new History([entry]).latestWriter()?.node)
-    // Whoever may use the volume at its writer controls the copies anyway.
-    if (has(asker, writer, use) && has(writer, node, use)) continue
+  for (const [peerId, entry] of records) {
+    const verb = lackedAt(network, memberOf(network, askedBy), { key, peerId, writer: writerIn(entry) })
+    if (verb === undefined) continue
     const name = network.nameOf(askedBy)
     return new AgentError(
       'not-allowed',
       `${name} lacks the grant ${verb} on ${network.nameOf(peerId)}, which has that volume`,
-      {
-        next: allowHint(name, `'${verb}'`, network.name),
-      },
+      { next: allowHint(name, `'${verb}'`, network.name) },
     )
   }
   return undefined
+}
+
+/** @throws {AgentError} `not-allowed` if this node's copy was made for a member that can read it here, but could not fetch from that node itself */
+export function expectSource({ network, catalog }: Deps, asker: Judged, key: string, peerId: string): void {
+  const { membership, self } = network
+  const name = nameOf(key)
+  const mayRead = ['use', 'hold'].some((verb) => membership.allows(asker, `volume:${verb} ${name}`))
+  if (!mayRead || membership.revocations.isRevoked(asker.key) || peerId === peerIdOf(asker.key)) return
+  const writer = writerIn(new Map(catalog.told(key)).get(peerId))
+  // This node may be the writer only because the asker has made it that.
+  const verb = lackedAt(network, asker, { key, peerId, writer: writer === self ? undefined : writer })
+  if (verb === undefined) return
+  throw new AgentError(
+    'not-allowed',
+    `its copy of ${name} was made for ${asker.name}, which lacks the grant ${verb} on ${network.nameOf(peerId)}`,
+    { next: allowHint(asker.name, `'${verb}'`, network.name) },
+  )
+}
+
+export function memberOf(network: ClosedNetwork, peerId = ''): Judged | undefined {
+  return network.memberOf(peerId) ?? network.members.get(peerId)
+}
+
+/** The grant that this node has at that place, if the asker lacks it. */
+function lackedAt(network: ClosedNetwork, asker: Judged | undefined, place: Place): string | undefined {
+  const { membership } = network
+  const [use, hold] = [`volume:use ${nameOf(place.key)}`, `volume:hold ${nameOf(place.key)}`]
+  const has = (from: Judged | undefined, to: Judged | undefined, verb: string) =>
+    from !== undefined && to !== undefined && [use, verb].some((one) => membership.decide(from, to, one).allowed)
+  const [node, writer] = [memberOf(network, place.peerId), memberOf(network, place.writer)]
+  const verb = [use, hold].find((one) => has(membership.self, node, one))
+  if (verb === undefined || has(asker, node, verb)) return undefined
+  // Whoever may use the volume at its writer controls the copies anyway.
+  return has(asker, writer, use) && has(writer, node, use) ? undefined : verb
+}
+
+function writerIn(entry: Entry | undefined): string | undefined {
+  return entry && new History([entry]).latestWriter()?.node
 }
 
 /** Whether the request makes this node do something at others that it would not do unasked. */

@@ -1,11 +1,19 @@
 /**
  * The volumes that this node has on disk, in the state database. Records say the same, but they go when the node leaves a network and are not in
  * a backup, and then nothing would tell what an image is. A row is a record without the automatic snapshots, so it rarely changes.
+ *
+ * Also the member that each copy was made for (askers.ts). Its name and labels are kept, since it can vanish from the members and come back.
  */
 import { bodyOf, type Entry, entryIn } from '../../protocols/volume/volume.ts'
+import type { Judged } from '../identity/membership.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 
-const STEPS = ['CREATE TABLE volumes (network TEXT, key TEXT, body TEXT NOT NULL, PRIMARY KEY (network, key)) STRICT;']
+const STEPS = [
+  'CREATE TABLE volumes (network TEXT, key TEXT, body TEXT NOT NULL, PRIMARY KEY (network, key)) STRICT;',
+  `CREATE TABLE volume_askers (
+    network TEXT, key TEXT, asker BLOB NOT NULL, name TEXT NOT NULL, labels TEXT NOT NULL, PRIMARY KEY (network, key)
+  ) STRICT;`,
+]
 
 export class Inventory {
   readonly #db: Database
@@ -22,6 +30,25 @@ export class Inventory {
       const entry = entryIn(JSON.parse(body))
       return entry === undefined ? [] : [{ network, key, entry }]
     })
+  }
+
+  askerOf(network: string, key: string): Judged | undefined {
+    const row = this.#db.prepare('SELECT * FROM volume_askers WHERE network = ? AND key = ?').get(network, key) as
+      | { asker: Uint8Array; name: string; labels: string }
+      | undefined
+    return row && { key: row.asker, name: row.name, labels: JSON.parse(row.labels) }
+  }
+
+  noteAsker(network: string, key: string, asker: Judged | undefined): void {
+    const db = this.#db
+    if (asker === undefined && this.askerOf(network, key) === undefined) return
+    durably(db, () =>
+      asker === undefined
+        ? db.prepare('DELETE FROM volume_askers WHERE network = ? AND key = ?').run(network, key)
+        : db
+            .prepare('INSERT OR REPLACE INTO volume_askers VALUES (?, ?, ?, ?, ?)')
+            .run(network, key, asker.key, asker.name, JSON.stringify(asker.labels)),
+    )
   }
 
   note(network: string, key: string, entry: Entry | undefined): void {

@@ -27,6 +27,8 @@ export type Work = {
   signal: AbortSignal
   /** Another member has asked for it. */
   isRemote?: true
+  /** The peer id of the member that it is done for, also through an app. By default this node. */
+  askedBy?: string
   /** In a takeover, only these members count as online. */
   answered?: readonly string[]
   /** The snapshot that a person has named. It may be a doubted one. */

@@ -40,7 +40,14 @@ export type Users = {
   stop?(name: string): Promise<void>
 }
 
-export type ReplicaDeps = { self: string; catalog: VolumeCatalog; peers: Peers; users: Pick<Users, 'of'> }
+export type ReplicaDeps = {
+  self: string
+  catalog: VolumeCatalog
+  peers: Peers
+  users: Pick<Users, 'of'>
+  /** @throws {AgentError} `not-allowed` if the copy must not be filled from that member */
+  expectSource: (peerId: string) => void
+}
 
 export class Replica {
   readonly key: string
@@ -312,6 +319,7 @@ export class Replica {
   async #receive(peerId: string, request: Pull, work: Work): Promise<string> {
     const { peers, catalog } = this.#deps
     const node = peers.nameOf(peerId)
+    this.#deps.expectSource(peerId)
     if (this.entry.holds.length >= FETCHED_HOLDS_MAX)
       throw new AgentError('limit', `${this.volume.name} has too many branches and labels`)
     using pins = new DisposableStack()

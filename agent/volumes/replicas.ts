@@ -1,9 +1,11 @@
 /** The replicas that this node has in one network. Its own records say which exist, so they come back after a restart. */
 import { isIn } from '../../protocols/volume/history.ts'
-import { type Entry, emptyEntry } from '../../protocols/volume/volume.ts'
+import { type Entry, emptyEntry, nameOf } from '../../protocols/volume/volume.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { Turns } from '../turns.ts'
+import { expectSource, memberOf } from './askers.ts'
 import type { Volume } from './catalog.ts'
+import type { Inventory } from './inventory.ts'
 import type { Work } from './peers.ts'
 import { Replica } from './replica.ts'
 import type { Store } from './store.ts'
@@ -14,7 +16,7 @@ import { Upkeep, type UpkeepDeps } from './upkeep.ts'
 const TIDY_MS = 30_000
 
 export type Kept = { replica: Replica; upkeep: Upkeep }
-export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores }
+export type ReplicasDeps = Omit<UpkeepDeps, 'drop'> & { stores: Stores; inventory: Inventory }
 
 export class Replicas implements AsyncDisposable {
   readonly #deps: ReplicasDeps
@@ -53,7 +55,7 @@ export class Replicas implements AsyncDisposable {
   }
 
   /** The replica, as a copy if there is none yet. @throws {AgentError} `limit` */
-  hold(volume: Volume): Promise<Kept> {
+  hold(volume: Volume, work: Work): Promise<Kept> {
     const { key, sizeBytes, writer } = volume
     const kept = this.#kept.get(key)
     if (kept !== undefined && !kept.replica.isLeaving) return Promise.resolve(kept)
@@ -63,6 +65,7 @@ export class Replicas implements AsyncDisposable {
       return await this.#add(
         volume,
         await this.#deps.stores.kindForCopy(this.idOf(key), sizeBytes, writer?.usedBytes ?? 0),
+        work,
       )
     })
   }
@@ -76,7 +79,9 @@ export class Replicas implements AsyncDisposable {
       const kept = this.#staying(key)
       const isThere = kept !== undefined && catalog.own(key)?.store === 'image'
       if (work.isRemote && !isThere) await stores.kindForCopy(this.idOf(key), sizeBytes, 0)
-      const image = isThere ? kept : await (kept === undefined ? this.#add(volume, 'image') : this.#convert(kept, work))
+      const image = isThere
+        ? kept
+        : await (kept === undefined ? this.#add(volume, 'image', work) : this.#convert(kept, work))
       image.replica.update({ guest: work.isRemote })
       return image
     })
@@ -85,6 +90,11 @@ export class Replicas implements AsyncDisposable {
   /** Deletes the replica. `change` goes into the record, but only if that is possible. @throws {AgentError} `taken` */
   drop(key: string, change: Partial<Entry>): Promise<void> {
     return this.#turns.take(() => this.#drop(key, change))
+  }
+
+  /** From now on, the replica is filled with this node's own grants, whoever it was made for. */
+  forgetAsker(key: string): void {
+    this.#deps.inventory.noteAsker(this.#deps.network.id, key, undefined)
   }
 
   /** A replica that somebody asks for is no longer surplus. */
@@ -105,11 +115,17 @@ export class Replicas implements AsyncDisposable {
     const own = catalog.own(key)
     const gone = { store: undefined, trouble: undefined, shortage: undefined, usedBytes: undefined }
     this.#putWithoutObsolete(key, own && { ...own, ...gone, holds: [] })
+    this.forgetAsker(key)
   }
 
-  async #add(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, store: StoreKind): Promise<Kept> {
-    const { catalog } = this.#deps
+  async #add(volume: Pick<Volume, 'key' | 'sizeBytes' | 'copies'>, store: StoreKind, work: Work): Promise<Kept> {
+    const { catalog, network, inventory } = this.#deps
     const { key } = volume
+    const { askedBy = network.self } = work
+    const asker = askedBy === network.self ? undefined : memberOf(network, askedBy)
+    if (askedBy !== network.self && asker === undefined)
+      throw new AgentError('not-allowed', `${askedBy}, which asked for ${nameOf(key)}, is no longer a member`)
+    inventory.noteAsker(network.id, key, asker)
     const before = catalog.own(key)
     const replica = this.#replicaOf(key, store, volume.sizeBytes)
     try {
@@ -120,7 +136,10 @@ export class Replicas implements AsyncDisposable {
     } catch (error) {
       // If the helper broke off, the image may exist.
       if (error instanceof AgentError && error.code === 'failed') this.#keep(replica)
-      else catalog.put(key, before)
+      else {
+        catalog.put(key, before)
+        this.forgetAsker(key)
+      }
       throw error
     }
   }
@@ -146,8 +165,15 @@ export class Replicas implements AsyncDisposable {
   }
 
   #replicaOf(key: string, kind: StoreKind, sizeBytes: number): Replica {
-    const { stores, network } = this.#deps
-    return new Replica(key, stores.storeOf(kind, this.idOf(key), sizeBytes), { ...this.#deps, self: network.self })
+    const { stores, network, inventory } = this.#deps
+    return new Replica(key, stores.storeOf(kind, this.idOf(key), sizeBytes), {
+      ...this.#deps,
+      self: network.self,
+      expectSource: (peerId) => {
+        const asker = inventory.askerOf(network.id, key)
+        if (asker !== undefined) expectSource(this.#deps, asker, key, peerId)
+      },
+    })
   }
 
   #keep(replica: Replica): Kept {

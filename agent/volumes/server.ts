@@ -125,12 +125,17 @@ export class VolumeServer implements AsyncDisposable {
   }
 
   async #answer(request: VolumeRequest, exchange: Exchange): Promise<Outcome> {
-    const { key, write, abort } = exchange
+    const { peerId, key, write, abort } = exchange
     if (request.op === 'pull') return await this.#send(request, exchange)
     // Progress is not worth waiting for, and an asker that has gone aborts the signal.
     const step = (text: string) =>
       void write(encodeCbor({ type: 'step', text: text.slice(0, MESSAGE_LENGTH_MAX) })).catch(() => undefined)
-    return await this.#deps.volumes.perform(key, request, { step, signal: abort.signal, isRemote: true })
+    return await this.#deps.volumes.perform(key, request, {
+      step,
+      signal: abort.signal,
+      isRemote: true,
+      askedBy: peerId,
+    })
   }
 
   async #send(request: Pull, { peerId, key, write, abort }: Exchange): Promise<Outcome> {

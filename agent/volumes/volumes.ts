@@ -62,7 +62,7 @@ export class Volumes implements AsyncDisposable {
     this.catalog = catalog
     this.peers = peers
     this.#stores = stores
-    this.replicas = new Replicas({ network, catalog, peers, stores, users, graceMs })
+    this.replicas = new Replicas({ network, catalog, peers, stores, inventory, users, graceMs })
   }
 
   /** Call once the agent listens. */
@@ -228,9 +228,11 @@ export class Volumes implements AsyncDisposable {
     const work = { ...asked, signal: AbortSignal.any([asked.signal, this.#stopping.signal]) }
     if (request.op === 'state') return await this.#state(key)
     const volume = this.catalog.expect(key)
+    const isOwnWish = (work.askedBy ?? this.network.self) === this.network.self
+    if (isOwnWish && ['copy', 'attach', 'restore'].includes(request.op)) this.replicas.forgetAsker(key)
     switch (request.op) {
       case 'hold':
-        await this.replicas.hold(volume)
+        await this.replicas.hold(volume, work)
         return {}
       case 'copy':
         return await this.#copy(volume, request.snapshot, work)
@@ -276,7 +278,7 @@ export class Volumes implements AsyncDisposable {
   async #copy(volume: Volume, snapshot: string | undefined, work: Work): Promise<Outcome> {
     const { history, entries, writer } = volume
     if (volume.isOrphan) throw new AgentError('not-allowed', `no member with volume:use vouches for ${volume.name}`)
-    const { replica, upkeep } = await this.replicas.hold(volume)
+    const { replica, upkeep } = await this.replicas.hold(volume, work)
     using _staying = upkeep.stay(snapshot === undefined ? COPY_STAYS_MS : 0)
     const online = entries.filter(({ peerId }) => this.peers.isOnline(peerId))
     const want = snapshot ?? history.heads(writer && online.includes(writer) ? [writer] : online)[0]?.name

@@ -74,7 +74,8 @@ export class Replicated implements Supply, Disposable {
 
   /** Copies an app's volumes here while they are still in use elsewhere. */
   async copy({ volumes = [] }: Supplied['app'], work: Work): Promise<void> {
-    for (const { name } of volumes) if (this.has(name) && !this.isHere(name)) await this.#deps.volumes.copy(name, work)
+    const asked = { ...work, askedBy: peerIdOf(work.asker.member.key) }
+    for (const { name } of volumes) if (this.has(name) && !this.isHere(name)) await this.#deps.volumes.copy(name, asked)
   }
 
   async prepare(instance: Preparation, spec: ContainerSpec, signal: AbortSignal): Promise<void> {
@@ -109,9 +110,11 @@ export class Replicated implements Supply, Disposable {
       const ref = this.#refOf(instance, name)
       if (this.isHere(ref)) continue
       work.asker.expect(`volume:use ${name}`)
-      for (const askedBy of [peerIdOf(work.asker.member.key), instance.askedBy]) this.#expectAsker(ref, askedBy)
+      const askers = [peerIdOf(work.asker.member.key), instance.askedBy]
+      for (const one of askers) this.#expectAsker(ref, one)
+      const askedBy = askers.find((one) => one !== volumes.network.self) ?? volumes.network.self
       using _waiting = this.#wait(instance)
-      await volumes.attach(ref, 'move', work).catch((cause: unknown) => {
+      await volumes.attach(ref, 'move', { ...work, askedBy }).catch((cause: unknown) => {
         const writer = volumes.find(ref)?.writer
         if (!(cause instanceof AgentError && cause.code === 'failed') || writer === undefined) throw cause
         const here = volumes.network.members.nameOf(volumes.network.self)
@@ -139,14 +142,15 @@ export class Replicated implements Supply, Disposable {
   async #bind(instance: Preparation, name: string, work: Pick<Work, 'step' | 'signal'>): Promise<void> {
     const { volumes } = this.#deps
     const { id } = this.#find(instance, name)
+    const asked = { ...work, askedBy: instance.askedBy }
     await this.#expectUsable(name, instance.askedBy)
     if (!instance.isTakeover) {
-      await volumes.attach(name, 'move', work)
+      await volumes.attach(name, 'move', asked)
       return void instance.replicated.set(name, { id })
     }
     await this.#lease(instance, work.signal)
     this.#expectAsker(name, instance.askedBy)
-    const { takenMs, isComplete } = await volumes.attach(name, 'anyway', work)
+    const { takenMs, isComplete } = await volumes.attach(name, 'anyway', asked)
     const ageSeconds = Math.max(0, Math.round((Date.now() - takenMs) / 1_000))
     instance.replicated.set(name, isComplete ? { id } : { id, ageSeconds })
     if (!isComplete) volumes.network.log.warn({ app: instance.name, volume: name, ageSeconds }, 'failover.copy_used')

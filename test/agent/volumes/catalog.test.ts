@@ -1,5 +1,9 @@
 /** Whose word about a volume counts, and how far. The other members are made up, so that they can lie. */
+import { mkdtempSync, rmSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
+import type { Judged } from '../../../agent/identity/membership.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
@@ -106,7 +110,13 @@ function replicaIn(
     }),
   } as unknown as Peers
   const store = new Image(disks as unknown as Disks, '', 2 ** 30)
-  return new Replica(KEY, store, { self: self.peerId, catalog, peers, users: { of: () => [] } })
+  return new Replica(KEY, store, {
+    self: self.peerId,
+    catalog,
+    peers,
+    users: { of: () => [] },
+    expectSource: () => undefined,
+  })
 }
 
 describe('a member', () => {
@@ -281,6 +291,91 @@ describe('a member that asks this node to act on a volume', () => {
   it('needs it at each copy once the writer is gone', () => {
     expect(refused([self, liar, nas], { isWriterGone: true })).toEqual(ALL)
     expect(refused([self, pi], { isWriterGone: true })).toEqual([])
+  })
+})
+
+describe('a member with volume:use only on this node, which asks early', () => {
+  const REAL_ONE: Entry = { ...EMPTY, writing: REAL, writers: [writerOn(nas)], holds: [{ ...nth(1), label: 'x' }] }
+  const REFUSAL = 'was made for liar, which lacks the grant volume:use db'
+  const PULLING = 'cannot be reached'
+
+  /** Nobody answers, so a fetch that is allowed ends with PULLING. `start` restarts the agent. */
+  function early() {
+    const liarIs = { member: true, revoked: false, allowedHere: true }
+    const get = (peerId: string) => {
+      const one = [self, nas, ...(liarIs.member ? [liar] : [])].find((node) => node.peerId === peerId)
+      return one && { key: one.publicKey, name: one === liar ? 'liar' : peerId, labels: {} }
+    }
+    const decide = (from: Judged, to: Judged) => ({
+      allowed: from.name !== 'liar' || (to.name === self.peerId && liarIs.allowedHere),
+    })
+    const network = Object.assign(networkWith({}), {
+      memberOf: get,
+      nameOf: String,
+      stateOf: () => 'away',
+      scope: { openStream: () => Promise.reject(new Error('no')) },
+      log: { warn: () => undefined },
+    })
+    Object.assign(network.members, { get, list: () => [] })
+    Object.assign(network.membership, {
+      self: get(self.peerId),
+      decide,
+      allows: (from: Judged) => decide(from, network.membership.self).allowed,
+      revocations: { isRevoked: () => liarIs.revoked },
+    })
+    const directory = mkdtempSync(join(tmpdir(), 'volume-'))
+    onTestFinished(() => rmSync(directory, { recursive: true }))
+    const stores = Object.assign(new Stores({} as Disks, directory, 2 ** 30), { kindForCopy: async () => 'streams' })
+    const shared = { inventory: new Inventory(openDatabase(':memory:')), key: self, graceMs: () => 0, stores }
+    return { liarIs, start: () => new Volumes(network, shared) }
+  }
+
+  /** The liar poses as the writer, before this node has heard of the real one. */
+  async function holdForLiar(volumes: Volumes): Promise<void> {
+    volumes.catalog.hear(liar.peerId, KEY, { seq: 1, body: bodyOf({ ...EMPTY, writers: [writerOn(liar)] }) })
+    expect(refusalOf(volumes, liar.peerId, KEY, 'hold')).toBeUndefined()
+    await volumes.perform(KEY, { op: 'hold' }, { ...QUIETLY, askedBy: liar.peerId })
+  }
+
+  async function fetchFromNas(volumes: Volumes, entry = REAL_ONE): Promise<string> {
+    volumes.catalog.hear(nas.peerId, KEY, { seq: 1, body: bodyOf(entry) })
+    const { replica } = await vi.waitFor(() => volumes.keptOf(KEY))
+    return await replica.fetch(nth(1).name, true, QUIETLY)
+  }
+
+  it('gets no copy of a volume that is being created', async () => {
+    await using volumes = early().start()
+    volumes.catalog.hear(nas.peerId, KEY, { seq: 1, body: bodyOf(EMPTY) })
+    expect(refusalOf(volumes, liar.peerId, KEY, 'copy')?.message).toContain('lacks the grant')
+  })
+
+  it('does not get its copy filled: not by hiding, a restart, or the request of another', async () => {
+    const { start, liarIs } = early()
+    {
+      await using before = start()
+      await holdForLiar(before)
+      await expect(fetchFromNas(before)).rejects.toThrow(REFUSAL)
+    }
+    liarIs.member = false
+    await using volumes = start()
+    await expect(fetchFromNas(volumes)).rejects.toThrow(REFUSAL)
+    await expect(volumes.perform(KEY, { op: 'copy' }, { ...QUIETLY, askedBy: nas.peerId })).rejects.toThrow(REFUSAL)
+    await expect(volumes.copy(KEY, QUIETLY)).rejects.toThrow(PULLING)
+  })
+
+  it('gains nothing by making this node the later writer', async () => {
+    await using volumes = early().start()
+    await holdForLiar(volumes)
+    const writers = [...REAL_ONE.writers, { id: NEXT, epoch: 2, node: self.peerId, from: undefined }]
+    await expect(fetchFromNas(volumes, { ...REAL_ONE, writers })).rejects.toThrow(REFUSAL)
+  })
+
+  it.each([{ revoked: true }, { allowedHere: false }])('stops no copy that it cannot read: %o', async (change) => {
+    const { start, liarIs } = early()
+    await using volumes = start()
+    await holdForLiar(volumes)
+    Object.assign(liarIs, change)
+    await expect(fetchFromNas(volumes)).rejects.toThrow(PULLING)
   })
 })
 
