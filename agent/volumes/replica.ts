@@ -40,7 +40,14 @@ export type Users = {
   stop?(name: string): Promise<void>
 }
 
-export type ReplicaDeps = { self: string; catalog: VolumeCatalog; peers: Peers; users: Pick<Users, 'of'> }
+export type ReplicaDeps = {
+  self: string
+  catalog: VolumeCatalog
+  peers: Peers
+  users: Pick<Users, 'of'>
+  /** @throws {AgentError} `not-allowed` if the copy must not be filled from that member */
+  expectSource: (peerId: string) => void
+}
 
 export class Replica {
   readonly key: string
@@ -312,6 +319,7 @@ export class Replica {
   async #receive(peerId: string, request: Pull, work: Work): Promise<string> {
     const { peers, catalog } = this.#deps
     const node = peers.nameOf(peerId)
+    this.#deps.expectSource(peerId)
     if (this.entry.holds.length >= FETCHED_HOLDS_MAX)
       throw new AgentError('limit', `${this.volume.name} has too many branches and labels`)
     using pins = new DisposableStack()
@@ -326,7 +334,9 @@ export class Replica {
     await pull({ peers, peerId, key: this.key, signal }, request, async ({ snapshot: named, parent }, stream) => {
       const { history } = this.volume
       const vouched = () =>
-        catalog.allows(peerId, 'use', this.key) ? named : catalog.get(this.key)?.vouch(named, work.chosen)
+        catalog.allows(peerId, 'use', this.key)
+          ? named
+          : catalog.get(this.key)?.vouch(named, work.chosen ?? this.#goalAt(peerId, request.want))
       const snapshot = vouched()
       if (snapshot === undefined)
         throw new AgentError('failed', `${node} sent a snapshot that no writer with volume:use has signed`)
@@ -347,6 +357,15 @@ export class Replica {
       this.update({ holds: [snapshot, ...this.entry.holds] })
     })
     return name
+  }
+
+  /**
+   * `want`, while the member has it, or a later state, in a snapshot that counts. Its stream files may begin with links that no user lists any more.
+   * Taking those trusts it with no more than the files of `want` do.
+   */
+  #goalAt(peerId: string, want: string): string | undefined {
+    const volume = this.#deps.catalog.get(this.key)
+    return volume?.entries.some((one) => one.peerId === peerId && volume.history.covers(one, want)) ? want : undefined
   }
 
   /** No signature covers a snapshot's files, so a member with only `volume:hold` is the last resort. */
