@@ -1,7 +1,8 @@
 /**
  * Admission control. No connection opens, in either direction, before the hello (protocols/hello/spec.md) has succeeded. The hello runs on the secure
  * channel before the muxer exists, so until then libp2p knows nothing of the peer and runs no protocol with it. A connection is closed as soon as the
- * reason for admitting it ends: a certificate expires, a key is revoked, or this node leaves the network.
+ * reason for admitting it ends: a certificate expires, a key is revoked, or this node leaves the network. That includes memberships which the peer has
+ * stopped presenting, since what it opened as a member may still be open.
  *
  * libp2p needs two hooks: `connectionEncrypters: [gate.secure(noise())]` runs the hello, and `connectionGater: gate.gater()` refuses connections without
  * one. A transport with built-in encryption and streams (QUIC) passes only the second hook. It must supply the connection's first stream for the hello
@@ -103,6 +104,8 @@ type Live = {
   readonly raw: MultiaddrConnection
   readonly sinceMs: number
   admission: Admission
+  /** By network id, the latest membership that the peer has proven since this connection opened, on any connection. A later hello cannot remove one. */
+  readonly proven: Map<string, Member>
   withheld: Chain[]
   /** When the last hello began, from performance.now(). */
   greetedMs: number
@@ -402,11 +405,13 @@ export class Gate implements Disposable {
       raw,
       sinceMs,
       admission: { open, members, faults, guest },
+      proven: new Map(),
       withheld,
       greetedMs,
       repeatMs: 0,
     }
     this.#live.set(peerId, [...(this.#live.get(peerId) ?? []), live])
+    this.#remember(peerId, members)
     raw.addEventListener('close', () => this.#forget(live), { once: true })
     this.#timer ??= setInterval(() => this.#check(), CHECK_MS).unref()
     this.#reportAdmitted(live)
@@ -517,11 +522,18 @@ export class Gate implements Disposable {
 
   /** Updates a peer's admission. `refused` lists our certificates that it rejected. */
   #replace(peerId: string, { open, members, faults, guest }: Admission, refused: Refused): void {
+    this.#remember(peerId, members)
     for (const live of this.#live.get(peerId) ?? []) {
       live.admission = { open, members, faults, guest }
       if (members.length > 0 || open || guest !== undefined) this.#reportAdmitted(live)
       else this.#cut(live, `the peer refused our certificate: ${refused.map(({ fault }) => fault).join(', ')}`)
     }
+  }
+
+  /** Rights go by peer, so a membership that one connection has proven can be used on the others. */
+  #remember(peerId: string, members: readonly Member[]): void {
+    for (const { proven } of this.#live.get(peerId) ?? [])
+      for (const member of members) proven.set(hexOf(member.network), member)
   }
 
   #cut(live: Live, why: string): void {
@@ -679,12 +691,12 @@ type Dialler = { openConnection(peer: PeerId, options: { signal: AbortSignal }):
 type Loss = { readonly why: string; readonly isRevoked: boolean }
 
 /** Why an admitted connection must be cut; undefined if it may stay. */
-function lossOf({ admission: { open, members, guest }, sinceMs }: Live, party: Party): Loss | undefined {
+function lossOf({ admission: { open, members, guest }, proven, sinceMs }: Live, party: Party): Loss | undefined {
   const now = party.now()
   const isOver = members.length === 0 && !open && now - sinceMs >= GUEST_MS_MAX
   if (guest !== undefined && isOver) return ended('the guest did not join a network in time')
   const networks = party.networks()
-  for (const member of members) {
+  for (const member of new Set([...members, ...proven.values()])) {
     const own = networks.find(({ network }) => sameBytes(network, member.network))
     if (own === undefined) return ended('this node left the network')
     if (member.notAfter <= now) return ended(`the certificate of "${member.name}" expired`)

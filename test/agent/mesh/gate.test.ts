@@ -19,7 +19,7 @@ import { ping } from '@libp2p/ping'
 import { tcp } from '@libp2p/tcp'
 import { multiaddr } from '@multiformats/multiaddr'
 import { createLibp2p } from 'libp2p'
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Gate, type GateOptions } from '../../../agent/mesh/admission/gate.ts'
 import { type Refusal, refusal, refusalIn } from '../../../agent/mesh/admission/refusals.ts'
 import { WireError } from '../../../protocols/error.ts'
@@ -249,6 +249,40 @@ describe('a connection', () => {
     expect(await dial(b, a)).toBeInstanceOf(Error)
     expect(a.gate?.recheck()).toBe(0)
   })
+
+  it.each(['repeats its hello without it', 'showed it only on a second connection'])(
+    'is cut when one of two memberships is revoked, also if the peer %s',
+    async (how) => {
+      const network = new TestNetwork(Date.now())
+      const [a, b] = [await start(home.member()), await start(home.member())]
+      const join = ({ party }: Node) => party.join(network, network.certify(party.key.publicKey, { name: 'b' }))
+      const isIn = () => a.gate?.memberOf(network.id, b.peerId) !== undefined
+      join(a)
+      await dial(b, a)
+      await until('b is connected', () => a.node.getConnections().length === 1)
+      const [connection] = a.node.getConnections()
+      join(b)
+      const isRepeated = how.startsWith('repeats')
+      const second = isRepeated ? undefined : await b.node.dial(a.node.getMultiaddrs(), { force: true })
+      if (isRepeated) await b.gate?.refresh(a.peerId, soon())
+      await until('b is a member', isIn)
+      // Its own gate would close the connection.
+      using _deaf = vi.spyOn(b.gate as Gate, 'recheck').mockReturnValue(0)
+      b.party.credentials.pop()
+      if (isRepeated) await b.gate?.refresh(a.peerId, soon())
+      else second?.abort(new Error('it has served its purpose'))
+      await until('b seems to have left', () => !isIn())
+      expect(a.gate?.recheck()).toBe(0)
+      network.revoke(b.party.key.publicKey)
+      expect(a.gate?.recheck()).toBe(1)
+      expect(connection?.status).not.toBe('open')
+      await until('b is back in the other network', async () => {
+        await dial(b, a)
+        return a.gate?.memberOf(home.id, b.peerId) !== undefined
+      })
+      expect(a.gate?.recheck()).toBe(0)
+    },
+  )
 
   it("leaves a test that tells when the peer's issuer is revoked later", async () => {
     const [network, key, issuer] = [new TestNetwork(Date.now()), makeKey(), makeKey()]
