@@ -121,16 +121,20 @@ export class Newcomers {
         return false
       },
       denyOutboundConnection: (_peer, raw) => {
-        this.#times.set(raw, new SetupTime(raw, this.#charge))
+        const time = new SetupTime(raw)
+        this.#times.set(raw, time)
+        time.begin(this.#charge)
         return false
       },
-      denyOutboundUpgradedConnection: (peer, raw) => {
+      denyOutboundUpgradedConnection: async (peer, raw) => {
         const host = hostIn(raw.remoteAddr)
         if (this.#gate.isMember(peer.toString())) {
           this.#times.get(raw)?.waive()
           if (host !== undefined) this.#familiar.note(rangeOf(host), peer.toString())
-        } else this.#times.get(raw)?.end()
-        return others.denyOutboundUpgradedConnection?.(peer, raw) ?? false
+        }
+        if (await others.denyOutboundUpgradedConnection?.(peer, raw)) return true
+        this.#times.get(raw)?.end()
+        return false
       },
     }
   }
@@ -174,6 +178,7 @@ export class Newcomers {
     })
     this.#makeRoom(group)
     this.#all.set(raw, newcomer)
+    this.#times.set(raw, new SetupTime(raw))
     const onClose = () => {
       this.#all.delete(raw)
       this.#waiting.delete(newcomer)
@@ -251,7 +256,7 @@ export class Newcomers {
       this.#waiting.delete(next)
       this.#handshakes.add(next)
       setTimeout(() => this.#expire(next), HANDSHAKE_MS).unref()
-      this.#times.set(next.raw, new SetupTime(next.raw, this.#pay))
+      this.#times.get(next.raw)?.begin(this.#pay)
       next.turn.resolve(true)
     }
   }

@@ -1,17 +1,40 @@
-/** Measures the event loop's time that a connection takes before it is open: for Noise, the hello and the choice of a muxer. */
+/** Limits and measures the event loop's time that a connection takes before it is open: for Noise, the hello and the choice of a muxer. */
 import type { MessageStream } from '@libp2p/interface'
+import { WireError } from '../../../protocols/error.ts'
 import { cpuMs } from './cpu-budget.ts'
+
+/** A setup takes about ten, and the longest message of the hello would add 66 in segments of 536 bytes. Slowness adds none. */
+const READS_MAX = 128
+/** Charged for each read on top of the measured time, for the system call and the buffer. */
+const READ_MS = 0.02
+
+/** Not in libp2p's interface, but every transport passes its input to it. */
+type Reading = MessageStream & { onData(data: unknown): void }
 
 /** One callback may deliver the input of several connections. Its time is counted once, for the first. */
 let isMeasuring = false
 
 export class SetupTime {
-  readonly #done: (workedMs: number) => void
+  readonly #raw: MessageStream
+  #done: ((workedMs: number) => void) | undefined
   #workedMs = 0
+  #reads = 0
   #isOver = false
 
-  /** Calls `done` when the connection has closed or `end` was called, unless it was waived. */
-  constructor(raw: MessageStream, done: (workedMs: number) => void) {
+  /** Aborts the connection if it takes too many reads, including those that are only buffered while it waits. */
+  constructor(raw: MessageStream) {
+    this.#raw = raw
+    const reading = raw as Reading
+    const onData = reading.onData.bind(raw)
+    reading.onData = (data) => {
+      if (this.#isOver || ++this.#reads <= READS_MAX) onData(data)
+      else raw.abort(new WireError('too-large', 'the handshake arrived in too many pieces'))
+    }
+  }
+
+  /** Starts measuring. Calls `done` when the connection has closed or `end` was called, unless it was waived. */
+  begin(done: (workedMs: number) => void): void {
+    const raw = this.#raw
     this.#done = done
     // A listener would consume input that is meant for the next one.
     const dispatch = raw.dispatchEvent.bind(raw)
@@ -26,7 +49,7 @@ export class SetupTime {
   end(): void {
     if (this.#isOver) return
     this.#isOver = true
-    afterMicrotasks(() => this.#done(this.#workedMs))
+    afterMicrotasks(() => this.#done?.(this.#workedMs + this.#reads * READ_MS))
   }
 
   waive(): void {

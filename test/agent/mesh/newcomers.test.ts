@@ -8,6 +8,7 @@ import { Gate } from '../../../agent/mesh/admission/gate.ts'
 import { Newcomers } from '../../../agent/mesh/admission/newcomers.ts'
 import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { relayedAddress } from '../../../agent/mesh/relay/relay-transport.ts'
+import { MESSAGE_BYTES_MAX } from '../../../protocols/hello/messages.ts'
 import { TestNetwork } from '../../protocols/membership/people.ts'
 import { quiet } from './nodes.ts'
 
@@ -229,6 +230,35 @@ describe('newcomers', () => {
     expect(charge.mock.calls.map(([ms]) => ms >= 20)).toEqual([true])
   })
 
+  test('a setup that arrives byte by byte is aborted and charged, and one in small segments is not aborted', async () => {
+    const newcomers = new Newcomers(GATE, charge.mockClear())
+    const { sockets } = arrive(newcomers, '192.0.2.1', 3)
+    const [dripping, slow, open] = sockets as [Socket, Socket, Socket]
+    for (const socket of sockets) socket.say()
+    await settled()
+    for (const socket of sockets) socket.addEventListener('message', () => undefined)
+    newcomers.proven(open, 'member')
+    using _clock = vi.spyOn(process, 'threadCpuUsage').mockReturnValue({ user: 0, system: 0 })
+    for (const socket of [dripping, open]) drip(socket)
+    for (let bytes = 0; bytes < MESSAGE_BYTES_MAX; bytes += 536) slow.say(new Uint8Array(536))
+    await settled()
+    expect(sockets.map(({ status }) => status)).toEqual(['aborted', 'open', 'open'])
+    expect(charge.mock.calls.map(([ms]) => ms > 4)).toEqual([true])
+  })
+
+  test('so is one that still waits for its handshake, or that this node has dialled', async () => {
+    const newcomers = new Newcomers(GATE, charge)
+    const { sockets, begun } = arrive(newcomers, '192.0.2.1', HANDSHAKES_MAX + 1)
+    for (const socket of sockets) socket.say()
+    await settled()
+    const dialled = new Socket('192.0.2.1')
+    const gater = newcomers.gater({ denyInboundUpgradedConnection: () => false })
+    await gater.denyOutboundConnection?.(peerIdFromString(ephemeralNodeKey().peerId), dialled)
+    const dripping = [...sockets.filter((socket) => !begun.includes(socket)), dialled]
+    dripping.forEach(drip)
+    expect(dripping.map(({ status }) => status)).toEqual(['aborted', 'aborted'])
+  })
+
   test('costly handshakes slow a flood down even in a familiar range, and another member waits only a moment', async () => {
     const newcomers = new Newcomers(GATE, charge, seenAt('/ip4/192.0.2.9/tcp/1', '/ip4/203.0.113.9/tcp/1'))
     const { sockets, begun } = arrive(newcomers, '192.0.2.1', 200)
@@ -261,6 +291,10 @@ describe('newcomers', () => {
     expect(left).toEqual([1, 0])
   })
 })
+
+function drip(socket: Socket): void {
+  for (let nth = 0; nth < 1_000; nth++) socket.say(Uint8Array.of(0))
+}
 
 /** Delivers input that takes this long to process, after a few awaits. */
 async function cost(socket: Socket, ms: number): Promise<void> {
