@@ -211,7 +211,9 @@ it('puts no private layer into a member’s file or folder that lists its hash',
   // As a member that knows only the hash, it delivers nothing.
   await curious.end()
   for (const name of ['file', 'bait'])
-    expect(await refuses(owner, 'get', name, '--to', lab.path(`got-${name}`))).toMatch(/is offline|no reachable machine/)
+    expect(await refuses(owner, 'get', name, '--to', lab.path(`got-${name}`))).toMatch(
+      /is offline|no reachable machine/,
+    )
 })
 
 /** Retries, because the policy and the records may still be on their way. */
