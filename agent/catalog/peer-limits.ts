@@ -10,7 +10,7 @@ const GOSSIP_BURST = 2_000
 const MEMBER_COST = 1 / 20
 /** How long a peer is ignored after a protocol violation. */
 const PAUSE_MS = 5 * 60_000
-/** How long to stop offering records to a peer that refused most: its clock is wrong or its store is full. */
+/** How long to stop offering others' records to a peer that refused most: its clock is wrong or its store is full. */
 const DEAF_MS = 10 * 60_000
 /** Older clock samples are discarded, since our own clock may have been set. */
 const CLOCK_MS = 10 * 60_000

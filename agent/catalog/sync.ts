@@ -31,7 +31,7 @@ const PUBLISHERS_ASKED_MAX = 256
 const SLICES_ASKED_MAX = 16
 /** After transferring this many of a publisher's records in vain (a full store, a wrong clock), the rest can wait. */
 const WASTED_MAX = 1_024
-/** Records offered per session, apart from slices. Their ids are held in memory, and a peer can claim to lack all of them. */
+/** Records offered per session and priority, apart from slices. Their ids are held in memory, and a peer can claim to lack all of them. */
 const OFFERS_MAX = 20_000
 /** A peer is deaf once it has refused this many offers, since a few may just have expired, and this many for each that it accepted. */
 const DEAF_REFUSED_MIN = 16
@@ -53,10 +53,12 @@ const MEMBER_TAG = keyTag(MEMBER_KIND, MEMBER_NAME)
 export type SyncStore = Pick<
   Records,
   | 'network'
+  | 'publisher'
   | 'now'
   | 'bucketDigests'
   | 'publishers'
   | 'isClosed'
+  | 'isFavoured'
   | 'takes'
   | 'sliceDigests'
   | 'positions'
@@ -79,6 +81,7 @@ export type SyncResult = {
 
 export type SyncOptions = {
   refused: RefusedIds
+  /** If false, only this node's own and favoured records are offered, and in a closed network none. */
   isOffering: boolean
   /** Called with each page of new records. */
   onReceived: (records: Uint8Array[]) => void
@@ -94,6 +97,9 @@ type Session = SyncOptions & {
   fetchedBytes: number
   offeredBytes: number
 }
+
+/** A stranger becomes favoured by connecting, so this node's own key stands apart. */
+type Priorities = Record<'own' | 'favoured' | 'others', Uint8Array[]>
 
 /** Ids of records that were fetched and refused. */
 export class RefusedIds {
@@ -120,13 +126,13 @@ export class RefusedIds {
 
 /**
  * 1. Compare 256 digests of buckets. 2. Of those that differ, compare digests of publishers. 3. Of those that differ, compare
- * positions; fetch what is newer there, offer what is newer here. 4. Compare large publishers slice by slice, last, so that they
- * delay nobody else.
+ * positions; fetch what is newer there, offer what is newer here: first for this node, then for favoured publishers, then for the
+ * rest. 4. Compare large publishers slice by slice, last, so that they delay nobody else.
  *
  * @throws {WireError} for what the peer did wrong.
  */
 export async function syncWith(requester: RecordsAsker, store: SyncStore, options: SyncOptions): Promise<SyncResult> {
-  const { turn, signal } = options
+  const { signal } = options
   const asked = store.now()
   const summary = await requester.summary(store.network, asked, signal)
   const rttMs = store.now() - asked
@@ -138,14 +144,34 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
 
   const session = { ...options, requester, store, result, fetchedBytes: 0, offeredBytes: 0 }
   const reported = await requester.publishers(buckets, signal)
-  const differing = await differingPublishers(session, buckets, reported)
+  const { own, favoured, others } = await byPriority(session, await differingPublishers(session, buckets, reported))
+  // Anyone can give this node records that the peer refuses. Those must not keep its own from the peer.
+  await syncPublishers(session, own, true)
+  await syncPublishers(session, favoured, true)
+  await syncPublishers(session, others, isHeard(session))
+  for (const one of reported) if (store.isClosed && one.count > POSITIONS_MAX) await syncSlices(session, one)
+  return result
+}
+
+/** Whether the peer refuses most offers, because its store is full or its clock is wrong. It can still fetch what it wants. */
+export function isDeaf({ accepted, refused }: SyncResult): boolean {
+  return refused >= DEAF_REFUSED_MIN && refused > DEAF_REFUSED_PER_ACCEPTED * accepted
+}
+
+/** Whether the peer is still offered everyone's records. */
+function isHeard({ isOffering, result }: Session): boolean {
+  return isOffering && !isDeaf(result)
+}
+
+async function syncPublishers(session: Session, publishers: Uint8Array[], isOffering: boolean): Promise<void> {
+  const { requester, store, turn, signal } = session
   const offers: Uint8Array[] = []
-  for (let at = 0; at < differing.length && session.fetchedBytes < SESSION_BYTES_MAX; ) {
-    const batch = differing.slice(at, at + PUBLISHERS_ASKED_MAX)
+  for (let at = 0; at < publishers.length && session.fetchedBytes < SESSION_BYTES_MAX; ) {
+    const batch = publishers.slice(at, at + PUBLISHERS_ASKED_MAX)
     const lists = await requester.positions(batch, signal)
     const wanted: Uint8Array[] = []
     await eachInTurns(lists.entries(), turn, ([nth, theirs]) => {
-      const hasRoom = options.isOffering && offers.length < OFFERS_MAX
+      const hasRoom = isOffering && offers.length < OFFERS_MAX
       if (theirs.length === 0 && !hasRoom) return
       const { newer, older } = compare(store.positions(batch[nth] ?? new Uint8Array()), theirs)
       wanted.push(...newer)
@@ -155,13 +181,6 @@ export async function syncWith(requester: RecordsAsker, store: SyncStore, option
     await fetchAll(session, wanted)
   }
   await offerAll(session, offers)
-  for (const one of reported) if (store.isClosed && one.count > POSITIONS_MAX) await syncSlices(session, one)
-  return result
-}
-
-/** Whether the peer refuses most offers, because its store is full or its clock is wrong. It can still fetch what it wants. */
-export function isDeaf({ accepted, refused }: SyncResult): boolean {
-  return refused >= DEAF_REFUSED_MIN && refused > DEAF_REFUSED_PER_ACCEPTED * accepted
 }
 
 async function syncSlices(session: Session, { publisher, digest }: PublisherDigest): Promise<void> {
@@ -178,7 +197,7 @@ async function syncSlices(session: Session, { publisher, digest }: PublisherDige
     const ours = slices.splice(0, lists.length).flatMap((slice) => store.positions(publisher, slice))
     const { newer, older } = compare(ours, lists.flat())
     const usefulBefore = result.received + result.accepted
-    const transferred = (await fetchAll(session, newer)) + (await offerAll(session, older))
+    const transferred = (await fetchAll(session, newer)) + (isHeard(session) ? await offerAll(session, older) : 0)
     wasted += transferred - (result.received + result.accepted - usefulBefore)
   }
 }
@@ -267,10 +286,9 @@ async function fetchAll(session: Session, newer: Uint8Array[]): Promise<number> 
   return at
 }
 
-/** Returns how many it sent. */
+/** Stops after a page that leaves the peer deaf. Returns how many it sent. */
 async function offerAll(session: Session, ids: Uint8Array[]): Promise<number> {
-  const { requester, store, result, isOffering, signal } = session
-  if (!isOffering || isDeaf(result)) return 0
+  const { requester, store, result, signal } = session
   let sent = 0
   const records = ids.values().flatMap((id) => [store.fetch(id)].filter((bytes) => bytes !== undefined))
   for (const page of offerPages(records)) {
@@ -309,6 +327,17 @@ async function differingPublishers(
   })
   for (const [name, { publisher }] of ours) differing.set(name, publisher)
   return [...differing.values()]
+}
+
+/** In a closed network all publishers are members, and none goes first. */
+async function byPriority({ store, turn }: Session, publishers: Uint8Array[]): Promise<Priorities> {
+  if (store.isClosed) return { own: [], favoured: [], others: publishers }
+  const sorted: Priorities = { own: [], favoured: [], others: [] }
+  await eachInTurns(publishers, turn, (publisher) => {
+    if (Buffer.compare(publisher, store.publisher) === 0) sorted.own.push(publisher)
+    else sorted[store.isFavoured(publisher) ? 'favoured' : 'others'].push(publisher)
+  })
+  return sorted
 }
 
 /** Compares one publisher's records key by key: `newer` ids are ahead at the peer, `older` ones are ahead here. */

@@ -139,6 +139,43 @@ describe('one comparison', () => {
     expect(offer).toHaveBeenCalledTimes(isStopped ? 1 : 3)
   })
 
+  it.each([
+    ['becomes deaf', true],
+    ['is deaf', false],
+  ])('offers its own records, then favoured ones, to a peer that %s to the rest', async (_what, isOffering) => {
+    using one = makeStore({ isConnected: (publisher) => Buffer.compare(publisher, bob.publicKey) === 0 })
+    using two = makeStore()
+    const body = new Uint8Array(15_000)
+    const issued = START_MS + 2 * ISSUED_AHEAD_MS_MAX
+    // The peer knows the stranger, whose other records are too far ahead for its clock.
+    for (const store of [one, two]) fill(store, [recordBy(alice)])
+    one.records.put({ kind: 'note', name: 'own', body: null, leaseMs: DAY_MS })
+    one.clock.at = issued
+    const refused = Array.from({ length: 80 }, (_, nth) =>
+      recordBy(alice, { name: `n${nth}`, seq: nth + 1, issued, body }),
+    )
+    fill(one, [...refused, recordBy(bob, { name: 'favoured' }), recordBy(ephemeralNodeKey(), { name: 'other' })])
+    const arrived: string[] = []
+    two.records.onChange((changes) => arrived.push(...changes.map(({ name }) => name)))
+    expect(isDeaf(await sync(one, two, { isOffering }))).toBe(isOffering)
+    expect(arrived).toEqual(['own', 'favoured'])
+  })
+
+  it('offers its own records ahead of a connected stranger’s, and stops when those are refused', async () => {
+    using one = makeStore({ isConnected: () => true })
+    using two = makeStore()
+    const body = new Uint8Array(15_000)
+    const issued = START_MS + 2 * ISSUED_AHEAD_MS_MAX
+    for (const store of [one, two]) fill(store, [recordBy(alice)])
+    one.records.put({ kind: 'note', name: 'own', body: null, leaseMs: DAY_MS })
+    one.clock.at = issued
+    fill(
+      one,
+      Array.from({ length: 80 }, (_, nth) => recordBy(alice, { name: `n${nth}`, seq: nth + 1, issued, body })),
+    )
+    expect(await sync(one, two, { isOffering: false })).toMatchObject({ accepted: 1, refused: 35 })
+  })
+
   it('gives each what the other had', async () => {
     using one = makeStore()
     using two = makeStore()
@@ -385,6 +422,7 @@ describe('stores of a closed network', () => {
     const { records, refused } = one
     const racing = {
       takes: () => true,
+      isClosed: true,
       has: () => false,
       ...holdingsOf(records),
       acceptAll: (list: readonly Uint8Array[]) => {
