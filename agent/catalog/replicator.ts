@@ -12,7 +12,7 @@
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Stream } from '@libp2p/interface'
 import { WireError } from '../../protocols/error.ts'
-import { Frames } from '../../protocols/frame.ts'
+import { Frames, paceFrames } from '../../protocols/frame.ts'
 import {
   answerRecords,
   type OfferResult,
@@ -36,6 +36,8 @@ const CONNECTED_MS = [0, 2_000, 6_000]
 const GOSSIPED_MAX = 64
 /** Jittered delay before such a round, so that triggers coalesce. */
 const ROUND_MS = 500
+/** Time between rounds in the open network, where a few small records can make every peer send megabytes of positions. */
+const OPEN_ROUND_GAP_MS = 5_000
 /** Concurrent outgoing and incoming syncs. Each holds about two frames in memory. */
 const DRIVEN_MAX = 4
 const ANSWERED_MAX = 32
@@ -62,8 +64,8 @@ export type Verdict = 'accept' | 'ignore' | 'reject'
 
 export type Peers = Streams & {
   onPeer(listener: (peerId: string, direction: 'inbound' | 'outbound') => void): () => void
-  /** Throttles strangers: resolves when this peer's input may be processed further. */
-  turn?(peerId: string): Promise<void>
+  /** Open network only: resolves when more work may be done for this peer. Strangers decide how much there is, so it counts as theirs. */
+  chargedTurn?(peerId: string): Promise<void>
   /** Open network only: whether the peer also shares a closed network with this node. */
   isMember?(peerId: string): boolean
   /** Open network only: the address range at which this node dialled the peer; undefined if it did not. */
@@ -100,6 +102,8 @@ export class Replicator implements AsyncDisposable {
   /** One slot goes by waiting time alone, since strangers can earn any rank. This peer has it. */
   #unranked: string | undefined
   #isRoundDue = false
+  /** No round starts before this time, by `performance.now()`. */
+  #nextRoundMs = 0
 
   private constructor({ records, gossip, peers, log, random, intervalMs }: ReplicatorOptions) {
     this.#records = records
@@ -246,7 +250,9 @@ export class Replicator implements AsyncDisposable {
     }, OUTRANKED_TURN_MS)
     let frames: Frames | undefined
     try {
-      frames = new Frames(await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal))
+      const stream = await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal)
+      paceFrames(stream, () => this.#peers.chargedTurn?.(peerId))
+      frames = new Frames(stream)
       const result = await syncWith(new RecordsAsker(frames), this.#records, {
         refused: this.#refused,
         isOffering: !this.#limits.isDeaf(peerId),
@@ -314,7 +320,7 @@ export class Replicator implements AsyncDisposable {
 
   /** Yields between batches of a peer's input. */
   async #turn(peerId: string): Promise<void> {
-    await (this.#peers.turn?.(peerId) ?? nextTurn())
+    await (this.#peers.chargedTurn?.(peerId) ?? nextTurn())
   }
 
   /** Passes newly learned records on to other peers. */
@@ -325,8 +331,10 @@ export class Replicator implements AsyncDisposable {
     }
     if (this.#isRoundDue) return
     this.#isRoundDue = true
-    this.#after(ROUND_MS * (0.5 + this.#random()), () => {
+    const gapMs = Math.max(0, this.#nextRoundMs - performance.now())
+    this.#after(gapMs + ROUND_MS * (0.5 + this.#random()), () => {
       this.#isRoundDue = false
+      if (!this.#records.isClosed) this.#nextRoundMs = performance.now() + OPEN_ROUND_GAP_MS
       for (const peerId of this.#peers.connected()) this.#enqueue(peerId)
     })
   }

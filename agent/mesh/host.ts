@@ -248,6 +248,11 @@ export class Host implements Streams, AsyncDisposable {
     return this.#strangersTime.turn(this.#open(peerIdFromString(peerId)), costMs)
   }
 
+  /** Like `turn`, but within the strangers' share even if the peer is a member. */
+  chargedTurn(peerId: string): Promise<void> {
+    return this.#strangersTime.chargedTurn(this.#open(peerIdFromString(peerId)))
+  }
+
   /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */
   handshake(range: string, begin: () => void): () => void {
     return this.#strangersTime.handshake(range, begin)

@@ -96,7 +96,7 @@ export class Network {
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]
     const network = new Network({ id, name, self, db, records, nodes, names: nodes, streams: host, providers, log })
     await network.run(parts, stack, () => {
-      const gossip = stack.use(Topic.join(pubsub, `undernet/records/${id}`, log, (peerId) => host.turn(peerId)))
+      const gossip = stack.use(Topic.join(pubsub, `undernet/records/${id}`, log, (peerId) => host.chargedTurn(peerId)))
       return Replicator.start({ records, gossip, peers: host, log })
     })
     stack.use(Presence.start({ records, body: presence, nodeCount: () => nodes.count, log }))

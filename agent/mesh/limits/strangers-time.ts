@@ -2,7 +2,7 @@
  * Limits strangers to half of the event loop's time, in short slices, round-robin by address range. Expensive input therefore slows only its sender: the
  * rest stays unread, and flow control stops the peer.
  *
- * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members are never delayed.
+ * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members wait only in `chargedTurn`.
  * Each request and response is processed in a charged turn, which ends when its handler first waits: a handler that goes on must take another. Only the
  * bytes of responses are free, so that downloads stay fast.
  */
@@ -24,6 +24,8 @@ const BURST_MS = 1_000
 const HANDSHAKE_MS = 2
 /** Peers that have disconnected share one range. Otherwise a stranger could leave its input behind for free. */
 const GONE = 'gone'
+/** Members take their charged turns as one range, so that none waits behind a stranger in its own. */
+const MEMBERS = 'members'
 
 type Work = () => void
 
@@ -49,6 +51,12 @@ export class StrangersTime {
     if (connection !== undefined && this.#isMember(connection)) return await nextTurn()
     await new Promise<void>((resolve) => this.#add(connection === undefined ? GONE : groupOf(connection), resolve))
     this.#spend(laterMs, 0)
+  }
+
+  /** Like `turn`, but members wait and are charged too. For work that strangers can cause through them. */
+  chargedTurn(connection: Connection | undefined): Promise<void> {
+    if (connection === undefined || !this.#isMember(connection)) return this.turn(connection)
+    return new Promise((resolve) => this.#add(MEMBERS, resolve))
   }
 
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */

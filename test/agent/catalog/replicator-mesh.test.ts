@@ -1,19 +1,23 @@
 /** Replication over real hosts on loopback: gossip and comparisons as they run in the agent. */
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Replicator } from '../../../agent/catalog/replicator.ts'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
+import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { RECORDS_PROTOCOL, RecordsAsker } from '../../../protocols/records/exchange.ts'
+import { openGate } from '../../open-gate.ts'
 import { SOON_MS_MAX, soon } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost } from '../mesh/nodes.ts'
 import { clockAt, DAY_MS, makeStore, recordBy, type Store, stateOf, until } from './catalog.ts'
 
 type Node = Store & { host: Host; replicator: Replicator }
 
-async function startNode(): Promise<Node> {
+async function startNode({ isAmongMembers = false } = {}): Promise<Node> {
   const store = makeStore({ clock: clockAt(Date.now()) })
-  const host = await startHost({ key: store.key })
+  const gate = openGate(store.key)
+  if (isAmongMembers) vi.spyOn(gate, 'isMember').mockReturnValue(true)
+  const host = await startHost({ key: store.key, gate })
   const replicator = await Replicator.start({
     records: store.records,
     gossip: Topic.join(pubsubOf(host), '/test/records', quiet),
@@ -48,6 +52,22 @@ describe('replication over libp2p', () => {
       await until(() => dialled.isConnected(node.host.peerId))
       expect(await claim(dialled, offsetMs)).toBe(offsetMs)
     }
+  })
+
+  it.each(['asks', 'answers'])('keeps a sync with a member within the strangers’ share when it %s', async (role) => {
+    const [node, member] = [await startNode({ isAmongMembers: true }), await startNode()]
+    member.records.accept(recordBy(makeStore().key, { issued: Date.now() }).bytes)
+    const read = node.records.bucketDigests.bind(node.records)
+    let workedMs = 0
+    // The first step of a sync uses up the burst allowance, and a third of a second more.
+    vi.spyOn(node.records, 'bucketDigests').mockImplementationOnce(() => {
+      for (const endMs = cpuMs() + 1_300; cpuMs() < endMs; );
+      workedMs = performance.now()
+      return read()
+    })
+    await (role === 'asks' ? join(node.host, member.host) : join(member.host, node.host))
+    await until(() => node.records.counts().records === 1)
+    expect(performance.now() - workedMs).toBeGreaterThan(290)
   })
 
   it('carries a record over two hops, and everything to who comes late', async () => {

@@ -72,6 +72,22 @@ describe('replication', () => {
     }
   })
 
+  it('rests between rounds of syncs, however often a stranger brings many records', async () => {
+    await using mesh = new FakeMesh()
+    mesh.isGossiping = false
+    const [node, peer, stranger] = [await mesh.node(), await mesh.node(), await mesh.node()]
+    mesh.connect(peer, node)
+    const startedMs = performance.now()
+    for (const round of [1, 2]) {
+      for (let nth = 0; nth < 65; nth++) say(stranger, `n${round}-${nth}`)
+      mesh.connect(stranger, node)
+      await until(() => mesh.opened.filter(({ to }) => to === peer.peerId).length === round)
+      await until(() => agree([node, peer, stranger]))
+      mesh.disconnect(stranger, node)
+    }
+    expect(performance.now() - startedMs).toBeGreaterThan(5_000)
+  })
+
   it('brings two halves of a network together over one new link', async () => {
     await using mesh = new FakeMesh()
     const nodes: FakeNode[] = []
