@@ -62,7 +62,9 @@ export class Circuits {
 
   constructor(deps: CircuitsDeps, relayed: readonly Relayed[]) {
     this.#deps = deps
-    this.#relayed = new Map(relayed.map((one) => [keyOf(one), one]))
+    // An intruder may have written them.
+    const latestMs = Date.now() + CIRCUIT_LEASE_MS
+    this.#relayed = new Map(relayed.map((one) => [keyOf(one), { ...one, untilMs: Math.min(one.untilMs, latestMs) }]))
   }
 
   /** The circuits that this node relays. Drops those that have expired or are no longer allowed. */

@@ -31,6 +31,7 @@ export class VpnRequests {
     const named = network === undefined ? undefined : this.#vpn.siteOf(network, { isUp: false }).network.id
     const ids = up.filter((id) => id === (named ?? id))
     for (const id of ids) await this.#vpn.down(id)
+    if (ids.length === 0) await this.#vpn.settle()
     return { removed: ids.length > 0 }
   }
 

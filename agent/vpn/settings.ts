@@ -35,8 +35,6 @@ type Values = {
   privateKey: string
   choices: Choices
   paths: Paths
-  /** The helper may have something to remove. */
-  isApplied: boolean
 }
 
 export class Settings {
@@ -56,10 +54,6 @@ export class Settings {
 
   get paths(): Paths {
     return this.#values.paths ?? { links: {}, relayed: [] }
-  }
-
-  get isApplied(): boolean {
-    return this.#values.isApplied === true
   }
 
   /** Created on first use, and then kept, since guests know its public key. */

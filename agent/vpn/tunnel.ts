@@ -3,7 +3,7 @@
  * of it changes nothing on the machine, so the tunnel goes on while the agent restarts.
  */
 import { hexOf } from '../../protocols/hex.ts'
-import { decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
+import { CIRCUIT_LEASE_MS, decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
 import { probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
 import { type DeviceBody, LINKS_MAX, RTT_MS_MAX } from '../../protocols/vpn/records.ts'
 import { withTimeout } from '../abort.ts'
@@ -33,6 +33,8 @@ const TICK_MS = 250
 const LOOK_MS = { busy: 1_000, idle: 2_000 }
 /** Leases, delegations and the machine's addresses change without notice. */
 const PLAN_MS = 30_000
+/** The helper ends circuits one lease after it was last told, so it is told again even if nothing has changed. */
+const RETELL_MS = CIRCUIT_LEASE_MS / 4
 /** For probes to find a direct path, before holes and circuits are tried. */
 const DIRECT_MS = 1_000
 /** Peers whose paths are kept open without traffic, besides routers and the exit. */
@@ -243,7 +245,7 @@ export class Tunnel implements AsyncDisposable {
     try {
       await this.#matchPeers()
       const wanted = withVpcs(this.#wanted(allowed), this.joined(), this.#deps.vpcs)
-      const text = JSON.stringify(wanted)
+      const text = JSON.stringify([wanted, Math.floor(Date.now() / RETELL_MS)])
       const status = text === this.#told ? undefined : await this.#net.want(wanted)
       this.#told = text
       return status

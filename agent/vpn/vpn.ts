@@ -1,6 +1,7 @@
 /** Carries out the user's choices: starts and stops the tunnel, and changes routes, exits and guests. */
 
 import { randomBytes } from 'node:crypto'
+import { stat } from 'node:fs/promises'
 import { networkInterfaces } from 'node:os'
 import { subnetFault } from '../../protocols/vpn/addresses.ts'
 import { publicKeyOf } from '../../protocols/vpn/probe.ts'
@@ -38,6 +39,7 @@ export class Vpn implements AsyncDisposable {
   readonly #turns = new Turns()
   readonly #stopping = new AbortController()
   #isOpen = false
+  #hasUsedHelper = false
   #fault: AgentError | undefined
   #retry: NodeJS.Timeout | undefined
 
@@ -46,7 +48,7 @@ export class Vpn implements AsyncDisposable {
     this.#net = connectNet(deps.config.vpnHelper, this.#stopping.signal)
   }
 
-  /** Resumes what was chosen earlier. The networks must run, or their peers would be removed. */
+  /** Replaces whatever the helper has with what was chosen earlier. The networks must run, or their peers would be removed. */
   open(): void {
     this.#isOpen = true
     this.#settleLater(0)
@@ -105,6 +107,11 @@ export class Vpn implements AsyncDisposable {
       this.#deps.settings.set('choices', { networks, earlier, exit: exit?.network === id ? undefined : exit })
       await this.#settle()
     })
+  }
+
+  /** Makes the helper match the choices, although they have not changed. */
+  settle(): Promise<void> {
+    return this.#turns.take(() => this.#settle())
   }
 
   async addRoute(site: Site, offer: Offer): Promise<void> {
@@ -236,23 +243,18 @@ export class Vpn implements AsyncDisposable {
     if (!this.#isOpen) return
     try {
       if (Object.keys(this.choices.networks).length > 0) {
-        settings.set('isApplied', true)
+        this.#hasUsedHelper = true
         this.tunnel ??= await Tunnel.start(this.#deps).catch(async (error: unknown) => {
           await this.#net.close().catch(() => undefined)
           throw error
         })
         await this.tunnel.apply()
-      } else await this.#stopTunnel()
-      for (const [id, site] of sites) if (this.choices.networks[id] === undefined) site.withdraw()
-      if (this.tunnel === undefined && settings.isApplied) {
-        await this.#net.clear().catch((error: AgentError) => {
-          // `agent uninstall --vpn` has removed both the helper and the device.
-          const isGone = (error.cause as NodeJS.ErrnoException | undefined)?.code === 'ENOENT'
-          if (!isGone || VPN_DEVICE in networkInterfaces()) throw error
-        })
+      } else if (this.tunnel !== undefined) {
+        await this.#stopTunnel()
         settings.set('paths', { links: {}, relayed: [] })
-        settings.set('isApplied', false)
       }
+      for (const [id, site] of sites) if (this.choices.networks[id] === undefined) site.withdraw()
+      if (this.tunnel === undefined) await this.#clearHelper()
       this.#fault = undefined
     } catch (error) {
       this.#fault = error instanceof AgentError ? error : new AgentError('failed', reasonOf(error))
@@ -261,9 +263,20 @@ export class Vpn implements AsyncDisposable {
     if (this.fault !== undefined) throw this.fault
   }
 
+  /** The database has no say in this: an intruder can have told the helper anything, and a backup knows nothing of it. */
+  async #clearHelper(): Promise<void> {
+    const socket = this.#deps.config.vpnHelper
+    if (socket === undefined && !this.#hasUsedHelper) return
+    const found = socket === undefined ? undefined : await stat(socket).catch(() => undefined)
+    // A device without a helper is a fault. Another user's helper serves another agent, which one that root starts must not disturb.
+    const isDue = found ? this.#hasUsedHelper || found.uid === process.getuid?.() : VPN_DEVICE in networkInterfaces()
+    if (isDue) await this.#net.clear()
+    this.#hasUsedHelper = false
+  }
+
   #settleLater(ms: number): void {
     clearTimeout(this.#retry)
-    this.#retry = setTimeout(() => void this.#turns.take(() => this.#settle()).catch(() => undefined), ms).unref()
+    this.#retry = setTimeout(() => void this.settle().catch(() => undefined), ms).unref()
   }
 
   async #stopTunnel(): Promise<void> {

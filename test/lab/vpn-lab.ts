@@ -78,6 +78,8 @@ export async function openVpnLab<Name extends string>(
         .status()
         .catch(() => undefined)
     await until(answers, { what: `the helper of ${name} answers` })
+    // As systemd does. The helper has replaced the file.
+    chownSync(socket, AGENT_UID, 0)
   }
 
   const started = names.map(async (name) => {

@@ -1,14 +1,18 @@
 /** The VPN between real agents behind NAT routers, by the commands that people type. bench/soak-vpn.ts has the other kinds of routers. */
 import { once } from 'node:events'
-import { readFileSync } from 'node:fs'
+import { chownSync, existsSync, readFileSync, renameSync, statSync, utimesSync } from 'node:fs'
+import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import type { Check } from '../../agent/api/schemas.ts'
 import { CommandLine } from '../../agent/cli/command-line.ts'
 import { commands } from '../../agent/commands.ts'
+import { connectNet } from '../../agent/vpn/net/client.ts'
+import { CIRCUIT_PORTS } from '../../protocols/vpn/addresses.ts'
 import { until } from '../agents.ts'
 import { Dashboard, launchBrowser } from '../browser.ts'
 import { invite, joinWith, refuses, says } from '../cluster/members.ts'
 import { needs } from '../needs.ts'
+import { soon } from '../waiting.ts'
 import { NatLab } from './nat-lab.ts'
 import { openVpnLab, type VpnLab } from './vpn-lab.ts'
 
@@ -362,6 +366,98 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     expect(await on('laptop', 'vpn down')).toBe('The VPN is down.')
     expect(await net.networkOf('laptop')).toBe(before.get('laptop'))
     await expect.poll(async () => (await net.status('gate')).networks[0]?.peers).toEqual([])
+  })
+
+  describe('after an intruder has spoken to the helper', () => {
+    const key = Buffer.alloc(32, 6).toString('base64')
+    const [PEER, CIRCUIT] = ['240.6.6.6', '192.168.1.66']
+    const plant = async (name: Name) => {
+      const side = (address: string, at: number) => ({ address, port: 53, localPort: CIRCUIT_PORTS.first + at })
+      net.allow(name, 'use 10.66.0.0/16\noffer 192.168.1.0/24')
+      await connectNet(net.socketOf(name), soon()).want({
+        privateKey: Buffer.alloc(32, 7).toString('base64'),
+        probePort: 62_000,
+        node: '11'.repeat(32),
+        networks: ['22'.repeat(32)],
+        peers: [{ key, addresses: [PEER], routes: ['10.66.0.0/16'], untilMs: 9e15 }],
+        uses: ['10.66.0.0/16'],
+        offers: [{ to: '192.168.1.0/24' }],
+        input: [{ from: [PEER], ports: { ping: true, tcp: [[1, 65_535]], udp: [] } }],
+        forward: [{ from: [PEER], to: '192.168.1.0/24' }],
+        guests: [],
+        holes: [{ address: WEB, port: 53, localPort: 62_001 }],
+        circuits: [[side(WEB, 0), side(CIRCUIT, 1)]],
+      })
+      expect(await planted(name)).toEqual([key, CIRCUIT])
+    }
+    const planted = async (name: Name) => {
+      const seen = await net.output(name, 'wg show all peers; nft list ruleset')
+      return [key, CIRCUIT].filter((one) => seen.includes(one))
+    }
+    const restart = async (name: Name, meanwhile: () => Promise<void>) => {
+      await net.agents[name].end('SIGKILL')
+      await meanwhile()
+      net.agents[name] = await net.lab.restart(net.agents[name])
+    }
+    const isAsBefore = () => expect.poll(() => net.networkOf('laptop')).toBe(before.get('laptop'))
+    beforeAll(async () => {
+      await on('laptop', 'vpn down')
+      before.set('laptop', await net.networkOf('laptop'))
+    })
+
+    test('`vpn down` removes it all, although the VPN was down', async () => {
+      await plant('laptop')
+      await on('laptop', 'vpn down')
+      expect(await net.networkOf('laptop')).toBe(before.get('laptop'))
+    })
+
+    test('an agent that starts with the VPN down removes it all, also for the next boot', async () => {
+      await restart('laptop', () => plant('laptop'))
+      await isAsBefore()
+      expect(existsSync(join(net.lab.path('laptop'), 'wanted.json'))).toBe(false)
+    })
+
+    test('an agent that starts with the VPN up replaces it all', async () => {
+      await net.up('laptop')
+      await restart('laptop', () => plant('laptop'))
+      await expect.poll(() => net.networkOf('laptop')).not.toMatch(/240\.6\.6\.6|10\.66\.|192\.168\.1\.66|62001/)
+      expect(await planted('laptop')).toEqual([])
+      await on('laptop', 'vpn down')
+    })
+
+    test('the helper itself ends circuits after an hour, and peers after 90 days', async () => {
+      await plant('laptop')
+      for (const [hours, left] of [
+        [0.9, [key, CIRCUIT]],
+        [1.1, [key]],
+        [90 * 24 + 1, []],
+      ] as const) {
+        const told = new Date(Date.now() - hours * 3_600_000)
+        utimesSync(join(net.lab.path('laptop'), 'wanted.json'), told, told)
+        await recheck('laptop')
+        // It waits for the helper's first check.
+        await connectNet(net.socketOf('laptop'), soon()).setEndpoints([])
+        await expect.poll(() => planted('laptop')).toEqual(left)
+      }
+    })
+
+    test('an agent that cannot reach the helper says so, and leaves another user’s alone', async () => {
+      const socket = net.socketOf('laptop')
+      await plant('laptop')
+      await restart('laptop', async () => renameSync(socket, `${socket}.away`))
+      await expect
+        .poll(async () => (await net.agents.laptop.status()).warnings)
+        .toContainEqual(expect.objectContaining({ code: 'vpn.failed' }))
+      expect(await on('laptop', 'vpn status')).not.toContain('is down')
+      const { uid } = statSync(`${socket}.away`)
+      chownSync(`${socket}.away`, 0, 0)
+      renameSync(`${socket}.away`, socket)
+      await on('laptop', 'vpn down')
+      expect(await planted('laptop')).toEqual([key, CIRCUIT])
+      chownSync(socket, uid, 0)
+      await on('laptop', 'vpn down')
+      await isAsBefore()
+    })
   })
 })
 

@@ -4,10 +4,14 @@
  */
 import { readFile } from 'node:fs/promises'
 import { isIPv4 } from 'node:net'
+import { SKEW_MS_MAX } from '../../../protocols/membership/statement.ts'
 import { contains, IPV4_RANGE, prefixOf } from '../../../protocols/vpn/addresses.ts'
+import { CIRCUIT_LEASE_MS } from '../../../protocols/vpn/exchange.ts'
 import type { Wanted } from './wanted.ts'
 
 const LINE = /^(use|offer) (exit|[\d.]{7,15}\/\d{1,2})$/
+/** The longest that a certificate from an agent lasts. A running agent repeats what it wants, so a longer one works too. */
+const PEER_MS_MAX = 90 * 24 * 3_600_000 + SKEW_MS_MAX
 
 /** A missing file allows nothing. */
 export async function readAllowed(path: string): Promise<string[]> {
@@ -23,8 +27,8 @@ export function allows(allowed: readonly string[], verb: 'use' | 'offer', to: st
   })
 }
 
-/** Leaves out what is not allowed, instead of refusing the whole: a revoked grant in it must still take effect. */
-export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: number): Wanted {
+/** Leaves out what is not allowed, instead of refusing the whole: a revoked grant in it must still take effect. The agent said it at `toldMs`. */
+export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: number, toldMs: number): Wanted {
   const prefixes = wanted.networks.map((id) => prefixOf(Buffer.from(id, 'hex')).replace('::/48', ':'))
   const isInside = (address: string) =>
     isIPv4(address) ? contains(IPV4_RANGE, `${address}/32`) : prefixes.some((prefix) => address.startsWith(prefix))
@@ -38,7 +42,7 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
     uses: [...uses],
     offers,
     peers: wanted.peers
-      .filter(({ untilMs }) => untilMs > nowMs)
+      .filter(({ untilMs }) => Math.min(untilMs, toldMs + PEER_MS_MAX) > nowMs)
       .map((peer) => ({
         ...peer,
         addresses: peer.addresses.filter(isInside),
@@ -46,6 +50,7 @@ export function permitted(wanted: Wanted, allowed: readonly string[], nowMs: num
         routes: peer.routes.filter((to) => uses.has(to)),
       })),
     ...(wanted.containers && { containers: wanted.containers.filter(isInside) }),
+    circuits: toldMs + CIRCUIT_LEASE_MS > nowMs ? wanted.circuits : [],
     forward: wanted.forward.filter(({ to }) => offered.has(to)),
     guests: wanted.guests.map((guest) => ({ ...guest, to: guest.to.filter(isInside) })),
   }

@@ -2,7 +2,7 @@
  * Brings this machine's network in line with what the agent wants, as far as root allows. The wanted state is kept on disk and checked
  * regularly, so it holds without the agent: after a reboot, after another program has flushed the rules, and when a certificate ends.
  */
-import { readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
@@ -31,9 +31,11 @@ export class Machine {
   readonly #uid: number
   readonly #links = new ContainerLinks()
   #wanted: Wanted | undefined
+  /** When the agent last said so. On disk, it is the time of the file. */
+  #toldMs = 0
   /** Devices whose forwarding we have switched on. */
   #forwarding: string[] = []
-  #applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set<string>() }
+  #applied = { ruleset: '', configuration: '', routing: '', keys: new Set<string>() }
   #seen = nothingSeen()
 
   private constructor(places: Places, uid: number) {
@@ -46,6 +48,7 @@ export class Machine {
     try {
       const saved = JSON.parse(await readFile(machine.#file, 'utf8')) as { wanted: unknown; forwarding: string[] }
       machine.#forwarding = saved.forwarding
+      machine.#toldMs = (await stat(machine.#file)).mtimeMs
       machine.#wanted = wantedSchema.parse(saved.wanted)
     } catch {
       // Nothing was wanted, or the agent will say it again.
@@ -55,6 +58,7 @@ export class Machine {
 
   async want(wanted: Wanted): Promise<void> {
     this.#wanted = wanted
+    this.#toldMs = Date.now()
     try {
       await this.#apply({ isChecking: false })
     } finally {
@@ -78,7 +82,7 @@ export class Machine {
     await run('nft', ['-f', '-'], NO_RULES)
     await rm(this.#file, { force: true })
     this.#forwarding = []
-    this.#applied = { ruleset: '', configuration: '', routing: '', saved: '', keys: new Set() }
+    this.#applied = { ruleset: '', configuration: '', routing: '', keys: new Set() }
     this.#seen = nothingSeen()
   }
 
@@ -95,7 +99,7 @@ export class Machine {
   /** The firewall comes before the peers that it holds back. Addresses and routes take most of the time, and rarely change. */
   async #apply({ isChecking }: { isChecking: boolean }): Promise<void> {
     if (this.#wanted === undefined) return
-    const wanted = permitted(this.#wanted, await readAllowed(this.#places.allowFile), Date.now())
+    const wanted = permitted(this.#wanted, await readAllowed(this.#places.allowFile), Date.now(), this.#toldMs)
     // An exit blocks the internet even if the rest fails.
     if (this.#seen.engine === undefined && (await wireguard.engine()) === undefined)
       await setRoutes(wanted, this.#uid, { hasDevice: false })
@@ -222,11 +226,9 @@ export class Machine {
   /** On a full disk the state is removed, since an outdated one could bring back a revoked grant. */
   async #save(): Promise<void> {
     const saved = JSON.stringify({ wanted: this.#wanted, forwarding: this.#forwarding })
-    if (saved === this.#applied.saved) return
     try {
       await writeFile(`${this.#file}.new`, saved, { mode: 0o600, flush: true })
       await rename(`${this.#file}.new`, this.#file)
-      this.#applied.saved = saved
     } catch (error) {
       process.stderr.write(`The state of the VPN cannot be saved: ${reasonOf(error)}\n`)
       await rm(this.#file, { force: true })

@@ -112,7 +112,7 @@ describe('the helper', () => {
   }
 
   it('leaves out what root has not allowed, foreign addresses, and expired peers', () => {
-    expect(permitted(wanted.parse(greedy), ['use 10.0.0.0/8', 'offer 192.168.0.0/16'], 1)).toEqual({
+    expect(permitted(wanted.parse(greedy), ['use 10.0.0.0/8', 'offer 192.168.0.0/16'], 1, 1)).toEqual({
       ...greedy,
       peers: [{ key, addresses: [inside, '240.1.2.3'], routes: ['10.1.0.0/16'], untilMs: 2 }],
       uses: ['10.1.0.0/16'],
@@ -124,7 +124,7 @@ describe('the helper', () => {
   it('leaves out containers and hosts of VPCs outside its networks', () => {
     const both = [inside, 'fd00::']
     const peers = [{ key, addresses: [], routes: [], vpcs: both, untilMs: 2 }]
-    expect(permitted({ ...greedy, peers, containers: both }, [], 1)).toMatchObject({
+    expect(permitted({ ...greedy, peers, containers: both }, [], 1, 1)).toMatchObject({
       peers: [{ vpcs: [inside] }],
       containers: [inside],
     })
