@@ -25,6 +25,7 @@ import { Blobs } from '../../../agent/content/store/blobs.ts'
 import { PieceLists } from '../../../agent/content/store/piece-lists.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { Log } from '../../../agent/log.ts'
+import { heldUntilOpen } from '../../../agent/mesh/limits/early-input.ts'
 import { roomed } from '../../../agent/mesh/limits/stream-room.ts'
 import { type Database, openDatabase } from '../../../agent/state/database.ts'
 import { fromHex } from '../../../protocols/hex.ts'
@@ -60,7 +61,7 @@ export class Peer implements AsyncDisposable {
       addresses: { listen: ['/ip4/127.0.0.1/tcp/0'] },
       transports: [tcp()],
       connectionEncrypters: [noise()],
-      streamMuxers: [roomed(yamux())],
+      streamMuxers: [heldUntilOpen(roomed(yamux()))],
       connectionManager: { inboundConnectionThreshold: 1_000 },
     })
     return new Peer(node, key, known)
