@@ -41,7 +41,7 @@ const HEAVY = [
 ]
 /** A test that takes longer hangs. The longest need two minutes on a 2 GHz core. */
 const HANGS_MS = 600_000
-/** One file per core. Tests with real agents wait a third of the time, so they get one more; beyond that, the agents' own timeouts come nearer. */
+/** One file per core, which keeps the cores four fifths busy. With more, the agents' own timeouts come nearer. */
 const maxWorkers = availableParallelism()
 const LEFT_OUT: Record<string, string[]> = { standard: LONG, quick: [...HEAVY, 'test/{cluster,lab}/**'] }
 
@@ -62,7 +62,7 @@ export default defineConfig(({ mode }) => {
     env: { NODE_COMPILE_CACHE: resolve('node_modules/.cache/compiled') },
   }
   const agents = { globalSetup: 'test/shared-bundle.ts' }
-  const parallel = { ...agents, maxWorkers: maxWorkers + 1, sequence: { groupOrder: 2 } }
+  const parallel = { ...agents, maxWorkers, sequence: { groupOrder: 2 } }
   return {
     test: {
       reporters: ['default', needsReporter],
