@@ -58,7 +58,13 @@ export class Supervision implements Disposable {
   }
 
   #updateStatus(): void {
-    const text = this.#init.summary()
+    let text: string
+    try {
+      text = this.#init.summary()
+    } catch (error) {
+      // It reads the database, which may have become corrupt. That must not end the agent.
+      text = `Trouble: ${reasonOf(error)}. Run \`agent status\`.`
+    }
     if (text === this.#status) return
     this.#status = text
     this.#init.notifier?.status(text)

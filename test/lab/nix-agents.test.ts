@@ -176,7 +176,8 @@ describe('real agents and the real Nix', needs('nix'), () => {
       flags: ['--http', http],
     })
     await until(async () => (await again.status()).peers.length > 0, { what: 'b is connected again' })
-    expect((await store.realise(closure.root, take)).ok).toBe(true)
+    const realised = await store.realise(closure.root, take)
+    expect(realised.ok, `${JSON.stringify(realised)}\n${again.log.slice(-20).join('\n')}`).toBe(true)
     await expectSame(store, closure)
     // Nix did not ask for narinfos again: so it came by what the agent knows of old answers.
     expect((await again.status()).content).toMatchObject({ hits: 0, misses: 0 })

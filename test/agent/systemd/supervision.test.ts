@@ -46,6 +46,18 @@ describe('Supervision', () => {
     expect(told).toEqual(['ready 0 peers', 'status 1 peer', 'reloading', 'work', 'ready 1 peer', 'stopping bye'])
   })
 
+  it('reports a summary that fails, and goes on', () => {
+    vi.useFakeTimers()
+    const { told, notifier } = listener()
+    const summary = vi.fn(() => '0 peers')
+    using _ = new Supervision({ notifier, ask: async () => undefined, summary, log, statusMs: 10 })
+    summary.mockImplementationOnce(() => {
+      throw new Error('file is not a database')
+    })
+    vi.advanceTimersByTime(25)
+    expect(told).toEqual(['ready 0 peers', expect.stringContaining('not a database'), 'status 0 peers'])
+  })
+
   it('says that the agent is alive while it answers, and no more once it does not', async () => {
     const { notifier, isAlive } = listener()
     let answer = Promise.resolve()
