@@ -50,6 +50,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
 import { Prelude } from '../transports/prelude.ts'
+import { type Dialler, deliverRevocation, isOutdated, type Live, lossOf } from './admitted.ts'
 import { type Refusal, refusal, refusalIn, toError, without } from './refusals.ts'
 
 /** How often certificates are checked for expiry. Revocations take effect immediately (`recheck`). */
@@ -60,10 +61,6 @@ const SHOW_TRIES_MAX = 3
 const HELLO_MS_MAX = 3_000
 /** Time for a refused peer that knows one of our networks to read the reason before it is disconnected. */
 const PARTING_MS_MAX = 250
-/** A guest (relay/guests.ts) must become a member within this time. */
-export const GUEST_MS_MAX = 60_000
-/** Time to redial a peer that was just connected and to exchange the hello. */
-const TELL_MS_MAX = 5_000
 /** Hellos repeated per check after the clock was corrected; each takes a few milliseconds. */
 const REPEATS_MAX = 8
 /** The pause before such a hello is tried again. Longer than HELLO_MS_MAX, so that attempts do not overlap. */
@@ -96,22 +93,6 @@ export type GateComponents = {
 type Greeted = { greeting: Greeting | Admission; withheld: Chain[]; greetedMs: number }
 /** How the hello on a connection went. */
 type Outcome = { peerId: string } & (Greeted | { error: AgentError; why: string })
-
-/** An admitted connection. */
-type Live = {
-  readonly peerId: string
-  readonly direction: Direction
-  readonly raw: MultiaddrConnection
-  readonly sinceMs: number
-  admission: Admission
-  /** By network id, the latest membership that the peer has proven since this connection opened, on any connection. A later hello cannot remove one. */
-  readonly proven: Map<string, Member>
-  withheld: Chain[]
-  /** When the last hello began, from performance.now(). */
-  greetedMs: number
-  /** The earliest time to repeat the hello, from performance.now(). */
-  repeatMs: number
-}
 
 /** A guest's connection. */
 export type Guest = {
@@ -683,53 +664,4 @@ async function onFirstStream<Result extends { greeting: Greeting | Admission } |
     over.then(end).catch(cut)
   }
   return result
-}
-
-type Dialler = { openConnection(peer: PeerId, options: { signal: AbortSignal }): Promise<unknown> }
-
-/** `why` is shown to users. With `isRevoked`, the peer may not know of the revocation yet. */
-type Loss = { readonly why: string; readonly isRevoked: boolean }
-
-/** Why an admitted connection must be cut; undefined if it may stay. */
-function lossOf({ admission: { open, members, guest }, proven, sinceMs }: Live, party: Party): Loss | undefined {
-  const now = party.now()
-  const isOver = members.length === 0 && !open && now - sinceMs >= GUEST_MS_MAX
-  if (guest !== undefined && isOver) return ended('the guest did not join a network in time')
-  const networks = party.networks()
-  for (const member of new Set([...members, ...proven.values()])) {
-    const own = networks.find(({ network }) => sameBytes(network, member.network))
-    if (own === undefined) return ended('this node left the network')
-    if (member.notAfter <= now) return ended(`the certificate of "${member.name}" expired`)
-    const revocations = party.revocations(member.network)
-    const fault = revocations.faultOf(member)
-    if (fault === 'revoked') return revoked(`the key of "${member.name}" was revoked`)
-    if (fault !== undefined) return revoked(`the issuer of the certificate of "${member.name}" was revoked`)
-    if (revocations.faultOf({ key: party.key.publicKey, chain: own.chain }) !== undefined)
-      return revoked('the membership of this node was revoked')
-  }
-  return members.length === 0 && open && !party.isOpen() ? ended('the open network was switched off') : undefined
-}
-
-/** Whether the hello is due again, because a certificate of either side has entered its validity period since. */
-function isOutdated({ withheld, admission }: Live, now: number): boolean {
-  const refused = admission.faults.flatMap(({ untimely }) => untimely ?? [])
-  return [...withheld, ...refused].some((chain) => isTimely(chain, now))
-}
-
-/** Redials a peer so that the hello delivers the revocation that cut it off. Never rejects. */
-async function deliverRevocation(peerId: string, dialler: Dialler | undefined, log: Log): Promise<void> {
-  try {
-    await dialler?.openConnection(peerIdFromString(peerId), { signal: AbortSignal.timeout(TELL_MS_MAX) })
-  } catch (error) {
-    // Expected: we refuse the peer after informing it, or it is offline and will learn when it reconnects.
-    log.debug({ peerId, reason: reasonOf(error) }, 'revocation.dial_ended')
-  }
-}
-
-function ended(why: string): Loss {
-  return { why, isRevoked: false }
-}
-
-function revoked(why: string): Loss {
-  return { why, isRevoked: true }
 }
