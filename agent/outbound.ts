@@ -33,6 +33,8 @@ const REPEATED_RATIO_MAX = 64
 const RECOMPRESSED_RATIO_MAX = 4
 /** Responses with a status of 1xx, for one request. */
 const INTERIM_MAX = 8
+/** Connections that wait for reuse, to all servers together. Redirects can name any number of servers. */
+const IDLE_CONNECTIONS_MAX = 64
 /** An attempt at a download that gets no further than this has failed. */
 export const PROGRESS_BYTES_MIN = 64 * 1024
 /** Decoders by Content-Encoding. */
@@ -55,6 +57,8 @@ export const LOOP_ID = `undernet-${randomUUID()}`
 /** For each response, and for the connection that it is the latest of: what that had read before, and the size of the body so far. */
 const meters = new WeakMap<Socket | IncomingMessage, Meter>()
 type Meter = { earlierBytes: number; bodyBytes: number }
+/** Longest idle first. */
+const idle = new Set<Socket>()
 
 export type OutboundRequest = {
   method?: 'GET' | 'HEAD' | 'POST'
@@ -208,7 +212,7 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       if (socket.connecting) socket.prependOnceListener('connect', check)
       else check()
     })
-    outgoing.on('socket', limitOverhead)
+    outgoing.on('socket', limitIdle).on('socket', limitOverhead)
     let interim = 0
     outgoing.on(
       'information',
@@ -234,6 +238,20 @@ function exchange(url: URL, request: OutboundRequest): Promise<IncomingMessage> 
       if (incoming === undefined) reject(new Error('it closed the connection without a response'))
     })
     outgoing.end(body)
+  })
+}
+
+/** Call for each request. Node limits its pool only per server. */
+function limitIdle(socket: Socket): void {
+  idle.delete(socket)
+  if (meters.has(socket)) return
+  socket.once('close', () => idle.delete(socket))
+  socket.on('free', () => {
+    if (!socket.destroyed) idle.add(socket)
+    const [oldest] = idle
+    if (idle.size <= IDLE_CONNECTIONS_MAX || oldest === undefined) return
+    idle.delete(oldest)
+    oldest.destroy()
   })
 }
 

@@ -112,6 +112,18 @@ it('reuses a connection, and asks again if the server has closed it', async () =
   expect([await get(server.url), requests]).toEqual(['ok', 3])
 })
 
+it('keeps few idle connections, however many servers it was sent to', async () => {
+  using servers = new DisposableStack()
+  const used: Awaited<ReturnType<typeof rawServer>>[] = []
+  for (let nth = 0; nth < 70; nth++) {
+    const server = servers.use(await rawServer((socket) => socket.write(OK)))
+    used.push(server)
+    await get(server.url)
+  }
+  const open = () => used.map(({ sockets }) => sockets.size)
+  await expect.poll(open, { timeout: SOON_MS_MAX }).toEqual([...Array(6).fill(0), ...Array(64).fill(1)])
+})
+
 it('keeps the loop header across redirects, and credentials only until they leave the origin', async () => {
   const seen: string[] = []
   const hops: string[] = []
