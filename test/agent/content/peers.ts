@@ -31,6 +31,7 @@ import { type Database, openDatabase } from '../../../agent/state/database.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 import { signList } from '../../../protocols/pieces/list-statement.ts'
 import { PieceHasher } from '../../../protocols/pieces/tree.ts'
+import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
 
 export const never = new AbortController().signal
 
@@ -263,5 +264,9 @@ export function digestOf(bytes: Uint8Array): { digest: string; hashes: Uint8Arra
 
 /** Resolves when `condition` holds. */
 export async function until(condition: () => boolean): Promise<void> {
-  while (!condition()) await new Promise((resolve) => setTimeout(resolve, 2))
+  const elapsedMs = stopwatch()
+  while (!condition()) {
+    if (elapsedMs() > SOON_MS_MAX) throw new Error(`waited in vain for ${condition}`)
+    await new Promise((resolve) => setTimeout(resolve, 2))
+  }
 }
