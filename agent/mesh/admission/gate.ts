@@ -8,7 +8,6 @@
  * one. A transport with built-in encryption and streams (QUIC) passes only the second hook. It must supply the connection's first stream for the hello
  * (`streamed`), or it is refused.
  */
-import { setTimeout as delay } from 'node:timers/promises'
 import {
   type Connection,
   type ConnectionEncrypter,
@@ -45,22 +44,19 @@ import type { Pass } from '../../../protocols/membership/pass.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import type { Token } from '../../../protocols/membership/token.ts'
 import { NAME_PATTERN } from '../../../protocols/membership/words.ts'
-import { onAbort, withTimeout } from '../../abort.ts'
+import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
-import { Prelude } from '../transports/prelude.ts'
 import { type Dialler, deliverRevocation, isOutdated, type Live, lossOf } from './admitted.ts'
+import { exchangeHello, HELLO_MS_MAX, onFirstStream } from './exchange.ts'
+import { JoinAttempt } from './join-attempt.ts'
 import { type Refusal, refusal, refusalIn, toError, without } from './refusals.ts'
 
 /** How often certificates are checked for expiry. Revocations take effect immediately (`recheck`). */
 const CHECK_MS = 1_000
 /** Attempts to present a token. The connection manager, which also dials the issuer, backs off further after each refusal. */
 const SHOW_TRIES_MAX = 3
-/** Two round trips and a few milliseconds of work. A slower peer holds a slot that others are waiting for. */
-const HELLO_MS_MAX = 3_000
-/** Time for a refused peer that knows one of our networks to read the reason before it is disconnected. */
-const PARTING_MS_MAX = 250
 /** Hellos repeated per check after the clock was corrected; each takes a few milliseconds. */
 const REPEATS_MAX = 8
 /** The pause before such a hello is tried again. Longer than HELLO_MS_MAX, so that attempts do not overlap. */
@@ -546,122 +542,4 @@ function keyOf(peer: PeerId): Uint8Array {
 function failed(peer: PeerId, cause: unknown): Outcome {
   const peerId = peer.toString()
   return { peerId, error: refusal(peerId, cause), why: reasonOf(cause) }
-}
-
-type JoinAttemptOptions = {
-  readonly token: Token
-  /** The requested member name. */
-  readonly wished: string | undefined
-  /** Stores the new membership. */
-  readonly store: (joined: Joined) => Promise<void> | void
-}
-
-/**
- * A token being presented to its issuer. The dial made for it may merge with one that was already under way without the token, so the outcome is
- * taken from the hellos that carried the token, not from the dial.
- */
-class JoinAttempt {
-  readonly #options: JoinAttemptOptions
-  readonly #outcomes: Promise<Joined | undefined>[] = []
-
-  constructor(options: JoinAttemptOptions) {
-    this.#options = options
-  }
-
-  get isShown(): boolean {
-    return this.#outcomes.length > 0
-  }
-
-  /** The dialler's hello, with the token. */
-  greet(options: HelloOptions): Promise<Greeting> {
-    const greeting = this.#greet(options)
-    const outcome = greeting.then(({ joined }) => joined)
-    outcome.catch(() => undefined)
-    this.#outcomes.push(outcome)
-    return greeting
-  }
-
-  /** The stored membership; undefined if the token was never presented. If all hellos failed, throws the error of the first. */
-  async outcome(): Promise<Joined | undefined> {
-    try {
-      return await Promise.any(this.#outcomes)
-    } catch {
-      return await this.#outcomes[0]
-    }
-  }
-
-  async #greet(options: HelloOptions): Promise<Greeting> {
-    const { token, wished, store } = this.#options
-    const greeting = await greet({ ...options, token, wished })
-    if (greeting.joined !== undefined) await store(greeting.joined)
-    return greeting
-  }
-}
-
-type HelloExchange = {
-  channel: MessageStream
-  direction: Connection['direction']
-  /** Aborts the connection attempt. */
-  outer: AbortSignal | undefined
-  greet(frames: Prelude, signal: AbortSignal): Promise<Greeting>
-  answer(frames: Prelude, signal: AbortSignal): Promise<Admission>
-}
-
-/** Runs the hello under a deadline, with exclusive use of the channel. Never rejects: a failure is returned as `cause`. */
-async function exchangeHello(
-  exchange: HelloExchange,
-): Promise<{ greeting: Greeting | Admission } | { cause: unknown }> {
-  const { channel, direction, outer } = exchange
-  const within = new AbortController()
-  const timer = setTimeout(() => within.abort(new WireError('timeout', 'the hello timed out')), HELLO_MS_MAX)
-  const listening = onAbort(outer, () => within.abort(outer?.reason))
-  const onClose = () => within.abort(new WireError('closed', 'the connection ended during the hello'))
-  channel.addEventListener('close', onClose, { once: true })
-  const prelude = new Prelude(channel)
-  const over = () => {
-    clearTimeout(timer)
-    listening[Symbol.dispose]()
-    channel.removeEventListener('close', onClose)
-    prelude.release()
-  }
-  try {
-    if (direction === 'inbound') {
-      const greeting = await exchange.answer(prelude, within.signal)
-      over()
-      return { greeting }
-    }
-    const greeting = await exchange.greet(prelude, within.signal)
-    // Incoming data is held until the verdict arrives; outgoing data is not.
-    greeting.afterwards.then(over, (error: unknown) => {
-      over()
-      channel.abort(toError(error))
-    })
-    return { greeting }
-  } catch (cause) {
-    // Wait only if the peer was sent a reason to read.
-    const isTold = prelude.written > (direction === 'inbound' ? 0 : 1)
-    if (isTold && cause instanceof WireError && cause.code === 'refused' && channel.status === 'open')
-      await delay(PARTING_MS_MAX, undefined, { signal: within.signal }).catch(() => undefined)
-    over()
-    return { cause }
-  }
-}
-
-/** Runs the hello on the first stream of a natively multiplexed connection, then closes that stream. A late failure aborts the connection. */
-async function onFirstStream<Result extends { greeting: Greeting | Admission } | { error: Error }>(
-  raw: Pick<MultiaddrConnection, 'abort'>,
-  open: (signal: AbortSignal) => Promise<Stream>,
-  say: (stream: Stream) => Promise<Result>,
-): Promise<Result> {
-  const stream = await open(AbortSignal.timeout(HELLO_MS_MAX))
-  const result = await say(stream)
-  const end = () => stream.close({ signal: AbortSignal.timeout(HELLO_MS_MAX) })
-  const cut = (error: Error) => raw.abort(error)
-  if ('greeting' in result) {
-    const { greeting } = result as { greeting: Greeting | Admission }
-    const over = 'afterwards' in greeting ? greeting.afterwards : Promise.resolve()
-    // A refusal ends the whole connection.
-    over.then(end).catch(cut)
-  }
-  return result
 }
