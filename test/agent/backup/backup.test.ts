@@ -282,6 +282,22 @@ describe('restoring', () => {
     expect(there()).toEqual(before)
   })
 
+  it(
+    'keeps the agent from starting while something that it must not keep cannot be deleted',
+    needs('mounts'),
+    async () => {
+      const { file, directory } = await backedUp()
+      {
+        using _stray = mounted(join(directory, 'blobs', 'incoming'))
+        await expect(into(directory, file, { replace: true })).rejects.toThrow(/did not finish.*blobs\/incoming/)
+        expect(() => StateDirectory.open(directory)).toThrow(/backup into .* did not finish/)
+      }
+      await into(directory, file)
+      using state = StateDirectory.open(directory)
+      expect([existsSync(state.file('node.key')), existsSync(state.file('blobs/incoming'))]).toEqual([true, false])
+    },
+  )
+
   it('makes the same files of it, for their owner only', async () => {
     const { file, directory: old } = await backedUp()
     const directory = join(scratch(), 'new')

@@ -23,14 +23,16 @@ import {
 } from '../../../agent/mesh/limits/buffer-totals.ts'
 import { type ChunkList, pushMerged } from '../../../agent/mesh/limits/chunks.ts'
 import { UNSENT_HEADERS_MAX } from '../../../agent/mesh/limits/yamux-buffers.ts'
+import { RelayTransport } from '../../../agent/mesh/relay/relay-transport.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
 import { STREAM_WINDOW_BYTES } from '../../../agent/mesh/transports/quic-stream.ts'
 import { WINDOW_BYTES_MAX } from '../../../agent/mesh/transports/quick-channel.ts'
 import { TunnelStream } from '../../../agent/routing/tunnel-stream.ts'
+import { soon } from '../../waiting.ts'
 import { join, LOOPBACK, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
 const [DATA, WINDOW_UPDATE, PING] = [0, 1, 2]
-const [SYN, RST] = [1, 8]
+const [SYN, FIN, RST] = [1, 4, 8]
 const BYTES = randomBytes(6_000)
 const CHUNKS_MAX = 32
 const MIB = 2 ** 20
@@ -127,6 +129,20 @@ test('a socket with unsent data is closed when the peer ends its side without re
   theirs.end()
   await until('libp2p has forgotten it', () => near.status !== 'open')
   expect([near.status, ours.destroyed]).toEqual(['closed', true])
+})
+
+test('a relayed stream with unsent data is aborted when the peer ends its side without reading', async () => {
+  const { stream, feed, far } = await connected()
+  // Without a reader there, the window never opens again.
+  far.maConn.pause()
+  const transport = new RelayTransport()
+  const upgradeInbound = async (carried: MessageStream) => void carried.send(Buffer.alloc(WINDOW_BYTES_MAX))
+  const logger = { forComponent: () => stream.log }
+  transport.factory({ upgrader: { upgradeInbound }, logger } as unknown as Parameters<typeof transport.factory>[0])
+  const peer = far.remotePeer.toString()
+  await transport.accept(stream, peer, peer, soon())
+  feed(header(WINDOW_UPDATE, stream.id, 0, FIN))
+  await until('it is aborted', () => stream.status === 'aborted', 5_000)
 })
 
 test("a stranger's input is throttled while its connection closes", async () => {
