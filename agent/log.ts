@@ -10,7 +10,8 @@ import { printable } from './printable.ts'
 /** Longer than any host name and most paths. */
 const URL_LENGTH_MAX = 300
 /** Others can cause these events at will, so each is logged only so often. Metrics count all of them. */
-const LIMITED_EVENT = /(refused|failed)$/
+const LIMITED_EVENT =
+  /(refused|failed)$|^(peer\.(connected|gone)|link\.dead|hole\.punched|tcp\.stalling|quic\.range_blocked|addresses\.changed|blob\.(fault|lie))$/
 const ENTRIES_PER_MINUTE_MAX = 100
 
 export type Log = Pick<Logger, 'debug' | 'info' | 'warn' | 'error'>

@@ -82,6 +82,17 @@ export class RecordTables implements Disposable {
     return expires - issued <= LIVE_LEASE_MS_MAX && this.shelfOf(kind) === 'general'
   }
 
+  /** Whether another's record would be written to the disk, itself or in a search index; `freed` is the row in memory that it would replace. */
+  needsDisk(record: SignedRecord, freed: Row | undefined): boolean {
+    if (!this.isLive(record) || LISTING_KINDS.includes(record.kind)) return true
+    const freedBytes = freed ? freed.size + ROW_COST : 0
+    return this.#liveBytes - freedBytes + record.bytes.byteLength + ROW_COST > LIVE_BYTES_MAX
+  }
+
+  isOnDisk({ id }: Row): boolean {
+    return this.#durable.has(id)
+  }
+
   insert(record: SignedRecord, mine: boolean): void {
     const { publisher, kind, deleted, bytes } = record
     const shelf = this.shelfOf(kind)

@@ -8,7 +8,8 @@
  * Others decide how many records expire or lose their place at once, so those are removed in slices (chore.ts). Reads skip expired
  * records meanwhile, though digests may still count them, which only costs a comparison.
  *
- * Every change is committed when the call returns. This node's own records are also synced to disk.
+ * Every change is committed when the call returns. This node's own records are also synced to disk. Strangers' records are refused
+ * while they have written too much (strangers-writes.ts).
  */
 import { WireError } from '../../protocols/error.ts'
 import { type Position, type PublisherDigest, sliceOf } from '../../protocols/records/exchange.ts'
@@ -35,6 +36,7 @@ import { Positions } from './positions.ts'
 import { type Proof, Proofs } from './proofs.ts'
 import type { ExpiryRange, Key, Row } from './record-tables.ts'
 import { RecordTables, readable } from './record-tables.ts'
+import { StrangersWrites } from './strangers-writes.ts'
 import { UsedPublishers } from './used-publishers.ts'
 
 /** A deletion outlives its target by this margin, so that a node with a slow clock cannot resurrect it. */
@@ -46,7 +48,16 @@ const SWEEP_MS_MIN = 250
 /** Rows removed per transaction. */
 const STEP_ROWS_MAX = 64
 
-type Refusal = 'malformed' | 'too-large' | 'bad-signature' | 'network' | 'stranger' | 'future' | 'bounds' | 'full'
+type Refusal =
+  | 'malformed'
+  | 'too-large'
+  | 'bad-signature'
+  | 'network'
+  | 'stranger'
+  | 'future'
+  | 'bounds'
+  | 'full'
+  | 'disk'
 /** The outcome for a received record; only 'new' changes the store. */
 export type Acceptance = 'new' | 'known' | 'older' | 'expired' | `refused:${Refusal}`
 
@@ -79,6 +90,8 @@ export class Records implements Disposable {
   readonly publisher: Uint8Array
   readonly now: () => number
   readonly isClosed: boolean
+  /** An index that writes outside a change's transaction must ask and charge this itself. */
+  readonly writes: StrangersWrites
   readonly #signer: RecordSigner
   readonly #admits: (record: SignedRecord) => boolean
   readonly #log: Log
@@ -123,6 +136,12 @@ export class Records implements Disposable {
       isClosed: this.isClosed,
       isFavoured: (publisher) => this.#used.has(publisher) || options.isConnected?.(publisher) === true,
     })
+    const standingOf = (publisher: Uint8Array) => {
+      if (this.isClosed || isSame(publisher, this.publisher)) return undefined
+      if (this.#used.has(publisher)) return 'used'
+      return options.isConnected?.(publisher) ? 'connected' : 'other'
+    }
+    this.writes = new StrangersWrites({ db, standingOf, now: this.now, log: this.#log })
     this.#proofs = new Proofs(db)
     this.#positions = new Positions((publisher, slice) =>
       this.#bounds.isLeaving(publisher) ? [] : this.#tables.liveIds(publisher, this.#refreshed, slice),
@@ -396,7 +415,13 @@ export class Records implements Disposable {
       if (!isSame(record.publisher, this.publisher) && !this.#admits(record)) return 'refused:stranger'
       const refusal = this.#bounds.refusalOf(record, held)
       if (refusal) return `refused:${refusal}`
+      // A flood must not keep a withdrawn record alive. Each stored record can be deleted only once.
+      const isHeldOnDisk = held !== undefined && this.#tables.isOnDisk(held)
+      const isWithdrawal = record.deleted && isHeldOnDisk && !held.deleted
+      const needsDisk = this.#tables.needsDisk(record, isHeldOnDisk ? undefined : held)
+      if (needsDisk && !isWithdrawal && !this.writes.allows(record.publisher)) return 'refused:disk'
       verifyRecord(record)
+      if (needsDisk || isHeldOnDisk) this.writes.involve(record.publisher)
       this.#noteRival(record)
       if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
       this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
@@ -433,7 +458,7 @@ export class Records implements Disposable {
       this.#commit((changes) => {
         this.#saveCounter(seq, isLive)
         this.#keep(record, held, { mine, cause: 'put' }, changes)
-      })
+      }, false)
     } finally {
       if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = NORMAL')
     }
@@ -470,6 +495,7 @@ export class Records implements Disposable {
 
   #drop(row: Row, cause: Change['cause'], changes: Change[]): void {
     const { publisher, kind, name } = row
+    this.writes.involve(publisher)
     this.#tables.remove(row)
     this.#removedBytes += row.size
     this.#removedCost += row.cost
@@ -503,11 +529,12 @@ export class Records implements Disposable {
       .run(this.publisher, seq)
   }
 
-  #commit<T>(work: (changes: Change[]) => T): T {
+  #commit(work: (changes: Change[]) => void, isCharged = !this.isClosed): void {
     const changes: Change[] = []
-    let result: T
+    const commit = () => transaction(this.#db, () => work(changes))
     try {
-      result = transaction(this.#db, () => work(changes))
+      if (isCharged) this.writes.charge(commit)
+      else commit()
     } catch (error) {
       this.#tables.recount()
       for (const undone of this.#undone) undone()
@@ -515,7 +542,6 @@ export class Records implements Disposable {
     }
     for (const { publisher, kind, name } of changes) this.#positions.changed(publisher, sliceOf(keyTag(kind, name)))
     if (changes.length > 0) for (const listener of this.#listeners) listener(changes)
-    return result
   }
 
   /** Call before reading digests, which cover only live records. */

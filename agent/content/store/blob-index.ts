@@ -7,9 +7,13 @@
  */
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { type Database, migrate, transaction } from '../../state/database.ts'
+import { WriteBudget } from '../../state/write-budget.ts'
 import { TEMPORARY_PIN } from '../content.ts'
 import { networkOfPin, OPEN_NETWORK_ID } from '../publication-key.ts'
 import { BlobNotes, FOLDER_MARK } from './blob-notes.ts'
+
+/** Strangers can read blobs of the open network at will. Beyond this, their last use is not recorded. */
+const TOUCHED_BYTES_PER_DAY_MAX = 128 * 1024 * 1024
 
 const SCHEMA = [
   `
@@ -62,6 +66,7 @@ export type BlobOrder = 'size' | 'used' | 'served'
 
 export class BlobIndex {
   readonly notes: BlobNotes
+  readonly #touches = new WriteBudget(TOUCHED_BYTES_PER_DAY_MAX)
   readonly progress: BlobProgress
   readonly #db: Database
   readonly #sql
@@ -212,7 +217,9 @@ export class BlobIndex {
   }
 
   touch(digest: Digest, usedMs: number): void {
-    this.#sql.touch.run(usedMs, digest)
+    const touch = () => this.#sql.touch.run(usedMs, digest)
+    if (this.networksOf(digest).has(OPEN_NETWORK_ID)) this.#touches.attempt(this.#db, touch)
+    else touch()
   }
 
   drop(digest: Digest): void {

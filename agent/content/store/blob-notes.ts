@@ -8,11 +8,14 @@ import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { AgentError } from '../../error.ts'
 import { type Database, migrate, transaction } from '../../state/database.ts'
 import { diskError } from '../../state/disk.ts'
+import { WriteBudget } from '../../state/write-budget.ts'
 
 /** The most that a crash can lose. */
 const FLUSH_MS = 60_000
 /** Blobs with unflushed counts; more than are served in a minute. */
 const COUNTED_MAX = 1_000
+/** Strangers decide what is served. Beyond this, counts wait in memory, and are lost if there are too many. */
+const WRITTEN_BYTES_PER_DAY_MAX = 128 * 1024 * 1024
 /** Enough for any store path or artifact name. */
 const WHAT_LENGTH_MAX = 512
 
@@ -59,6 +62,7 @@ export class BlobNotes implements Disposable {
   readonly #now: () => number
   readonly #sql
   readonly #counted = new Map<Digest, Count>()
+  readonly #budget: WriteBudget
   #flushedMs: number
 
   /** The blob table must exist. */
@@ -66,6 +70,7 @@ export class BlobNotes implements Disposable {
     migrate(db, 'content-notes', SCHEMA)
     this.#db = db
     this.#now = now
+    this.#budget = new WriteBudget(WRITTEN_BYTES_PER_DAY_MAX, now)
     this.#flushedMs = now()
     const columns = 'digest, since_ms AS sinceMs, what, times, bytes, served_ms AS servedMs'
     this.#sql = {
@@ -118,7 +123,10 @@ export class BlobNotes implements Disposable {
     count.bytes += bytes
     count.lastMs = now
     this.#counted.set(digest, count)
-    if (this.#counted.size > COUNTED_MAX || now - this.#flushedMs >= FLUSH_MS) this.flush()
+    if (this.#counted.size > COUNTED_MAX || now - this.#flushedMs >= FLUSH_MS)
+      this.#budget.attempt(this.#db, () => this.flush())
+    // The budget is spent, or the disk is full.
+    if (this.#counted.size > 2 * COUNTED_MAX) this.#counted.clear()
   }
 
   /** Writes the pending counts. */
@@ -133,8 +141,6 @@ export class BlobNotes implements Disposable {
       this.#counted.clear()
     } catch (error) {
       unlessFull(error)
-      // The next flush retries; keep the pending counts bounded until then.
-      if (this.#counted.size > 2 * COUNTED_MAX) this.#counted.clear()
     }
   }
 

@@ -3,7 +3,8 @@
  * are never displaced by strangers; then come peers that this node has dialled, then those that stayed for long. Within each rank, address
  * ranges take turns, newest peer first. Ranges are those that we observed, since a peer can announce any address.
  */
-import { type Database, migrate } from '../../state/database.ts'
+import { type Database, migrate, transaction } from '../../state/database.ts'
+import { WriteBudget } from '../../state/write-budget.ts'
 import { dialable, hostIn, siteOf } from '../addresses.ts'
 
 /** Some 300 bytes each; after a few dozen that do not answer, older ones are no better. */
@@ -17,6 +18,8 @@ const PRUNED = 50
 const ADDRESSES_MAX = 16
 /** A peer that comes and goes is not worth a write each time. */
 const REWRITE_MS = 10 * 60_000
+/** Some 2,000 writes for strangers that this node has dialled, and as many for the others. Beyond that they are not remembered. */
+const WRITTEN_BYTES_PER_DAY_MAX = 64 * 1024 * 1024
 
 const SCHEMA = [
   `CREATE TABLE known_peers (
@@ -49,6 +52,10 @@ type Row = { peer_id: string; addresses: string; connected_ms: number; is_member
 
 export class PeerBook {
   readonly #db: Database
+  readonly #budgets = {
+    dialled: new WriteBudget(WRITTEN_BYTES_PER_DAY_MAX),
+    others: new WriteBudget(WRITTEN_BYTES_PER_DAY_MAX),
+  }
 
   constructor(db: Database) {
     migrate(db, 'peers', SCHEMA)
@@ -64,18 +71,23 @@ export class PeerBook {
     const isSame = known?.addresses === json && known.is_member === isMember && known.was_dialled === wasDialled
     if (isSame && nowMs - known.connected_ms < REWRITE_MS) return
     const site = siteOf(sighting.group)
-    this.#db
-      .prepare(
-        `INSERT INTO known_peers (peer_id, addresses, connected_ms, is_member, was_dialled, site) VALUES (?, ?, ?, ?, ?, ?)
+    const put = this.#db.prepare(
+      `INSERT INTO known_peers (peer_id, addresses, connected_ms, is_member, was_dialled, site) VALUES (?, ?, ?, ?, ?, ?)
          ON CONFLICT (peer_id) DO UPDATE SET
            addresses = excluded.addresses, connected_ms = excluded.connected_ms, is_member = excluded.is_member,
            was_dialled = excluded.was_dialled, site = excluded.site`,
-      )
-      .run(peerId, json, nowMs, isMember, wasDialled, site)
-    this.#prune(site)
+    )
+    const write = () =>
+      transaction(this.#db, () => {
+        put.run(peerId, json, nowMs, isMember, wasDialled, site)
+        this.#prune(site)
+      })
+    // A former member must lose its rank.
+    if (sighting.isMember || known?.is_member === 1) write()
+    else this.#budgets[sighting.wasDialled ? 'dialled' : 'others'].attempt(this.#db, write)
   }
 
-  /** Records how long a peer's connection has lasted. */
+  /** Records how long a peer's connection has lasted. This writes once per row, so it needs no budget. */
   credit(peerId: string, lastedMs: number): void {
     if (lastedMs < STAYED_MS) return
     this.#db.prepare('UPDATE known_peers SET has_stayed = 1 WHERE peer_id = ? AND has_stayed = 0').run(peerId)

@@ -131,6 +131,21 @@ describe('notes', () => {
     expect(after.index.notes.get(digest).served).toEqual({ times: 5, bytes: 50_002, lastMs: 61_000 })
   })
 
+  test('stop writing counts down when strangers have caused too many writes', () => {
+    using store = new Store()
+    store.db.exec('PRAGMA synchronous = OFF')
+    let now = 0
+    using notes = new BlobNotes(store.db, () => now)
+    const written = () => store.db.prepare("SELECT times FROM content_notes WHERE digest = 'a'").get()?.times
+    // Each fills a page, so a round writes over 8 MB.
+    const digests = ['a', ...Array.from({ length: 1_000 }, (_, nth) => `${nth}`.padEnd(3_000))]
+    for (let round = 0; round < 20; round++) for (const digest of digests) notes.served(digest, 1, true)
+    expect(written()).toBeLessThan(20)
+    now += 24 * 3_600_000
+    notes.served('a', 1, true)
+    expect(written()).toBe(21)
+  })
+
   test('of what is not in the blob directory stay as long as it is somewhere', async () => {
     using store = new Store()
     const { notes } = store.index

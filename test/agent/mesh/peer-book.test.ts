@@ -1,6 +1,10 @@
 /** Peers remembered across restarts. */
+import { mkdtempDisposableSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
 import { describe, expect, test } from 'vitest'
 import { PeerBook } from '../../../agent/mesh/peering/peer-book.ts'
+import { openDatabase } from '../../../agent/state/database.ts'
 import { memoryDatabase } from './nodes.ts'
 
 const STRANGER = { isMember: false, wasDialled: false, group: '192.0.2' }
@@ -19,6 +23,17 @@ describe('PeerBook', () => {
       { peerId: 'b', addresses: ['/ip4/192.0.2.2/tcp/1'], connectedMs: 2_000, isMember: false, wasDialled: false },
     ])
     expect(new PeerBook(db).recent(1)).toHaveLength(1)
+  })
+
+  test('stops writing for strangers that keep connecting, but not for members or peers that it dials', () => {
+    using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-book-'))
+    using db = openDatabase(join(directory.path, 'state.db'))
+    const book = new PeerBook(db)
+    for (let nth = 0; nth < 4_000; nth++) book.remember(`s${nth}`, ADDRESSES, STRANGER, nth)
+    expect(book.recent(1)[0]?.connectedMs).toBeLessThan(3_000)
+    book.remember('member', ADDRESSES, MEMBER, 0)
+    book.remember('dialled', ADDRESSES, { ...STRANGER, wasDialled: true }, 0)
+    expect(book.recent(2).map(({ peerId }) => peerId)).toEqual(['member', 'dialled'])
   })
 
   test('skips the unusable addresses that an older agent stored', () => {

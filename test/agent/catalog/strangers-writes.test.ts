@@ -1,0 +1,126 @@
+/** What strangers' records can make a node write to its disk. */
+import { mkdtempSync, rmSync, statSync } from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterAll, expect, it, vi } from 'vitest'
+import { Artifacts } from '../../../agent/artifacts/artifacts.ts'
+import { Nodes } from '../../../agent/catalog/nodes.ts'
+import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
+import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { fileCid } from '../../../protocols/artifact/artifact.ts'
+import { DAY_MS, MINUTE_MS, makeStore, recordBy, type Said, type Store } from './catalog.ts'
+
+const BUDGET_BYTES = vi.hoisted(() => 4 * 1024 * 1024)
+// The real budget, but smaller: spending a gibibyte takes a minute.
+vi.mock('../../../agent/state/write-budget.ts', async (original) => {
+  const real = await original<typeof import('../../../agent/state/write-budget.ts')>()
+  class WriteBudget extends real.WriteBudget {
+    constructor(_bytesPerDay: number, now: () => number) {
+      super(BUDGET_BYTES, now)
+    }
+  }
+  return { ...real, WriteBudget }
+})
+
+const directory = mkdtempSync(join(tmpdir(), 'undernet-writes-'))
+afterAll(() => rmSync(directory, { recursive: true }))
+
+const [alice, bob, mallory] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
+const isConnected = (publisher: Uint8Array) => Buffer.compare(publisher, bob.publicKey) === 0
+let seq = 0
+
+const storeAt = (name: string) => makeStore({ path: join(directory, name), isConnected })
+const signed = ({ clock }: Store, key: NodeKey, said: Said = {}) =>
+  recordBy(key, { seq: ++seq, issued: clock.at, ...said }).bytes
+const offer = (store: Store, key: NodeKey, said?: Said) => store.records.accept(signed(store, key, said))
+
+/** Renews a record until it is refused. Returns how many renewals passed. */
+function flood(store: Store, key: NodeKey): number {
+  for (let count = 0; count < 1_000; count++) if (offer(store, key) === 'refused:disk') return count
+  throw new Error('the flood was never refused')
+}
+
+/** Returns a function that tells by how much the write-ahead log has grown. */
+function watchLog({ db }: Store): () => number {
+  db.exec('PRAGMA wal_autocheckpoint = 0; PRAGMA wal_checkpoint(TRUNCATE)')
+  return () => statSync(`${db.location()}-wal`).size
+}
+
+it('refuses a flood once it has written its budget, under any key, and takes records again later', () => {
+  using store = storeAt('flood')
+  const logged = watchLog(store)
+  const count = flood(store, mallory)
+  const bytes = logged()
+  // A checkpoint would write it all again.
+  expect((2 * bytes) / BUDGET_BYTES).toBeCloseTo(1, 1)
+  expect(offer(store, ephemeralNodeKey())).toBe('refused:disk')
+  expect(offer(store, ephemeralNodeKey(), { kind: 'artifact', leaseMs: MINUTE_MS })).toBe('refused:disk')
+  expect(offer(store, ephemeralNodeKey(), { deleted: true })).toBe('refused:disk')
+  expect(offer(store, ephemeralNodeKey(), { leaseMs: MINUTE_MS })).toBe('new')
+  expect(logged()).toBe(bytes)
+  expect(store.log.entries).toEqual([{ event: 'records.write_budget_spent', fields: { publishers: 'other' } }])
+  store.clock.at += DAY_MS / 2
+  expect(flood(store, mallory) / count).toBeCloseTo(0.5, 1)
+})
+
+it('still takes the records of this node, and of publishers that are connected or of use', () => {
+  using store = storeAt('favoured')
+  store.records.noteUse(peerIdOf(alice.publicKey))
+  flood(store, mallory)
+  expect(flood(store, bob)).toBeGreaterThan(10)
+  expect([offer(store, alice), offer(store, store.key)]).toEqual(['new', 'new'])
+  expect(store.records.put({ kind: 'note', name: 'b', body: 1, leaseMs: DAY_MS }).body).toBe(1)
+})
+
+it('lets no sender shift the cost to other publishers in the same offer', () => {
+  using store = storeAt('shifted')
+  const logged = watchLog(store)
+  store.records.noteUse(peerIdOf(alice.publicKey))
+  const mixed = () => store.records.acceptAll([signed(store, bob), signed(store, alice, { leaseMs: MINUTE_MS })])
+  while (mixed()[0] === 'new') expect(2 * logged()).toBeLessThan(1.1 * BUDGET_BYTES)
+  expect(flood(store, alice)).toBeGreaterThan(10)
+})
+
+it('takes a deletion during a flood, once, and rejects a replay after a restart', () => {
+  let old: Uint8Array
+  {
+    using store = storeAt('deleted')
+    old = signed(store, alice)
+    store.records.accept(old)
+    flood(store, mallory)
+    const remove = () => offer(store, alice, { deleted: true })
+    expect([remove(), remove()]).toEqual(['new', 'refused:disk'])
+  }
+  using store = storeAt('deleted')
+  expect(store.records.accept(old)).toBe('older')
+})
+
+it('charges for expiry', () => {
+  using store = storeAt('expired')
+  store.records.acceptAll(
+    Array.from({ length: 20 }, (_, nth) => signed(store, mallory, { name: `n${nth}`, leaseMs: 61 * MINUTE_MS + nth })),
+  )
+  flood(store, mallory)
+  store.clock.at += 61 * MINUTE_MS
+  for (let nth = 0; nth < 20; nth++, store.clock.at++) store.records.sweep()
+  expect(offer(store, mallory)).toBe('refused:disk')
+})
+
+it('stops indexing the new names of a publisher that keeps changing its name', () => {
+  using store = storeAt('renamed')
+  using nodes = new Nodes(store.records)
+  using artifacts = new Artifacts({ db: store.db, records: store.records, nodes })
+  const body = { type: 'file', cid: fileCid('00'.repeat(32)), sizeBytes: 1, description: '' }
+  offer(store, mallory, { kind: 'artifact', body })
+  const logged = watchLog(store)
+  for (let nth = 0; nth < 300; nth++) {
+    offer(store, mallory, {
+      kind: 'presence',
+      name: 'node',
+      leaseMs: MINUTE_MS,
+      body: { name: `n${nth}`, version: '1', addresses: [] },
+    })
+    artifacts.search('a', 1)
+  }
+  expect((2 * logged()) / BUDGET_BYTES).toBeCloseTo(1, 1)
+})
