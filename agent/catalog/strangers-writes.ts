@@ -8,7 +8,7 @@ import type { Database } from '../state/database.ts'
 import { bytesWritten, WriteBudget } from '../state/write-budget.ts'
 
 /** For each budget: about 10,000 records that arrive one by one, and several times as many in a sync. */
-export const RECORDS_WRITTEN_BYTES_PER_DAY_MAX = 1024 * 1024 * 1024
+const RECORDS_WRITTEN_BYTES_PER_DAY_MAX = 1024 * 1024 * 1024
 const WARNING_MS_MIN = 3_600_000
 
 type Standing = 'used' | 'connected' | 'other'

@@ -94,6 +94,18 @@ describe('pinned artifacts', () => {
   })
 })
 
+test('the last use of a blob in the open network is recorded only so often, unlike that of others', async () => {
+  using store = new Store()
+  const open = (await store.blobs.write(undefined, [pattern(10)], never)).digest
+  const closed = (await store.blobs.write(undefined, [pattern(20)], never)).digest
+  store.index.addFetched(open, OPEN_NETWORK_ID)
+  store.index.addFetched(closed, HOME)
+  for (let usedMs = 1; usedMs <= 10_000; usedMs++) store.index.touch(open, usedMs)
+  store.index.touch(closed, 10_000)
+  expect(store.index.get(open)?.usedMs).toBeLessThan(9_000)
+  expect(store.index.get(closed)?.usedMs).toBe(10_000)
+})
+
 describe('notes', () => {
   test('say since when a blob is here, and what it is; they go with it', async () => {
     let now = 1_000
