@@ -98,7 +98,7 @@ export type ArtifactsOptions = {
   >
   /** Resolves publisher names. */
   nodes: Names
-  /** Members' names come first, also in the open network. `memberCalled` throws if a name could mean more than one. */
+  /** Members' names come first, also in the open network. `memberCalled` throws if a name could mean more than one, or a former member. */
   members?: { memberCalled(name: string): string | undefined; nameOf(peerId: string): string | null } | undefined
   /** Whether another publisher's artifacts are visible. Checked on every query, because policies change. */
   mayPublish?: PublisherFilter
@@ -280,6 +280,8 @@ export class Artifacts implements Disposable {
     const publisher = ref.slice(0, slash)
     const key = publisherOf(publisher) ?? publisherOf(this.#members?.memberCalled(publisher) ?? '')
     if (key !== undefined) return this.#index.namedBy(key, name, now)
+    // A member's record can show a name that it does not go by.
+    if (this.network !== OPEN_NETWORK_ID) return []
     return this.#index.named(name, now).filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
   }
 

@@ -163,11 +163,11 @@ export function removalWarnings(
 }
 
 /** Members that another issuer gave a name which this node has, gave or promised. */
-export function contestedWarnings({ name: network, members, known }: ClosedNetwork): Warning[] {
-  return members
-    .list()
-    .filter((one) => members.nameOf(one.peerId) !== one.name && known.isDecoy(one))
+export function contestedWarnings({ name: network, known }: ClosedNetwork): Warning[] {
+  return known
+    .decoys()
     .slice(0, NAMED_MAX)
+    .map(({ key, name }) => ({ peerId: peerIdOf(key), name }))
     .map(({ peerId, name }) => ({
       code: 'member.name-contested',
       message: `another issuer gave the name ${name} in "${network}" to ${peerId}, but this machine has it, gave it to another, or made an invitation for it`,

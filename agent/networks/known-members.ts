@@ -126,6 +126,16 @@ export class KnownMembers {
     return this.#assignedAs(name).some((one) => !sameBytes(one.key, key)) || this.#isUninvited({ key, name })
   }
 
+  /** The decoys, by the certificate in their records or in their hellos, which may differ. */
+  decoys(): Member[] {
+    const announced = this.#announced
+    // Announced names that are shown as they are need no second look.
+    const isShown = ({ key, name }: Member) => announced?.nameOf(peerIdOf(key)) === name
+    const connected = this.#witnesses.gate.membersOf(this.#membership.network).map(({ member }) => member)
+    const decoys = [...(announced?.list() ?? []), ...connected].filter((one) => !isShown(one) && this.isDecoy(one))
+    return [...new Map(decoys.map((one) => [hexOf(one.key), one])).values()]
+  }
+
   /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
     const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]

@@ -165,7 +165,7 @@ export class RunningNetworks {
 
   /**
    * The peer id of the machine that a name without a network means. A name's last bearer counts even if it has gone or its network does not
-   * run, so that a member of another network cannot stand in for it.
+   * run, so that a member of another network cannot stand in for it. That one may be revoked or an impostor: use it only to rule others out.
    *
    * @throws {AgentError} `usage` if it could mean more than one
    */
@@ -180,10 +180,18 @@ export class RunningNetworks {
     throw new AgentError('usage', `several machines are called ${name}`, { next: choiceOf(networks, spelled) })
   }
 
-  /** The peer id of the member that a name typed for the open network means, in any case and with any domain. @throws {AgentError} `usage` */
+  /**
+   * The peer id of the member that a name typed for the open network means, in any case and with any domain. Undefined if no member has had the name.
+   *
+   * @throws {AgentError} `usage` if it could mean more than one; `not-found` if no member has it now
+   */
   memberCalled(name: string): string | undefined {
     const bare = bareName(name)
-    return this.machineCalled(bare, (network) => `the peer id of ${bare} in ${network}`)
+    const peerId = this.machineCalled(bare, (network) => `the peer id of ${bare} in ${network}`)
+    if (peerId === undefined || this.closed().some(({ known }) => known.meantBy(bare) !== undefined)) return peerId
+    throw new AgentError('not-found', `no member is called ${bare} now, but one was`, {
+      next: '`agent member ls` lists the members. For any other machine, give its peer id.',
+    })
   }
 
   /** Networks that this node is in and that do not run, and why. */

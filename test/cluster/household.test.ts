@@ -257,6 +257,7 @@ describe('a household', () => {
       expect(await refuses(nas, ...line.split(' '))).toContain('did not use the invitation')
     await type(nas, `member revoke ${(await impostor.status()).peerId} --yes`)
     expect(await warningsOf(nas)).not.toContain('member.name-contested')
+    expect(await refuses(nas, 'show', 'vault/tool', '--network', 'open')).toContain('no member is called vault now')
     await lab.end(impostor)
   })
 

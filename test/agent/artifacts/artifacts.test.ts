@@ -233,6 +233,15 @@ describe('searching', () => {
 })
 
 describe('naming an artifact', () => {
+  it('goes by the member that a name means, never by the name that a record shows', () => {
+    const network = new Uint8Array(32).fill(1)
+    const { db, records } = makeStore({ network })
+    const members = { memberCalled: (name: string) => (name === 'del' ? alice.peerId : undefined), nameOf: () => 'nas' }
+    const artifacts = new Artifacts({ db, records, members, nodes: { ...members, onRename: () => () => undefined } })
+    records.accept(recordBy(alice, { kind: ARTIFACT_KIND, name: 'tool', body: fileBody('a'), network }).bytes)
+    expect(['del/tool', 'nas/tool'].map((ref) => artifacts.meanings(ref).length)).toEqual([1, 0])
+  })
+
   it('works by CID, by name, and by publisher and name', () => {
     using view = makeView()
     view.call(alice, 'attic')

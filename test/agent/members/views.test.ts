@@ -9,6 +9,7 @@ import { Issuer } from '../../../agent/identity/issuing.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
 import { MembershipViews, type ViewsDeps } from '../../../agent/members/views.ts'
+import { contestedWarnings } from '../../../agent/members/warnings.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { KnownMembers } from '../../../agent/networks/known-members.ts'
 import { memberNamed } from '../../../agent/networks/member-named.ts'
@@ -141,6 +142,18 @@ describe('a member that hides', () => {
       expect(['gate', 'web'].map((service) => takesName(network, decoy, service))).toEqual([true, false])
       issuer.revoke(net, { key: subject, scope: 'member' })
       if (!isAnnounced) expect(takesName(network, decoy, 'gate')).toBe(false)
+    },
+  )
+
+  it.each([{}, { other: publicKey }, { gate: publicKey }])(
+    'is a decoy if only its hello has the name (%#)',
+    (named) => {
+      const { net, issuer, network } = makeViews(named, [{ ...makeFounder().net.self, key: publicKey, name: 'gate' }])
+      expect(contestedWarnings(network)).toEqual([])
+      issuer.issue(net, { subject: makeKey().publicKey, name: 'gate', labels: {} })
+      expect(contestedWarnings(network)).toMatchObject([
+        { message: expect.stringContaining(`gate in "home" to ${peerId}`) },
+      ])
     },
   )
 
