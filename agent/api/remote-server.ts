@@ -19,8 +19,8 @@ export type Presented = {
   /** Reads the whole body, up to the route's limit. Undefined for an upload, which is never buffered. */
   body: (() => Promise<Buffer>) | undefined
 }
-/** `action` is the method and the path, without the query. */
-export type Need = { right: Right; confines: boolean; action: string }
+/** `action` is the method and the path, without the query. `route` is the same with placeholders, so the caller cannot vary it. */
+export type Need = { right: Right; confines: boolean; action: string; route: string }
 /** Authenticates a request, and returns the function that authorises it. Both refuse by throwing an AgentError. */
 export type Guard = (presented: Presented) => Awaitable<(need: Need) => Caller>
 
@@ -89,7 +89,8 @@ export class RemoteServer implements AsyncDisposable {
       throw new AgentError('not-allowed', `${action} is not available from another machine`, {
         next: 'Run the command on that machine itself.',
       })
-    this.#callers.set(request, authorize({ right: remote, confines, action }))
+    const pattern = route === undefined ? 'no such route' : `${route.method} ${route.path}`
+    this.#callers.set(request, authorize({ right: remote, confines, action, route: pattern }))
     return body
   }
 }

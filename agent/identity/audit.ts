@@ -1,135 +1,28 @@
 /**
- * The audit log records which peers were admitted or refused, by which rule, and who changed what. It is an append-only file of JSON lines
- * in the state directory, rotated by size, with a few old files kept.
+ * The audit log records which peers were admitted or refused, by which rule, and who changed what. Each kind of event (audit-events.ts) has its
+ * own rotated file of JSON lines in the state directory. Lines are numbered across the files, so readers see one log whatever the clock did.
  *
- * Everything an attacker can influence is bounded: an entry is one line of limited length whatever a peer sends, and repeats are summarised
- * once a minute. A failed write is reported in the agent's log and never fails the operation.
+ * Everything an attacker can influence is bounded: the size of an entry here, and their number in audit-shares.ts. A failed write is reported in
+ * the agent's log and never fails the operation.
  */
-import { closeSync, existsSync, fchmodSync, fstatSync, openSync, readSync, renameSync, writeSync } from 'node:fs'
-import { z } from 'zod'
-import { reasonOf } from '../error.ts'
+import { join } from 'node:path'
+import { onAbort } from '../abort.ts'
 import type { Log } from '../log.ts'
 import { printableJson } from '../printable.ts'
-import { LogTail } from './audit-lines.ts'
+import { type AuditEntry, type AuditFields, type AuditKind, entryFields, KINDS } from './audit-events.ts'
+import { type Cursor, RotatedLines } from './audit-lines.ts'
+import { Shares } from './audit-shares.ts'
 
 /** The rotation threshold: about 40,000 lines, or weeks on a quiet network. */
 const FILE_BYTES_MAX = 8 * 1024 * 1024
-/** In addition to the current file. */
-const OLD_FILES_MAX = 4
-/** Per field. Reasons are sentences; names and keys are shorter. */
-const TEXT_LENGTH_MAX = 240
-/** Measured after escaping, where a control character takes six bytes. Longer entries have their fields truncated. */
-const LINE_BYTES_MAX = 4_096
-const CUT_LENGTH_MAX = 40
-/** How often repeat counts are written. */
-const REPEAT_MS = 60_000
-/** Distinct entries per event and interval. A flood then writes 70 lines a minute and needs days to fill the files. */
-const REPEATS_MAX = 32
-
-/** The key for entries beyond that limit. */
-const OTHERS = ''
-
-/** Events that a peer can trigger at will. */
-const REPEATABLE = new Set<AuditEvent>([
-  'peer.admitted',
-  'peer.refused',
-  'peer.cut',
-  'access.refused',
-  'api.read',
-  'api.admin',
-])
-
-/** These names are stable because users filter on them. */
-type AuditEvent =
-  | 'peer.admitted'
-  | 'peer.refused'
-  | 'peer.cut'
-  | 'peer.lied'
-  | 'access.refused'
-  | 'api.read'
-  | 'api.admin'
-  | 'token.created'
-  | 'token.removed'
-  | 'dashboard.opened'
-  | 'dashboard.shared'
-  | 'dashboard.unshared'
-  | 'member.joined'
-  | 'member.revoked'
-  | 'member.labelled'
-  | 'member.renamed'
-  | 'issuer.delegated'
-  | 'issuer.revoked'
-  | 'policy.changed'
-  | 'network.created'
-  | 'network.joined'
-  | 'network.left'
-  | 'invitation.made'
-  | 'invitation.withdrawn'
-  | 'root.exported'
-  | 'root.imported'
-  | 'root.removed'
-  | 'certificate.renewed'
-  | 'backup.made'
-  | 'instance.requested'
-  | 'volume.requested'
-  | 'flow.used'
-  | 'flow.served'
-
-const text = z.string()
-const entryFields = z.looseObject({
-  at: z.iso.datetime(),
-  event: z.string().regex(/^[a-z]+\.[a-z-]+$/),
-  network: text.optional(),
-  peerId: text.optional(),
-  name: text.optional(),
-  rule: text.optional(),
-  why: text.optional(),
-  by: text.optional(),
-  address: text.optional(),
-  labels: text.optional(),
-  invitation: text.optional(),
-  version: z.int().optional(),
-  service: text.optional(),
-  path: text.optional(),
-  flows: z.int().optional(),
-  sentBytes: z.int().optional(),
-  receivedBytes: z.int().optional(),
-  count: z.int().positive().optional(),
-})
-
-/** A parsed entry, possibly written by another version. */
-export type AuditEntry = z.infer<typeof entryFields>
-
-/** An entry to write. Its text may come from peers. */
-export type AuditFields = {
-  readonly event: AuditEvent
-  /** The network's name. */
-  readonly network?: string | undefined
-  readonly peerId?: string | undefined
-  /** A member's name. */
-  readonly name?: string | undefined
-  /** The grant or other rule that allowed it. */
-  readonly rule?: string | undefined
-  readonly why?: string | undefined
-  /** The signer or requester. */
-  readonly by?: string | undefined
-  readonly address?: string | undefined
-  /** `zone=a, role=db`. */
-  readonly labels?: string | undefined
-  /** The invitation's id. */
-  readonly invitation?: string | undefined
-  /** The policy's version. */
-  readonly version?: number | undefined
-  /** Tunnel statistics: destination, path, count and volume. */
-  readonly service?: string | undefined
-  readonly path?: string | undefined
-  readonly flows?: number
-  readonly sentBytes?: number
-  readonly receivedBytes?: number
-}
+/** Per field, after escaping. Reasons are sentences; names and keys are shorter. A line stays under 4 KiB. */
+const TEXT_BYTES_MAX = 240
+/** Read from each file to continue the numbering, since a crash may have cut the last line. */
+const LAST_LINES = 8
 
 export type AuditOptions = {
-  readonly path: string
+  /** The state directory. */
+  readonly directory: string
   readonly log: Log
   readonly now?: () => number
   readonly fileBytesMax?: number
@@ -145,142 +38,120 @@ export type AuditReading = {
   readonly signal?: AbortSignal | undefined
 }
 
-type Repeat = { readonly fields: AuditFields; count: number }
+/** `seq` is 0 for a damaged line, and for one from the time when all events were in audit.jsonl. */
+type Line = { seq: number; fields: unknown }
 
 export class Audit implements Disposable {
-  readonly #path: string
-  readonly #log: Log
   readonly #now: () => number
-  readonly #fileBytesMax: number
-  readonly #repeats = new Map<string, Map<string, Repeat>>()
-  readonly #lines: LogTail
-  #fd: number | undefined
-  #sizeBytes = 0
-  #isFailing = false
-  #timer: NodeJS.Timeout | undefined
+  readonly #files: Record<AuditKind, RotatedLines>
+  readonly #shares = new Shares((fields) => this.#write(fields))
+  readonly #waiting = new Set<() => void>()
+  #seq: number
 
-  constructor({ path, log, now = Date.now, fileBytesMax = FILE_BYTES_MAX }: AuditOptions) {
-    this.#path = path
-    this.#log = log
+  constructor({ directory, log, now = Date.now, fileBytesMax = FILE_BYTES_MAX }: AuditOptions) {
+    const file = (name: string) => new RotatedLines(join(directory, name), fileBytesMax, log)
     this.#now = now
-    this.#fileBytesMax = fileBytesMax
-    this.#lines = new LogTail(path, OLD_FILES_MAX)
+    this.#files = {
+      local: file('audit.jsonl'),
+      membership: file('audit-membership.jsonl'),
+      requests: file('audit-requests.jsonl'),
+      traffic: file('audit-traffic.jsonl'),
+    }
+    this.#seq = Math.max(...Object.values(this.#files).map(lastSeqOf))
   }
 
   /** Records an event. Never throws. */
   append(fields: AuditFields): void {
-    const { event, network, peerId, rule, why } = fields
-    if (!REPEATABLE.has(event)) {
-      this.#write(fields)
-      return
-    }
-    const key = JSON.stringify([network, peerId, rule, why].map((one) => one?.slice(0, TEXT_LENGTH_MAX)))
-    // Only members have names. They are counted apart, so that strangers cannot crowd them out of the log.
-    const group = fields.name === undefined ? event : `${event} by a member`
-    const alike = this.#repeats.get(group) ?? new Map<string, Repeat>()
-    this.#repeats.set(group, alike)
-    const isRoom = alike.size < REPEATS_MAX
-    const repeat = alike.get(key) ?? (isRoom ? undefined : alike.get(OTHERS))
-    if (repeat !== undefined) repeat.count++
-    else if (isRoom) {
-      alike.set(key, { fields, count: 0 })
-      this.#write(fields)
-    } else alike.set(OTHERS, { fields: { event, why: 'others, too many to tell apart' }, count: 1 })
-    this.#timer ??= setInterval(() => this.#flushRepeats(), REPEAT_MS).unref()
+    if (KINDS[fields.event] === 'local') this.#write(bounded(fields))
+    else this.#shares.add(bounded(fields))
   }
 
   /** Yields entries oldest first, on demand. An abandoned reader holds no resources. */
   async *read({ last, after, follow = false, signal }: AuditReading = {}): AsyncGenerator<AuditEntry> {
-    for await (const line of this.#lines.read({ last, follow, signal })) {
-      const entry = parseEntry(line)
-      if (entry !== undefined && (after === undefined || Date.parse(entry.at) > after.getTime())) yield entry
-    }
-  }
-
-  /** Flushes repeat counts and closes the file. */
-  [Symbol.dispose](): void {
-    this.#flushRepeats()
-    clearInterval(this.#timer)
-    this.#timer = undefined
-    if (this.#fd !== undefined) closeSync(this.#fd)
-    this.#fd = undefined
-  }
-
-  /** Entries that did not repeat in the last minute are forgotten, so their next occurrence is written immediately. */
-  #flushRepeats(): void {
-    for (const [group, alike] of this.#repeats) {
-      for (const [key, repeat] of alike) {
-        if (repeat.count === 0 || key === OTHERS) alike.delete(key)
-        if (repeat.count > 0) this.#write(repeat.fields, repeat.count)
-        repeat.count = 0
+    const cursors = Object.values(this.#files).map((file) => file.cursor(last))
+    const next = merged(cursors)
+    // Each file offers its own last lines, and only the latest of them all are wanted.
+    for (let extra = cursors.reduce((sum, { behind }) => sum + behind, -(last ?? 0)); extra > 0; extra--) next()
+    while (signal?.aborted !== true) {
+      const line = next()
+      if (line === undefined && !follow) return
+      if (line === undefined) await this.#more(signal)
+      else {
+        const entry = entryFields.safeParse(line.fields).data
+        if (entry !== undefined && (after === undefined || Date.parse(entry.at) > after.getTime())) yield entry
       }
-      if (alike.size === 0) this.#repeats.delete(group)
-    }
-    if (this.#repeats.size > 0) return
-    clearInterval(this.#timer)
-    this.#timer = undefined
-  }
-
-  #write(fields: AuditFields, count?: number): void {
-    try {
-      const at = new Date(this.#now()).toISOString()
-      const line = Buffer.from(`${lineOf({ at, ...fields, ...(count !== undefined && { count }) })}\n`)
-      if (this.#fd !== undefined && this.#sizeBytes + line.byteLength > this.#fileBytesMax) this.#rotate()
-      this.#fd ??= this.#open()
-      this.#sizeBytes += line.byteLength
-      if (writeSync(this.#fd, line) < line.byteLength) throw new Error('only a part of the line was written')
-      this.#isFailing = false
-      this.#lines.wake()
-    } catch (error) {
-      if (this.#fd !== undefined) closeSync(this.#fd)
-      this.#fd = undefined
-      if (!this.#isFailing) this.#log.error({ file: this.#path, reason: reasonOf(error) }, 'audit.write_failed')
-      this.#isFailing = true
     }
   }
 
-  #open(): number {
-    const fd = openSync(this.#path, 'a+', 0o600)
-    fchmodSync(fd, 0o600)
-    this.#sizeBytes = fstatSync(fd).size
-    // A power failure or full disk may have truncated the last line.
-    const last = Buffer.alloc(1)
-    if (this.#sizeBytes > 0 && readSync(fd, last, 0, 1, this.#sizeBytes - 1) === 1 && last[0] !== 0x0a)
-      this.#sizeBytes += writeSync(fd, '\n')
-    return fd
+  /** Writes the remaining counts and closes the files. */
+  [Symbol.dispose](): void {
+    this.#shares[Symbol.dispose]()
+    for (const file of Object.values(this.#files)) file.close()
   }
 
-  #rotate(): void {
-    if (this.#fd !== undefined) closeSync(this.#fd)
-    this.#fd = undefined
-    for (let number = OLD_FILES_MAX - 1; number >= 0; number--) {
-      const from = this.#lines.path(number)
-      if (existsSync(from)) renameSync(from, this.#lines.path(number + 1))
+  #write({ action: _, ...fields }: AuditFields): void {
+    const at = new Date(this.#now()).toISOString()
+    this.#files[KINDS[fields.event]].append(printableJson({ at, ...fields, seq: ++this.#seq }))
+    for (const resume of this.#waiting) resume()
+    this.#waiting.clear()
+  }
+
+  /** Resolves on the next write, or when the signal fires. */
+  async #more(signal: AbortSignal | undefined): Promise<void> {
+    const { promise, resolve } = Promise.withResolvers<void>()
+    const stop = () => resolve()
+    this.#waiting.add(stop)
+    using _listening = onAbort(signal, stop)
+    await promise
+    this.#waiting.delete(stop)
+  }
+}
+
+/** Returns a function that takes the oldest line that any cursor has. */
+function merged(cursors: readonly Cursor[]): () => Line | undefined {
+  const heads = cursors.map((cursor) => ({ cursor, line: undefined as Line | undefined }))
+  return () => {
+    let oldest: (typeof heads)[number] | undefined
+    for (const head of heads) {
+      head.line ??= nextLine(head.cursor)
+      if (head.line !== undefined && head.line.seq < (oldest?.line?.seq ?? Infinity)) oldest = head
     }
-    this.#lines.rotated()
+    const line = oldest?.line
+    if (oldest !== undefined) oldest.line = undefined
+    return line
   }
 }
 
-/** Always a single line, without the trailing newline. */
-function lineOf(entry: Readonly<Record<string, string | number | undefined>>): string {
-  const line = printableJson(cut(entry, TEXT_LENGTH_MAX))
-  return Buffer.byteLength(line) < LINE_BYTES_MAX ? line : printableJson(cut(entry, CUT_LENGTH_MAX))
-}
-
-function cut(entry: Readonly<Record<string, string | number | undefined>>, lengthMax: number): object {
-  return Object.fromEntries(
-    Object.entries(entry).map(([key, value]) => [
-      key,
-      typeof value === 'string' && value.length > lengthMax ? `${value.slice(0, lengthMax - 1)}…` : value,
-    ]),
-  )
-}
-
-/** Returns undefined for truncated or foreign lines. */
-function parseEntry(line: string): AuditEntry | undefined {
+function nextLine(cursor: Cursor): Line | undefined {
+  const text = cursor.next()
+  if (text === undefined) return undefined
   try {
-    return entryFields.parse(JSON.parse(line))
+    const { seq, ...fields } = JSON.parse(text) as Record<string, unknown>
+    return { seq: Number.isSafeInteger(seq) ? Number(seq) : 0, fields }
   } catch {
-    return undefined
+    return { seq: 0, fields: undefined }
   }
+}
+
+function lastSeqOf(file: RotatedLines): number {
+  try {
+    const cursor = file.cursor(LAST_LINES)
+    return Math.max(...Array.from({ length: LAST_LINES }, () => nextLine(cursor)?.seq ?? 0))
+  } catch {
+    // An unreadable file must not keep the agent from starting. The first write to it reports the fault.
+    return 0
+  }
+}
+
+function bounded(fields: AuditFields): AuditFields {
+  const entries = Object.entries(fields).map(([key, value]) => [key, typeof value === 'string' ? cut(value) : value])
+  return Object.fromEntries(entries) as AuditFields
+}
+
+function cut(text: string): string {
+  const sizeOf = (part: string) => Buffer.byteLength(printableJson(part)) - '""'.length
+  if (text.length <= TEXT_BYTES_MAX && sizeOf(text) <= TEXT_BYTES_MAX) return text
+  let kept = text.slice(0, TEXT_BYTES_MAX - sizeOf('…'))
+  while (sizeOf(`${kept}…`) > TEXT_BYTES_MAX) kept = kept.slice(0, Math.floor(kept.length * 0.75))
+  return `${kept}…`
 }

@@ -23,7 +23,6 @@ import { Gate } from '../mesh/admission/gate.ts'
 import type { Database } from '../state/database.ts'
 import { KnownMembers } from './known-members.ts'
 
-const AUDIT_FILE = 'audit.jsonl'
 const NETWORKS_DIRECTORY = 'networks'
 /** The display name of the open network. */
 export const OPEN_NETWORK_NAME = 'open'
@@ -59,7 +58,7 @@ export class AdmissionControl implements Disposable {
   constructor({ db, directory, key, open, log }: AdmissionControlOptions) {
     this.isOpen = open
     this.directory = join(directory, NETWORKS_DIRECTORY)
-    this.audit = new Audit({ path: join(directory, AUDIT_FILE), log })
+    this.audit = new Audit({ directory, log })
     this.networks = new Networks({ db, directory: this.directory, key, log })
     this.issuer = new Issuer({ db, roll: (id) => this.#rolls.get(id) })
     this.invitations = new Invitations({
@@ -87,8 +86,11 @@ export class AdmissionControl implements Disposable {
         for (const member of admission.members) this.#noteNames(hexOf(member.network), [member], log)
         this.#auditAdmitted(peerId, admission)
       },
-      onRefused: ({ peerId, address, wasIn, why }) =>
-        this.audit.append({ event: wasIn ? 'peer.cut' : 'peer.refused', peerId, address, why }),
+      onRefused: ({ peerId, address, wasIn, member, why }) => {
+        const membership = member && this.networks.get(hexOf(member.network))
+        const name = member && membership && this.nameOf(membership, member)
+        this.audit.append({ event: wasIn ? 'peer.cut' : 'peer.refused', peerId, name, address, why })
+      },
       log,
     })
     for (const { revocations } of this.networks.list()) this.#noteNew(revocations)
@@ -165,7 +167,7 @@ export class AdmissionControl implements Disposable {
   /** Records that a peer signed a false piece list. `network` is an id. */
   noteLie({ peerId, network, digest }: { peerId: string; network: string; digest: string }): void {
     const membership = this.networks.get(network)
-    const name = membership && this.connectedAs(membership, peerId)
+    const name = membership && (this.connectedAs(membership, peerId) ?? peerId)
     const where = membership?.name ?? OPEN_NETWORK_NAME
     this.audit.append({ event: 'peer.lied', network: where, peerId, name, why: `a false piece list of ${digest}` })
   }
@@ -194,23 +196,33 @@ export class AdmissionControl implements Disposable {
   /** Audits a change, whether it was made here or on another node. */
   #auditChange(membership: Membership, what: NetworkChange['what']): void {
     const network = membership.name
-    const signerName = (key: Uint8Array) =>
-      sameBytes(networkOf(key), membership.network) ? 'root key' : (this.#memberName(membership, key) ?? peerIdOf(key))
+    const signedBy = (key: Uint8Array) => {
+      const signer = peerIdOf(key)
+      const isRoot = sameBytes(networkOf(key), membership.network)
+      return { by: isRoot ? 'root key' : (this.#memberName(membership, key) ?? signer), signer }
+    }
     if (what === 'certificate') this.audit.append({ event: 'certificate.renewed', network, name: membership.self.name })
     if (what === 'policy' && membership.policy !== undefined) {
       const { version, issuer } = membership.policy.statement
-      this.audit.append({ event: 'policy.changed', network, version, by: signerName(issuer) })
+      this.audit.append({ event: 'policy.changed', network, version, ...signedBy(issuer) })
     }
     if (what !== 'revocations') return
     for (const { key, scope, reason, issuer, labels, ends } of this.#noteNew(membership.revocations)) {
       const peerId = peerIdOf(key)
       const name = this.#memberName(membership, key)
-      const by = signerName(issuer)
+      const signed = signedBy(issuer)
       if (labels !== undefined)
-        this.audit.append({ event: 'member.labelled', network, peerId, name, by, labels: labelsText(labels, ends) })
+        this.audit.append({
+          event: 'member.labelled',
+          network,
+          peerId,
+          name,
+          ...signed,
+          labels: labelsText(labels, ends),
+        })
       else if (scope !== 'certificates') {
         const event = scope === 'issuer' ? 'issuer.revoked' : 'member.revoked'
-        this.audit.append({ event, network, peerId, name, by, why: reason })
+        this.audit.append({ event, network, peerId, name, ...signed, why: reason })
       }
     }
   }

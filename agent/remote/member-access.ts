@@ -68,11 +68,11 @@ export class MemberAccess implements Disposable {
       const who = { network: membership.name, peerId, name: admission.connectedAs(membership, peerId) }
       const granted = this.#decide(membership, peerId, need)
       if (granted instanceof AgentError) {
-        audit.append({ event: 'access.refused', ...who, why: granted.message })
+        audit.append({ event: 'access.refused', ...who, why: granted.message, action: need.route })
         throw granted
       }
       if (connection.destroyed) throw new AgentError('cancelled', 'the client disconnected')
-      audit.append({ event: `api.${need.right}`, ...who, why: need.action, rule: granted.rule })
+      audit.append({ event: `api.${need.right}`, ...who, why: need.action, action: need.route, rule: granted.rule })
       this.#open.set(connection, () => {
         const now = this.#decide(membership, peerId, need)
         return !(now instanceof AgentError) && now.caller.confinedTo?.id === granted.caller.confinedTo?.id

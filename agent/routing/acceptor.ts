@@ -23,7 +23,7 @@ import {
 } from '../../protocols/tunnel/tunnel.ts'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
-import type { AuditFields } from '../identity/audit.ts'
+import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { CreditStream } from './credit-stream.ts'

@@ -2,7 +2,7 @@
  * Tracks this node's open tunnels, inbound and outbound, with their peer, service, path and byte counts. Enforces limits on them and writes them to
  * the audit log when they close.
  */
-import type { AuditFields } from '../identity/audit.ts'
+import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
 
 /** In each direction, so that local users cannot keep members out. An idle flow uses about 20 KB. */
@@ -17,10 +17,6 @@ const WINDOWS_BYTES = 16 * 1024 * 1024
 /** The last resort, well below the unit's MemoryHigh. It takes several hundred stalled tunnels to buffer this much. */
 const HELD_BYTES_MAX = 384 * 1024 * 1024
 const CHECK_MS = 2_000
-/** Similar flows are audited once, then summed up every minute: a web server has hundreds per second. */
-const FLUSH_MS = 60_000
-/** Distinct sums kept per interval. */
-const SUMS_MAX = 1_024
 
 export type Flow = {
   readonly direction: 'in' | 'out'
@@ -54,8 +50,6 @@ export type OpenFlow = Flow & { readonly openedMs: number }
 /** Totals since the agent started. */
 export type FlowTotal = { opened: number; sentBytes: number; receivedBytes: number }
 
-type Sum = { fields: AuditFields; flows: number; sentBytes: number; receivedBytes: number }
-
 export class Flows implements Disposable {
   readonly #audit: { append(fields: AuditFields): void }
   readonly #log: Pick<Log, 'warn'>
@@ -63,21 +57,17 @@ export class Flows implements Disposable {
   readonly #counts = { in: 0, out: 0 }
   /** Flows that receive in bulk or have stalled while doing so, with the time at which each last asked for its share. */
   readonly #busy = new Map<OpenFlow, number>()
-  readonly #sums = new Map<string, Sum>()
   /** Totals of closed flows. */
   readonly #ended = {
     in: { opened: 0, sentBytes: 0, receivedBytes: 0 },
     out: { opened: 0, sentBytes: 0, receivedBytes: 0 },
   }
-  readonly #timers: NodeJS.Timeout[]
+  readonly #timer: NodeJS.Timeout
 
   constructor(audit: { append(fields: AuditFields): void }, log: Pick<Log, 'warn'>) {
     this.#audit = audit
     this.#log = log
-    this.#timers = [
-      setInterval(() => this.#check(), CHECK_MS).unref(),
-      setInterval(() => this.#flushSums(), FLUSH_MS).unref(),
-    ]
+    this.#timer = setInterval(() => this.#check(), CHECK_MS).unref()
   }
 
   isFull(direction: Flow['direction']): boolean {
@@ -121,9 +111,8 @@ export class Flows implements Disposable {
 
   /** Audits open flows too, since they end with the agent. */
   [Symbol.dispose](): void {
-    for (const timer of this.#timers) clearInterval(timer)
+    clearInterval(this.#timer)
     for (const flow of this.list()) this.#closed(flow)
-    this.#flushSums()
   }
 
   #shareOf(flow: OpenFlow): number {
@@ -158,30 +147,8 @@ export class Flows implements Disposable {
     addTo(this.#ended[flow.direction], flow.stream)
     const { direction, network, service, peerId, node: name, path, rule, stream } = flow
     const event = direction === 'in' ? ('flow.served' as const) : ('flow.used' as const)
-    const fields = { event, network, service, peerId, name, path, rule }
     const { sentBytes, receivedBytes } = stream
-    const key = JSON.stringify(fields)
-    const sum = this.#sums.get(key)
-    if (sum !== undefined) {
-      sum.flows++
-      sum.sentBytes += sentBytes
-      sum.receivedBytes += receivedBytes
-      return
-    }
-    this.#audit.append({ ...fields, flows: 1, sentBytes, receivedBytes })
-    if (this.#sums.size >= SUMS_MAX) this.#flushSums()
-    this.#sums.set(key, { fields, flows: 0, sentBytes: 0, receivedBytes: 0 })
-  }
-
-  /** Writes the sums to the audit log. Empty sums are dropped, so the next such flow is logged immediately. */
-  #flushSums(): void {
-    for (const [key, sum] of this.#sums) {
-      const { fields, flows, sentBytes, receivedBytes } = sum
-      this.#sums.delete(key)
-      if (flows === 0) continue
-      this.#audit.append({ ...fields, flows, sentBytes, receivedBytes })
-      this.#sums.set(key, { fields, flows: 0, sentBytes: 0, receivedBytes: 0 })
-    }
+    this.#audit.append({ event, network, service, peerId, name, path, rule, flows: 1, sentBytes, receivedBytes })
   }
 }
 

@@ -117,7 +117,14 @@ export class VolumeServer implements AsyncDisposable {
     check()
     abort.signal.throwIfAborted()
     if (AUDITED.has(op))
-      audit.append({ event: 'volume.requested', network: network.name, peerId, name, why: `${op} ${nameOf(key)}` })
+      audit.append({
+        event: 'volume.requested',
+        network: network.name,
+        peerId,
+        name,
+        why: `${op} ${nameOf(key)}`,
+        action: op,
+      })
     const listening = new DisposableStack()
     listening.defer(network.membership.onChange(check))
     listening.defer(gate.onProven((proven) => proven === peerId && check()))

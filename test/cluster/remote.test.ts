@@ -1,14 +1,13 @@
 /** Another machine's API: by --on for members, and by the HTTPS endpoint for programs with an access token. */
 import { randomBytes } from 'node:crypto'
 import { once } from 'node:events'
-import { readFileSync, writeFileSync } from 'node:fs'
-import { join } from 'node:path'
+import { writeFileSync } from 'node:fs'
 import { connect } from 'node:tls'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { Client } from '../../agent/api/client.ts'
 import type { PublishResult } from '../../agent/artifacts/api.ts'
 import { Terminal } from '../../agent/cli/terminal.ts'
-import type { AuditEntry } from '../../agent/identity/audit.ts'
+import type { AuditEntry } from '../../agent/identity/audit-events.ts'
 import type { NetworkDetail } from '../../agent/members/api.ts'
 import type { NewToken } from '../../agent/remote/api.ts'
 import { endpointClient } from '../../agent/remote/endpoint-client.ts'
@@ -118,6 +117,18 @@ describe('--on', () => {
     await allow('api:admin')
   })
 
+  it('audits who made a change, and by which route, after a flood of other requests', async () => {
+    for (let nth = 0; nth < 150; nth++) await failure(onNas.delete(`pins/x${nth}`))
+    await failure(onNas.delete('services/none'))
+    const entries = await collect(nas.client.lines<AuditEntry>('audit', { limit: 1_000 }, never))
+    expect(entries.findLast(({ why }) => why?.startsWith('DELETE /v1/services/'))).toMatchObject({
+      event: 'api.admin',
+      name: 'laptop',
+      peerId: expect.stringMatching(/^12D3/),
+      why: 'DELETE /v1/services/:name (too many to list)',
+    })
+  })
+
   it('obeys the limit in the node’s own configuration, and does not quote that to readers', async () => {
     configure('member_api = "hunter2"')
     const { warnings } = await onNas.get<Status>('status')
@@ -221,7 +232,8 @@ describe('the HTTPS endpoint', () => {
     }).flat() as string[]
     expect(await agent({}, ...flags, 'gc')).toMatchObject({ code: 4, stderr: expect.stringContaining('may only read') })
     expect(await says(nas, 'access-token', 'ls', '--json')).not.toContain(env.AGENT_SECRET_KEY)
-    expect(readFileSync(join(nas.state, 'audit.jsonl'), 'utf8') + nas.log.join()).not.toContain(env.AGENT_SECRET_KEY)
+    const audited = await collect(nas.client.lines('audit', { limit: 10_000 }, never))
+    expect(JSON.stringify(audited) + nas.log.join()).not.toContain(env.AGENT_SECRET_KEY)
   })
 
   it('refuses a wrong secret, and is not trusted without the right pin', async () => {

@@ -222,8 +222,10 @@ describe('secrets', () => {
       exported: readFileSync(lab.path('home-root.age'), 'utf8'),
       ...Object.fromEntries(
         [founder, gate, web].flatMap(({ name, log, state }) => [
-          [`log of ${name}`, log.join('\n')],
-          [`audit log of ${name}`, readFileSync(join(state, 'audit.jsonl'), 'utf8')],
+          [`log of ${name}`, log.join('\n')] as const,
+          ...readdirSync(state)
+            .filter((file) => file.startsWith('audit'))
+            .map((file) => [`${file} of ${name}`, readFileSync(join(state, file), 'utf8')] as const),
         ]),
       ),
     }

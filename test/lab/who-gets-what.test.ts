@@ -283,7 +283,7 @@ async function auditOf(agent: RealAgent): Promise<AuditEntry[]> {
 /** Files in a state directory that others than their owner could read. */
 function modesOf(directory: string): string[] {
   expect(statSync(directory).mode & 0o077).toBe(0)
-  const secret = /^(node\.key|cache\.key|audit\.jsonl|[0-9a-f]{64}\.root)$/
+  const secret = /^(node\.key|cache\.key|audit.*\.jsonl|[0-9a-f]{64}\.root)$/
   return readdirSync(directory, { recursive: true, encoding: 'utf8' })
     .filter((name) => secret.test(name.split('/').at(-1) ?? ''))
     .filter((name) => (statSync(join(directory, name)).mode & 0o077) !== 0)

@@ -127,7 +127,7 @@ function sentenceOf(entry: AuditEntry): string {
     who: peerId ? nameOf({ name: name ?? null, peerId }) : (name ?? address ?? 'A machine'),
   }
   const sentence = (SENTENCES[event] ?? '').replace(/\{(\w+)\}/g, (_all, field: string) =>
-    String((fields[field] ?? '') as string),
+    String((fields[field] ?? '…') as string),
   )
   return count > 1 ? `${sentence} (${count} times)` : sentence
 }

@@ -71,16 +71,17 @@ function reasonsOf(entry: AuditEntry): string[] {
     typeof version === 'number' ? `version ${version}` : '',
     text(by, 'by '),
     text(address, 'from '),
-    count === undefined || count < 2 ? '' : `${count} times`,
+    count === undefined || count < 2 || 'flows' in entry ? '' : `${count} times`,
   ]
 }
 
 /** `web, 3 flows, sent 1.2 MB, received 30 kB, direct`. */
 function flowText({ service, flows, sentBytes, receivedBytes, path }: AuditEntry): string[] {
-  if (typeof service !== 'string' || typeof flows !== 'number') return []
+  if (typeof flows !== 'number') return []
   const size = (value: unknown) => showSize(typeof value === 'number' ? value : 0)
   const moved = `sent ${size(sentBytes)}, received ${size(receivedBytes)}`
-  return [printable(service), countText(flows, 'flow'), moved, typeof path === 'string' ? printable(path) : '']
+  const text = (value: unknown) => (typeof value === 'string' ? printable(value) : '')
+  return [text(service), countText(flows, 'flow'), moved, text(path)]
 }
 
 function joined(parts: readonly string[], separator: string): string {

@@ -516,8 +516,9 @@ export class Gate implements Disposable {
   #cut(live: Live, why: string): void {
     const error = new AgentError('not-allowed', why)
     live.raw.abort(error)
-    const { peerId, direction } = live
-    this.#reportRefused({ peerId, address: live.raw.remoteAddr.toString(), direction, wasIn: true, why })
+    const { peerId, direction, raw, proven } = live
+    const [member] = proven.values()
+    this.#reportRefused({ peerId, address: raw.remoteAddr.toString(), direction, wasIn: true, member, why })
   }
 
   #reportAdmitted({ peerId, direction, admission }: Live): void {
@@ -528,7 +529,7 @@ export class Gate implements Disposable {
   }
 
   #reportRefused(refusal: Refusal): void {
-    this.#log.debug(refusal, refusal.wasIn ? 'connection.cut' : 'hello.refused')
+    this.#log.debug({ ...refusal, member: refusal.member?.name }, refusal.wasIn ? 'connection.cut' : 'hello.refused')
     this.#options.onRefused?.(refusal)
   }
 }

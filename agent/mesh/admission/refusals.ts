@@ -11,6 +11,8 @@ export type Refusal = {
   readonly direction: Connection['direction']
   /** Whether it had been admitted before. */
   readonly wasIn: boolean
+  /** One of the memberships that it had. */
+  readonly member?: Admission['members'][number] | undefined
   /** Shown to users. */
   readonly why: string
 }

@@ -133,6 +133,7 @@ export class RunServer implements AsyncDisposable {
         peerId,
         name,
         why: `${request.op} ${request.name}`,
+        action: request.op,
       })
     }
     const signal = AbortSignal.any([exchange.signal, lost.signal, this.#stopping.signal])

@@ -4,7 +4,8 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import fc from 'fast-check'
 import { afterEach, describe, expect, it, onTestFinished, vi } from 'vitest'
-import { Audit, type AuditEntry, type AuditFields, type AuditReading } from '../../../agent/identity/audit.ts'
+import { Audit, type AuditReading } from '../../../agent/identity/audit.ts'
+import { type AuditEntry, type AuditFields, KINDS } from '../../../agent/identity/audit-events.ts'
 import { clockAt, keptLog } from '../catalog/catalog.ts'
 import { NOW } from './homes.ts'
 
@@ -17,7 +18,7 @@ function makeAudit({ fileBytesMax, directory = scratch() }: { fileBytesMax?: num
   const log = keptLog()
   const clock = clockAt(NOW)
   const path = join(directory, 'audit.jsonl')
-  const audit = new Audit({ path, log, now: clock.now, ...(fileBytesMax && { fileBytesMax }) })
+  const audit = new Audit({ directory, log, now: clock.now, ...(fileBytesMax && { fileBytesMax }) })
   onTestFinished(() => audit[Symbol.dispose]())
   return { audit, log, clock, path, directory }
 }
@@ -39,14 +40,12 @@ const namesOf = (list: readonly AuditEntry[]) => list.map(({ name }) => name)
 describe('an entry', () => {
   it('is a line of JSON with the time, in a file for the owner only', async () => {
     const { audit, path } = makeAudit()
-    audit.append({ event: 'policy.changed', network: 'lab', by: 'founder', version: 2, why: undefined })
+    audit.append({ event: 'network.left', network: 'lab', name: 'founder', why: undefined })
     expect(readFileSync(path, 'utf8')).toBe(
-      `{"at":"${AT}","event":"policy.changed","network":"lab","by":"founder","version":2}\n`,
+      `{"at":"${AT}","event":"network.left","network":"lab","name":"founder","seq":1}\n`,
     )
     expect(statSync(path).mode & 0o777).toBe(0o600)
-    expect(await entries(audit)).toEqual([
-      { at: AT, event: 'policy.changed', network: 'lab', by: 'founder', version: 2 },
-    ])
+    expect(await entries(audit)).toEqual([{ at: AT, event: 'network.left', network: 'lab', name: 'founder' }])
   })
 
   it('is one bounded line that no terminal obeys, whatever a peer calls itself', async () => {
@@ -67,16 +66,19 @@ describe('an entry', () => {
       address: text,
       labels: text,
       invitation: text,
+      signer: text,
+      service: text,
+      path: text,
     })
     fc.assert(
       fc.property(fields, (some) => {
         const before = existsSync(path) ? statSync(path).size : 0
-        audit.append({ event: 'member.joined', ...some })
+        audit.append({ event: 'member.renamed', ...some })
         const written = readFileSync(path).subarray(before)
         expect(written.byteLength).toBeLessThanOrEqual(LINE_BYTES_MAX)
         const line = written.toString('utf8')
         expect(line).toMatch(/^[^\p{Cc}\p{Cf}\p{Cs}\u2028\u2029]+\n$/u)
-        expect(JSON.parse(line)).toMatchObject({ at: AT, event: 'member.joined' })
+        expect(JSON.parse(line)).toMatchObject({ at: AT, event: 'member.renamed' })
       }),
       { numRuns: 300 },
     )
@@ -122,7 +124,7 @@ describe('what repeats', () => {
     audit.append(made(1))
     vi.advanceTimersByTime(60_000)
     const all = await entries(audit)
-    expect(all.length).toBeLessThan(40)
+    expect(all.length).toBeLessThan(140)
     expect(all.reduce((sum, { event, count = 1 }) => sum + (event === 'peer.refused' ? count : 0), 0)).toBe(10_000)
     expect(all).toContainEqual({ at: AT, event: 'peer.cut', peerId: 'x', why: 'revoked' })
     expect(all).toContainEqual({ at: AT, ...made(1) })
@@ -136,7 +138,105 @@ describe('what repeats', () => {
   })
 })
 
+describe('a flood', () => {
+  const mallory = { network: 'home', peerId: 'mallory-id', name: 'mallory' }
+  const limited = (Object.keys(KINDS) as AuditFields['event'][]).filter((event) => KINDS[event] !== 'local')
+
+  it.each(limited)('of %s is counted in a few lines a minute that name its source', async (event) => {
+    vi.useFakeTimers()
+    const { audit } = makeAudit()
+    const source = KINDS[event] === 'membership' ? { signer: 'mallory-id' } : { peerId: 'mallory-id' }
+    for (let minute = 0; minute < 10; minute++) {
+      for (let nth = 0; nth < 400; nth++) {
+        const varied = `${minute}-${nth % 200}`
+        audit.append({ event, peerId: varied, name: varied, by: varied, why: varied, ...source })
+      }
+      vi.advanceTimersByTime(60_000)
+    }
+    const all = await entries(audit)
+    expect(all.length).toBeLessThanOrEqual(2 * 128 + 10 * 20)
+    expect(all.reduce((sum, { count = 1 }) => sum + count, 0)).toBe(4_000)
+    for (const entry of all) expect(entry).toMatchObject(source)
+  })
+
+  it('does not hide who made the next change, or of what kind, even if the agent then crashes', async () => {
+    const { audit } = makeAudit()
+    for (let nth = 0; nth < 500; nth++)
+      audit.append({ event: 'api.admin', ...mallory, why: `DELETE /v1/pins/x${nth}`, action: 'DELETE /v1/pins/:ref' })
+    audit.append({ event: 'api.admin', ...mallory, why: 'POST /v1/services', action: 'POST /v1/services' })
+    expect(await entries(audit, { last: 1 })).toEqual([
+      { at: AT, event: 'api.admin', ...mallory, why: 'POST /v1/services (too many to list)' },
+    ])
+  })
+
+  it('takes nothing from another member, token or signer, and its own share recovers', async () => {
+    vi.useFakeTimers()
+    const { audit } = makeAudit()
+    for (let nth = 0; nth < 500; nth++) {
+      audit.append({ event: 'access.refused', ...mallory, why: `${nth}` })
+      audit.append({ event: 'access.refused', name: 'access token a', why: `${nth}` })
+      audit.append({ event: 'member.revoked', signer: 'delegate', peerId: `${nth}` })
+    }
+    const others: AuditFields[] = [
+      { event: 'access.refused', network: 'home', peerId: 'laptop-id', name: 'laptop', why: 'no grant' },
+      { event: 'access.refused', name: 'access token b', why: 'may only read' },
+      { event: 'member.revoked', signer: 'root', peerId: 'delegate' },
+    ]
+    for (const fields of others) audit.append(fields)
+    expect(await entries(audit, { last: 3 })).toMatchObject(others)
+    vi.advanceTimersByTime(60_000)
+    audit.append({ event: 'access.refused', ...mallory, why: 'again' })
+    expect(await entries(audit, { last: 1 })).toMatchObject([{ why: 'again' }])
+  })
+
+  it('rotates away only its own kind of event', async () => {
+    const { audit } = makeAudit({ fileBytesMax: 1_000 })
+    const kept: AuditFields[] = [
+      { event: 'member.revoked', name: 'spare' },
+      made(1),
+      { event: 'api.admin', ...mallory },
+    ]
+    for (const fields of kept) audit.append(fields)
+    for (let nth = 0; nth < 100; nth++) audit.append(refused(nth))
+    expect((await entries(audit)).slice(0, 3)).toMatchObject(kept)
+    for (let nth = 0; nth < 100; nth++) audit.append({ event: 'volume.requested', ...mallory, why: `release ${nth}` })
+    const all = await entries(audit)
+    expect(all.slice(0, 2)).toMatchObject(kept.slice(0, 2))
+    expect(all).not.toContainEqual({ at: AT, ...refused(0) })
+  })
+
+  it('of flows is added up', async () => {
+    vi.useFakeTimers()
+    const { audit } = makeAudit()
+    for (let nth = 0; nth < 100; nth++)
+      audit.append({ event: 'flow.served', ...mallory, service: 'web', flows: 1, sentBytes: 10, receivedBytes: 1 })
+    vi.advanceTimersByTime(600_000)
+    expect(await entries(audit)).toMatchObject([
+      { service: 'web', flows: 1, sentBytes: 10 },
+      { service: 'web', flows: 99, sentBytes: 990, receivedBytes: 99 },
+    ])
+  })
+})
+
 describe('the files', () => {
+  it('are read as one log after those of an older agent, across a restart and a clock that goes back', async () => {
+    const directory = scratch()
+    writeFileSync(join(directory, 'audit.jsonl.1'), `{"at":"${AT}","event":"peer.admitted","name":"m0"}\n`)
+    writeFileSync(join(directory, 'audit.jsonl'), `{"at":"${AT}","event":"api.admin","name":"m1"}\n`)
+    const events = ['peer.admitted', 'member.joined', 'invitation.made', 'api.admin', 'api.read'] as const
+    const names = ['m0', 'm1']
+    for (let run = 0; run < 2; run++) {
+      const { audit, clock } = makeAudit({ directory })
+      for (const event of events) {
+        clock.at -= 1_000
+        audit.append({ event, name: `m${names.length}` })
+        names.push(`m${names.length}`)
+      }
+      for (const last of [1, 2, 3, 6, 100]) expect(namesOf(await entries(audit, { last }))).toEqual(names.slice(-last))
+      audit[Symbol.dispose]()
+    }
+  })
+
   it('are turned over at their size, and the oldest goes', async () => {
     const { audit, directory, path } = makeAudit({ fileBytesMax: 1_000 })
     for (let nth = 0; nth < 200; nth++) audit.append(made(nth))
@@ -218,7 +318,7 @@ describe('a reader that follows', () => {
     const { audit } = makeAudit()
     const reader = audit.read({ follow: true })
     const next = reader.next()
-    audit.append(made(1))
+    audit.append({ event: 'peer.admitted', name: 'm1' })
     expect((await next).value).toMatchObject({ name: 'm1' })
     await reader.return(undefined)
   })
@@ -235,7 +335,7 @@ it('closes the file to others again', () => {
 
 it('records a member however many strangers came before it', async () => {
   const { audit } = makeAudit()
-  for (let nth = 0; nth < 100; nth++) audit.append({ event: 'peer.admitted', peerId: `stranger${nth}` })
+  for (let nth = 0; nth < 500; nth++) audit.append({ event: 'peer.admitted', peerId: `stranger${nth}` })
   audit.append({ event: 'peer.admitted', peerId: 'member', name: 'laptop' })
   expect(namesOf(await entries(audit))).toContain('laptop')
 })

@@ -128,6 +128,7 @@ describe('admission control', () => {
         expect((await audited()).at(-1)).toMatchObject({
           event: 'peer.cut',
           peerId: guest.peerId,
+          name: 'guest',
           why: 'the key of "guest" was revoked',
         }),
       SOON_MS_MAX,

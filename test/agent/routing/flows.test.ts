@@ -1,7 +1,7 @@
 /** Tunnels that are open: within bounds, and noted when they are over. */
 import { EventEmitter } from 'node:events'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
-import type { AuditFields } from '../../../agent/identity/audit.ts'
+import type { AuditFields } from '../../../agent/identity/audit-events.ts'
 import { DATAGRAM_IDLE_MS_MAX, type Flow, Flows } from '../../../agent/routing/flows.ts'
 
 const MINUTE_MS = 60_000
@@ -50,19 +50,13 @@ describe('open tunnels', () => {
     vi.useRealTimers()
   })
 
-  it('are noted when they end: the first at once, those alike together once a minute', () => {
-    for (let nth = 0; nth < 100; nth++) {
-      const stream = new FakeStream()
-      flows.add(flow(stream))
-      stream.destroy()
-    }
+  it('are noted when they end', () => {
+    const stream = new FakeStream()
+    flows.add(flow(stream))
+    stream.destroy()
     expect(audit).toMatchObject([
       { event: 'flow.served', name: 'pear', service: 'web', path: 'direct', flows: 1, sentBytes: 10 },
     ])
-    vi.advanceTimersByTime(MINUTE_MS)
-    expect(audit.slice(1)).toMatchObject([{ flows: 99, sentBytes: 990, receivedBytes: 99 }])
-    vi.advanceTimersByTime(10 * MINUTE_MS)
-    expect(audit).toHaveLength(2)
   })
 
   it('are noted at the end of the agent, too, and one that was closed before counts', () => {

@@ -5,7 +5,7 @@
 import type { Stream } from '@libp2p/interface'
 import pino from 'pino'
 import { onTestFinished } from 'vitest'
-import type { AuditFields } from '../../../agent/identity/audit.ts'
+import type { AuditFields } from '../../../agent/identity/audit-events.ts'
 import { Acceptor } from '../../../agent/routing/acceptor.ts'
 import { Flows } from '../../../agent/routing/flows.ts'
 import type { Offer } from '../../../agent/routing/offers.ts'
