@@ -23,6 +23,7 @@ import {
 import { onAbort, withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { closedSignal } from '../mesh/limits/closed-streams.ts'
 import type { Streams } from '../mesh/streams.ts'
 import { PeerLimits } from './peer-limits.ts'
 import type { Records } from './records.ts'
@@ -65,7 +66,7 @@ export type Verdict = 'accept' | 'ignore' | 'reject'
 export type Peers = Streams & {
   onPeer(listener: (peerId: string, direction: 'inbound' | 'outbound') => void): () => void
   /** Open network only: resolves when more work may be done for this peer. Strangers decide how much there is, so it counts as theirs. */
-  chargedTurn?(peerId: string): Promise<void>
+  chargedTurn?(peerId: string, signal?: AbortSignal): Promise<void>
   /** Open network only: whether the peer also shares a closed network with this node. */
   isMember?(peerId: string): boolean
   /** Open network only: the address range at which this node dialled the peer; undefined if it did not. */
@@ -183,6 +184,8 @@ export class Replicator implements AsyncDisposable {
   #compareNowAndThen(): void {
     this.#after(this.#intervalMs * (0.75 + this.#random() / 2), () => {
       const connected = this.#peers.connected()
+      // Peers that come and go could otherwise fill the queue faster than it empties.
+      for (const gone of this.#queue.difference(new Set(connected))) this.#queue.delete(gone)
       const peerId = connected[Math.floor(this.#random() * connected.length)]
       if (peerId) this.#enqueue(peerId)
       this.#compareNowAndThen()
@@ -251,13 +254,13 @@ export class Replicator implements AsyncDisposable {
     let frames: Frames | undefined
     try {
       const stream = await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal)
-      paceFrames(stream, () => this.#peers.chargedTurn?.(peerId))
+      paceFrames(stream, () => this.#peers.chargedTurn?.(peerId, signal))
       frames = new Frames(stream)
       const result = await syncWith(new RecordsAsker(frames), this.#records, {
         refused: this.#refused,
         isOffering: !this.#limits.isDeaf(peerId),
         onReceived: (records) => this.#spread(records),
-        turn: () => this.#turn(peerId),
+        turn: () => this.#turn(peerId, signal),
         signal,
       })
       if (isDeaf(result)) this.#limits.noteDeaf(peerId)
@@ -282,10 +285,12 @@ export class Replicator implements AsyncDisposable {
       return
     }
     const frames = new Frames(stream)
+    const closed = closedSignal(stream)
+    const turn = () => this.#turn(peerId, closed)
     try {
-      await answerRecords(frames, this.#holdingsFor(peerId), {
+      await answerRecords(frames, this.#holdingsFor(peerId, turn), {
         requestsMax: REQUESTS_MAX,
-        turn: () => this.#turn(peerId),
+        turn,
         signal: () => withTimeout(WAIT_MS_MAX, this.#stopping.signal),
       })
       await frames.close(AbortSignal.timeout(WAIT_MS_MAX))
@@ -295,7 +300,7 @@ export class Replicator implements AsyncDisposable {
     }
   }
 
-  #holdingsFor(peerId: string): RecordHoldings {
+  #holdingsFor(peerId: string, turn: () => Promise<void>): RecordHoldings {
     const records = this.#records
     return {
       network: records.network,
@@ -305,22 +310,22 @@ export class Replicator implements AsyncDisposable {
       sliceDigests: (publisher) => records.sliceDigests(publisher),
       positions: (publisher, slice) => records.positions(publisher, slice),
       fetch: (id) => records.fetch(id),
-      offer: (list) => this.#take(list, peerId),
+      offer: (list) => this.#take(list, turn),
       onClock: (peerNow) => this.#noteClock(peerId, peerNow - records.now()),
     }
   }
 
-  async #take(list: Uint8Array[], peerId: string): Promise<OfferResult> {
-    const acceptances = await acceptInTurns(this.#records, list, () => this.#turn(peerId))
+  async #take(list: Uint8Array[], turn: () => Promise<void>): Promise<OfferResult> {
+    const acceptances = await acceptInTurns(this.#records, list, turn)
     const fresh = list.filter((_, nth) => acceptances[nth] === 'new')
     this.#spread(fresh)
     const kept = acceptances.filter((acceptance) => acceptance === 'known' || acceptance === 'older').length
     return { accepted: fresh.length, refused: list.length - fresh.length - kept }
   }
 
-  /** Yields between batches of a peer's input. */
-  async #turn(peerId: string): Promise<void> {
-    await (this.#peers.chargedTurn?.(peerId) ?? nextTurn())
+  /** Yields between batches of a peer's input. In the open network, the signal ends the work. */
+  async #turn(peerId: string, signal: AbortSignal): Promise<void> {
+    await (this.#peers.chargedTurn?.(peerId, signal) ?? nextTurn())
   }
 
   /** Passes newly learned records on to other peers. */

@@ -85,9 +85,6 @@ const GOSSIP_OPTIONS: Partial<GossipsubOpts> = {
     retainScore: SCORE_KEPT_MS,
   },
   maxInboundDataLength: RPC_BYTES_MAX,
-  // Process a peer's messages one at a time: see limits/gossip-intake.ts.
-  awaitRpcHandler: true,
-  awaitRpcMessageHandler: true,
   maxOutboundBufferSize: QUEUED_BYTES_MAX,
   maxTopicBytesPerPeer: TOPIC_BYTES_PER_PEER_MAX,
   // One each way is what gossipsub uses; the rest covers a stream being replaced.

@@ -248,9 +248,9 @@ export class Host implements Streams, AsyncDisposable {
     return this.#strangersTime.turn(this.#open(peerIdFromString(peerId)), costMs)
   }
 
-  /** Like `turn`, but within the strangers' share even if the peer is a member. */
-  chargedTurn(peerId: string): Promise<void> {
-    return this.#strangersTime.chargedTurn(this.#open(peerIdFromString(peerId)))
+  /** Like `turn`, but within the strangers' share even if the peer is a member. Rejects when the signal fires. */
+  chargedTurn(peerId: string, signal?: AbortSignal): Promise<void> {
+    return this.#strangersTime.chargedTurn(this.#open(peerIdFromString(peerId)), signal)
   }
 
   /** Starts a TLS handshake with an unknown peer on its address range's turn. Returns a function that cancels it. */
@@ -349,15 +349,16 @@ export class Host implements Streams, AsyncDisposable {
 
   /** Serves a protocol. The handler must close its stream; if it throws, the stream is reset. */
   async handle(protocol: string, handler: StreamHandler, options: HandleOptions): Promise<void> {
-    const served = new ServedStreams(options.maxStreams)
+    const served = new ServedStreams(options)
     await this.#node.handle(
       protocol,
       async (stream, connection) => {
         const peerId = connection.remotePeer.toString()
         try {
-          if (!served.admits(stream, standingOf(connection, this))) throw new Error('too many streams')
+          const standing = standingOf(connection, this)
+          if (!served.admits(stream, standing)) throw new Error('too many streams')
           this.#strangersTime.pace(stream, connection)
-          await handler(stream, peerId)
+          await served.run(stream, standing, () => handler(stream, peerId))
         } catch (error) {
           this.#log.debug({ peerId, protocol, reason: reasonOf(error) }, 'stream.failed')
           stream.abort(error instanceof Error ? error : new Error(String(error)))

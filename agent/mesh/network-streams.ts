@@ -190,7 +190,7 @@ class Scope implements Streams, AsyncDisposable {
   /** Like Host.handle, but for members only. `maxInboundStreams` is per member. */
   async handle(protocol: string, handler: StreamHandler, options: HandleOptions): Promise<void> {
     if (this.#handlers.has(protocol)) throw new Error(`${protocol} has a handler in this network`)
-    const served = new ServedStreams(options.maxStreams)
+    const served = new ServedStreams(options)
     this.#handlers.set(protocol, { handler, streamsMax: options.maxInboundStreams, served })
   }
 
@@ -214,9 +214,10 @@ class Scope implements Streams, AsyncDisposable {
     if (known === undefined || !this.#options.isMember(peerId)) return undefined
     const isSame = (one: Open) => one.peerId === peerId && one.protocol === protocol && one.direction === 'inbound'
     if (this.#streams.values().filter(isSame).toArray().length >= known.streamsMax) return undefined
-    if (!known.served.admits(stream, { isMember: true, group: peerId })) return undefined
+    const standing = { isMember: true, group: peerId }
+    if (!known.served.admits(stream, standing)) return undefined
     this.#add(stream, { peerId, protocol, direction: 'inbound' })
-    return known.handler
+    return () => known.served.run(stream, standing, () => known.handler(stream, peerId))
   }
 
   /** Rechecks a peer's membership and notifies listeners of a change. `direction` is undefined before identify, when it may have streams already. */

@@ -234,7 +234,12 @@ async function wholeIn(holdings: BlobHolder, digest: Digest, pay: Pay): Promise<
 /** Opens a blob. The opening and each chunk that is read are followed by a turn. */
 async function openCharged(holdings: BlobHolder, digest: Digest, pay: Pay): Promise<BlobSource | undefined> {
   const source = await holdings.open(digest)
-  await pay(DISK_MS)
+  try {
+    await pay(DISK_MS)
+  } catch (error) {
+    await source?.close?.()
+    throw error
+  }
   if (source === undefined) return undefined
   return {
     sizeBytes: source.sizeBytes,

@@ -4,14 +4,16 @@
  *
  * Here a peer's stream is paused while its last RPC is processed, which slows fast senders and bounds the queue. Processing yields to the event loop
  * (`Turns`) and then waits for the peer's own turn, in which a stranger's work is charged. A stream that violates the protocol is reset.
- * The peer may open another.
+ * The peer may open another. What a closed stream leaves behind is limited by leftovers.ts.
  */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { GossipSub } from '@libp2p/gossipsub'
-import type { PeerId, Stream } from '@libp2p/interface'
+import { type PeerId, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { varint } from 'multiformats'
+import { untilAborted } from '../../abort.ts'
 import { countBuffer } from './buffer-totals.ts'
 import { checkRpc } from './gossip-fields.ts'
+import { Leftovers } from './leftovers.ts'
 import { checkInput } from './stream-input.ts'
 
 /** Processing time before yielding to the event loop. */
@@ -21,70 +23,129 @@ const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 
 /** Public in the class, though not in its interface (17.x). */
 type Internals = {
+  peers: Map<string, PeerId>
   streamsInbound: Map<string, { rawStream: Stream }>
   /** Reads one peer's RPCs until the stream ends. */
-  pipePeerReadStream(peerId: PeerId, rpcs: AsyncIterable<Rpc>): Promise<void>
-  /** False for a graylisted peer. */
+  pipePeerReadStream(peerId: PeerId, rpcs: AsyncIterable<Encoded>): Promise<void>
+  decodeRpc(bytes: Uint8Array): Rpc
+  /** False for a graylisted peer. Caches its answer in `acceptFromWhitelist`. */
   acceptFrom(peerId: string): boolean
+  acceptFromWhitelist: Map<string, unknown>
+  handleReceivedRpc(from: PeerId, rpc: Rpc): Promise<void>
   /** Verifies, validates, caches and forwards one message. */
-  handleReceivedMessage(from: PeerId, message: { topic: string }): Promise<void>
-  /** Called when a peer's stream is reset or cannot be decoded. */
-  handlePeerReadStreamError(): void
+  handleReceivedMessage(from: PeerId, message: Message): Promise<void>
 }
-type Rpc = { subarray(): Uint8Array }
+type Encoded = { subarray(): Uint8Array }
+type Rpc = { subscriptions: unknown[]; messages: Message[]; control?: unknown }
+type Message = { topic: string }
+/** Private in libp2p's types, but present in 3.x. */
+type Buffered = { readBuffer: { sublist(): StreamMessageEvent['data']; consume(bytes: number): void } }
 /** Resolves when a peer's input may be processed. */
 export type PeerTurn = (peer: PeerId) => Promise<void>
 
-/** To be called once, before it starts. Its options must have `awaitRpcHandler` and `awaitRpcMessageHandler`. */
+/**
+ * Replaces the library's reader, which cannot be stopped within an RPC, and which forgets a connected peer whose stream fails. To be called once, before
+ * gossipsub starts.
+ */
 export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerTurn): void {
   const insides = pubsub as unknown as Internals
-  const read = insides.pipePeerReadStream.bind(pubsub)
-  insides.pipePeerReadStream = (peerId, rpcs) => {
-    const stream = insides.streamsInbound.get(peerId.toString())?.rawStream
-    return read(peerId, stream ? oneByOne(rpcs, stream, rpcBytesMax, () => turn?.(peerId)) : rpcs)
-  }
-  const receive = insides.handleReceivedMessage.bind(pubsub)
   const turns = new Turns()
-  insides.handleReceivedMessage = async (from, message) => {
-    // Topics that we have not joined have no validator, score or size limit. The library's `allowedTopics` would also discard subscriptions, which peers
-    // send only once, possibly before we join.
-    if (!pubsub.getTopics().includes(message.topic)) return
-    // One RPC may hold thousands of forged signatures, and the library checks the sender's score only once per RPC.
-    if (await turns.take()) await turn?.(from)
-    if (insides.acceptFrom(from.toString())) await receive(from, message)
+  const leftovers = new Leftovers()
+  insides.pipePeerReadStream = async (peer, rpcs) => {
+    const peerId = peer.toString()
+    const stream = insides.streamsInbound.get(peerId)?.rawStream
+    if (stream === undefined) return
+    const input = new Input(stream, rpcBytesMax)
+    using leftover = leftovers.watch(stream, () => input.sizeBytes)
+    const { signal } = leftover
+    const takeTurn = async () => {
+      if ((await turns.take()) && turn !== undefined) await untilAborted(turn(peer), signal)
+      signal.throwIfAborted()
+    }
+    // The library would keep the subscriptions and grafts of a peer that has left forever.
+    const handle = async (rpc: Rpc) => void (insides.peers.has(peerId) && (await insides.handleReceivedRpc(peer, rpc)))
+    try {
+      for await (const bytes of input.oneByOne(rpcs)) {
+        await takeTurn()
+        checkRpc(bytes)
+        const { subscriptions, messages, control } = decoded(insides, bytes)
+        await handle({ subscriptions, messages: [] })
+        for (const message of messages) {
+          // Topics that we have not joined have no validator, score or size limit. The library's `allowedTopics` would also discard subscriptions, which
+          // peers send only once, possibly before we join.
+          if (!pubsub.getTopics().includes(message.topic)) continue
+          await takeTurn()
+          // One RPC may hold thousands of forged signatures.
+          if (!insides.acceptFrom(peerId)) break
+          const receiving = insides.handleReceivedMessage(peer, copyOf(message)).catch(() => undefined)
+          await untilAborted(receiving, signal)
+        }
+        if (control !== undefined) await handle({ subscriptions: [], messages: [], control })
+      }
+    } catch (error) {
+      stream.abort(error as Error)
+    }
+    if (!insides.peers.has(peerId)) insides.acceptFromWhitelist.delete(peerId)
   }
-  // The library would forget the peer although it is still connected, which ends gossip in both directions. See gossip-output.ts.
-  insides.handlePeerReadStreamError = () => undefined
 }
 
-/** Yields one RPC at a time, pausing the stream while it is processed. */
-async function* oneByOne(
-  rpcs: AsyncIterable<Rpc>,
-  stream: Stream,
-  rpcBytesMax: number,
-  turn: () => Promise<void> | undefined,
-): AsyncGenerator<Rpc> {
-  stream.maxReadBufferLength = PAUSED_BYTES_MAX
-  const turns = new Turns()
-  const framed = (length: number) => varint.encodingLength(length) + length
-  let queuedBytes = 0
-  countBuffer(stream, () => queuedBytes)
-  checkInput(stream, (data) => {
-    queuedBytes += data.byteLength
-  })
+/** An RPC above one of the library's limits is ignored: other implementations may have higher ones. */
+function decoded(insides: Internals, bytes: Uint8Array): Rpc {
   try {
+    return insides.decodeRpc(bytes)
+  } catch {
+    return { subscriptions: [], messages: [] }
+  }
+}
+
+/** A decoded message is a view of its RPC, and would keep all of that in memory while it waits or is cached. */
+function copyOf(message: Message): Message {
+  const copy = (value: unknown) => (value instanceof Uint8Array ? new Uint8Array(value) : value)
+  return Object.fromEntries(Object.entries(message).map(([name, value]) => [name, copy(value)])) as Message
+}
+
+/** What a stream has delivered and gossipsub has not processed yet. */
+class Input {
+  sizeBytes = 0
+  readonly #stream: Stream
+  readonly #rpcBytesMax: number
+
+  constructor(stream: Stream, rpcBytesMax: number) {
+    this.#stream = stream
+    this.#rpcBytesMax = rpcBytesMax
+    stream.maxReadBufferLength = PAUSED_BYTES_MAX
+    countBuffer(stream, () => this.sizeBytes)
+    checkInput(stream, (data) => {
+      this.sizeBytes += data.byteLength
+    })
+    deliverBeforeEnd(stream)
+  }
+
+  /** Yields one RPC at a time, pausing the stream while it is processed. */
+  async *oneByOne(rpcs: AsyncIterable<Encoded>): AsyncGenerator<Uint8Array> {
+    const framed = (length: number) => varint.encodingLength(length) + length
     for await (const rpc of rpcs) {
-      setPaused(stream, true)
-      if (await turns.take()) await turn()
+      setPaused(this.#stream, true)
       const bytes = rpc.subarray()
-      checkRpc(bytes)
       yield bytes
-      queuedBytes -= framed(bytes.byteLength)
+      this.sizeBytes -= framed(bytes.byteLength)
       // Resuming admits a whole window, however small this RPC was, so do it only if the next one may be incomplete.
-      if (queuedBytes < framed(rpcBytesMax)) setPaused(stream, false)
+      if (this.sizeBytes < framed(this.#rpcBytesMax)) setPaused(this.#stream, false)
     }
-  } catch (error) {
-    stream.abort(error as Error)
+  }
+}
+
+/** The library stops listening when the stream ends, and would miss what a peer published just before it left. */
+function deliverBeforeEnd(stream: Stream): void {
+  const { readBuffer } = stream as unknown as Buffered
+  const dispatch = stream.dispatchEvent.bind(stream)
+  stream.dispatchEvent = (event) => {
+    if ((event.type === 'close' || event.type === 'remoteCloseWrite') && stream.readBufferLength > 0) {
+      const rest = readBuffer.sublist()
+      readBuffer.consume(rest.byteLength)
+      dispatch(new StreamMessageEvent(rest))
+    }
+    return dispatch(event)
   }
 }
 

@@ -2,14 +2,19 @@
  * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
  * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range holds far more
  * or a stranger's range holds none.
+ *
+ * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
  */
 import type { Stream } from '@libp2p/interface'
+import { onClosed } from './closed-streams.ts'
 import { type Holder, yielding } from './yielding.ts'
 
 /** A stream is idle after this: longer than a peer waits for its turn when this node uploads to many. */
 const QUIET_MS = 10_000
 /** A range with more than this multiple of another's streams may lose active ones too. */
 const UNFAIR_FACTOR = 2
+/** A range or member may leave as many handlers behind as it may have streams, but at least this many: honest ones take a moment to end. */
+export const LEFT_HANDLERS_MIN = 16
 
 export type HandleOptions = {
   /** Per connection, or per member in a network. Further streams are reset. */
@@ -26,15 +31,19 @@ const servedOf = new WeakMap<Stream, Served>()
 
 export class ServedStreams {
   readonly #max: number | undefined
+  readonly #leftMax: number
   readonly #all = new Set<Served>()
+  /** Closed streams whose handlers are still running. */
+  readonly #left = new Map<Stream, Standing>()
 
-  /** `max` applies to members and to strangers separately; undefined is unlimited. */
-  constructor(max: number | undefined) {
-    this.#max = max
+  constructor({ maxStreams, maxInboundStreams }: HandleOptions) {
+    this.#max = maxStreams
+    this.#leftMax = Math.max(LEFT_HANDLERS_MIN, maxInboundStreams)
   }
 
   /** Tries to reserve a slot until the stream closes. */
   admits(stream: Stream, { isMember, group }: Standing): boolean {
+    if (this.#hasLeftTooMany({ isMember, group })) return false
     if (this.#max === undefined) return true
     const alike = [...this.#all].filter((one) => one.isMember === isMember)
     if (alike.length >= this.#max) {
@@ -53,6 +62,29 @@ export class ServedStreams {
     this.#all.add(served)
     stream.addEventListener('close', () => this.#all.delete(served), { once: true })
     return true
+  }
+
+  /** Runs an admitted stream's handler. */
+  async run(stream: Stream, standing: Standing, handler: () => void | Promise<void>): Promise<void> {
+    const { protocol } = stream
+    let isRunning = true
+    onClosed(stream, () => {
+      // A network renames the streams that it takes over, and counts them itself.
+      if (isRunning && stream.protocol === protocol) this.#left.set(stream, standing)
+    })
+    try {
+      await handler()
+    } finally {
+      isRunning = false
+      this.#left.delete(stream)
+    }
+  }
+
+  /** Once the total is reached, only groups that have left nothing behind are served. */
+  #hasLeftTooMany({ isMember, group }: Standing): boolean {
+    const alike = [...this.#left.values()].filter((one) => one.isMember === isMember)
+    const own = alike.filter((one) => one.group === group).length
+    return own >= this.#leftMax || (own > 0 && this.#max !== undefined && alike.length >= this.#max)
   }
 }
 

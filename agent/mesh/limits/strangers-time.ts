@@ -5,14 +5,18 @@
  * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members wait only in `chargedTurn`.
  * Each request and response is processed in a charged turn, which ends when its handler first waits: a handler that goes on must take another. Only the
  * bytes of responses are free, so that downloads stay fast.
+ *
+ * A stranger's request stops waiting when its stream closes. Work that cannot stop there must be limited by its owner: see leftovers.ts and served-streams.ts.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interface'
+import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
+import { closedSignal } from './closed-streams.ts'
 import { cpuMs } from './cpu-budget.ts'
 import { type Account, type Framed, holdFrames, holdQuic, type Raw, SLICE_MS_MAX } from './held-connection.ts'
 
@@ -26,6 +30,8 @@ const HANDSHAKE_MS = 2
 const GONE = 'gone'
 /** Members take their charged turns as one range, so that none waits behind a stranger in its own. */
 const MEMBERS = 'members'
+/** Further turns of a range are refused. Honest peers wait for one per stream at most. */
+export const WAITING_MAX = 1_024
 
 type Work = () => void
 
@@ -46,17 +52,21 @@ export class StrangersTime {
     this.#gate = gate
   }
 
-  /** Resolves on this connection's turn. The caller's work is counted until it next waits, plus `laterMs` for what follows. */
-  async turn(connection: Connection | undefined, laterMs = 0): Promise<void> {
+  /**
+   * Resolves on this connection's turn. The caller's work is counted until it next waits, plus `laterMs` for what follows.
+   *
+   * @throws {WireError} `refused` if too much is waiting; the signal's reason
+   */
+  async turn(connection: Connection | undefined, laterMs = 0, signal?: AbortSignal): Promise<void> {
     if (connection !== undefined && this.#isMember(connection)) return await nextTurn()
-    await new Promise<void>((resolve) => this.#add(connection === undefined ? GONE : groupOf(connection), resolve))
+    await this.#wait(connection === undefined ? GONE : groupOf(connection), signal)
     this.#spend(laterMs, 0)
   }
 
   /** Like `turn`, but members wait and are charged too. For work that strangers can cause through them. */
-  chargedTurn(connection: Connection | undefined): Promise<void> {
-    if (connection === undefined || !this.#isMember(connection)) return this.turn(connection)
-    return new Promise((resolve) => this.#add(MEMBERS, resolve))
+  chargedTurn(connection: Connection | undefined, signal?: AbortSignal): Promise<void> {
+    if (connection === undefined || !this.#isMember(connection)) return this.turn(connection, 0, signal)
+    return this.#wait(MEMBERS, signal)
   }
 
   /** Starts a TLS handshake on the address range's turn. Returns a function that cancels it. */
@@ -83,7 +93,9 @@ export class StrangersTime {
 
   /** For a stream that is read with `Frames`: each frame of a stranger waits for its turn, even if it was buffered while the reader was busy. */
   pace(stream: Stream, connection: Connection): void {
-    paceFrames(stream, () => (this.#isMember(connection) ? undefined : this.turn(connection)))
+    // Responses are still wanted after a close, and so are a member's last frames, although the gate has forgotten it by then.
+    const signal = stream.direction === 'inbound' && !this.#isMember(connection) ? closedSignal(stream) : undefined
+    paceFrames(stream, () => (this.#isMember(connection) ? undefined : this.turn(connection, 0, signal)))
   }
 
   /** Holds all of a stranger's input on the stream until its turn. */
@@ -114,6 +126,24 @@ export class StrangersTime {
 
   #isMember({ remotePeer }: Connection): boolean {
     return this.#gate.isMember(remotePeer.toString())
+  }
+
+  #wait(range: string, signal: AbortSignal | undefined): Promise<void> {
+    return new Promise((resolve, reject) => {
+      signal?.throwIfAborted()
+      if ((this.#waiting.get(range)?.size ?? 0) >= WAITING_MAX)
+        throw new WireError('refused', 'too much work is waiting for its turn')
+      const work = () => {
+        signal?.removeEventListener('abort', cancel)
+        resolve()
+      }
+      const cancel = () => {
+        this.#cancel(range, work)
+        reject(signal?.reason as Error)
+      }
+      signal?.addEventListener('abort', cancel, { once: true })
+      this.#add(range, work)
+    })
   }
 
   #add(range: string, work: Work): void {

@@ -1,16 +1,20 @@
 /** A peer that gossips more than we can work on is slowed down, and one that breaks gossipsub's rules is cut off; nobody else notices. */
 import { randomBytes } from 'node:crypto'
-import { setTimeout as delay } from 'node:timers/promises'
+import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { type Stream, StreamMessageEvent } from '@libp2p/interface'
 import fc from 'fast-check'
-import { expect, test, vi } from 'vitest'
+import { expect, onTestFinished, test, vi } from 'vitest'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { checkRpc } from '../../../agent/mesh/limits/gossip-fields.ts'
 import { Turns } from '../../../agent/mesh/limits/gossip-intake.ts'
+import { LEFT_BYTES_MAX, LEFT_MS_MAX, LEFT_STREAMS_MAX, Leftovers } from '../../../agent/mesh/limits/leftovers.ts'
 import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
+import { Frames } from '../../../protocols/frame.ts'
 import { soon, stopwatch } from '../../waiting.ts'
 import { join, pubsubOf, quiet, startHost, until } from './nodes.ts'
 
+/** The package does not export its encoders. */
+const GOSSIPSUB = `${import.meta.dirname}/../../../node_modules/@libp2p/gossipsub/dist/src`
 const MESSAGES = 3_000
 /** Of work on each message. */
 const WORK_MS = 0.5
@@ -107,6 +111,70 @@ test('a sender cannot get far ahead of the RPCs that have been processed', async
   await until('all are processed', () => handle.mock.calls.length >= 128 && stream.readStatus === 'readable')
   expect(resume).toHaveBeenCalled()
   expect(resume.mock.calls.length).toBeLessThan(80)
+})
+
+/** Two hosts in a topic. The receiver's validator waits for a stranger's turn, as in the open network, and then for `isLet`. */
+async function gossiping(isLet: () => boolean) {
+  const [a, b] = [await startHost(), await startHost()]
+  const from = Topic.join(pubsubOf(a), 't', quiet)
+  const taken: number[] = []
+  Topic.join(pubsubOf(b), 't', quiet, (peerId) => b.chargedTurn(peerId)).subscribe(async ({ byteLength }) => {
+    taken.push(byteLength)
+    await until('it may go on', isLet)
+    return 'accept' as const
+  })
+  await join(a, b)
+  await until('they gossip', () => from.subscribers().length === 1 && pubsubOf(b).getSubscribers('t').length === 1)
+  return { a, b, from, taken }
+}
+
+test('a stranger that publishes a few records and hangs up at once is heard, and then forgotten', async () => {
+  let isLet = false
+  const { a, b, from, taken } = await gossiping(() => isLet)
+  for (let nth = 0; nth < 5; nth++) await from.publish(randomBytes(2_000))
+  Topic.join(pubsubOf(a), 'late', quiet)
+  await a.hangUp(b.peerId)
+  await until('it has left', () => !b.isConnected(a.peerId))
+  isLet = true
+  await until('all are taken', () => taken.length === 5)
+  await nextTurn()
+  expect(pubsubOf(b).getSubscribers('late')).toEqual([])
+})
+
+test('of the large RPCs on streams that were reset, only two are kept', async () => {
+  let isLet = false
+  const { a, b, taken } = await gossiping(() => isLet)
+  const { buildRawMessage } = await import(`${GOSSIPSUB}/utils/buildRawMessage.js`)
+  const { RPC } = await import(`${GOSSIPSUB}/message/rpc.js`)
+  const { publishConfig } = pubsubOf(a) as unknown as { publishConfig: unknown }
+  const signed = async (data: Uint8Array) => (await buildRawMessage(publishConfig, 't', data, data)).raw
+  const padding = { topic: 'other', data: new Uint8Array(3 * 1024 * 1024) }
+  for (let nth = 1; nth <= 4; nth++) {
+    const messages = [await signed(randomBytes(100)), await signed(randomBytes(200)), padding]
+    const stream = await a.openStream(b.peerId, '/meshsub/1.2.0', soon())
+    await new Frames(stream).write(RPC.encode({ subscriptions: [], messages }), soon())
+    await until('its first message is being validated', () => taken.length === nth)
+    stream.abort(new Error('enough'))
+  }
+  await a.ping(b.peerId, soon())
+  isLet = true
+  await until('the kept ones are processed', () => taken.length >= 6)
+  await a.ping(b.peerId, soon())
+  expect(taken).toEqual([100, 100, 100, 100, 200, 200])
+})
+
+test('what closed streams leave is dropped, the fullest first, and all of it in the end', () => {
+  vi.useFakeTimers()
+  onTestFinished(() => void vi.useRealTimers())
+  const leftovers = new Leftovers()
+  const leave = (sizeBytes: number) => leftovers.watch({ status: 'closed' } as Stream, () => sizeBytes).signal
+  const few = leave(1_000)
+  expect(leave(LEFT_BYTES_MAX).aborted).toBe(true)
+  const flood = Array.from({ length: 2 * LEFT_STREAMS_MAX }, () => leave(2_000))
+  expect(flood.filter(({ aborted }) => !aborted)).toHaveLength(LEFT_STREAMS_MAX - 1)
+  expect(few.aborted).toBe(false)
+  vi.advanceTimersByTime(LEFT_MS_MAX)
+  expect([few, ...flood].every(({ aborted }) => aborted)).toBe(true)
 })
 
 test('turns are taken now and then, and at once where nothing else goes on', async () => {

@@ -20,13 +20,13 @@ describe('streams of one protocol', () => {
   afterEach(() => void vi.useRealTimers())
 
   test('of strangers take no room of members, who have as much', () => {
-    const served = new ServedStreams(MAX)
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     expect(ask(served, 'a', MAX + 1).admitted).toHaveLength(MAX)
     expect(ask(served, 'm', MAX + 1, true).admitted).toHaveLength(MAX)
   })
 
   test('that were quiet for long give way to new ones, the quietest first; those in use do not', () => {
-    const served = new ServedStreams(MAX)
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     const { admitted } = ask(served, 'a', MAX)
     vi.advanceTimersByTime(QUIET_MS)
     for (const stream of admitted.slice(2)) use(stream)
@@ -35,7 +35,7 @@ describe('streams of one protocol', () => {
   })
 
   test('of a range that has far more than another give way to it, also when in use', () => {
-    const served = new ServedStreams(MAX)
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     const many = ask(served, 'a', MAX)
     const few = ask(served, 'b', MAX)
     expect([many.open(), few.open()]).toEqual([6, 2])
@@ -43,14 +43,14 @@ describe('streams of one protocol', () => {
 
   test("make room for one stream of a range that has none, though not at a member's expense", () => {
     for (const isMember of [false, true]) {
-      const served = new ServedStreams(MAX)
+      const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
       for (let nth = 0; nth < MAX; nth++) ask(served, `${nth}`, 1, isMember)
       expect(ask(served, 'new', 2, isMember).open()).toBe(isMember ? 0 : 1)
     }
   })
 
   test('whose handler reports activity are idle whatever else they send', () => {
-    const served = new ServedStreams(MAX)
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     const { admitted } = ask(served, 'a', MAX)
     const reports = admitted.map(reportedActivity)
     vi.advanceTimersByTime(QUIET_MS)
@@ -60,7 +60,7 @@ describe('streams of one protocol', () => {
   })
 
   test('that are closed leave their room', () => {
-    const served = new ServedStreams(MAX)
+    const served = new ServedStreams({ maxStreams: MAX, maxInboundStreams: MAX })
     for (const stream of ask(served, 'a', MAX).admitted) stream.abort(new Error('done'))
     expect(ask(served, 'a', MAX).admitted).toHaveLength(MAX)
   })

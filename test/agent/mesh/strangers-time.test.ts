@@ -1,5 +1,6 @@
 /** What strangers send costs them time, and nobody else: against libp2p's own streams and muxer. */
 import { randomBytes } from 'node:crypto'
+import { setMaxListeners } from 'node:events'
 import type { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
@@ -9,7 +10,8 @@ import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
 import type { Raw } from '../../../agent/mesh/limits/held-connection.ts'
-import { StrangersTime } from '../../../agent/mesh/limits/strangers-time.ts'
+import { LEFT_HANDLERS_MIN } from '../../../agent/mesh/limits/served-streams.ts'
+import { StrangersTime, WAITING_MAX } from '../../../agent/mesh/limits/strangers-time.ts'
 import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
@@ -72,6 +74,62 @@ describe('strangers', () => {
     expect(order.length).toBeLessThan(8)
     await Promise.all(many)
     expect(order).toHaveLength(52)
+  })
+})
+
+describe('what a peer leaves behind', () => {
+  it('waits in a bounded queue, which a signal leaves', async () => {
+    const time = new StrangersTime({ isMember: () => false })
+    const left = new AbortController()
+    setMaxListeners(0, left.signal)
+    const waiting = Array.from({ length: WAITING_MAX + 1 }, () => time.chargedTurn(undefined, left.signal))
+    await expect(time.turn(undefined)).rejects.toThrow('too much work is waiting')
+    left.abort(new Error('left'))
+    await expect(Promise.any(waiting)).rejects.toThrow()
+    await time.turn(undefined)
+  })
+
+  it.each(['resets its stream', 'hangs up'])('gets no more turns once a stranger %s', async (how) => {
+    const [host, stranger] = await Promise.all([startHost(), startHost()])
+    let state = 'idle'
+    const answer = async (stream: Stream) => {
+      const frames = new Frames(stream)
+      state = 'working'
+      try {
+        for (;;) await frames.turn()
+      } finally {
+        state = 'ended'
+      }
+    }
+    await host.handle('/test/endless/1', answer, { maxInboundStreams: 1 })
+    await join(stranger, host)
+    const stream = await stranger.openStream(host.peerId, '/test/endless/1', never)
+    await until('it works', () => state === 'working')
+    if (how === 'hangs up') await stranger.hangUp(host.peerId)
+    else stream.abort(new Error('enough'))
+    await until('the work has ended', () => state === 'ended')
+  })
+
+  it('keeps it from starting more handlers, until they end', async () => {
+    const [host, peer] = await Promise.all([startHost(), startHost()])
+    const { promise, resolve } = Promise.withResolvers<void>()
+    let started = 0
+    const answer = () => {
+      started++
+      return promise
+    }
+    await host.handle('/test/slow/1', answer, { maxInboundStreams: 4 })
+    await join(peer, host)
+    const ask = async () => {
+      const stream = await peer.openStream(host.peerId, '/test/slow/1', never).catch(() => undefined)
+      await peer.ping(host.peerId, never)
+      stream?.abort(new Error('enough'))
+    }
+    for (let nth = 0; nth < LEFT_HANDLERS_MIN + 4; nth++) await ask()
+    expect(started).toBe(LEFT_HANDLERS_MIN)
+    resolve()
+    await ask()
+    expect(started).toBe(LEFT_HANDLERS_MIN + 1)
   })
 })
 
