@@ -77,8 +77,8 @@ export type RecordsOptions = {
    * check. Our own records always pass. By default all records do.
    */
   admits?: (record: SignedRecord) => boolean
-  /** Open network only: whether the publisher is connected. Connected publishers always get room. */
-  isConnected?: (publisher: Uint8Array) => boolean
+  /** Open network only: the address range of a publisher that is connected, or its peer id if it is a member. Connected publishers always get room. */
+  groupOf?: (publisher: Uint8Array) => string | undefined
   /** Milliseconds since 1970. */
   now?: () => number
   log: Log
@@ -134,14 +134,14 @@ export class Records implements Disposable {
     this.#removal = new Chore(this.isClosed)
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
-      isFavoured: (publisher) => this.#used.has(publisher) || options.isConnected?.(publisher) === true,
+      isFavoured: (publisher) => this.#used.has(publisher) || options.groupOf?.(publisher) !== undefined,
     })
-    const standingOf = (publisher: Uint8Array) => {
-      if (this.isClosed || isSame(publisher, this.publisher)) return undefined
-      if (this.#used.has(publisher)) return 'used'
-      return options.isConnected?.(publisher) ? 'connected' : 'other'
-    }
-    this.writes = new StrangersWrites({ db, standingOf, now: this.now, log: this.#log })
+    this.writes = new StrangersWrites({
+      isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),
+      reserveOf: (publisher) => (this.#used.has(publisher) ? peerIdOf(publisher) : options.groupOf?.(publisher)),
+      now: this.now,
+      log: this.#log,
+    })
     this.#proofs = new Proofs(db)
     this.#positions = new Positions((publisher, slice) =>
       this.#bounds.isLeaving(publisher) ? [] : this.#tables.liveIds(publisher, this.#refreshed, slice),
@@ -171,9 +171,10 @@ export class Records implements Disposable {
   acceptAll(list: readonly Uint8Array[], removedBytesMax = Number.POSITIVE_INFINITY): Acceptance[] {
     const outcomes: Acceptance[] = []
     const end = this.#removedBytes + removedBytesMax
-    this.#commit((changes) => {
+    const accept = (changes: Change[]) => {
       for (const bytes of list) if (this.#removedBytes < end) outcomes.push(this.#accept(bytes, changes))
-    })
+    }
+    this.#commit(accept, { isCharged: !this.isClosed })
     for (const outcome of outcomes) this.#received.set(outcome, (this.#received.get(outcome) ?? 0) + 1)
     return outcomes
   }
@@ -418,10 +419,10 @@ export class Records implements Disposable {
       // A flood must not keep a withdrawn record alive. Each stored record can be deleted only once.
       const isHeldOnDisk = held !== undefined && this.#tables.isOnDisk(held)
       const isWithdrawal = record.deleted && isHeldOnDisk && !held.deleted
-      const needsDisk = this.#tables.needsDisk(record, isHeldOnDisk ? undefined : held)
-      if (needsDisk && !isWithdrawal && !this.writes.allows(record.publisher)) return 'refused:disk'
+      const isCharged = !isWithdrawal && this.#tables.needsDisk(record, isHeldOnDisk ? undefined : held)
+      if (isCharged && !this.writes.allows(record.publisher)) return 'refused:disk'
       verifyRecord(record)
-      if (needsDisk || isHeldOnDisk) this.writes.involve(record.publisher)
+      if (isCharged) this.writes.involve(record.publisher)
       this.#noteRival(record)
       if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
       this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
@@ -458,7 +459,7 @@ export class Records implements Disposable {
       this.#commit((changes) => {
         this.#saveCounter(seq, isLive)
         this.#keep(record, held, { mine, cause: 'put' }, changes)
-      }, false)
+      })
     } finally {
       if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = NORMAL')
     }
@@ -495,7 +496,6 @@ export class Records implements Disposable {
 
   #drop(row: Row, cause: Change['cause'], changes: Change[]): void {
     const { publisher, kind, name } = row
-    this.writes.involve(publisher)
     this.#tables.remove(row)
     this.#removedBytes += row.size
     this.#removedCost += row.cost
@@ -529,7 +529,7 @@ export class Records implements Disposable {
       .run(this.publisher, seq)
   }
 
-  #commit(work: (changes: Change[]) => void, isCharged = !this.isClosed): void {
+  #commit(work: (changes: Change[]) => void, { isCharged = false } = {}): void {
     const changes: Change[] = []
     const commit = () => transaction(this.#db, () => work(changes))
     try {

@@ -1,59 +1,73 @@
 /**
- * What others' records in the open network may write to the disk, including their indexes and their removal. Keys are free, so publishers
- * share three budgets: those whose content this node has fetched, those that are connected, and the rest. A flood that others
- * pass on thus spends only the last.
+ * What others' records in the open network may write to the disk, indexes included. Keys are free and gossip hides who sent a record first, so
+ * all publishers share one large budget. A flood can spend that, so the publishers that come first (bounds.ts) also have reserves.
+ *
+ * Deletion and expiry are not charged: each happens once to a record that was, and the debt would keep newcomers out long after a flood.
  */
 import type { Log } from '../log.ts'
-import type { Database } from '../state/database.ts'
 import { bytesWritten, WriteBudget } from '../state/write-budget.ts'
 
-/** For each budget: about 10,000 records that arrive one by one, and several times as many in a sync. */
-const RECORDS_WRITTEN_BYTES_PER_DAY_MAX = 1024 * 1024 * 1024
+const MIB = 1024 * 1024
+/** Bytes per day. A record that arrives alone writes about 100 KB, and one in a sync far less. */
+export const WRITTEN_MAX = { shared: 8_192 * MIB, reserve: 32 * MIB, allReserves: 2_048 * MIB } as const
+/** Forgetting a reserve refills it, but `allReserves` still holds. */
+const RESERVES_MAX = 4_096
 const WARNING_MS_MIN = 3_600_000
 
-type Standing = 'used' | 'connected' | 'other'
 type Init = {
-  db: Database
-  /** Undefined for publishers that have no limit: this node, and members. */
-  standingOf: (publisher: Uint8Array) => Standing | undefined
+  /** This node, and the members of a closed network. */
+  isExempt: (publisher: Uint8Array) => boolean
+  /** Names the publisher's reserve, if it has one. */
+  reserveOf: (publisher: Uint8Array) => string | undefined
   now: () => number
   log: Log
 }
 
 export class StrangersWrites {
   readonly #init: Init
-  readonly #budgets: Record<Standing, WriteBudget>
-  readonly #involved = new Set<Standing>()
+  readonly #shared: WriteBudget
+  readonly #allReserves: WriteBudget
+  readonly #reserves = new Map<string, WriteBudget>()
+  /** Those that pay for the work under way. */
+  readonly #paying = new Set<WriteBudget>()
   #warnedMs = Number.NEGATIVE_INFINITY
 
   constructor(init: Init) {
     this.#init = init
-    const budget = () => new WriteBudget(RECORDS_WRITTEN_BYTES_PER_DAY_MAX, init.now)
-    this.#budgets = { used: budget(), connected: budget(), other: budget() }
+    this.#shared = new WriteBudget(WRITTEN_MAX.shared, init.now)
+    this.#allReserves = new WriteBudget(WRITTEN_MAX.allReserves, init.now)
   }
 
   /** Whether more may be written for this publisher. Logs a warning now and then if not. */
   allows(publisher: Uint8Array): boolean {
-    const { standingOf, now, log } = this.#init
-    const standing = standingOf(publisher)
-    if (standing === undefined || !this.#budgets[standing].isSpent) return true
+    if (!this.#budgetsOf(publisher).some(({ isSpent }) => isSpent)) return true
+    const { now, log } = this.#init
     if (Math.abs(now() - this.#warnedMs) >= WARNING_MS_MIN) {
       this.#warnedMs = now()
-      log.warn({ publishers: standing }, 'records.write_budget_spent')
+      log.warn({}, 'records.write_budget_spent')
     }
     return false
   }
 
-  /** Call within `charge`, for each publisher on whose account the transaction writes. */
+  /** Call within `charge`, for each publisher on whose account it writes, once the signature has been checked. */
   involve(publisher: Uint8Array): void {
-    const standing = this.#init.standingOf(publisher)
-    if (standing !== undefined) this.#involved.add(standing)
+    for (const budget of this.#budgetsOf(publisher)) this.#paying.add(budget)
   }
 
-  /** Runs one transaction. Each budget that is involved pays in full, or a sender could shift the cost to one that is spent anyway. */
+  /** Runs a transaction. Each budget that is involved pays in full, or a sender could shift the cost to one that is spent anyway. */
   charge(commit: () => void): void {
-    this.#involved.clear()
-    const bytes = bytesWritten(this.#init.db, commit)
-    for (const standing of this.#involved) this.#budgets[standing].spend(bytes)
+    this.#paying.clear()
+    const bytes = bytesWritten(commit)
+    for (const budget of this.#paying) budget.spend(bytes)
+  }
+
+  #budgetsOf(publisher: Uint8Array): WriteBudget[] {
+    if (this.#init.isExempt(publisher)) return []
+    const name = this.#shared.isSpent ? this.#init.reserveOf(publisher) : undefined
+    if (name === undefined) return [this.#shared]
+    if (this.#reserves.size >= RESERVES_MAX) this.#reserves.clear()
+    const reserve = this.#reserves.get(name) ?? new WriteBudget(WRITTEN_MAX.reserve, this.#init.now)
+    this.#reserves.set(name, reserve)
+    return [reserve, this.#allReserves]
   }
 }

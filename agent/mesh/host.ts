@@ -230,6 +230,12 @@ export class Host implements Streams, AsyncDisposable {
     return this.#open(peerIdFromString(peerId)) !== undefined
   }
 
+  /** Whose share a connected peer uses: its own if it is a member, and otherwise that of its address range (/24, /48) or relay. */
+  groupOf(peerId: string): string | undefined {
+    const connection = this.#open(peerIdFromString(peerId))
+    return connection && siteOf(standingOf(connection, this).group)
+  }
+
   /** The address range (/24, /48) or relay of a connection that this node opened to the peer; undefined if there is none. */
   dialledRange(peerId: string): string | undefined {
     const dialled = this.#node

@@ -89,8 +89,8 @@ export class Network {
   ): Promise<Network> {
     const { dht, pubsub, peerId: self } = host
     if (dht === undefined || pubsub === undefined) throw new Error('the open network is disabled on this host')
-    const isConnected = (publisher: Uint8Array) => host.isConnected(peerIdOf(publisher))
-    const records = stack.use(new Records(db, { network: OPEN_NETWORK, signer: key, isConnected, log }))
+    const groupOf = (publisher: Uint8Array) => host.groupOf(peerIdOf(publisher))
+    const records = stack.use(new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, log }))
     const nodes = stack.use(new Nodes(records))
     const providers = stack.use(Providers.start({ dht, host, log }))
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]

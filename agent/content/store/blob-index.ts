@@ -218,7 +218,7 @@ export class BlobIndex {
 
   touch(digest: Digest, usedMs: number): void {
     const touch = () => this.#sql.touch.run(usedMs, digest)
-    if (this.networksOf(digest).has(OPEN_NETWORK_ID)) this.#touches.attempt(this.#db, touch)
+    if (this.networksOf(digest).has(OPEN_NETWORK_ID)) this.#touches.attempt(touch)
     else touch()
   }
 

@@ -123,8 +123,7 @@ export class BlobNotes implements Disposable {
     count.bytes += bytes
     count.lastMs = now
     this.#counted.set(digest, count)
-    if (this.#counted.size > COUNTED_MAX || now - this.#flushedMs >= FLUSH_MS)
-      this.#budget.attempt(this.#db, () => this.flush())
+    if (this.#counted.size > COUNTED_MAX || now - this.#flushedMs >= FLUSH_MS) this.#budget.attempt(() => this.flush())
     // The budget is spent, or the disk is full.
     if (this.#counted.size > 2 * COUNTED_MAX) this.#counted.clear()
   }

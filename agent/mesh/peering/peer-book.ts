@@ -18,7 +18,7 @@ const PRUNED = 50
 const ADDRESSES_MAX = 16
 /** A peer that comes and goes is not worth a write each time. */
 const REWRITE_MS = 10 * 60_000
-/** Some 2,000 writes for strangers that this node has dialled, and as many for the others. Beyond that they are not remembered. */
+/** A few thousand writes for strangers that this node has dialled, and as many for the others. Beyond that they are not remembered. */
 const WRITTEN_BYTES_PER_DAY_MAX = 64 * 1024 * 1024
 
 const SCHEMA = [
@@ -84,7 +84,7 @@ export class PeerBook {
       })
     // A former member must lose its rank.
     if (sighting.isMember || known?.is_member === 1) write()
-    else this.#budgets[sighting.wasDialled ? 'dialled' : 'others'].attempt(this.#db, write)
+    else this.#budgets[sighting.wasDialled ? 'dialled' : 'others'].attempt(write)
   }
 
   /** Records how long a peer's connection has lasted. This writes once per row, so it needs no budget. */

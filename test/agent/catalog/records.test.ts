@@ -295,8 +295,9 @@ describe('bounds of one publisher', () => {
 describe('bounds of the whole store', () => {
   it('have room for newcomers, connected publishers and used ones, whoever filled it', async () => {
     const friends = Array.from({ length: 20 }, () => ephemeralNodeKey())
-    const isConnected = (publisher: Uint8Array) => friends.some((one) => Buffer.compare(one.publicKey, publisher) === 0)
-    using store = makeStore({ isConnected })
+    const groupOf = (publisher: Uint8Array) =>
+      friends.find((one) => Buffer.compare(one.publicKey, publisher) === 0)?.peerId
+    using store = makeStore({ groupOf })
     const { records } = store
     put(store, 'mine', MINUTE_MS)
     for (const friend of friends.slice(0, 10)) records.accept(recordBy(friend).bytes)

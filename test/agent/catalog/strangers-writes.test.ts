@@ -2,34 +2,29 @@
 import { mkdtempSync, rmSync, statSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, expect, it, vi } from 'vitest'
+import { afterAll, expect, it } from 'vitest'
 import { Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
+import { WRITTEN_MAX } from '../../../agent/catalog/strangers-writes.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { fileCid } from '../../../protocols/artifact/artifact.ts'
 import { DAY_MS, MINUTE_MS, makeStore, recordBy, type Said, type Store } from './catalog.ts'
 
-const BUDGET_BYTES = vi.hoisted(() => 4 * 1024 * 1024)
-// The real budget, but smaller: spending a gibibyte takes a minute.
-vi.mock('../../../agent/state/write-budget.ts', async (original) => {
-  const real = await original<typeof import('../../../agent/state/write-budget.ts')>()
-  class WriteBudget extends real.WriteBudget {
-    constructor(_bytesPerDay: number, now: () => number) {
-      super(BUDGET_BYTES, now)
-    }
-  }
-  return { ...real, WriteBudget }
-})
+const BUDGET_BYTES = 4 * 1024 * 1024
+// Spending the real budgets takes minutes.
+Object.assign(WRITTEN_MAX, { shared: BUDGET_BYTES, reserve: BUDGET_BYTES / 4, allReserves: BUDGET_BYTES })
 
 const directory = mkdtempSync(join(tmpdir(), 'undernet-writes-'))
 afterAll(() => rmSync(directory, { recursive: true }))
 
 const [alice, bob, mallory] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
-const isConnected = (publisher: Uint8Array) => Buffer.compare(publisher, bob.publicKey) === 0
+/** The address ranges of connected publishers, by peer id. */
+const ranges = new Map([[bob.peerId, '192.0.2']])
+const groupOf = (publisher: Uint8Array) => ranges.get(peerIdOf(publisher))
 let seq = 0
 
-const storeAt = (name: string) => makeStore({ path: join(directory, name), isConnected })
+const storeAt = (name: string) => makeStore({ path: join(directory, name), groupOf })
 const signed = ({ clock }: Store, key: NodeKey, said: Said = {}) =>
   recordBy(key, { seq: ++seq, issued: clock.at, ...said }).bytes
 const offer = (store: Store, key: NodeKey, said?: Said) => store.records.accept(signed(store, key, said))
@@ -51,14 +46,13 @@ it('refuses a flood once it has written its budget, under any key, and takes rec
   const logged = watchLog(store)
   const count = flood(store, mallory)
   const bytes = logged()
-  // A checkpoint would write it all again.
-  expect((2 * bytes) / BUDGET_BYTES).toBeCloseTo(1, 1)
+  expect(bytes / BUDGET_BYTES).toBeCloseTo(1, 1)
   expect(offer(store, ephemeralNodeKey())).toBe('refused:disk')
   expect(offer(store, ephemeralNodeKey(), { kind: 'artifact', leaseMs: MINUTE_MS })).toBe('refused:disk')
   expect(offer(store, ephemeralNodeKey(), { deleted: true })).toBe('refused:disk')
   expect(offer(store, ephemeralNodeKey(), { leaseMs: MINUTE_MS })).toBe('new')
   expect(logged()).toBe(bytes)
-  expect(store.log.entries).toEqual([{ event: 'records.write_budget_spent', fields: { publishers: 'other' } }])
+  expect(store.log.entries).toEqual([{ event: 'records.write_budget_spent', fields: {} }])
   store.clock.at += DAY_MS / 2
   expect(flood(store, mallory) / count).toBeCloseTo(0.5, 1)
 })
@@ -77,7 +71,7 @@ it('lets no sender shift the cost to other publishers in the same offer', () => 
   const logged = watchLog(store)
   store.records.noteUse(peerIdOf(alice.publicKey))
   const mixed = () => store.records.acceptAll([signed(store, bob), signed(store, alice, { leaseMs: MINUTE_MS })])
-  while (mixed()[0] === 'new') expect(2 * logged()).toBeLessThan(1.1 * BUDGET_BYTES)
+  while (mixed()[0] === 'new') expect(logged()).toBeLessThan(1.3 * BUDGET_BYTES)
   expect(flood(store, alice)).toBeGreaterThan(10)
 })
 
@@ -95,15 +89,19 @@ it('takes a deletion during a flood, once, and rejects a replay after a restart'
   expect(store.records.accept(old)).toBe('older')
 })
 
-it('charges for expiry', () => {
-  using store = storeAt('expired')
-  store.records.acceptAll(
-    Array.from({ length: 20 }, (_, nth) => signed(store, mallory, { name: `n${nth}`, leaseMs: 61 * MINUTE_MS + nth })),
-  )
-  flood(store, mallory)
-  store.clock.at += 61 * MINUTE_MS
-  for (let nth = 0; nth < 20; nth++, store.clock.at++) store.records.sweep()
-  expect(offer(store, mallory)).toBe('refused:disk')
+it('leaves a newcomer its reserve whatever one range does, and limits all reserves together', () => {
+  using store = storeAt('ranges')
+  const connectedFrom = (range: string) => {
+    const key = ephemeralNodeKey()
+    ranges.set(key.peerId, range)
+    return key
+  }
+  const logged = watchLog(store)
+  flood(store, connectedFrom('198.51.100'))
+  expect(flood(store, connectedFrom('198.51.100'))).toBe(0)
+  expect(offer(store, connectedFrom('203.0.113'))).toBe('new')
+  for (let nth = 0; nth < 8; nth++) flood(store, connectedFrom(`10.0.${nth}`))
+  expect(logged() / BUDGET_BYTES).toBeCloseTo(2, 1)
 })
 
 it('stops indexing the new names of a publisher that keeps changing its name', () => {
@@ -122,5 +120,5 @@ it('stops indexing the new names of a publisher that keeps changing its name', (
     })
     artifacts.search('a', 1)
   }
-  expect((2 * logged()) / BUDGET_BYTES).toBeCloseTo(1, 1)
+  expect(logged() / BUDGET_BYTES).toBeCloseTo(1, 1)
 })

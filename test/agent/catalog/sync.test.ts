@@ -143,7 +143,9 @@ describe('one comparison', () => {
     ['becomes deaf', true],
     ['is deaf', false],
   ])('offers its own records, then favoured ones, to a peer that %s to the rest', async (_what, isOffering) => {
-    using one = makeStore({ isConnected: (publisher) => Buffer.compare(publisher, bob.publicKey) === 0 })
+    using one = makeStore({
+      groupOf: (publisher) => (Buffer.compare(publisher, bob.publicKey) === 0 ? '192.0.2' : undefined),
+    })
     using two = makeStore()
     const body = new Uint8Array(15_000)
     const issued = START_MS + 2 * ISSUED_AHEAD_MS_MAX
@@ -162,7 +164,7 @@ describe('one comparison', () => {
   })
 
   it('offers its own records ahead of a connected stranger’s, and stops when those are refused', async () => {
-    using one = makeStore({ isConnected: () => true })
+    using one = makeStore({ groupOf: () => '192.0.2' })
     using two = makeStore()
     const body = new Uint8Array(15_000)
     const issued = START_MS + 2 * ISSUED_AHEAD_MS_MAX

@@ -266,7 +266,7 @@ export function digestOf(bytes: Uint8Array): { digest: string; hashes: Uint8Arra
 export async function until(condition: () => boolean): Promise<void> {
   const elapsedMs = stopwatch()
   while (!condition()) {
-    if (elapsedMs() > SOON_MS_MAX) throw new Error(`waited in vain for ${condition}`)
+    if (elapsedMs() > SOON_MS_MAX) throw new Error(`waited in vain for ${condition.toString()}`)
     await new Promise((resolve) => setTimeout(resolve, 2))
   }
 }

@@ -100,9 +100,9 @@ test('the last use of a blob in the open network is recorded only so often, unli
   const closed = (await store.blobs.write(undefined, [pattern(20)], never)).digest
   store.index.addFetched(open, OPEN_NETWORK_ID)
   store.index.addFetched(closed, HOME)
-  for (let usedMs = 1; usedMs <= 10_000; usedMs++) store.index.touch(open, usedMs)
+  for (let usedMs = 1; usedMs <= 20_000; usedMs++) store.index.touch(open, usedMs)
   store.index.touch(closed, 10_000)
-  expect(store.index.get(open)?.usedMs).toBeLessThan(9_000)
+  expect(store.index.get(open)?.usedMs).toBeLessThan(19_000)
   expect(store.index.get(closed)?.usedMs).toBe(10_000)
 })
 

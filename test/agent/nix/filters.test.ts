@@ -42,7 +42,7 @@ const options = () => ({
   mayPublish: (publisher: Uint8Array) => !barred.has(peerIdOf(publisher)),
 })
 beforeEach(() => {
-  store = makeStore({ isConnected: (publisher) => connected.has(peerIdOf(publisher)) })
+  store = makeStore({ groupOf: (publisher) => (connected.has(peerIdOf(publisher)) ? 'range' : undefined) })
   connected.clear()
   present.clear()
   barred.clear()

@@ -8,14 +8,10 @@ import { bytesWritten } from '../../../agent/state/write-budget.ts'
 
 const MIB = 1024 * 1024
 
-it('measures commits across checkpoints, and guesses while a query is open', () => {
+it('counts the log and the checkpoint, and nothing for a commit that changes nothing', () => {
   using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-budget-'))
   using db = openDatabase(join(directory.path, 'state.db'))
-  db.exec(`CREATE TABLE a (bytes BLOB); INSERT INTO a VALUES (randomblob(${5 * MIB})), (NULL)`)
-  const rewrite = () => db.exec(`UPDATE a SET bytes = randomblob(${5 * MIB}) WHERE rowid = 1`)
-  // Each ends in a checkpoint, and leaves the log as long as it was.
-  for (let nth = 0; nth < 3; nth++) expect(bytesWritten(db, rewrite) / MIB).toBeCloseTo(10, 0)
-  expect(bytesWritten(db, () => db.exec('DELETE FROM a WHERE rowid = 3'))).toBe(0)
-  for (const _row of db.prepare('SELECT rowid FROM a').iterate())
-    expect(bytesWritten(db, () => db.exec('UPDATE a SET bytes = 1 WHERE rowid = 2'))).toBe(MIB)
+  db.exec('CREATE TABLE a (bytes BLOB)')
+  expect(bytesWritten(() => db.exec(`INSERT INTO a VALUES (randomblob(${5 * MIB}))`)) / MIB).toBeCloseTo(10, 0)
+  expect(bytesWritten(() => db.exec('DELETE FROM a WHERE rowid = 3'))).toBe(0)
 })
