@@ -34,6 +34,8 @@ mount --bind $1/passwd /etc/passwd; mount --bind $1/subuid /etc/subuid; mount --
 mount --bind $1/hosts /etc/hosts
 mount -t tmpfs tmpfs /dev/net; mknod -m 666 /dev/net/tun c 10 200
 mount -t tmpfs -o mode=1777 tmpfs /dev/shm
+# Another user was first. Podman must work all the same.
+echo taken >/dev/shm/libpod_rootless_lock_${PODMAN_UID}
 mount -t tmpfs -o mode=700,uid=${PODMAN_UID},gid=${PODMAN_UID} tmpfs $1/run
 mount --make-rshared /; cd $1
 while :; do
@@ -65,7 +67,7 @@ export class TestPodman implements AsyncDisposable {
     write('home/.config/containers/registries.conf', `[[registry]]\nlocation = "${REGISTRY_HOST}"\ninsecure = true\n`)
     writePodmanUser(directory, firstId)
     write('hooks/loopback.json', LOOPBACK_HOOK.join('\n'))
-    const installed = CONTAINERS_CONF.filter((line) => /^(?:hooks_dir|image_copy_tmp_dir) /.test(line))
+    const installed = CONTAINERS_CONF.filter((line) => /^(?:hooks_dir|image_copy_tmp_dir|lock_type) /.test(line))
     const paths = installed.join('\n').replace(PODMAN_CONFIG, directory)
     // crun refuses machines that mix cgroup v1 and v2.
     const engine = '[engine]\nruntime = "runc"\ncgroup_manager = "cgroupfs"\nevents_logger = "file"\n'

@@ -56,6 +56,8 @@ export const PODMAN_SERVICE_UNIT = [
   `ExecStartPre=ln -sf ${PODMAN_CONFIG}/containers.conf ${PODMAN_CONFIG}/storage.conf %E/containers/`,
   '# Creates the user namespace. Otherwise the service forks to do that, and systemd loses track of it.',
   'ExecStartPre=podman unshare true',
+  '# After a change of lock_type, new containers would get the locks of those that exist.',
+  `ExecStartPre=sh -c "[ %h/.renumbered -nt ${PODMAN_CONFIG}/containers.conf ] || { podman system renumber && touch %h/.renumbered; }"`,
   'ExecStart=podman system service',
   'Restart=on-failure',
   'RestartSec=2s',
@@ -72,6 +74,8 @@ export const CONTAINERS_CONF = [
   '[engine]',
   'cgroup_manager = "systemd"',
   'events_logger = "file"',
+  '# The default is a file in /dev/shm, which any user could create first.',
+  'lock_type = "file"',
   '# Builds keep their caches here. In /var/tmp, other users could read them, or create their directory first.',
   'image_copy_tmp_dir = "storage"',
   `hooks_dir = ["/usr/share/containers/oci/hooks.d", "${PODMAN_CONFIG}/hooks"]`,
@@ -139,7 +143,8 @@ export const MANAGER_SETTINGS = [
   'ExecStartPre=-rm -rf /run/user/%i/libpod /run/user/%i/containers /run/user/%i/netns /run/user/%i/crun /dev/shm/libpod_rootless_lock_%i',
   '# Gives each container its own stop signal and timeout. The socket goes first, so that the agent starts none again.',
   `ExecStop=-systemctl --user stop ${PODMAN_UNIT}.socket`,
-  'ExecStop=-podman stop --all',
+  '# A Podman that has never run has no configuration yet, and would use /dev/shm.',
+  'ExecStop=-sh -c "[ ! -d /run/user/%i/libpod ] || podman stop --all"',
 ]
 
 /** A drop-in for the agent's unit. RuntimeDirectory= would replace the directory on each restart, and running gateways would keep the old one. */

@@ -50,6 +50,7 @@ export const RUN_STEPS: readonly Step[] = [
   { what: 'after a reboot and a power cut it runs again, and what was stopped stays stopped', does: reboot },
   { what: 'with --failover, it moves when the plug is pulled, and only one copy runs afterwards', does: failOver },
   { what: 'a container that exceeds --memory is reported', does: exceedMemory },
+  { what: 'another user gains nothing by taking Podman’s names in shared directories', does: takeNames },
   { what: 'doctor finds each fault, and its repair works as typed', does: repair },
   { what: 'uninstalled, the volume stays; installed again, the app has its data', does: uninstall },
   { what: 'purged, nothing is left', does: purge },
@@ -127,6 +128,18 @@ async function keepOthersOut({ all: [, second] }: ThreeMachines): Promise<undefi
   // 7 is "cannot connect".
   assert.deepEqual(codes, [0, 7, 7])
   await sh(second, `! runuser -u alice -- test -x ${GATEWAY_SOCKETS}`)
+}
+
+async function takeNames({ all: [first, second, third] }: ThreeMachines): Promise<undefined> {
+  const shared = '/dev/shm /tmp /var/tmp /run/lock'
+  assert.equal(await sh(second, `find ${shared} -user undernet-run`), '')
+  assert.doesNotMatch(await sh(second, 'ss -Hxlp | grep " @" || true'), /podman|conmon|slirp|aardvark|rootlessport/)
+  const uid = await second.does('id', '-u', 'undernet-run')
+  const names = `/dev/shm/libpod_rootless_lock_${uid} /tmp/podman-run-${uid} /tmp/containers-user-${uid} /var/tmp/buildah-cache`
+  await sh(second, `runuser -u stranger -- touch ${names}; systemctl restart user@${uid}`)
+  await soon('exec works', async () => (await first.run('agent', 'exec', 'web', '--', 'sh', '-c', ':')).code === 0)
+  await answers(third)
+  await sh(second, `rm ${names}`)
 }
 
 /** As a compromised agent would: straight to Podman, from within the sandbox's mounts. */
