@@ -113,17 +113,21 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
   return commands
 }
 
-/** The commands that stop Podman and all containers, before the files are removed. Only a purge deletes images and volumes. */
-export function stopPodmanCommands(root: Root, manifest: Manifest, isPurge: boolean): Command[] {
+/** The commands that stop Podman and all containers, and then remove its directories. Only a purge deletes images and volumes. */
+export function stopPodmanCommands(
+  root: Root,
+  manifest: Manifest,
+  isPurge: boolean,
+): { stop: Command[]; remove: Command } | undefined {
   if (!manifest.entries.some(({ part, kind }) => part === 'run' && (kind === 'user' ? isPurge : kind === 'file')))
-    return []
+    return undefined
   // The slice holds the manager and the unit that provides its runtime directory.
   const stop: Command[] =
     root.isMachine && accountOf(root, RUN_USER)
       ? [['systemctl', 'stop', `user-${uidOf(root)}.slice`, managerUnit(root)]]
       : []
   const paths = RUN_DIRECTORIES.map(({ path }) => path).filter((path) => isPurge || path !== RUN_HOME)
-  return [...stop, ['rm', '-rf', '--one-file-system', '--', ...paths.map((path) => root.at(path))]]
+  return { stop, remove: ['rm', '-rf', '--one-file-system', '--', ...paths.map((path) => root.at(path))] }
 }
 
 function hasDirectories(root: Root): boolean {

@@ -114,7 +114,8 @@ export async function forgetService(root: Root, run: Run): Promise<void> {
 export async function removeUser(root: Root, run: Run, manifest: Manifest, name: string): Promise<void> {
   if (manifest.get(name)?.kind !== 'user') return
   const where = root.isMachine ? [] : ['--prefix', root.directory]
-  if (accountOf(root, name)) await must(run, ['userdel', ...where, name])
+  const next = 'Fix that, and run the command again before you install: a purge leaves the user locked.'
+  if (accountOf(root, name)) await must(run, ['userdel', ...where, name], next)
   // userdel keeps a group that still has members.
   if (lineOf(root, '/etc/group', name)) await must(run, ['groupdel', ...where, name])
   manifest.forget(name)

@@ -3,6 +3,7 @@
  * The service keeps running while its files are replaced and restarts afterwards. Disabled or masked units stay that way. Removal keeps
  * the state; purge deletes the state and the user.
  */
+import { END_ACCOUNT } from '../../agent/install/account.ts'
 import { WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
@@ -131,6 +132,8 @@ fi
   postrm: `#!/bin/sh
 set -e
 
+${END_ACCOUNT}
+
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   systemctl --system daemon-reload >/dev/null || true
 fi
@@ -140,13 +143,18 @@ if [ "$1" = purge ]; then
     deb-systemd-helper purge ${UNITS} >/dev/null || true
     deb-systemd-helper unmask ${UNITS} >/dev/null || true
   fi
+  [ -n "\${DPKG_ROOT:-}" ] || end_account ${SERVICE_NAME}
   # Purging also deletes the node's key.
   rm -rf "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}"
   users=${SERVICE_NAME}
   # And the volumes that 'agent uninstall --run' kept, unless 'agent install' has taken over since.
   record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
   if grep -qs '"${RUN_USER}"' "$record/manifest.json" && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
-    rm -rf --one-file-system "\${DPKG_ROOT:-}${RUN_HOME}" "$record"
+    [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}
+    rm -rf --one-file-system "\${DPKG_ROOT:-}${RUN_HOME}"
+    # Until the home was gone, mail could start a program through its .forward.
+    [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}
+    rm -rf --one-file-system "$record"
     users="$users ${RUN_USER}"
   fi
   # And those that 'agent uninstall --volumes' kept. The directory may be a link to another disk.

@@ -6,6 +6,7 @@ import { AgentError } from '../../error.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { VOLUMES_IMAGES } from '../../systemd/volumes-unit.ts'
+import { endAccount } from '../account.ts'
 import {
   type Command,
   checkMachine,
@@ -85,7 +86,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const isWhole = parts === PARTS
   const state = isWhole ? stateDirectories(root) : []
   const hasUser = manifest.entries.some(({ kind, part }) => kind === 'user' && parts.includes(part))
-  const stops = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : []
+  const podman = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : undefined
+  const stops = podman ? [...podman.stop, podman.remove] : []
   const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
   const hasUnit = (path: string) =>
     root.isMachine && undoing.some(({ entry, action }) => entry.path === path && action !== 'gone')
@@ -115,7 +117,13 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
     await undo(clients, work)
-    for (const command of stops) await must(runCommand, command)
+    if (podman) {
+      for (const command of podman.stop) await must(runCommand, command)
+      if (isPurge) await endAccount(root, runCommand, manifest, RUN_USER)
+      await must(runCommand, podman.remove)
+      // Until the home was gone, mail could start a program through its .forward.
+      if (isPurge) await endAccount(root, runCommand, manifest, RUN_USER)
+    }
     if (hasHelper) await stopVolumes(runCommand)
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
     if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
@@ -168,6 +176,7 @@ async function takeAway(work: Work): Promise<void> {
   await undo(own, work)
   if (isWhole) {
     await forgetService(root, runCommand)
+    if (isPurge) await endAccount(root, runCommand, manifest, SERVICE_NAME)
     // rm follows no symlinks, even if one replaces a directory while it runs.
     if (isPurge) for (const path of state) await must(runCommand, ['rm', '-rf', '--', root.at(path)])
     // Keep the user as long as it owns any state.

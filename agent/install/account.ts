@@ -1,0 +1,70 @@
+/**
+ * Ends what an intruder can leave behind with one of our accounts, before a purge deletes it. `userdel` keeps crontabs and at jobs, and the next
+ * installation would create the same name again, usually with the same uid.
+ *
+ * Keys for ssh, mail forwarding and user units are in the home, which the purge deletes next. The agent's own home is `/`, where it cannot write.
+ */
+import { AgentError } from '../error.ts'
+import type { Run } from './machine.ts'
+import type { Manifest } from './manifest.ts'
+import type { Root } from './root.ts'
+
+/** A killed process is gone within a round or two, unless it waits for a disk. */
+const ROUNDS_MAX = 100
+/** Where the common implementations of cron and at keep their jobs. */
+const SPOOLS = '/var/spool/cron /var/spool/at /var/spool/atjobs /var/spool/atd'
+
+/**
+ * Shell functions, shared with the package's scripts. `end_account NAME` leaves the account expired, without jobs and without processes.
+ *
+ * Another engine's container may use the same uid by chance, as PostgreSQL's image does with 999. It has its own pid namespace in the machine's user
+ * namespace, which no ordinary account can arrange, and is left alone.
+ */
+export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids.
+processes_of() {
+  ranges=$(grep -sE "^($1|$2):" /etc/subuid | cut -d: -f2,3 | tr ':\n' '  ')
+  printf '%s\n' /proc/[0-9]*/status | xargs grep -asHE '^(State|Uid|Threads):' | awk -v ranges="$2 1 $ranges" '
+    BEGIN { count = split(ranges, range, " ") }
+    /State:/ { state = $2 }
+    /Uid:/ { uid = $2 + 0 }
+    /Threads:/ && (state != "Z" || $2 > 1) {
+      split($1, path, "/")
+      for (i = 1; i < count; i += 2) if (uid > 0 && uid >= range[i] && uid < range[i] + range[i + 1]) print path[3]
+    }' | while read -r pid; do
+    if [ "/proc/$pid/ns/user" -ef /proc/self/ns/user ] && [ -e "/proc/$pid/ns/pid" ]; then
+      [ "/proc/$pid/ns/pid" -ef /proc/self/ns/pid ] || continue
+    fi
+    echo "$pid"
+  done
+}
+
+end_account() {
+  uid=$(id -u "$1" 2>/dev/null) || return 0
+  # From here on, cron, at, ssh and systemd start nothing for it.
+  usermod --expiredate 1 "$1" >/dev/null || return
+  rounds=0
+  while pids=$(processes_of "$1" "$uid"); [ -n "$pids" ]; do
+    rounds=$((rounds + 1))
+    if [ $rounds -gt ${ROUNDS_MAX} ]; then
+      echo "these processes of $1 do not end:" $pids >&2
+      return 1
+    fi
+    kill -s KILL $pids 2>/dev/null || true
+    sleep 0.1
+  done
+  rm -f "/var/lib/systemd/linger/$1"
+  [ ! -d /run/systemd/system ] || systemctl stop "user-$uid.slice" || return
+  for spool in ${SPOOLS}; do
+    [ ! -d $spool ] || find $spool/ -ignore_readdir_race ! -type d \( -uid "$uid" -o -name "$1" \) -delete || return
+  done
+}`
+
+/** Does nothing in an image, or to a user that the installer did not create. @throws {AgentError} `failed` */
+export async function endAccount(root: Root, run: Run, manifest: Manifest, name: string): Promise<void> {
+  if (!root.isMachine || manifest.get(name)?.kind !== 'user') return
+  const { status, output } = await run(['/bin/sh', '-c', `${END_ACCOUNT}\nend_account "$1"`, 'sh', name])
+  if (status === 0) return
+  throw new AgentError('failed', `cannot end the jobs and processes of the user ${name}:\n${output}`, {
+    next: 'Restart the machine, and run the command again.',
+  })
+}

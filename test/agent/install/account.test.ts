@@ -1,0 +1,42 @@
+/** What a purge does to an account, in namespaces with their own /etc, /var and processes. */
+import { execFileSync } from 'node:child_process'
+import { describe, expect, it } from 'vitest'
+import { END_ACCOUNT } from '../../../agent/install/account.ts'
+import { needs } from '../../needs.ts'
+
+const SCRIPT = `set -e
+mount -t tmpfs tmpfs /run; mount -t tmpfs tmpfs /var
+mkdir /run/upper /run/work; mount -t overlay overlay -o lowerdir=/etc,upperdir=/run/upper,workdir=/run/work /etc
+mkdir -p /var/spool/cron/crontabs /var/spool/cron/atjobs /var/lib/systemd/linger /var/elsewhere; cd /var
+for user in intruder:41001 bystander:41002; do
+  name=\${user%:*} id=\${user#*:}
+  echo "$name:x:$id:$id::/:/bin/false" >>/etc/passwd; echo "$name:!:20000::::::" >>/etc/shadow
+  touch spool/cron/crontabs/$name spool/cron/atjobs/a$id lib/systemd/linger/$name; chown $id spool/cron/atjobs/a$id
+done
+echo intruder:500000:65536 >/etc/subuid
+touch elsewhere/intruder; ln -s /var/elsewhere spool/cron/atjobs/link; chown -h 41001 spool/cron/atjobs/link
+start() { name=$1 id=$2; shift 2; "$@" setpriv --reuid $id bash -c "exec -a $name sleep 60" >/dev/null 2>&1 & }
+start job-own 41001; start job-subordinate 565535; start job-beyond 565536; start job-bystander 41002
+start job-container 41001 unshare --pid --fork
+until [ "$(pgrep -cf ^job-)" = 5 ]; do sleep 0.05; done
+${END_ACCOUNT}
+end_account intruder; end_account missing
+{ find . ! -type d; pgrep -af ^job- | cut -d' ' -f2; grep -E '^(intruder|bystander):' /etc/shadow | cut -d: -f1,8; } | LC_ALL=C sort`
+
+describe('ending an account', () => {
+  it('locks it and ends its jobs and processes, but no others, and follows no link', needs('mounts', 'systemd'), () => {
+    const namespaces = ['--mount', '--pid', '--fork', '--kill-child', '--mount-proc']
+    const left = execFileSync('unshare', [...namespaces, 'sh'], { input: SCRIPT, encoding: 'utf8', timeout: 20_000 })
+    expect(left.trim().split('\n')).toEqual([
+      './elsewhere/intruder',
+      './lib/systemd/linger/bystander',
+      './spool/cron/atjobs/a41002',
+      './spool/cron/crontabs/bystander',
+      'bystander:',
+      'intruder:1',
+      'job-beyond',
+      'job-bystander',
+      'job-container',
+    ])
+  })
+})
