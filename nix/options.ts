@@ -162,7 +162,7 @@ export function vpnJson(): string {
 
 /** `[Unit]` becomes `unitConfig`, and so on. Commands and repeated settings become lists. */
 function unitOptions(lines: readonly string[]): object {
-  const sections = lines.join('\n').matchAll(/^\[(\w+)\]$([^[]*)/gm)
+  const sections = lines.join('\n').matchAll(/^\[(\w+)\]((?:\n(?!\[).*)*)/gm)
   const settings = (text: string) =>
     [...Map.groupBy(text.matchAll(/^(\w+)=(.*)$/gm), ([, key = '']) => key)].map(([key, found]) => {
       const values = found.map(([, , value]) => value)
