@@ -61,6 +61,8 @@ export type MembersOptions = {
   membership: OwnMembership
   /** Whether the member's name belongs to another key, whatever the records say. */
   isDecoy?: (member: Member) => boolean
+  /** The certificate in a connected member's hello. Call `noteHello` when it changes. */
+  presented?: (peerId: string) => Pick<Member, 'name' | 'issued'> | undefined
   log: Log
 }
 
@@ -68,11 +70,14 @@ export class Members implements Names, Disposable {
   readonly #records: MembersOptions['records']
   readonly #membership: OwnMembership
   readonly #isDecoy: (member: Member) => boolean
+  readonly #presented: NonNullable<MembersOptions['presented']>
   readonly #log: Log
   /** By the publisher's key in hexadecimal. */
   readonly #members = new Map<string, MemberView>()
   /** Member count by name, and the answers of `isDecoy` so far; recomputed after a change, and at each sweep. */
   #named: { counts: ReadonlyMap<string, number>; decoys: Map<string, boolean> } | undefined
+  /** Members whose hello had a newer name than their record, when listeners were last told. */
+  readonly #outdated = new Set<string>()
   readonly #listeners = new Set<(peerIds: readonly string[]) => void>()
   /** Peers that joined, left or changed in the current transaction. */
   readonly #changed = new Set<string>()
@@ -83,10 +88,17 @@ export class Members implements Names, Disposable {
   #expelTimer: NodeJS.Timeout | undefined
   #timer: NodeJS.Timeout | undefined
 
-  private constructor({ records, membership, isDecoy = () => false, log }: MembersOptions) {
+  private constructor({
+    records,
+    membership,
+    isDecoy = () => false,
+    presented = () => undefined,
+    log,
+  }: MembersOptions) {
     this.#records = records
     this.#membership = membership
     this.#isDecoy = isDecoy
+    this.#presented = presented
     this.#log = log
     this.#read()
     records.addIndex(
@@ -150,16 +162,23 @@ export class Members implements Names, Disposable {
 
   /**
    * The name in the peer's certificate. Falls back to the peer id if the name looks like an id or is ambiguous, which
-   * happens when two issuers assign it at the same time, or a delegate passes its own name on.
+   * happens when two issuers assign it at the same time, or a delegate passes its own name on. Also if the member's
+   * hello has a newer name, since commands go by that one.
    */
   nameOf(peerId: string): string | undefined {
     const member = this.get(peerId)
     if (member === undefined) return undefined
+    if (this.#isOutdated(member)) return peerId
     this.#named ??= { counts: countOf(this.list().map(({ name }) => name)), decoys: new Map() }
     const { counts, decoys } = this.#named
     if (!decoys.has(peerId)) decoys.set(peerId, this.#isDecoy(member))
     const isOnly = (counts.get(member.name) ?? 0) <= 1 && !decoys.get(peerId)
     return isOnly && !looksLikeId(member.name) ? member.name : peerId
+  }
+
+  /** Tells the listeners if a peer's hello, or its departure, has changed what it is called. */
+  noteHello(peerId: string): void {
+    if (this.#noteOutdated(peerId)) this.#post([peerId])
   }
 
   onRename(listener: (publisher: Uint8Array) => void): () => void {
@@ -253,11 +272,26 @@ export class Members implements Names, Disposable {
     if (this.#changed.size === 0) return
     const changed = [...this.#changed]
     this.#changed.clear()
+    for (const peerId of changed) this.#noteOutdated(peerId)
     this.#post(changed)
   }
 
   #post(peerIds: readonly string[]): void {
     for (const listener of this.#listeners) listener(peerIds)
+  }
+
+  #isOutdated({ peerId, name, issued }: MemberView): boolean {
+    const presented = this.#presented(peerId)
+    return presented !== undefined && presented.name !== name && presented.issued > issued
+  }
+
+  /** Returns whether that has changed. */
+  #noteOutdated(peerId: string): boolean {
+    const member = this.get(peerId)
+    if (member === undefined || !this.#isOutdated(member)) return this.#outdated.delete(peerId)
+    const isNew = !this.#outdated.has(peerId)
+    this.#outdated.add(peerId)
+    return isNew
   }
 
   #isLive(member: MemberView | undefined): member is MemberView {

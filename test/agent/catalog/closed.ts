@@ -63,7 +63,15 @@ class FakeMembership implements OwnMembership {
 
 export type ClosedStore = Store & Disposable & { members: Members; membership: FakeMembership; refused: RefusedIds }
 
-export type ClosedOptions = { clock?: Clock; key?: NodeKey; path?: string; chain?: Chain; revoked?: Uint8Array[] }
+export type ClosedOptions = {
+  /** The certificates of connected members, by peer id. */
+  hellos?: Map<string, { name: string; issued: number }>
+  clock?: Clock
+  key?: NodeKey
+  path?: string
+  chain?: Chain
+  revoked?: Uint8Array[]
+}
 
 /** A member's node. */
 export function makeClosedStore(network: TestNetwork, options: ClosedOptions = {}): ClosedStore {
@@ -79,7 +87,12 @@ export function makeClosedStore(network: TestNetwork, options: ClosedOptions = {
     now: clock.now,
     log,
   })
-  const members: Members = Members.start({ records, membership, log })
+  const members: Members = Members.start({
+    records,
+    membership,
+    presented: (peerId) => options.hellos?.get(peerId),
+    log,
+  })
   const refused = new RefusedIds()
   members.onChange(() => refused.forget())
   const dispose = () => {

@@ -323,10 +323,30 @@ describe('members of one name', () => {
     expect(called()).toEqual([alice.peerId, undefined])
   })
 
+  it('lose the name in their record while their hello has a newer one', () => {
+    const hellos = new Map([[alice.peerId, { name: 'older', issued: 0 }]])
+    using store = makeClosedStore(network, { hellos })
+    const { members } = store
+    take(store, memberRecord(network, alice, lasting(network, alice, { name: 'nas' })))
+    const told: unknown[] = []
+    members.onChange(() => told.push(members.nameOf(alice.peerId)))
+    members.noteHello(alice.peerId)
+    hellos.set(alice.peerId, { name: 'newer', issued: Number.MAX_SAFE_INTEGER })
+    members.noteHello(alice.peerId)
+    members.noteHello(alice.peerId)
+    hellos.clear()
+    members.noteHello(alice.peerId)
+    expect(told).toEqual([alice.peerId, 'nas'])
+  })
+
   it('publish under the name of their certificate, whatever they call themselves', () => {
     using store = makeClosedStore(network)
     const { db, records, members } = store
-    using artifacts = new Artifacts({ db, records, nodes: members })
+    const byName = {
+      memberCalled: (name: string) => members.byName(name)[0]?.peerId,
+      nameOf: (peerId: string) => members.nameOf(peerId) ?? null,
+    }
+    using artifacts = new Artifacts({ db, records, nodes: members, members: byName })
     const self = { name: 'nas', version: '1', capabilities: { system: 'x', cpus: 1, memoryBytes: 1 } }
     const file = { type: 'file', cid: fileCid('1'.repeat(64)), sizeBytes: 1, description: '' }
     const say = (kind: string, name: string, body: unknown, after: number) =>
