@@ -21,8 +21,16 @@ export type Presented = {
 }
 /** `action` is the method and the path, without the query. `route` is the same with placeholders, so the caller cannot vary it. */
 export type Need = { right: Right; confines: boolean; action: string; route: string }
-/** Authenticates a request, and returns the function that authorises it. Both refuse by throwing an AgentError. */
-export type Guard = (presented: Presented) => Awaitable<(need: Need) => Caller>
+/** Authenticates a request, which its result then authorises. Both refuse by throwing an AgentError. */
+export type Guard = (presented: Presented) => Awaitable<Authority>
+type Authority = {
+  authorize(need: Need): Caller
+  /** For a request that no right covers. */
+  noteRefusal(why: string, route: string): void
+}
+
+/** Shown of each parameter in a path: more than any id. */
+const PARAMETER_LENGTH_MAX = 96
 
 export class RemoteServer implements AsyncDisposable {
   readonly #app: FastifyInstance
@@ -82,17 +90,24 @@ export class RemoteServer implements AsyncDisposable {
       body = Readable.from([bytes], { objectMode: false })
       return bytes
     }
-    const authorize = await guard({ request, body: route?.takes === 'query and bytes' ? undefined : buffer })
-    const action = `${request.method} ${request.url.split('?')[0]}`
-    const { remote, confines = false } = route ?? UNROUTED
-    if (remote === undefined)
-      throw new AgentError('not-allowed', `${action} is not available from another machine`, {
-        next: 'Run the command on that machine itself.',
-      })
+    const authority = await guard({ request, body: route?.takes === 'query and bytes' ? undefined : buffer })
+    const action = `${request.method} ${route === undefined ? request.url.split('?')[0] : pathOf(route, request)}`
     const pattern = route === undefined ? 'no such route' : `${route.method} ${route.path}`
-    this.#callers.set(request, authorize({ right: remote, confines, action, route: pattern }))
+    const { remote, confines = false } = route ?? UNROUTED
+    if (remote === undefined) {
+      const why = `${action} is not available from another machine`
+      authority.noteRefusal(why, pattern)
+      throw new AgentError('not-allowed', why, { next: 'Run the command on that machine itself.' })
+    }
+    this.#callers.set(request, authority.authorize({ right: remote, confines, action, route: pattern }))
     return body
   }
+}
+
+/** From what the router matched. The request's own target can be padded until the audit log cuts off the rest. */
+function pathOf({ path }: Route, { params }: FastifyRequest): string {
+  const values = params as Record<string, string>
+  return path.replace(/:(\w+)/g, (_, name: string) => values[name]?.slice(0, PARAMETER_LENGTH_MAX) ?? '')
 }
 
 async function readBody(payload: Readable, bytesMax: number): Promise<Buffer> {

@@ -106,15 +106,20 @@ export class Endpoint implements Disposable {
       })
       client.release()
       const who = { name: `access token ${token.name}`, rule: token.accessToken, address }
-      return ({ right, action, route }) => {
-        if (right === 'admin' && token.may !== 'admin') {
-          audit.append({ event: 'access.refused', ...who, why: `${action} needs an admin token`, action: route })
-          throw new AgentError('not-allowed', `the access token ${token.name} may only read`, {
-            next: `Create another on the agent’s machine: \`agent access-token create ${token.name}-admin --admin\`.`,
-          })
-        }
-        audit.append({ event: `api.${right}`, ...who, why: action, action: route })
-        return { kind: 'token' }
+      const noteRefusal = (why: string, route: string) =>
+        audit.append({ event: 'access.refused', ...who, why, action: route })
+      return {
+        noteRefusal,
+        authorize({ right, action, route }) {
+          if (right === 'admin' && token.may !== 'admin') {
+            noteRefusal(`${action} needs an admin token`, route)
+            throw new AgentError('not-allowed', `the access token ${token.name} may only read`, {
+              next: `Create another on the agent’s machine: \`agent access-token create ${token.name}-admin --admin\`.`,
+            })
+          }
+          audit.append({ event: `api.${right}`, ...who, why: action, action: route })
+          return { kind: 'token' }
+        },
       }
     }
   }

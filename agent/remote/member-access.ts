@@ -64,21 +64,24 @@ export class MemberAccess implements Disposable {
     const { admission } = this.#deps
     const { audit } = admission
     connection.once('close', () => this.#open.delete(connection))
-    this.#deps.serve(connection, () => (need) => {
-      const who = { network: membership.name, peerId, name: admission.connectedAs(membership, peerId) }
+    const who = () => ({ network: membership.name, peerId, name: admission.connectedAs(membership, peerId) })
+    const noteRefusal = (why: string, route: string) =>
+      audit.append({ event: 'access.refused', ...who(), why, action: route })
+    const authorize = (need: Need) => {
       const granted = this.#decide(membership, peerId, need)
       if (granted instanceof AgentError) {
-        audit.append({ event: 'access.refused', ...who, why: granted.message, action: need.route })
+        noteRefusal(granted.message, need.route)
         throw granted
       }
       if (connection.destroyed) throw new AgentError('cancelled', 'the client disconnected')
-      audit.append({ event: `api.${need.right}`, ...who, why: need.action, action: need.route, rule: granted.rule })
+      audit.append({ event: `api.${need.right}`, ...who(), why: need.action, action: need.route, rule: granted.rule })
       this.#open.set(connection, () => {
         const now = this.#decide(membership, peerId, need)
         return !(now instanceof AgentError) && now.caller.confinedTo?.id === granted.caller.confinedTo?.id
       })
       return granted.caller
-    })
+    }
+    this.#deps.serve(connection, () => ({ authorize, noteRefusal }))
   }
 
   #decide(membership: Membership, peerId: string, { right, confines }: Need): Granted | AgentError {

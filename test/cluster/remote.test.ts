@@ -117,6 +117,18 @@ describe('--on', () => {
     await allow('api:admin')
   })
 
+  it('audits the route however its path is spelled, and requests that are only for the machine itself', async () => {
+    await failure(onNas.delete(`services/${'%61'.repeat(90)}`))
+    await failure(onNas.post('backup', {}))
+    const entries = await collect(nas.client.lines<AuditEntry>('audit', { limit: 1_000 }, never))
+    expect(entries.filter(({ name }) => name === 'laptop').map(({ why }) => why)).toEqual(
+      expect.arrayContaining([
+        `DELETE /v1/services/${'a'.repeat(90)}`,
+        'POST /v1/backup is not available from another machine',
+      ]),
+    )
+  })
+
   it('audits who made a change, and by which route, after a flood of other requests', async () => {
     for (let nth = 0; nth < 150; nth++) await failure(onNas.delete(`pins/x${nth}`))
     await failure(onNas.delete('services/none'))

@@ -104,7 +104,7 @@ export class Ports implements AsyncDisposable {
     if ('vpc' in request && this.#grantOf(peerId, request).allowed) await permits.until(isAllowed, RECORD_MS_MAX)
     const decision = this.#decide(peerId, request)
     if (!decision.allowed) {
-      const name = network.members.nameOf(peerId)
+      const name = network.nameOf(peerId)
       audit.append({ event: 'access.refused', network: network.name, peerId, name, why: decision.missing })
       return refuse(tunnel, { error: 'refused', why: decision.missing })
     }
