@@ -10,6 +10,7 @@
 import type { SQLInputValue } from 'node:sqlite'
 import { WireError } from '../../protocols/error.ts'
 import { POSITIONS_MAX, type Position, sliceOf } from '../../protocols/records/exchange.ts'
+import { PRESENCE_KIND, PRESENCE_NAME } from '../../protocols/records/presence.ts'
 import {
   compareRank,
   keyTag,
@@ -26,6 +27,8 @@ import { PROOFS_STEP } from './proofs.ts'
 const LIVE_LEASE_MS_MAX = 3_600_000
 /** The size of the table in memory: enough for 25,000 presence records. */
 const LIVE_BYTES_MAX = 32 * 1024 * 1024
+/** In the open network, presence up to this size fits whatever else fills that table. Each of a limited number of publishers has one. */
+const PRESENCE_BYTES_MAX = 2_048
 
 const STEPS = [
   `${recordTableSql('main')} ${PROOFS_STEP}
@@ -82,25 +85,25 @@ export class RecordTables implements Disposable {
     return expires - issued <= LIVE_LEASE_MS_MAX && this.shelfOf(kind) === 'general'
   }
 
-  /** Whether another's record would be written to the disk, itself or in a search index; `freed` is the row in memory that it would replace. */
+  /** Whether another's record would be written to the disk, itself or in a search index; `freed` is the row that it would replace. */
   needsDisk(record: SignedRecord, freed: Row | undefined): boolean {
     if (!this.isLive(record) || LISTING_KINDS.includes(record.kind)) return true
-    const freedBytes = freed ? freed.size + ROW_COST : 0
-    return this.#liveBytes - freedBytes + record.bytes.byteLength + ROW_COST > LIVE_BYTES_MAX
+    return !this.#fitsMemory(record, freed && this.#live.has(freed.id) ? freed.size + ROW_COST : 0)
   }
 
-  isOnDisk({ id }: Row): boolean {
-    return this.#durable.has(id)
+  #fitsMemory({ kind, name, bytes }: SignedRecord, freedBytes = 0): boolean {
+    const isPresence = kind === PRESENCE_KIND && name === PRESENCE_NAME && bytes.byteLength <= PRESENCE_BYTES_MAX
+    if (isPresence && !this.#isClosed) return true
+    return this.#liveBytes - freedBytes + bytes.byteLength + ROW_COST <= LIVE_BYTES_MAX
   }
 
   insert(record: SignedRecord, mine: boolean): void {
     const { publisher, kind, deleted, bytes } = record
     const shelf = this.shelfOf(kind)
     const cost = costOf(record)
-    const liveBytes = this.#liveBytes + bytes.byteLength + ROW_COST
-    const table = this.isLive(record) && (mine || liveBytes <= LIVE_BYTES_MAX) ? this.#live : this.#durable
+    const table = this.isLive(record) && (mine || this.#fitsMemory(record)) ? this.#live : this.#durable
     table.insert(record, { shelf, mine, cost })
-    if (table === this.#live) this.#liveBytes = liveBytes
+    if (table === this.#live) this.#liveBytes += bytes.byteLength + ROW_COST
     this.#add({ publisher, shelf, deleted, mine, count: 1, bytes: bytes.byteLength, cost })
   }
 

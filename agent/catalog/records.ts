@@ -171,10 +171,11 @@ export class Records implements Disposable {
   acceptAll(list: readonly Uint8Array[], removedBytesMax = Number.POSITIVE_INFINITY): Acceptance[] {
     const outcomes: Acceptance[] = []
     const end = this.#removedBytes + removedBytesMax
-    const accept = (changes: Change[]) => {
-      for (const bytes of list) if (this.#removedBytes < end) outcomes.push(this.#accept(bytes, changes))
-    }
-    this.#commit(accept, { isCharged: !this.isClosed })
+    // One publisher's reserve must not pay for another's records.
+    for (const batch of this.writes.usesReserves ? list.map((bytes) => [bytes]) : [list])
+      this.#commit((changes) => {
+        for (const bytes of batch) if (this.#removedBytes < end) outcomes.push(this.#accept(bytes, changes))
+      })
     for (const outcome of outcomes) this.#received.set(outcome, (this.#received.get(outcome) ?? 0) + 1)
     return outcomes
   }
@@ -416,13 +417,10 @@ export class Records implements Disposable {
       if (!isSame(record.publisher, this.publisher) && !this.#admits(record)) return 'refused:stranger'
       const refusal = this.#bounds.refusalOf(record, held)
       if (refusal) return `refused:${refusal}`
-      // A flood must not keep a withdrawn record alive. Each stored record can be deleted only once.
-      const isHeldOnDisk = held !== undefined && this.#tables.isOnDisk(held)
-      const isWithdrawal = record.deleted && isHeldOnDisk && !held.deleted
-      const isCharged = !isWithdrawal && this.#tables.needsDisk(record, isHeldOnDisk ? undefined : held)
-      if (isCharged && !this.writes.allows(record.publisher)) return 'refused:disk'
+      const needsDisk = this.#tables.needsDisk(record, held)
+      if (needsDisk && !this.writes.allows(record.publisher)) return 'refused:disk'
       verifyRecord(record)
-      if (isCharged) this.writes.involve(record.publisher)
+      if (needsDisk) this.writes.involve(record.publisher)
       this.#noteRival(record)
       if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
       this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
@@ -456,10 +454,11 @@ export class Records implements Disposable {
     // Outside a transaction only: within one SQLite ignores it.
     if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = FULL')
     try {
-      this.#commit((changes) => {
+      const put = (changes: Change[]) => {
         this.#saveCounter(seq, isLive)
         this.#keep(record, held, { mine, cause: 'put' }, changes)
-      })
+      }
+      this.#commit(put, { isCharged: false })
     } finally {
       if (isSynced && !isLive) this.#db.exec('PRAGMA main.synchronous = NORMAL')
     }
@@ -529,7 +528,7 @@ export class Records implements Disposable {
       .run(this.publisher, seq)
   }
 
-  #commit(work: (changes: Change[]) => void, { isCharged = false } = {}): void {
+  #commit(work: (changes: Change[]) => void, { isCharged = !this.isClosed } = {}): void {
     const changes: Change[] = []
     const commit = () => transaction(this.#db, () => work(changes))
     try {

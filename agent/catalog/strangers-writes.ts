@@ -2,10 +2,10 @@
  * What others' records in the open network may write to the disk, indexes included. Keys are free and gossip hides who sent a record first, so
  * all publishers share one large budget. A flood can spend that, so the publishers that come first (bounds.ts) also have reserves.
  *
- * Deletion and expiry are not charged: each happens once to a record that was, and the debt would keep newcomers out long after a flood.
+ * Expiry and eviction cannot be refused. They overdraw the shared budget, which then stays spent for longer.
  */
 import type { Log } from '../log.ts'
-import { bytesWritten, WriteBudget } from '../state/write-budget.ts'
+import { bytesWritten, UNMEASURED_BYTES, WriteBudget } from '../state/write-budget.ts'
 
 const MIB = 1024 * 1024
 /** Bytes per day. A record that arrives alone writes about 100 KB, and one in a sync far less. */
@@ -38,6 +38,10 @@ export class StrangersWrites {
     this.#allReserves = new WriteBudget(WRITTEN_MAX.allReserves, init.now)
   }
 
+  get usesReserves(): boolean {
+    return this.#shared.isSpent
+  }
+
   /** Whether more may be written for this publisher. Logs a warning now and then if not. */
   allows(publisher: Uint8Array): boolean {
     if (!this.#budgetsOf(publisher).some(({ isSpent }) => isSpent)) return true
@@ -54,11 +58,11 @@ export class StrangersWrites {
     for (const budget of this.#budgetsOf(publisher)) this.#paying.add(budget)
   }
 
-  /** Runs a transaction. Each budget that is involved pays in full, or a sender could shift the cost to one that is spent anyway. */
+  /** Runs a transaction. The shared budget pays for it unless a reserve was involved. */
   charge(commit: () => void): void {
     this.#paying.clear()
-    const bytes = bytesWritten(commit)
-    for (const budget of this.#paying) budget.spend(bytes)
+    const bytes = bytesWritten(commit) ?? (this.#paying.size > 0 ? UNMEASURED_BYTES : 0)
+    for (const budget of this.#paying.size > 0 ? this.#paying : [this.#shared]) budget.spend(bytes)
   }
 
   #budgetsOf(publisher: Uint8Array): WriteBudget[] {

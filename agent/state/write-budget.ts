@@ -8,7 +8,7 @@ import { readFileSync } from 'node:fs'
 
 const DAY_MS = 24 * 3_600_000
 /** Charged where the kernel keeps no count: about what one record takes. */
-const UNMEASURED_BYTES = 128 * 1024
+export const UNMEASURED_BYTES = 128 * 1024
 
 export class WriteBudget {
   readonly #bytesPerDay: number
@@ -35,7 +35,7 @@ export class WriteBudget {
 
   /** Runs `work` and charges for it, or skips it if the budget is spent. */
   attempt(work: () => void): void {
-    if (!this.isSpent) this.spend(bytesWritten(work))
+    if (!this.isSpent) this.spend(bytesWritten(work) ?? UNMEASURED_BYTES)
   }
 
   #refill(): void {
@@ -46,12 +46,12 @@ export class WriteBudget {
   }
 }
 
-/** Runs `work`, and returns how much it wrote synchronously. That includes any checkpoint that a commit sets off. */
-export function bytesWritten(work: () => void): number {
+/** Runs `work`, and returns how much it wrote synchronously. That includes any checkpoint that a commit sets off. Undefined if the kernel keeps no count. */
+export function bytesWritten(work: () => void): number | undefined {
   const before = threadBytes()
   work()
   const after = threadBytes()
-  return before === undefined || after === undefined ? UNMEASURED_BYTES : after - before
+  return before === undefined || after === undefined ? undefined : after - before
 }
 
 /** See proc_pid_io(5). */

@@ -68,25 +68,35 @@ it('still takes the records of this node, and of publishers that are connected o
 
 it('lets no sender shift the cost to other publishers in the same offer', () => {
   using store = storeAt('shifted')
-  const logged = watchLog(store)
   store.records.noteUse(peerIdOf(alice.publicKey))
-  const mixed = () => store.records.acceptAll([signed(store, bob), signed(store, alice, { leaseMs: MINUTE_MS })])
-  while (mixed()[0] === 'new') expect(logged()).toBeLessThan(1.3 * BUDGET_BYTES)
-  expect(flood(store, alice)).toBeGreaterThan(10)
+  flood(store, mallory)
+  const large = () => signed(store, bob, { body: 'x'.repeat(50_000), name: `n${seq}` })
+  store.records.acceptAll([...Array.from({ length: 30 }, large), signed(store, alice)])
+  expect([offer(store, bob), offer(store, alice)]).toEqual(['refused:disk', 'new'])
 })
 
-it('takes a deletion during a flood, once, and rejects a replay after a restart', () => {
-  let old: Uint8Array
-  {
-    using store = storeAt('deleted')
-    old = signed(store, alice)
-    store.records.accept(old)
-    flood(store, mallory)
-    const remove = () => offer(store, alice, { deleted: true })
-    expect([remove(), remove()]).toEqual(['new', 'refused:disk'])
+it('charges for records that are stored together, and deleted or expire one by one', () => {
+  for (const end of ['deleted', 'expired']) {
+    using store = storeAt(end)
+    const names = Array.from({ length: 200 }, (_, nth) => `n${nth}`)
+    store.records.acceptAll(names.map((name, nth) => signed(store, mallory, { name, leaseMs: 61 * MINUTE_MS + nth })))
+    expect(offer(store, mallory)).toBe('new')
+    if (end === 'deleted') for (const name of names) offer(store, mallory, { name, deleted: true })
+    else for (store.clock.at += 61 * MINUTE_MS; names.pop(); store.clock.at++) store.records.sweep()
+    expect(offer(store, mallory), end).toBe('refused:disk')
   }
-  using store = storeAt('deleted')
-  expect(store.records.accept(old)).toBe('older')
+})
+
+it('keeps presence off the disk when a flood has filled the memory', () => {
+  using store = storeAt('memory')
+  flood(store, mallory)
+  for (const size of [50_000, 1]) {
+    const brief = () => ({ body: 'x'.repeat(size), leaseMs: MINUTE_MS })
+    while (offer(store, ephemeralNodeKey(), brief()) === 'new');
+  }
+  const logged = watchLog(store)
+  const presence = { kind: 'presence', name: 'node', leaseMs: MINUTE_MS, body: { name: 'n', version: '1' } }
+  expect([offer(store, bob, presence), offer(store, alice, presence), logged()]).toEqual(['new', 'new', 0])
 })
 
 it('leaves a newcomer its reserve whatever one range does, and limits all reserves together', () => {

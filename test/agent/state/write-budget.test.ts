@@ -12,6 +12,7 @@ it('counts the log and the checkpoint, and nothing for a commit that changes not
   using directory = mkdtempDisposableSync(join(tmpdir(), 'undernet-budget-'))
   using db = openDatabase(join(directory.path, 'state.db'))
   db.exec('CREATE TABLE a (bytes BLOB)')
-  expect(bytesWritten(() => db.exec(`INSERT INTO a VALUES (randomblob(${5 * MIB}))`)) / MIB).toBeCloseTo(10, 0)
+  const bytes = bytesWritten(() => db.exec(`INSERT INTO a VALUES (randomblob(${5 * MIB}))`))
+  expect(Number(bytes) / MIB).toBeCloseTo(10, 0)
   expect(bytesWritten(() => db.exec('DELETE FROM a WHERE rowid = 3'))).toBe(0)
 })
