@@ -1,9 +1,10 @@
 /**
- * Ends what an intruder can leave behind with one of our accounts, before a purge deletes it. `userdel` keeps crontabs and at jobs, and the next
+ * Ends what an intruder can leave behind with one of our accounts. `userdel` keeps crontabs and at jobs, and the next
  * installation would create the same name again, usually with the same uid.
  *
- * Keys for ssh, mail forwarding and user units are in the home, which the purge deletes next. The agent's own home is `/`, where it cannot write.
+ * Keys for ssh, mail forwarding and user units are in the home, which only a purge deletes. The agent's own home is `/`, where it cannot write.
  */
+import { readdirSync, readFileSync } from 'node:fs'
 import { AgentError } from '../error.ts'
 import type { Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
@@ -13,12 +14,14 @@ import type { Root } from './root.ts'
 const ROUNDS_MAX = 100
 /** Where the common implementations of cron and at keep their jobs. */
 const SPOOLS = '/var/spool/cron /var/spool/at /var/spool/atjobs /var/spool/atd'
+/** Where engines that run as root put containers. No ordinary account can enter these cgroups. */
+const CONTAINER_CGROUPS = 'machine.slice/|system.slice/(docker|nerdctl|cri-containerd|crio)-|docker/|kubepods|lxc[./]'
 
 /**
  * Shell functions, shared with the package's scripts. `end_account NAME` leaves the account expired, without jobs and without processes.
  *
- * Another engine's container may use the same uid by chance, as PostgreSQL's image does with 999. It has its own pid namespace in the machine's user
- * namespace, which no ordinary account can arrange, and is left alone.
+ * Another engine's container may use the same uid by chance, as PostgreSQL's image does with 999. It is known by its cgroup, and left alone.
+ * Namespaces prove nothing: a setuid program such as Chromium's sandbox creates them for anyone.
  */
 export const END_ACCOUNT = String.raw`# The live processes of the user $1 with the uid $2, and of its subordinate ids.
 processes_of() {
@@ -31,10 +34,7 @@ processes_of() {
       split($1, path, "/")
       for (i = 1; i < count; i += 2) if (uid > 0 && uid >= range[i] && uid < range[i] + range[i + 1]) print path[3]
     }' | while read -r pid; do
-    if [ "/proc/$pid/ns/user" -ef /proc/self/ns/user ] && [ -e "/proc/$pid/ns/pid" ]; then
-      [ "/proc/$pid/ns/pid" -ef /proc/self/ns/pid ] || continue
-    fi
-    echo "$pid"
+    grep -qsE '^(0:|[0-9]+:name=systemd):/(${CONTAINER_CGROUPS})' "/proc/$pid/cgroup" || echo "$pid"
   done
 }
 
@@ -58,6 +58,24 @@ end_account() {
     [ ! -d $spool ] || find $spool/ -ignore_readdir_race ! -type d \( -uid "$uid" -o -name "$1" \) -delete || return
   done
 }`
+
+/** The uids that processes have now, with or without an account. */
+export function liveIds(): number[] {
+  const pids = readdirSync('/proc').filter((name) => /^\d+$/.test(name))
+  return pids.flatMap((pid) => {
+    try {
+      return (
+        /^Uid:\t(.*)/m
+          .exec(readFileSync(`/proc/${pid}/status`, 'latin1'))?.[1]
+          ?.split('\t')
+          .map(Number) ?? []
+      )
+    } catch {
+      // It has ended.
+      return []
+    }
+  })
+}
 
 /** Does nothing in an image, or to a user that the installer did not create. @throws {AgentError} `failed` */
 export async function endAccount(root: Root, run: Run, manifest: Manifest, name: string): Promise<void> {

@@ -5,6 +5,8 @@ import { RUN_USER } from '../systemd/podman-units.ts'
 const IDS = 65_536
 /** Where useradd starts. */
 const FIRST_ID = 100_000
+/** The ids of system users, which systemd-sysusers gives out from the top. */
+const SYSTEM_IDS = { first: 100, last: 999 }
 export const ID_FILES = ['/etc/subuid', '/etc/subgid'] as const
 
 const inBin = (name: string) => ['/usr/bin', '/usr/sbin', '/usr/local/bin'].map((place) => `${place}/${name}`)
@@ -41,10 +43,18 @@ export function packageAdvice(missing: readonly string[], exists: (path: string)
     : 'Install them with your package manager (these are their names in Debian).'
 }
 
-/** Given the text of one of the ID_FILES, the lowest free range as `first-last`. Undefined if the user has enough ids. */
-export function missingIds(text: string): string | undefined {
+/** Given the text of /etc/passwd and /etc/group, the highest system id that is neither there nor `live`. */
+export function freeSystemId(text: string, live: readonly number[]): number | undefined {
+  const taken = new Set([...live, ...text.split('\n').map((line) => Number(line.split(':')[2]))])
+  for (let id = SYSTEM_IDS.last; id >= SYSTEM_IDS.first; id--) if (!taken.has(id)) return id
+  return undefined
+}
+
+/** Given the text of one of the ID_FILES, the lowest free range as `first-last`, without any of the `live` ids. Undefined if the user has enough ids. */
+export function missingIds(text: string, live: readonly number[]): string | undefined {
   const ranges = [...text.matchAll(/^([^:\n]+):(\d+):(\d+)$/gm)]
     .map(([, user, first, count]) => ({ user, first: Number(first), count: Number(count) }))
+    .concat(live.map((first) => ({ user: '', first, count: 1 })))
     .sort((one, other) => one.first - other.first)
   if (ranges.some(({ user, count }) => user === RUN_USER && count >= IDS)) return undefined
   let free = FIRST_ID

@@ -25,18 +25,20 @@ import {
   RUN_USER,
   STORAGE_CONF,
 } from '../systemd/podman-units.ts'
+import { liveIds } from './account.ts'
 import type { Step, Wanted } from './change.ts'
 import { UNIT } from './layout.ts'
 import type { Command, Run } from './machine.ts'
 import type { Manifest } from './manifest.ts'
-import { ID_FILES, missingIds, missingPackages, packageAdvice } from './podman-needs.ts'
+import { freeSystemId, ID_FILES, missingIds, missingPackages, packageAdvice } from './podman-needs.ts'
 import type { Root } from './root.ts'
 import { accountOf } from './service.ts'
 
 /** Written first and removed last, so it marks the part as installed. */
 export const SYSUSERS_FILE = `/etc/sysusers.d/${RUN_USER}.conf`
 export const GATEWAY_ACCESS_FILE = `${UNIT_FILE}.d/run.conf`
-export const CREATE_USER: Command = ['systemd-sysusers', SYSUSERS_FILE]
+/** `agent uninstall --run` leaves the user expired. */
+export const UNLOCK_USER: Command = ['usermod', '--expiredate=', RUN_USER]
 const TMPFILES_FILE = `/etc/tmpfiles.d/${RUN_USER}.conf`
 const USER_UNITS = '/etc/systemd/user'
 const SOCKET = `${PODMAN_UNIT}.socket`
@@ -80,12 +82,16 @@ export function podmanFiles(root: Root): Wanted[] {
   ]
 }
 
+/** Left to itself, systemd-sysusers would choose a uid that a process without an account still has. */
+export function createUserCommand(root: Root): Command {
+  const id = freeSystemId(`${root.read('/etc/passwd')}\n${root.read('/etc/group')}`, liveIds())
+  return ['systemd-sysusers', '--inline', ...RUN_SYSUSERS.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
+}
+
 export async function podmanState(root: Root, run: Run, isUnfinished: boolean): Promise<PodmanState> {
   const isManagerActive = (await run(['systemctl', 'is-active', managerUnit(root)])).status === 0
   const isListening =
-    isManagerActive &&
-    root.stat(PODMAN_SOCKET) !== undefined &&
-    (await run([...AS_USER, 'is-active', SOCKET])).status === 0
+    isManagerActive && root.has(PODMAN_SOCKET) && (await run([...AS_USER, 'is-active', SOCKET])).status === 0
   return { isManagerActive, isListening, isUnfinished }
 }
 
@@ -95,7 +101,7 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
     state.isUnfinished ||
     steps.some(({ wanted, action }) => wanted.path.startsWith(prefix) && action !== 'same' && action !== 'keep')
   const commands = ID_FILES.flatMap((file): Command[] => {
-    const range = missingIds(root.read(file)?.toString('latin1') ?? '')
+    const range = missingIds(root.read(file)?.toString('latin1') ?? '', liveIds())
     return range === undefined ? [] : [['usermod', `--add-${file.slice('/etc/'.length)}s`, range, RUN_USER]]
   })
   // The manager gets its controllers, and Podman its ids, only when they start.
@@ -113,12 +119,12 @@ export function podmanCommands(steps: readonly Step[], root: Root, state: Podman
   return commands
 }
 
-/** The commands that stop Podman and all containers, and then remove its directories. Only a purge deletes images and volumes. */
-export function stopPodmanCommands(
+/** The commands that stop Podman and all containers, and the directories to remove then. Only a purge deletes images and volumes. */
+export function podmanRemoval(
   root: Root,
   manifest: Manifest,
   isPurge: boolean,
-): { stop: Command[]; remove: Command } | undefined {
+): { stop: Command[]; directories: string[] } | undefined {
   if (!manifest.entries.some(({ part, kind }) => part === 'run' && (kind === 'user' ? isPurge : kind === 'file')))
     return undefined
   // The slice holds the manager and the unit that provides its runtime directory.
@@ -127,7 +133,7 @@ export function stopPodmanCommands(
       ? [['systemctl', 'stop', `user-${uidOf(root)}.slice`, managerUnit(root)]]
       : []
   const paths = RUN_DIRECTORIES.map(({ path }) => path).filter((path) => isPurge || path !== RUN_HOME)
-  return { stop, remove: ['rm', '-rf', '--one-file-system', '--', ...paths.map((path) => root.at(path))] }
+  return { stop, directories: paths.map((path) => root.at(path)) }
 }
 
 function hasDirectories(root: Root): boolean {

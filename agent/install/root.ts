@@ -8,11 +8,13 @@ import {
   chmodSync,
   closeSync,
   constants,
+  existsSync,
   fchmodSync,
   fchownSync,
   fsyncSync,
   lstatSync,
   openSync,
+  readdirSync,
   readFileSync,
   readlinkSync,
   realpathSync,
@@ -63,6 +65,12 @@ export class Root {
   /** Does not follow a final symlink. */
   stat(path: string): Stats | undefined {
     return lstatSync(this.at(path), { throwIfNoEntry: false })
+  }
+
+  /** Asks only the parent directory, so a mount on the path can neither refuse nor hang. */
+  has(path: string): boolean {
+    const parent = dirname(this.at(path))
+    return existsSync(parent) && readdirSync(parent).includes(basename(path))
   }
 
   /** Undefined if the file is missing. @throws {AgentError} `taken` if it is not a regular file, `not-allowed` */

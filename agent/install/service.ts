@@ -93,7 +93,7 @@ export function accountOf(root: Root, name: string): { uid: number; gid: number;
 
 /** The agent's existing data directories, one of which holds its identity. */
 export function stateDirectories(root: Root): string[] {
-  return STATE_DIRECTORIES.filter((path) => root.stat(path) !== undefined)
+  return STATE_DIRECTORIES.filter((path) => root.has(path))
 }
 
 /** Stops the agent. Succeeds if it is not running. */

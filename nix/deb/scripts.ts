@@ -4,6 +4,7 @@
  * the state; purge deletes the state and the user.
  */
 import { END_ACCOUNT } from '../../agent/install/account.ts'
+import { PAST_FUSE } from '../../agent/install/mounts.ts'
 import { WITH_DEADLINE } from '../../agent/systemd/deadline.ts'
 import { RUN_HOME, RUN_USER } from '../../agent/systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../agent/systemd/unit.ts'
@@ -134,6 +135,8 @@ set -e
 
 ${END_ACCOUNT}
 
+${PAST_FUSE}
+
 if [ "$1" = remove ] && [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
   systemctl --system daemon-reload >/dev/null || true
 fi
@@ -145,13 +148,13 @@ if [ "$1" = purge ]; then
   fi
   [ -n "\${DPKG_ROOT:-}" ] || end_account ${SERVICE_NAME}
   # Purging also deletes the node's key.
-  rm -rf "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}"
+  remove_trees "\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}" "\${DPKG_ROOT:-}/var/cache/${SERVICE_NAME}"
   users=${SERVICE_NAME}
   # And the volumes that 'agent uninstall --run' kept, unless 'agent install' has taken over since.
   record="\${DPKG_ROOT:-}/var/lib/${SERVICE_NAME}-install"
   if grep -qs '"${RUN_USER}"' "$record/manifest.json" && [ ! -e "\${DPKG_ROOT:-}/etc/systemd/system/${UNIT}" ]; then
     [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}
-    rm -rf --one-file-system "\${DPKG_ROOT:-}${RUN_HOME}"
+    remove_trees "\${DPKG_ROOT:-}${RUN_HOME}"
     # Until the home was gone, mail could start a program through its .forward.
     [ -n "\${DPKG_ROOT:-}" ] || end_account ${RUN_USER}
     rm -rf --one-file-system "$record"

@@ -12,7 +12,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import type { Status } from '../../status/api.ts'
 import { statusScreen } from '../../status/command.ts'
 import { WITHOUT_RESOLVED } from '../../systemd/dns-unit.ts'
-import { RUN_USER } from '../../systemd/podman-units.ts'
+import { RUN_DIRECTORIES, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { applyChange, planChanges, type Step, type Wanted, withoutTakenOut } from '../change.ts'
 import { agentFiles, type SHELLS } from '../layout.ts'
@@ -27,7 +27,16 @@ import {
   systemdVersion,
 } from '../machine.ts'
 import { Manifest, type Part } from '../manifest.ts'
-import { CREATE_USER, checkPodman, podmanCommands, podmanFiles, podmanState, SYSUSERS_FILE } from '../podman.ts'
+import { uncover } from '../mounts.ts'
+import {
+  checkPodman,
+  createUserCommand,
+  podmanCommands,
+  podmanFiles,
+  podmanState,
+  SYSUSERS_FILE,
+  UNLOCK_USER,
+} from '../podman.ts'
 import { takenPorts, unheldPort } from '../ports.ts'
 import { runningProgram } from '../program.ts'
 import { commandsFor, filesOf, isHere, OTHER_PARTS, type OtherPart, restartPrograms } from '../programs.ts'
@@ -309,12 +318,22 @@ async function installPodman(work: Work): Promise<void> {
     manifest.begin()
   }
   // The user comes first, because one of the paths contains its uid.
-  if (accountOf(root, RUN_USER) === undefined) {
+  const isNew = accountOf(root, RUN_USER) === undefined
+  if (isNew) {
     if (!options.dryRun) manifest.record({ kind: 'user', path: RUN_USER, part: 'run' })
-    await apply(steps.slice(0, 1), [CREATE_USER], work)
+    await apply(steps.slice(0, 1), [createUserCommand(root)], work)
     steps = plan().slice(1)
   }
-  await apply(steps, podmanCommands(steps, root, await podmanState(root, runCommand, isUnfinished)), work)
+  // The files come before any look at what an intruder controls, which could otherwise keep them out of date.
+  await apply(steps, [], work)
+  if (!options.dryRun)
+    await uncover(
+      runCommand,
+      RUN_DIRECTORIES.map(({ path }) => path),
+    )
+  const state = await podmanState(root, runCommand, isUnfinished)
+  const unlock = options.run && !isNew && !state.isManagerActive ? [UNLOCK_USER] : []
+  await apply([], [...unlock, ...podmanCommands(steps, root, state)], work)
 }
 
 /** Sets up the root helper for volumes. Without --volumes, only updates it. */

@@ -2,7 +2,7 @@
 
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
-import { AgentError } from '../../error.ts'
+import { AgentError, reasonOf } from '../../error.ts'
 import { RUN_HOME, RUN_USER } from '../../systemd/podman-units.ts'
 import { SERVICE_NAME } from '../../systemd/unit.ts'
 import { VOLUMES_IMAGES } from '../../systemd/volumes-unit.ts'
@@ -18,7 +18,8 @@ import {
   runCommand,
 } from '../machine.ts'
 import { Manifest, PARTS, type Part } from '../manifest.ts'
-import { stopPodmanCommands } from '../podman.ts'
+import { removeTrees } from '../mounts.ts'
+import { podmanRemoval } from '../podman.ts'
 import { commandsFor, OTHER_PARTS, restartPrograms } from '../programs.ts'
 import { Root } from '../root.ts'
 import { forgetService, removeUser, stateDirectories, stopService } from '../service.ts'
@@ -86,14 +87,16 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
   const isWhole = parts === PARTS
   const state = isWhole ? stateDirectories(root) : []
   const hasUser = manifest.entries.some(({ kind, part }) => kind === 'user' && parts.includes(part))
-  const podman = parts.includes('run') ? stopPodmanCommands(root, manifest, isPurge) : undefined
-  const stops = podman ? [...podman.stop, podman.remove] : []
-  const hasVolumes = stops.length > 0 && root.stat(RUN_HOME) !== undefined
+  const podman = parts.includes('run') ? podmanRemoval(root, manifest, isPurge) : undefined
+  const stops: Command[] = podman
+    ? [...podman.stop, ['rm', '-rf', '--one-file-system', '--', ...podman.directories]]
+    : []
+  const hasVolumes = stops.length > 0 && root.has(RUN_HOME)
   const hasUnit = (path: string) =>
     root.isMachine && undoing.some(({ entry, action }) => entry.path === path && action !== 'gone')
   const hasHelper = hasUnit(VOLUMES_SERVICE_FILE)
   const hasVpn = hasUnit(VPN_SERVICE_FILE)
-  const allStops = [...stops, ...(hasHelper ? STOP_VOLUMES : []), ...(hasVpn ? STOP_VPN : [])]
+  const allStops = [...(hasVpn ? STOP_VPN : []), ...stops, ...(hasHelper ? STOP_VOLUMES : [])]
   const images = parts.includes('volumes') && hasImages(root) ? imageDirectory(root) : undefined
   if (undoing.length === 0 && !(isPurge && (hasUser || state.length > 0 || images))) {
     if (session.isJson) return session.terminal.json({ changes: [], commands: [], kept: state })
@@ -117,15 +120,8 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
     const work = { session, root, manifest, undoing: rest, parts, isPurge, isWhole, state }
     // Before anything else can fail: once the agent stops, any user could bind its ports, and the clients would trust that user.
     await undo(clients, work)
-    if (podman) {
-      for (const command of podman.stop) await must(runCommand, command)
-      if (isPurge) await endAccount(root, runCommand, manifest, RUN_USER)
-      await must(runCommand, podman.remove)
-      // Until the home was gone, mail could start a program through its .forward.
-      if (isPurge) await endAccount(root, runCommand, manifest, RUN_USER)
-    }
-    if (hasHelper) await stopVolumes(runCommand)
     if (hasVpn) session.terminal.note(...(await stopVpn(runCommand)))
+    await stopParts(podman, hasHelper, work)
     if (isPurge) for (const { entry } of clients) manifest.forget(entry.path)
     await takeAway(work)
   } else if (!session.isJson)
@@ -165,20 +161,50 @@ async function undo(undoing: readonly Undoing[], { session, root, manifest }: Wo
   session.terminal.note(...(await restartPrograms(commandsAfter(undoing))))
 }
 
+/**
+ * Stops Podman and the helper for volumes, and only then deletes Podman's directories. An intruder can make a step fail, so none depends on another.
+ *
+ * @throws {AgentError} `failed`, after undoing the helpers that did stop. The rest stays installed, so that the command can be repeated.
+ */
+async function stopParts(podman: ReturnType<typeof podmanRemoval>, hasHelper: boolean, work: Work): Promise<void> {
+  const { root, manifest, undoing, isPurge, isWhole } = work
+  const failures: { part: Part; error: unknown }[] = []
+  const attempt = (part: Part, step: Promise<unknown>) => step.catch((error: unknown) => failures.push({ part, error }))
+  for (const command of podman?.stop ?? []) await attempt('run', must(runCommand, command))
+  if (podman) await attempt('run', endAccount(root, runCommand, manifest, RUN_USER))
+  if (hasHelper) await attempt('volumes', stopVolumes(runCommand))
+  if (podman) await attempt('run', removeTrees(runCommand, podman.directories))
+  // Until the home was gone, mail could start a program through its .forward.
+  if (podman && isPurge) await attempt('run', endAccount(root, runCommand, manifest, RUN_USER))
+  if (failures.length === 0) return
+  if (isWhole) await attempt('agent', stopService(root, runCommand))
+  const left: Part[] = ['agent', ...failures.map(({ part }) => part)]
+  await undo(
+    undoing.filter(({ entry }) => !left.includes(entry.part)),
+    work,
+  )
+  throw new AgentError('failed', failures.map(({ error }) => reasonOf(error)).join('\n'), {
+    next: 'Everything else has been stopped. Fix that or restart the machine, and run the command again.',
+  })
+}
+
 async function takeAway(work: Work): Promise<void> {
   const { root, manifest, undoing, parts, isPurge, isWhole, state } = work
   const own = undoing.filter(({ entry }) => entry.part === 'agent')
   const helpers = undoing.filter((one) => !own.includes(one))
   await undo(helpers, work)
-  if (parts.includes('run') && root.stat(RUN_HOME) === undefined) await removeUser(root, runCommand, manifest, RUN_USER)
+  if (parts.includes('run') && !root.has(RUN_HOME)) await removeUser(root, runCommand, manifest, RUN_USER)
   if (parts.includes('volumes') && isPurge) removeImages(root)
   if (isWhole) await stopService(root, runCommand)
   await undo(own, work)
   if (isWhole) {
     await forgetService(root, runCommand)
     if (isPurge) await endAccount(root, runCommand, manifest, SERVICE_NAME)
-    // rm follows no symlinks, even if one replaces a directory while it runs.
-    if (isPurge) for (const path of state) await must(runCommand, ['rm', '-rf', '--', root.at(path)])
+    if (isPurge)
+      await removeTrees(
+        runCommand,
+        state.map((path) => root.at(path)),
+      )
     // Keep the user as long as it owns any state.
     if (stateDirectories(root).length === 0) await removeUser(root, runCommand, manifest, SERVICE_NAME)
   }
@@ -228,7 +254,7 @@ function tell(
   if (keepsVolumes)
     terminal.print(
       `${isDryRun ? 'Would keep' : 'Kept'}: ${VOLUMES}, and the user ${RUN_USER}.`,
-      `To remove them as well: ${isWhole ? `sudo rm -r ${RUN_HOME}; sudo userdel ${RUN_USER}` : 'sudo agent uninstall --run --purge'}`,
+      `To remove them as well: ${isWhole ? `sudo rm -r ${RUN_HOME} && sudo userdel ${RUN_USER}` : 'sudo agent uninstall --run --purge'}`,
     )
   for (const directory of keptImages)
     terminal.print(
@@ -240,7 +266,7 @@ function tell(
       `${isDryRun ? 'Would keep' : 'Kept'}: ${kept.join(', ')} (this node’s identity, networks and content), and the user undernet.`,
       isDryRun
         ? 'Add --purge to remove them too.'
-        : `To remove them as well: sudo rm -r ${kept.join(' ')}; sudo userdel undernet`,
+        : `To remove them as well: sudo rm -r ${kept.join(' ')} && sudo userdel undernet`,
     )
   else if (!isDryRun && isWhole && !keepsVolumes && keptImages.length === 0)
     terminal.print('The agent has been removed completely.')

@@ -1,4 +1,4 @@
-/** What a purge does to an account, in namespaces with their own /etc, /var and processes. */
+/** What uninstalling does to an account, in namespaces with their own /etc, /var and processes. */
 import { execFileSync } from 'node:child_process'
 import { describe, expect, it } from 'vitest'
 import { END_ACCOUNT } from '../../../agent/install/account.ts'
@@ -17,8 +17,10 @@ echo intruder:500000:65536 >/etc/subuid
 touch elsewhere/intruder; ln -s /var/elsewhere spool/cron/atjobs/link; chown -h 41001 spool/cron/atjobs/link
 start() { name=$1 id=$2; shift 2; "$@" setpriv --reuid $id bash -c "exec -a $name sleep 60" >/dev/null 2>&1 & }
 start job-own 41001; start job-subordinate 565535; start job-beyond 565536; start job-bystander 41002
-start job-container 41001 unshare --pid --fork
-until [ "$(pgrep -cf ^job-)" = 5 ]; do sleep 0.05; done
+start job-sandboxed 41001 unshare --pid --fork; start job-container 41001; start job-pretender 41001
+until [ "$(pgrep -cf ^job-)" = 7 ]; do sleep 0.05; done
+cgroup() { echo "0::$2" >/run/$1; mount --bind /run/$1 /proc/$(pgrep -f ^$1)/cgroup; }
+cgroup job-container /system.slice/docker-1.scope; cgroup job-pretender /user.slice/user@41001.service/system.slice/docker-1.scope
 ${END_ACCOUNT}
 end_account intruder; end_account missing
 { find . ! -type d; pgrep -af ^job- | cut -d' ' -f2; grep -E '^(intruder|bystander):' /etc/shadow | cut -d: -f1,8; } | LC_ALL=C sort`

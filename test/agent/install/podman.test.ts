@@ -2,10 +2,11 @@
 import { chmodSync, chownSync, mkdirSync } from 'node:fs'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { liveIds } from '../../../agent/install/account.ts'
 import { applyChange, planChanges } from '../../../agent/install/change.ts'
 import { Manifest } from '../../../agent/install/manifest.ts'
 import { type PodmanState, podmanCommands, podmanFiles } from '../../../agent/install/podman.ts'
-import { missingIds, missingPackages } from '../../../agent/install/podman-needs.ts'
+import { freeSystemId, missingIds, missingPackages } from '../../../agent/install/podman-needs.ts'
 import { Root } from '../../../agent/install/root.ts'
 import { RUN_DIRECTORIES } from '../../../agent/systemd/podman-units.ts'
 import { needs } from '../../needs.ts'
@@ -20,16 +21,22 @@ it('names the missing packages that this version of Podman needs', () => {
 })
 
 it('chooses subordinate ids that nobody else has', () => {
-  expect(missingIds('alice:100000:65536\n# a note\nbob:231072:65536\n')).toBe('165536-231071')
-  expect(missingIds('undernet-run:300000:65536\n')).toBeUndefined()
+  expect(missingIds('alice:100000:65536\n# a note\nbob:231072:65536\n', [])).toBe('165536-231071')
+  expect(missingIds('undernet-run:300000:65536\n', [])).toBeUndefined()
   const range = fc.tuple(fc.nat(600_000), fc.integer({ min: 1, max: 100_000 }))
   fc.assert(
     fc.property(fc.array(range), (taken) => {
       const text = taken.map(([from, count]) => `alice:${from}:${count}\n`).join('')
-      const [first = 0, last = 0] = missingIds(text)?.split('-').map(Number) ?? []
+      const [first = 0, last = 0] = missingIds(text, [])?.split('-').map(Number) ?? []
       return last - first === 65_535 && taken.every(([from, count]) => last < from || first >= from + count)
     }),
   )
+})
+
+it('gives out no id that a process still has', () => {
+  expect(liveIds()).toContain(process.getuid?.())
+  expect(missingIds('', [0, 999, 100_033])).toBe('100034-165569')
+  expect(freeSystemId('a:x:999:999::/:\nb:x:997:\n', [0, 998])).toBe(996)
 })
 
 describe('installing again', needs('root'), () => {
@@ -72,6 +79,6 @@ describe('installing again', needs('root'), () => {
 
   it('adds missing ids, and restarts Podman so that it uses them', () => {
     const commands = commandsAfter((tree) => tree.put('etc/subgid', ''))
-    expect(commands).toMatch(/^usermod --add-subgids 100000-165535 undernet-run\n.*stop user@801.*start user@801/s)
+    expect(commands).toMatch(/^usermod --add-subgids \d+-\d+ undernet-run\n.*stop user@801.*start user@801/s)
   })
 })

@@ -1,0 +1,43 @@
+/** Deleting past an intruder's FUSE mounts, in a mount namespace with its own /var. Nobody answers for these mounts, so whatever enters one hangs. */
+import { execFileSync } from 'node:child_process'
+import { describe, expect, it } from 'vitest'
+import { PAST_FUSE } from '../../../agent/install/mounts.ts'
+import { needs } from '../../needs.ts'
+
+/** Runs the script, and returns what it printed, followed by the mounts that are left. */
+function after(script: string): string[] {
+  const input = `set -e
+mount -t tmpfs tmpfs /var; cd /var
+fuse() { mount -ci -t fuse.evil -o "fd=$1,rootmode=40000,user_id=\${3:-41001},group_id=0,allow_other" evil "$2"; }
+exec 3<>/dev/fuse 4<>/dev/fuse 5<>/dev/fuse 6<>/dev/fuse 7<>/dev/fuse
+${PAST_FUSE}
+${script}
+grep -o ' /var/[^ ]*' /proc/self/mountinfo | tail -n +$((before + 1))`
+  const prefix = `before=$(grep -o ' /var/[^ ]*' /proc/self/mountinfo | wc -l)\n`
+  const options = { input: prefix + input, encoding: 'utf8', timeout: 20_000, killSignal: 'SIGKILL' } as const
+  return execFileSync('unshare', ['--mount', 'sh'], options).trim().split(/\s+/)
+}
+
+describe('FUSE mounts', needs('mounts', 'fuse'), () => {
+  it('do not keep a directory from being deleted, whatever their names and order', () => {
+    const left = after(String.raw`odd=$(printf '/var/home/a 1\\b\n"c')
+mkdir -p home/x/y "$odd" homely top; ln -s /var/homely home/link
+fuse 3 /var/home/x/y; fuse 4 /var/home/x; fuse 5 "$odd"; fuse 6 /var/homely; fuse 7 /var/top
+remove_trees /var/home /var/top /var/missing; echo *`)
+    expect(left).toEqual(['homely', '/var/homely'])
+  })
+
+  it('are taken off a directory that is kept, unless root made them', () => {
+    const left = after(`mkdir -p home disk; touch home/volume
+fuse 3 /var/home; fuse 4 /var/disk 0
+uncover /var/home /var/disk; ls home`)
+    expect(left).toEqual(['volume', '/var/disk'])
+  })
+
+  it('do not cost an administrator the disk beside them', () => {
+    const left = after(`mkdir -p home/disk home/m; mount -t tmpfs tmpfs home/disk; touch home/disk/data
+fuse 3 /var/home/m
+remove_trees /var/home 2>/dev/null || echo failed; find home`)
+    expect(left).toEqual(['failed', 'home', 'home/disk', 'home/disk/data', '/var/home/disk'])
+  })
+})
