@@ -51,7 +51,7 @@ export function freeSystemId(text: string, live: readonly number[]): number | un
 }
 
 /** Given the text of one of the ID_FILES, the lowest free range as `first-last`, without any of the `live` ids. Undefined if the user has enough ids. */
-export function missingIds(text: string, live: readonly number[]): string | undefined {
+export function missingIds(text: string, live: readonly number[] = []): string | undefined {
   const ranges = [...text.matchAll(/^([^:\n]+):(\d+):(\d+)$/gm)]
     .map(([, user, first, count]) => ({ user, first: Number(first), count: Number(count) }))
     .concat(live.map((first) => ({ user: '', first, count: 1 })))

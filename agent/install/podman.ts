@@ -84,7 +84,7 @@ export function podmanFiles(root: Root): Wanted[] {
 
 /** Left to itself, systemd-sysusers would choose a uid that a process without an account still has. */
 export function createUserCommand(root: Root): Command {
-  const id = freeSystemId(`${root.read('/etc/passwd')}\n${root.read('/etc/group')}`, liveIds())
+  const id = freeSystemId([root.read('/etc/passwd'), root.read('/etc/group')].join('\n'), liveIds())
   return ['systemd-sysusers', '--inline', ...RUN_SYSUSERS.map((line) => line.replace(' - ', ` ${id ?? '-'} `))]
 }
 

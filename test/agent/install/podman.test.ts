@@ -21,13 +21,13 @@ it('names the missing packages that this version of Podman needs', () => {
 })
 
 it('chooses subordinate ids that nobody else has', () => {
-  expect(missingIds('alice:100000:65536\n# a note\nbob:231072:65536\n', [])).toBe('165536-231071')
-  expect(missingIds('undernet-run:300000:65536\n', [])).toBeUndefined()
+  expect(missingIds('alice:100000:65536\n# a note\nbob:231072:65536\n')).toBe('165536-231071')
+  expect(missingIds('undernet-run:300000:65536\n')).toBeUndefined()
   const range = fc.tuple(fc.nat(600_000), fc.integer({ min: 1, max: 100_000 }))
   fc.assert(
     fc.property(fc.array(range), (taken) => {
       const text = taken.map(([from, count]) => `alice:${from}:${count}\n`).join('')
-      const [first = 0, last = 0] = missingIds(text, [])?.split('-').map(Number) ?? []
+      const [first = 0, last = 0] = missingIds(text)?.split('-').map(Number) ?? []
       return last - first === 65_535 && taken.every(([from, count]) => last < from || first >= from + count)
     }),
   )
