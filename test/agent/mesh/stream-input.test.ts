@@ -105,13 +105,15 @@ test('the rest of an RPC is dropped once its sender is graylisted', async () => 
   const topics = [a, b].map((host) => Topic.join(pubsubOf(host), 't', quiet))
   await join(a, b)
   await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
-  const receiver = pubsubOf(b) as unknown as {
-    validateReceivedMessage(): unknown
-    acceptFrom(): boolean
-    handleReceivedRpc(from: string, rpc: object): Promise<void>
-  }
+  const receiver = pubsubOf(b) as unknown as { validateReceivedMessage(): unknown; acceptFrom(): boolean }
   const verify = vi.spyOn(receiver, 'validateReceivedMessage')
-  vi.spyOn(receiver, 'acceptFrom').mockImplementation(() => verify.mock.calls.length < 3)
-  await receiver.handleReceivedRpc(a.peerId, { subscriptions: [], messages: Array(10).fill({ topic: 't' }) })
-  expect(verify).toHaveBeenCalledTimes(3)
+  const accept = vi.spyOn(receiver, 'acceptFrom').mockImplementation(() => verify.mock.calls.length < 3)
+  const sender = pubsubOf(a) as unknown as { sendRpc(to: string, rpc: object): void }
+  sender.sendRpc(b.peerId, { messages: Array(10).fill({ topic: 't' }) })
+  await until('it is refused', () => accept.mock.results.some(({ value }) => value === false))
+  accept.mockReturnValue(true)
+  const last = { topic: 't', data: Uint8Array.of(1) }
+  sender.sendRpc(b.peerId, { messages: [last] })
+  await until('the next RPC is read', () => verify.mock.calls.length > 3)
+  expect(verify.mock.calls.slice(3)).toMatchObject([[{}, last]])
 })
