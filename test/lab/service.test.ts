@@ -45,7 +45,7 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     await prints(`agent install --nix && sed -i 's|"entries": \\[|&${run}|' ${manifest}`)
     // The setup for --run is removed with rm.
     const broken = 'mkdir -p /tmp/broken && ln -sf /bin/false /tmp/broken/rm && PATH=/tmp/broken:$PATH'
-    expect(await prints(`${broken} agent uninstall`, 1)).toContain('rm -rf')
+    expect(await prints(`${broken} agent uninstall`, 1)).toContain('cannot delete /run/undernet-containers')
     await prints('agent install --refresh && ! grep -s 7478 /etc/nix/nix.conf')
   })
 
