@@ -133,7 +133,9 @@ async function keepOthersOut({ all: [, second] }: ThreeMachines): Promise<undefi
 async function takeNames({ all: [first, second, third] }: ThreeMachines): Promise<undefined> {
   const shared = '/dev/shm /tmp /var/tmp /run/lock'
   assert.equal(await sh(second, `find ${shared} -user undernet-run`), '')
-  assert.doesNotMatch(await sh(second, 'ss -Hxlp | grep " @" || true'), /podman|conmon|slirp|aardvark|rootlessport/)
+  // Five hexadecimal digits are a free name that the kernel has picked: see "Autobind" in unix(7).
+  const chosen = await sh(second, 'ss -Hxlp | grep " @" | grep -vE " @[0-9a-f]{5} " || true')
+  assert.doesNotMatch(chosen, /podman|conmon|slirp|aardvark|rootlessport/)
   const uid = await second.does('id', '-u', 'undernet-run')
   const names = `/dev/shm/libpod_rootless_lock_${uid} /tmp/podman-run-${uid} /tmp/containers-user-${uid} /var/tmp/buildah-cache`
   await sh(second, `runuser -u stranger -- touch ${names}; systemctl restart user@${uid}`)
