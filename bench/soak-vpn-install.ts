@@ -21,6 +21,7 @@ import { machineRoot } from '../test/machines/root.ts'
 const LENT = ['wg', 'wireguard-go']
 const NODE = 'a'.repeat(64)
 const [OWN, PEER] = [ipv4Of(Buffer.from(NODE, 'hex')), '240.0.0.2']
+const CONFIG = '/etc/undernet/agent.toml'
 const NETWORK_STATE =
   'ip -br link; ip rule; ip -6 rule; ip route show table all; nft list ruleset; cat /proc/sys/net/ipv4/conf/*/forwarding'
 const CAP_NET_ADMIN = '0000000000001000'
@@ -43,6 +44,8 @@ async function soak(machine: Machine): Promise<void> {
     `curl -sS --fail-with-body --unix-socket ${NET_SOCKET} http://helper/${path} -d '${JSON.stringify(body)}'`
   const ask = (path: string, body: unknown) => shell(`runuser -u undernet -- ${curl(path, body)}`)
   const helperPid = () => shell('systemctl show -P MainPID undernet-net')
+  // A link-local address gets its route once the kernel has found no duplicate.
+  await until(async () => (await shell('ip -6 address show tentative')) === '', { what: 'the addresses settle' })
   const before = await shell(NETWORK_STATE)
 
   await assert.rejects(shell(`${brought('old')} install --vpn`), /apt install .*wireguard-tools/)
@@ -57,6 +60,8 @@ async function soak(machine: Machine): Promise<void> {
   print(await shell('systemd-analyze security --no-pager undernet-net.service | tail -1'))
   await useFromAgentSandbox(machine)
 
+  // This script now speaks for the agent, which would clear the helper at each start.
+  await shell(`sed -i '1i vpn_helper = "off"' ${CONFIG}; systemctl restart undernet`)
   const [privateKey = '', key = ''] = (await shell(MAKE_PEER)).split('\n')
   const wanted: Wanted = {
     privateKey,
@@ -105,6 +110,7 @@ async function soak(machine: Machine): Promise<void> {
   assert.doesNotMatch(await shell('journalctl -b'), /ordering cycle/)
   print(await shell('systemd-analyze blame | grep undernet-net'))
 
+  await shell(`sed -i 1d ${CONFIG}`)
   print(await shell('agent install >/dev/null; agent uninstall --vpn 2>&1'))
   assert.equal(await shell(NETWORK_STATE), before)
   assert.equal(await shell('pgrep -a wireguard-go || true'), '')
