@@ -88,7 +88,7 @@ export type ArtifactsOptions = {
     | 'now'
     | 'put'
     | 'remove'
-    | 'writes'
+    | 'writeFor'
     | 'get'
     | 'own'
     | 'ownAt'
@@ -355,15 +355,9 @@ export class Artifacts implements Disposable {
     const left = { count: RENAMED_MAX, bytes: STEP_BYTES }
     for (const [peerId, progress] of this.#renamed) {
       const { publisher, after } = progress
-      const { writes } = this.#records
       const rename = () => this.#index.rename(publisher, this.#wordsOf(publisher), after, left)
-      let last: string | undefined
-      // Otherwise searches know the old name until the artifacts are renewed.
-      if (writes.allows(publisher))
-        writes.charge(() => {
-          writes.involve(publisher)
-          last = transaction(this.#db, rename)
-        })
+      // If that is refused, searches know the old name until the artifacts are renewed.
+      const last = this.#records.writeFor(publisher, () => transaction(this.#db, rename))
       if (last === undefined) this.#renamed.delete(peerId)
       else progress.after = last
       if (last !== undefined || --left.count === 0) break

@@ -90,8 +90,7 @@ export class Records implements Disposable {
   readonly publisher: Uint8Array
   readonly now: () => number
   readonly isClosed: boolean
-  /** An index that writes outside a change's transaction must ask and charge this itself. */
-  readonly writes: StrangersWrites
+  readonly #writes: StrangersWrites
   readonly #signer: RecordSigner
   readonly #admits: (record: SignedRecord) => boolean
   readonly #log: Log
@@ -136,7 +135,7 @@ export class Records implements Disposable {
       isClosed: this.isClosed,
       isFavoured: (publisher) => this.#used.has(publisher) || options.groupOf?.(publisher) !== undefined,
     })
-    this.writes = new StrangersWrites({
+    this.#writes = new StrangersWrites({
       isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),
       reserveOf: (publisher) => (this.#used.has(publisher) ? peerIdOf(publisher) : options.groupOf?.(publisher)),
       now: this.now,
@@ -172,7 +171,7 @@ export class Records implements Disposable {
     const outcomes: Acceptance[] = []
     const end = this.#removedBytes + removedBytesMax
     // One publisher's reserve must not pay for another's records.
-    for (const batch of this.writes.usesReserves ? list.map((bytes) => [bytes]) : [list])
+    for (const batch of this.#writes.usesReserves ? list.map((bytes) => [bytes]) : [list])
       this.#commit((changes) => {
         for (const bytes of batch) if (this.#removedBytes < end) outcomes.push(this.#accept(bytes, changes))
       })
@@ -287,6 +286,11 @@ export class Records implements Disposable {
   addIndex(apply: (change: Change) => void, undone?: () => void): void {
     this.#indexes.push(apply)
     if (undone) this.#undone.push(undone)
+  }
+
+  /** For an index that writes outside a change's transaction. Skips the work if it is for a stranger who has written too much. */
+  writeFor<Result>(publisher: Uint8Array, work: () => Result): Result | undefined {
+    return this.#writes.attempt(publisher, work)
   }
 
   /** Fires after the commit. Returns a function that unsubscribes. */
@@ -418,9 +422,9 @@ export class Records implements Disposable {
       const refusal = this.#bounds.refusalOf(record, held)
       if (refusal) return `refused:${refusal}`
       const needsDisk = this.#tables.needsDisk(record, held)
-      if (needsDisk && !this.writes.allows(record.publisher)) return 'refused:disk'
+      if (needsDisk && !this.#writes.allows(record.publisher)) return 'refused:disk'
       verifyRecord(record)
-      if (needsDisk) this.writes.involve(record.publisher)
+      if (needsDisk) this.#writes.involve(record.publisher)
       this.#noteRival(record)
       if (isSame(record.publisher, this.publisher)) this.#saveCounter(Math.max(record.seq, this.#lastSeq))
       this.#keep(record, held, { mine: false, cause: 'accepted' }, changes)
@@ -532,7 +536,7 @@ export class Records implements Disposable {
     const changes: Change[] = []
     const commit = () => transaction(this.#db, () => work(changes))
     try {
-      if (isCharged) this.writes.charge(commit)
+      if (isCharged) this.#writes.charge(commit)
       else commit()
     } catch (error) {
       this.#tables.recount()

@@ -65,6 +65,18 @@ export class StrangersWrites {
     for (const budget of this.#paying.size > 0 ? this.#paying : [this.#shared]) budget.spend(bytes)
   }
 
+  /** Runs a transaction on one publisher's account, if that is allowed. */
+  attempt<Result>(publisher: Uint8Array, commit: () => Result): Result | undefined {
+    if (this.#init.isExempt(publisher)) return commit()
+    let result: Result | undefined
+    if (this.allows(publisher))
+      this.charge(() => {
+        this.involve(publisher)
+        result = commit()
+      })
+    return result
+  }
+
   #budgetsOf(publisher: Uint8Array): WriteBudget[] {
     if (this.#init.isExempt(publisher)) return []
     const name = this.#shared.isSpent ? this.#init.reserveOf(publisher) : undefined

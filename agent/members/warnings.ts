@@ -167,11 +167,10 @@ export function contestedWarnings({ name: network, known }: ClosedNetwork): Warn
   return known
     .decoys()
     .slice(0, NAMED_MAX)
-    .map(({ key, name }) => ({ peerId: peerIdOf(key), name }))
-    .map(({ peerId, name }) => ({
+    .map(({ key, name }) => ({
       code: 'member.name-contested',
-      message: `another issuer gave the name ${name} in "${network}" to ${peerId}, but this machine has it, gave it to another, or made an invitation for it`,
-      next: `\`agent member show ${peerId} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
+      message: `another issuer gave the name ${name} in "${network}" to ${peerIdOf(key)}, but this machine has it, gave it to another, or made an invitation for it`,
+      next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
     }))
 }
 

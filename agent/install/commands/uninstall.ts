@@ -52,7 +52,10 @@ export function addUninstall(line: CommandLine): void {
     .option('--nix', 'remove only the Nix settings')
     .option('--containers', 'remove only the podman and containerd settings')
     .option('--dns', 'remove only the systemd-resolved settings')
-    .option('--run', 'stop all containers, and remove only the setup for running them')
+    .option(
+      '--run',
+      'stop all containers, lock their user and end its processes, and remove only the setup for running them',
+    )
     .option('--volumes', 'unmount all volumes, and remove only their root helper')
     .option('--vpn', 'take this machine off the VPN, and remove only its helper')
     .option(

@@ -99,6 +99,13 @@ it('keeps presence off the disk when a flood has filled the memory', () => {
   expect([offer(store, bob, presence), offer(store, alice, presence), logged()]).toEqual(['new', 'new', 0])
 })
 
+it('charges strangers nothing for what an index writes for this node', () => {
+  using store = storeAt('own')
+  const write = () => store.db.exec(`CREATE TABLE large AS SELECT randomblob(${2 * BUDGET_BYTES})`)
+  store.records.writeFor(store.key.publicKey, write)
+  expect(offer(store, mallory)).toBe('new')
+})
+
 it('leaves a newcomer its reserve whatever one range does, and limits all reserves together', () => {
   using store = storeAt('ranges')
   const connectedFrom = (range: string) => {
