@@ -24,9 +24,8 @@ const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 /** Public in the class, though not in its interface (17.x). */
 type Internals = {
   peers: Map<string, PeerId>
-  streamsInbound: Map<string, { rawStream: Stream }>
   /** Reads one peer's RPCs until the stream ends. */
-  pipePeerReadStream(peerId: PeerId, rpcs: AsyncIterable<Encoded>): Promise<void>
+  pipePeerReadStream(peerId: PeerId, inbound: { rawStream: Stream; source: AsyncIterable<Encoded> }): Promise<void>
   decodeRpc(bytes: Uint8Array): Rpc
   /** False for a graylisted peer. Caches its answer in `acceptFromWhitelist`. */
   acceptFrom(peerId: string): boolean
@@ -51,10 +50,8 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
   const insides = pubsub as unknown as Internals
   const turns = new Turns()
   const leftovers = new Leftovers()
-  insides.pipePeerReadStream = async (peer, rpcs) => {
+  insides.pipePeerReadStream = async (peer, { rawStream: stream, source: rpcs }) => {
     const peerId = peer.toString()
-    const stream = insides.streamsInbound.get(peerId)?.rawStream
-    if (stream === undefined) return
     const input = new Input(stream, rpcBytesMax)
     using leftover = leftovers.watch(stream, () => input.sizeBytes)
     const { signal } = leftover

@@ -1,6 +1,6 @@
 /**
- * Limits multistream-select, for the encrypter, the muxer and every stream, in both directions. libp2p answers any number of proposals, and reads an
- * endless length prefix at the cost of one exception per byte, all without yielding to the event loop.
+ * Limits multistream-select, for the encrypter, the muxer and every stream, in both directions. libp2p answers any number of proposals
+ * without yielding to the event loop.
  */
 import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
