@@ -71,7 +71,9 @@ function reasonsOf(entry: AuditEntry): string[] {
     typeof version === 'number' ? `version ${version}` : '',
     text(by, 'by '),
     text(address, 'from '),
-    count === undefined || count < 2 || 'flows' in entry ? '' : `${count} times`,
+    count === undefined || 'flows' in entry
+      ? ''
+      : `repeated ${count === 1 ? 'once' : `${count} times`} in the minute before`,
   ]
 }
 

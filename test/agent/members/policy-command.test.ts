@@ -144,7 +144,7 @@ describe('agent audit', () => {
     expect((await ask(['audit'])).out.split('\n')).toEqual([
       '2026-01-01 00:00:00Z  network.created       in home',
       '2026-01-01 00:00:01Z  member.joined         pear (12D3KooW…iLiFq7q) in home',
-      '2026-01-01 00:01:00Z  peer.refused          12D3KooW…kx6nXTN: no network is shared, 7 times',
+      '2026-01-01 00:01:00Z  peer.refused          12D3KooW…kx6nXTN: no network is shared, repeated 7 times in the minute before',
       '',
     ])
     const { out } = await ask(['audit', '--json'])
@@ -185,7 +185,7 @@ describe('agent audit', () => {
     }
     expect((await ask(['audit'], { audit })).out).toBe(
       `2026-01-01 00:00:00Z  policy.changed        in home: version 3, by apple
-2026-01-01 00:00:00Z  access.refused        pear: rule x, from /ip4/192.0.2.1
+2026-01-01 00:00:00Z  access.refused        pear: rule x, from /ip4/192.0.2.1, repeated once in the minute before
 `,
     )
   })
