@@ -9,7 +9,7 @@
 
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
-import { ENDS_MAX, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
+import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
 import { isKept, isSelfRevocation, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
@@ -125,6 +125,28 @@ export function keptByDelegate(membership: Membership, key: Uint8Array, chains: 
       next: 'Run this on the machine that has the root key.',
     })
   return Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
+}
+
+/**
+ * The `ends` for a certificate's labels that do not count only because the delegate removed them, or because others crowd them out. Those that
+ * this node assigned (`isOwn`) may return.
+ */
+export function hiddenBy(
+  membership: Membership,
+  delegate: Uint8Array,
+  { subject: key, labels }: Chain['statement'],
+  isOwn: (labels: Labels) => boolean,
+): LabelChanges {
+  const byOthers = membership.revocations
+    .statedFor(key)
+    .filter(({ statement }) => !sameBytes(statement.issuer, delegate))
+    .map(({ statement }) => ({ labels: statement.labels ?? {}, ends: statement.ends, isGranting: false }))
+  const effective = new Map(Object.entries(membership.labelsOf({ key, labels })))
+  return Object.fromEntries(
+    Object.entries(mergeLabels(byOthers)(labels))
+      .filter(([label, value]) => effective.get(label) !== value && !isOwn({ [label]: value }))
+      .map(([label]) => [label, effective.get(label) ?? null]),
+  )
 }
 
 /** This node stays a member even if the revoked key admitted it. */

@@ -28,7 +28,7 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
-import { type Ended, exemptionsFor, keptByDelegate } from './exemptions.ts'
+import { type Ended, exemptionsFor, hiddenBy, keptByDelegate } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
@@ -382,6 +382,7 @@ export class Issuer {
     const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
     if (by.delegation === undefined)
       return this.#end(membership, { key, scope, issuedAfter, reason }, { certificates: keeps, isUndone: isRoots })
+    this.#endHidden(membership, key, keeps)
     // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
     this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
     return this.#revoke(membership, { key, scope, reason }, by)
@@ -411,6 +412,7 @@ export class Issuer {
   #end(membership: Membership, ending: Revoked, ended: Omit<Ended, 'key'>): Revocation {
     const by = this.#root(membership, 'can void what a member signed')
     for (const chain of ended.certificates) this.#endReplaced(membership, chain, by)
+    this.#endHidden(membership, ending.key, ended.certificates)
     const named = this.names.byKey(membership.id)
     const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
     const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
@@ -438,6 +440,20 @@ export class Issuer {
     // Dated like the certificate, so that later changes stay in force.
     const ends = Object.fromEntries(replaced)
     this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: Math.min(issued, this.#now()) }, root)
+  }
+
+  /** Keeping a certificate adopts only the labels that count now. Its issuer may have hidden others, which would return when its statements end. */
+  #endHidden(membership: Membership, delegate: Uint8Array, kept: readonly Chain[]): void {
+    const by = membership.labeller({})
+    if (by === undefined) return
+    for (const { statement } of kept) {
+      const { subject: key, issued } = statement
+      const ends = hiddenBy(membership, delegate, statement, (labels) => this.gave(membership, key, { labels }))
+      if (Object.keys(ends).length === 0) continue
+      // Dated like the certificate, so that later changes stay in force.
+      const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#now())
+      this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
+    }
   }
 
   #revoke(

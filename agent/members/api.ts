@@ -131,6 +131,8 @@ const revokeRequest = z
     issuedAfter: time.exactOptional(),
     /** Members it admitted that should stay; `*` for all known ones. */
     keep: z.array(member).max(KEPT_MAX).exactOptional(),
+    /** In place of `keep`: certificates that the plan listed. A member that has since switched to another does not stay. */
+    keepCertificates: z.array(z.hex().length(64)).max(KEPT_MAX).exactOptional(),
   })
   .refine(({ issuer, issuedAfter }) => issuer === true || issuedAfter === undefined, 'issuedAfter requires issuer')
 export type RevokeRequest = Omit<z.infer<typeof revokeRequest>, 'member'>
@@ -302,6 +304,8 @@ const memberFields = {
   name: z.string(),
   /** In that case, the name in its certificate. */
   contestedName: z.string().exactOptional(),
+  /** The name in its other certificate, if its record and its connection show different ones. Grants for both apply. */
+  alsoCalled: z.string().exactOptional(),
   labels: labelsView,
   own: z.boolean(),
   /** `here` (online), `away` (offline), `left` (by its own account), or a fault. */
@@ -332,7 +336,11 @@ const revocationPlan = z.object({
   hasRootKey: z.boolean(),
   /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
   outWith: z.array(named.extend({ sharesName: z.boolean() })),
+  /** Members it admitted that would stay, with the name, labels and certificate that they would keep. */
+  kept: z.array(named.extend({ labels: labelsView, certificate: z.string() })),
   lostLabels,
+  /** Labels that would return, because it had removed them. */
+  gainedLabels: lostLabels,
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
 

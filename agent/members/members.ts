@@ -2,7 +2,7 @@
 
 import { multiaddr } from '@multiformats/multiaddr'
 import { WireError } from '../../protocols/error.ts'
-import { fromHex, hexOf } from '../../protocols/hex.ts'
+import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, excessIn } from '../../protocols/membership/certificate.ts'
 import { DEFAULT_GRANTS, isPolicyVoid, verbFault } from '../../protocols/membership/policy.ts'
 import { formatPolicy, parsePolicy } from '../../protocols/membership/policy-text.ts'
@@ -284,7 +284,7 @@ export class MemberRequests {
     const letIn = this.#onlyBy(membership, key)
     const kept = keptBefore(membership, key, letIn)
     const draft = membership.draft()
-    this.#revoke(draft, key, request, name ?? peerIdOf(key))
+    const staying = this.#revoke(draft, key, request, name ?? peerIdOf(key)).map(asCertified)
     return {
       network: membership.name,
       peerId: peerIdOf(key),
@@ -294,7 +294,14 @@ export class MemberRequests {
         .filter((one) => !kept.includes(one))
         .map(asCertified)
         .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !this.#isMeant(membership, one) })),
+      kept: staying.map(({ key, name, chain: { statement } }) => ({
+        peerId: peerIdOf(key),
+        name,
+        labels: { ...draft.labelsOf({ key, labels: statement.labels }) },
+        certificate: hexOf(statement.id),
+      })),
       lostLabels: this.#views.lostLabels(membership, draft),
+      gainedLabels: this.#views.gainedLabels(membership, draft),
     }
   }
 
@@ -379,7 +386,8 @@ export class MemberRequests {
     const { key, name: old } = member
     const before = this.#policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
-    const grants = renamedGrants(before, old, name, isShared)
+    const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain)
+    const grants = renamedGrants(before, old, name, isItsOwn)
     checkFormerNames(
       before,
       grants ?? before,
@@ -477,7 +485,9 @@ export class MemberRequests {
     const fault = verbFault(verb)
     if (fault !== undefined) throw new AgentError('usage', fault)
     const [one, other] = [this.#views.member(membership, from), this.#views.member(membership, to)]
-    return { network: membership.name, ...membership.decide(one, other, verb) }
+    const decisions = underEachName(one).flatMap((a) => underEachName(other).map((b) => membership.decide(a, b, verb)))
+    const decision = decisions.find(({ allowed }) => allowed) ?? membership.decide(one, other, verb)
+    return { network: membership.name, ...decision }
   }
 
   audit({ follow, limit }: AuditRequest, signal: AbortSignal): AsyncIterable<AuditEntry> {
@@ -515,10 +525,12 @@ export class MemberRequests {
   #revoke(membership: Membership, key: Uint8Array, request: RevokeRequest, called: string): Known[] {
     const { issuer } = this.#parts
     const certified = this.#views.certifiedBy(membership, key)
-    const kept =
-      request.keep === undefined
-        ? keptBefore(membership, key, certified)
-        : this.#kept(membership, key, request.keep, called)
+    const { keep, keepCertificates } = request
+    const kept = keepCertificates
+      ? certified.filter(({ chain }) => keepCertificates.includes(hexOf(chain.statement.id)))
+      : keep
+        ? this.#kept(membership, key, keep, called)
+        : keptBefore(membership, key, certified)
     // The certificate is what gets exempted, so its claims count, not those that are displayed.
     const stay = certified.filter(
       (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
@@ -619,7 +631,7 @@ export class MemberRequests {
     }
   }
 
-  /** The key that has the name, or had it last. */
+  /** The key that has the name, or else the first that had it. */
   #predecessor(membership: Membership, name: string): Predecessor | undefined {
     const { issuer, invitations } = this.#parts
     const member = this.#views.roll(membership).find((one) => one.name === name)
@@ -631,9 +643,9 @@ export class MemberRequests {
           issuer.names.bearersOf(membership.id, name).some((one) => !sameBytes(one, member.key)))
       return { ...member, labels: membership.labelsOf(member), standing: isContested ? 'contested' : 'incumbent' }
     }
-    const holder = issuer.names.holderOf(membership.id, name)
-    const key = holder === undefined ? undefined : fromHex(holder)
-    return key && { key, name, labels: issuer.known(membership, key)?.labels, standing: 'gone' }
+    const [key, ...others] = issuer.names.bearersOf(membership.id, name)
+    const standing = others.length === 0 ? 'gone' : 'unclear'
+    return key && { key, name, labels: issuer.known(membership, key)?.labels, standing }
   }
 
   /** Returns whether the certificate was delivered. An offline member receives it when it reconnects. */
@@ -653,6 +665,10 @@ export class MemberRequests {
   #closed({ id }: Membership): ClosedNetwork | undefined {
     return this.#parts.running.getClosed(id)
   }
+}
+
+function underEachName(member: Known): Known[] {
+  return member.alsoCalled === undefined ? [member] : [member, { ...member, name: member.alsoCalled }]
 }
 
 /** A member under the name in its certificate. After a rename, it is displayed under another. */

@@ -7,7 +7,8 @@ import { AgentError } from '../error.ts'
 type Former = { readonly name: string; readonly current: string; readonly untilMs: number }
 
 /**
- * The grants with the old name replaced; undefined if they do not mention it. `isShared`: another member has the old name too.
+ * The grants with the old name replaced; undefined if they do not mention it. They follow the member only if the old name `isItsOwn`: no other
+ * member has it, and no delegate chose it.
  *
  * @throws {AgentError} `usage` if the new name would gain or lose a grant
  */
@@ -15,16 +16,19 @@ export function renamedGrants(
   grants: readonly Grant[],
   old: string,
   name: string,
-  isShared: boolean,
+  isItsOwn: boolean,
 ): Grant[] | undefined {
   const differing = namesIn(grants).filter((pattern) => fitsName(pattern, old) !== fitsName(pattern, name))
-  const obstacle = differing.find((pattern) => pattern !== old || isShared)
+  const obstacle = differing.find((pattern) => pattern !== old || !isItsOwn)
   if (obstacle !== undefined)
     throw new AgentError(
       'usage',
       `as ${name}, ${old} would ${fitsName(obstacle, name) ? 'gain' : 'lose'} what the policy grants to name:${obstacle}`,
       {
-        next: `Choose another name, or take name:${obstacle} out of the policy first: see \`agent policy show\`.`,
+        next:
+          obstacle === old
+            ? `A delegate chose that name, or another member has it too, so its grants cannot follow. If this is the wrong ${old}, revoke it. Otherwise take name:${old} out of the policy first, and use \`agent allow\`: see \`agent policy show\`.`
+            : `Choose another name, or take name:${obstacle} out of the policy first: see \`agent policy show\`.`,
       },
     )
   if (differing.length === 0) return undefined

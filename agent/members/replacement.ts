@@ -12,8 +12,8 @@ const DAY_MS = 24 * 3_600_000
 /** The key that has or had the name. `labels` is undefined if none of its certificates is known. */
 export type Predecessor = Pick<Member, 'key' | 'name'> & {
   readonly labels: Member['labels'] | undefined
-  /** An incumbent keeps the name. A contested member, which a delegate put in another's place, does not. */
-  readonly standing: 'incumbent' | 'contested' | 'gone'
+  /** An incumbent keeps the name. A contested member, which a delegate put in another's place, does not. `unclear`: several keys had it. */
+  readonly standing: 'incumbent' | 'contested' | 'gone' | 'unclear'
 }
 
 /** `carryOver` are the commands that give the new machine the old one's denials, grants, labels and delegation. `invited` are the invitation's labels. */
@@ -57,13 +57,22 @@ export function replacementNotice(
     delegation !== undefined && 'delegation',
   ].filter(Boolean)
   const revoke = `\`agent member revoke ${peerId} ${network}\``
-  const text = [
+  const intro = [
     {
       incumbent: `${name} is already a member (${peerId}), so another machine gets that name with a suffix. To replace it, run this before the token is used: ${revoke}.`,
       contested: `A delegate gave the name ${name} to ${peerId}, although another machine had it or was invited under it. The new machine gets it too, and commands refuse that name until you run ${revoke}.`,
       gone: `${name} was the name of ${peerId}.`,
+      unclear: `${name} was the name of ${peerId}, and later of another key.`,
     }[standing],
     `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
+  ]
+  // A delegate can give any key the name, and would so choose the commands.
+  if (standing === 'contested' || standing === 'unclear') {
+    const rest = `It does not get the denials, grants or labels of another key: see \`agent policy show ${network}\`.`
+    return { text: [...intro, rest].join(' '), carryOver: [] }
+  }
+  const text = [
+    ...intro,
     lacks.length > 0 && `It does not get the old key's ${lacks.join(', ').replace(/, (?=\w+$)/, ' or ')}.`,
     delegation && membership.rootKey === 'absent' && 'Only the machine with the root key can delegate.',
     labels === undefined && 'Not all of those labels may be known here.',

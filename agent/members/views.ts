@@ -103,6 +103,14 @@ export class MembershipViews {
 
   /** Compares the labels of the members that are left in a draft with those that they have now. */
   lostLabels(membership: Membership, draft: Membership): LostLabels {
+    return this.#labelsOnlyIn(membership, membership, draft)
+  }
+
+  gainedLabels(membership: Membership, draft: Membership): LostLabels {
+    return this.#labelsOnlyIn(membership, draft, membership)
+  }
+
+  #labelsOnlyIn(membership: Membership, having: Membership, lacking: Membership): LostLabels {
     return this.roll(membership).flatMap((member) => {
       const { key } = member
       // A member whose certificate ends returns to the one from this node.
@@ -111,8 +119,8 @@ export class MembershipViews {
         chains
           .filter((chain) => one.revocations.faultOf({ key, chain }) === undefined)
           .map(({ statement: { labels } }) => one.labelsOf({ key, labels }))
-      const left = labelsIn(draft)
-      const lost = labelsIn(membership)
+      const left = labelsIn(lacking)
+      const lost = labelsIn(having)
         .flatMap((labels) => Object.entries(labels))
         .filter(([label, value]) => left.every((labels) => labels[label] !== value))
       if (left.length === 0 || lost.length === 0) return []
@@ -178,6 +186,7 @@ export class MembershipViews {
       peerId,
       name,
       ...(name !== member.name && { contestedName: member.name }),
+      ...(member.alsoCalled !== undefined && { alsoCalled: member.alsoCalled }),
       labels: { ...membership.labelsOf(member) },
       own: isOwn,
       state: isStanding(fault) ? fault : state,

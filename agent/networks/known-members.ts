@@ -23,7 +23,11 @@ import type { Gate } from '../mesh/admission/gate.ts'
 const NAMED_MAX = 5
 
 /** `issues` is what the member announces; it is not set for this node itself. */
-export type Known = Member & { readonly issues?: boolean }
+export type Known = Member & {
+  readonly issues?: boolean
+  /** The name in an older certificate that it is using too. Its issuer chose that one's date. */
+  readonly alsoCalled?: string | undefined
+}
 
 type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
 
@@ -63,11 +67,12 @@ export class KnownMembers {
     const [newest] = all
     if (newest === undefined) return undefined
     // A member that was renamed here goes by its new name even before it uses the certificate.
-    const isRenamed =
-      certified !== undefined &&
-      certified.name !== newest.name &&
-      issuer.formerNames.list(membership.id).some((one) => one.name === newest.name && sameBytes(one.key, key))
-    return { ...newest, name: isRenamed ? certified.name : newest.name, labels, issues: announced?.issues ?? false }
+    const isFormer = (name: string) =>
+      issuer.formerNames.list(membership.id).some((one) => one.name === name && sameBytes(one.key, key))
+    const isRenamed = certified !== undefined && certified.name !== newest.name && isFormer(newest.name)
+    const name = isRenamed ? certified.name : newest.name
+    const alsoCalled = used.find((one) => one.name !== name && !isFormer(one.name))?.name
+    return { ...newest, name, alsoCalled, labels, issues: announced?.issues ?? false }
   }
 
   /** Resolves a peer id or a name. @throws {AgentError} `usage` if it could mean more than one member */

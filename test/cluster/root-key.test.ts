@@ -173,7 +173,16 @@ describe('the root key', () => {
     await allSee([founder, web], ['founder', 'web'])
     const { peerId } = await gate.status()
     const plan = await founder.client.post(`members/${peerId}/revoke/plan`, {})
-    expect(plan).toEqual({ network: 'home', peerId, name: 'gate', hasRootKey: false, outWith: [], lostLabels: [] })
+    expect(plan).toEqual({
+      network: 'home',
+      peerId,
+      name: 'gate',
+      hasRootKey: false,
+      outWith: [],
+      kept: [],
+      lostLabels: [],
+      gainedLabels: [],
+    })
     expect(await says(founder, 'member', 'revoke', peerId, '--issuer', '--yes')).not.toContain('Also removed')
     await allSee([founder, web], ['founder', 'web'])
   })

@@ -172,15 +172,20 @@ function Revoke({ network, member: { peerId, name } }: Props) {
           {value.outWith.map((one) => (one.sharesName ? one.peerId : one.name)).join(', ')}.
         </p>
       )}
-      {value.lostLabels.map((one) => (
-        <p key={one.peerId} class="caution">
-          {one.name} loses{' '}
-          {Object.entries(one.labels)
-            .map((pair) => pair.join('='))
-            .join(', ')}
-          .
-        </p>
-      ))}
+      {labelChanges('loses', value.lostLabels)}
+      {labelChanges('gets back', value.gainedLabels)}
     </Form>
   )
+}
+
+function labelChanges(verb: string, members: RevocationPlan['lostLabels']) {
+  return members.map((one) => (
+    <p key={one.peerId} class="caution">
+      {one.name} {verb}{' '}
+      {Object.entries(one.labels)
+        .map((pair) => pair.join('='))
+        .join(', ')}
+      .
+    </p>
+  ))
 }

@@ -189,14 +189,18 @@ function addRevoke(line: CommandLine, parent: Command): void {
       )
     if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
       throw new AgentError('usage', rootKeyText(plan), { next: 'Add --yes to revoke it anyway.' })
-    if (!isJson) terminal.print(...lostLabelsLines(plan.lostLabels))
+    if (!isJson) terminal.print(...stayingLines(plan), ...lostLabelsLines(plan.lostLabels))
     await agreed(
       session,
       options.yes === true,
       (plan.hasRootKey ? `${rootKeyText(plan)}.\n` : '') +
         revokeQuestion(ref, plan, options, await inNetworkText(client, network)),
     )
-    const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, { ...request, network })
+    const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, {
+      ...request,
+      ...(request.keep && { keepCertificates: plan.kept.map(({ certificate }) => certificate) }),
+      network,
+    })
     if (isJson) return terminal.json({ ...result, lostLabels: plan.lostLabels })
     const who = result.name === null ? printable(result.peerId) : nameText(result)
     terminal.print(`Revoked: ${who} is permanently removed from ${printable(result.network)}.`)
@@ -212,6 +216,13 @@ function addRevoke(line: CommandLine, parent: Command): void {
       )
     terminal.print(...consequences(result))
   })
+}
+
+function stayingLines({ kept, gainedLabels }: RevocationPlan): string[] {
+  return [
+    ...kept.map((one) => `${nameText(one)} stays, with ${labelsText(one.labels, 'no labels')}`),
+    ...gainedLabels.map(({ name, labels }) => `${printable(name)} gets back ${labelsText(labels)}`),
+  ]
 }
 
 /** A revocation's side effects and limits, and what to do about them. */
@@ -371,8 +382,9 @@ export function nameText({ name, peerId }: { name?: string | null | undefined; p
 }
 
 /** For screens that show the peer id as well. */
-function listedName({ name, contestedName }: MemberView): string {
-  return contestedName === undefined ? name : `${contestedName} (contested)`
+function listedName({ name, contestedName, alsoCalled }: MemberView): string {
+  const also = alsoCalled === undefined ? '' : ` (also ${alsoCalled})`
+  return (contestedName === undefined ? name : `${contestedName} (contested)`) + also
 }
 
 function stateText({ state, own }: MemberView): string {

@@ -170,7 +170,9 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
       name: pear.name,
       hasRootKey: false,
       outWith: [],
+      kept: [],
       lostLabels: [],
+      gainedLabels: [],
     }),
     revoke: async (_member, { issuer = false }) => ({
       network: 'home',

@@ -235,7 +235,9 @@ describe('agent member', () => {
       peerId: pear.peerId,
       name: pear.name,
       hasRootKey: false,
+      kept: [],
       lostLabels: [],
+      gainedLabels: [],
       outWith,
     })
     for (const terminal of [undefined, { answers: ['n'] }]) {
@@ -253,7 +255,9 @@ describe('agent member', () => {
         peerId: pear.peerId,
         name: pear.name,
         hasRootKey: false,
+        kept: [],
         lostLabels: [],
+        gainedLabels: [],
         outWith,
       }),
       revoke: async (member, request) => ({
@@ -290,7 +294,9 @@ describe('agent member', () => {
         peerId: pear.peerId,
         name: null,
         hasRootKey: false,
+        kept: [],
         lostLabels: [],
+        gainedLabels: [],
         outWith,
       }),
     }

@@ -3,6 +3,7 @@ import { describe, expect, it } from 'vitest'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { clockAt } from '../catalog/catalog.ts'
@@ -24,10 +25,10 @@ function makeNetwork() {
   const delegation = issuer.delegate(net, gate.key.publicKey, { may, notAfter: clock.at + 80 * DAY })
   gateNet.takeDelegation(delegation.bytes)
   const audited: unknown[] = []
-  const requestsOf = (home: Home) =>
+  const requestsOf = (home: Home, closed?: object) =>
     new MemberRequests({
       ...home,
-      running: { getClosed: () => undefined },
+      running: { getClosed: () => closed },
       audit: { append: (entry: unknown) => audited.push(entry) },
       gate: {
         membersOf: () => connected.map((member) => ({ member })),
@@ -45,22 +46,43 @@ function makeNetwork() {
     return { ...member, peerId: peerIdOf(member.key) }
   }
   /** The delegate admits a key, under any name. */
-  const admit = (name: string, labels = {}) => {
+  const admit = (name: string, labels = {}, subject = makeKey().publicKey) => {
     const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + 60 * DAY }
-    const fields = { network: net.network, subject: makeKey().publicKey, name, labels, ...times }
+    const fields = { network: net.network, subject, name, labels, ...times }
     return connect(issueCertificate(fields, gate.key, delegation))
   }
+  /** The delegate signs a statement of labels, and no certificate. */
+  const state = (key: Uint8Array, labels: Record<string, string>, ends: Record<string, null>) => {
+    const fields = { network: net.network, key, scope: 'labels', labels, ends, issued: ++clock.at } as const
+    const { bytes } = issueRevocation(fields, gate.key, delegation)
+    net.takeRevocation(bytes)
+    return bytes
+  }
   const invite = (name: string, uses = 1) => {
-    const { invitation, warning } = requests.invite({ name, labels: {}, uses, expiresSeconds: 3_600 })
+    const { invitation, warning, carryOver } = requests.invite({ name, labels: {}, uses, expiresSeconds: 3_600 })
     const redeem = (key = makeKey().publicKey) => {
       const grant = invitations.redeem(Buffer.from(invitation.id, 'hex'), key)
       if (typeof grant === 'string') throw new Error(grant)
       return { name: grant.chain.statement.name, peerId: peerIdOf(key) }
     }
-    return { id: invitation.id, warning, redeem }
+    return { id: invitation.id, warning, carryOver, redeem }
   }
   const meant = (name: string) => requests.member(name).peerId
-  return { founder, gate, gateNet, clock, audited, requests, requestsOf, connect, admit, invite, meant }
+  return {
+    founder,
+    gate,
+    gateNet,
+    clock,
+    audited,
+    requests,
+    requestsOf,
+    connected,
+    connect,
+    admit,
+    state,
+    invite,
+    meant,
+  }
 }
 
 describe('the name in an invitation', () => {
@@ -148,6 +170,104 @@ describe('the name in an invitation', () => {
     expect(atGate.member('nas', gateNet.id).peerId).toBe(nas.peerId)
     expect(gate.invitations.redeem(Buffer.from(invitation.id, 'hex'), makeKey().publicKey)).toMatchObject({
       chain: { statement: { name: expect.stringMatching(/^nas-/) } },
+    })
+  })
+})
+
+describe('a name that a delegate chose', () => {
+  it('does not take its grants along in a rename', async () => {
+    const { founder, requests, admit } = makeNetwork()
+    const { net, issuer } = founder
+    const grants = [{ from: 'name:ops', to: '*', allow: ['api:admin'] }]
+    issuer.setPolicy(net, grants)
+    const { publicKey: subject } = makeKey()
+    issuer.issue(net, { subject, name: 'pear', labels: {} })
+    const { peerId } = admit('ops', {}, subject)
+    await expect(requests.rename(peerId, { name: 'pear' })).rejects.toThrow(
+      'would lose what the policy grants to name:ops',
+    )
+    expect(net.policy?.statement.grants).toEqual(grants)
+  })
+
+  it('does not decide the commands for a replacement', async () => {
+    const { founder, gate, requests, invite } = makeNetwork()
+    const { peerId } = invite('kid').redeem()
+    await requests.label(peerId, { labels: { role: 'kid' } })
+    await requests.revoke(peerId, {})
+    expect(invite('kid').carryOver).toEqual([expect.stringContaining('role=kid')])
+    founder.issuer.names.note(founder.net.id, [{ key: gate.key.publicKey, name: 'kid' }])
+    expect(invite('kid')).toMatchObject({ carryOver: undefined, warning: expect.stringContaining(peerId) })
+  })
+
+  it('is listed and explained, however old its certificate claims to be', () => {
+    const { founder, clock, connected, requestsOf, admit } = makeNetwork()
+    founder.issuer.setPolicy(founder.net, [{ from: 'name:ops-*', to: '*', allow: ['api:admin'] }])
+    const { key, peerId } = admit('ops-1')
+    clock.at += 1_000
+    admit('pear', {}, key)
+    const announced = connected.pop()
+    const members = { of: () => announced, list: () => [announced], nameOf: () => 'pear' }
+    const requests = requestsOf(founder, { members, stateOf: () => 'here' })
+    expect(requests.member(peerId)).toMatchObject({ name: 'pear', alsoCalled: 'ops-1' })
+    expect(requests.explain({ from: peerId, to: peerId, verb: 'api:admin' })).toMatchObject({ allowed: true })
+  })
+})
+
+describe('a member that is kept', () => {
+  const junk = Object.fromEntries([...'abcdefghijklmnop'].map((label) => [label, '1']))
+
+  it.each([
+    ['removed', {}, { role: null }],
+    ['crowded out', junk, {}],
+  ])('does not get a label that its issuer gave and then %s', async (_, labels, ends) => {
+    for (const ending of ['revoked', 'undone', 'narrowed']) {
+      const { requests, admit, state } = makeNetwork()
+      const { key, peerId } = admit('pear', { role: 'admin' })
+      state(key, labels, ends)
+      expect(requests.member(peerId).labels).not.toHaveProperty('role')
+      if (ending === 'narrowed') requests.delegate('lab', { member: 'gate', may: ['issue'], days: 1 })
+      else await requests.revoke('gate', { keep: ['pear'], issuer: ending === 'undone' })
+      expect(requests.member(peerId).labels).toEqual({})
+    }
+  })
+
+  it('does not get one when another delegate keeps it', async () => {
+    const { founder, clock, requestsOf, admit, state } = makeNetwork()
+    const other = makeHome({ clock })
+    const otherNet = letIn(founder, other, { name: 'other' })
+    const wish = { may: ['issue', 'revoke'], notAfter: clock.at + DAY } as const
+    otherNet.takeDelegation(founder.issuer.delegate(founder.net, other.key.publicKey, wish).bytes)
+    const { key, peerId, issuer } = admit('pear', { role: 'admin' })
+    otherNet.takeRevocation(state(key, junk, {}))
+    await requestsOf(other).revoke(peerIdOf(issuer), { keep: [peerId] })
+    expect(requestsOf(other).member(peerId).labels).toEqual({})
+  })
+
+  it('gets back a label from the root key with --issuer, as the plan says', async () => {
+    const { founder, requests, state } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    founder.issuer.issue(founder.net, { subject, name: 'db', labels: { zone: 'a' } })
+    state(subject, {}, { zone: null })
+    expect(requests.revocationPlan('gate', {}).gainedLabels).toEqual([])
+    expect(requests.revocationPlan('gate', { issuer: true }).gainedLabels).toMatchObject([{ labels: { zone: 'a' } }])
+    await requests.revoke('gate', { issuer: true })
+    expect(requests.member('db').labels).toEqual({ zone: 'a' })
+  })
+
+  it('is removed instead if it has switched certificates since the plan', async () => {
+    const { requests, connected, admit } = makeNetwork()
+    const [pear, plum] = [admit('pear'), admit('plum', { zone: 'a' })]
+    const { kept } = requests.revocationPlan('gate', { keep: ['*'] })
+    expect(kept).toMatchObject([
+      { peerId: pear.peerId, labels: {} },
+      { peerId: plum.peerId, labels: { zone: 'a' } },
+    ])
+    connected.shift()
+    admit('pear', { role: 'admin' }, pear.key)
+    const keepCertificates = kept.map(({ certificate }) => certificate)
+    expect(await requests.revoke('gate', { keep: ['*'], keepCertificates })).toMatchObject({
+      kept: ['plum'],
+      alsoOut: [{ peerId: pear.peerId }],
     })
   })
 })
