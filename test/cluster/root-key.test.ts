@@ -179,7 +179,7 @@ describe('the root key', () => {
       name: 'gate',
       hasRootKey: false,
       outWith: [],
-      kept: [],
+      kept: [expect.objectContaining({ name: 'web', labels: {} })],
       lostLabels: [],
       gainedLabels: [],
     })
