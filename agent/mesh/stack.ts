@@ -186,7 +186,9 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
       ...(options.open && {
         dht: (components: DhtComponents) => makeDht(components, options),
         pubsub: (parts: GossipSubComponents) =>
-          makeGossip(parts, (peer) => options.strangers.turn(parts.connectionManager.getConnections(peer)[0])),
+          makeGossip(parts, (peer, signal) =>
+            options.strangers.turn(parts.connectionManager.getConnections(peer)[0], 0, signal),
+          ),
       }),
     },
   })) as unknown as Libp2p<Services>

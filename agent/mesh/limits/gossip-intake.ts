@@ -2,8 +2,8 @@
  * Back-pressure for gossipsub. By default it processes thousands of messages in one event loop turn while commands and Nix wait. It also stops reading a
  * stream that violates the protocol but leaves it open, so the peer can keep sending gigabytes.
  *
- * Here a peer's stream is paused while its last RPC is processed, which slows fast senders and bounds the queue. Processing yields to the event loop
- * (`Turns`) and then waits for the peer's own turn, in which a stranger's work is charged. A stream that violates the protocol is reset.
+ * Here a peer's stream is paused while its last RPC is processed, which slows fast senders and bounds the queue. Each RPC starts in the peer's own turn,
+ * in which a stranger's work is charged. A long one yields to the event loop (`Turns`) and waits for another. A stream that violates the protocol is reset.
  * The peer may open another. What a closed stream leaves behind is limited by leftovers.ts.
  */
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -40,7 +40,7 @@ type Message = { topic: string }
 /** Private in libp2p's types, but present in 3.x. */
 type Buffered = { readBuffer: { sublist(): StreamMessageEvent['data']; consume(bytes: number): void } }
 /** Resolves when a peer's input may be processed. */
-export type PeerTurn = (peer: PeerId) => Promise<void>
+export type PeerTurn = (peer: PeerId, signal: AbortSignal) => Promise<void>
 
 /**
  * Replaces the library's reader, which cannot be stopped within an RPC, and which forgets a connected peer whose stream fails. To be called once, before
@@ -55,15 +55,15 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
     const input = new Input(stream, rpcBytesMax)
     using leftover = leftovers.watch(stream, () => input.sizeBytes)
     const { signal } = leftover
-    const takeTurn = async () => {
-      if ((await turns.take()) && turn !== undefined) await untilAborted(turn(peer), signal)
+    const takeTurn = async ({ isInOne }: { isInOne: boolean }) => {
+      if ((await turns.take()) || !isInOne) await turn?.(peer, signal)
       signal.throwIfAborted()
     }
     // The library would keep the subscriptions and grafts of a peer that has left forever.
     const handle = async (rpc: Rpc) => void (insides.peers.has(peerId) && (await insides.handleReceivedRpc(peer, rpc)))
     try {
       for await (const bytes of input.oneByOne(rpcs)) {
-        await takeTurn()
+        await takeTurn({ isInOne: false })
         checkRpc(bytes)
         const { subscriptions, messages, control } = decoded(insides, bytes)
         await handle({ subscriptions, messages: [] })
@@ -71,7 +71,7 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
           // Topics that we have not joined have no validator, score or size limit. The library's `allowedTopics` would also discard subscriptions, which
           // peers send only once, possibly before we join.
           if (!pubsub.getTopics().includes(message.topic)) continue
-          await takeTurn()
+          await takeTurn({ isInOne: true })
           // One RPC may hold thousands of forged signatures.
           if (!insides.acceptFrom(peerId)) break
           const receiving = insides.handleReceivedMessage(peer, copyOf(message)).catch(() => undefined)

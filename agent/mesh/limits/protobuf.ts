@@ -47,7 +47,7 @@ export function readVarint(
 }
 
 /** `fieldsMax` includes nested fields. @throws {RangeError} when the message is malformed or exceeds a limit */
-export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax = Infinity): void {
+export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax: number): void {
   let fields = 0
   let at = 0
   const varint = (end: number, bytesMax?: number) => {
@@ -63,9 +63,10 @@ export function checkFields(bytes: Uint8Array, root: Shape, fieldsMax = Infinity
       const number = tag >>> 3
       const type = tag & 7
       const field = shape[number] ?? (type === WIRE_VARINT ? VARINT : BYTES)
-      counts[number] = (counts[number] ?? 0) + 1
-      if (++fields > fieldsMax || counts[number] > (field.countMax ?? Infinity))
-        throw new RangeError('a message has too many fields')
+      // The sender chooses the numbers of unknown fields, and a large index would make a large array.
+      const count = field.countMax === undefined ? 0 : (counts[number] ?? 0) + 1
+      if (count > 0) counts[number] = count
+      if (++fields > fieldsMax || count > (field.countMax ?? 0)) throw new RangeError('a message has too many fields')
       // The libraries ignore the wire type of the fields that they know, so a wrong one could hide fields from this check.
       if (type !== (field.varintBytesMax ? WIRE_VARINT : WIRE_BYTES))
         throw new RangeError('a message has a field of the wrong type')

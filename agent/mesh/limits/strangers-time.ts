@@ -26,6 +26,8 @@ const PIECE_BYTES = 4 * 1024
 const BURST_MS = 1_000
 /** Charged for a TLS handshake, which native code performs later, where it cannot be measured. */
 const HANDSHAKE_MS = 2
+/** Charged for each turn: going round the event loop takes longer than tiny work, and is not measured with it. */
+const TURN_MS = 0.03
 /** Peers that have disconnected share one range. Otherwise a stranger could leave its input behind for free. */
 const GONE = 'gone'
 /** Members take their charged turns as one range, so that none waits behind a stranger in its own. */
@@ -181,7 +183,7 @@ export class StrangersTime {
     let startedMs = 0
     setImmediate(() => {
       startedMs = cpuMs()
-      this.#extraMs = 0
+      this.#extraMs = TURN_MS
       work?.()
     })
     // Runs after the work and its microtasks, which precede the next immediate.

@@ -26,6 +26,10 @@ const CLOSER_PEERS_MAX = 64
 const PROVIDERS_MAX = 512
 /** Two messages of the 8 KiB that the library accepts, with their lengths. */
 const IDENTIFY_BYTES_MAX = 17 * 1024
+/** Agents announce about twenty. libp2p compares each with every other whenever it updates the peer. */
+const PROTOCOLS = { countMax: 128, bytesMax: 256 }
+/** Per message: twice what the most peers of a DHT response take with four addresses each. */
+const FIELDS_MAX = 8_192
 /** A thousand pings; agents send one per stream. The library queues input without limit while its replies go unread. */
 const PING_BYTES_MAX = 32_000
 /** Per stream. Agents send one; go-libp2p splits a large identify message in two. */
@@ -46,7 +50,15 @@ const KAD_RESPONSE: Shape = {
 /** A peer may announce only itself as a provider, and each repetition would rewrite its entry in the peer store. */
 const KAD_REQUEST: Shape = { ...KAD_RESPONSE, 9: { shape: KAD_PEER, countMax: 1 } }
 /** https://github.com/libp2p/specs/tree/master/identify */
-const IDENTIFY: Shape = { 1: PUBLIC_KEY, 2: ADDRESS, 3: BYTES, 4: ADDRESS, 5: BYTES, 6: BYTES, 8: SIGNED_PEER_RECORD }
+const IDENTIFY: Shape = {
+  1: PUBLIC_KEY,
+  2: ADDRESS,
+  3: PROTOCOLS,
+  4: ADDRESS,
+  5: BYTES,
+  6: BYTES,
+  8: SIGNED_PEER_RECORD,
+}
 
 /** The total input of a stream, and the shape of its messages by the stream's direction. */
 type Limits = { bytesMax: number; inbound?: Shape; outbound?: Shape }
@@ -131,7 +143,7 @@ function messageChecker(shape: Shape): (chunk: Uint8Array) => void {
       missingBytes = end - pending.byteLength
       if (missingBytes > 0) return
       if (++messages > MESSAGES_MAX) throw new RangeError('too many messages on one stream')
-      checkFields(pending.subarray(length.end, end), shape)
+      checkFields(pending.subarray(length.end, end), shape, FIELDS_MAX)
       chunks = [pending.subarray(end)]
     }
   }

@@ -77,6 +77,36 @@ test.each([
   expect((await a.ping(b.peerId, soon())).rttMs).toBeGreaterThan(0)
 })
 
+test('the numbers of unknown fields do not change what checking them costs', () => {
+  const costMs = (numbers: number[]) => {
+    const unknown = numbers.flatMap((number) => [...varint(number * 8), 0])
+    const rpc = Uint8Array.from([...times(8_000, field(1, unknown)), ...field(15, times(600_000, [0]))])
+    const once = () => {
+      const elapsedMs = stopwatch()
+      checkRpc(rpc)
+      return elapsedMs()
+    }
+    return Math.min(once(), once(), once(), once(), once())
+  }
+  expect(costMs([1_023, 2_570, 4_890])).toBeLessThan(5 * costMs([4, 5, 6]) + 5)
+})
+
+test("even a stranger's first RPC waits for its turn, since a reset delivers it outside any", async () => {
+  const [a, b] = [await startHost(), await startHost()]
+  const topics = [a, b].map((host) => Topic.join(pubsubOf(host), 't', quiet))
+  await join(a, b)
+  await until('they gossip', () => topics.every((topic) => topic.subscribers().length === 1))
+  const { streamsInbound } = pubsubOf(b) as unknown as { streamsInbound: Map<string, { rawStream: Stream }> }
+  const { promise: allowed, resolve: allow } = Promise.withResolvers<void>()
+  using _turn = vi.spyOn(StrangersTime.prototype, 'turn').mockReturnValue(allowed)
+  const subscription = sized(field(1, [8, 1, ...field(2, [...Buffer.from('new')])]))
+  streamsInbound.get(a.peerId)?.rawStream.dispatchEvent(new StreamMessageEvent(Uint8Array.from(subscription)))
+  await nextTurn()
+  expect(pubsubOf(b).getSubscribers('new')).toEqual([])
+  allow()
+  await until('it is subscribed', () => pubsubOf(b).getSubscribers('new').length === 1)
+})
+
 test("a stranger's backlog of empty RPCs is worked off in its own turns", async () => {
   const [a, b] = [await startHost(), await startHost()]
   const topics = [a, b].map((host) => Topic.join(pubsubOf(host), 't', quiet))

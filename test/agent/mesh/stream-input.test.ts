@@ -48,12 +48,15 @@ test('a padded length is refused', () => {
   expect(passes(KAD, 'inbound', Buffer.from('808080808080808000', 'hex'))).toBe(false)
 })
 
-test('providers, addresses and messages are counted', () => {
+test('providers, addresses, protocols, unknown fields and messages are counted', () => {
   const provider = field([9, 1], 38)
   expect(passes(KAD, 'outbound', encodeFrame(times(500, provider)))).toBe(true)
   expect(passes(KAD, 'inbound', encodeFrame(times(2, provider)))).toBe(false)
   expect(passes(KAD, 'inbound', times(20, encodeFrame(provider)))).toBe(false)
   expect(passes(PUSH, 'inbound', encodeFrame(times(300, field([2], 8))))).toBe(false)
+  expect(passes(PUSH, 'inbound', encodeFrame(times(100, field([3], 20))))).toBe(true)
+  expect(passes(PUSH, 'inbound', encodeFrame(times(3_000, field([3], 2))))).toBe(false)
+  expect(passes(KAD, 'inbound', encodeFrame(times(10_000, field([15], 0))))).toBe(false)
 })
 
 test('ids, keys and addresses in gossip are limited', () => {
