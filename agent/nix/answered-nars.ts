@@ -16,6 +16,8 @@ export type Answered = {
   hashPart: string
   network: string | undefined
   isUnsigned: boolean
+  /** Whether every key that was trusted then still is. Nix keeps a narinfo for 30 days, so only withholding the NAR ends a signer's say. */
+  isCurrent(): boolean
 }
 
 export class AnsweredNars {
@@ -30,6 +32,7 @@ export class AnsweredNars {
   }
 
   get(digest: Digest): Answered | undefined {
+    if (this.#all.get(digest)?.isCurrent() === false) this.#all.delete(digest)
     return this.#all.get(digest)
   }
 

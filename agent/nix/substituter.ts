@@ -68,7 +68,7 @@ type Deps = {
   published: Pick<NarSource, 'byHashPart' | 'open'>
   closures: Pick<Closures, 'peek' | 'load' | 'delayMs'>
   key: Pick<CacheKey, 'sign'>
-  trust: Pick<TrustedKeys, 'judge' | 'has'>
+  trust: Pick<TrustedKeys, 'judge' | 'has' | 'changes'>
   blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'>
   held: Pick<HeldPaths, 'byHashPart'>
   fetcher: BlobFetcher
@@ -219,10 +219,13 @@ export class Substituter implements AsyncDisposable {
     return await openNarBlob(blobs, digest, signal)
   }
 
-  /** Whether this is the NAR of a path that was published, pushed or cached here. */
+  /** Whether this is the NAR of a path that was published here, or pushed or cached and is still trusted. */
   #isOwn(digest: Digest, hashPart: string | undefined): boolean {
-    const { published, held } = this.#deps
-    return hashPart !== undefined && [published, held].some((paths) => paths.byHashPart(hashPart)?.narHash === digest)
+    if (hashPart === undefined) return false
+    const { published, held, trust } = this.#deps
+    if (published.byHashPart(hashPart)?.narHash === digest) return true
+    const path = held.byHashPart(hashPart)
+    return path?.narHash === digest && trust.judge(path, path.signatures).ok
   }
 
   /** An unsigned offer gives access only to bytes that its own network has supplied. */
@@ -524,11 +527,30 @@ export class Substituter implements AsyncDisposable {
   #remember(facts: SignedFacts, hashPart: string, network: string | undefined, isUnsigned = false): void {
     // An unsigned offer must not displace a signed one for the same NAR.
     if (!isUnsigned || this.#answered.get(facts.narHash)?.isUnsigned !== false)
-      this.#answered.set(facts.narHash, { path: facts.path, sizeBytes: facts.narSize, hashPart, network, isUnsigned })
+      this.#answered.set(facts.narHash, {
+        path: facts.path,
+        sizeBytes: facts.narSize,
+        hashPart,
+        network,
+        isUnsigned,
+        isCurrent: this.#trustCheck(network),
+      })
     if (facts.narSize <= this.#wholeBytesMax) this.#prefetch.of(network).want(facts)
   }
 
-  /** The narinfo served for this NAR. Looked up again if Nix cached it before the agent restarted. */
+  /** Returns a function that tells whether all keys that are trusted now still are. */
+  #trustCheck(network: string | undefined): () => boolean {
+    const { trust, signersIn } = this.#deps
+    const signersNow = () => (network === undefined ? [] : signersIn(network))
+    const { changes } = trust
+    const signers = signersNow()
+    return () => {
+      const left = new Set(signersNow().map(({ text }) => text))
+      return trust.changes === changes && signers.every(({ text }) => left.has(text))
+    }
+  }
+
+  /** The narinfo served for this NAR. Looked up again if Nix cached it before the agent restarted, or before a signer lost our trust. */
   async #answeredFor(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<Answered | undefined> {
     const known = this.#answered.get(digest)
     if (known || hashPart === undefined) return known

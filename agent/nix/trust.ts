@@ -42,6 +42,7 @@ export class TrustedKeys {
   #config: PublicKey[]
   #required: number
   #added: PublicKey[]
+  #changes = 0
 
   /**
    * `required` is the number of distinct keys that must sign a path. @throws {AgentError} `usage` for an invalid
@@ -61,6 +62,12 @@ export class TrustedKeys {
   configure(config: readonly string[], required = this.#required): void {
     this.#config = config.map(parsePublicKey)
     this.#required = required
+    this.#changes++
+  }
+
+  /** Grows whenever a path that was trusted may no longer be. */
+  get changes(): number {
+    return this.#changes
   }
 
   list(): TrustedKey[] {
@@ -116,6 +123,7 @@ export class TrustedKeys {
     }
     this.#db.prepare('DELETE FROM trusted_keys WHERE key = ?').run(one.key)
     this.#added = this.#added.filter(({ text }) => text !== one.key)
+    this.#changes++
     return one
   }
 

@@ -2,6 +2,7 @@
  * Who signs for a network: members are believed by its policy, and by no key that anybody adds by hand; how many have to sign; and what a
  * refusal says. Real agents, real Nix.
  */
+import { execFileSync } from 'node:child_process'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import type { ArtifactDetail, SearchResult } from '../../agent/artifacts/api.ts'
 import { type RealAgent, until } from '../agents.ts'
@@ -66,6 +67,18 @@ describe('signatures in a network', needs('nix'), () => {
     await says(ci, 'policy', 'set', lab.file('grants.toml', GRANTS))
     await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })
     expect(await installs()).toBe(false)
+  })
+
+  it('are no longer believed by a Nix that has cached what the agent told it', async () => {
+    await says(ci, 'policy', 'set', lab.file('trusting.toml', SIGNING))
+    await until(async () => (await shown()).refused === undefined, { what: 'the policy is known' })
+    await using store = await SecondStore.make()
+    expect(await store.realise(closure.root, await takeFrom(laptop))).toMatchObject({ ok: true })
+    await says(ci, 'policy', 'set', lab.file('distrusting.toml', GRANTS))
+    await until(async () => (await shown()).refused !== undefined, { what: 'the policy is known' })
+    execFileSync('nix-store', ['--store', store.directory, '--gc'], { stdio: 'ignore' })
+    expect(store.has(closure.root)).toBe(false)
+    expect(await store.realise(closure.root, await takeFrom(laptop))).toMatchObject({ ok: false })
   })
 
   it('are as many as the configuration requires', async () => {
