@@ -127,26 +127,17 @@ export function keptByDelegate(membership: Membership, key: Uint8Array, chains: 
   return Buffer.concat(all.flatMap(({ statement }) => [statement.id, statement.subject]))
 }
 
-/**
- * The `ends` for a certificate's labels that do not count only because the delegate removed them, or because others crowd them out. Those that
- * this node assigned (`isOwn`) may return.
- */
-export function hiddenBy(
-  membership: Membership,
+/** A certificate's labels that could count, if the delegate had removed none and no others crowded them out. */
+export function labelsDespite(
+  { revocations }: Membership,
   delegate: Uint8Array,
-  { subject: key, labels }: Chain['statement'],
-  isOwn: (labels: Labels) => boolean,
-): LabelChanges {
-  const byOthers = membership.revocations
-    .statedFor(key)
+  { subject, labels }: Chain['statement'],
+): Labels {
+  const byOthers = revocations
+    .statedFor(subject)
     .filter(({ statement }) => !sameBytes(statement.issuer, delegate))
     .map(({ statement }) => ({ labels: statement.labels ?? {}, ends: statement.ends, isGranting: false }))
-  const effective = new Map(Object.entries(membership.labelsOf({ key, labels })))
-  return Object.fromEntries(
-    Object.entries(mergeLabels(byOthers)(labels))
-      .filter(([label, value]) => effective.get(label) !== value && !isOwn({ [label]: value }))
-      .map(([label]) => [label, effective.get(label) ?? null]),
-  )
+  return mergeLabels(byOthers)(labels)
 }
 
 /** This node stays a member even if the revoked key admitted it. */

@@ -20,7 +20,7 @@ import {
   type Renewed,
   type Right,
 } from '../../protocols/membership/certificate.ts'
-import { assignedBy, type LabelChanges, namedIn } from '../../protocols/membership/labels.ts'
+import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
@@ -28,7 +28,7 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
-import { type Ended, exemptionsFor, hiddenBy, keptByDelegate } from './exemptions.ts'
+import { type Ended, exemptionsFor, keptByDelegate, labelsDespite } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
@@ -84,6 +84,8 @@ export type RevocationWish = {
   readonly reason?: string | undefined
   /** Certificates signed by the key that should remain valid. */
   readonly keeps?: readonly Chain[]
+  /** The labels that the user saw and agreed to keep, by the certificate's id in hexadecimal. By default, those that count now. */
+  readonly shown?: ReadonlyMap<string, Labels> | undefined
 }
 
 /** A revocation without its issuer and time. */
@@ -354,6 +356,7 @@ export class Issuer {
       throw new AgentError('not-allowed', 'the key was revoked permanently')
     if (!others.every((one) => isWithin(one, delegation))) {
       if (!wish.endsPolicy) checkPolicySigner(membership, subject)
+      this.#endHidden(membership, subject, keeps)
       this.#end(
         membership,
         { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },
@@ -372,7 +375,7 @@ export class Issuer {
    */
   revoke(
     membership: Membership,
-    { key, scope, endsSigned = false, issuedAfter, reason, keeps = [] }: RevocationWish,
+    { key, scope, endsSigned = false, issuedAfter, reason, keeps = [], shown }: RevocationWish,
   ): Revocation {
     if (scope === 'member' && sameBytes(key, membership.self.key))
       throw new AgentError('usage', 'this key belongs to this node itself, and revocation is permanent', {
@@ -380,9 +383,9 @@ export class Issuer {
       })
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
     const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
+    this.#endHidden(membership, key, keeps, shown)
     if (by.delegation === undefined)
       return this.#end(membership, { key, scope, issuedAfter, reason }, { certificates: keeps, isUndone: isRoots })
-    this.#endHidden(membership, key, keeps)
     // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
     this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
     return this.#revoke(membership, { key, scope, reason }, by)
@@ -412,7 +415,6 @@ export class Issuer {
   #end(membership: Membership, ending: Revoked, ended: Omit<Ended, 'key'>): Revocation {
     const by = this.#root(membership, 'can void what a member signed')
     for (const chain of ended.certificates) this.#endReplaced(membership, chain, by)
-    this.#endHidden(membership, ending.key, ended.certificates)
     const named = this.names.byKey(membership.id)
     const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
     const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
@@ -442,14 +444,23 @@ export class Issuer {
     this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: Math.min(issued, this.#now()) }, root)
   }
 
-  /** Keeping a certificate adopts only the labels that count now. Its issuer may have hidden others, which would return when its statements end. */
-  #endHidden(membership: Membership, delegate: Uint8Array, kept: readonly Chain[]): void {
+  /** Keeping a certificate adopts only the labels that the user could see, or that this node assigned. Its issuer may have hidden others. */
+  #endHidden(
+    membership: Membership,
+    delegate: Uint8Array,
+    kept: readonly Chain[],
+    shown?: RevocationWish['shown'],
+  ): void {
     const by = membership.labeller({})
     if (by === undefined) return
     for (const { statement } of kept) {
       const { subject: key, issued } = statement
-      const ends = hiddenBy(membership, delegate, statement, (labels) => this.gave(membership, key, { labels }))
-      if (Object.keys(ends).length === 0) continue
+      const seen = shown?.get(hexOf(statement.id)) ?? membership.labelsOf({ key, labels: statement.labels })
+      const hidden = Object.entries(labelsDespite(membership, delegate, statement)).filter(
+        ([label, value]) => seen[label] !== value && !this.gave(membership, key, { labels: { [label]: value } }),
+      )
+      if (hidden.length === 0) continue
+      const ends = Object.fromEntries(hidden.map(([label]) => [label, null]))
       // Dated like the certificate, so that later changes stay in force.
       const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#now())
       this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)

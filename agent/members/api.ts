@@ -131,8 +131,11 @@ const revokeRequest = z
     issuedAfter: time.exactOptional(),
     /** Members it admitted that should stay; `*` for all known ones. */
     keep: z.array(member).max(KEPT_MAX).exactOptional(),
-    /** In place of `keep`: certificates that the plan listed. A member that has since switched to another does not stay. */
-    keepCertificates: z.array(z.hex().length(64)).max(KEPT_MAX).exactOptional(),
+    /** In place of `keep`: what the plan listed. A member that has since switched certificates does not stay, and gets no other label from it. */
+    keepAsShown: z
+      .array(z.strictObject({ certificate: z.hex().length(64), labels: labelsOf(labelValue) }))
+      .max(KEPT_MAX)
+      .exactOptional(),
   })
   .refine(({ issuer, issuedAfter }) => issuer === true || issuedAfter === undefined, 'issuedAfter requires issuer')
 export type RevokeRequest = Omit<z.infer<typeof revokeRequest>, 'member'>

@@ -525,9 +525,10 @@ export class MemberRequests {
   #revoke(membership: Membership, key: Uint8Array, request: RevokeRequest, called: string): Known[] {
     const { issuer } = this.#parts
     const certified = this.#views.certifiedBy(membership, key)
-    const { keep, keepCertificates } = request
-    const kept = keepCertificates
-      ? certified.filter(({ chain }) => keepCertificates.includes(hexOf(chain.statement.id)))
+    const { keep, keepAsShown } = request
+    const shown = keepAsShown && new Map(keepAsShown.map(({ certificate, labels }) => [certificate, labels]))
+    const kept = shown
+      ? certified.filter(({ chain }) => shown.has(hexOf(chain.statement.id)))
       : keep
         ? this.#kept(membership, key, keep, called)
         : keptBefore(membership, key, certified)
@@ -542,6 +543,7 @@ export class MemberRequests {
       endsSigned: request.issuer === true,
       issuedAfter,
       keeps: stay.map(({ chain }) => chain),
+      shown,
       reason: request.reason,
     })
     return kept

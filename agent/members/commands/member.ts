@@ -198,7 +198,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     )
     const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, {
       ...request,
-      ...(request.keep && { keepCertificates: plan.kept.map(({ certificate }) => certificate) }),
+      ...(request.keep && { keepAsShown: plan.kept.map(({ certificate, labels }) => ({ certificate, labels })) }),
       network,
     })
     if (isJson) return terminal.json({ ...result, lostLabels: plan.lostLabels })

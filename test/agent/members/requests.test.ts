@@ -237,7 +237,9 @@ describe('a member that is kept', () => {
     const otherNet = letIn(founder, other, { name: 'other' })
     const wish = { may: ['issue', 'revoke'], notAfter: clock.at + DAY } as const
     otherNet.takeDelegation(founder.issuer.delegate(founder.net, other.key.publicKey, wish).bytes)
-    const { key, peerId, issuer } = admit('pear', { role: 'admin' })
+    // The longest keys, and as many as there may be: the statement that ends them must still fit a delegate's limit.
+    const labels = Object.fromEntries(Object.keys(junk).map((label) => [label.repeat(32), '1']))
+    const { key, peerId, issuer } = admit('pear', labels)
     otherNet.takeRevocation(state(key, junk, {}))
     await requestsOf(other).revoke(peerIdOf(issuer), { keep: [peerId] })
     expect(requestsOf(other).member(peerId).labels).toEqual({})
@@ -254,6 +256,17 @@ describe('a member that is kept', () => {
     expect(requests.member('db').labels).toEqual({ zone: 'a' })
   })
 
+  it('does not get a label that was uncovered after the plan', async () => {
+    const { requests, admit, state } = makeNetwork()
+    const { key, peerId } = admit('pear', { role: 'admin' })
+    state(key, junk, {})
+    const { kept } = requests.revocationPlan('gate', { keep: ['pear'] })
+    state(key, {}, Object.fromEntries(Object.keys(junk).map((label) => [label, null])))
+    expect(requests.member(peerId).labels).toEqual({ role: 'admin' })
+    await requests.revoke('gate', { keepAsShown: kept })
+    expect(requests.member(peerId).labels).toEqual({})
+  })
+
   it('is removed instead if it has switched certificates since the plan', async () => {
     const { requests, connected, admit } = makeNetwork()
     const [pear, plum] = [admit('pear'), admit('plum', { zone: 'a' })]
@@ -264,8 +277,7 @@ describe('a member that is kept', () => {
     ])
     connected.shift()
     admit('pear', { role: 'admin' }, pear.key)
-    const keepCertificates = kept.map(({ certificate }) => certificate)
-    expect(await requests.revoke('gate', { keep: ['*'], keepCertificates })).toMatchObject({
+    expect(await requests.revoke('gate', { keep: ['*'], keepAsShown: kept })).toMatchObject({
       kept: ['plum'],
       alsoOut: [{ peerId: pear.peerId }],
     })
