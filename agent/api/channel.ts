@@ -7,9 +7,12 @@
 import { on } from 'node:events'
 import type { WebSocket } from 'ws'
 import { AgentError } from '../error.ts'
+import { parseJson } from '../parse-json.ts'
 
 /** Longer bytes are sent as several messages. */
 const MESSAGE_BYTES_MAX = 1024 * 1024
+/** In a text message. They take about 10 ms to build. */
+const MESSAGE_VALUES_MAX = 50_000
 /** Received messages that may wait before the socket is paused. */
 const WAITING_MAX = 4
 /** A paused socket only learns that the other end has gone when it writes. Pings also keep NATs and proxies from dropping a quiet one. */
@@ -44,9 +47,9 @@ export class Channel<Received, Sent> implements AsyncIterable<Received | Uint8Ar
   async *[Symbol.asyncIterator](): AsyncGenerator<Received | Uint8Array, void, void> {
     try {
       for await (const [data, isBinary] of this.#messages)
-        yield isBinary ? (data as Buffer) : this.#parse(JSON.parse(String(data)))
+        yield isBinary ? (data as Buffer) : this.#parse(parseJson(data as Buffer, MESSAGE_VALUES_MAX))
     } catch (cause) {
-      // From JSON.parse, or from `ws` for an invalid or oversized frame.
+      // From parseJson, or from `ws` for an invalid or oversized frame.
       if (!(cause instanceof SyntaxError || cause instanceof RangeError)) throw cause
       throw new AgentError('usage', `invalid WebSocket message: ${cause.message}`, { cause })
     }

@@ -12,6 +12,7 @@ import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import { parseJson } from '../parse-json.ts'
 import type { GroupConnector } from './group-connector.ts'
 import type { ErrorBody, ErrorLine } from './schemas.ts'
 
@@ -26,9 +27,12 @@ const ANSWER_MS_MAX = 30_000
 /** How long a listening agent may take to accept. */
 const CONNECT_MS_MAX = 5_000
 /** Event lines are normally a few KB; the longest list the parts of a large closure. */
-const LINE_LENGTH_MAX = 16 * 1024 * 1024
+const LINE_BYTES_MAX = 16 * 1024 * 1024
 /** A compromised agent must not exhaust the memory of a command that root runs. */
 const REPLY_BYTES_MAX = 128 * 1024 * 1024
+/** In a reply or a line, at up to 100 bytes of memory each. Another machine's agent gets less: enough to list some 20,000 things. */
+const VALUES_MAX = { local: 4_000_000, remote: 400_000, error: 1_000 }
+const NEWLINE = 0x0a
 
 export type Query = Readonly<Record<string, string | number | undefined>>
 export type Method = 'GET' | 'POST' | 'PUT' | 'DELETE'
@@ -55,12 +59,14 @@ export type Conversation<Received, Sent> = AsyncIterable<Received | Uint8Array> 
 export class Client {
   #candidates: () => Promise<readonly string[]>
   readonly #remote: Remote | undefined
+  readonly #valuesMax: number
   #group: GroupConnector | undefined
 
   /** Given a list of sockets, tries them in order and uses the first that accepts. */
   constructor(way: (() => Promise<readonly string[]>) | Remote) {
     this.#candidates = typeof way === 'function' ? way : async () => []
     this.#remote = typeof way === 'function' ? undefined : way
+    this.#valuesMax = this.isRemote ? VALUES_MAX.remote : VALUES_MAX.local
   }
 
   /** Whether the agent is on another machine, so that this one's files and programs say nothing about it. */
@@ -86,19 +92,22 @@ export class Client {
   }
 
   async get<Reply>(path: string, query: Query = {}): Promise<Reply> {
-    return readJson(await this.#request('GET', path, { query }))
+    return readJson(await this.#request('GET', path, { query }), this.#valuesMax)
   }
 
   async post<Reply>(path: string, json: unknown, signal?: AbortSignal): Promise<Reply> {
-    return readJson(await this.#request('POST', path, { json, signal, isWork: signal !== undefined }))
+    return readJson(await this.#request('POST', path, { json, signal, isWork: signal !== undefined }), this.#valuesMax)
   }
 
   async put<Reply>(path: string, json: unknown): Promise<Reply> {
-    return readJson(await this.#request('PUT', path, { json }))
+    return readJson(await this.#request('PUT', path, { json }), this.#valuesMax)
   }
 
   async delete<Reply>(path: string, query: Query = {}, signal?: AbortSignal): Promise<Reply> {
-    return readJson(await this.#request('DELETE', path, { query, signal, isWork: signal !== undefined }))
+    return readJson(
+      await this.#request('DELETE', path, { query, signal, isWork: signal !== undefined }),
+      this.#valuesMax,
+    )
   }
 
   /** Streams the bytes. An early reply stops the upload. */
@@ -108,7 +117,7 @@ export class Client {
     bytes: AsyncIterable<Uint8Array>,
     signal: AbortSignal,
   ): Promise<Reply> {
-    return readJson(await this.#request('POST', path, { query, bytes, signal, isWork: true }))
+    return readJson(await this.#request('POST', path, { query, bytes, signal, isWork: true }), this.#valuesMax)
   }
 
   /** Uses POST if `json` is given, otherwise GET. */
@@ -130,7 +139,7 @@ export class Client {
   ): AsyncGenerator<Event, void, void> {
     const response = await this.#request('POST', path, { json, signal, isWork: true })
     let isDone = false
-    for await (const event of parsedLines<Event>(response, signal)) {
+    for await (const event of parsedLines<Event>(response, this.#valuesMax, signal)) {
       isDone = event.type === 'done'
       yield event
     }
@@ -139,7 +148,7 @@ export class Client {
 
   /** Yields the lines of a reply until it ends. Throws on an `error` line. */
   async *lines<Line extends object>(path: string, query: Query, signal: AbortSignal): AsyncGenerator<Line, void, void> {
-    yield* parsedLines<Line>(await this.#request('GET', path, { query, signal, isWork: true }), signal)
+    yield* parsedLines<Line>(await this.#request('GET', path, { query, signal, isWork: true }), this.#valuesMax, signal)
   }
 
   /** Opens a WebSocket. Bytes travel as binary messages, anything else as JSON. */
@@ -174,7 +183,7 @@ export class Client {
       webSocket.once('open', resolve)
       webSocket.once('error', (cause) => reject(signal.aborted ? signal.reason : interrupted(cause)))
       webSocket.once('unexpected-response', (_request, response) => {
-        readJson<ErrorBody>(response).then(errorOf).then(reject, reject)
+        readJson<ErrorBody>(response, VALUES_MAX.error).then(errorOf).then(reject, reject)
       })
     }).catch((error) => {
       hangUp()
@@ -201,7 +210,7 @@ export class Client {
   async #request(method: Method, path: string, details: Exchange): Promise<IncomingMessage> {
     const response = await exchange(await this.#open(), method, path, details, this.#remote)
     if ((response.statusCode ?? 500) < 400) return response
-    throw errorOf(await readJson<ErrorBody>(response))
+    throw errorOf(await readJson<ErrorBody>(response, VALUES_MAX.error))
   }
 
   async #open(): Promise<Duplex> {
@@ -362,7 +371,7 @@ async function pump(bytes: AsyncIterable<Uint8Array>, outgoing: ClientRequest): 
   outgoing.end()
 }
 
-async function readJson<Reply>(response: IncomingMessage): Promise<Reply> {
+async function readJson<Reply>(response: IncomingMessage, valuesMax: number): Promise<Reply> {
   const chunks: Uint8Array[] = []
   let sizeBytes = 0
   try {
@@ -371,30 +380,36 @@ async function readJson<Reply>(response: IncomingMessage): Promise<Reply> {
       if (sizeBytes > REPLY_BYTES_MAX) throw new Error('reply too long')
       chunks.push(chunk)
     }
-    return JSON.parse(Buffer.concat(chunks).toString()) as Reply
+    return parseJson(Buffer.concat(chunks), valuesMax) as Reply
   } catch (cause) {
     throw interrupted(cause)
   }
 }
 
-async function* linesOf(response: IncomingMessage): AsyncGenerator<string, void, void> {
-  let rest = ''
-  response.setEncoding('utf8')
-  for await (const chunk of response) {
-    const lines = (rest + chunk).split('\n')
-    rest = lines.pop() ?? ''
-    if (rest.length > LINE_LENGTH_MAX) throw new Error('line too long')
-    yield* lines
+async function* linesOf(response: IncomingMessage): AsyncGenerator<Uint8Array, void, void> {
+  let begun: Buffer[] = []
+  let begunBytes = 0
+  for await (let chunk of response as AsyncIterable<Buffer>) {
+    for (let end = chunk.indexOf(NEWLINE); end >= 0; end = chunk.indexOf(NEWLINE)) {
+      yield Buffer.concat([...begun, chunk.subarray(0, end)])
+      chunk = chunk.subarray(end + 1)
+      begun = []
+      begunBytes = 0
+    }
+    begun.push(chunk)
+    begunBytes += chunk.byteLength
+    if (begunBytes > LINE_BYTES_MAX) throw new Error('line too long')
   }
 }
 
 async function* parsedLines<Line extends object>(
   response: IncomingMessage,
+  valuesMax: number,
   signal: AbortSignal,
 ): AsyncGenerator<Line, void, void> {
   try {
     for await (const line of linesOf(response)) {
-      const item = JSON.parse(line) as Line | ErrorLine
+      const item = parseJson(line, valuesMax) as Line | ErrorLine
       if ('type' in item && item.type === 'error') throw errorOf(item as ErrorLine)
       yield item as Line
     }

@@ -208,6 +208,7 @@ export class CommandLine {
           // Commander adds its options and itself to the arguments.
           await work(session, withoutDestination(options) as Options, ...(given.slice(0, -2) as Arguments))
         } catch (error) {
+          if (client.isRemote && error instanceof TypeError) throw unreadableReply(error)
           throw withCommandElsewhere(error, command, this.#given)
         }
       })
@@ -284,4 +285,12 @@ function exampleText(examples: CommandSpec['examples']): string {
 /** As typed: `agent service`. */
 function wordsOf(command: Command): string {
   return command.parent ? `${wordsOf(command.parent)} ${command.name()}` : command.name()
+}
+
+/** Commands load no schemas, so a reply of the wrong shape shows only when they use it. */
+function unreadableReply(cause: TypeError): AgentError {
+  return new AgentError('failed', `the other machine sent a reply that this command cannot read (${cause.message})`, {
+    cause,
+    next: 'Check that both machines run the same version: `agent --version`.',
+  })
 }

@@ -7,7 +7,8 @@
 import { z } from 'zod'
 import { FIRST_FAULT } from '../../protocols/cbor.ts'
 import { reasonOf } from '../error.ts'
-import { isMap, parseJson } from '../json.ts'
+import { isMap } from '../json.ts'
+import { parseJson } from '../parse-json.ts'
 import { OciError } from './errors.ts'
 import { type OciDigest, parseDigest } from './names.ts'
 

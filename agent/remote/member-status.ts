@@ -2,7 +2,7 @@
 import { withTimeout } from '../abort.ts'
 import { Client } from '../api/client.ts'
 import { AgentError } from '../error.ts'
-import { parseJson } from '../json.ts'
+import { parseJson } from '../parse-json.ts'
 import { type ConfinedStatus, confinedStatus } from '../status/api.ts'
 import { connectTo, type Networks } from './carrier.ts'
 

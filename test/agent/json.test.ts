@@ -2,7 +2,8 @@
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { z } from 'zod'
-import { jsonIn, parseJson, textMap } from '../../agent/json.ts'
+import { jsonIn, textMap } from '../../agent/json.ts'
+import { parseJson } from '../../agent/parse-json.ts'
 
 const bytesOf = (text: string) => new TextEncoder().encode(text)
 

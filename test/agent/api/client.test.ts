@@ -1,0 +1,35 @@
+/** What another machine's agent can make a client read. */
+import { once } from 'node:events'
+import { createServer } from 'node:http'
+import { type AddressInfo, connect } from 'node:net'
+import { expect, onTestFinished, test } from 'vitest'
+import { Client } from '../../../agent/api/client.ts'
+import { soon } from '../../waiting.ts'
+
+async function answering(status: number, chunks: readonly (string | Uint8Array)[]): Promise<Client> {
+  const server = createServer((_request, response) => {
+    response.writeHead(status)
+    for (const chunk of chunks) response.write(chunk)
+    response.end()
+  }).listen(0, '127.0.0.1')
+  onTestFinished(() => void server.close())
+  await once(server, 'listening')
+  return new Client({ connect: async () => connect((server.address() as AddressInfo).port, '127.0.0.1') })
+}
+
+const nested = (depth: number) => `${'['.repeat(depth)}${']'.repeat(depth)}\n`
+
+test('the values of replies, lines and errors are counted before any is built', async () => {
+  const large = await answering(200, [nested(500_000)])
+  await expect(large.get('status')).rejects.toThrow('more than 400000 values')
+  await expect(Array.fromAsync(large.lines('audit', {}, soon()))).rejects.toThrow('more than 400000 values')
+  await expect((await answering(500, [nested(2_000)])).get('status')).rejects.toThrow('more than 1000 values')
+})
+
+test('lines are read however they are split, also within a character', async () => {
+  const bytes = Buffer.from('{"a":"é"}\n{"a":2}\n')
+  for (const chunks of [[bytes], [...bytes].map((byte) => Uint8Array.of(byte))]) {
+    const client = await answering(200, chunks)
+    expect(await Array.fromAsync(client.lines('audit', {}, soon()))).toEqual([{ a: 'é' }, { a: 2 }])
+  }
+})
