@@ -2,7 +2,9 @@
  * The subset of gRPC framing that xDS streams need: uncompressed, length-prefixed messages and a status in the trailers. See
  * https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md
  */
+
 import { constants, type IncomingHttpHeaders, type ServerHttp2Stream } from 'node:http2'
+import { UnreadBytes } from '../unread-bytes.ts'
 
 /** Envoy's first request lists its extensions, which takes about 100 KB. */
 const MESSAGE_BYTES_MAX = 1024 * 1024
@@ -67,23 +69,17 @@ export function frame(message: Uint8Array): Uint8Array {
  * @throws {GrpcFault} if a message is too large, compressed or truncated.
  */
 export async function* messages(stream: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
-  let chunks: Uint8Array[] = []
-  let size = 0
+  const unread = new UnreadBytes()
   for await (const chunk of stream) {
-    chunks.push(chunk)
-    size += chunk.byteLength
-    while (size >= PREFIX_BYTES) {
-      const bytes = Buffer.concat(chunks)
-      chunks = [bytes]
-      const length = bytes.readUInt32BE(1)
-      if (bytes[0] !== 0) throw new GrpcFault(STATUS.unimplemented, 'compressed messages are not supported')
+    unread.append(chunk)
+    while (unread.bytes.length >= PREFIX_BYTES) {
+      const length = unread.bytes.readUInt32BE(1)
+      if (unread.bytes[0] !== 0) throw new GrpcFault(STATUS.unimplemented, 'compressed messages are not supported')
       if (length > MESSAGE_BYTES_MAX)
         throw new GrpcFault(STATUS.resourceExhausted, `a message may have at most ${MESSAGE_BYTES_MAX} bytes`)
-      if (size < PREFIX_BYTES + length) break
-      yield bytes.subarray(PREFIX_BYTES, PREFIX_BYTES + length)
-      chunks = [bytes.subarray(PREFIX_BYTES + length)]
-      size -= PREFIX_BYTES + length
+      if (unread.bytes.length < PREFIX_BYTES + length) break
+      yield unread.take(PREFIX_BYTES + length).subarray(PREFIX_BYTES)
     }
   }
-  if (size > 0) throw new GrpcFault(STATUS.invalidArgument, 'truncated message')
+  if (unread.bytes.length > 0) throw new GrpcFault(STATUS.invalidArgument, 'truncated message')
 }

@@ -1,5 +1,7 @@
 /** Reads the config of an image in Podman's store. Inspecting an image leaves out fields such as ONBUILD, so this exports it. */
+
 import { hash } from 'node:crypto'
+import { UnreadBytes } from '../unread-bytes.ts'
 import type { Podman } from './podman.ts'
 
 /** Podman's own limit. */
@@ -14,14 +16,13 @@ export async function exportedConfig(
 ): Promise<Uint8Array | undefined> {
   // The other format would rewrite the config.
   const format = ManifestType.includes('.oci.') ? 'oci-archive' : 'docker-archive'
-  let rest = Buffer.alloc(0)
+  const unread = new UnreadBytes()
   let skipBytes = 0
   for await (const chunk of await podman.stream('GET', `/images/${Id}/get`, { query: { format }, signal })) {
-    rest = Buffer.concat([rest, chunk as Buffer])
+    unread.append(chunk as Buffer)
     for (;;) {
-      const skipped = Math.min(skipBytes, rest.length)
-      rest = rest.subarray(skipped)
-      skipBytes -= skipped
+      skipBytes -= unread.take(skipBytes).length
+      const rest = unread.bytes
       if (rest.length < BLOCK_BYTES) break
       const sizeBytes = Number.parseInt(rest.toString('latin1', 124, 136), 8) || 0
       if (rest.toString('latin1', 0, 100).includes(Id) && sizeBytes <= CONFIG_BYTES_MAX) {

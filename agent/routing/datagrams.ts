@@ -8,6 +8,7 @@ import { setImmediate as nextTurn } from 'node:timers/promises'
 import { varint } from 'multiformats'
 import { encodeFrame } from '../../protocols/frame.ts'
 import { DATAGRAM_BYTES_MAX } from '../../protocols/tunnel/tunnel.ts'
+import { UnreadBytes } from '../unread-bytes.ts'
 import type { DatagramTunnel } from './dialer.ts'
 import type { TunnelStream } from './tunnel-stream.ts'
 
@@ -17,7 +18,6 @@ const QUEUE_BYTES_MAX = 512 * 1024
 const PREFIX_BYTES_MAX = 3
 /** An empty datagram costs its sender one byte, and us a system call. After this many, a flow queues behind all others. */
 const DATAGRAMS_PER_TURN = 128
-const NOTHING = Buffer.alloc(0)
 
 /** Paused flows resume one per event loop turn, however many there are. */
 let lastInQueue: Promise<unknown> = Promise.resolve()
@@ -25,7 +25,7 @@ let lastInQueue: Promise<unknown> = Promise.resolve()
 export class Datagrams {
   readonly #stream: TunnelStream
   #listener: ((bytes: Uint8Array) => void) | undefined
-  #rest: Uint8Array = NOTHING
+  readonly #unread = new UnreadBytes()
   #count = 0
 
   /** Takes over the stream after its response frame. */
@@ -55,7 +55,7 @@ export class Datagrams {
   }
 
   #arrived(chunk: Uint8Array): void {
-    this.#rest = this.#rest.byteLength === 0 ? chunk : Buffer.concat([this.#rest, chunk])
+    this.#unread.append(chunk)
     try {
       do {
         const frame = this.#take()
@@ -63,8 +63,7 @@ export class Datagrams {
         this.#listener?.(frame)
       } while (++this.#count % DATAGRAMS_PER_TURN !== 0)
       this.#stream.pause()
-      if (this.#rest.byteLength > 0) this.#stream.unshift(this.#rest)
-      this.#rest = NOTHING
+      if (this.#unread.bytes.byteLength > 0) this.#stream.unshift(this.#unread.take())
       lastInQueue = lastInQueue.then(() => nextTurn()).then(() => this.#stream.resume())
     } catch (error) {
       this.#stream.destroy(error as Error)
@@ -73,18 +72,16 @@ export class Datagrams {
 
   /** The next complete datagram. @throws {RangeError} for an invalid frame */
   #take(): Uint8Array | undefined {
-    const last = this.#rest.subarray(0, PREFIX_BYTES_MAX).findIndex((byte) => byte < 0x80)
+    const last = this.#unread.bytes.subarray(0, PREFIX_BYTES_MAX).findIndex((byte) => byte < 0x80)
     if (last < 0) {
-      if (this.#rest.byteLength < PREFIX_BYTES_MAX) return undefined
+      if (this.#unread.bytes.byteLength < PREFIX_BYTES_MAX) return undefined
       throw new RangeError('a datagram of more than 65,507 bytes')
     }
-    const [length] = varint.decode(this.#rest.subarray(0, last + 1))
+    const [length] = varint.decode(this.#unread.bytes.subarray(0, last + 1))
     if (length > DATAGRAM_BYTES_MAX) throw new RangeError(`a datagram of ${length} bytes`)
     const end = last + 1 + length
-    if (this.#rest.byteLength < end) return undefined
-    const frame = this.#rest.subarray(last + 1, end)
-    this.#rest = this.#rest.subarray(end)
-    return frame
+    if (this.#unread.bytes.byteLength < end) return undefined
+    return this.#unread.take(end).subarray(last + 1)
   }
 }
 

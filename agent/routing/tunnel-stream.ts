@@ -5,6 +5,7 @@
  * The library has two pitfalls. Paused data may still be buffered when it reports that the peer closed, so only its `end` event ends reading. And
  * `end` also fires when the connection is lost without the peer closing the stream, which must surface as a reset.
  */
+
 import { Duplex } from 'node:stream'
 import type { Stream, StreamMessageEvent } from '@libp2p/interface'
 import { varint } from 'multiformats'
@@ -16,6 +17,7 @@ import { countBuffer, leaveToFlows } from '../mesh/limits/buffer-totals.ts'
 import { pushMerged } from '../mesh/limits/chunks.ts'
 import { QuicStream } from '../mesh/transports/quic-stream.ts'
 import { limitWindow, WINDOW_BYTES_MAX, WINDOW_BYTES_MIN } from '../mesh/transports/quick-channel.ts'
+import { UnreadBytes } from '../unread-bytes.ts'
 
 /** Buffered for the reader before backpressure reaches the peer. */
 const READ_AHEAD_BYTES = 256 * 1024
@@ -35,7 +37,7 @@ const NOTHING = new Uint8Array(0)
 
 /** A partly filled message. */
 type Rest = { buffer: Uint8Array; usedBytes: number }
-type Head = { bytes: Uint8Array; wake: () => void }
+type Head = { unread: UnreadBytes; wake: () => void }
 
 export class TunnelStream extends Duplex {
   /** Application bytes, excluding the handshake. */
@@ -49,7 +51,7 @@ export class TunnelStream extends Duplex {
   /** The value of `receivedBytes` when the share was last read. */
   #sharedAtBytes = 0
   /** Set during the handshake. */
-  #head: Head | undefined = { bytes: new Uint8Array(0), wake: () => undefined }
+  #head: Head | undefined = { unread: new UnreadBytes(), wake: () => undefined }
   #isPaused = false
   /** True while `resume` delivers buffered data. */
   #isResuming = false
@@ -66,7 +68,7 @@ export class TunnelStream extends Duplex {
     super({ readableHighWaterMark: READ_AHEAD_BYTES, writableHighWaterMark: WRITE_AHEAD_BYTES })
     this.#stream = stream
     stream.maxReadBufferLength = PAUSED_BYTES_MAX
-    countBuffer(stream, () => this.#head?.bytes.byteLength ?? 0)
+    countBuffer(stream, () => this.#head?.unread.bytes.byteLength ?? 0)
     // Without a listener an error of a stream that nobody uses yet would end the process.
     this.on('error', () => undefined)
     this.#isPeerDone = stream.status === 'open' && stream.remoteWriteStatus === 'closed'
@@ -125,7 +127,7 @@ export class TunnelStream extends Duplex {
 
   /** Ends the handshake: all further bytes belong to the application. */
   begin(): void {
-    const rest = this.#head?.bytes ?? new Uint8Array(0)
+    const rest = this.#head?.unread.bytes ?? new Uint8Array(0)
     this.#head = undefined
     leaveToFlows(this.#stream)
     if (rest.byteLength > 0) this.#take(rest)
@@ -249,8 +251,8 @@ export class TunnelStream extends Duplex {
       else for (const chunk of data) this.#take(chunk)
       return
     }
-    head.bytes = Buffer.concat([head.bytes, data.subarray()])
-    if (head.bytes.byteLength > READ_AHEAD_BYTES) this.#pause()
+    head.unread.append(data.subarray())
+    if (head.unread.bytes.byteLength > READ_AHEAD_BYTES) this.#pause()
     head.wake()
   }
 
@@ -318,7 +320,7 @@ function joined(rest: Rest | undefined, part: Uint8Array): Rest {
 
 /** Removes and returns the first frame. Undefined while it is incomplete. */
 function takeFrame(head: Head, bytesMax: number): Uint8Array | undefined {
-  const prefix = head.bytes.subarray(0, PREFIX_BYTES_MAX)
+  const prefix = head.unread.bytes.subarray(0, PREFIX_BYTES_MAX)
   const last = prefix.findIndex((byte) => byte < 0x80)
   if (last < 0 && prefix.byteLength < PREFIX_BYTES_MAX) return undefined
   if (last < 0) throw new WireError('too-large', `a frame over ${bytesMax} bytes`)
@@ -326,8 +328,6 @@ function takeFrame(head: Head, bytesMax: number): Uint8Array | undefined {
   const [length] = varint.decode(prefix.subarray(0, last + 1))
   if (length > bytesMax) throw new WireError('too-large', `a frame of ${length} bytes; the limit is ${bytesMax}`)
   const end = last + 1 + length
-  if (head.bytes.byteLength < end) return undefined
-  const frame = head.bytes.slice(last + 1, end)
-  head.bytes = head.bytes.subarray(end)
-  return frame
+  if (head.unread.bytes.byteLength < end) return undefined
+  return head.unread.take(end).subarray(last + 1)
 }

@@ -4,20 +4,18 @@ import type { TLSSocket } from 'node:tls'
 import { WireError } from '../../../protocols/error.ts'
 import { encodeFrame, FRAME_BYTES_MAX } from '../../../protocols/frame.ts'
 import { untilAborted } from '../../abort.ts'
+import { UnreadBytes } from '../../unread-bytes.ts'
 
 /** Requests are small, and an honest requester has a few dozen in flight. */
 const READ_AHEAD_BYTES = 64 * 1024
 /** Queued before waiting for a drain: the next piece, while the previous one is sent. */
 const WRITE_AHEAD_BYTES = 256 * 1024
 const PREFIX_BYTES_MAX = 4
-const NOTHING = Buffer.alloc(0)
 
 export class BulkFrames {
   readonly #socket: TLSSocket
   readonly #turn: (() => Promise<void> | undefined) | undefined
-  /** Unread input, and the free space that follows it in the same allocation. */
-  #buffered: Buffer = NOTHING
-  #room: Buffer = NOTHING
+  readonly #unread = new UnreadBytes()
   #isEnded = false
   #wake: (() => void) | undefined
   #sentBytes = 0
@@ -27,8 +25,8 @@ export class BulkFrames {
     this.#turn = turn
     this.#socket = socket
     socket.on('data', (chunk: Buffer) => {
-      this.#append(chunk)
-      if (this.#buffered.byteLength > READ_AHEAD_BYTES) socket.pause()
+      this.#unread.append(chunk)
+      if (this.#unread.bytes.byteLength > READ_AHEAD_BYTES) socket.pause()
       this.#wake?.()
     })
     // The cause does not matter: the requester continues elsewhere.
@@ -53,7 +51,7 @@ export class BulkFrames {
         return payload
       }
       if (this.#isEnded) {
-        if (this.#buffered.byteLength === 0) return undefined
+        if (this.#unread.bytes.byteLength === 0) return undefined
         throw new WireError('closed', 'the bulk connection ended in the middle of a request')
       }
       this.#socket.resume()
@@ -85,35 +83,19 @@ export class BulkFrames {
     this.#socket.destroy()
   }
 
-  /** Doubles the allocation when it is full, so that tiny chunks take linear time. Frames that were handed on are never overwritten. */
-  #append(chunk: Buffer): void {
-    const unreadBytes = this.#buffered.byteLength
-    if (chunk.byteLength > this.#room.byteLength) {
-      const larger = Buffer.allocUnsafe(2 * (unreadBytes + chunk.byteLength))
-      larger.set(this.#buffered)
-      this.#room = larger.subarray(unreadBytes)
-    }
-    const room = this.#room
-    room.set(chunk)
-    this.#buffered = Buffer.from(room.buffer, room.byteOffset - unreadBytes, unreadBytes + chunk.byteLength)
-    this.#room = room.subarray(chunk.byteLength)
-  }
-
   /** Takes a whole frame from what is buffered, if there is one. */
   #next(bytesMax: number): Uint8Array | undefined {
     let length = 0
     for (let at = 0; at < PREFIX_BYTES_MAX; at++) {
-      const byte = this.#buffered[at]
+      const byte = this.#unread.bytes[at]
       if (byte === undefined) return undefined
       length |= (byte & 0x7f) << (7 * at)
       if (byte >= 0x80) continue
       if (byte === 0 && at > 0) throw new WireError('malformed', 'a frame length that is not minimal')
       if (length > bytesMax) throw new WireError('too-large', `a frame of ${length} bytes; the limit is ${bytesMax}`)
       const end = at + 1 + length
-      if (this.#buffered.byteLength < end) return undefined
-      const payload = this.#buffered.subarray(at + 1, end)
-      this.#buffered = this.#buffered.subarray(end)
-      return payload
+      if (this.#unread.bytes.byteLength < end) return undefined
+      return this.#unread.take(end).subarray(at + 1)
     }
     throw new WireError('too-large', 'a frame length over four bytes')
   }

@@ -5,7 +5,9 @@
  * Symbolic links, device nodes, setuid bits and file capabilities are data, and pass: images are mounted `nosymfollow,nosuid,nodev`.
  * Format: https://btrfs.readthedocs.io/en/latest/dev/dev-send-stream.html
  */
+
 import { AgentError } from '../../error.ts'
+import { UnreadBytes } from '../../unread-bytes.ts'
 
 const MAGIC = Buffer.from('btrfs-stream\0\x01\0\0\0', 'latin1')
 const HEADER_BYTES = 10
@@ -36,11 +38,12 @@ type Fields = Map<number, Buffer>
 
 /** Yields the same bytes, in whole commands that have passed. @throws {AgentError} `corrupt` */
 export async function* checkSendStream(stream: AsyncIterable<Uint8Array>, expected: Expected): AsyncGenerator<Buffer> {
-  let pending: Buffer = Buffer.alloc(0)
+  const unread = new UnreadBytes()
   let stage: 'magic' | 'subvolume' | 'files' | 'ended' = 'magic'
   let sources: (string | undefined)[] = []
   for await (const chunk of stream) {
-    pending = Buffer.concat([pending, chunk])
+    unread.append(chunk)
+    const pending = unread.bytes
     let offset = 0
     if (stage === 'magic') {
       if (pending.length < MAGIC.length) continue
@@ -64,8 +67,7 @@ export async function* checkSendStream(stream: AsyncIterable<Uint8Array>, expect
       offset = end
     }
     if (stage === 'ended' && offset < pending.length) throw refusal('goes on after its end')
-    if (offset > 0) yield pending.subarray(0, offset)
-    pending = pending.subarray(offset)
+    if (offset > 0) yield unread.take(offset)
   }
   if (stage !== 'ended') throw refusal('is incomplete')
 }
