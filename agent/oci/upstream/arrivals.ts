@@ -49,11 +49,15 @@ const SPOILT_MS = 10 * 60_000
 const SPOILT_MAX = 1_000
 /** A download continues this long without readers, so that a disconnected client can resume. */
 const UNREAD_MS_MAX = 30_000
+/** Downloads without readers, at one time: one interrupted pull has up to six. Above this, the oldest is cancelled. */
+const UNREAD_MAX = 8
 const CHUNK_BYTES = 256 * 1024
 /** Minimum read size, except at the end: network data arrives in small chunks, and each read costs a turn of the event loop. */
 const PART_BYTES_MIN = 128 * 1024
 /** The most recent data stays in memory, so only late readers need the file. */
 const RECENT_BYTES_MAX = 2 * 1024 * 1024
+/** The same for all downloads together. */
+const ALL_RECENT_BYTES_MAX = 16 * RECENT_BYTES_MAX
 const readAt = promisify(read)
 
 /** The peer to get a blob from, and whether its copy is complete. Without a peer, this node is the downloader until the claim is disposed. */
@@ -99,11 +103,13 @@ export type WantedBlob = {
   fromHolder: (peerId: string, signal: AbortSignal) => Promise<BlobSource>
 }
 
-type ArrivalInit = { digest: Digest; sizeBytes: number; audience: string; stopping: AbortSignal; unreadMs?: number }
+/** `unread` lists all downloads without readers, oldest first. */
+type ArrivalInit = { digest: Digest; sizeBytes: number; audience: string; stopping: AbortSignal; unread: Set<Arrival> }
 
 export class Arrivals implements AsyncDisposable {
   readonly #init: ArrivalsInit
   readonly #arrivals = new Map<string, Arrival>()
+  readonly #unread = new Set<Arrival>()
   readonly #scopes = new Map<string, ArrivalScope>()
   /** Digest -> expiry. */
   readonly #spoilt = new Map<Digest, number>()
@@ -144,7 +150,7 @@ export class Arrivals implements AsyncDisposable {
       if (whole) return whole
       const key = `${network ?? ''} ${digest}`
       const arrival = this.#arrivals.get(key) ?? this.#begin(key, wanted)
-      if (arrival.audience !== wanted.audience) {
+      if (arrival.audience !== wanted.audience || arrival.isAbandoned) {
         await untilAborted(arrival.ended, signal)
         continue
       }
@@ -171,7 +177,7 @@ export class Arrivals implements AsyncDisposable {
 
   #begin(key: string, wanted: WantedBlob): Arrival {
     const { digest, sizeBytes, audience } = wanted
-    const arrival = new Arrival({ digest, sizeBytes, audience, stopping: this.#stopping.signal })
+    const arrival = new Arrival({ digest, sizeBytes, audience, stopping: this.#stopping.signal, unread: this.#unread })
     this.#arrivals.set(key, arrival)
     // Unregister before signalling completion, so that later callers find the complete blob or start over.
     void arrival.run(async () => {
@@ -229,7 +235,7 @@ export class Arrivals implements AsyncDisposable {
           at += chunk.byteLength
           if (at > sizeBytes) throw new AgentError('corrupt', `the blob exceeds the declared ${sizeBytes} bytes`)
           yield chunk
-          arrival.wrote(chunk, at)
+          arrival.wrote(chunk, at, Math.min(RECENT_BYTES_MAX, ALL_RECENT_BYTES_MAX / this.#arrivals.size))
         }
         if (at < sizeBytes) throw new AgentError('failed', 'it ended early')
       } catch (error) {
@@ -400,7 +406,7 @@ class Arrival {
   readonly #stop = new AbortController()
   readonly #end: () => void
   readonly #begun = Promise.withResolvers<string | undefined>()
-  readonly #unreadMs: number
+  readonly #unread: Set<Arrival>
   /** Waiting readers, and the offset that each needs. */
   readonly #waiting = new Map<() => void, number>()
   /** Consecutive chunks, ending at #writtenBytes. */
@@ -413,16 +419,20 @@ class Arrival {
   #readers = 0
   #timer: NodeJS.Timeout | undefined
 
-  constructor({ digest, sizeBytes, audience, stopping, unreadMs = UNREAD_MS_MAX }: ArrivalInit) {
+  constructor({ digest, sizeBytes, audience, stopping, unread }: ArrivalInit) {
     this.digest = digest
     this.sizeBytes = sizeBytes
     this.audience = audience
-    this.#unreadMs = unreadMs
+    this.#unread = unread
     this.signal = AbortSignal.any([stopping, this.#stop.signal])
     const { promise, resolve } = Promise.withResolvers<void>()
     this.ended = promise
     this.#end = resolve
     this.#begun.promise.catch(() => undefined)
+  }
+
+  get isAbandoned(): boolean {
+    return this.#stop.signal.aborted
   }
 
   /** Runs the download. `work` may instead return a peer that has the whole blob. Never rejects. */
@@ -436,7 +446,7 @@ class Arrival {
       this.#failure = error as Error
       this.#begun.reject(error)
     }
-    clearTimeout(this.#timer)
+    this.#stopCountdown()
     this.#wakeReaders()
     this.#close()
     this.#end()
@@ -449,11 +459,11 @@ class Arrival {
   }
 
   /** Reports a written chunk, which must not be modified afterwards. `bytes` is the new file size. */
-  wrote(chunk: Uint8Array, bytes: number): void {
+  wrote(chunk: Uint8Array, bytes: number, recentBytesMax: number): void {
     this.#writtenBytes = bytes
     this.#recent.push(chunk)
     this.#recentBytes += chunk.byteLength
-    while (this.#recentBytes > RECENT_BYTES_MAX) this.#recentBytes -= this.#recent.shift()?.byteLength ?? 0
+    while (this.#recentBytes > recentBytesMax) this.#recentBytes -= this.#recent.shift()?.byteLength ?? 0
     for (const [wake, wanted] of this.#waiting) if (bytes >= wanted) wake()
   }
 
@@ -465,17 +475,36 @@ class Arrival {
   /** The download continues while any reader is open. */
   reader(): BlobSource & { close(): Promise<void> } {
     this.#readers++
-    clearTimeout(this.#timer)
+    this.#stopCountdown()
     let isOpen = true
     const close = async () => {
       if (!isOpen) return
       isOpen = false
       if (--this.#readers > 0) return
-      this.#close()
-      const stop = () => this.#stop.abort(new AgentError('cancelled', 'no client is waiting for it'))
-      this.#timer = setTimeout(stop, this.#unreadMs).unref()
+      if (this.#isOver) this.#close()
+      else this.#startCountdown()
     }
     return { sizeBytes: this.sizeBytes, read: (offset, length, signal) => this.#read(offset, length, signal), close }
+  }
+
+  get #isOver(): boolean {
+    return this.#isWhole || this.#failure !== undefined
+  }
+
+  #startCountdown(): void {
+    this.#timer = setTimeout(() => this.#abandon(), UNREAD_MS_MAX).unref()
+    const [oldest = this] = this.#unread.add(this)
+    if (this.#unread.size > UNREAD_MAX) oldest.#abandon()
+  }
+
+  #stopCountdown(): void {
+    clearTimeout(this.#timer)
+    this.#unread.delete(this)
+  }
+
+  #abandon(): void {
+    this.#stopCountdown()
+    this.#stop.abort(new AgentError('cancelled', 'no client is waiting for it'))
   }
 
   async *#read(offset: number, length: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
@@ -537,8 +566,7 @@ class Arrival {
 
   /** Releases the chunks and the file, by now moved or deleted, once the download has ended and no readers remain. */
   #close(): void {
-    const isOver = this.#isWhole || this.#failure !== undefined
-    if (!isOver || this.#readers > 0 || this.#file === undefined) return
+    if (!this.#isOver || this.#readers > 0 || this.#file === undefined) return
     closeSync(this.#file)
     this.#file = undefined
     this.#recent.length = 0

@@ -164,6 +164,27 @@ describe('a blob from outside', () => {
     expect(crowd.outside.askedFrom).toEqual([0])
   })
 
+  it('goes on without readers only if it is among the latest few, and starts again on request', async () => {
+    crowd = await Crowd.of(1)
+    crowd.outside.limitBytes = CHUNK
+    const signals: AbortSignal[] = []
+    const fromOutside: WantedBlob['fromOutside'] = (from, signal) => {
+      signals.push(signal)
+      return crowd.outside.from(from, signal)
+    }
+    const others = Array.from({ length: 9 }, () => randomBytes(32).toString('hex'))
+    const read = await crowd.want(0, { digest: others.pop() as string, fromOutside })
+    const unread: BlobSource[] = []
+    for (const one of [digest, ...others]) unread.push(await crowd.want(0, { digest: one, fromOutside }))
+    await expect.poll(() => signals.length).toBe(10)
+    for (const source of unread) await source.close?.()
+    expect(signals.map(({ aborted }) => aborted)).toEqual([false, true, ...others.map(() => false)])
+    const again = await crowd.want(0)
+    await read.close?.()
+    crowd.outside.limitBytes = Number.POSITIVE_INFINITY
+    expect((await all(again)).equals(bytes)).toBe(true)
+  })
+
   it('goes to no other audience, neither while it arrives nor from disk', async () => {
     crowd = await Crowd.of(1)
     crowd.outside.limitBytes = CHUNK
