@@ -2,6 +2,7 @@
  * The read-only dashboard, for the tablet on the wall: a second listener on loopback, offered to the members of one network as a service. It
  * serves only `read` endpoints, confined to that network, and only with the key from the link, so it can ignore who connects and under which host name.
  */
+
 import { once } from 'node:events'
 import type { Server } from 'node:http'
 import type { AddressInfo, Socket } from 'node:net'
@@ -9,6 +10,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { serializeRequests } from '../http/pipelining.ts'
+import { takeTurn } from '../http/user-turns.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
@@ -124,6 +126,6 @@ function serverOf(site: Site): Server {
   const connections = new ConnectionLimit(CONNECTIONS_MAX)
   server.on('connection', (socket: Socket) => connections.add(socket, socket))
   server.on('request', ({ socket }, response) => connections.use(socket, response))
-  serializeRequests(server)
+  serializeRequests(server, takeTurn)
   return server
 }

@@ -4,13 +4,21 @@
  *
  * It has no listener of its own: the loopback HTTP server hands it the HTTP/2 connections.
  */
+
 import { once } from 'node:events'
-import { createServer, type Http2Server, type ServerHttp2Session, type ServerHttp2Stream } from 'node:http2'
+import {
+  type IncomingHttpHeaders,
+  performServerHandshake,
+  type ServerHttp2Session,
+  type ServerHttp2Stream,
+} from 'node:http2'
 import type { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
+import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
+import { mergeTail } from '../mesh/limits/chunks.ts'
 import type { Directory } from './directory.ts'
 import { begin, end, frame, GrpcFault, isGrpc, isOpen, messages, refuse, STATUS } from './grpc.ts'
 import { decodeMessage, encodeMessage, ProtobufFault } from './protobuf.ts'
@@ -23,6 +31,13 @@ const STREAMS_MAX = 128
 const STREAMS_PER_CONNECTION_MAX = 16
 /** Changes are batched, since a departing node removes all its services at once. Clients should still learn of them within a second. */
 const GATHER_MS = 50
+/**
+ * The DATA frames that one user may send in one turn of the event loop. Node parses all input at once, and cannot be paused, so a user who sends more
+ * loses all connections. A request takes one or two frames, and the largest 64.
+ */
+const FRAMES_PER_TURN_MAX = 4_096
+/** Opening a stream costs as much as this many frames. */
+const FRAMES_PER_STREAM = 16
 /** Detects clients that died silently. */
 const PING_EVERY_MS = 30_000
 
@@ -34,52 +49,41 @@ const PATHS: Record<string, ResourceKind | 'all'> = {
   '/envoy.service.route.v3.RouteDiscoveryService/StreamRoutes': 'routes',
 }
 
-type Client = { session: XdsSession; stream: ServerHttp2Stream; isBehind: boolean }
+type Client = { session: XdsSession; stream: ServerHttp2Stream; socket: Socket; isBehind: boolean; isWaiting: boolean }
 
 export class XdsServer implements AsyncDisposable {
-  readonly #server: Http2Server
   readonly #directory: Directory
   readonly #log: Log
   readonly #clients = new Set<Client>()
   readonly #streams = new ConnectionLimit<ServerHttp2Stream>(STREAMS_MAX)
-  readonly #connections = new Set<ServerHttp2Session>()
+  /** With the account of each one's user. */
+  readonly #connections = new Map<ServerHttp2Session, number>()
+  /** Frames in this turn, by account. */
+  readonly #frames = new Map<number, number>()
   readonly #unsubscribe: () => void
   #gathering: NodeJS.Timeout | undefined
 
   constructor(directory: Directory, log: Log) {
     this.#directory = directory
     this.#log = log
-    this.#server = createServer({
-      settings: { maxConcurrentStreams: STREAMS_PER_CONNECTION_MAX },
-      maxSessionMemory: 16,
-    })
-    this.#server.on('session', (connection) => this.#keep(connection))
-    this.#server.on('stream', (stream, headers) => {
-      stream.on('error', (error) => log.debug({ reason: error.message }, 'xds.connection_failed'))
-      if (!isOpen(stream)) return void stream.destroy()
-      if (!isGrpc(headers)) {
-        stream.respond({ ':status': 415 }, { endStream: true })
-        return
-      }
-      const path = headers[':path'] ?? ''
-      const kind = Object.hasOwn(PATHS, path) ? PATHS[path] : undefined
-      if (kind === undefined) refuse(stream, STATUS.unimplemented, `unknown method ${path}`)
-      else if (stream.session !== undefined) {
-        this.#streams.add(stream, stream.session.socket as Socket)
-        // Making room may have closed this very stream.
-        if (isOpen(stream)) void this.#serve(stream, kind === 'all' ? undefined : kind)
-      }
-    })
     this.#unsubscribe = directory.onChange(() => {
       this.#gathering ??= setTimeout(() => this.#updateAll(), GATHER_MS)
     })
   }
 
   /** Takes over a connection. Any bytes already read must have been put back. */
-  accept(socket: Socket): void {
+  accept(socket: Socket, account: number): void {
     // The HTTP/1 server accepted it. An HTTP/2 client that has closed its side is gone.
     socket.allowHalfOpen = false
-    this.#server.emit('connection', socket)
+    const connection = performServerHandshake(socket, {
+      settings: { maxConcurrentStreams: STREAMS_PER_CONNECTION_MAX },
+      maxSessionMemory: 16,
+    })
+    this.#keep(connection, account)
+    connection.on('stream', (stream, headers) => {
+      this.#meter(stream, account)
+      this.#route(stream, headers, socket)
+    })
   }
 
   /** Ends all streams with UNAVAILABLE, so that clients retry. */
@@ -87,23 +91,23 @@ export class XdsServer implements AsyncDisposable {
     this.#unsubscribe()
     clearTimeout(this.#gathering)
     for (const { stream } of this.#clients) end(stream, STATUS.unavailable, 'the agent is stopping')
-    for (const connection of this.#connections) connection.close()
+    for (const connection of this.#connections.keys()) connection.close()
     await new Promise<void>((resolve) => {
       const late = setTimeout(() => {
-        for (const connection of this.#connections) connection.destroy()
+        for (const connection of this.#connections.keys()) connection.destroy()
       }, 200)
       const look = () => {
         if (this.#connections.size > 0) return
         clearTimeout(late)
         resolve()
       }
-      for (const connection of this.#connections) connection.once('close', look)
+      for (const connection of this.#connections.keys()) connection.once('close', look)
       look()
     })
   }
 
-  #keep(connection: ServerHttp2Session): void {
-    this.#connections.add(connection)
+  #keep(connection: ServerHttp2Session, account: number): void {
+    this.#connections.set(connection, account)
     connection.on('error', (error) => this.#log.debug({ reason: reasonOf(error) }, 'xds.connection_failed'))
     let isAnswered = true
     const pings = setInterval(() => {
@@ -119,7 +123,43 @@ export class XdsServer implements AsyncDisposable {
     })
   }
 
-  async #serve(stream: ServerHttp2Stream, only: ResourceKind | undefined): Promise<void> {
+  #meter(stream: ServerHttp2Stream, account: number): void {
+    this.#count(account, FRAMES_PER_STREAM)
+    const push = stream.push.bind(stream)
+    stream.push = (chunk: Buffer | null) => {
+      if (stream.destroyed) return false
+      const hasRoom = push(chunk)
+      // A queued chunk keeps alive all the input that was read with it.
+      mergeTail((stream as typeof stream & { readableBuffer: unknown[] }).readableBuffer)
+      this.#count(account, 1)
+      return hasRoom
+    }
+  }
+
+  #count(account: number, frames: number): void {
+    if (this.#frames.size === 0) setImmediate(() => this.#frames.clear())
+    const total = (this.#frames.get(account) ?? 0) + frames
+    this.#frames.set(account, total)
+    if (total <= FRAMES_PER_TURN_MAX) return
+    for (const [connection, owner] of this.#connections)
+      if (owner === account && !connection.destroyed) connection.destroy(new Error('too many frames at once'))
+  }
+
+  #route(stream: ServerHttp2Stream, headers: IncomingHttpHeaders, socket: Socket): void {
+    stream.on('error', (error) => this.#log.debug({ reason: error.message }, 'xds.connection_failed'))
+    const path = headers[':path'] ?? ''
+    const kind = Object.hasOwn(PATHS, path) ? PATHS[path] : undefined
+    if (!isOpen(stream)) stream.destroy()
+    else if (!isGrpc(headers)) stream.respond({ ':status': 415 }, { endStream: true })
+    else if (kind === undefined) refuse(stream, STATUS.unimplemented, `unknown method ${path}`)
+    else {
+      this.#streams.add(stream, socket)
+      // Making room may have closed this very stream.
+      if (isOpen(stream)) void this.#serve(stream, socket, kind === 'all' ? undefined : kind)
+    }
+  }
+
+  async #serve(stream: ServerHttp2Stream, socket: Socket, only: ResourceKind | undefined): Promise<void> {
     begin(stream)
     const session = new XdsSession(
       this.#directory,
@@ -129,18 +169,20 @@ export class XdsServer implements AsyncDisposable {
       },
       this.#log,
     )
-    const client = { session, stream, isBehind: false }
+    const client = { session, stream, socket, isBehind: false, isWaiting: false }
     this.#clients.add(client)
     const closed = new AbortController()
     for (const event of ['aborted', 'close']) stream.once(event, () => closed.abort())
     stream.on('drain', () => {
-      if (client.isBehind) this.#sendUpdates(client)
+      if (client.isBehind) void this.#sendUpdates(client)
     })
     try {
       // Keep the stream alive on errors, so that the status can still be sent.
       for await (const bytes of messages(stream.iterator({ destroyOnReturn: false }))) {
+        await takeTurn(socket)
+        if (stream.destroyed) return
         session.request(decodeMessage(discoveryRequest, bytes) as XdsRequest, only)
-        // One request per turn of the event loop, and none while the client does not read the responses.
+        // Once the response is written, take no more requests until the client reads it.
         await nextTurn()
         if (stream.writableNeedDrain) await once(stream, 'drain', { signal: closed.signal })
       }
@@ -156,11 +198,16 @@ export class XdsServer implements AsyncDisposable {
 
   #updateAll(): void {
     this.#gathering = undefined
-    for (const client of this.#clients) this.#sendUpdates(client)
+    for (const client of this.#clients) void this.#sendUpdates(client)
   }
 
   /** A slow client gets the latest state once it reads again, not every intermediate one. */
-  #sendUpdates(client: Client): void {
+  async #sendUpdates(client: Client): Promise<void> {
+    if (client.isWaiting) return
+    client.isWaiting = true
+    await takeTurn(client.socket)
+    client.isWaiting = false
+    if (!this.#clients.has(client)) return
     client.isBehind = client.stream.writableNeedDrain
     if (!client.isBehind) void client.session.changed()
   }

@@ -5,13 +5,13 @@ import type { FastifyInstance } from 'fastify'
 import type { HttpAddress } from '../config/values.ts'
 import type { Log } from '../log.ts'
 import { callerFault, ownRules } from './caller.ts'
-import { HttpServer } from './server.ts'
+import { type Http2Handler, HttpServer } from './server.ts'
 
 export type LoopbackHooks = {
   /** Adds routes to the loopback HTTP server. */
   http?(app: FastifyInstance): void
   /** Takes over connections that begin as HTTP/2, and must close them before the server stops. One part at most. */
-  http2?: (socket: Socket) => void
+  http2?: Http2Handler
 }
 
 type LoopbackOptions = {

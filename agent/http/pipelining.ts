@@ -17,8 +17,8 @@ export function hasWaitingRequests(socket: Socket): boolean {
   return (waiting.get(socket) ?? 0) > 0
 }
 
-/** Call after the server's request listeners are attached. */
-export function serializeRequests(server: Server): void {
+/** Call after the server's request listeners are attached. Each request waits for `turn`, if given. */
+export function serializeRequests(server: Server, turn?: (socket: Socket) => Promise<void>): void {
   const listeners = server.listeners('request') as RequestListener[]
   let total = 0
   const setWaiting = (socket: Socket, count: number) => {
@@ -30,15 +30,16 @@ export function serializeRequests(server: Server): void {
     const run = () => {
       if (!socket.destroyed) for (const listener of listeners) listener.call(server, request, response)
     }
+    const start = turn === undefined ? run : () => void turn(socket).then(run)
     // Node gives a response its socket once all earlier responses are complete.
-    if (response.socket !== null) return run()
+    if (response.socket !== null) return start()
     const count = (waiting.get(socket) ?? 0) + 1
     if (socket.destroyed || (count > WAITING_MAX && total >= SERVER_WAITING_MAX)) return void socket.destroy()
     if (!waiting.has(socket)) socket.once('close', () => setWaiting(socket, 0))
     setWaiting(socket, count)
     response.once('socket', () => {
       setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - 1))
-      setImmediate(run)
+      setImmediate(start)
     })
   })
 }

@@ -5,13 +5,14 @@
  * Any local program but Podman may use the server. No web page may, with any method. Browsers send a page's GET or simple POST to loopback without a
  * preflight, and the request alone can cost disk space and bandwidth or reveal what is stored. `webPageFault` enforces this for all routes.
  */
+
 import type { IncomingHttpHeaders, Server } from 'node:http'
 import type { Server as Listener, Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
-import fastify, { type FastifyInstance, type FastifyReply } from 'fastify'
+import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest } from 'fastify'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
-import { reasonOf } from '../error.ts'
+import { AgentError, reasonOf } from '../error.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import { parseJson } from '../json.ts'
 import type { Log } from '../log.ts'
@@ -21,6 +22,7 @@ import { containerFault } from './caller.ts'
 import { ConnectionLimit } from './connection-limit.ts'
 import { serializeRequests } from './pipelining.ts'
 import { SCHEMALESS } from './schemaless.ts'
+import { accountBehind, readInTurns, takeTurn } from './user-turns.ts'
 
 /** Applies to buffered bodies. Routes that stream an upload enforce their own limit. */
 const BODY_BYTES_MAX = 64 * 1024
@@ -42,6 +44,8 @@ const HTTP2_PREFACE = 'PRI * HTTP/2.0'
 const FIRST_BYTES_MS_MAX = 100
 /** Grace period for requests in flight at shutdown. systemd allows 5 s for the whole shutdown. */
 const CLOSE_MS_MAX = 500
+/** Shared, because creating an error with its stack trace takes as long as serving some responses. */
+const GONE = new AgentError('cancelled', 'the client disconnected, or the response is complete')
 
 declare module 'fastify' {
   interface FastifyContextConfig {
@@ -49,6 +53,9 @@ declare module 'fastify' {
     takesPasses?: boolean
   }
 }
+
+/** `account` is what the client's user is counted as. */
+export type Http2Handler = (socket: Socket, account: number) => void
 
 export class HttpServer implements AsyncDisposable {
   /** The base URL, such as `http://127.0.0.1:7478`. */
@@ -74,7 +81,7 @@ export class HttpServer implements AsyncDisposable {
     { host, port, fds }: HttpAddress,
     register: (app: FastifyInstance) => void,
     log: Log,
-    http2?: (socket: Socket) => void,
+    http2?: Http2Handler,
   ): Promise<HttpServer> {
     const app = fastify({
       ...SCHEMALESS,
@@ -108,7 +115,7 @@ export class HttpServer implements AsyncDisposable {
     const connections = new ConnectionLimit(CONNECTIONS_MAX)
     app.server.on('connection', (socket: Socket) => connections.add(socket, socket))
     app.server.on('request', ({ socket }, response) => connections.use(socket, response))
-    serializeRequests(app.server)
+    serializeRequests(app.server, takeTurn)
     try {
       const where = { host, port, fd: fds?.tcp }
       await app.listen(where)
@@ -138,7 +145,7 @@ export class HttpServer implements AsyncDisposable {
 }
 
 /** Peeks at the first bytes of each connection to dispatch it by HTTP version. Returns the live set of undecided connections. */
-function dispatchByVersion(server: Server, http2: (socket: Socket) => void): ReadonlySet<Socket> {
+function dispatchByVersion(server: Server, http2: Http2Handler): ReadonlySet<Socket> {
   const undecided = new Set<Socket>()
   const listeners = server.listeners('connection') as ((socket: Socket) => void)[]
   server.removeAllListeners('connection')
@@ -163,9 +170,13 @@ function dispatchByVersion(server: Server, http2: (socket: Socket) => void): Rea
       // Unshifted bytes become readable again immediately, so hold them until the version is known.
       if (start.length < HTTP2_PREFACE.length && HTTP2_PREFACE.startsWith(start)) return
       over()
-      socket.unshift(bytes)
-      if (start === HTTP2_PREFACE) void admit(socket, http2)
-      else for (const listener of listeners) listener.call(server, socket)
+      if (start === HTTP2_PREFACE) {
+        socket.unshift(bytes)
+        return void admit(socket, http2)
+      }
+      readInTurns(socket)
+      for (const listener of listeners) listener.call(server, socket)
+      socket.push(bytes)
     }
     socket.on('readable', look)
     socket.once('end', failed)
@@ -175,10 +186,11 @@ function dispatchByVersion(server: Server, http2: (socket: Socket) => void): Rea
   return undecided
 }
 
-async function admit(socket: Socket, serve: (socket: Socket) => void): Promise<void> {
+async function admit(socket: Socket, serve: Http2Handler): Promise<void> {
   socket.on('error', () => undefined)
+  const account = await accountBehind(socket)
   if ((await containerFault(socket)) !== undefined || socket.destroyed) socket.destroy()
-  else serve(socket)
+  else serve(socket, account)
 }
 
 /** Refuses requests that the agent itself sent. */
@@ -221,13 +233,23 @@ export function refuseNavigation(app: FastifyInstance, prefix: string): void {
   })
 }
 
+/** Fires when the response is complete or the client disconnects, even if it already has. */
+export function hangUpOf({ raw }: FastifyReply): AbortSignal {
+  const hangUp = new AbortController()
+  if (raw.destroyed) hangUp.abort(GONE)
+  else raw.once('close', () => hangUp.abort(GONE))
+  return hangUp.signal
+}
+
 /** Takes a Host header, with or without a port. */
 function isLoopback(host: string): boolean {
   const name = host.replace(/:\d+$/, '').toLowerCase()
   return name === '[::1]' || isLoopbackName(name) || /^127\.\d{1,3}\.\d{1,3}\.\d{1,3}$/.test(name)
 }
 
-async function readJson(_request: unknown, body: Buffer): Promise<unknown> {
+async function readJson({ socket }: FastifyRequest, body: Buffer): Promise<unknown> {
+  // The last bytes of many bodies can arrive at once.
+  await takeTurn(socket)
   try {
     return parseJson(body, JSON_VALUES_MAX)
   } catch (cause) {

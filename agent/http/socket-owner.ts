@@ -25,8 +25,8 @@ let opening: Promise<number> | undefined
 
 /** The user who holds the other end of an accepted connection open. Undefined if nobody on this machine does, or the kernel cannot tell. */
 export async function ownerOfClient(socket: Socket): Promise<number | undefined> {
-  const request = requestFor(socket)
   try {
+    const request = requestFor(socket)
     opening ??= open()
     const fd = await opening
     // The kernel has answered by the time that the write returns.

@@ -6,13 +6,14 @@
 import { createSocket, type RemoteInfo, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Server, type Socket } from 'node:net'
-import { setImmediate as nextTurn } from 'node:timers/promises'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
+import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
+import { UnreadBytes } from '../unread-bytes.ts'
 import { RCODE, readQuery, writeFault, writeReply, writeUseTcp } from './dns-message.ts'
 import { answer, type Zones } from './dns-zone.ts'
 
@@ -123,15 +124,13 @@ export class DnsServer implements AsyncDisposable {
 
   /** Answers length-prefixed queries one at a time. Unread ones wait in the kernel. */
   async #answerTcp(socket: Socket): Promise<void> {
-    let bytes = Buffer.alloc(0)
+    const unread = new UnreadBytes()
     try {
       for await (const chunk of socket as AsyncIterable<Buffer>) {
-        bytes = Buffer.concat([bytes, chunk])
-        while (bytes.byteLength >= 2 && bytes.byteLength >= 2 + bytes.readUInt16BE(0)) {
-          const length = bytes.readUInt16BE(0)
-          const message = bytes.subarray(2, 2 + length)
+        unread.append(chunk)
+        while (unread.bytes.length >= 2 && unread.bytes.length >= 2 + unread.bytes.readUInt16BE(0)) {
+          const message = unread.take(2 + unread.bytes.readUInt16BE(0)).subarray(2)
           const reply = await this.#answer(message, false)
-          bytes = bytes.subarray(2 + length)
           if (reply === undefined || reply.byteLength > MESSAGE_BYTES_MAX) return void socket.destroy()
           const prefix = Uint8Array.of(reply.byteLength >> 8, reply.byteLength & 0xff)
           // A client that does not read blocks only itself: the idle timeout covers writes too.
@@ -139,7 +138,8 @@ export class DnsServer implements AsyncDisposable {
           // Stop at the first invalid message: a web page could smuggle a query in the body of an HTTP request.
           if ('malformed' in readQuery(message)) return void socket.end()
           // One chunk can hold thousands of queries.
-          await nextTurn()
+          await takeTurn(socket)
+          if (socket.destroyed) return
         }
       }
     } catch {

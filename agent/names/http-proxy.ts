@@ -4,6 +4,7 @@
  *
  * A refusal consists of a status, a Proxy-Status header (RFC 9209) and a readable explanation.
  */
+
 import type {
   ClientRequest,
   IncomingMessage,
@@ -17,6 +18,7 @@ import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
+import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
 import type { Tunnel, TunnelDialer } from '../routing/dialer.ts'
@@ -78,7 +80,7 @@ export function httpProxy(deps: HttpProxyDeps, stopping: AbortSignal): Server {
   server.maxHeadersCount = HEADERS_MAX
   server.on('connect', (incoming, socket, head) => void connect(incoming, socket, head, deps, stopping))
   server.on('request', (incoming, answer) => void forward(incoming, answer, kept, deps, stopping))
-  serializeRequests(server)
+  serializeRequests(server, takeTurn)
   // The application decides whether it wants the body.
   server.on('checkContinue', (incoming, answer) => server.emit('request', incoming, answer))
   // A client may half-close after its request. Node has only this undocumented switch for that, and only probes can tell whether the client is gone.
@@ -398,17 +400,23 @@ function answerFor(error: unknown): Answer {
 function refuse(answer: ServerResponse, url: string, error: unknown, log: Log): void {
   if (answer.destroyed) return
   const { status, phrase, headers, body } = answerFor(error)
-  if (status >= 400) log.info({ way: 'http', url, reason: reasonOf(error) }, 'proxy.refused')
+  if (status >= 400) logRefusal(url, error, log)
   if (answer.headersSent) return void answer.destroy()
   answer.writeHead(status, phrase, headers).end(body)
 }
 
 function refuseOn(socket: Duplex, url: string, error: unknown, log: Log): void {
   if (socket.destroyed) return
-  log.info({ way: 'http', url, reason: reasonOf(error) }, 'proxy.refused')
+  logRefusal(url, error, log)
   const { status, phrase, headers, body } = answerFor(error)
   // Unread bytes would hide the client's close.
   socket.resume().end(headOf(status, phrase, headers) + body)
+}
+
+/** Logs only a valid host and port. The rest of a target may contain secrets, as may all of an invalid one. */
+function logRefusal(url: string, error: unknown, log: Log): void {
+  const place = absoluteOf(url) ?? authorityOf(url)
+  log.info({ way: 'http', host: place?.host, port: place?.port, reason: reasonOf(error) }, 'proxy.refused')
 }
 
 function headOf(status: number, phrase: string, fields: Fields): string {

@@ -2,6 +2,7 @@
  * The loopback proxy: SOCKS 5 and HTTP on one port, distinguished by the first byte. It only reaches services in this node's networks: see
  * destination.ts.
  */
+
 import type { Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import type { Server, Socket } from 'node:net'
@@ -9,6 +10,7 @@ import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
+import { readInTurns } from '../http/user-turns.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
@@ -76,6 +78,7 @@ export class ServiceProxy implements AsyncDisposable {
     }
     server.on('connection', (socket: Socket) => {
       connections.add(socket, socket)
+      readInTurns(socket)
       void serve(socket, handlers, handshakeMs)
     })
     try {

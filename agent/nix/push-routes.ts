@@ -4,11 +4,13 @@
  *
  * A rejection carries its reason in the response body, which Nix prints.
  */
+
 import type { Socket } from 'node:net'
 import { Readable } from 'node:stream'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { compressionNamed, decompressed } from '../compression.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import { hangUpOf } from '../http/server.ts'
 import type { Log } from '../log.ts'
 import { formatCacheInfo, formatNarinfo, NARINFO_BYTES_MAX, type Narinfo } from './narinfo.ts'
 import { HASH_PART_PATTERN } from './nix32.ts'
@@ -153,14 +155,13 @@ async function taking(
   deps: PushDeps,
   take: (place: PushPlace, hangUp: AbortSignal) => Promise<void>,
 ): Promise<FastifyReply> {
-  const hangUp = new AbortController()
-  reply.raw.once('close', () => hangUp.abort(new AgentError('cancelled', 'the client disconnected')))
+  const hangUp = hangUpOf(reply)
   try {
     const refusal = await deps.refusal(request.raw.socket)
     if (refusal !== undefined) throw new AgentError('not-allowed', refusal)
     if (!(request.body instanceof Readable))
       throw new AgentError('usage', 'the request has no body: send the file itself, as `nix copy` does')
-    await take(deps.pushes.place((request.params as File['Params']).network), hangUp.signal)
+    await take(deps.pushes.place((request.params as File['Params']).network), hangUp)
     return await reply.code(200).type(TEXT).send('')
   } catch (error) {
     return refuse(reply, error, deps)

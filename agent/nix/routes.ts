@@ -6,13 +6,15 @@
  */
 
 import type { OutgoingHttpHeaders, ServerResponse } from 'node:http'
+import type { Socket } from 'node:net'
 import { Readable } from 'node:stream'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { onAbort } from '../abort.ts'
 import type { BlobSource } from '../content/content.ts'
-import { AgentError, reasonOf } from '../error.ts'
+import { reasonOf } from '../error.ts'
 import { rangeOf } from '../http/ranges.ts'
-import { refuseNavigation } from '../http/server.ts'
+import { hangUpOf, refuseNavigation } from '../http/server.ts'
+import { queueLongTask, takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { giveBack } from '../memory.ts'
 import { hashPartOf } from './closures.ts'
@@ -24,8 +26,8 @@ import type { Substituter } from './substituter.ts'
 
 const TEXT = 'text/plain; charset=utf-8'
 const METHODS = ['GET', 'HEAD']
-/** Shared, because creating an error with its stack trace takes as long as serving some responses. */
-const GONE = new AgentError('cancelled', 'the client disconnected, or the response is complete')
+/** How much of a NAR is listed in one step: at most a few milliseconds of work. */
+const LISTED_BYTES = 16 * 1024
 
 type Deps = {
   substituter: Pick<Substituter, 'narinfo' | 'narSize' | 'openNar'>
@@ -82,10 +84,26 @@ async function answerListing(
   const source = await substituter.openNar(narHash, hashPartOf(path), hangUp)
   if (!source) return absent(reply, [])
   try {
-    const listing = await listNar(source.read(0, source.sizeBytes, hangUp))
+    const { socket } = reply.request
+    await queueLongTask(socket, hangUp)
+    const listing = await listNar(inTurns(socket, source.read(0, source.sizeBytes, hangUp), hangUp))
     return await reply.type('application/json').send(listing)
   } finally {
     await source.close?.()
+  }
+}
+
+async function* inTurns(
+  socket: Socket,
+  chunks: AsyncIterable<Uint8Array>,
+  hangUp: AbortSignal,
+): AsyncGenerator<Uint8Array> {
+  for await (const chunk of chunks) {
+    for (let at = 0; at < chunk.byteLength; at += LISTED_BYTES) {
+      await takeTurn(socket)
+      hangUp.throwIfAborted()
+      yield chunk.subarray(at, at + LISTED_BYTES)
+    }
   }
 }
 
@@ -193,11 +211,4 @@ function absent(reply: FastifyReply, refusals: readonly string[]): FastifyReply 
 /** Closes the source when the response ends or the client disconnects, since its stream may never be started. */
 function closeWith(source: Pick<BlobSource, 'close'>, hangUp: AbortSignal): void {
   onAbort(hangUp, () => void source.close?.().catch(() => {}))
-}
-
-/** Fires when the client disconnects or the response is complete. */
-function hangUpOf(reply: FastifyReply): AbortSignal {
-  const hangUp = new AbortController()
-  reply.raw.once('close', () => hangUp.abort(GONE))
-  return hangUp.signal
 }

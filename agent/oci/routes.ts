@@ -9,7 +9,7 @@ import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
-import { refuseNavigation } from '../http/server.ts'
+import { hangUpOf, refuseNavigation } from '../http/server.ts'
 import type { Log } from '../log.ts'
 import { answerOf, OciError } from './errors.ts'
 import type { RepositoryPath } from './names.ts'
@@ -60,8 +60,7 @@ export function registerOciRoutes(server: FastifyInstance, deps: OciDeps): void 
 }
 
 async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDeps): Promise<FastifyReply> {
-  const hangUp = new AbortController()
-  reply.raw.once('close', () => hangUp.abort(new AgentError('cancelled', 'the client disconnected')))
+  const hangUp = hangUpOf(reply)
   reply.header('docker-distribution-api-version', 'registry/2.0')
   try {
     const [path = '', search = ''] = (request.raw.url ?? '').split(/\?(.*)/s, 2)
@@ -82,7 +81,7 @@ async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDep
     const name = isRead && passed === undefined ? await readable(located, request, deps) : located
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)
-    return await act({ request, reply, name, query, hangUp: hangUp.signal })
+    return await act({ request, reply, name, query, hangUp })
   } catch (error) {
     return await refuse(request, reply, error, deps.log)
   }

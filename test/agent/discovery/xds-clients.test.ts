@@ -29,7 +29,7 @@ beforeAll(async () => {
       { host: '127.0.0.1', port: 0 },
       (app) => registerDiscoveryRoutes(app, directory),
       log,
-      (socket) => xds?.accept(socket),
+      (...taken) => xds?.accept(...taken),
     ),
   )
   xds = stack.use(new XdsServer(directory, log))

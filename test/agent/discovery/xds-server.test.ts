@@ -49,7 +49,7 @@ beforeEach(async () => {
       { host: '127.0.0.1', port: 0 },
       () => undefined,
       log,
-      (socket) => xds?.accept(socket),
+      (...taken) => xds?.accept(...taken),
     ),
   )
   xds = stack.use(new XdsServer(fake.directory, log))
@@ -93,6 +93,18 @@ function ads() {
   }
   return { stream, heard, say, next }
 }
+const h2 = (kind: number, flags: number, id: number, body: number[]) => [
+  0,
+  0,
+  body.length,
+  kind,
+  flags,
+  0,
+  0,
+  0,
+  id,
+  ...body,
+]
 const clusters = { type_url: TYPE_URLS.clusters, resource_names: [] }
 const endpoints = (...resource_names: string[]) => ({ type_url: TYPE_URLS.endpoints, resource_names })
 
@@ -210,18 +222,6 @@ describe('a stream', () => {
 })
 
 it.each(['application/grpc', 'text/plain'])('survives a %s request that is reset in the same write', async (type) => {
-  const h2 = (kind: number, flags: number, id: number, body: number[]) => [
-    0,
-    0,
-    body.length,
-    kind,
-    flags,
-    0,
-    0,
-    0,
-    id,
-    ...body,
-  ]
   const text = (value: string) => [value.length, ...Buffer.from(value)]
   // HPACK: POST, http, then :path, :authority and content-type as literals.
   const headers = (path: string) => [0x83, 0x86, 0x04, ...text(path), 0x01, ...text('a'), 0x0f, 0x10, ...text(type)]
@@ -238,4 +238,17 @@ it.each(['application/grpc', 'text/plain'])('survives a %s request that is reset
   )
   await once(socket, 'close')
   expect((await once(open(), 'response'))[0]).toMatchObject({ ':status': 200 })
+})
+
+it('closes all connections of a user who sends thousands of frames at once', async () => {
+  await once(open(), 'response')
+  const text = (value: string) => [value.length, ...Buffer.from(value)]
+  const headers = [0x83, 0x86, 0x04, ...text(ADS), 0x01, ...text('a'), 0x0f, 0x10, ...text('application/grpc')]
+  const socket = createConnection(session.socket.remotePort as number, '127.0.0.1').on('error', () => undefined)
+  socket.write('PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n')
+  socket.write(Buffer.from([...h2(4, 0, 0, []), ...h2(1, 4, 1, headers), ...h2(0, 0, 1, [0, 0, 1, 0, 0])]))
+  await once(socket, 'data')
+  socket.write(Buffer.alloc(200_000, Buffer.from(h2(0, 0, 1, [0]))))
+  await until(() => session.destroyed, { what: 'the other connection to close', everyMs: 5 })
+  socket.destroy()
 })

@@ -18,7 +18,8 @@ import { run } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 import { FakeDialer, FakeServices, instance, TcpServer } from '../routing/fake-services.ts'
 
-const log = pino({ level: 'silent' })
+const logged: string[] = []
+const log = pino({ level: 'info' }, { write: (line: string) => void logged.push(line) })
 const services = new FakeServices()
 const stack = new AsyncDisposableStack()
 const directory = mkdtempSync(join(tmpdir(), 'undernet-proxy-'))
@@ -117,6 +118,14 @@ async function talk(...parts: (string | Uint8Array)[]): Promise<Buffer> {
   await once(socket, 'close')
   return Buffer.concat(chunks)
 }
+
+it('logs no more of a refused target than a valid host and port', async () => {
+  logged.length = 0
+  for (const line of ['GET /hook/SECRET', 'GET http://x.org;SECRET', 'CONNECT /SECRET', 'GET http://x.org/SECRET'])
+    await talk(`${line} HTTP/1.1\r\nHost: x.org\r\n\r\n`)
+  expect(logged.join()).not.toContain('SECRET')
+  expect(JSON.parse(logged.at(-1) ?? '')).toMatchObject({ msg: 'proxy.refused', host: 'x.org', port: 80 })
+})
 
 describe.each(ways)('%s', needs('curl'), (_, way) => {
   it('leads curl to a service by its name, at its port and without one', async () => {

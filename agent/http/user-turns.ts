@@ -1,0 +1,105 @@
+/**
+ * Shares the event loop among local users. In each turn of the loop, a user's work may start only during a short slice, and the rest waits for the
+ * next turn. A user with hundreds of costly requests thus delays others by only a few of them, while a lone user still gets all the time there is.
+ */
+
+import type { Socket } from 'node:net'
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import { onAbort } from '../abort.ts'
+import { accountOf } from './connection-limit.ts'
+import { ownerOfClient } from './socket-owner.ts'
+
+/** Enough for dozens of ordinary requests, and too short for another user to notice. */
+const SLICE_MS = 5
+
+const accounts = new WeakMap<Socket, Promise<number>>()
+/** Each account's work that waits for a turn, oldest first. */
+const lines = new Map<number, (() => void)[]>()
+/** When each account's input was first read in this turn. */
+const readingSince = new Map<number, number>()
+/** Each account's long tasks. The first one is running. */
+const queues = new Map<number, Set<() => void>>()
+
+/** Resolves when the user behind a connection may start more work. The connection may have closed by then. */
+export async function takeTurn(socket: Socket): Promise<void> {
+  const account = await accountBehind(socket)
+  const line = lines.get(account) ?? []
+  if (!lines.has(account)) void serve(account, line)
+  await new Promise<void>((resolve) => line.push(resolve))
+}
+
+/**
+ * Makes a connection's input wait for its user's turn. Parsing is work too: one read can hold a thousand requests or ten thousand chunks. Call this
+ * before the connection goes to an HTTP/1 server.
+ */
+export function readInTurns(socket: Socket): void {
+  // Internal to Node. Without it, the HTTP parser reads from the kernel directly.
+  Object.assign((socket as { _handle?: object | null })._handle ?? {}, { _consumed: true })
+  const push = socket.push.bind(socket)
+  const held: (Buffer | null)[] = []
+  let account: number | undefined
+  void accountBehind(socket).then((found) => (account = found))
+  const release = async () => {
+    while (held.length > 0) {
+      await takeTurn(socket)
+      if (socket.destroyed) return
+      push(held.shift())
+    }
+  }
+  socket.push = (chunk: Buffer | null) => {
+    if (held.length === 0 && account !== undefined && readingMs(account) <= SLICE_MS) return push(chunk)
+    if (held.push(chunk) === 1) void release()
+    // Node stops reading until the chunk has been pushed.
+    return false
+  }
+}
+
+/**
+ * For tasks that hold much memory: waits until the user's earlier ones have ended. The task counts as running until `ended` fires.
+ *
+ * @throws the signal's reason, if it fires first.
+ */
+export async function queueLongTask(socket: Socket, ended: AbortSignal): Promise<void> {
+  const account = await accountBehind(socket)
+  const queue = queues.get(account) ?? new Set()
+  const { promise, resolve, reject } = Promise.withResolvers<void>()
+  queues.set(account, queue.add(resolve))
+  onAbort(ended, () => {
+    reject(ended.reason)
+    queue.delete(resolve)
+    const [first] = queue
+    if (first === undefined) queues.delete(account)
+    else first()
+  })
+  if (queue.size === 1 && queue.has(resolve)) resolve()
+  await promise
+}
+
+/** What the user behind a connection is counted as. It grants no rights, so it does without the slow lookup in caller.ts. */
+export function accountBehind(socket: Socket): Promise<number> {
+  const account = accounts.get(socket) ?? ownerOfClient(socket).then(accountOf)
+  accounts.set(socket, account)
+  return account
+}
+
+async function serve(account: number, line: (() => void)[]): Promise<void> {
+  lines.set(account, line)
+  do {
+    await nextTurn()
+    const untilMs = performance.now() + SLICE_MS
+    do {
+      line.shift()?.()
+      // A tick comes after all pending promises, so the clock then shows what the work has cost.
+      await new Promise((resolve) => process.nextTick(resolve))
+    } while (line.length > 0 && performance.now() < untilMs)
+  } while (line.length > 0)
+  lines.delete(account)
+}
+
+function readingMs(account: number): number {
+  const sinceMs = readingSince.get(account)
+  if (sinceMs !== undefined) return performance.now() - sinceMs
+  readingSince.set(account, performance.now())
+  void nextTurn().then(() => readingSince.delete(account))
+  return 0
+}

@@ -1,0 +1,103 @@
+/** How local users share the agent's time. */
+import { once } from 'node:events'
+import type { Socket } from 'node:net'
+import { pino } from 'pino'
+import { afterEach, beforeEach, expect, it } from 'vitest'
+import { HttpServer } from '../../../agent/http/server.ts'
+import { registerNixRoutes } from '../../../agent/nix/routes.ts'
+import { until } from '../../agents.ts'
+import { needs } from '../../needs.ts'
+import { connectAs, NOBODY } from '../../users.ts'
+
+const log = pino({ level: 'silent' })
+const own = process.getuid?.() ?? 0
+let stack: AsyncDisposableStack
+beforeEach(() => {
+  stack = new AsyncDisposableStack()
+})
+afterEach(() => stack.disposeAsync())
+
+/** Starts a server, and returns a function that connects to it as a user. */
+async function serve(register: Parameters<typeof HttpServer.start>[1]): Promise<(uid: number) => Promise<Socket>> {
+  const { url } = stack.use(await HttpServer.start({ host: '127.0.0.1', port: 0 }, register, log, () => undefined))
+  return async (uid) => {
+    const socket = await connectAs(uid, { hostname: '127.0.0.1', port: Number(new URL(url).port) })
+    return stack.adopt(socket, () => void socket.destroy())
+  }
+}
+
+async function get(socket: Socket, path: string): Promise<void> {
+  socket.write(`GET ${path} HTTP/1.1\r\nHost: localhost\r\n\r\n`)
+  await once(socket, 'data')
+}
+
+it('serves a user without first working off the costly requests of another', needs('root'), async () => {
+  const served: string[] = []
+  const connect = await serve((app) =>
+    app.get('/:who', ({ url }) => {
+      for (const untilMs = performance.now() + 6; performance.now() < untilMs; );
+      return String(served.push(url))
+    }),
+  )
+  const many = await Promise.all(Array.from({ length: 20 }, () => connect(own)))
+  const other = await connect(NOBODY)
+  await Promise.all([...many, other].map((socket) => get(socket, '/first')))
+  served.length = 0
+  await Promise.all([...many.map((socket) => get(socket, '/many')), get(other, '/other')])
+  expect(served.indexOf('/other')).toBeLessThan(3)
+})
+
+it('serves a user without first parsing all the input of another', needs('root'), async () => {
+  const served: string[] = []
+  const connect = await serve((app) =>
+    app.get('/:who', ({ url, raw }, reply) => {
+      if (url !== '/many') return void reply.send(String(served.push(url)))
+      raw.once('data', () => {
+        for (const untilMs = performance.now() + 6; performance.now() < untilMs; );
+        served.push(url)
+      })
+      served.push('head')
+    }),
+  )
+  const many = await Promise.all(Array.from({ length: 20 }, () => connect(own)))
+  const other = await connect(NOBODY)
+  for (const socket of many) socket.write('GET /many HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n')
+  await get(other, '/first')
+  await until(() => served.length > many.length, { what: 'all heads', everyMs: 5 })
+  served.length = 0
+  for (const socket of many) socket.write('x')
+  await get(other, '/other')
+  expect(served.indexOf('/other')).toBeLessThan(5)
+})
+
+it('makes one Nix listing at a time for each user, and none for a client that has left', needs('root'), async () => {
+  let [opened, closed] = [0, 0]
+  const reads: AbortSignal[] = []
+  const source = {
+    async *read(_offset: number, _length: number, signal: AbortSignal) {
+      reads.push(signal)
+      await once(signal, 'abort')
+      yield new Uint8Array(1)
+    },
+    close: () => closed++,
+  }
+  const substituter = {
+    narinfo: () => ({ narinfo: { path: `/nix/store/${'a'.repeat(32)}-source` } }),
+    openNar: () => ++opened && source,
+  }
+  const connect = await serve((app) => registerNixRoutes(app, { substituter, log } as never))
+  const list = async (uid: number) => {
+    const [socket, before] = [await connect(uid), opened]
+    void get(socket, `/nix/${'a'.repeat(32)}.ls`)
+    await until(() => opened > before, { what: 'the request', everyMs: 5 })
+    return socket
+  }
+  const [first, second] = [await list(own), await list(own), await list(own), await list(NOBODY)]
+  expect(reads).toHaveLength(2)
+  second.destroy()
+  await until(() => closed === 1, { what: 'the waiting listing to end', everyMs: 5 })
+  expect(reads).toHaveLength(2)
+  first.destroy()
+  await until(() => closed === 2, { what: 'the running listing to end', everyMs: 5 })
+  expect(reads.map(({ aborted }) => aborted)).toEqual([true, false, false])
+})
