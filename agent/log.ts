@@ -45,7 +45,9 @@ function shownUrl(url: string): string {
   const [, host, path = ''] = /^(?:[a-z]+:\/\/(?:[^/?#]*@)?([^/?#]*))?([^?#]*)/i.exec(url) ?? []
   // With a slash in a password, what looks like the host is the login.
   if (host !== undefined && url.slice(url.indexOf(host) + host.length).includes('@') && host.includes(':')) return '…'
-  return (host ?? (path.startsWith('/') ? path : path.slice(path.lastIndexOf('@') + 1))).slice(0, URL_LENGTH_MAX)
+  const shown = host ?? (path.startsWith('/') ? path : path.slice(path.lastIndexOf('@') + 1))
+  // The secret repository name of a job: see oci/passes.ts.
+  return shown.slice(0, URL_LENGTH_MAX).replace(/\/pass-[0-9a-f]+/, '/pass-…')
 }
 
 /** The event name is the second argument of a log call. */

@@ -214,7 +214,7 @@ describe('a name that a delegate chose', () => {
 })
 
 describe('a member that is kept', () => {
-  const junk = Object.fromEntries([...'abcdefghijklmnop'].map((label) => [label, '1']))
+  const junk = Object.fromEntries('abcdefghijklmnop'.split('').map((label) => [label, '1']))
 
   it.each([
     ['removed', {}, { role: null }],
