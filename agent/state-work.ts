@@ -2,7 +2,7 @@
  * The operations that commands perform on a stopped agent's state directory.
  *
  * If another user owns the directory, root runs them in a helper process that drops to that user. The user's other processes can signal the
- * helper and could hijack any program it started, so it starts none and inherits nothing from root: no terminal, open files or environment.
+ * helper and could hijack any program it started, so it starts none and inherits nothing from root: no terminal, working directory, open files or environment.
  * Linux protects its memory because it began as root, and Node's signal-activated debugger is disabled.
  */
 import { spawn } from 'node:child_process'

@@ -4,6 +4,7 @@
  * could do anyway. See state-work.ts for its further restrictions.
  */
 import { lstatSync, readdirSync, readFileSync, readlinkSync, statSync } from 'node:fs'
+import { userInfo } from 'node:os'
 import { dirname, join, resolve } from 'node:path'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
@@ -14,6 +15,7 @@ const LINKS_MAX = 40
 const WRITABLE_BY_OTHERS = 0o022
 /** In a sticky directory such as /tmp, users cannot move or remove each other's files. */
 const STICKY = 0o1000
+const NO_GROUP = 65_534
 
 type Owner = { uid: number; gid: number }
 
@@ -34,7 +36,7 @@ export function trustedOwners(): number[] {
 }
 
 /**
- * Permanently switches a root process to the directory's owner. Open root-only files first. Pass `trusted` if the work leaves secrets there.
+ * Permanently switches a root process to the directory's owner. Open root-only files and resolve paths first. Pass `trusted` if the work leaves secrets there.
  *
  * @throws {AgentError} `not-allowed` if the owner is not trusted, and as otherOwner does
  */
@@ -49,9 +51,24 @@ export function becomeOwner(directory: string, trusted?: readonly number[]): voi
         next: `Choose another directory with --state. If the node is meant for that user, run the command as them: sudo -u '#${owner.uid}' agent restore FILE --state ${shellWord(directory)}`,
       },
     )
+  // A link to /proc/self/cwd would lead past the directories that protect root's.
+  process.chdir('/')
   process.setgroups?.([])
-  process.setgid?.(owner.gid)
+  process.setgid?.(groupOf(owner))
   process.setuid?.(owner.uid)
+}
+
+/** The user's own group. The directory's may be one that the user is not in, such as root's after `chown USER`. */
+function groupOf({ uid, gid }: Owner): number {
+  process.seteuid?.(uid)
+  try {
+    return userInfo().gid
+  } catch {
+    // The uid has no account.
+    return gid === 0 ? NO_GROUP : gid
+  } finally {
+    process.seteuid?.(0)
+  }
 }
 
 /**

@@ -7,6 +7,7 @@ import { afterAll, describe, expect, it } from 'vitest'
 import { ownerOf } from '../../../agent/state/owner.ts'
 import { needs } from '../../needs.ts'
 
+const MODULE = new URL('../../../agent/state/owner.ts', import.meta.url).href
 const OTHER = 41_990
 const SOMEBODY = { uid: OTHER, gid: OTHER }
 const place = mkdtempSync(join(tmpdir(), 'undernet-owner-'))
@@ -60,11 +61,40 @@ describe('the owner of a path', needs('root'), () => {
     'is root in a user namespace, too, where those outside seem to be others',
     needs('second user', 'user namespaces'),
     () => {
-      const module = new URL('../../../agent/state/owner.ts', import.meta.url).href
-      const script = `import('${module}').then(({ ownerOf }) => console.log(process.getuid(), ownerOf('/usr')))`
+      const script = `import('${MODULE}').then(({ ownerOf }) => console.log(process.getuid(), ownerOf('/usr')))`
       expect(inNamespace(process.execPath, '-e', script)).toMatchObject({ stdout: '0 undefined\n' })
     },
   )
+})
+
+describe('root, once it has become the owner', needs('root'), () => {
+  /** Whether it can read the file, after starting in `cwd`. */
+  function reads(file: string, cwd: string, { uid, gid }: typeof SOMEBODY): string {
+    const state = mkdtempSync(join(place, 'state-'))
+    lchownSync(state, uid, gid)
+    const script = `import('${MODULE}').then(({ becomeOwner }) => { becomeOwner('${state}'); fs.readFile('${file}', (error) => console.log(!error)) })`
+    return spawnSync(process.execPath, ['-e', script], { encoding: 'utf8', cwd }).stdout.trim()
+  }
+
+  it('has lost its working directory', () => {
+    directory('private', 0o700)
+    const backups = directory('private/backups')
+    writeFileSync(join(backups, 'pass'), '')
+    expect(reads('/proc/self/cwd/pass', backups, SOMEBODY)).toBe('false')
+  })
+
+  it.each([
+    ['with an account', 65_534, OTHER],
+    ['without an account', OTHER, 0],
+  ])('does not get the directory’s group for a user %s', (_, uid, gid) => {
+    chmodSync(place, 0o755)
+    const file = join(place, `of-group-${gid}`)
+    writeFileSync(file, '', { mode: 0o640 })
+    lchownSync(file, 0, gid)
+    expect(reads(file, '/', { uid, gid })).toBe('false')
+    chmodSync(file, 0o644)
+    expect(reads(file, '/', { uid, gid })).toBe('true')
+  })
 })
 
 /** As root of a namespace that another user makes. */
