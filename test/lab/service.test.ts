@@ -43,9 +43,12 @@ describe('the installed service', needs('namespaces', 'systemd', 'curl'), () => 
     const manifest = '/var/lib/undernet-install/manifest.json'
     const run = `{ "kind": "file", "path": "/etc/x", "part": "run", "how": "whole", "before": null, "ours": [] },`
     await prints(`agent install --nix && sed -i 's|"entries": \\[|&${run}|' ${manifest}`)
-    // The setup for --run is removed with rm.
-    const broken = 'mkdir -p /tmp/broken && ln -sf /bin/false /tmp/broken/rm && PATH=/tmp/broken:$PATH'
-    expect(await prints(`${broken} agent uninstall`, 1)).toContain('cannot delete /run/undernet-containers')
+    // The setup for --run is removed with rm, and only once the agent can no longer interfere.
+    const rm = String.raw`printf '#!/bin/sh\nsystemctl is-active undernet >/dev/null || echo inactive; exit 1' >/tmp/broken/rm`
+    const broken = `mkdir -p /tmp/broken && ${rm} && chmod +x /tmp/broken/rm && PATH=/tmp/broken:$PATH`
+    expect(await prints(`${broken} agent uninstall`, 1)).toMatch(
+      /cannot delete \/run\/undernet-containers.*\s+inactive/,
+    )
     await prints('agent install --refresh && ! grep -s 7478 /etc/nix/nix.conf')
   })
 

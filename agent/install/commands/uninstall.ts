@@ -165,7 +165,7 @@ async function undo(undoing: readonly Undoing[], { session, root, manifest }: Wo
 }
 
 /**
- * Stops Podman and the helper for volumes, and only then deletes Podman's directories. An intruder can make a step fail, so none depends on another.
+ * Stops whatever is being removed, and only then deletes Podman's directories. An intruder can make a step fail, so none depends on another.
  *
  * @throws {AgentError} `failed`, after undoing the helpers that did stop. The rest stays installed, so that the command can be repeated.
  */
@@ -176,11 +176,11 @@ async function stopParts(podman: ReturnType<typeof podmanRemoval>, hasHelper: bo
   for (const command of podman?.stop ?? []) await attempt('run', must(runCommand, command))
   if (podman) await attempt('run', endAccount(root, runCommand, manifest, RUN_USER))
   if (hasHelper) await attempt('volumes', stopVolumes(runCommand))
+  if (isWhole) await attempt('agent', stopService(root, runCommand))
   if (podman) await attempt('run', removeTrees(runCommand, podman.directories))
   // Until the home was gone, mail could start a program through its .forward.
   if (podman && isPurge) await attempt('run', endAccount(root, runCommand, manifest, RUN_USER))
   if (failures.length === 0) return
-  if (isWhole) await attempt('agent', stopService(root, runCommand))
   const left: Part[] = ['agent', ...failures.map(({ part }) => part)]
   await undo(
     undoing.filter(({ entry }) => !left.includes(entry.part)),
@@ -198,7 +198,6 @@ async function takeAway(work: Work): Promise<void> {
   await undo(helpers, work)
   if (parts.includes('run') && !root.has(RUN_HOME)) await removeUser(root, runCommand, manifest, RUN_USER)
   if (parts.includes('volumes') && isPurge) removeImages(root)
-  if (isWhole) await stopService(root, runCommand)
   await undo(own, work)
   if (isWhole) {
     await forgetService(root, runCommand)
