@@ -5,32 +5,48 @@
 import { AgentError } from '../error.ts'
 import type { Run } from './machine.ts'
 
+/** Enough for the 1,000 mounts that FUSE allows. Their owner can suspend the process that detaches them. */
+const DETACH_SECONDS_MAX = 20
+
 /**
  * Shell functions, shared with the package's scripts. Each takes directories whose parents only root can write.
  *
- * Below such a directory, a link could be swapped in and lead `umount` to any mount of the machine. `remove_trees` therefore unmounts in a namespace of
- * its own. Deleting a mount point there detaches the mount everywhere.
+ * Root must not unmount here: an intruder can swap in a link or withdraw a mount, and so lead `umount` to any other. Each mount is detached as its owner,
+ * who gains nothing by misleading that process. Only the parent's listing proves that a directory is gone, since a mount can answer that it does not exist.
  */
-export const PAST_FUSE = String.raw`# Users' FUSE mounts on the directory $1, and below it if $2 is "/". Outermost first, and escaped for printf's %b.
+export const PAST_FUSE = String.raw`# Users' FUSE mounts on the directory $1, and below it if $2 is "/": the path, escaped for printf's %b, the uid and the gid. Outermost first.
 fuse_mounts() {
   awk -F '[ ]' -v top="$(realpath -m "$(dirname "$1")")/$(basename "$1")" -v below="$2" '
-    / - fuse[. ]/ && $NF !~ /,user_id=0,/ && ($5 == top || (below && index($5, top below) == 1)) { print $5 }
-  ' /proc/self/mountinfo 2>/dev/null | sed 's/\\/\\0/g' | LC_ALL=C sort
+    / - fuse[. ]/ && ($5 == top || (below && index($5, top below) == 1)) && match($NF, /,user_id=[1-9][0-9]*,group_id=[0-9]+/) {
+      split(substr($NF, RSTART, RLENGTH), ids, /[,=]/)
+      print $5, ids[3], ids[5]
+    }' /proc/self/mountinfo 2>/dev/null | sed 's/\\/\\0/g' | LC_ALL=C sort
 }
 
-detach='while IFS= read -r path; do printf "%b\0" "$path"; done | xargs -0rn1 umount --lazy --no-canonicalize --internal-only'
+detach() {
+  program=/bin/fusermount3
+  [ -u $program ] || program=/bin/fusermount
+  # The owner could trace a program that is not setuid, and take what it inherits from root.
+  [ -u $program ] || return 0
+  while read -r path uid gid; do
+    printf '%s\0' "--reuid=$uid" "--regid=$gid" --clear-groups $program -uz
+    printf '%b\0' "$path"
+  done | env -i -C / PATH="$PATH" setsid -w timeout -s KILL ${DETACH_SECONDS_MAX} xargs -0rn6 setpriv >/dev/null 2>&1 || true
+}
 
 uncover() {
-  for top; do fuse_mounts "$top" ''; done | sh -c "$detach"
+  for top; do fuse_mounts "$top" ''; done | detach
 }
 
 remove_trees() {
-  mounts=$(for top; do fuse_mounts "$top" /; done)
-  if [ -z "$mounts" ]; then
-    rm -rf --one-file-system -- "$@"
-  else
-    printf '%s\n' "$mounts" | unshare --mount sh -c "$detach 2>/dev/null"'; rm -rf --one-file-system -- "$@"' sh "$@"
-  fi
+  for top; do fuse_mounts "$top" /; done | detach
+  rm -rf --one-file-system -- "$@" || return
+  for top; do
+    if ls -A "$(dirname "$top")" 2>/dev/null | grep -qFx "$(basename "$top")"; then
+      echo "$top is still there" >&2
+      return 1
+    fi
+  done
 }`
 
 /** Detaches the mounts that cover these directories. */

@@ -8,9 +8,11 @@ import { needs } from '../../needs.ts'
 function after(script: string): string[] {
   const input = `set -e
 mount -t tmpfs tmpfs /var; cd /var
-fuse() { mount -ci -t fuse.evil -o "fd=$1,rootmode=40000,user_id=\${3:-41001},group_id=0,allow_other" evil "$2"; }
+fuse() { mount -ci -t fuse.evil -o "fd=$1,rootmode=40000,user_id=\${3:-65534},group_id=65534,allow_other" evil "$2"; }
 exec 3<>/dev/fuse 4<>/dev/fuse 5<>/dev/fuse 6<>/dev/fuse 7<>/dev/fuse
 ${PAST_FUSE}
+# Runs a command right after the mounts have been listed.
+race() { move=$1; sort() { listed=$(command sort); eval "$move"; echo "$listed"; }; }
 ${script}
 grep -o ' /var/[^ ]*' /proc/self/mountinfo | tail -n +$((before + 1))`
   const prefix = `before=$(grep -o ' /var/[^ ]*' /proc/self/mountinfo | wc -l)\n`
@@ -39,5 +41,26 @@ uncover /var/home /var/disk; ls home`)
 fuse 3 /var/home/m
 remove_trees /var/home 2>/dev/null || echo failed; find home`)
     expect(left).toEqual(['failed', 'home', 'home/disk', 'home/disk/data', '/var/home/disk'])
+  })
+
+  it('cannot lead root to another mount through a link that is swapped in', () => {
+    const left = after(`mkdir -p lib; mount -t tmpfs tmpfs lib; mkdir -p lib/home/d/lib
+fuse 3 /var/lib/home/d/lib
+race 'mv lib/home/d lib/moved; ln -s /var lib/home/d'
+remove_trees /var/lib/home; ls lib`)
+    expect(left).toEqual(['moved', '/var/lib', '/var/lib/moved/lib'])
+  })
+
+  it('cannot lead root to the disk beneath them by going away', () => {
+    const left = after(`mkdir home; mount -t tmpfs tmpfs home; touch home/volume
+fuse 3 /var/home
+race 'umount -cil /var/home'
+uncover /var/home; ls home`)
+    expect(left).toEqual(['volume', '/var/home'])
+  })
+
+  it('cannot pass for a deleted directory', () => {
+    // This is what rm does if a mount answers that it does not exist.
+    expect(after('mkdir home; rm() { :; }; remove_trees /var/home 2>/dev/null || echo failed')).toEqual(['failed'])
   })
 })
