@@ -421,6 +421,11 @@ async function* parsedLines<Line extends object>(
 
 function interrupted(cause?: unknown): AgentError {
   if (cause instanceof AgentError) return cause
+  if (cause instanceof SyntaxError)
+    return new AgentError('failed', `the agent's reply cannot be read: ${cause.message}`, {
+      cause,
+      next: 'If you asked for a long list, ask for less with --limit, or run the command on that machine.',
+    })
   const reason = cause === undefined ? '' : ` (${reasonOf(cause)})`
   return new AgentError('failed', `the connection to the agent was interrupted${reason}`, {
     cause,

@@ -70,7 +70,7 @@ export class DnsServer implements AsyncDisposable {
   }
 
   static async #bind({ host, port, fds }: HttpAddress, zones: Zones, log: Log): Promise<DnsServer> {
-    const tcp = createServer({ noDelay: true })
+    const tcp = createServer({ noDelay: true, allowHalfOpen: true })
     const udp = createSocket(host.includes(':') ? 'udp6' : 'udp4')
     try {
       await once(tcp.listen({ host, port, fd: fds?.tcp, exclusive: true }), 'listening')

@@ -118,12 +118,12 @@ async function connect(
   stopping: AbortSignal,
 ) {
   socket.on('error', () => undefined)
+  if (head.byteLength > 0) socket.unshift(head)
   try {
     const place = authorityOf(incoming.url ?? '')
     if (place === undefined) throw new AgentError('usage', 'CONNECT takes HOST:PORT')
     const tunnel = await dial(place, incoming.socket, deps, goneOf(socket, stopping))
     socket.write('HTTP/1.1 200 Connection established\r\n\r\n')
-    if (head.byteLength > 0) socket.unshift(head)
     const client = socket as Socket
     await splice(client, tunnel, readChecked(client, siteOf(tunnel.instance, deps.destinations, deps.log)))
   } catch (error) {

@@ -49,8 +49,8 @@ const SPOILT_MS = 10 * 60_000
 const SPOILT_MAX = 1_000
 /** A download continues this long without readers, so that a disconnected client can resume. */
 const UNREAD_MS_MAX = 30_000
-/** Downloads without readers, at one time: one interrupted pull has up to six. Above this, the oldest is cancelled. */
-const UNREAD_MAX = 8
+/** Downloads without readers, at one time: a client that reads in ranges leaves one for each layer. Above this, the oldest is cancelled. */
+const UNREAD_MAX = 32
 const CHUNK_BYTES = 256 * 1024
 /** Minimum read size, except at the end: network data arrives in small chunks, and each read costs a turn of the event loop. */
 const PART_BYTES_MIN = 128 * 1024

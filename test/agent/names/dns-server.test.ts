@@ -151,6 +151,13 @@ describe('dig', needs('dig'), () => {
   })
 })
 
+it('answers all queries of a TCP client that has closed its side', async () => {
+  const question = Buffer.from('00160001010000010000000000000468 6f6d650000010001'.replaceAll(' ', ''), 'hex')
+  const socket = connect(server.address.port, '127.0.0.1').end(Buffer.alloc(500 * question.byteLength, question))
+  const answers = Buffer.concat(await socket.toArray())
+  expect(answers.byteLength).toBe(500 * (2 + answers.readUInt16BE()))
+})
+
 describe('noise', () => {
   it('is answered no question that comes in the body of a web page’s request', async () => {
     const head = 'POST / HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n'

@@ -319,6 +319,11 @@ it('goes on with bytes that came along with a CONNECT, and half-closes', async (
   expect(answer).toMatch(/^HTTP\/1.1 200 [^\r]*\r\n\r\nhello and more$/)
 })
 
+it('answers a CONNECT whose client sent everything and closed its side at once', async () => {
+  const socket = connect(port, '127.0.0.1').end('CONNECT echo.home.internal:7 HTTP/1.1\r\nHost: echo\r\n\r\nhello')
+  expect(Buffer.concat(await socket.toArray()).toString()).toMatch(/\r\n\r\nhello$/)
+})
+
 it('lets a plain request upgrade, as WebSockets do', async () => {
   const head = 'GET http://web.home.internal/ws HTTP/1.1\r\nHost: web\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n'
   expect(await talkHalf(head)).toMatch(/^HTTP\/1.1 101 .* and more$/s)

@@ -172,11 +172,11 @@ describe('a blob from outside', () => {
       signals.push(signal)
       return crowd.outside.from(from, signal)
     }
-    const others = Array.from({ length: 9 }, () => randomBytes(32).toString('hex'))
+    const others = Array.from({ length: 33 }, () => randomBytes(32).toString('hex'))
     const read = await crowd.want(0, { digest: others.pop() as string, fromOutside })
     const unread: BlobSource[] = []
     for (const one of [digest, ...others]) unread.push(await crowd.want(0, { digest: one, fromOutside }))
-    await expect.poll(() => signals.length).toBe(10)
+    await expect.poll(() => signals.length).toBe(34)
     for (const source of unread) await source.close?.()
     expect(signals.map(({ aborted }) => aborted)).toEqual([false, true, ...others.map(() => false)])
     const again = await crowd.want(0)
