@@ -10,7 +10,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { serializeRequests } from '../http/pipelining.ts'
-import { takeTurn } from '../http/user-turns.ts'
+import { readInTurns, takeTurn } from '../http/user-turns.ts'
 import type { AdmissionControl } from '../networks/admission-control.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
@@ -124,6 +124,7 @@ function serverOf(site: Site): Server {
     )
   })
   const connections = new ConnectionLimit(CONNECTIONS_MAX)
+  server.prependListener('connection', (socket: Socket) => readInTurns(socket))
   server.on('connection', (socket: Socket) => connections.add(socket, socket))
   server.on('request', ({ socket }, response) => connections.use(socket, response))
   serializeRequests(server, takeTurn)

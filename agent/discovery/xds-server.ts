@@ -14,11 +14,11 @@ import {
 } from 'node:http2'
 import type { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
+import { mergeIn } from '../chunks.ts'
 import { reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
-import { mergeTail } from '../mesh/limits/chunks.ts'
 import type { Directory } from './directory.ts'
 import { begin, end, frame, GrpcFault, isGrpc, isOpen, messages, refuse, STATUS } from './grpc.ts'
 import { decodeMessage, encodeMessage, ProtobufFault } from './protobuf.ts'
@@ -125,12 +125,12 @@ export class XdsServer implements AsyncDisposable {
 
   #meter(stream: ServerHttp2Stream, account: number): void {
     this.#count(account, FRAMES_PER_STREAM)
+    // A queued chunk keeps alive all the input that was read with it.
+    mergeIn(stream)
     const push = stream.push.bind(stream)
     stream.push = (chunk: Buffer | null) => {
       if (stream.destroyed) return false
       const hasRoom = push(chunk)
-      // A queued chunk keeps alive all the input that was read with it.
-      mergeTail((stream as typeof stream & { readableBuffer: unknown[] }).readableBuffer)
       this.#count(account, 1)
       return hasRoom
     }

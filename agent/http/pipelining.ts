@@ -4,6 +4,7 @@
  */
 import type { RequestListener, Server } from 'node:http'
 import type { Socket } from 'node:net'
+import { mergeIn } from '../chunks.ts'
 
 /** Requests that may always wait on one connection. apt, the deepest pipeliner in common use, sends 10. */
 const WAITING_MAX = 32
@@ -27,6 +28,8 @@ export function serializeRequests(server: Server, turn?: (socket: Socket) => Pro
   }
   server.removeAllListeners('request').on('request', (request, response) => {
     const { socket } = request
+    // Node limits the bytes of a waiting body, but each chunk of one byte takes hundreds.
+    mergeIn(request)
     const run = () => {
       if (!socket.destroyed) for (const listener of listeners) listener.call(server, request, response)
     }

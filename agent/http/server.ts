@@ -42,6 +42,8 @@ const KEEP_ALIVE_MS = 30_000
 const HTTP2_PREFACE = 'PRI * HTTP/2.0'
 /** At shutdown, how long a new connection has to send its request. Local clients send it immediately. */
 const FIRST_BYTES_MS_MAX = 100
+/** Node takes a client that closes its side for gone. One such as `nc -N` still wants its response, and gets a quick one. */
+const HALF_CLOSED_MS_MAX = 250
 /** Grace period for requests in flight at shutdown. systemd allows 5 s for the whole shutdown. */
 const CLOSE_MS_MAX = 500
 /** Shared, because creating an error with its stack trace takes as long as serving some responses. */
@@ -174,7 +176,7 @@ function dispatchByVersion(server: Server, http2: Http2Handler): ReadonlySet<Soc
         socket.unshift(bytes)
         return void admit(socket, http2)
       }
-      readInTurns(socket)
+      readInTurns(socket, HALF_CLOSED_MS_MAX)
       for (const listener of listeners) listener.call(server, socket)
       socket.push(bytes)
     }

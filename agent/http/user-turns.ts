@@ -4,13 +4,15 @@
  */
 
 import type { Socket } from 'node:net'
-import { setImmediate as nextTurn } from 'node:timers/promises'
+import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { onAbort } from '../abort.ts'
 import { accountOf } from './connection-limit.ts'
 import { ownerOfClient } from './socket-owner.ts'
 
 /** Enough for dozens of ordinary requests, and too short for another user to notice. */
 const SLICE_MS = 5
+/** Far more than a slice, so that a pause of the process costs an honest user no datagrams. */
+const FLOOD_MS = 50
 
 const accounts = new WeakMap<Socket, Promise<number>>()
 /** Each account's work that waits for a turn, oldest first. */
@@ -30,28 +32,36 @@ export async function takeTurn(socket: Socket): Promise<void> {
 
 /**
  * Makes a connection's input wait for its user's turn. Parsing is work too: one read can hold a thousand requests or ten thousand chunks. Call this
- * before the connection goes to an HTTP/1 server.
+ * before the connection goes to an HTTP/1 server. The end of the input waits `unansweredMs` more if nothing has been written yet.
  */
-export function readInTurns(socket: Socket): void {
+export function readInTurns(socket: Socket, unansweredMs = 0): void {
   // Internal to Node. Without it, the HTTP parser reads from the kernel directly.
   Object.assign((socket as { _handle?: object | null })._handle ?? {}, { _consumed: true })
   const push = socket.push.bind(socket)
   const held: (Buffer | null)[] = []
   let account: number | undefined
   void accountBehind(socket).then((found) => (account = found))
+  const isEarlyEnd = (chunk: unknown) => chunk === null && unansweredMs > 0 && socket.bytesWritten === 0
   const release = async () => {
     while (held.length > 0) {
       await takeTurn(socket)
+      if (isEarlyEnd(held[0])) await delay(unansweredMs, undefined, { ref: false })
       if (socket.destroyed) return
       push(held.shift())
     }
   }
   socket.push = (chunk: Buffer | null) => {
-    if (held.length === 0 && account !== undefined && readingMs(account) <= SLICE_MS) return push(chunk)
+    const isDue = held.length === 0 && account !== undefined && readingMs(account) <= SLICE_MS
+    if (isDue && !isEarlyEnd(chunk)) return push(chunk)
     if (held.push(chunk) === 1) void release()
     // Node stops reading until the chunk has been pushed.
     return false
   }
+}
+
+/** Call for each datagram, since those cannot wait. Whether to drop it, because the account's input has taken too much of this turn. */
+export function isFlooding(account: number): boolean {
+  return readingMs(account) > FLOOD_MS
 }
 
 /**

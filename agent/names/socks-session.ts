@@ -8,6 +8,7 @@ import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import type { Socket } from 'node:net'
 import { onAbort, withTimeout } from '../abort.ts'
+import { accountBehind, isFlooding } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
@@ -119,6 +120,7 @@ function read<T>(
 async function associate(socket: Socket, requested: SocksAddress, deps: SocksDeps, gone: AbortSignal): Promise<void> {
   const local = (socket.localAddress ?? '127.0.0.1').replace(/^::ffff:/, '')
   const client = (socket.remoteAddress ?? '').replace(/^::ffff:/, '')
+  const account = await accountBehind(socket)
   const udp = createSocket(local.includes(':') ? 'udp6' : 'udp4')
   const refused = (error: Error, key: string) =>
     deps.log.info({ way: 'socks-udp', to: key, reason: refusalOf(error).text }, 'proxy.refused')
@@ -130,7 +132,8 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
     let sender = requested.port === 0 ? undefined : requested.port
     udp.on('message', (bytes, from) => {
       sender ??= from.port
-      const datagram = from.address === client && from.port === sender ? readDatagram(bytes) : undefined
+      if (from.address !== client || from.port !== sender || isFlooding(account)) return
+      const datagram = readDatagram(bytes)
       if (datagram === undefined) return
       const { host, port } = datagram
       const open = async (signal: AbortSignal) =>

@@ -1,10 +1,11 @@
 /**
  * Applies web-pages.ts to a connection. A request's head is held back until it is complete, since some servers act on part of one. Other protocols
- * pass without delay, including those in which the server speaks first. A response waits for its request, or a service could answer for a name that is
+ * pass at once, including those in which the server speaks first. Input is parsed in its user's turn. A response waits for its request, or a service could answer for a name that is
  * about to be refused, and get that name's cookies.
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
+import { takeTurn } from '../http/user-turns.ts'
 import { serviceName } from './internal-names.ts'
 import { RequestHeads } from './request-heads.ts'
 import {
@@ -45,6 +46,7 @@ export function readChecked(socket: Socket, site: Site) {
     let held: Buffer[] = []
     let heldBytes = 0
     let isFirst = true
+    let hasTurn = false
     const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
       early.release()
@@ -64,7 +66,15 @@ export function readChecked(socket: Socket, site: Site) {
         tunnel.destroy()
       })
     }
+    const waitForTurn = async (chunk: Buffer) => {
+      socket.pause().unshift(chunk)
+      await takeTurn(socket)
+      hasTurn = true
+      socket.resume()
+    }
     const look = (chunk: Buffer) => {
+      if (!hasTurn) return void waitForTurn(chunk)
+      hasTurn = false
       const fault = isFirst ? turnFault(chunk, site.target.service) : undefined
       if (fault !== undefined) return refuse(answerOf(403, 'Forbidden', fault))
       isFirst = false

@@ -7,7 +7,7 @@
 import { Duplex } from 'node:stream'
 import { WireError } from '../../protocols/error.ts'
 import { CreditDecoder, encodeData, encodeGrant, FIRST_CREDIT_BYTES } from '../../protocols/tunnel/credit.ts'
-import { pushMerged, unpinned } from '../mesh/limits/chunks.ts'
+import { pushMerged, unpinned } from '../chunks.ts'
 import { WINDOW_BYTES_MAX } from '../mesh/transports/quick-channel.ts'
 import { resetError, type TunnelStream } from './tunnel-stream.ts'
 

@@ -31,6 +31,8 @@ const SAME_SITE_SECONDS = 400 * 24 * 3_600
 /** Ends the query of a request that was given that cookie. Another cookie would not show this: some requests carry none. */
 const REDIRECTED = 'undernet-redirected'
 const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
+/** How long this machine's addresses are remembered. Listing them costs far more than a request costs its sender. */
+const ADDRESSES_MS_MAX = 1_000
 
 /** The type of a TURN Allocate request, and the cookie of every STUN message (RFC 8656, RFC 8489). */
 const TURN = { allocate: 0x0003, cookie: 0x2112_a442 }
@@ -50,6 +52,7 @@ export type Site = {
 
 /** The network that each local port last led to. Entries stay, because a page outlives the forward that loaded it. */
 const networkByPort = new Map<number, string>()
+let own = { addresses: [] as string[], sinceMs: Number.NEGATIVE_INFINITY }
 
 export function noteForward(port: number, network: string): void {
   networkByPort.set(port, network)
@@ -224,7 +227,10 @@ function isOwnName(name: string): boolean {
 
 function isOwnAddress(host: string): boolean {
   if (LOOPBACK_HOSTS.includes(host)) return true
-  return (
-    isIP(host) !== 0 && Object.values(networkInterfaces()).some((all) => all?.some(({ address }) => address === host))
-  )
+  if (isIP(host) === 0) return false
+  if (performance.now() - own.sinceMs > ADDRESSES_MS_MAX) {
+    const addresses = Object.values(networkInterfaces()).flatMap((all = []) => all.map(({ address }) => address))
+    own = { addresses, sinceMs: performance.now() }
+  }
+  return own.addresses.includes(host)
 }

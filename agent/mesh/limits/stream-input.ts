@@ -1,6 +1,6 @@
 /** Limits what a peer may send on the streams of libp2p's own protocols (DHT, identify, ping), in both requests and responses. */
 import type { Stream, StreamMessageEvent, StreamMiddleware } from '@libp2p/interface'
-import { mergeTail } from './chunks.ts'
+import { mergeTail } from '../../chunks.ts'
 import {
   ADDRESS,
   BYTES,

@@ -1,7 +1,8 @@
 /** Bounds what a peer can make yamux hold: frames that are still arriving, and frames that the peer does not read. */
 import type { yamux } from '@chainsafe/libp2p-yamux'
 import type { MessageStream } from '@libp2p/interface'
-import { type ChunkList, mergeInListsLike, unpinned } from './chunks.ts'
+import { unpinned } from '../../chunks.ts'
+import { type ChunkList, mergeInListsLike } from './chunk-lists.ts'
 
 const HEADER_BYTES = 12
 const LENGTH_OFFSET = 8

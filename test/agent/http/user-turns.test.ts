@@ -1,9 +1,13 @@
 /** How local users share the agent's time. */
 import { once } from 'node:events'
+import { readFile } from 'node:fs/promises'
 import type { Socket } from 'node:net'
+import type { Readable } from 'node:stream'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { pino } from 'pino'
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { HttpServer } from '../../../agent/http/server.ts'
+import { isFlooding } from '../../../agent/http/user-turns.ts'
 import { registerNixRoutes } from '../../../agent/nix/routes.ts'
 import { until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
@@ -68,6 +72,33 @@ it('serves a user without first parsing all the input of another', needs('root')
   for (const socket of many) socket.write('x')
   await get(other, '/other')
   expect(served.indexOf('/other')).toBeLessThan(5)
+})
+
+it('holds a body that arrives in tiny chunks, and is not being read, in a few large ones', async () => {
+  let body: (Readable & { readableBuffer?: unknown[] }) | undefined
+  const connect = await serve((app) =>
+    app.get('/', ({ raw }) => {
+      body = raw
+    }),
+  )
+  const socket = await connect(own)
+  socket.write(`GET / HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n${'1\r\nx\r\n'.repeat(10_000)}`)
+  await until(() => body?.readableLength === 10_000, { what: 'the body', everyMs: 5 })
+  expect(body?.readableBuffer?.length).toBeLessThan(50)
+})
+
+it('answers a client that closes its side right after the request', async () => {
+  const connect = await serve((app) => app.get('/', () => readFile('/proc/self/stat')))
+  const socket = (await connect(own)).end('GET / HTTP/1.0\r\nHost: localhost\r\n\r\n')
+  expect(Buffer.concat(await socket.toArray()).toString()).toMatch(/^HTTP\/1.1 200/)
+})
+
+it("drops a user's datagrams for the rest of a turn that they have filled, and nobody else's", async () => {
+  expect(isFlooding(1)).toBe(false)
+  while (!isFlooding(1));
+  expect(isFlooding(2)).toBe(false)
+  await nextTurn()
+  expect(isFlooding(1)).toBe(false)
 })
 
 it('makes one Nix listing at a time for each user, and none for a client that has left', needs('root'), async () => {

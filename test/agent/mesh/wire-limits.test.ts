@@ -13,6 +13,7 @@ import {
 } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
 import { describe, expect, test, vi } from 'vitest'
+import { pushMerged } from '../../../agent/chunks.ts'
 import { Topic } from '../../../agent/mesh/gossip.ts'
 import { Identifying } from '../../../agent/mesh/identifying.ts'
 import {
@@ -21,7 +22,7 @@ import {
   MEMBERS_BYTES_MAX,
   STRANGERS_BYTES_MAX,
 } from '../../../agent/mesh/limits/buffer-totals.ts'
-import { type ChunkList, pushMerged } from '../../../agent/mesh/limits/chunks.ts'
+import type { ChunkList } from '../../../agent/mesh/limits/chunk-lists.ts'
 import { UNSENT_HEADERS_MAX } from '../../../agent/mesh/limits/yamux-buffers.ts'
 import { RelayTransport } from '../../../agent/mesh/relay/relay-transport.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'

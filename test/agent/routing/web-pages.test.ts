@@ -2,6 +2,7 @@
 import type { Socket } from 'node:net'
 import { hostname } from 'node:os'
 import { PassThrough } from 'node:stream'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { readChecked } from '../../../agent/routing/checked-reader.ts'
@@ -23,12 +24,16 @@ function requestOf(method: string, fields: string[], body = ''): string {
 }
 
 /** What the service gets of these chunks, and what the client is told. */
-function sent(...chunks: string[]) {
+async function sent(...chunks: string[]) {
   const [passed, told, logged] = [[] as Buffer[], [] as string[], [] as string[]]
   const socket = Object.assign(new PassThrough(), { end: (text: string) => told.push(text) })
   const tunnel = Object.assign(new PassThrough(), { write: (chunk: Buffer) => passed.push(chunk) > 0 })
   readChecked(socket as unknown as Socket, { ...site, onRefused: (advice) => logged.push(advice) })(tunnel)
-  for (const chunk of chunks) socket.emit('data', Buffer.from(chunk, 'latin1'))
+  for (const chunk of chunks) {
+    socket.push(Buffer.from(chunk, 'latin1'))
+    do await nextTurn()
+    while (socket.readableLength > 0)
+  }
   expect(logged.length).toBe(told.filter((text) => !text.startsWith('HTTP/1.1 307')).length)
   return { passed: Buffer.concat(passed).toString('latin1'), told: told.join() }
 }
@@ -56,9 +61,9 @@ it.each([
   ['POST', NAME, 'Origin: null', `Cookie: session=${'a'.repeat(4_000)}; undernet-same-site=1`],
   ['GET', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['POST', NAME, 'User-Agent: curl/8'],
-])('passes %s %s %s %s', (method, ...fields) => {
+])('passes %s %s %s %s', async (method, ...fields) => {
   const request = requestOf(method, fields)
-  expect(sent(request)).toEqual({ passed: request, told: '' })
+  expect(await sent(request)).toEqual({ passed: request, told: '' })
 })
 
 it.each([
@@ -86,46 +91,52 @@ it.each([
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: null', 'Referer: https://wiki.example.org/'],
   ['GET', NAME, 'Referer: http://evil.example/'],
   ['GET', 'Host: 0.0.0.0:8000', 'Referer: http://evil.example/'],
-])('refuses %s %s %s %s', (method, ...fields) => {
+])('refuses %s %s %s %s', async (method, ...fields) => {
   const told = expect.stringMatching(/^HTTP\/1.1 403 .*agent forward web.home.internal/s)
-  expect(sent(requestOf(method, fields))).toEqual({ passed: '', told })
+  expect(await sent(requestOf(method, fields))).toEqual({ passed: '', told })
 })
 
-it('passes no TURN request, whose user name a page chooses, but other STUN', () => {
+it('passes no TURN request, whose user name a page chooses, but other STUN', async () => {
   const rest = '\x00\x10\x21\x12\xa4\x42123456789012\x00\x06\x00\x0c\r\nFLUSHALL\r\n'
-  expect(sent(`\x00\x03${rest}`)).toEqual({ passed: '', told: expect.stringContaining('name the service web-turn') })
-  expect(sent(`\x00\x01${rest}`).passed).toBe(`\x00\x01${rest}`)
+  expect(await sent(`\x00\x03${rest}`)).toEqual({
+    passed: '',
+    told: expect.stringContaining('name the service web-turn'),
+  })
+  expect((await sent(`\x00\x01${rest}`)).passed).toBe(`\x00\x01${rest}`)
 })
 
-it('passes requests to a service that is a proxy', () => {
+it('passes requests to a service that is a proxy', async () => {
   const request = requestOf('GET', ['Host: example.org']).replace('/', 'http://example.org/')
-  expect(sent(request)).toEqual({ passed: request, told: '' })
+  expect(await sent(request)).toEqual({ passed: request, told: '' })
 })
 
-it("gives no service the cookies of another's name, and redirects to no other host", () => {
-  expect(sent(requestOf('GET', ['Host: admin.work.localhost:8000'])).told).toMatch(/^HTTP\/1.1 421 /)
-  const { told } = sent(requestOf('GET', [NAME]).replace('/', '//evil.example/'))
+it("gives no service the cookies of another's name, and redirects to no other host", async () => {
+  expect((await sent(requestOf('GET', ['Host: admin.work.localhost:8000']))).told).toMatch(/^HTTP\/1.1 421 /)
+  const { told } = await sent(requestOf('GET', [NAME]).replace('/', '//evil.example/'))
   const [, location = ''] = /location: (.*)\r/.exec(told) ?? []
   expect(new URL(location, 'http://web.home.internal').href).toMatch('http://web.home.internal//evil.example/?')
 })
 
-it.each(['/', '/a?', '/a?b=c'])('redirects %s once for its cookie, then back or to a refusal', (path) => {
+it.each(['/', '/a?', '/a?b=c'])('redirects %s once for its cookie, then back or to a refusal', async (path) => {
   const ask = (url: string, ...fields: string[]) => sent(requestOf('POST', [NAME, ...fields]).replace('/', url))
   const locationIn = ({ told }: { told: string }) => /location: \/\.(.*)\r/.exec(told)?.[1] ?? ''
-  const second = locationIn(ask(path))
-  expect(ask(second)).toEqual({ passed: '', told: expect.stringMatching(/^HTTP\/1.1 403 .*agent open web.home/s) })
-  expect(locationIn(ask(second, 'Cookie: undernet-same-site=1'))).toBe(path)
+  const second = locationIn(await ask(path))
+  expect(await ask(second)).toEqual({
+    passed: '',
+    told: expect.stringMatching(/^HTTP\/1.1 403 .*agent open web.home/s),
+  })
+  expect(locationIn(await ask(second, 'Cookie: undernet-same-site=1'))).toBe(path)
 })
 
-it('refuses a form that follows other requests on their connection, and takes no body for a request', () => {
+it('refuses a form that follows other requests on their connection, and takes no body for a request', async () => {
   const form = requestOf('POST', [NAME, 'Origin: http://evil.example'])
   const bodies = fc.array(fc.oneof(fc.string(), fc.constantFrom(form, '\r\n', '\n')), { maxLength: 3 })
-  fc.assert(
-    fc.property(bodies, fc.integer({ min: 1, max: 400 }), (all, size) => {
+  await fc.assert(
+    fc.asyncProperty(bodies, fc.integer({ min: 1, max: 400 }), async (all, size) => {
       const split = (text: string) => text.match(new RegExp(`.{1,${size}}`, 'gs')) ?? []
       const before = all.map((body) => requestOf('POST', [NAME, 'Origin: http://web.home.internal'], body)).join('')
-      expect(sent(...split(before))).toEqual({ passed: before, told: '' })
-      const { passed, told } = sent(...split(before + form))
+      expect(await sent(...split(before))).toEqual({ passed: before, told: '' })
+      const { passed, told } = await sent(...split(before + form))
       expect([passed.slice(before.length), told.slice(0, 12)]).toEqual([
         expect.not.stringContaining('/'),
         'HTTP/1.1 403',
@@ -140,17 +151,17 @@ it.each([
   'GET /\xa0… HTTP/1.1\r\n',
   'GET / HTTP/1.1\r\nX…: 1\r\n',
   'GET / HTTP/1.1\r\nX: …\r\n',
-])('refuses a foreign Host after %j of any length', (start) => {
+])('refuses a foreign Host after %j of any length', async (start) => {
   const lengths = Array.from({ length: 40 }, (_, nth) => [nth, 16 * 1024 - nth]).flat()
   for (const length of [...lengths, 40_000]) {
-    const { passed, told } = sent(`${start.replace('…', 'a'.repeat(length))}Host: evil.example\r\n\r\n`)
+    const { passed, told } = await sent(`${start.replace('…', 'a'.repeat(length))}Host: evil.example\r\n\r\n`)
     expect([length, passed, told.slice(0, 12)]).toEqual([length, '', 'HTTP/1.1 421'])
   }
 })
 
-it('passes nothing of a head that does not end, and other protocols at once', () => {
+it('passes nothing of a head that does not end, and other protocols at once', async () => {
   const padding = Array.from({ length: 3 }, () => 'a'.repeat(60_000))
-  expect(sent('POST /?', ...padding)).toEqual({ passed: '', told: expect.stringContaining('HTTP/1.1 431') })
+  expect(await sent('POST /?', ...padding)).toEqual({ passed: '', told: expect.stringContaining('HTTP/1.1 431') })
   for (const start of [
     '\x16\x03\x01',
     'SSH-2.0-x',
@@ -161,5 +172,14 @@ it('passes nothing of a head that does not end, and other protocols at once', ()
     'GET / HTTP/1.1\n',
     padding.join(''),
   ])
-    expect(sent(start).passed).toBe(start)
+    expect((await sent(start)).passed).toBe(start)
+})
+
+it('parses the input of many connections in turns, so that other work goes on', async () => {
+  const heads = requestOf('GET', [NAME, 'Origin: http://web.home.internal']).repeat(300)
+  let done = 0
+  const all = Array.from({ length: 100 }, () => sent(heads).then(() => done++))
+  while (done === 0) await nextTurn()
+  expect(done).toBeLessThan(50)
+  await Promise.all(all)
 })
