@@ -113,7 +113,7 @@ export const publishResult = z.object({ artifact, announcedTo: count })
 export type PublishResult = z.infer<typeof publishResult>
 
 const fetchResult = z.object({
-  /** An artifact found only in the DHT has no record: it lacks the optional fields, and its name is its CID. */
+  /** An artifact that was requested by CID may have no record, or only a stranger's. It then lacks the optional fields, and its name is its CID. */
   artifact: z.object({
     ...artifactFields,
     publisher: artifactFields.publisher.exactOptional(),

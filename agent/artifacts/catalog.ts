@@ -1,6 +1,7 @@
 /** Artifacts in each network: the index of what everyone publishes, and this node's own publications. The Nix cache builds on it. */
 
 import type { CID } from 'multiformats/cid'
+import type { Sources } from '../content/content.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { ClosedNetwork, publishersOf } from '../networks/closed-network.ts'
@@ -52,10 +53,10 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
       return own.length
     },
   }
-  /** Peers of a network that may hold an artifact, its publishers first. */
-  async function* sources(cid: CID, id: string, signal: AbortSignal, ...likely: string[]): AsyncGenerator<string> {
-    const publishers = [...catalogs.holders(cid.toString(), id), ...likely]
-    yield* networks.get(id)?.sources(cid.toString(), publishers, signal) ?? []
+  /** Peers of a network that may hold an artifact, best first. `chosen` is the publisher that the user named. */
+  function sources(cid: CID | string, id: string, signal: AbortSignal, chosen?: string): Sources {
+    const leads = { chosen: chosen === undefined ? [] : [chosen], claimed: () => catalogs.holders(cid.toString(), id) }
+    return networks.get(id)?.sources(cid.toString(), leads, signal) ?? []
   }
   return { catalogs, artifacts, publications, sources, part }
 }

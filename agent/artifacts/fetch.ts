@@ -27,7 +27,14 @@ import {
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
-import { type BlobFetcher, type BlobHolder, type BlobStore, type Purpose, TEMPORARY_PIN } from '../content/content.ts'
+import {
+  type BlobFetcher,
+  type BlobHolder,
+  type BlobStore,
+  type Purpose,
+  type Sources,
+  TEMPORARY_PIN,
+} from '../content/content.ts'
 import { type Downloads, isCancelledByUser } from '../content/downloads.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
@@ -67,7 +74,7 @@ export type FetchArtifactDeps = {
   /** Hex id of the network to fetch from. */
   network: string
   /** Peers of a network that may have an artifact and its parts, best first. */
-  sources: (cid: CID, network: string, signal: AbortSignal) => AsyncIterable<string>
+  sources: (cid: CID, network: string, signal: AbortSignal) => Sources
   onProgress: (doneBytes: number, totalBytes: number) => void
   /** A pin reason that stays until the caller removes it. By default, blobs are pinned only during the fetch. */
   pin?: string
@@ -127,14 +134,17 @@ export async function fetchByRef(
     ...(pin !== undefined && { pin }),
   }
   const cid = cidIn(ref)
-  // Content requested by hash verifies itself, so it needs neither a record nor a signature.
-  if (cid !== undefined && catalogs.holders(cid.toString(), wanted).length === 0) {
+  const resolve = () => resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
+  const isKnown = ({ isOwn, network, peerId }: Artifact) =>
+    isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
+  // Content requested by hash verifies itself, so it needs no record. A stranger's is ignored: it could give the content any name or type.
+  if (cid !== undefined && (catalogs.holders(cid.toString(), wanted).length === 0 || !isKnown(resolve()))) {
     const network = wanted ?? OPEN_NETWORK_ID
     const isReusable = reusableIn(content, network, blobOf(cid).digest)
     const fetched = await fetchArtifact(cid, { ...deps, network, isReusable }, signal)
     return { cid, network, entry: undefined, fetched, digests: digestsOf(cid, fetched, []) }
   }
-  const entry = resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
+  const entry = resolve()
   const { network, body, name } = entry
   const fail = (error: unknown): never => {
     throw error instanceof AgentError && !isCancelledByUser(error) ? explainFailure(error, entry, networks) : error
@@ -142,7 +152,6 @@ export async function fetchByRef(
   if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal).catch(fail)
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
-  // No record names an earlier version's CID, so its publisher has to be suggested.
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
   // Anyone can publish a record for a CID, so its size binds only when the user chose the record.
   const size = cid === undefined && { sizeBytes: body.sizeBytes }
@@ -154,10 +163,8 @@ export async function fetchByRef(
     signal,
   ).catch(fail)
   networks.get(network)?.records.noteUse(entry.peerId)
-  const isKnown =
-    entry.isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(entry.peerId))
   const digests = digestsOf(body.cid, fetched, also)
-  return { cid: body.cid, network, entry, ...(!isKnown && { stranger: entry.peerId }), fetched, digests }
+  return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
 }
 
 /** The fetcher knows only digests and peer ids. This says the same with names. */

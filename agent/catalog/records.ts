@@ -268,6 +268,12 @@ export class Records implements Disposable {
     this.sweep()
   }
 
+  /** Whether `noteUse` was called for the publisher. */
+  wasOfUse(peerId: string): boolean {
+    const publisher = publisherOf(peerId)
+    return publisher !== undefined && this.#used.has(publisher)
+  }
+
   /** Notes that this node has fetched a publisher's content, so that strangers cannot crowd out its records. */
   noteUse(peerId: string): void {
     const publisher = publisherOf(peerId)

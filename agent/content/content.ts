@@ -105,6 +105,12 @@ export type Purpose = {
   isSingle?: true
 }
 
+/** Peers of a network that may have a blob, best first; pulled one by one as they are needed. */
+export type Sources = (Iterable<string> | AsyncIterable<string>) & {
+  /** Whether a peer of the open network is more than a stranger: the user chose it, or it is a member. */
+  isTrusted?: (peerId: string) => boolean
+}
+
 export type FetchOptions = {
   /** Hex id of the network to fetch from, in which the blob may then be served. */
   network: string
@@ -116,8 +122,7 @@ export type FetchOptions = {
   onPrivate?: (peerId: string) => void
   /** Called if this request starts a transfer, rather than joining or awaiting another. Disposed when the transfer ends. */
   guard?: () => Disposable
-  /** Peers of the network that may have it, best first; pulled one by one as they are needed. */
-  sources: Iterable<string> | AsyncIterable<string>
+  sources: Sources
   signal: AbortSignal
   /** The size from a signed statement. Sources that report a different size are skipped. */
   sizeBytes?: number

@@ -27,14 +27,13 @@ async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: Abor
   const { networks, content, catalog } = deps
   const { cid, name, publisher, blobs, download } = request
   const network = networks.idOf(request.network) ?? OPEN_NETWORK_ID
-  const likely = [...(publisher === undefined ? [] : [publisher]), ...catalog.catalogs.holders(cid, network)]
   const moreBytes = request.moreBytes + totalBytesOf(blobs)
   const purpose = download && { key: download.id, name, totalBytes: download.totalBytes }
   const root = cidIn(cid)
   const isReusable = reusableIn(content, network, root && blobOf(root).digest)
   const read = async ({ digest, sizeBytes }: SizedBlob) => {
     const evenIfHere = !isReusable(digest)
-    const sources = () => networks.get(network)?.sources(cid, likely, signal) ?? []
+    const sources = () => catalog.sources(cid, network, signal, publisher)
     const options = () => ({ network, sizeBytes, moreBytes, purpose, signal, evenIfHere, sources: sources() })
     const here = evenIfHere ? undefined : await content.holdings.open(digest)
     if (here && purpose) content.downloads.skip(purpose, network, sizeBytes)

@@ -12,6 +12,7 @@ import { Presence } from '../catalog/presence.ts'
 import { Records } from '../catalog/records.ts'
 import { Renewer } from '../catalog/renewer.ts'
 import { Replicator } from '../catalog/replicator.ts'
+import type { Sources } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { NodeKey } from '../identity/node-key.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
@@ -22,6 +23,7 @@ import { Providers } from '../mesh/peering/providers.ts'
 import type { Streams } from '../mesh/streams.ts'
 import type { Database } from '../state/database.ts'
 import { OPEN_NETWORK_NAME } from './admission-control.ts'
+import { type PeerStandings, rankSources } from './source-ranks.ts'
 
 /** A provider that the DHT has not named by then is of no use to the waiting client. */
 const PROVIDERS_MS_MAX = 5_000
@@ -45,7 +47,10 @@ export type NetworkHooks = {
 export type NetworkInit = Pick<
   Network,
   'id' | 'name' | 'self' | 'db' | 'records' | 'nodes' | 'names' | 'streams' | 'providers' | 'log'
->
+> & { standings?: PeerStandings }
+
+/** Who may hold some content: the publishers that the user chose, and peers that claim to. `claimed` is called only if the former do not suffice. */
+export type Leads = { chosen?: readonly string[]; claimed: () => Iterable<string> }
 
 /** Why nobody in a network would see what this node publishes, and what to do about it. */
 export type PublishRefusal = { why: string; next: string }
@@ -66,6 +71,8 @@ export class Network {
   /** The DHT. Closed networks have none, so that no outsider learns what they hold. */
   readonly providers: Providers | undefined
   readonly log: Log
+  /** Undefined in a closed network, where all peers are members. */
+  readonly #standings: PeerStandings | undefined
   #replicator: Replicator | undefined
 
   protected constructor(init: NetworkInit) {
@@ -79,6 +86,7 @@ export class Network {
     this.streams = init.streams
     this.providers = init.providers
     this.log = init.log
+    this.#standings = init.standings
   }
 
   /** Runs the open network, whose records are in the state database, until `stack` is disposed. */
@@ -94,7 +102,13 @@ export class Network {
     const nodes = stack.use(new Nodes(records))
     const providers = stack.use(Providers.start({ dht, host, log }))
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]
-    const network = new Network({ id, name, self, db, records, nodes, names: nodes, streams: host, providers, log })
+    const standings: PeerStandings = {
+      isMember: host.isMember,
+      wasOfUse: (peerId) => records.wasOfUse(peerId),
+      groupOf: (peerId) => host.groupOf(peerId),
+    }
+    const init = { id, name, self, db, records, nodes, names: nodes, streams: host, providers, standings, log }
+    const network = new Network(init)
     await network.run(parts, stack, () => {
       const gossip = stack.use(Topic.join(pubsub, `undernet/records/${id}`, log, (peerId) => host.chargedTurn(peerId)))
       return Replicator.start({ records, gossip, peers: host, log })
@@ -123,16 +137,27 @@ export class Network {
     return Renewer.start({ records: this.records, leases: { [kind]: leaseMs }, log: this.log })
   }
 
-  /** Peers that may hold some content, each once: the `likely` ones, then the providers in the DHT or else the connected members. */
-  async *sources(cid: string, likely: Iterable<string>, signal: AbortSignal): AsyncGenerator<string> {
+  /** Orders peers that claim to hold some content, best first, and leaves out those that are not worth asking. */
+  ranked(claimed: Iterable<string>): string[] {
+    return this.#standings ? rankSources(claimed, this.#standings) : [...claimed]
+  }
+
+  /** Peers that may hold some content, each once: the chosen ones, those that claim it, then the providers in the DHT or else the connected members. */
+  sources(cid: string, leads: Leads, signal: AbortSignal): AsyncIterable<string> & Sources {
+    const isTrusted = (peerId: string) => leads.chosen?.includes(peerId) || this.#standings?.isMember(peerId) === true
+    return Object.assign(this.#sources(cid, leads, signal), { isTrusted })
+  }
+
+  async *#sources(cid: string, { chosen, claimed }: Leads, signal: AbortSignal): AsyncGenerator<string> {
     const { providers, self } = this
-    const near = new Set([...likely, ...(providers === undefined ? this.connected() : [])])
-    near.delete(self)
-    yield* near
+    const seen = new Set([self])
+    const isNew = (peerId: string) => !seen.has(peerId) && Boolean(seen.add(peerId))
+    yield* chosen?.filter(isNew) ?? []
+    yield* this.ranked([...claimed(), ...(providers === undefined ? this.connected() : [])]).filter(isNew)
     if (providers === undefined) return
     const limited = withTimeout(PROVIDERS_MS_MAX, signal)
     try {
-      for await (const peerId of providers.find(cid, limited)) if (peerId !== self && !near.has(peerId)) yield peerId
+      for await (const peerId of providers.find(cid, limited)) if (isNew(peerId)) yield peerId
     } catch (error) {
       if (signal.aborted || !limited.aborted) throw error
     }

@@ -175,6 +175,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
         isTrusted: (signer) => trust.has(signer),
       }),
       sources: catalog.sources,
+      ranked: (network, claimed) => networks.get(network)?.ranked(claimed) ?? [],
       onFault: ({ peerId, path, reason, next, isResolved }) =>
         content.noteFault(peerId, path, reason, next, isResolved),
       onFetched(path, side, failure) {

@@ -84,6 +84,8 @@ type Deps = {
   /** Peers that share their Nix stores. */
   stores?: Pick<StorePeers, 'holders' | 'find'>
   sources: Sources
+  /** Orders the peers of a network that claim to hold something, best first. */
+  ranked: (network: string, claimed: readonly string[]) => string[]
   /** Keys of the members that a network's policy allows to sign. */
   signersIn: (network: string) => readonly PublicKey[]
   onFault: (fault: PathFault) => void
@@ -397,7 +399,7 @@ export class Substituter implements AsyncDisposable {
     const { peerId, body, network } = candidate
     const same = others.filter((other) => other.network === network && other.body.cid.equals(body.cid))
     const sources = (loading: AbortSignal) =>
-      narPeers({ candidates: [candidate, ...same] }, this.#deps.sources, loading)
+      narPeers({ network, candidates: [candidate, ...same], holders: [] }, this.#deps, loading)
     try {
       return await this.#deps.closures.load({ peerId, body, network, sources }, signal)
     } catch (error) {
@@ -571,7 +573,7 @@ export class Substituter implements AsyncDisposable {
       try {
         if (place !== 'upstreams') {
           const { network } = place
-          const sources = narPeers(place, this.#deps.sources, signal)
+          const sources = narPeers(place, this.#deps, signal)
           const isUnrequested = network === OPEN_NETWORK_ID
           return await from.peers({ ...terms, network, sources, isUnrequested })
         }
@@ -613,16 +615,21 @@ function hasMemberOffer({ unsigned }: Lookup): boolean {
   return unsigned !== undefined && unsigned.network !== OPEN_NETWORK_ID
 }
 
-/** Peers to try within one network, each once: publishers, peers whose stores have the path, then other holders of the artifacts. */
+/** Peers to try within one network, each once: publishers and peers whose stores have the path, by rank, then other holders of the artifacts. */
 async function* narPeers(
-  { candidates, holders = [] }: { candidates: readonly Candidate[]; holders?: readonly Holder[] },
-  sources: Sources,
+  { network, candidates, holders }: Place,
+  { sources, ranked }: Pick<Deps, 'sources' | 'ranked'>,
   signal: AbortSignal,
 ): AsyncGenerator<string> {
-  const seen = new Set([...candidates, ...holders].map(({ peerId }) => peerId))
+  const seen = new Set(
+    ranked(
+      network,
+      [...candidates, ...holders].map(({ peerId }) => peerId),
+    ),
+  )
   yield* seen
-  const distinct = new Map(candidates.map(({ body, network }) => [body.cid.toString(), { cid: body.cid, network }]))
-  for (const { cid, network } of distinct.values()) {
+  const distinct = new Map(candidates.map(({ body }) => [body.cid.toString(), body.cid]))
+  for (const cid of distinct.values()) {
     for await (const peerId of sources(cid, network, signal)) {
       if (seen.has(peerId)) continue
       seen.add(peerId)

@@ -46,8 +46,8 @@ export type ImageNetwork = {
   /** In hex. */
   readonly id: string
   readonly tags: ImageTags
-  /** Peers that may have a blob, starting with `near`. */
-  sources(near: Iterable<string>, blob: Digest, signal: AbortSignal): AsyncIterable<string>
+  /** Peers that may have a blob, best first. `near` claim to have it; `chosen` publish the repository that the user named. */
+  sources(near: Iterable<string>, blob: Digest, signal: AbortSignal, chosen?: readonly string[]): AsyncIterable<string>
   /** Whether one of `near`, or a connected peer, offers the blob to this node right now. */
   isHeld(near: Iterable<string>, blob: Digest, signal: AbortSignal): Promise<boolean>
   /** Makes the blob discoverable by peers that are not connected to this node. */
@@ -107,10 +107,11 @@ export class NetworkRepositories implements Repositories {
       ? { ...announced.body, digest, blob: hexOf(announced.body.blob) }
       : await this.#unannounced(name, digest, signal)
     if (wanted === undefined) return undefined
-    const near = [...(announced ? [announced.peerId] : []), ...network.tags.holders(calledIn(network, name), digest)]
+    const near = network.tags.holders(calledIn(network, name), digest)
+    const chosen = announced ? [announced.peerId] : []
     try {
       const got = await this.#withPrivacy(name, (terms) => {
-        const from = { ...terms, sources: network.sources(near, wanted.blob, signal), evenIfHere }
+        const from = { ...terms, sources: network.sources(near, wanted.blob, signal, chosen), evenIfHere }
         return this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
       })
       if (announced) network.tags.noteUse(announced)
@@ -355,11 +356,11 @@ export class NetworkRepositories implements Repositories {
     signal: AbortSignal,
   ): FetchOptions {
     const network = this.#networkOf(name)
-    const near = network.tags.publishers(calledIn(network, name))
+    const publishers = network.tags.publishers(calledIn(network, name))
     return {
       ...terms,
       purpose: imagePurpose(name.path),
-      sources: network.sources(near, blob, signal),
+      sources: network.sources([], blob, signal, publishers),
       signal,
       ...(isDisputed ? { sizeBytesMax: sizeBytes } : { sizeBytes }),
       evenIfHere: true,

@@ -237,7 +237,8 @@ export class Registry {
     return {
       id,
       tags: this.tags.of(network),
-      sources: (near, blob, signal) => network.sources(cidText(blob), [...near, ...network.connected()], signal),
+      sources: (near, blob, signal, chosen = []) =>
+        network.sources(cidText(blob), { chosen, claimed: () => [...near, ...network.connected()] }, signal),
       isHeld: async (near, blob, signal) => {
         const peers = [...new Set([...near, ...network.connected()])].filter((peerId) => peerId !== network.self)
         return (await this.#deps.holders.of([blob], { network: id, peers }, signal)).has(blob)

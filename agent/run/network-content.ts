@@ -20,8 +20,8 @@ export type NetworkContentDeps = {
   networks: RunningNetworks
 }
 type Wanted = { digest: Digest } & Pick<FetchOptions, 'sizeBytes' | 'sizeBytesMax' | 'onProgress' | 'purpose'>
-/** The artifact that a blob belongs to, and what to call the blob. */
-type Origin = { cid: CID; what: string; publisher?: string }
+/** The artifact that a blob belongs to, what to call the blob, and the publisher if the user named one. */
+type Origin = { cid: CID; what: string; publisher?: string | undefined }
 
 export class NetworkContent {
   readonly network: Network
@@ -57,7 +57,7 @@ export class NetworkContent {
     const { id: network } = this.network
     if (new Set(content.holdings.networksOf(digest)).has(network) && (await isHere(content.holdings, digest))) return
     try {
-      const sources = catalog.sources(cid, network, signal, ...(publisher ? [publisher] : []))
+      const sources = catalog.sources(cid, network, signal, publisher)
       await content.fetcher.fetch(digest, { ...terms, network, sources, signal, evenIfHere: true })
       content.blobs.index.notes.name(digest, what)
     } catch (cause) {

@@ -99,7 +99,9 @@ export class PublishedApps {
             ? `Run \`agent run --env-path ${ref} -- COMMAND\`.`
             : `\`agent get ${ref}\` fetches it.`,
       })
-    const { manifest, app } = await fetchApp(content, entry, signal)
+    // Anyone can publish a record for a CID.
+    const publisher = cidOf(ref) === undefined ? entry.peerId : undefined
+    const { manifest, app } = await fetchApp(content, entry, publisher, signal)
     if (source !== network && isBound(app))
       throw new AgentError(
         'not-allowed',
@@ -114,7 +116,7 @@ export class PublishedApps {
     if (!isChosen && (source === network ? isPrivileged(app) : wantsOf(app).length > 0))
       throw new AgentError('not-allowed', text, { next })
     note(text)
-    source.records.noteUse(entry.peerId)
+    if (publisher !== undefined) source.records.noteUse(publisher)
     const origin: Origin | undefined = isChosen
       ? undefined
       : { authors: [entry.peerId], text, next, isForeign: source !== network }
@@ -122,10 +124,15 @@ export class PublishedApps {
   }
 }
 
-async function fetchApp(content: NetworkContent, { body: { cid }, name, peerId }: Artifact, signal: AbortSignal) {
+async function fetchApp(
+  content: NetworkContent,
+  { body: { cid }, name }: Artifact,
+  publisher: string | undefined,
+  signal: AbortSignal,
+) {
   const { digest } = blobOf(cid)
   using held = content.hold()
-  await held.fetch({ digest, sizeBytesMax: APP_BYTES_MAX }, { cid, what: name, publisher: peerId }, signal)
+  await held.fetch({ digest, sizeBytesMax: APP_BYTES_MAX }, { cid, what: name, publisher }, signal)
   const manifest = await readWhole(held, digest, signal)
   try {
     return { manifest, app: decodeApp(manifest) }

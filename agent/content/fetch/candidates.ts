@@ -1,7 +1,7 @@
 /**
  * Chooses the next peer to ask for a blob. Untried peers come first, in order of discovery. Peers that failed midway or
  * had nothing yet are retried with backoff while others deliver. Once no source delivers, peers with a different piece
- * list are tried, and finally unresponsive ones.
+ * list are tried, and finally unresponsive ones. They also get a chance while strangers deliver too slowly: see `relief`.
  */
 import { untilAborted } from '../../abort.ts'
 import type { FetchOptions } from '../content.ts'
@@ -23,7 +23,7 @@ const NAMED_MAX = 64
 /** A peer to ask, and how to treat it. */
 export type Source = {
   peerId: string
-  /** Use its piece list even if other peers advertised a different one. */
+  /** Use its piece list instead of a different one that is slow or has no source. */
   isLastResort: boolean
   /** How long the peer may be silent. */
   patienceMs: number
@@ -41,6 +41,7 @@ export type CandidatesInit = {
   isShunned: (peerId: string) => boolean
   /** Whether it timed out recently. */
   isSilent: (peerId: string) => boolean
+  isTrusted: (peerId: string) => boolean
   /** A candidate may have become available. */
   onChange: () => void
   signal: AbortSignal
@@ -54,12 +55,15 @@ export class Candidates implements Disposable {
   readonly #found: string[] = []
   /** Leechers, self-reported or suggested by a source. Suggestions are untrusted, so these rank after discovered peers. */
   readonly #heard: string[] = []
-  /** Every peer seen so far, so that rediscovery alone causes no retry. */
-  readonly #known = new Set<string>()
-  #named = 0
+  /** Every peer discovered so far, with its position. */
+  readonly #ranks = new Map<string, number>()
+  /** Every peer suggested so far. */
+  readonly #named = new Set<string>()
   readonly #again = new Map<string, number>()
   readonly #backoffs = new Map<string, Backoff>()
-  readonly #dissenters: string[] = []
+  readonly #dissenters = new Set<string>()
+  /** How often each dissenter was given a turn. */
+  readonly #turns = new Map<string, number>()
   readonly #silent: string[] = []
   /** Start time of the running search. */
   #searchingMs: number | undefined
@@ -81,15 +85,14 @@ export class Candidates implements Disposable {
     this.#queue.remove(owner)
   }
 
-  /** Adds a reported leecher, which may have pieces now or soon. @returns whether it will be asked. */
+  /** Adds a reported leecher, which may have pieces now or soon. Only the first report counts, or a peer could end its own backoff. @returns whether it will be asked. */
   heard(peerId: string): boolean {
+    if (this.#named.has(peerId) || this.#named.size >= NAMED_MAX) return false
     const backoff = this.#backoffs.get(peerId)
     if (backoff) backoff.dueMs = 0
-    else if (this.#named >= NAMED_MAX || !this.#isNew(peerId)) return false
-    else {
-      this.#named++
-      this.#heard.push(peerId)
-    }
+    else if (this.#ranks.has(peerId)) return false
+    else this.#heard.push(peerId)
+    this.#named.add(peerId)
     this.#init.onChange()
     return true
   }
@@ -106,17 +109,21 @@ export class Candidates implements Disposable {
 
   /** The peer advertises a different piece list from the current one. */
   dissents(peerId: string): void {
-    this.#dissenters.push(peerId)
+    this.#dissenters.add(peerId)
   }
 
   /** The current list was false, so peers that advertised a different one go first. */
   hearDissenters(): void {
-    this.#found.unshift(...this.#dissenters.splice(0))
+    this.#found.unshift(...this.#dissenters)
+    this.#dissenters.clear()
   }
 
   /** Backs off from a peer that had nothing yet or is unreachable. */
   rests(peerId: string, pauses: number): void {
-    if (this.#backoffs.size >= BACKOFFS_MAX) return
+    const rivals = [...this.#backoffs.keys()].filter(
+      (other) => this.#init.isTrusted(other) || !this.#init.isTrusted(peerId),
+    )
+    if (rivals.length >= BACKOFFS_MAX) return
     const pauseMs = Math.min(PAUSE_MS_MAX, PAUSE_MS_MIN * 2 ** pauses)
     this.#backoffs.set(peerId, { dueMs: performance.now() + pauseMs, pauses })
   }
@@ -140,7 +147,7 @@ export class Candidates implements Disposable {
    */
   next(isAlone: boolean, isHeardWanted: boolean): (Source & { pauses: number }) | 'none' | undefined {
     const { hasteMs, patienceMs, isShunned } = this.#init
-    const patient = { isLastResort: false, isPatient: false, isHeard: false, patienceMs, pauses: 0 }
+    const patient = this.#patient
     const haste = { ...patient, patienceMs: Math.min(hasteMs, patienceMs) }
     const found = this.#shift(this.#found)
     if (found !== undefined) return { ...haste, peerId: found }
@@ -152,12 +159,30 @@ export class Candidates implements Disposable {
     if (again !== undefined && !isShunned(again.peerId)) return { ...haste, ...again }
     if (!isAlone) return undefined
     const searchedMs = this.#searchingMs === undefined ? undefined : performance.now() - this.#searchingMs
-    const dissenter = searchedMs === undefined || searchedMs > hasteMs ? this.#dissenters.shift() : undefined
+    const dissenter = searchedMs === undefined || searchedMs > hasteMs ? this.#nextDissenter() : undefined
     if (dissenter !== undefined) return { ...patient, peerId: dissenter, isLastResort: true }
     const silent = this.#silent.shift()
     if (silent !== undefined) return { ...patient, peerId: silent, isPatient: true }
-    if (this.#dissenters.length > 0 && searchedMs !== undefined) this.#wake(hasteMs - searchedMs)
+    if (this.#dissenters.size > 0 && searchedMs !== undefined) this.#wake(hasteMs - searchedMs)
     return this.#isExhausted && this.#found.length + this.#heard.length === 0 ? 'none' : undefined
+  }
+
+  /** Peers to ask besides strangers that are too slow, however many of those run: the trusted ones that wait, a dissenter and an unresponsive one. */
+  relief(): (Source & { pauses: number })[] {
+    const { isTrusted, isShunned } = this.#init
+    const waiting = new Set([...this.#found, ...this.#again.keys(), ...this.#backoffs.keys(), ...this.#silent])
+    const trusted = [...waiting].filter(isTrusted).map((peerId) => {
+      const pauses = this.#backoffs.get(peerId)?.pauses ?? 0
+      for (const queue of [this.#found, this.#silent]) remove(queue, peerId)
+      for (const retries of [this.#again, this.#backoffs]) retries.delete(peerId)
+      return { ...this.#patient, peerId, pauses }
+    })
+    const [dissenter, silent] = [this.#nextDissenter(), this.#silent.shift()]
+    return [
+      ...trusted,
+      ...(dissenter === undefined ? [] : [{ ...this.#patient, peerId: dissenter, isLastResort: true }]),
+      ...(silent === undefined ? [] : [{ ...this.#patient, peerId: silent, isPatient: true }]),
+    ].filter(({ peerId }) => !isShunned(peerId))
   }
 
   /** Whether an untried peer is available. */
@@ -173,6 +198,22 @@ export class Candidates implements Disposable {
 
   [Symbol.dispose](): void {
     clearTimeout(this.#timer)
+  }
+
+  get #patient(): Omit<Source, 'peerId'> & { pauses: number } {
+    return { isLastResort: false, isPatient: false, isHeard: false, patienceMs: this.#init.patienceMs, pauses: 0 }
+  }
+
+  /** The better its rank, the more turns a dissenter gets, so that many keys at the end of the order gain little. */
+  #nextDissenter(): string | undefined {
+    const turnsOf = (peerId: string) => this.#turns.get(peerId) ?? 0
+    const costOf = (peerId: string) =>
+      ((this.#ranks.get(peerId) ?? this.#ranks.size + NAMED_MAX) + 1) * 2 ** turnsOf(peerId)
+    const [best] = [...this.#dissenters].sort((one, other) => costOf(one) - costOf(other))
+    if (best === undefined) return undefined
+    this.#dissenters.delete(best)
+    this.#turns.set(best, turnsOf(best) + 1)
+    return best
   }
 
   /** The next eligible peer in the queue; unresponsive ones are deferred. */
@@ -194,7 +235,7 @@ export class Candidates implements Disposable {
         this.#searchingMs = undefined
         // Exhausted only for now: a new waiter may bring more sources.
         if (peerId === undefined) this.#isExhausted = true
-        else if (this.#isNew(peerId)) this.#found.push(peerId)
+        else this.#discovered(peerId)
         this.#init.onChange()
       },
       () => undefined,
@@ -228,10 +269,10 @@ export class Candidates implements Disposable {
     return undefined
   }
 
-  #isNew(peerId: string): boolean {
-    if (this.#known.has(peerId)) return false
-    this.#known.add(peerId)
-    return true
+  #discovered(peerId: string): void {
+    this.#ranks.set(peerId, this.#ranks.size)
+    // Suggesting a peer must not move it back.
+    if (!this.#named.has(peerId) || remove(this.#heard, peerId)) this.#found.push(peerId)
   }
 
   #wake(ms: number): void {
@@ -295,6 +336,13 @@ class SourceQueue {
     )
     return entry.pending
   }
+}
+
+/** @returns whether it was in the queue. */
+function remove(queue: string[], peerId: string): boolean {
+  const at = queue.indexOf(peerId)
+  if (at >= 0) queue.splice(at, 1)
+  return at >= 0
 }
 
 function asyncIterator(sources: Iterable<string> | AsyncIterable<string>): AsyncIterator<string> {

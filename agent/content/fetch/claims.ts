@@ -33,8 +33,8 @@ export class Claims {
     return this.#false.has(keyOf(list))
   }
 
-  isVouchedFor(list: PieceList): boolean {
-    return this.#vouchers.has(keyOf(list))
+  vouchersOf(list: PieceList): string[] {
+    return [...(this.#vouchers.get(keyOf(list)) ?? [])]
   }
 
   /** The list is false. @returns those who vouched for it or signed it. */

@@ -1,6 +1,7 @@
 /**
  * One fetch of a blob for one network, shared by all its waiters: which sources to use, how many at once, and when to
  * give up. See fetcher.ts for the rules. Large blobs use several sources in parallel, small ones one at a time.
+ * While only strangers run and they are slow, more sources are added, so that no stranger can keep the others waiting.
  *
  * While all its waiters are paused, a job has no sources running, and so no deadlines.
  */
@@ -13,8 +14,9 @@ import { untilAborted } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { BULK_BYTES_MIN } from '../bulk/runs.ts'
-import type { FetchOptions } from '../content.ts'
+import type { FetchOptions, Sources } from '../content.ts'
 import type { BlobDownload, Download } from '../downloads.ts'
+import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
@@ -77,7 +79,7 @@ export type FetchJobInit = {
   shunned: (peerId: string) => string | undefined
   /** Whether a suggested peer may be asked in this network. */
   mayAsk: (peerId: string) => boolean
-  /** Whether the peer timed out recently, in which case it is asked last. */
+  /** Whether the peer timed out or was unreachable recently, in which case it is asked last. */
   isSilent: (peerId: string) => boolean
   onSilence: (peerId: string) => void
   onAnswer: (peerId: string) => void
@@ -91,6 +93,7 @@ export type FetchJobInit = {
 type Waiter = {
   onProgress: FetchOptions['onProgress']
   onPrivate: FetchOptions['onPrivate']
+  isTrusted: Sources['isTrusted']
   blob: BlobDownload | undefined
 }
 /** An active source. */
@@ -99,6 +102,8 @@ type Run = {
   /** Wait for it only while there is no alternative. */
   isPatient: boolean
   isUnreachable: boolean
+  /** What it is, once its list is in use. */
+  role?: 'seeder' | 'leecher'
   gaveBytes: number
   /** Stops it in favour of a better source, or for a pause. */
   stop: AbortController
@@ -131,6 +136,8 @@ export class FetchJob {
   #isWhole = false
   #isDone = false
   #hasReader = false
+  /** Sources beyond the usual number, added because strangers were slow. */
+  #extraSources = 0
   /** Callers that cannot join, and wait for the job to end. */
   #queued = 0
   #gaveMs = Number.NEGATIVE_INFINITY
@@ -154,6 +161,9 @@ export class FetchJob {
       fetching: this.#fetching,
       self: init.self,
       blobs: init.blobs,
+      // Shorter than the interval of #relieve, so that a list that brings nothing goes at the first check.
+      turnMs: init.limits.hasteMs / 2,
+      isTrusted: (peerId) => this.#isTrusted(peerId),
       onSupply: (supply) => this.#begin(supply),
       onFault: (peerId, reason) => this.#outcomes.blame(peerId, reason),
       onLie: init.onLie,
@@ -164,6 +174,7 @@ export class FetchJob {
       patienceMs: init.limits.pieceMs,
       isShunned: (peerId) => peerId === init.self || this.#isShunned(peerId),
       isSilent: init.isSilent,
+      isTrusted: (peerId) => this.#isTrusted(peerId),
       onChange: () => this.#notifyChanged(),
       signal: this.#stopping.signal,
     })
@@ -175,7 +186,7 @@ export class FetchJob {
 
   /** Adds a waiter and its sources. Returns a function that removes it. */
   join({ sources, onProgress, onPrivate }: FetchOptions, blob: BlobDownload | undefined): () => void {
-    const waiter = { onProgress, onPrivate, blob }
+    const waiter = { onProgress, onPrivate, isTrusted: sources.isTrusted, blob }
     if (blob) blob.onPauseChange = () => this.#applyPause()
     this.#waiters.add(waiter)
     this.#candidates.join(waiter, sources)
@@ -256,11 +267,13 @@ export class FetchJob {
     // join() comes right after the constructor.
     await Promise.resolve()
     let failure: { error: unknown } | undefined
+    const relieving = setInterval(() => this.#relieve(), this.#init.limits.hasteMs)
     try {
       await this.#fetch()
     } catch (error) {
       failure = { error: this.#stopping.signal.aborted ? this.#stopping.signal.reason : error }
     }
+    clearInterval(relieving)
     this.#filling.supply?.end()
     this.#stopping.abort(new AgentError('cancelled', 'the fetch is over'))
     this.#candidates[Symbol.dispose]()
@@ -319,30 +332,58 @@ export class FetchJob {
       const runs = [...this.#runs.values()]
       const busy = runs.filter(({ isPatient }) => !isPatient).length
       const heard = runs.filter(({ source, isUnreachable }) => source.isHeard && isUnreachable).length
-      const isWanted =
-        busy < (this.#filling.supply && this.#isLarge ? SOURCES_MAX : 1) && this.#runs.size < 2 * SOURCES_MAX
+      const usual = this.#filling.supply && this.#isLarge ? SOURCES_MAX : 1
+      const isWanted = busy < usual + this.#extraSources && this.#runs.size < 2 * SOURCES_MAX
       const next = isWanted ? this.#candidates.next(busy === 0, heard < HEARD_MAX) : undefined
       if (next === 'none') return this.#runs.size > 0 || this.#mayComeBack
       if (next === undefined) return true
-      if (this.#runs.has(next.peerId)) continue
-      const { pauses, ...source } = next
-      const run: Run = {
-        source,
-        isPatient: source.isPatient,
-        isUnreachable: true,
-        gaveBytes: 0,
-        stop: new AbortController(),
-        ended: Promise.resolve(),
-      }
-      this.#runs.set(source.peerId, run)
-      run.ended = this.#try(run, pauses).finally(() => {
-        this.#runs.delete(source.peerId)
-        if (run.stop.signal.reason === PAUSED) this.#candidates.putBack(source.peerId)
-        // A leecher that started with us has nothing at first. Taking over its share would make the seeder send it twice.
-        if (!this.#candidates.isComing(source.peerId)) this.#filling.supply?.giveUp(source.peerId)
-        this.#notifyChanged()
-      })
+      this.#start(next)
     }
+  }
+
+  #start({ pauses, ...source }: Source & { pauses: number }): void {
+    if (this.#runs.has(source.peerId)) return
+    const run: Run = {
+      source,
+      isPatient: source.isPatient,
+      isUnreachable: true,
+      gaveBytes: 0,
+      stop: new AbortController(),
+      ended: Promise.resolve(),
+    }
+    this.#runs.set(source.peerId, run)
+    run.ended = this.#try(run, pauses).finally(() => {
+      this.#runs.delete(source.peerId)
+      if (run.stop.signal.reason === PAUSED) this.#candidates.putBack(source.peerId)
+      // A leecher that started with us has nothing at first. Taking over its share would make the seeder send it twice.
+      if (!this.#candidates.isComing(source.peerId)) this.#filling.supply?.giveUp(source.peerId)
+      this.#notifyChanged()
+    })
+  }
+
+  /** Gives waiting peers a chance if strangers are holding up the blob. */
+  #relieve(): void {
+    if (this.#isPaused || this.#filling.partial?.isFull || !this.#isHeldUp) return
+    for (const source of this.#candidates.relief()) this.#start(source)
+    this.#extraSources++
+    this.#notifyChanged()
+  }
+
+  /** Whether the blob depends on strangers, and they are slow. */
+  get #isHeldUp(): boolean {
+    const runs = [...this.#runs.values()]
+    const trusted = runs.filter(({ source }) => this.#isTrusted(source.peerId))
+    return trusted.length < runs.length && !trusted.some(({ role }) => role === 'seeder') && this.#filling.isOverdue
+  }
+
+  /** Whether a source that was asked as a last resort may still replace the current list. It may have delayed its answer. */
+  #isTurnOf({ source }: Run): boolean {
+    const isInUse = this.#runs.values().some(({ role, isPatient }) => role !== undefined && !isPatient)
+    return source.isLastResort && (!isInUse || this.#isHeldUp)
+  }
+
+  #isTrusted(peerId: string): boolean {
+    return this.network !== OPEN_NETWORK_ID || this.#waiters.values().some(({ isTrusted }) => isTrusted?.(peerId))
   }
 
   /** Periodically replaces the slowest source, since a waiting one may be faster. */
@@ -439,10 +480,13 @@ export class FetchJob {
       if (error instanceof WireError && error.code === 'absent') return { isOrderly: true, failure: error }
       throw error
     }
-    const supply = await this.#filling.settle(stated, run.source)
-    if (supply) return { isOrderly: await this.#feed(session, run, supply, stated) }
-    this.#candidates.dissents(run.source.peerId)
-    return { isOrderly: true }
+    const { peerId } = run.source
+    const supply = await this.#filling.settle(stated, peerId, () => this.#isTurnOf(run))
+    if (supply) run.role = stated.pieces === undefined ? 'seeder' : 'leecher'
+    const isOrderly = !supply || (await this.#feed(session, run, supply, stated))
+    // Its list was not adopted, or has been replaced.
+    if (!supply || (this.#filling.supply ?? supply) !== supply) this.#candidates.dissents(peerId)
+    return { isOrderly }
   }
 
   async #state({ requester, peerId, bulk }: PieceSession, { source }: Run): Promise<Stated> {
@@ -516,7 +560,8 @@ export class FetchJob {
     // It may have some of it later, or be less busy.
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge
     if (code === 'busy' && !Number.isFinite(this.#busyMs)) this.#busyMs = performance.now()
-    if (code === 'timeout') this.#init.onSilence(peerId)
+    const isGone = code === 'closed' && isUnreachable && this.network === OPEN_NETWORK_ID
+    if (code === 'timeout' || isGone) this.#init.onSilence(peerId)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)

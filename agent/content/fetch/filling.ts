@@ -1,6 +1,9 @@
 /**
  * Chooses the piece list by which a blob is fetched. Sources advertise lists, one is used at a time, and the blob
  * digest confirms or refutes it. When the list changes, pieces common to both are kept.
+ *
+ * A trusted source's list replaces a stranger's at once. Among strangers nobody knows who lies, so a list stays for as long as its pieces
+ * arrive fast enough, and slow lists take turns that double in length.
  */
 
 import { WireError } from '../../../protocols/error.ts'
@@ -9,13 +12,14 @@ import { AgentError } from '../../error.ts'
 import type { Fetching } from '../store/blob-directory.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { PartialBlob } from '../store/partial-blob.ts'
-import type { Source } from './candidates.ts'
 import { Claims, isSameList, type Liars } from './claims.ts'
 import type { SignedList, Stated } from './statements.ts'
 import { Supply } from './supply.ts'
 
 /** Give up on a disk that keeps losing fresh writes. */
 const HOLES_MAX = 3
+/** A mebibyte keeps a list in use for another second. So a liar pays for the delay, and cannot displace an honest source that is this fast. */
+const EARNED_MS_PER_BYTE = 1_000 / 2 ** 20
 const FALSE_LIST = 'it advertised piece hashes that do not match the blob'
 
 export type FillingInit = {
@@ -23,6 +27,9 @@ export type FillingInit = {
   /** This node's peer id, which identifies it to all other leechers. */
   self: string
   blobs: Blobs
+  /** How long a peer's list is used the first time, if no piece arrives. */
+  turnMs: number
+  isTrusted: (peerId: string) => boolean
   /** The current list has changed. */
   onSupply: (supply: Supply) => void
   onFault: (peerId: string, reason: string) => void
@@ -36,6 +43,9 @@ export class Filling {
   readonly #claims = new Claims()
   #partial: PartialBlob | undefined
   #supply: Supply | undefined
+  /** How often each peer's list was adopted. */
+  readonly #turns = new Map<string, number>()
+  #turnEndsMs = 0
   #holes = 0
   #settling: Promise<unknown> = Promise.resolve()
 
@@ -53,16 +63,22 @@ export class Filling {
     return this.#supply
   }
 
+  /** Whether there is no list, or the current one has used up its turn and the time that its pieces have earned. */
+  get isOverdue(): boolean {
+    const supply = this.#supply
+    return !supply || performance.now() > this.#turnEndsMs + supply.partial.doneBytes * EARNED_MS_PER_BYTE
+  }
+
   /**
-   * Adopts the list, unless peers vouch for a different current one. Calls are serialised because each affects the
+   * Adopts the list if it has a better voucher than the current one, or if `isItsTurn`. Calls are serialised because each affects the
    * next.
    *
    * @returns undefined if the source must wait for the current list to fail.
    * @throws {WireError} if the list is known to be false.
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
-  settle(stated: Stated, source: Source): Promise<Supply | undefined> {
-    const settled = this.#settling.then(() => this.#settle(stated, source))
+  settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Supply | undefined> {
+    const settled = this.#settling.then(() => this.#settle(stated, peerId, isItsTurn))
     this.#settling = settled.catch(() => undefined)
     return settled
   }
@@ -97,8 +113,12 @@ export class Filling {
     for (const proof of proofs) this.#init.onLie(proof)
   }
 
-  async #settle({ list, pieces, signed }: Stated, { peerId, isLastResort }: Source): Promise<Supply | undefined> {
-    const { fetching, self, blobs, onSupply, signal } = this.#init
+  async #settle(
+    { list, pieces, signed }: Stated,
+    peerId: string,
+    isItsTurn: () => boolean,
+  ): Promise<Supply | undefined> {
+    const { fetching, self, blobs, turnMs, isTrusted, onSupply, signal } = this.#init
     // A leecher only relays the list it received.
     const isHearsay = pieces !== undefined
     if (this.#claims.isFalse(list) && signed) this.#blame({ peerIds: [signed.peerId], proofs: [signed] }, FALSE_LIST)
@@ -106,14 +126,18 @@ export class Filling {
     this.#claims.add(list, peerId, isHearsay, signed)
     const before = this.#supply
     if (before && isSameList(before.list, list)) return before
-    const isBetter = !isHearsay && (before === undefined || !this.#claims.isVouchedFor(before.list))
-    if (!isLastResort && !isBetter) return undefined
+    const vouchers = before ? this.#claims.vouchersOf(before.list) : []
+    const isBetter = !isHearsay && (vouchers.length === 0 || (isTrusted(peerId) && !vouchers.some(isTrusted)))
+    if (!isBetter && !isItsTurn()) return undefined
     if (this.#partial) this.#partial.useList(list)
     else this.#partial = await PartialBlob.open(blobs, fetching, list, signal)
     // Only now, so that a list that does not fit leaves the current one running.
     before?.end()
     this.#partial.signed = signed?.bytes
     this.#supply = new Supply(this.#partial, self)
+    const turns = this.#turns.get(peerId) ?? 0
+    this.#turns.set(peerId, turns + 1)
+    this.#turnEndsMs = performance.now() + turnMs * 2 ** turns
     onSupply(this.#supply)
     return this.#supply
   }

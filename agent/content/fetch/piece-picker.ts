@@ -17,7 +17,7 @@ const LOOK_PIECES_MAX = 8_192
 const LATE_AT_END_MS = 300
 /** Before the endgame, only once it is so late that it may never arrive. */
 const LATE_MS = 3_000
-/** Concurrent sources per piece. */
+/** Concurrent sources per piece. Seeders may join them after LATE_MS, or two stalling peers could keep a piece to themselves. */
 const ASKED_OF_MAX = 2
 
 export type Run = { from: number; count: number }
@@ -157,10 +157,11 @@ export class PiecePicker {
 
   /** The most overdue piece of another source, which this one may deliver sooner. */
   #again(source: string, offer: Offer, lateMs: number): Run | undefined {
-    const before = this.#now() - lateMs
+    const now = this.#now()
     let late: { index: number; asked: Asked } | undefined
     for (const [index, asked] of this.#asked) {
-      if (asked.sinceMs > before || asked.of.length >= ASKED_OF_MAX || asked.of.includes(source)) continue
+      if (now - asked.sinceMs < lateMs || asked.of.includes(source)) continue
+      if (asked.of.length >= ASKED_OF_MAX && (offer !== 'all' || now - asked.sinceMs < LATE_MS)) continue
       if (this.#init.has(index) || !offers(offer, index)) continue
       if (late === undefined || asked.sinceMs < late.asked.sinceMs) late = { index, asked }
     }

@@ -11,11 +11,8 @@ import type { PartialBlob } from '../store/partial-blob.ts'
 import { Pace } from './pace.ts'
 import { type Offer, PiecePicker, type Run } from './piece-picker.ts'
 
-/** Leechers are too slow if they deliver nothing for this long, or for as long as the seeder needs for several shares. */
-const LEECHERS_QUIET_MS = 2_000
-const LEECHERS_QUIET_SHARES = 4
-/** A leecher that has just begun is not judged by its speed. */
-const LEECHERS_GRACE_MS = 2_000
+/** Leechers are judged by what they delivered within this time. They get it once to begin: joining again is free, so it earns no more. */
+const LEECHERS_MS = 2_000
 /** Idle sources check for overdue pieces at least this often. */
 const LOOK_MS_MAX = 200
 /** And at most this often, since pieces arrive by the hundred. */
@@ -33,8 +30,10 @@ export class Supply {
   readonly #picker: PiecePicker
   readonly #suppliers = new Map<string, Supplier>()
   readonly #over = new AbortController()
-  #leecherMs = 0
-  #leechersSinceMs = 0
+  /** When the recent pieces from leechers arrived, oldest first. */
+  readonly #leechedMs: number[] = []
+  /** When the first leecher appeared. */
+  #leechersSinceMs: number | undefined
   #changed = Promise.withResolvers<void>()
 
   constructor(partial: PartialBlob, self: string, now: () => number = () => performance.now()) {
@@ -52,8 +51,7 @@ export class Supply {
   /** Reserves a reported leecher's share for it, until it proves useless as a source. */
   expect(peerId: string): void {
     if (this.#suppliers.has(peerId)) return
-    if (!this.#picker.hasLeechers) this.#leechersSinceMs = this.#now()
-    this.#leecherMs = this.#now()
+    this.#leechersSinceMs ??= this.#now()
     this.#picker.offer(peerId, new Uint8Array(Math.ceil(this.partial.pieceCount / 8)))
   }
 
@@ -72,11 +70,8 @@ export class Supply {
   /** Updates the pieces a source has. @returns whether it gained any. */
   offer(peerId: string, offer: Offer): boolean {
     const supplier = this.#suppliers.get(peerId)
-    if (supplier && supplier.isLeecher !== (offer !== 'all')) {
-      supplier.isLeecher = offer !== 'all'
-      if (supplier.isLeecher) this.#leechersSinceMs = this.#now()
-      if (supplier.isLeecher) this.#leecherMs = this.#now()
-    }
+    if (supplier) supplier.isLeecher = offer !== 'all'
+    if (offer !== 'all') this.#leechersSinceMs ??= this.#now()
     const hasMore = this.#picker.offer(peerId, offer)
     if (hasMore) this.tellChanged()
     return hasMore
@@ -129,7 +124,7 @@ export class Supply {
   wrote(peerId: string, index: number): void {
     const supplier = this.#suppliers.get(peerId)
     if (supplier) supplier.lastMs = this.#now()
-    if (supplier?.isLeecher) this.#leecherMs = supplier.lastMs
+    if (supplier?.isLeecher) this.#leechedMs.push(supplier.lastMs)
     this.#picker.settle(peerId, { from: index, count: 1 })
     this.tellChanged()
   }
@@ -164,22 +159,19 @@ export class Supply {
   }
 
   /**
-   * Whether a seeder should also supply the leechers' pieces: they deliver nothing, or less than half of its rate per leecher.
+   * Whether a seeder should also supply the leechers' pieces: its rate is still unknown, or they deliver less than half of it per leecher.
    * Its full rate would be the wrong measure, because all leechers would turn to it at once and each would need a copy.
    */
   #areLeechersSlow(whole: Supplier): boolean {
     const now = this.#now()
+    while (now - (this.#leechedMs[0] ?? now) >= LEECHERS_MS) this.#leechedMs.shift()
+    if (now - (this.#leechersSinceMs ?? now) < LEECHERS_MS) return false
+    // Not their pace, which leaves out the time in which they offer nothing.
+    const rate = (this.#leechedMs.length * PIECE_BYTES * 1_000) / LEECHERS_MS
     const wholeRate = whole.pace.bytesPerSecond
-    const sharesMs = wholeRate === 0 ? 0 : (LEECHERS_QUIET_SHARES * SHARE_PIECES * PIECE_BYTES * 1_000) / wholeRate
-    if (now - this.#leecherMs > Math.max(LEECHERS_QUIET_MS, sharesMs)) return true
-    if (now - this.#leechersSinceMs < LEECHERS_GRACE_MS) return false
-    let rate = 0
-    let sharers = 1
-    for (const { isLeecher, lastMs, pace } of this.#suppliers.values()) {
-      if (!isLeecher || now - lastMs >= LEECHERS_QUIET_MS) continue
-      rate += pace.bytesPerSecond
-      sharers++
-    }
-    return rate * 2 < wholeRate / sharers
+    const sharers = [...this.#suppliers.values()].filter(
+      ({ isLeecher, lastMs }) => isLeecher && now - lastMs < LEECHERS_MS,
+    )
+    return wholeRate === 0 || rate * 2 < wholeRate / (sharers.length + 1)
   }
 }

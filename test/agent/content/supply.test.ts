@@ -56,22 +56,43 @@ describe('a source that has it all', () => {
     expect(drain('whole', whole, 100_000).length).toBe(COUNT - own.length)
   })
 
-  test('is asked for it, too, when the leecher is much slower, and is not when it is as quick', () => {
-    for (const [bytesPerMs, isSlow] of [
-      [1_000, true],
-      [100_000, false],
-    ] as const) {
-      const { made, clock, here, drain } = supply()
-      const whole = made.join('whole', 'all')
-      const leecher = made.join('leecher', none())
-      drain('whole', whole, 100_000)
-      const missing = [...Array(COUNT).keys()].filter((index) => !here.has(index)).slice(0, 2)
-      const bitmap = none()
-      for (const index of missing) bitmap[index >> 3] = (bitmap[index >> 3] ?? 0) | (0x80 >> (index & 7))
-      clock.now += 2_500
-      made.offer('leecher', bitmap)
-      drain('leecher', leecher, bytesPerMs)
-      expect(made.pick('whole') !== undefined).toBe(isSlow)
+  test.each([
+    ['is much slower', 2, 1_000, true],
+    ['is quick, but offers little', 2, 100_000, true],
+    ['delivers as much', 300, 100_000, false],
+  ])('and a leecher that %s', (_how, offered, bytesPerMs, isSlow) => {
+    const count = 1_024
+    const { made, clock, here, drain } = supply('me', count)
+    const whole = made.join('whole', 'all')
+    const bitmap = new Uint8Array(count / 8)
+    const leecher = made.join('leecher', bitmap.slice())
+    drain('whole', whole, 100_000)
+    const missing = [...Array(count).keys()].filter((index) => !here.has(index)).slice(0, offered)
+    for (const index of missing) bitmap[index >> 3] = (bitmap[index >> 3] ?? 0) | (0x80 >> (index & 7))
+    clock.now += 2_500
+    made.offer('leecher', bitmap)
+    drain('leecher', leecher, bytesPerMs)
+    expect(made.pick('whole') !== undefined).toBe(isSlow)
+  })
+
+  test('does not wait longer for leechers that claim everything and keep joining', () => {
+    const { made, clock } = supply()
+    made.join('whole', 'all')
+    for (let joins = 0; joins < 3; joins++) {
+      made.leave('false')
+      made.expect('false')
+      made.join('false', none().fill(0xff))
+      clock.now += 900
+    }
+    expect(made.pick('whole')).toBeDefined()
+  })
+
+  test('is asked for a piece that two stalling peers were asked for', () => {
+    const { made, clock } = supply('me', 1)
+    for (const peerId of ['one', 'other', 'whole']) {
+      made.join(peerId, 'all')
+      expect(made.pick(peerId)).toEqual({ from: 0, count: 1 })
+      clock.now += 2_000
     }
   })
 

@@ -1,0 +1,116 @@
+/** Nothing that a stranger merely claims keeps a better source waiting. */
+import { expect, onTestFinished, test } from 'vitest'
+import type { Sources } from '../../../agent/content/content.ts'
+import { Candidates } from '../../../agent/content/fetch/candidates.ts'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { rankSources } from '../../../agent/networks/source-ranks.ts'
+import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
+import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
+import { pattern } from '../../protocols/pieces/pattern.ts'
+import { soon } from '../../waiting.ts'
+import { until as honestUntil, liar, serve } from './hostile.ts'
+import { ContentNode, digestOf, never, Peer, until } from './peers.ts'
+
+const LARGE = pattern(20 * PIECE_BYTES)
+const SMALL = pattern(6 * PIECE_BYTES)
+const known = new Map()
+const stall = () => new Promise<never>(() => undefined)
+
+/** A peer that has answered never times out, like one that sends a piece just in time. */
+async function fetching(hasteMs: number) {
+  const node = await ContentNode.start(known, { limits: { hasteMs, pieceMs: 600_000, listMsPerGib: 600_000 } })
+  onTestFinished(() => node[Symbol.asyncDispose]())
+  const fetch = (bytes: Uint8Array, sources: Sources) =>
+    node.fetcher.fetch(digestOf(bytes).digest, { network: OPEN_NETWORK_ID, sources, signal: soon() })
+  return { node, fetch }
+}
+
+async function peer(holder: PieceHolder): Promise<string> {
+  const started = await Peer.start(known)
+  onTestFinished(() => started[Symbol.asyncDispose]())
+  await serve(started, holder)
+  return started.peerId
+}
+
+/** Begins to answer each request for pieces, and sends none. */
+function trickling(holder: PieceHolder): PieceHolder {
+  const get: PieceHolder['get'] = async (...request) => ({
+    ...(await holder.get(...request)),
+    chunks: { [Symbol.asyncIterator]: () => ({ next: stall }) },
+  })
+  return { ...holder, get }
+}
+
+const falseList = (bytes: Uint8Array) => trickling(liar(new Uint8Array(bytes.byteLength)))
+const trusting = (trusted: string, sources: string[]) =>
+  Object.assign(sources, { isTrusted: (peerId: string) => peerId === trusted })
+
+test.each([
+  ['states a false list for a large blob', LARGE, falseList(LARGE)],
+  ['states a false list for a small blob', SMALL, falseList(SMALL)],
+  ['states the true list and sends nothing', SMALL, trickling(liar(SMALL))],
+  ['never states a list', SMALL, { ...liar(SMALL), hashes: stall }],
+])('a stranger that is asked first and %s gives way to another', async (_what, bytes, hostile) => {
+  const { fetch } = await fetching(300)
+  await fetch(bytes, [await peer(hostile), await peer(liar(bytes))])
+})
+
+test('the list of a trusted source replaces a stranger’s at once', async () => {
+  const { fetch } = await fetching(600_000)
+  const publisher = await peer(liar(LARGE))
+  await fetch(LARGE, trusting(publisher, [await peer(falseList(LARGE)), publisher]))
+})
+
+test('a trusted source that was busy is asked again while strangers fill every place', async () => {
+  const { fetch } = await fetching(300)
+  let asked = 0
+  const honest = liar(LARGE)
+  const publisher = await peer({
+    ...honest,
+    hashes: async (...request) => (asked++ === 0 ? { error: 'busy' } : await honest.hashes(...request)),
+  })
+  const strangers = await Promise.all(Array.from({ length: 8 }, () => peer(falseList(LARGE))))
+  await fetch(LARGE, trusting(publisher, [publisher, ...strangers]))
+})
+
+test('a stranger’s list does not replace that of a slow trusted source', async () => {
+  const { node, fetch } = await fetching(100)
+  const honest = liar(LARGE)
+  const go = Promise.withResolvers<void>()
+  const publisher = await peer(honestUntil(1, honest, (...request) => go.promise.then(() => honest.get(...request))))
+  const hostile = liar(new Uint8Array(LARGE.byteLength))
+  const fetched = fetch(LARGE, trusting(publisher, [publisher, await peer(hostile), await peer(trickling(honest))]))
+  // Longer than the second that the first four pieces have earned.
+  const startedMs = performance.now()
+  await until(() => performance.now() - startedMs > 1_600)
+  go.resolve()
+  await fetched
+  expect(node.fetcher.fetchedBytes).toBe(LARGE.byteLength)
+})
+
+test('a peer that could not be reached is not tried first for the next blob', async () => {
+  const { node, fetch } = await fetching(600_000)
+  for (const bytes of [SMALL, LARGE]) await fetch(bytes, ['ghost', await peer(liar(bytes))])
+  expect(node.store.entries.filter(({ peerId }) => peerId === 'ghost')).toHaveLength(1)
+})
+
+test('a peer cannot end its backoff by asking again', () => {
+  const no = () => false
+  const rules = { isShunned: no, isSilent: no, isTrusted: no, onChange: no }
+  using candidates = new Candidates({ ...rules, hasteMs: 1, patienceMs: 1, signal: never })
+  candidates.heard('leecher')
+  expect(candidates.next(false, true)).toMatchObject({ peerId: 'leecher' })
+  candidates.rests('leecher', 5)
+  candidates.heard('leecher')
+  expect(candidates.next(false, true)).toBeUndefined()
+})
+
+test('members come first, then peers that were of use, address ranges in turn, and a few unconnected keys', () => {
+  const ghosts = Array.from({ length: 500 }, (_, nth) => `ghost${nth}`)
+  const ranked = rankSources([...ghosts, 'a1', 'a2', 'a3', 'b1', 'used', 'member'], {
+    isMember: (peerId) => peerId === 'member',
+    wasOfUse: (peerId) => peerId === 'used',
+    groupOf: (peerId) => /^([ab])\d$/.exec(peerId)?.[1],
+  })
+  expect(ranked).toEqual(['member', 'used', 'a1', 'b1', 'a2', 'a3', ...ghosts.slice(0, 8)])
+})
