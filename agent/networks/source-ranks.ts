@@ -9,11 +9,11 @@ const UNCONNECTED_MAX = 8
 
 export type PeerStandings = {
   /** Whether it shares a closed network with this node. */
-  isMember(peerId: string): boolean
+  isMember: (peerId: string) => boolean
   /** Whether the user has fetched something that it published, by name. */
-  wasOfUse(peerId: string): boolean
+  wasOfUse: (peerId: string) => boolean
   /** Its address range; undefined if it is not connected. */
-  groupOf(peerId: string): string | undefined
+  groupOf: (peerId: string) => string | undefined
 }
 
 /** Members, peers that were of use, connected strangers by address range in turn, and a few unconnected ones. */

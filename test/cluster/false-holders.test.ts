@@ -15,7 +15,7 @@ it('neither names the file of `agent get CID` nor is asked before the publisher 
   await using user = await RealAgent.start({ name: 'user', bootstrap: [await publisher.address()], entry, env })
   await using stranger = await EvilPeer.start({ bootstrap: await user.address() })
   const bytes = randomBytes(1_000)
-  const digest = createHash('sha256').update(bytes).digest()
+  const digest = createHash('sha256').update(bytes).digest('hex')
   const cid = fileCid(digest)
   writeFileSync(join(publisher.state, 'notes'), bytes)
   await publisher.json('publish', join(publisher.state, 'notes'))
@@ -25,7 +25,7 @@ it('neither names the file of `agent get CID` nor is asked before the publisher 
     await until(async () => (await user.json<SearchResult>('search', name)).artifacts.length > 0, { what: name })
 
   await user.json('get', `${(await publisher.status()).peerId}/notes`, '--to', user.state)
-  expect(stranger.asked.get(digest.toString('hex'))).toBeUndefined()
+  expect(stranger.asked.get(digest)).toBeUndefined()
   await user.json('get', cid.toString(), '--to', user.state)
   expect(existsSync(join(user.state, cid.toString()))).toBe(true)
 })

@@ -262,10 +262,10 @@ async function expectServed(nodes: Nodes, random: Random): Promise<void> {
       const directory = mkdtempSync(join(tmpdir(), 'undernet-kill-'))
       const { code, stderr } = await node.agent.run('get', file.cid, '--to', directory)
       expect(code, stderr).toBe(0)
-      expect(readdirSync(directory)).toEqual([file.name])
+      expect(readdirSync(directory)).toEqual([file.cid])
       expect(
         createHash('sha256')
-          .update(readFileSync(join(directory, file.name)))
+          .update(readFileSync(join(directory, file.cid)))
           .digest('hex'),
       ).toBe(file.digest)
       rmSync(directory, { recursive: true })
