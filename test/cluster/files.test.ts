@@ -103,10 +103,12 @@ describe('files and folders', () => {
       const to = place()
       const got = await b.run('get', ref, '--to', to)
       expect(got.code, got.stderr).toBe(0)
-      expect(got.stdout).toMatch(/^Got site \(folder, /)
-      expect((await run('diff', ['-r', '--no-dereference', folder, join(to, 'site')])).stdout).toBe('')
-      expect(readFileSync(join(to, 'site', 'bin', 'run')).toString()).toContain('#!/bin/sh')
-      expect((await run(join(to, 'site', 'bin', 'run'), [])).stdout).toBe('ran\n')
+      // A stranger does not name what was requested by CID.
+      const name = ref === site?.cid ? ref : 'site'
+      expect(got.stdout).toContain(`Got ${name} (folder, `)
+      expect((await run('diff', ['-r', '--no-dereference', folder, join(to, name)])).stdout).toBe('')
+      expect(readFileSync(join(to, name, 'bin', 'run')).toString()).toContain('#!/bin/sh')
+      expect((await run(join(to, name, 'bin', 'run'), [])).stdout).toBe('ran\n')
     }
     const to = place()
     await b.json('get', 'notes.txt', '--to', to)
