@@ -122,10 +122,11 @@ if [ -z "\${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; then
     echo "Fix the error above, and remove the package again." >&2
     exit 1
   fi
+  # First, or a compromised agent could keep the other parts busy.
+  with_deadline deb-systemd-invoke stop ${UNITS} >/dev/null || true
   for part in run volumes vpn; do
     undo --$part || echo "Warning: the setup for --$part is left. To remove it, fix that, then install and remove the package again." >&2
   done
-  with_deadline deb-systemd-invoke stop ${UNITS} >/dev/null || true
 elif [ -d "$record" ]; then
   echo "Warning: remove the undernet settings from /etc/nix, /etc/containers and /etc/containerd yourself. Any user can take the ports that they name." >&2
 fi

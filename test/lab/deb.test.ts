@@ -109,7 +109,7 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
       expect(spawnSync('sh', ['-n', at('unpacked', 'DEBIAN', script)]).status, script).toBe(0)
   })
 
-  it('keeps its ports unless Nix and container engines have stopped trusting them', () => {
+  it('keeps its ports unless Nix and container engines have stopped trusting them, and stops the agent before its helpers', () => {
     const prerm = readFileSync(at('unpacked', 'DEBIAN', 'prerm'), 'utf8').replace(
       /\/run\/systemd\/system|\/var\/lib\/undernet-install/g,
       directory,
@@ -119,7 +119,7 @@ describe('the Debian package', needs('root', 'systemd', 'deb tools'), () => {
       const { status, stdout } = spawnSync('sh', ['-c', `${programs}\n${prerm}`, 'prerm', 'remove'], {
         encoding: 'utf8',
       })
-      return [status, stdout.includes('uninstall --vpn'), stdout.includes('stop undernet.socket')]
+      return [status, stdout.includes('uninstall --vpn'), /stop undernet.socket.*uninstall --run/s.test(stdout)]
     }
     expect(removed('--nix')).toEqual([1, false, false])
     expect(removed('--volumes')).toEqual([0, true, true])
