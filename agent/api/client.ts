@@ -173,7 +173,7 @@ export class Client {
       }),
       createConnection: () => socket as Socket,
     })
-    const channel = new Channel<Received | ErrorLine, Sent>(webSocket, (json) => json as Received | ErrorLine)
+    const channel = new Channel<Received | ErrorLine, Sent>(webSocket, (json) => checked(json) as Received | ErrorLine)
     const aborting = onAbort(signal, () => webSocket.terminate())
     const hangUp = () => {
       aborting[Symbol.dispose]()
@@ -380,10 +380,22 @@ async function readJson<Reply>(response: IncomingMessage, valuesMax: number): Pr
       if (sizeBytes > REPLY_BYTES_MAX) throw new Error('reply too long')
       chunks.push(chunk)
     }
-    return parseJson(Buffer.concat(chunks), valuesMax) as Reply
+    return checked(parseJson(Buffer.concat(chunks), valuesMax)) as Reply
   } catch (cause) {
     throw interrupted(cause)
   }
+}
+
+/** Commands load no schemas. In place of a string or a list, `{ "length": 1e9 }` would make `Buffer.from` take gigabytes. No reply has such a field. */
+function checked(reply: unknown): unknown {
+  for (const waiting = [reply]; waiting.length > 0; ) {
+    const value = waiting.pop()
+    if (typeof value !== 'object' || value === null) continue
+    if (!Array.isArray(value) && 'length' in value && typeof value.length === 'number')
+      throw new SyntaxError('it has an object that poses as a list')
+    for (const inner of Object.values(value)) waiting.push(inner)
+  }
+  return reply
 }
 
 async function* linesOf(response: IncomingMessage): AsyncGenerator<Uint8Array, void, void> {
@@ -409,7 +421,7 @@ async function* parsedLines<Line extends object>(
 ): AsyncGenerator<Line, void, void> {
   try {
     for await (const line of linesOf(response)) {
-      const item = parseJson(line, valuesMax) as Line | ErrorLine
+      const item = checked(parseJson(line, valuesMax)) as Line | ErrorLine
       if ('type' in item && item.type === 'error') throw errorOf(item as ErrorLine)
       yield item as Line
     }

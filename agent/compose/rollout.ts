@@ -28,6 +28,7 @@ const POLL_MS = 100
 const RESTARTS_MAX = 8
 /** Of a failed service's output. */
 const LINES_SHOWN = 10
+const SHOWN_BYTES_MAX = 64 * 1024
 const LOGS_MS_MAX = 10_000
 
 export type RolloutOptions = { network: string | undefined; isDetached: boolean; removesOrphans: boolean }
@@ -231,8 +232,10 @@ export class Rollout {
       query,
       AbortSignal.timeout(LOGS_MS_MAX),
     )
-    const parts = (await Array.fromAsync(lines)).map((one) => Buffer.from('data' in one ? one.data : '', 'base64'))
-    return Buffer.concat(parts)
+    let last = Buffer.alloc(0)
+    for await (const line of lines)
+      if ('data' in line) last = Buffer.concat([last, Buffer.from(line.data, 'base64')]).subarray(-SHOWN_BYTES_MAX)
+    return last
       .toString()
       .trimEnd()
       .replace(/^(?=.)/gm, '  ')

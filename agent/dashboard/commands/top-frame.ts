@@ -190,7 +190,7 @@ function servicesOf({ status, offline, uptime }: Overview): Section {
 }
 
 function ticksOf(slots: readonly (number | null)[]): string {
-  return Array.from({ length: slots.length / SLOTS_PER_TICK }, (_, nth) => {
+  return Array.from({ length: [...slots].length / SLOTS_PER_TICK }, (_, nth) => {
     const watched = slots.slice(nth * SLOTS_PER_TICK, (nth + 1) * SLOTS_PER_TICK).filter((slot) => slot !== null)
     if (watched.length === 0) return '·'
     return watched.every((slot) => slot === 1) ? '█' : watched.some((slot) => slot > 0) ? '▄' : '_'

@@ -26,6 +26,13 @@ test('the values of replies, lines and errors are counted before any is built', 
   await expect((await answering(500, [nested(2_000)])).get('status')).rejects.toThrow('more than 1000 values')
 })
 
+test('an object cannot pose as a long string or list, but a label may be called length', async () => {
+  const lying = await answering(200, ['{"entries":[{"data":{"length":1e9}}]}\n'])
+  await expect(lying.get('logs')).rejects.toThrow('poses as a list')
+  await expect(Array.fromAsync(lying.lines('logs', {}, soon()))).rejects.toThrow('poses as a list')
+  expect(await (await answering(200, ['{"length":"9"}'])).get('labels')).toEqual({ length: '9' })
+})
+
 test('lines are read however they are split, also within a character', async () => {
   const bytes = Buffer.from('{"a":"é"}\n{"a":2}\n')
   for (const chunks of [[bytes], [...bytes].map((byte) => Uint8Array.of(byte))]) {
