@@ -4,7 +4,8 @@
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 
-const ANSWERED_MAX = 20_000
+/** Each answer takes two entries. */
+const ANSWERED_MAX = 40_000
 /** A NAR verified this recently is most likely still in memory, so hashing it again gains nothing. */
 const FRESH_MS = 5 * 60_000
 const FRESH_MAX = 20_000
@@ -21,8 +22,8 @@ export type Answered = {
 }
 
 export class AnsweredNars {
-  /** Oldest first. */
-  readonly #all = new Map<Digest, Answered>()
+  /** By NAR, and by NAR and path, since trust belongs to a path and several can share a NAR. Oldest first. */
+  readonly #all = new Map<string, Answered>()
   /** When each NAR was fetched and verified, oldest first. */
   readonly #verifiedMs = new Map<Digest, number>()
   readonly #now: () => number
@@ -31,18 +32,21 @@ export class AnsweredNars {
     this.#now = now
   }
 
-  get(digest: Digest): Answered | undefined {
-    if (this.#all.get(digest)?.isCurrent() === false) this.#all.delete(digest)
-    return this.#all.get(digest)
+  /** The answer for this path. Without one, the latest for any path with this NAR. */
+  get(digest: Digest, hashPart?: string): Answered | undefined {
+    const key = keyOf(digest, hashPart)
+    if (this.#all.get(key)?.isCurrent() === false) this.#all.delete(key)
+    return this.#all.get(key)
   }
 
+  /** An unsigned offer does not displace a signed one. */
   set(digest: Digest, answered: Answered): void {
-    this.#all.delete(digest)
-    this.#all.set(digest, answered)
-    if (this.#all.size <= ANSWERED_MAX) return
-    for (const oldest of this.#all.keys()) {
-      this.#all.delete(oldest)
-      break
+    for (const hashPart of [undefined, answered.hashPart]) {
+      if (answered.isUnsigned && this.get(digest, hashPart)?.isUnsigned === false) continue
+      this.#all.delete(keyOf(digest, hashPart))
+      this.#all.set(keyOf(digest, hashPart), answered)
+      const [oldest = ''] = this.#all.keys()
+      if (this.#all.size > ANSWERED_MAX) this.#all.delete(oldest)
     }
   }
 
@@ -58,4 +62,8 @@ export class AnsweredNars {
   isFresh(digest: Digest): boolean {
     return this.#now() - (this.#verifiedMs.get(digest) ?? Number.NEGATIVE_INFINITY) < FRESH_MS
   }
+}
+
+function keyOf(digest: Digest, hashPart = ''): string {
+  return `${digest} ${hashPart}`
 }

@@ -167,7 +167,7 @@ export class Substituter implements AsyncDisposable {
 
   /** The size of a NAR; undefined if unavailable. `hashPart` identifies its store path, if the request included it. */
   async narSize(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<number | undefined> {
-    const own = await this.#deps.published.open(digest)
+    const own = await this.#openPublished(digest, hashPart, signal)
     const here =
       own ?? (this.#isOwn(digest, hashPart) ? await openNarBlob(this.#deps.blobs, digest, signal) : undefined)
     if (!here) return (await this.#answeredFor(digest, hashPart, signal))?.sizeBytes
@@ -177,7 +177,7 @@ export class Substituter implements AsyncDisposable {
 
   /** Opens a local or remote NAR; undefined if unavailable. The caller closes it. Rejects only when the signal fires. */
   async openNar(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<BlobSource | undefined> {
-    const own = await this.#deps.published.open(digest)
+    const own = await this.#openPublished(digest, hashPart, signal)
     const here = own ?? (await this.#openStored(digest, hashPart, signal))
     if (here) {
       this.#prefetch.of(this.#answered.get(digest)?.network).claim(digest, here.sizeBytes)
@@ -187,12 +187,10 @@ export class Substituter implements AsyncDisposable {
     if (!answered) return undefined
     const { path, sizeBytes } = answered
     const side = sideOf(answered.network)
-    // Different paths, with different publishers, may share a NAR.
-    const wanted = { ...answered, hashPart: hashPart ?? answered.hashPart }
     this.#deps.named?.(digest, path)
     try {
-      const kept = await this.#openKept(digest, wanted, signal).catch((error: unknown) =>
-        this.#openPassThrough(digest, wanted, error, signal),
+      const kept = await this.#openKept(digest, answered, signal).catch((error: unknown) =>
+        this.#openPassThrough(digest, answered, error, signal),
       )
       if (sizeBytes <= this.#wholeBytesMax) this.#deps.onFetched(path, side, undefined)
       return kept
@@ -204,6 +202,18 @@ export class Substituter implements AsyncDisposable {
       if (!(error instanceof AgentError) || error.code !== 'corrupt') this.#deps.onFetched(path, side, reasonOf(error))
       return undefined
     }
+  }
+
+  /** Opens the NAR of a path that was published here, unless it is wanted for another path that is not trusted. */
+  async #openPublished(
+    digest: Digest,
+    hashPart: string | undefined,
+    signal: AbortSignal,
+  ): Promise<BlobSource | undefined> {
+    const own = await this.#deps.published.open(digest)
+    if (own === undefined || hashPart === undefined || this.#isOwn(digest, hashPart)) return own
+    await own.close?.()
+    return (await this.#answeredFor(digest, hashPart, signal)) && (await this.#deps.published.open(digest))
   }
 
   /** Opens a stored blob if it is the NAR of a store path. Older agents publish folders as NARs too, and those are not for every local user. */
@@ -527,16 +537,14 @@ export class Substituter implements AsyncDisposable {
   }
 
   #remember(facts: SignedFacts, hashPart: string, network: string | undefined, isUnsigned = false): void {
-    // An unsigned offer must not displace a signed one for the same NAR.
-    if (!isUnsigned || this.#answered.get(facts.narHash)?.isUnsigned !== false)
-      this.#answered.set(facts.narHash, {
-        path: facts.path,
-        sizeBytes: facts.narSize,
-        hashPart,
-        network,
-        isUnsigned,
-        isCurrent: this.#trustCheck(network),
-      })
+    this.#answered.set(facts.narHash, {
+      path: facts.path,
+      sizeBytes: facts.narSize,
+      hashPart,
+      network,
+      isUnsigned,
+      isCurrent: this.#trustCheck(network),
+    })
     if (facts.narSize <= this.#wholeBytesMax) this.#prefetch.of(network).want(facts)
   }
 
@@ -554,10 +562,10 @@ export class Substituter implements AsyncDisposable {
 
   /** The narinfo served for this NAR. Looked up again if Nix cached it before the agent restarted, or before a signer lost our trust. */
   async #answeredFor(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<Answered | undefined> {
-    const known = this.#answered.get(digest)
+    const known = this.#answered.get(digest, hashPart)
     if (known || hashPart === undefined) return known
     await this.#find(hashPart, signal, FOUND_MS_MAX)
-    return this.#answered.get(digest)
+    return this.#answered.get(digest, hashPart)
   }
 
   async #fetchAhead(digest: Digest, moreBytes: number, signal: AbortSignal): Promise<void> {

@@ -132,6 +132,28 @@ it.each(['here', 'at a member'])('gives a stranger’s unsigned offer no access 
   expect((await here.server.inject(url)).statusCode).toBe(200)
 })
 
+it.each(['here', 'by a peer'])(
+  'withholds the NAR of a path that lost its trust, though it is also published %s',
+  async (where) => {
+    using nix = new FakeNix()
+    const [forged, twin] = [await nix.add('forged', 'the same'), await nix.add('twin', 'the same')]
+    await using here = new Receiver(nix.store)
+    const [thief, honest] = [await publisher('thief', nix.store, forged), await publisher('honest', nix.store, twin)]
+    for (const one of where === 'here' ? [thief] : [thief, honest]) {
+      here.meet(one)
+      here.trust.add(one.key.publicKey.text)
+    }
+    if (where === 'here') await here.publish(twin)
+    const urlOf = async (path: string) => narUrl((await here.server.inject(narinfoUrl(path))).body)
+    const cached = await urlOf(forged)
+    expect((await here.server.inject(cached)).statusCode).toBe(200)
+    here.trust.remove(thief.key.publicKey.text)
+    expect((await here.server.inject(await urlOf(twin))).statusCode).toBe(200)
+    for (const method of ['GET', 'HEAD'] as const)
+      expect((await here.server.inject({ url: cached, method })).statusCode).toBe(404)
+  },
+)
+
 it('refuses a path that no trusted key signed, naming peer and reason, and takes it once the key is trusted', async () => {
   using nix = new FakeNix()
   const { root, leaf } = await closureOn(nix)
