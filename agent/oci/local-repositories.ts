@@ -28,6 +28,7 @@ import type {
   ManifestPush,
   PushedManifest,
   ReferrerPage,
+  ReferrerQuery,
   Repositories,
   RepositoryName,
   TagPage,
@@ -112,13 +113,14 @@ export class LocalRepositories implements Repositories, Disposable {
   async referrers(
     { space, path }: RepositoryName,
     digest: OciDigest,
-    { artifactType, last }: { artifactType: string | undefined; last: string | undefined },
+    { artifactType, last, among }: ReferrerQuery & { among?: ReadonlySet<string> },
   ): Promise<ReferrerPage> {
     const repository = this.#rows.find(space, path)
     const descriptors: Descriptor[] = []
     let bytes = 0
     if (repository === undefined) return { descriptors, hasMore: false }
     for (const one of this.#rows.referrers(repository, digest, artifactType, last ?? '')) {
+      if (among?.has(one.digest) === false) continue
       bytes += JSON.stringify(one).length
       if (descriptors.length > 0 && (bytes > REFERRERS_BYTES_MAX || descriptors.length >= REFERRERS_MAX))
         return { descriptors, hasMore: true }

@@ -283,7 +283,18 @@ it('serves a tag of signed_images only while a configured key has signed its ima
   await allAnswer(404)
 })
 
-// Last, because it narrows the policy.
+// These come last, because they narrow the policy.
+it('stops listing a referrer that it has fetched once its pusher may no longer push', async () => {
+  const image = await pushImage(`${a}/attested`, '1')
+  await answers(`${b}/attested/manifests/1`, 200)
+  const { digest } = await pushImage(`${b}/attested`, undefined, { subject: image.descriptor })
+  const listed = async () => await (await fetch(`${a}/attested/referrers/${image.digest}`)).json()
+  await expect.poll(listed).toMatchObject({ manifests: [{ digest }] })
+  expect(await ask('GET', `${a}/attested/manifests/${digest}`)).toBe(200)
+  await says(first, 'deny', 'b', 'image:push attested', '--yes')
+  await expect.poll(listed).toMatchObject({ manifests: [] })
+})
+
 it('lists other members’ repositories only if this node may pull them', async () => {
   const lists = (wanted: string) =>
     until(
