@@ -59,8 +59,6 @@ export class RemoteServer implements AsyncDisposable {
     const remote = new RemoteServer(options)
     await remote.#app.ready()
     serializeRequests(remote.#app.server)
-    // Node would answer an unknown expectation itself, and keep the connection.
-    remote.#app.server.on('checkExpectation', ({ socket }: IncomingMessage) => socket.destroy())
     // Node starts to enforce its timeout for headers on this event.
     remote.#app.server.emit('listening')
     return remote

@@ -2,7 +2,7 @@
  * Bounds HTTP/1.1 pipelining. Node starts every request that it finds in a chunk at once, so a single 64 KiB write could start 1,500 of them in
  * one turn of the event loop. Here a connection's requests run one after the other, and other work gets a turn in between.
  */
-import type { RequestListener, Server } from 'node:http'
+import type { IncomingMessage, RequestListener, Server, ServerResponse } from 'node:http'
 import type { Socket } from 'node:net'
 import { mergeIn } from '../chunks.ts'
 
@@ -26,12 +26,14 @@ export function serializeRequests(server: Server, turn?: (socket: Socket) => Pro
     total += count - (waiting.get(socket) ?? 0)
     waiting.set(socket, count)
   }
-  server.removeAllListeners('request').on('request', (request, response) => {
+  const queue = (request: IncomingMessage, response: ServerResponse, refusal?: number) => {
     const { socket } = request
     // Node limits the bytes of a waiting body, but each chunk of one byte takes hundreds.
     mergeIn(request)
     const run = () => {
-      if (!socket.destroyed) for (const listener of listeners) listener.call(server, request, response)
+      if (socket.destroyed) return
+      if (refusal !== undefined) return void response.writeHead(refusal, { connection: 'close' }).end()
+      for (const listener of listeners) listener.call(server, request, response)
     }
     const start = turn === undefined ? run : () => void turn(socket).then(run)
     // Node gives a response its socket once all earlier responses are complete.
@@ -44,5 +46,12 @@ export function serializeRequests(server: Server, turn?: (socket: Socket) => Pro
       setWaiting(socket, Math.max(0, (waiting.get(socket) ?? 0) - 1))
       setImmediate(start)
     })
+  }
+  // Node would refuse these two kinds of request itself, and queue any number of its responses.
+  Object.assign(server, { requireHostHeader: false })
+  server.on('checkExpectation', (request, response) => queue(request, response, 417))
+  server.removeAllListeners('request').on('request', (request, response) => {
+    const lacksHost = request.httpVersion === '1.1' && request.headers.host === undefined
+    queue(request, response, lacksHost ? 400 : undefined)
   })
 }

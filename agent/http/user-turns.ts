@@ -6,6 +6,7 @@
 import type { Socket } from 'node:net'
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { onAbort } from '../abort.ts'
+import { mergeIn } from '../chunks.ts'
 import { accountOf } from './connection-limit.ts'
 import { ownerOfClient } from './socket-owner.ts'
 
@@ -37,6 +38,7 @@ export async function takeTurn(socket: Socket): Promise<void> {
 export function readInTurns(socket: Socket, unansweredMs = 0): void {
   // Internal to Node. Without it, the HTTP parser reads from the kernel directly.
   Object.assign((socket as { _handle?: object | null })._handle ?? {}, { _consumed: true })
+  mergeIn(socket)
   const push = socket.push.bind(socket)
   const held: (Buffer | null)[] = []
   let account: number | undefined

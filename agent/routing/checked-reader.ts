@@ -5,6 +5,7 @@
  */
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
+import { mergeIn, mergeTail } from '../chunks.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import { serviceName } from './internal-names.ts'
 import { RequestHeads } from './request-heads.ts'
@@ -42,6 +43,7 @@ const EARLY_MS_MAX = 1_000
 export function readChecked(socket: Socket, site: Site) {
   if (site.forward !== undefined) noteForward(site.forward.port, site.target.network)
   return (tunnel: Duplex): void => {
+    mergeIn(socket)
     const heads = new RequestHeads()
     let held: Buffer[] = []
     let heldBytes = 0
@@ -91,6 +93,7 @@ export function readChecked(socket: Socket, site: Site) {
         if (isProgram) break
       }
       held.push(chunk)
+      mergeTail(held)
       heldBytes += chunk.byteLength
       if (!isProgram && heads.isInHead) {
         if (heldBytes - chunk.byteLength > HEAD_BYTES_MAX)

@@ -181,3 +181,17 @@ it('answers pipelined requests one at a time, and closes a connection that sends
   expect(await answersTo(1_000)).toBe(1_000)
   expect(counts.most).toBe(1)
 })
+
+it.each([
+  [400, 'GET / HTTP/1.1\r\n\r\n'],
+  [417, 'GET / HTTP/1.1\r\nHost: localhost\r\nExpect: x\r\n\r\n'],
+])('counts the requests that it refuses with %i towards the limit of a pipeline', async (status, request) => {
+  server = await HttpServer.start(place, (app) => app.get('/slow', () => undefined), log)
+  const answerTo = async (text: string) => {
+    const socket = connect(Number(new URL(server?.url ?? '').port), '127.0.0.1')
+    socket.write(text)
+    return (await socket.toArray().catch(() => [])).join('')
+  }
+  expect(await answerTo(request)).toContain(`HTTP/1.1 ${status} `)
+  expect(await answerTo(`GET /slow HTTP/1.1\r\nHost: localhost\r\n\r\n${request.repeat(5_000)}`)).toBe('')
+})

@@ -4,7 +4,7 @@ import { hostname } from 'node:os'
 import { PassThrough } from 'node:stream'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import fc from 'fast-check'
-import { expect, it } from 'vitest'
+import { expect, it, vi } from 'vitest'
 import { readChecked } from '../../../agent/routing/checked-reader.ts'
 import { noteForward } from '../../../agent/routing/web-pages.ts'
 
@@ -182,4 +182,17 @@ it('parses the input of many connections in turns, so that other work goes on', 
   while (done === 0) await nextTurn()
   expect(done).toBeLessThan(50)
   await Promise.all(all)
+})
+
+it('holds a head that arrives byte by byte in a few large chunks', async () => {
+  const [socket, tunnel] = [new PassThrough(), new PassThrough()]
+  const write = vi.spyOn(tunnel, 'write').mockReturnValue(true)
+  readChecked(socket as unknown as Socket, { ...site, onRefused: () => undefined })(tunnel)
+  for (const part of ['GET / HTTP/1.1\r\nx: ', ...'a'.repeat(1_000).split(''), '\r\n\r\n']) {
+    socket.push(part)
+    do await nextTurn()
+    while (socket.readableLength > 0)
+  }
+  expect(write.mock.calls.length).toBeGreaterThan(0)
+  expect(write.mock.calls.length).toBeLessThan(50)
 })
