@@ -32,7 +32,7 @@ export type NetworkArtifacts = Pick<
   'network' | 'search' | 'meanings' | 'open' | 'holders' | 'candidates' | 'count' | 'own'
 >
 
-type Joined = Pick<RunningNetworks, 'joined' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
+type Joined = Pick<RunningNetworks, 'joined' | 'closed' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
 type Entry = { name: string; artifacts: NetworkArtifacts }
 
 export class Catalogs {
@@ -72,7 +72,7 @@ export class Catalogs {
 
   /**
    * Resolves a CID, a name or `publisher/name`. Among records of the same content it prefers this node's own, then one in a closed network (so that
-   * strangers do not learn what is requested), then the newest. Case matters only if a name matches exactly.
+   * strangers do not learn what is requested), then a member's, then the newest. Case matters only if a name matches exactly.
    *
    * @throws {AgentError} `not-found`, also when only strangers use the name and the open network was not specified; `usage` when it is ambiguous.
    */
@@ -105,9 +105,10 @@ export class Catalogs {
         throw missing ?? (all.some(isFromStranger) ? strangersOnly(ref) : this.#unknown(ref, names))
       }
     }
-    meanings.sort(
-      (a, b) => Number(a.network === OPEN_NETWORK_ID) - Number(b.network === OPEN_NETWORK_ID) || b.issued - a.issued,
-    )
+    const closed = this.#joined.closed()
+    const rankOf = (one: Meaning) =>
+      one.network !== OPEN_NETWORK_ID ? 0 : closed.some(({ members }) => members.isMember(one.publisher)) ? 1 : 2
+    meanings.sort((a, b) => rankOf(a) - rankOf(b) || b.issued - a.issued)
     const areSeveral = new Set(meanings.map((one) => one.network)).size > 1
     const meant = theOne(ref, meanings, areSeveral ? (one) => this.#networks.get(one.network)?.name : undefined)
     const artifact = meant && this.open(meant)

@@ -79,7 +79,7 @@ export type FetchJobInit = {
   shunned: (peerId: string) => string | undefined
   /** Whether a suggested peer may be asked in this network. */
   mayAsk: (peerId: string) => boolean
-  /** Whether the peer timed out or was unreachable recently, in which case it is asked last. */
+  /** Whether the peer timed out or was of no use recently, in which case it is asked last. */
   isSilent: (peerId: string) => boolean
   onSilence: (peerId: string) => void
   onAnswer: (peerId: string) => void
@@ -164,6 +164,8 @@ export class FetchJob {
       // Shorter than the interval of #relieve, so that a list that brings nothing goes at the first check.
       turnMs: init.limits.hasteMs / 2,
       isTrusted: (peerId) => this.#isTrusted(peerId),
+      // A reader fails when the list changes, and its next attempt must not begin with the same peer.
+      onTooSlow: (peerId) => this.#isTrusted(peerId) || init.onSilence(peerId),
       onSupply: (supply) => this.#begin(supply),
       onFault: (peerId, reason) => this.#outcomes.blame(peerId, reason),
       onLie: init.onLie,
@@ -363,7 +365,7 @@ export class FetchJob {
 
   /** Gives waiting peers a chance if strangers are holding up the blob. */
   #relieve(): void {
-    if (this.#isPaused || this.#filling.partial?.isFull || !this.#isHeldUp) return
+    if (this.#isPaused || this.#filling.supply?.partial.isFull || !this.#isHeldUp) return
     for (const source of this.#candidates.relief()) this.#start(source)
     this.#extraSources++
     this.#notifyChanged()
@@ -561,7 +563,9 @@ export class FetchJob {
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge
     if (code === 'busy' && !Number.isFinite(this.#busyMs)) this.#busyMs = performance.now()
     const isGone = code === 'closed' && isUnreachable && this.network === OPEN_NETWORK_ID
-    if (code === 'timeout' || isGone) this.#init.onSilence(peerId)
+    // A stranger can be slow to say no, for each of a folder's files.
+    const isUseless = !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
+    if (code === 'timeout' || isGone || isUseless) this.#init.onSilence(peerId)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)

@@ -48,7 +48,7 @@ const MEETING_MS = 30_000
 /** A peer that repaired its disk is worth asking again. */
 const SHUNNED_MS = 10 * 60_000
 const SHUNNED_MAX = 10_000
-/** A peer that timed out, or was unreachable in the open network, is asked last for this long, unless it responds in the meantime. */
+/** A peer that timed out, or was unreachable or of no use in the open network, is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
 const SILENT_MAX = 1_000
 

@@ -22,6 +22,8 @@ const HOLES_MAX = 3
 const EARNED_MS_PER_BYTE = 1_000 / 2 ** 20
 const FALSE_LIST = 'it advertised piece hashes that do not match the blob'
 
+type Verdict = 'whole' | 'wrong' | 'hole' | 'replaced'
+
 export type FillingInit = {
   fetching: Fetching
   /** This node's peer id, which identifies it to all other leechers. */
@@ -32,6 +34,8 @@ export type FillingInit = {
   isTrusted: (peerId: string) => boolean
   /** The current list has changed. */
   onSupply: (supply: Supply) => void
+  /** The peer's list has used up its turn, and was replaced. */
+  onTooSlow: (peerId: string) => void
   onFault: (peerId: string, reason: string) => void
   /** Called with each signed list that proved false. */
   onLie: (proof: SignedList) => void
@@ -43,10 +47,12 @@ export class Filling {
   readonly #claims = new Claims()
   #partial: PartialBlob | undefined
   #supply: Supply | undefined
-  /** How often each peer's list was adopted. */
+  /** How many turns each peer has used up. Being replaced early does not count, since other keys can arrange that for free. */
   readonly #turns = new Map<string, number>()
-  #turnEndsMs = 0
+  /** `keptBytes` were there when it began. */
+  #turn = { peerId: '', endsMs: 0, keptBytes: 0 }
   #holes = 0
+  #isWhole = false
   #settling: Promise<unknown> = Promise.resolve()
 
   constructor(init: FillingInit) {
@@ -66,7 +72,8 @@ export class Filling {
   /** Whether there is no list, or the current one has used up its turn and the time that its pieces have earned. */
   get isOverdue(): boolean {
     const supply = this.#supply
-    return !supply || performance.now() > this.#turnEndsMs + supply.partial.doneBytes * EARNED_MS_PER_BYTE
+    const { endsMs, keptBytes } = this.#turn
+    return !supply || performance.now() > endsMs + (supply.partial.doneBytes - keptBytes) * EARNED_MS_PER_BYTE
   }
 
   /**
@@ -78,9 +85,7 @@ export class Filling {
    * @throws {AgentError} `limit` if there is no room for a blob of its size.
    */
   settle(stated: Stated, peerId: string, isItsTurn: () => boolean): Promise<Supply | undefined> {
-    const settled = this.#settling.then(() => this.#settle(stated, peerId, isItsTurn))
-    this.#settling = settled.catch(() => undefined)
-    return settled
+    return this.#inOrder(() => this.#settle(stated, peerId, isItsTurn))
   }
 
   /** Records an update from a source, which may vouch for its list by now. */
@@ -89,16 +94,27 @@ export class Filling {
   }
 
   /**
-   * Completes the blob once all pieces are present. If the list was false, reports the peers that advertised it.
+   * Completes the blob once all pieces are present. If the list was false, reports the peers that advertised it. No other list is adopted meanwhile.
    *
    * @throws {AgentError} `corrupt` if the disk loses written data.
    */
-  async conclude(supply: Supply): Promise<'whole' | 'wrong' | 'hole'> {
+  conclude(supply: Supply): Promise<Verdict> {
+    return this.#inOrder(async () => (supply === this.#supply ? await this.#conclude(supply) : 'replaced'))
+  }
+
+  #inOrder<T>(work: () => Promise<T>): Promise<T> {
+    const done = this.#settling.then(work)
+    this.#settling = done.catch(() => undefined)
+    return done
+  }
+
+  async #conclude(supply: Supply): Promise<Verdict> {
     const verdict = await supply.partial.finish(this.#init.signal)
     if (verdict === 'hole') {
       if (++this.#holes >= HOLES_MAX) throw lossy()
       supply.rewind()
     }
+    this.#isWhole = verdict === 'whole'
     if (verdict === 'whole') this.#blame(this.#claims.confirm(supply.list), FALSE_LIST)
     if (verdict === 'wrong') {
       this.#blame(this.#claims.refute(supply.list), 'its pieces do not match the blob digest')
@@ -118,7 +134,8 @@ export class Filling {
     peerId: string,
     isItsTurn: () => boolean,
   ): Promise<Supply | undefined> {
-    const { fetching, self, blobs, turnMs, isTrusted, onSupply, signal } = this.#init
+    const { fetching, self, blobs, turnMs, isTrusted, onSupply, onTooSlow, signal } = this.#init
+    if (this.#isWhole) return undefined
     // A leecher only relays the list it received.
     const isHearsay = pieces !== undefined
     if (this.#claims.isFalse(list) && signed) this.#blame({ peerIds: [signed.peerId], proofs: [signed] }, FALSE_LIST)
@@ -129,15 +146,19 @@ export class Filling {
     const vouchers = before ? this.#claims.vouchersOf(before.list) : []
     const isBetter = !isHearsay && (vouchers.length === 0 || (isTrusted(peerId) && !vouchers.some(isTrusted)))
     if (!isBetter && !isItsTurn()) return undefined
+    const last = before && this.isOverdue ? this.#turn.peerId : undefined
     if (this.#partial) this.#partial.useList(list)
     else this.#partial = await PartialBlob.open(blobs, fetching, list, signal)
     // Only now, so that a list that does not fit leaves the current one running.
     before?.end()
     this.#partial.signed = signed?.bytes
     this.#supply = new Supply(this.#partial, self)
-    const turns = this.#turns.get(peerId) ?? 0
-    this.#turns.set(peerId, turns + 1)
-    this.#turnEndsMs = performance.now() + turnMs * 2 ** turns
+    if (last !== undefined) {
+      this.#turns.set(last, (this.#turns.get(last) ?? 0) + 1)
+      onTooSlow(last)
+    }
+    const endsMs = performance.now() + turnMs * 2 ** (this.#turns.get(peerId) ?? 0)
+    this.#turn = { peerId, endsMs, keptBytes: this.#partial.doneBytes }
     onSupply(this.#supply)
     return this.#supply
   }

@@ -40,6 +40,9 @@ function makeCatalogs(isMember = true) {
   const [open, home] = made as [(typeof made)[0], (typeof made)[0]]
   const catalogs = new Catalogs({
     joined: () => (isMember ? [{ id: home.network, name: 'home' }] : []),
+    closed: () => [
+      { members: { isMember: (key: Uint8Array) => alice.publicKey.every((byte, at) => byte === key[at]) } } as never,
+    ],
     byDefault: () => (isMember ? { id: home.network, name: 'home' } : undefined),
     missingByDefault: () => undefined,
     machineCalled: () => undefined,
@@ -148,6 +151,14 @@ describe('several networks', () => {
     all.open.artifacts.announce('hello', body('1'))
     all.home.hear('hello', body('1'))
     expect(all.catalogs.resolve('hello')).toMatchObject({ isOwn: true, network: all.open.network })
+  })
+
+  it('prefer a member’s record in the open network to a stranger’s copy of it', () => {
+    using all = makeCatalogs()
+    for (const key of [ephemeralNodeKey(), alice, ephemeralNodeKey()]) {
+      all.open.hear('notes', body('1'), key)
+    }
+    expect(all.catalogs.resolve('notes', all.open.network).peerId).toBe(alice.peerId)
   })
 
   it('each tell who may have a store path', () => {

@@ -1,5 +1,5 @@
 /** Nothing that a stranger merely claims keeps a better source waiting. */
-import { expect, onTestFinished, test } from 'vitest'
+import { expect, onTestFinished, test, vi } from 'vitest'
 import type { Sources } from '../../../agent/content/content.ts'
 import { Candidates } from '../../../agent/content/fetch/candidates.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
@@ -53,6 +53,26 @@ test.each([
 ])('a stranger that is asked first and %s gives way to another', async (_what, bytes, hostile) => {
   const { fetch } = await fetching(300)
   await fetch(bytes, [await peer(hostile), await peer(liar(bytes))])
+})
+
+test('a false blob that was complete does not keep the others waiting behind silent strangers', async () => {
+  const { fetch } = await fetching(300)
+  const silent = { ...liar(SMALL), hashes: stall }
+  await fetch(SMALL, [await peer(liar(Uint8Array.of(1))), await peer(silent), await peer(liar(SMALL))])
+})
+
+test('a stranger whose list was too slow, or that had nothing, is not asked first for the next blob', async () => {
+  const { fetch } = await fetching(300)
+  for (const [nth, hostile] of [
+    falseList(SMALL),
+    { ...liar(SMALL), hashes: async () => ({ error: 'absent' }) as const },
+  ].entries()) {
+    const hashes = vi.fn(hostile.hashes)
+    const first = await peer({ ...hostile, hashes })
+    for (const bytes of [pattern(PIECE_BYTES * 2 + nth), pattern(PIECE_BYTES * 3 + nth)])
+      await fetch(bytes, [first, await peer(liar(bytes))])
+    expect(hashes).toHaveBeenCalledOnce()
+  }
 })
 
 test('the list of a trusted source replaces a stranger’s at once', async () => {
