@@ -17,7 +17,6 @@ import {
   type Member,
   RENEWED_MAX,
   type Refusal,
-  type Renewed,
   type Right,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
@@ -25,9 +24,9 @@ import { type Grant, issuePolicy, type Policy } from '../../protocols/membership
 import { isCutShort } from '../../protocols/membership/renewal.ts'
 import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
-import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
+import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
 import { type Ended, exemptionsFor, keptByDelegate, labelsDespite } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
@@ -43,9 +42,6 @@ import { Removals } from './removals.ts'
 export const LIFETIME_MS = 90 * 24 * 3_600_000
 /** A repeated request within this time gets the same certificate: the reply was lost, or the requester is abusive. */
 const SAME_AGAIN_MS = 10 * 60_000
-
-/** A certificate that a member holds, with its claims. */
-type Held = Dated & Pick<Member, 'chain'> & { readonly isOwed: boolean }
 
 /** What members announce about themselves, as opposed to what this node issued. */
 export type Roll = {
@@ -637,36 +633,6 @@ export class Issuer {
       },
     )
   }
-}
-
-/** The labels that no statement has removed. What a statement adds is never copied into a certificate, where it would outlive its signer. */
-function remaining(membership: Membership, key: Uint8Array, labels: Wanted['labels']): Wanted['labels'] {
-  const effective = membership.labelsOf({ key, labels })
-  return Object.fromEntries(Object.entries(labels).filter(([label, value]) => effective[label] === value))
-}
-
-/**
- * The labels for a member's next certificate: those of its newest, and of one that it is still owed. Neither replaces the other, since each may
- * have been issued without knowledge of the other.
- */
-function copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Wanted['labels'] {
-  const newest = held.find(({ isOwed }) => !isOwed)
-  const labels = new Map<string, string>()
-  for (const one of held.filter((one) => one.isOwed || one === newest))
-    for (const [label, value] of Object.entries(remaining(membership, key, one.labels)))
-      if (!labels.has(label) && labels.size < LABELS_MAX) labels.set(label, value)
-  return Object.fromEntries(labels)
-}
-
-/** The delegates behind a member's first certificate in `held`, and behind the first one that has each wanted claim. */
-function vouchersFor({ revocations }: Membership, { name, labels }: Wanted, held: readonly Held[]): Renewed[] {
-  const sources = [
-    held[0],
-    held.find((one) => one.name === name),
-    ...Object.entries(labels).map(([label, value]) => held.find((one) => one.labels[label] === value)),
-  ]
-  const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))
-  return [...new Map(all.map((one) => [`${hexOf(one.issuer)} ${one.issued} ${one.delegated}`, one])).values()]
 }
 
 /** The limit of the delegation that the wanted name or labels exceed. */

@@ -1,0 +1,44 @@
+/** What a member's next certificate takes from those that it holds, and which delegates it then depends on. */
+import { hexOf } from '../../protocols/hex.ts'
+import type { Member, Renewed } from '../../protocols/membership/certificate.ts'
+import type { Labels } from '../../protocols/membership/labels.ts'
+import { LABELS_MAX } from '../../protocols/membership/words.ts'
+import type { Dated } from './issued-certificates.ts'
+import type { Membership } from './membership.ts'
+
+/** A certificate that a member holds, with its claims. */
+export type Held = Dated & Pick<Member, 'chain'> & { readonly isOwed: boolean }
+
+/** The labels that no statement has removed. What a statement adds is never copied into a certificate, where it would outlive its signer. */
+export function remaining(membership: Membership, key: Uint8Array, labels: Labels): Labels {
+  const effective = membership.labelsOf({ key, labels })
+  return Object.fromEntries(Object.entries(labels).filter(([label, value]) => effective[label] === value))
+}
+
+/**
+ * The labels for a member's next certificate: those of its newest, and of one that it is still owed. Neither replaces the other, since each may
+ * have been issued without knowledge of the other.
+ */
+export function copied(membership: Membership, key: Uint8Array, held: readonly Held[]): Labels {
+  const newest = held.find(({ isOwed }) => !isOwed)
+  const labels = new Map<string, string>()
+  for (const one of held.filter((one) => one.isOwed || one === newest))
+    for (const [label, value] of Object.entries(remaining(membership, key, one.labels)))
+      if (!labels.has(label) && labels.size < LABELS_MAX) labels.set(label, value)
+  return Object.fromEntries(labels)
+}
+
+/** The delegates behind a member's first certificate in `held`, and behind the first one that has each wanted claim. */
+export function vouchersFor(
+  { revocations }: Membership,
+  { name, labels }: Pick<Member, 'name' | 'labels'>,
+  held: readonly Held[],
+): Renewed[] {
+  const sources = [
+    held[0],
+    held.find((one) => one.name === name),
+    ...Object.entries(labels).map(([label, value]) => held.find((one) => one.labels[label] === value)),
+  ]
+  const all = sources.flatMap((one) => (one ? revocations.renewedBy(one.chain) : []))
+  return [...new Map(all.map((one) => [`${hexOf(one.issuer)} ${one.issued} ${one.delegated}`, one])).values()]
+}
