@@ -118,7 +118,7 @@ function addRename(line: CommandLine, parent: Command): void {
       usage: 'rename <member> <name>',
       summary: 'change the name of a member',
       details:
-        'Run this on the machine that has the root key. The member keeps its labels and permissions; a name that would change its permissions is refused.',
+        'Run this on the machine that has the root key. The member keeps its labels and permissions; a name that would change its permissions is refused. So is any rename if a delegate chose the old name and the policy uses it.',
       examples: [['member rename db1 postgres', 'db1 is called postgres from now on']],
     })
     .option(...IN_NETWORK)
