@@ -2,7 +2,7 @@
 import { mkdtempSync, rmSync, statSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
-import { afterAll, expect, it } from 'vitest'
+import { afterAll, beforeAll, expect, it } from 'vitest'
 import { Artifacts } from '../../../agent/artifacts/artifacts.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { WRITTEN_MAX } from '../../../agent/catalog/strangers-writes.ts'
@@ -12,8 +12,12 @@ import { fileCid } from '../../../protocols/artifact/artifact.ts'
 import { DAY_MS, MINUTE_MS, makeStore, recordBy, type Said, type Store } from './catalog.ts'
 
 const BUDGET_BYTES = 4 * 1024 * 1024
-// Spending the real budgets takes minutes.
-Object.assign(WRITTEN_MAX, { shared: BUDGET_BYTES, reserve: BUDGET_BYTES / 4, allReserves: BUDGET_BYTES })
+// Spending the real budgets takes minutes. Other test files share the module, so they get them back.
+beforeAll(() => {
+  const real = { ...WRITTEN_MAX }
+  Object.assign(WRITTEN_MAX, { shared: BUDGET_BYTES, reserve: BUDGET_BYTES / 4, allReserves: BUDGET_BYTES })
+  return () => Object.assign(WRITTEN_MAX, real)
+})
 
 const directory = mkdtempSync(join(tmpdir(), 'undernet-writes-'))
 afterAll(() => rmSync(directory, { recursive: true }))
