@@ -10,6 +10,7 @@ import {
   type Chain,
   type Delegation,
   excessIn,
+  fitsInCertificate,
   issueCertificate,
   issueDelegation,
   isWithin,
@@ -33,7 +34,7 @@ import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
-import { missingRight } from './missing-right.ts'
+import { mayOnlyAddLabels, missingRight } from './missing-right.ts'
 import { type NameRefusal, Naming } from './naming.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
@@ -189,14 +190,15 @@ export class Issuer {
       return issued.chain
     const lifetimeMs = issued?.lifetimeMs
     let later = this.#certify(membership, { subject, name, labels, lifetimeMs }, held)
-    // A delegate can list more issuers in `renews` than a renewal has room for. The root then falls back on what it assigned itself.
+    // A delegate can fill a certificate so that a renewal has no room to list it. The root then falls back on what it assigned itself.
     const given = this.certified(membership, subject)
-    if ('fault' in later && membership.rootKey !== 'absent' && given?.name === name)
-      later = this.#certify(
-        membership,
-        { subject, name, labels: remaining(membership, subject, given.labels), lifetimeMs },
-        held,
-      )
+    if ('fault' in later && membership.rootKey !== 'absent') {
+      const bare = { subject, name, labels: {}, lifetimeMs }
+      if (given?.name === name)
+        later = this.#certify(membership, { ...bare, labels: remaining(membership, subject, given.labels) }, held)
+      // Its own node needs nobody to vouch for it.
+      if ('fault' in later && isOwn) later = this.#certify(membership, bare)
+    }
     if (!('fault' in later))
       this.#certificates.put(membership.id, later, { lifetimeMs, isOwed: issued?.isOwed ?? false })
     return later
@@ -233,19 +235,31 @@ export class Issuer {
       !Object.values(changes).includes(null) &&
       hasLabels(remaining(membership, key, labels), labels) &&
       held.every((one) => hasLabels(labels, remaining(membership, key, one.labels)))
-    if (by === undefined && !isAddition())
-      throw new AgentError(
-        'not-allowed',
-        `this node is not allowed to change or remove labels in "${membership.name}"`,
-        {
-          next: `Do it on a machine that has the root key, or run this there: agent network delegate ${membership.name} ${membership.self.name} --may issue,revoke`,
-        },
-      )
+    if (by === undefined && !isAddition()) throw mayOnlyAddLabels(membership.name, membership.self.name)
     return this.#issue(membership, { subject: key, name, labels, lifetimeMs }, held, {
       stated: by && { changes, by },
       replaces: member.chain,
       isOwed: true,
     })
+  }
+
+  /**
+   * Removes labels, with a new certificate if possible. The statement suffices, so a member cannot keep a label by hiding, or by
+   * announcing a certificate that cannot be renewed.
+   *
+   * @throws {AgentError} `not-allowed`
+   */
+  removeLabels(membership: Membership, key: Uint8Array, labels: readonly string[], member?: Member): Chain | undefined {
+    const changes = Object.fromEntries(labels.map((label) => [label, null]))
+    const by = membership.labeller({})
+    if (by === undefined) throw mayOnlyAddLabels(membership.name, membership.self.name)
+    try {
+      if (member !== undefined) return this.relabel(membership, member, changes)
+    } catch (error) {
+      if (!(error instanceof AgentError)) throw error
+    }
+    this.#state(membership, key, { changes, by })
+    return undefined
   }
 
   /**
@@ -499,15 +513,8 @@ export class Issuer {
     const { subject: key, name, lifetimeMs } = wanted
     const chain = this.#certify(membership, wanted, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
-    if (stated !== undefined && Object.keys(stated.changes).length > 0) {
-      const { changes, by } = stated
-      const replaced = membership.revocations
-        .statedFor(key)
-        .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
-      const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
-      const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
-      this.#revoke(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued }, by)
-    } else if (replaces !== undefined && isCutShort(chain, replaces, this.#now()))
+    if (stated !== undefined && Object.keys(stated.changes).length > 0) this.#state(membership, key, stated)
+    else if (replaces !== undefined && isCutShort(chain, replaces, this.#now()))
       throw new AgentError(
         'not-allowed',
         `a certificate from this node would expire too soon for "${name}" to accept it`,
@@ -519,6 +526,15 @@ export class Issuer {
     if (held.some((one) => one.name === name)) this.names.note(membership.id, [{ key, name }])
     else this.names.assign(membership.id, { key, name })
     return chain
+  }
+
+  #state(membership: Membership, key: Uint8Array, { changes, by }: Stated): void {
+    const replaced = membership.revocations
+      .statedFor(key)
+      .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
+    const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
+    const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
+    this.#revoke(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued }, by)
   }
 
   /**
@@ -557,14 +573,13 @@ export class Issuer {
         }
         continue
       }
-      const fields = { network: membership.network, subject, name, issued, notBefore: issued, notAfter }
-      const chain = valid('certificate', () =>
-        issueCertificate(
-          { ...fields, labels: { ...labels }, ...(renews.length > 0 && { renews }) },
-          signer,
-          delegation,
-        ),
-      )
+      const claims = { subject, name, labels: { ...labels }, ...(renews.length > 0 && { renews }) }
+      const fields = { network: membership.network, ...claims, issued, notBefore: issued, notAfter }
+      if (held.length > 0 && !fitsInCertificate(fields)) {
+        refusal = { fault: 'exceeds', why: `the labels of "${name}" are too long for a certificate: remove some` }
+        continue
+      }
+      const chain = valid('certificate', () => issueCertificate(fields, signer, delegation))
       const fault = this.#faultOf(membership, chain, subject)
       if (fault === undefined) {
         if (delegation === undefined && held[0]) this.#endReplaced(membership, held[0].chain, { signer, delegation })

@@ -16,3 +16,9 @@ export function missingRight(
     next: `Run this on the machine that has the root key, usually the one that created the network. Or allow it from there: \`agent network delegate ${network} ${member} --may ${rights.join(',')}\``,
   })
 }
+
+export function mayOnlyAddLabels(network: string, self: string): AgentError {
+  return new AgentError('not-allowed', `this node is not allowed to change or remove labels in "${network}"`, {
+    next: `Do it on a machine that has the root key, or run this there: agent network delegate ${network} ${self} --may issue,revoke`,
+  })
+}

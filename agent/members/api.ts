@@ -378,10 +378,17 @@ const revokeResult = z.object({
 export type RevokeResult = z.infer<typeof revokeResult>
 
 /** Unless `delivered`, the member receives its new certificate when it next comes online. */
-const labelResult = z.object({ member: memberView, delivered: z.boolean() })
+const changedMember = z.object({ member: memberView, delivered: z.boolean() })
+
+const labelResult = changedMember.extend({
+  /** Null if labels were removed from a key whose certificate is not known here. */
+  member: memberView.nullable(),
+  /** Whether it has a new certificate. A removal applies even without one. */
+  certified: z.boolean(),
+})
 export type LabelResult = z.infer<typeof labelResult>
 
-const renameResult = labelResult.extend({
+const renameResult = changedMember.extend({
   /** The policy mentioned the old name, and now has the new one instead. */
   policyChanged: z.boolean(),
 })

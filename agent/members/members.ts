@@ -164,7 +164,7 @@ export class MemberRequests {
 
   delegationPlan(reference: string, request: DelegateRequest): DelegationPlan {
     const membership = this.#parts.networks.find(reference)
-    const member = this.#views.member(membership, request.member)
+    const member = this.#views.delegate(membership, request.member)
     const draft = membership.draft()
     this.#delegate(draft, member, request)
     const current = membership.delegationsOf(member.key).filter(({ notAfter }) => notAfter > Date.now())
@@ -179,11 +179,12 @@ export class MemberRequests {
   delegate(reference: string, request: DelegateRequest): DelegationView {
     const { networks, audit } = this.#parts
     const membership = networks.find(reference)
-    const member = this.#views.member(membership, request.member)
+    const member = this.#views.delegate(membership, request.member)
     const { delegation, stay } = this.#delegate(membership, member, request)
+    const limits = request.may.includes('issue') ? delegation : { labels: {} }
     const beyond = stay
       .map(asCertified)
-      .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, delegation))
+      .filter((one) => excessIn({ name: one.name, labels: membership.labelsOf(one) }, limits))
     const peerId = peerIdOf(member.key)
     audit.append({
       event: 'issuer.delegated',
@@ -361,10 +362,17 @@ export class MemberRequests {
   async label(reference: string, request: LabelRequest): Promise<LabelResult> {
     const { issuer, audit } = this.#parts
     const membership = this.#parts.networks.meant(request.network)
-    const member = this.#views.member(membership, reference)
-    const { key } = member
+    const values = Object.values(request.labels)
+    const isRemoval = values.length > 0 && values.every((value) => value === null)
+    const { key, name } = this.#views.keyOf(membership, reference)
+    const member = isRemoval && name === null ? undefined : this.#views.member(membership, peerIdOf(key))
     const stated = membership.revocations.labelsOf(key)
-    const chain = issuer.relabel(membership, member, request.labels)
+    const chain =
+      isRemoval || member === undefined
+        ? issuer.removeLabels(membership, key, Object.keys(request.labels), member)
+        : issuer.relabel(membership, member, request.labels)
+    if (member === undefined || chain === undefined)
+      return { member: member ? this.#views.memberView(membership, member) : null, certified: false, delivered: false }
     const labels = { ...membership.labelsOf({ key, labels: chain.statement.labels }) }
     // Labels that were sent to all members as a statement are audited when it is applied, as on every member.
     if (membership.revocations.labelsOf(key) === stated)
@@ -376,7 +384,7 @@ export class MemberRequests {
         labels: labelsText(labels),
       })
     const delivered = await this.#handOver(membership, chain)
-    return { member: { ...this.#views.memberView(membership, member), labels }, delivered }
+    return { member: { ...this.#views.memberView(membership, member), labels }, certified: true, delivered }
   }
 
   async rename(reference: string, { network, name }: RenameRequest): Promise<RenameResult> {
@@ -495,7 +503,7 @@ export class MemberRequests {
   }
 
   /** Signs a delegation. `stay` are the members whose certificates from the delegate remain valid. */
-  #delegate(membership: Membership, member: Known, request: DelegateRequest) {
+  #delegate(membership: Membership, member: Pick<Known, 'key'>, request: DelegateRequest) {
     const { issuer } = this.#parts
     const { may, names, labels, days, endsPolicy = false } = request
     const letIn = this.#views.certifiedBy(membership, member.key)
@@ -509,7 +517,7 @@ export class MemberRequests {
       sameBytes(key, member.key) &&
       this.#isOwn(membership, key) &&
       !issuer.gave(membership, key, chain.statement) &&
-      excessIn(chain.statement, limits) !== undefined
+      (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
     const stay = letIn.filter((one) => !isUndone(one))
     const delegation = issuer.delegate(membership, member.key, {
       may,

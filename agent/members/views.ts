@@ -82,6 +82,13 @@ export class MembershipViews {
     })
   }
 
+  /** As `member`, but a delegate cannot keep its rights by hiding: without a known certificate, it goes by its peer id. */
+  delegate(membership: Membership, reference: string): Pick<Known, 'key' | 'name'> {
+    const { key, name } = this.keyOf(membership, reference)
+    const isHidden = name === null && membership.delegationsOf(key).length > 0
+    return isHidden ? { key, name: reference } : this.member(membership, reference)
+  }
+
   /** The member's name, or its peer id if another member has that name too. */
   nameOf(membership: Membership, member: Pick<Known, 'key' | 'name'>): string {
     return this.#known(membership).nameOf(member)

@@ -192,9 +192,15 @@ export class Renewal implements AsyncDisposable {
   #takeOwn(reasons: string[]): boolean {
     const { membership, renew } = this.#options
     if (membership.can('issue') === undefined) return false
-    const own = renew(membership.chain.statement.subject)
-    if (typeof own === 'string') reasons.push(`this node: ${own}`)
-    return typeof own !== 'string' && this.#take(own)
+    try {
+      const own = renew(membership.chain.statement.subject)
+      if (typeof own !== 'string') return this.#take(own)
+      reasons.push(`this node: ${own}`)
+    } catch (error) {
+      // Such as a full disk. Renewal would be due again at every start, so the agent must not end here.
+      reasons.push(`this node: ${reasonOf(error)}`)
+    }
+    return false
   }
 
   #missed(reasons: readonly string[]): void {

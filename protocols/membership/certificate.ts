@@ -23,6 +23,7 @@ import {
   type Statement,
   type StatementSigner,
   sameBytes,
+  statementBytes,
   timeMs,
 } from './statement.ts'
 import { NAME_GLOB_PATTERN } from './words.ts'
@@ -175,6 +176,11 @@ export function issueCertificate(
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
 export function issueDelegation(fields: Omit<DelegationFields, 'v' | 'issuer'>, root: StatementSigner): Delegation {
   return encodeStatement(DELEGATION, { v: 1, ...fields, issuer: root.publicKey }, root)
+}
+
+/** Claims that are copied from valid certificates may not fit, since `renews` grows. */
+export function fitsInCertificate(fields: Omit<CertificateFields, 'v' | 'issuer'>): boolean {
+  return statementBytes({ v: 1, ...fields, issuer: new Uint8Array(32) }) <= CERTIFICATE.bytesMax
 }
 
 export function endorse<T>(statement: Statement<T>, delegation: Delegation | undefined): Endorsed<T> {

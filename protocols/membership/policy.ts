@@ -23,6 +23,7 @@ import {
   LABEL_VALUE_PATTERN,
   NAME_GLOB_PATTERN,
   NAME_PATTERN,
+  PEER_ID_PATTERN,
   REPOSITORY_GLOB_PATTERN,
   REPOSITORY_PATTERN,
 } from './words.ts'
@@ -73,7 +74,6 @@ const GUARDED = 'guarded'
 const RANGED = 'ranged'
 const ALLOW_PREFIX = new RegExp(`^(${GUARDED}|${RANGED})`)
 const PORTS_HELP = 'such as tcp/22, udp/53, tcp/8000-8100 or tcp/*'
-const PEER_SELECTOR = /^peer:12D3KooW[1-9A-HJ-NP-Za-km-z]{44}$/
 /** The limit for a verb's argument. Longer names must be granted by prefix. */
 export const VERB_NAME_LENGTH_MAX = 64
 
@@ -348,7 +348,7 @@ export function selectorFault(selector: string): string | undefined {
   if (selector === '*') return undefined
   const [, kind, rest = ''] = /^([a-z]+):(.*)$/.exec(selector) ?? []
   if (kind === 'name') return NAME_GLOB_PATTERN.test(rest) ? undefined : `"${rest}" is not a valid member name`
-  if (kind === 'peer') return PEER_SELECTOR.test(selector) ? undefined : `"${rest}" is not a peer id`
+  if (kind === 'peer') return PEER_ID_PATTERN.test(rest) ? undefined : `"${rest}" is not a peer id`
   if (NAME_GLOB_PATTERN.test(selector)) return `"${selector}" is not a selector; did you mean "name:${selector}"?`
   if (kind !== 'label') return `"${selector}" is not a selector; use *, name:NAME, label:KEY=VALUE or peer:PEER_ID`
   const [key, value] = labelIn(rest)

@@ -33,7 +33,7 @@ import {
 } from './statement.ts'
 import { reasonFault } from './words.ts'
 
-/** Limits a delegate to about 10 MB of each member's memory: a large one counts once per KiB. The root is fully trusted and unlimited. */
+/** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. The root is fully trusted and unlimited. */
 export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
 /** Statements that one revocation exempts. With them it is no larger than a policy. */
 export const KEPT_MAX = 1_024
@@ -161,7 +161,7 @@ export class Revocations {
   readonly #standing = new Map<string, Standing>()
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
-  /** Caches their effect until the next addition, or until a delegation ends, since every policy decision reads it. */
+  /** Caches their effect until an addition may change it, or until a delegation ends, since every policy decision reads it. */
   readonly #labels = new Map<string, { apply: (certified: Labels) => Labels; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
@@ -199,7 +199,7 @@ export class Revocations {
     const known = this.#all.get(id)
     if (known !== undefined && delegatedAt(known) >= delegatedAt(revocation)) return false
     const issuer = hexOf(statement.issuer)
-    const weight = known === undefined ? Math.ceil(statement.bytes.byteLength / STATEMENT_BYTES_MAX) : 0
+    const weight = known === undefined ? weightOf(statement) : 0
     const count = (this.#perDelegate.get(issuer) ?? 0) + weight
     if (delegation !== undefined && count > REVOCATIONS_PER_DELEGATE_MAX)
       throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
@@ -217,8 +217,8 @@ export class Revocations {
       endings.push(endingOf(revocation))
       endings.sort((a, b) => a.kept.size - b.kept.size)
     }
-    this.#labels.clear()
-    this.#standing.clear()
+    if (scope === 'labels') this.#labels.delete(hexOf(key))
+    else for (const cache of [this.#labels, this.#standing]) cache.clear()
     this.#arrived.push(revocation)
     if (delegation === undefined && scope !== 'labels' && this.#perDelegate.has(hexOf(key))) this.#reprieves++
     return true
@@ -409,6 +409,11 @@ export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): bo
 /** Ranks the copies of one revocation. The root's needs no delegation. */
 export function delegatedAt({ delegation }: Revocation): number {
   return delegation?.issued ?? Number.POSITIVE_INFINITY
+}
+
+/** One for each KiB or for each label, since all of a key's labels are merged again whenever one changes. */
+function weightOf({ bytes, labels, ends }: Revocation['statement']): number {
+  return Math.max(Math.ceil(bytes.byteLength / STATEMENT_BYTES_MAX), Object.keys({ ...ends, ...labels }).length)
 }
 
 function signedOf({ issuer, issued, delegated }: Renewed, id: Uint8Array): Signed {

@@ -74,6 +74,11 @@ export function encodeStatement<T>(form: Form<T>, fields: T, signer: StatementSi
   }
 }
 
+/** The size that a statement has once it is signed. */
+export function statementBytes(fields: object): number {
+  return SIGNATURE_BYTES + encodeCbor(withoutUndefined(fields)).byteLength
+}
+
 /**
  * Reads a statement and checks everything but the signature.
  *

@@ -1,5 +1,6 @@
 /** `agent allow` and `agent deny`: change one permission without editing the policy file. */
 import type { Command } from 'commander'
+import { PEER_ID_PATTERN } from '../../../protocols/membership/words.ts'
 import { type CommandLine, IN_NETWORK } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
@@ -56,7 +57,9 @@ function addEdit(line: CommandLine, command: Command, effect: Effect): void {
       throw new AgentError('usage', 'a member is called "everyone", so that word is ambiguous', {
         next: "Write '*' for all members, or the peer id from `agent member ls` for that one.",
       })
-    const from = group ?? `peer:${(await client.get<MemberView>(memberPath(who), { network })).peerId}`
+    // A member must not escape a denial by hiding from this machine.
+    const isKey = effect === 'deny' && PEER_ID_PATTERN.test(who)
+    const from = group ?? `peer:${isKey ? who : (await client.get<MemberView>(memberPath(who), { network })).peerId}`
     const what = words.join(' ')
     const { changePolicy } = await import('./policy-change.ts')
     const { edited } = await import('../policy-edit.ts')

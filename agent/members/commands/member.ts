@@ -281,7 +281,8 @@ function addLabel(line: CommandLine, parent: Command): void {
       parent,
       usage: 'label <member> [labels...]',
       summary: 'change the labels of a member',
-      details: 'The member gets a new certificate immediately if it is connected, otherwise when it reconnects.',
+      details:
+        'The member gets a new certificate immediately if it is connected, otherwise when it reconnects. --remove alone needs no new certificate, and also takes the peer id of a member that is not listed.',
       examples: [
         ['member label web1 zone=a role=web', 'set two labels and keep the others'],
         ['member label web1 --remove role', 'remove a label'],
@@ -301,10 +302,13 @@ function addLabel(line: CommandLine, parent: Command): void {
     network ??= await networkOfMember(client, ref)
     const result = await client.post<LabelResult>(`${memberPath(ref)}/labels`, { labels, network })
     if (isJson) return terminal.json(result)
+    if (result.member === null)
+      return terminal.print(`Removed ${remove.join(', ')} from ${ref}, although no certificate for it is known here.`)
     terminal.print(
       `${nameText(result.member)} now has ${labelsText(result.member.labels, 'no labels')}${await inNetworkText(client, network)}.`,
     )
-    if (!result.delivered) terminal.print('  It is offline and will get its new certificate when it reconnects.')
+    if (result.certified && !result.delivered)
+      terminal.print('  It is offline and will get its new certificate when it reconnects.')
   })
 }
 

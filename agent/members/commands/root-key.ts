@@ -217,12 +217,10 @@ function addDelegate(line: CommandLine, parent: Command): void {
     await agreed(session, options.yes === true || losses.length === 0, 'Apply this change?')
     const made = await client.post<DelegationView>(path, { ...request, member: plan.peerId })
     if (isJson) return terminal.json({ ...made, lostRights, lostLabels })
-    if (made.may.length === 0)
-      return terminal.print(
-        `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`,
-      )
     terminal.print(
-      `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
+      made.may.length === 0
+        ? `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`
+        : `${nameText(made)} may ${rightsText(made, printable(made.network))}; this expires ${endingOf(made, Date.now()).text}.`,
     )
     if (limitsText(made) !== '') terminal.print(`  It may only assign ${limitsText(made)}.`)
     if (made.labels === undefined && made.may.includes('issue'))
@@ -232,6 +230,11 @@ function addDelegate(line: CommandLine, parent: Command): void {
     const [first] = made.beyond
     if (first === undefined) return
     const names = made.beyond.map(({ name }) => printable(name)).join(', ')
+    if (!made.may.includes('issue'))
+      return terminal.print(
+        `  These keep the labels in their certificates from it: ${names}.`,
+        `  To review them: agent member ls --network ${printable(made.network)}`,
+      )
     terminal.print(
       `  Members that already have a certificate from it stay: ${names}.`,
       `  To remove one: agent member revoke ${printable(first.name)} --network ${printable(made.network)}`,

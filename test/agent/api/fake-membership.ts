@@ -197,6 +197,7 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
           Object.entries({ ...pear.labels, ...labels }).filter((entry): entry is [string, string] => entry[1] !== null),
         ),
       },
+      certified: true,
       delivered: true,
     }),
     rename: async (_member, { name }) => ({ member: { ...pear, name }, delivered: true, policyChanged: false }),

@@ -35,7 +35,10 @@ describe('every command', () => {
     [['invite', '--withdraw', '0123'], invitation],
     [['member', 'list'], { network: 'home', members }],
     [['member', 'show', 'pear'], { network: 'home', ...pear }],
-    [['member', 'label', 'pear', 'zone=a'], { member: { ...pear, labels: { zone: 'a' } }, delivered: true }],
+    [
+      ['member', 'label', 'pear', 'zone=a'],
+      { member: { ...pear, labels: { zone: 'a' } }, certified: true, delivered: true },
+    ],
     [['policy', 'show'], policy],
     [
       ['policy', 'explain', 'pear', 'apple', 'content:fetch'],

@@ -39,6 +39,12 @@ describe('agent policy', () => {
     expect(again).toMatchObject({ status: 0, out: expect.stringMatching(/^No changes: version 1/) })
   })
 
+  it('denies a key that is not listed as a member', async () => {
+    const member = () => expect.unreachable()
+    const { out } = await ask(['deny', `12D3KooW${'a'.repeat(44)}`, 'content:fetch', '--yes'], { member })
+    expect(out).toContain('Version 2 is in force')
+  })
+
   it("signs a delegate's policy with the root key, even unchanged", async () => {
     const delegated = () => ({ ...policy, issuer: { root: false, peerId: null, name: 'pear' } })
     const { out } = await ask(['policy', 'set', '-'], { policy: delegated }, { input: policy.text })

@@ -2,7 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
-import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
+import { type CertificateFields, issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -46,9 +46,9 @@ function makeNetwork() {
     return { ...member, peerId: peerIdOf(member.key) }
   }
   /** The delegate admits a key, under any name. */
-  const admit = (name: string, labels = {}, subject = makeKey().publicKey) => {
+  const admit = (name: string, labels = {}, subject = makeKey().publicKey, more: Partial<CertificateFields> = {}) => {
     const times = { issued: clock.at, notBefore: clock.at, notAfter: clock.at + 60 * DAY }
-    const fields = { network: net.network, subject, name, labels, ...times }
+    const fields = { network: net.network, subject, name, labels, ...times, ...more }
     return connect(issueCertificate(fields, gate.key, delegation))
   }
   /** The delegate signs a statement of labels, and no certificate. */
@@ -323,4 +323,55 @@ describe('a preview', () => {
     await requests.revoke('gate', {})
     for (const part of ['writes', 'held', 'members', 'told'] as const) expect(state()[part]).not.toEqual(before[part])
   })
+})
+
+describe.each([
+  ['long labels', { labels: Object.fromEntries(Array.from({ length: 16 }, (_, nth) => [`l${nth}`, 'x'.repeat(40)])) }],
+  ['invented issuers', { renews: [1, 2, 3, 4].map(() => ({ issuer: makeKey().publicKey, issued: 1, delegated: 1 })) }],
+])('a certificate that a delegate has filled with %s', (_what, filling) => {
+  it('does not keep the node with the root key from renewing its own', () => {
+    const { founder, clock, admit } = makeNetwork()
+    const { net, issuer, key } = founder
+    clock.at++
+    expect(net.takeChain(admit('founder', {}, key.publicKey, filling).chain)).toBe(true)
+    clock.at += 40 * DAY
+    expect(issuer.renew(net, key.publicKey)).toMatchObject({ statement: { name: 'founder', issued: clock.at } })
+  })
+
+  it('does not keep a label from being removed', async () => {
+    const { founder, requests, admit } = makeNetwork()
+    const { key, peerId } = admit('mallory', {}, undefined, filling)
+    expect(await requests.label(peerId, { labels: { role: null } })).toMatchObject({ certified: false })
+    expect(founder.net.labelsOf({ key, labels: { role: 'admin' } })).toEqual({})
+  })
+})
+
+describe('a member that hides from this node', () => {
+  it('can lose labels, but gain none', async () => {
+    const { founder, requests } = makeNetwork()
+    const key = makeKey().publicKey
+    await expect(requests.label(peerIdOf(key), { labels: { zone: 'a' } })).rejects.toThrow('no member')
+    expect(await requests.label(peerIdOf(key), { labels: { role: null } })).toMatchObject({ member: null })
+    expect(founder.net.labelsOf({ key, labels: { role: 'admin' } })).toEqual({})
+  })
+
+  it('can lose its delegation', () => {
+    const { founder, requests, admit, connected } = makeNetwork()
+    const { key, peerId: member } = admit('mallory')
+    requests.delegate('lab', { member, may: ['issue'], days: 9 })
+    connected.pop()
+    expect(requests.delegationPlan('lab', { member, may: [], days: 9 }).lostRights).toEqual(['issue'])
+    requests.delegate('lab', { member, may: [], days: 9 })
+    expect(founder.net.delegationsOf(key).flatMap(({ may }) => may)).toEqual(['none'])
+  })
+})
+
+it('ending a delegation ends the labels that the delegate gave itself, and lists who else has some', () => {
+  const { founder, gate, clock, requests, admit } = makeNetwork()
+  clock.at++
+  const own = admit('gate', { role: 'admin' }, gate.key.publicKey)
+  admit('friend', { role: 'admin' })
+  admit('plain')
+  expect(requests.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([{ name: 'friend' }])
+  expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
 })

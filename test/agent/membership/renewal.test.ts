@@ -1,5 +1,5 @@
 /** Certificates that are renewed before they end, on real hosts: who gives them, who gets them, and that nobody is cut by it. */
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Renewal } from '../../../agent/membership/renewal.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
@@ -53,6 +53,17 @@ async function ask(from: MemberNode, to: MemberNode) {
 }
 
 describe('a certificate', () => {
+  it('that this node fails to renew itself does not end the agent', async () => {
+    const [founder] = await startNetwork()
+    laterBy(50 * DAY, founder)
+    vi.spyOn(founder.home.issuer, 'renew').mockImplementation(() => {
+      throw new Error('database or disk is full')
+    })
+    const { renewal, asked } = await startRenewal(founder)
+    await renewal[Symbol.asyncDispose]()
+    expect(asked).toHaveLength(1)
+  })
+
   it('is left alone in the first half of its time, and renewed in the second, while the connection stays', async () => {
     const [founder, b, c] = await startNetwork('b', 'c')
     if (b === undefined || c === undefined) throw new Error('three')

@@ -1,6 +1,6 @@
 /** Who is out: by key, for issuers too, in whatever order it was learned. */
 import fc from 'fast-check'
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation, REVOCATIONS_PER_DELEGATE_MAX, Revocations } from '../../../protocols/membership/revocation.ts'
@@ -98,6 +98,18 @@ describe('revocations', () => {
       revocation({ scope: 'certificates', keeps: new Uint8Array(31 * 1_024), issued: NOW - nth }, issuer)
     const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 32 }, (_, nth) => large(nth)))
     expect(() => known.add(revocation({}, issuer))).toThrow('more than')
+  })
+
+  it('by a delegate count by their labels, which are merged again only for the key that changes', () => {
+    const ends = Object.fromEntries(Array.from({ length: 128 }, (_, nth) => [`l${nth}`, null]))
+    const wide = (nth: number) => revocation({ scope: 'labels', labels: {}, ends, issued: NOW - nth }, issuer)
+    const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 128 }, (_, nth) => wide(nth)))
+    expect(() => known.add(revocation({}, issuer))).toThrow('more than')
+    known.labelsNow(web.publicKey, {}, NOW)
+    const read = vi.spyOn(known, 'statedFor')
+    known.add(revocation({ key: db.publicKey, scope: 'labels', labels: {} }))
+    expect(known.labelsNow(web.publicKey, { l1: 'x' }, NOW)).toEqual({})
+    expect(read).not.toHaveBeenCalled()
   })
 
   it('by a delegate of the root key change nothing', () => {
