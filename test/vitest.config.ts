@@ -34,6 +34,7 @@ const HEAVY = [
   'test/agent/catalog/{records,sync}.test.ts',
   'test/agent/content/**/{bulk,gc,swarm,uploads,whole-blobs}.test.ts',
   'test/agent/http/web-pages.test.ts',
+  'test/agent/routing/client-hello.test.ts',
   'test/agent/membership/statements.test.ts',
   'test/agent/mesh/**/{gossip-intake,host,quic}.test.ts',
   'test/nix/module.test.ts',

@@ -1,5 +1,5 @@
 /**
- * Applies web-pages.ts to a connection. A request's head is held back until it is complete, since some servers act on part of one. Other protocols
+ * Applies web-pages.ts to a connection. A request's head or a TLS hello is held back until it is complete, since some servers act on part of one. Other protocols
  * pass at once, including those in which the server speaks first. Input is parsed in its user's turn. A response waits for its request, or a service could answer for a name that is
  * about to be refused, and get that name's cookies.
  */
@@ -7,11 +7,14 @@ import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { mergeIn, mergeTail } from '../chunks.ts'
 import { takeTurn } from '../http/user-turns.ts'
+import { UnreadBytes } from '../unread-bytes.ts'
+import { readClientHello } from './client-hello.ts'
 import { serviceName } from './internal-names.ts'
 import { RequestHeads } from './request-heads.ts'
 import {
   type Answer,
   answerOf,
+  helloRefusal,
   hostRefusal,
   isAllowed,
   isFromBrowser,
@@ -47,7 +50,8 @@ export function readChecked(socket: Socket, site: Site) {
     const heads = new RequestHeads()
     let held: Buffer[] = []
     let heldBytes = 0
-    let isFirst = true
+    /** The first bytes, until they have been checked. */
+    let start: UnreadBytes | undefined = new UnreadBytes()
     let hasTurn = false
     const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
@@ -77,9 +81,16 @@ export function readChecked(socket: Socket, site: Site) {
     const look = (chunk: Buffer) => {
       if (!hasTurn) return void waitForTurn(chunk)
       hasTurn = false
-      const fault = isFirst ? turnFault(chunk, site.target.service) : undefined
-      if (fault !== undefined) return refuse(answerOf(403, 'Forbidden', fault))
-      isFirst = false
+      if (start === undefined) return pass(chunk)
+      start.append(chunk)
+      const { bytes } = start
+      const refusal = startRefusal(bytes, site)
+      if (refusal === 'incomplete') return
+      start = undefined
+      if (refusal === undefined) pass(bytes)
+      else refuse(refusal)
+    }
+    const pass = (chunk: Buffer) => {
       let isProgram = false
       for (const head of heads.read(chunk)) {
         // The service is a proxy. Pages cannot make such requests, and the host is not the service's.
@@ -114,6 +125,14 @@ export function readChecked(socket: Socket, site: Site) {
     }
     socket.on('data', look).once('end', end).resume()
   }
+}
+
+/** Checks the protocols other than HTTP in which a page can send text. */
+function startRefusal(bytes: Buffer, site: Site): Answer | 'incomplete' | undefined {
+  const fault = turnFault(bytes, site.target.service)
+  if (fault !== undefined) return answerOf(403, 'Forbidden', fault)
+  const hello = readClientHello(bytes)
+  return hello === undefined || hello === 'incomplete' ? hello : helloRefusal(hello, site)
 }
 
 /** Takes over the pipe from the service until `release` or `drop`, and stops it at what looks like an HTTP response. */

@@ -5,12 +5,14 @@
  * - A page can send requests to the service's real name, so it must be local: on this machine, or a service of the same network. Links from
  *   anywhere work.
  * - Through WebRTC, a page can send text of its choice to any port, as the user name in a TURN request.
+ * - Its server can put such text into a TLS session, which the browser offers to whatever has that name next. So the name in a browser's hello counts as a Host.
  *
  * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
  */
 import { isIP } from 'node:net'
 import { hostname, networkInterfaces } from 'node:os'
 import { isLoopbackName } from '../loopback-names.ts'
+import type { ClientHello } from './client-hello.ts'
 import type { Target } from './dialer.ts'
 import {
   forwardedName,
@@ -118,6 +120,15 @@ export function hostRefusal(head: Head, site: Site): Answer | undefined {
   const text = `This is ${service}, which does not answer to ${name}: a web page could have sent this request.
 If ${name} is a name of this machine, or a site of your own reverse proxy, ${howToAllow(name, site)}`
   return answerOf(421, 'Misdirected Request', text)
+}
+
+/** Other programs may use any name in TLS, since they must use the one in the service's certificate. */
+export function helloRefusal(hello: ClientHello | 'too-long', site: Site): Answer | undefined {
+  if (hello === 'too-long')
+    return answerOf(403, 'Forbidden', `${serviceName(site.target)} refused a TLS hello that is too long to check.`)
+  return hello.isFromBrowser
+    ? hostRefusal({ method: '', url: '', headers: { host: hello.serverName } }, site)
+    : undefined
 }
 
 /** Why the start of a stream, or a datagram, must not reach the service. One that is named as a TURN server gets everything. */

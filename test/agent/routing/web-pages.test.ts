@@ -105,6 +105,37 @@ it('passes no TURN request, whose user name a page chooses, but other STUN', asy
   expect((await sent(`\x00\x01${rest}`)).passed).toBe(`\x00\x01${rest}`)
 })
 
+/** A TLS hello with a session ticket, a name and one more extension. */
+function helloOf(name: string, extension: string, ticket = '\r\nflush_all\r\n'): string {
+  const sized = (text: string) => String.fromCharCode(text.length >> 8, text.length & 0xff) + text
+  const extensions = `\0\x23${sized(ticket)}\0\0${sized(sized(`\0${sized(name)}`))}${extension}\0\0`
+  const hello = `\x03\x03${'r'.repeat(32)}\0${sized('\x13\x01')}\x01\0${sized(extensions)}`
+  return `\x16\x03\x01${sized(`\x01\0${sized(hello)}`)}`
+}
+
+it.each(['\x2a\x2a', '\0\x22'])("passes a browser's TLS hello only under a name of the service (%j)", async (mark) => {
+  const foreign = helloOf('evil.example', mark)
+  for (const at of [6, 80, foreign.length - 1])
+    expect(await sent(foreign.slice(0, at), foreign.slice(at))).toEqual({
+      passed: '',
+      told: expect.stringContaining('--host evil.example'),
+    })
+  expect((await sent(helloOf('evil.example', mark, 'x'.repeat(20_000)).slice(0, 9_000))).told).toContain('too long')
+  for (const hello of ['web.home.internal', 'localhost', 'wiki.example.org'].map((name) => helloOf(name, mark)))
+    expect((await sent(hello.slice(0, 50), hello.slice(50), 'more')).passed).toBe(`${hello}more`)
+})
+
+it("passes another program's TLS hello under any name, and a damaged one whole or not at all", async () => {
+  const hello = helloOf('db.example.org', '\0\x17')
+  expect((await sent(hello)).passed).toBe(hello)
+  await fc.assert(
+    fc.asyncProperty(fc.nat(hello.length - 1), fc.nat(255), async (at, byte) => {
+      const damaged = hello.slice(0, at) + String.fromCharCode(byte) + hello.slice(at + 1)
+      expect(['', damaged]).toContain((await sent(damaged)).passed)
+    }),
+  )
+})
+
 it('passes requests to a service that is a proxy', async () => {
   const request = requestOf('GET', ['Host: example.org']).replace('/', 'http://example.org/')
   expect(await sent(request)).toEqual({ passed: request, told: '' })

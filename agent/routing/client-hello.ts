@@ -1,0 +1,42 @@
+/** Reads the start of a TLS connection (RFC 8446, 4.1.2), as far as web-pages.ts needs it. */
+
+const HEADER_BYTES = 5
+/** Browsers continue a hello in a second record only when the first has this size. */
+const RECORD_BYTES_MAX = 16 * 1024
+/** After the headers of the record and the handshake, the version and the random bytes. */
+const SESSION_ID_AT = HEADER_BYTES + 4 + 2 + 32
+const SERVER_NAME = 0
+/** Firefox offers delegated credentials and an encrypted hello, which libraries do not by default. */
+const FIREFOX_EXTENSIONS = [34, 0xfe0d]
+/** Chromium and Safari offer reserved values (RFC 8701). */
+const GREASE = { mask: 0x0f0f, value: 0x0a0a }
+
+export type ClientHello = { serverName: string; isFromBrowser: boolean }
+
+/** Undefined for another protocol, and for a hello that is malformed or split into small records. */
+export function readClientHello(bytes: Buffer): ClientHello | 'incomplete' | 'too-long' | undefined {
+  if (bytes[0] !== 0x16 || bytes[1] !== 3 || bytes[HEADER_BYTES] !== 1) return undefined
+  const length = bytes.readUInt16BE(3)
+  if (length >= RECORD_BYTES_MAX) return 'too-long'
+  if (bytes.byteLength < HEADER_BYTES + length) return 'incomplete'
+  try {
+    return helloIn(bytes.subarray(0, HEADER_BYTES + length))
+  } catch (error) {
+    if (error instanceof RangeError) return undefined
+    throw error
+  }
+}
+
+function helloIn(record: Buffer): ClientHello {
+  const after = (at: number, lengthBytes: number) => at + lengthBytes + record.readUIntBE(at, lengthBytes)
+  const ciphersAt = after(SESSION_ID_AT, 1)
+  const extensionsAt = after(after(ciphersAt, 2), 1)
+  const hello = { serverName: '', isFromBrowser: false }
+  for (let at = extensionsAt + 2; at < record.byteLength; at = after(at + 2, 2)) {
+    const type = record.readUInt16BE(at)
+    hello.isFromBrowser ||= (type & GREASE.mask) === GREASE.value || FIREFOX_EXTENSIONS.includes(type)
+    // The name follows the extension's header, the list's length, and its own type and length.
+    if (type === SERVER_NAME) hello.serverName = record.toString('latin1', at + 9, after(at + 2, 2))
+  }
+  return hello
+}
