@@ -7,10 +7,10 @@
 import type { EventEmitter } from 'node:events'
 import type { Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
+import { accountOf } from './accounts.ts'
 import { connectedUsers, endsOf } from './caller.ts'
+import { noteAccepted } from './user-turns.ts'
 
-/** Higher uids are assigned to users' containers in ranges of this size. Each range counts as one user. */
-const RANGE_USERS = 65_536
 /** Reading a large socket table takes tens of milliseconds. */
 export const READ_EVERY_MS = 100
 /** The factor by which the limit may be exceeded until the table is read. Above it, each new connection evicts one that arrived since, of any user. */
@@ -35,6 +35,7 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
 
   /** Counts a connection until it closes. `socket` identifies its owner. */
   add(member: T, socket: Socket): void {
+    noteAccepted()
     if (this.#slots.size >= this.#max * SURGE) this.#closeOne([...this.#surplus])
     const slot = { ends: endsOf(socket), work: 0 }
     this.#slots.set(member, slot)
@@ -85,9 +86,4 @@ export class ConnectionLimit<T extends Member = Socket> implements Iterable<T> {
     this.#slots.delete(member)
     this.#surplus.delete(member)
   }
-}
-
-/** What a uid is counted as. All unknown users count as one. */
-export function accountOf(user = -1): number {
-  return user < RANGE_USERS ? user : -1 - Math.floor(user / RANGE_USERS)
 }

@@ -7,21 +7,35 @@ import type { Socket } from 'node:net'
 import { setTimeout as delay, setImmediate as nextTurn } from 'node:timers/promises'
 import { onAbort } from '../abort.ts'
 import { mergeIn } from '../chunks.ts'
-import { accountOf } from './connection-limit.ts'
+import { accountOf } from './accounts.ts'
 import { ownerOfClient } from './socket-owner.ts'
 
 /** Enough for dozens of ordinary requests, and too short for another user to notice. */
 const SLICE_MS = 5
 /** Far more than a slice, so that a pause of the process costs an honest user no datagrams. */
 const FLOOD_MS = 50
+/** How long users' work waits while new connections keep arriving: enough to accept a few hundred. */
+const ACCEPTING_MS_MAX = 100
 
 const accounts = new WeakMap<Socket, Promise<number>>()
 /** Each account's work that waits for a turn, oldest first. */
 const lines = new Map<number, (() => void)[]>()
-/** When each account's input was first read in this turn. */
-const readingSince = new Map<number, number>()
+/** For how long an account's connections have been read in this round, and its datagrams in this turn. */
+const readingMs = clockUntil(nextRound)
+const receivingMs = clockUntil(nextTurn)
 /** Each account's long tasks. The first one is running. */
 const queues = new Map<number, Set<() => void>>()
+let acceptedCount = 0
+let accepting: Promise<void> | undefined
+
+/**
+ * Call for each new connection. Node accepts only one per turn, from a queue that all users share, so one user could fill that queue by making
+ * turns long. Users' work therefore waits until it is empty.
+ */
+export function noteAccepted(): void {
+  acceptedCount++
+  accepting ??= acceptWaiting()
+}
 
 /** Resolves when the user behind a connection may start more work. The connection may have closed by then. */
 export async function takeTurn(socket: Socket): Promise<void> {
@@ -63,7 +77,7 @@ export function readInTurns(socket: Socket, unansweredMs = 0): void {
 
 /** Call for each datagram, since those cannot wait. Whether to drop it, because the account's input has taken too much of this turn. */
 export function isFlooding(account: number): boolean {
-  return readingMs(account) > FLOOD_MS
+  return receivingMs(account) > FLOOD_MS
 }
 
 /**
@@ -97,7 +111,7 @@ export function accountBehind(socket: Socket): Promise<number> {
 async function serve(account: number, line: (() => void)[]): Promise<void> {
   lines.set(account, line)
   do {
-    await nextTurn()
+    await nextRound()
     const untilMs = performance.now() + SLICE_MS
     do {
       line.shift()?.()
@@ -108,10 +122,27 @@ async function serve(account: number, line: (() => void)[]): Promise<void> {
   lines.delete(account)
 }
 
-function readingMs(account: number): number {
-  const sinceMs = readingSince.get(account)
-  if (sinceMs !== undefined) return performance.now() - sinceMs
-  readingSince.set(account, performance.now())
-  void nextTurn().then(() => readingSince.delete(account))
-  return 0
+async function acceptWaiting(): Promise<void> {
+  // Work that was due in this turn must not use up the time.
+  await nextTurn()
+  const untilMs = performance.now() + ACCEPTING_MS_MAX
+  for (let seen = -1; seen !== acceptedCount && performance.now() < untilMs; await nextTurn()) seen = acceptedCount
+  accepting = undefined
+}
+
+/** The next turn in which users' work may start. */
+function nextRound(): Promise<void> {
+  return accepting === undefined ? nextTurn() : accepting.then(() => nextTurn())
+}
+
+/** Returns a function that tells how long ago it was first called for an account. That starts again after `reset`. */
+function clockUntil(reset: () => Promise<void>): (account: number) => number {
+  const since = new Map<number, number>()
+  return (account) => {
+    const sinceMs = since.get(account)
+    if (sinceMs !== undefined) return performance.now() - sinceMs
+    since.set(account, performance.now())
+    void reset().then(() => since.delete(account))
+    return 0
+  }
 }

@@ -8,8 +8,9 @@ import type { Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { TUNNELS_PER_PEER_MAX } from '../../protocols/tunnel/tunnel.ts'
 import { AgentError } from '../error.ts'
+import { accountOf } from '../http/accounts.ts'
 import { connectedUsers, endsOf } from '../http/caller.ts'
-import { accountOf, READ_EVERY_MS } from '../http/connection-limit.ts'
+import { READ_EVERY_MS } from '../http/connection-limit.ts'
 import { FLOWS_MAX, type Flow } from './flows.ts'
 
 /** The member also counts pooled streams, and those whose end it has not seen yet. */

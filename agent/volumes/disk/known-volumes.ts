@@ -3,7 +3,7 @@ import { readFileSync } from 'node:fs'
 import { rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { reasonOf } from '../../error.ts'
-import { accountOf } from '../../http/connection-limit.ts'
+import { accountOf } from '../../http/accounts.ts'
 import { Turns } from '../../turns.ts'
 
 /** For all users together. Above it, the user with the most names loses the newest. */

@@ -74,6 +74,25 @@ it('serves a user without first parsing all the input of another', needs('root')
   expect(served.indexOf('/other')).toBeLessThan(5)
 })
 
+it('accepts the connections that wait without doing a costly request for each', async () => {
+  let [served, accepted] = [0, 0]
+  const all = Promise.withResolvers<number>()
+  const connect = await serve((app) => {
+    app.addHook('onListen', () => void app.server.on('connection', () => ++accepted === 160 && all.resolve(served)))
+    app.get('/', () => {
+      for (const untilMs = performance.now() + 6; performance.now() < untilMs; );
+      return String(++served)
+    })
+  })
+  const open = () => Promise.all(Array.from({ length: 80 }, () => connect(own)))
+  const busy = await open()
+  await until(() => accepted === 80, { what: 'the first connections', everyMs: 5 })
+  await Promise.race(busy.map((socket) => get(socket, '/')))
+  const before = served
+  await open()
+  expect((await all.promise) - before).toBeLessThan(30)
+})
+
 it('holds a body that arrives in tiny chunks, and is not being read, in a few large ones', async () => {
   let body: (Readable & { readableBuffer?: unknown[] }) | undefined
   const connect = await serve((app) =>

@@ -1,0 +1,45 @@
+/** Which uids count as one user when limits are shared. A user's containers have thousands, and a directory service gives people any. */
+import { readFileSync } from 'node:fs'
+
+/** FreeIPA assigns subordinate ids from here, in ranges of this size, and lists them in no file. */
+const UNLISTED = { first: 2 ** 31, count: 65_536 }
+/** How long the files are remembered. */
+const KEPT_MS = 10_000
+
+type Accounts = (uid: number) => number
+
+let kept: { accounts: Accounts; sinceMs: number } | undefined
+
+/** What a uid is counted as. All unknown users count as one. */
+export function accountOf(uid = -1): number {
+  if (kept === undefined || performance.now() - kept.sinceMs > KEPT_MS)
+    kept = { accounts: accountsIn(read('/etc/passwd'), read('/etc/subuid')), sinceMs: performance.now() }
+  return kept.accounts(uid)
+}
+
+/** Takes the contents of both files. Subordinate ids count as their owner, or as one more user if the owner's uid is in neither. */
+export function accountsIn(passwd: string, subuid: string): Accounts {
+  const uids = new Map(passwd.matchAll(/^([^:\n]+):[^:\n]*:(\d+):/gm).map(([, name, uid]) => [name, uid]))
+  const ranges = [...subuid.matchAll(/^([^:\n]+):(\d+):(\d+)/gm)].map(([, owner = '', first, count]) => ({
+    first: Number(first),
+    end: Number(first) + Number(count),
+    account: Number(uids.get(owner) ?? (/^\d+$/.test(owner) ? owner : first)),
+  }))
+  // LXD has root list people's own uids, to share their files with containers.
+  const people = new Set(uids.values().map(Number))
+  return (uid) => {
+    if (people.has(uid)) return uid
+    const listed = ranges.find(({ first, end }) => uid >= first && uid < end)
+    // Root's containers must not use up root's own share.
+    if (listed !== undefined) return listed.account === 0 ? listed.first : listed.account
+    return uid < UNLISTED.first ? uid : uid - (uid % UNLISTED.count)
+  }
+}
+
+function read(path: string): string {
+  try {
+    return readFileSync(path, 'utf8')
+  } catch {
+    return ''
+  }
+}
