@@ -2,7 +2,7 @@
 import type { Right } from '../../protocols/membership/certificate.ts'
 import { AgentError } from '../error.ts'
 
-const WORDS = { issue: 'invite others', revoke: 'revoke members', policy: 'set the policy' }
+const WORDS = { issue: 'invite or label members', revoke: 'revoke members', policy: 'set the policy' }
 
 export function missingRight(
   right: Right,

@@ -148,7 +148,7 @@ test('certificates of a delegate end with its delegation at the latest, and are 
   expect((await web.status()).warnings.map(({ code }) => code)).not.toContain('membership.ending')
 
   gate = await lab.restart(gate, { aheadMs: 2 * DAY_MS })
-  expect(await refuses(gate, 'invite')).toContain('this machine is not allowed to invite others in "home"')
+  expect(await refuses(gate, 'invite')).toContain('this machine is not allowed to invite or label members in "home"')
 })
 
 test('a delegate that has not heard of its narrowing repeats a removal, and is told that its denial is lost', async () => {
@@ -188,6 +188,21 @@ test('a delegate that has not heard of its narrowing repeats a removal, and is t
   expect(await refuses(founder, ...narrow)).toContain('--end-policy')
   await says(founder, ...narrow, '--end-policy')
   expect(await maySign()).toBe(true)
+})
+
+test('a member returns with its earlier certificate when the delegate that labelled it is revoked', async () => {
+  await using lab = await Lab.open()
+  const start = (name: string) => lab.start({ name })
+  const [founder, gate, pi] = await Promise.all([start('founder'), start('gate'), start('pi')])
+  await says(founder, 'network', 'create', 'home')
+  for (const one of [gate, pi]) await joinWith(one, await invite(founder))
+  await says(founder, 'network', 'delegate', 'home', 'gate')
+  await expect.poll(async () => (await gate.run('member', 'label', 'pi', 'role=ci')).code).toBe(0)
+  await expect.poll(() => founder.client.get('members/pi')).toMatchObject({ labels: { role: 'ci' } })
+  await lab.end(gate)
+  await says(founder, 'member', 'revoke', 'gate', '--yes')
+  // The open network keeps the two connected, so no new connection brings another hello.
+  await allSee([founder, pi], ['founder', 'pi'], 'home', { ms: IN_FORCE_MS_MAX })
 })
 
 describe('labels', () => {

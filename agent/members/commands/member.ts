@@ -237,6 +237,7 @@ function consequences(result: RevokeResult): string[] {
       ? []
       : [
           `  Also removed, because ${who} had let them in: ${alsoOut.map(({ name }) => printable(name)).join(', ')}.`,
+          '  One that still has a valid certificate from another issuer returns with it. To prevent that, revoke it too.',
           '  To bring one back, run its command here, then `agent join TOKEN` on that machine:',
           ...alsoOut.map(
             (one) =>

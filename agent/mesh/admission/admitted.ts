@@ -12,6 +12,9 @@ export const GUEST_MS_MAX = 60_000
 /** Time to redial a peer that was just connected and to exchange the hello. */
 const TELL_MS_MAX = 5_000
 
+/** This node's certificates when a hello began. It withholds those that are outside their validity period. */
+export type OwnChains = { readonly presented?: Chain[]; readonly withheld?: Chain[] }
+
 /** An admitted connection. */
 export type Live = {
   readonly peerId: string
@@ -21,7 +24,7 @@ export type Live = {
   admission: Admission
   /** By network id, the latest membership that the peer has proven since this connection opened, on any connection. A later hello cannot remove one. */
   readonly proven: Map<string, Member>
-  withheld: Chain[]
+  own: OwnChains
   /** When the last hello began, from performance.now(). */
   greetedMs: number
   /** The earliest time to repeat the hello, from performance.now(). */
@@ -53,10 +56,21 @@ export function lossOf({ admission: { open, members, guest }, proven, sinceMs }:
   return members.length === 0 && open && !party.isOpen() ? ended('the open network was switched off') : undefined
 }
 
-/** Whether the hello is due again, because a certificate of either side has entered its validity period since. */
-export function isOutdated({ withheld, admission }: Live, now: number): boolean {
+export function ownChains(party: Party): OwnChains {
+  const chains = party.chains?.() ?? party.networks().map(({ chain }) => chain)
+  return Object.groupBy(chains, (chain) => (isTimely(chain, party.now()) ? 'presented' : 'withheld'))
+}
+
+/** Whether the hello is due again: a certificate of either side has entered its validity period since, or this node has replaced one whose issuer was revoked. */
+export function isOutdated({ own: { presented = [], withheld = [] }, admission }: Live, party: Party): boolean {
   const refused = admission.faults.flatMap(({ untimely }) => untimely ?? [])
-  return [...withheld, ...refused].some((chain) => isTimely(chain, now))
+  if ([...withheld, ...refused].some((chain) => isTimely(chain, party.now()))) return true
+  return party.networks().some(({ network, chain: current }) => {
+    const isVoid = (chain: Chain) =>
+      party.revocations(network).faultOf({ key: party.key.publicKey, chain }) !== undefined
+    const before = presented.find(({ statement }) => sameBytes(statement.network, network))
+    return before !== undefined && before !== current && isVoid(before) && !isVoid(current)
+  })
 }
 
 /** Redials a peer so that the hello delivers the revocation that cut it off. Never rejects. */

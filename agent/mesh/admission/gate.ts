@@ -32,14 +32,13 @@ import {
   greet,
   HELLO_PROTOCOL,
   type HelloOptions,
-  isTimely,
   type Joined,
   type Party,
   type TokenDesk,
 } from '../../../protocols/hello/hello.ts'
 import type { Refused } from '../../../protocols/hello/messages.ts'
 import { hexOf } from '../../../protocols/hex.ts'
-import type { Chain, Member } from '../../../protocols/membership/certificate.ts'
+import type { Member } from '../../../protocols/membership/certificate.ts'
 import type { Pass } from '../../../protocols/membership/pass.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import type { Token } from '../../../protocols/membership/token.ts'
@@ -48,7 +47,15 @@ import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
-import { type Dialler, deliverRevocation, isOutdated, type Live, lossOf } from './admitted.ts'
+import {
+  type Dialler,
+  deliverRevocation,
+  isOutdated,
+  type Live,
+  lossOf,
+  type OwnChains,
+  ownChains,
+} from './admitted.ts'
 import { exchangeHello, HELLO_MS_MAX, onFirstStream } from './exchange.ts'
 import { JoinAttempt } from './join-attempt.ts'
 import { type Refusal, refusal, refusalIn, toError, without } from './refusals.ts'
@@ -85,8 +92,7 @@ export type GateComponents = {
   }
 }
 
-/** `withheld` lists this node's certificates that were outside their validity period. */
-type Greeted = { greeting: Greeting | Admission; withheld: Chain[]; greetedMs: number }
+type Greeted = { greeting: Greeting | Admission; own: OwnChains; greetedMs: number }
 /** How the hello on a connection went. */
 type Outcome = { peerId: string } & (Greeted | { error: AgentError; why: string })
 
@@ -333,7 +339,7 @@ export class Gate implements Disposable {
     outer: AbortSignal | undefined,
   ): Promise<Outcome> {
     const peerId = peer.toString()
-    const withheld = this.#untimely()
+    const own = ownChains(this.#options.party)
     const greetedMs = performance.now()
     const result = await exchangeHello({
       channel,
@@ -342,7 +348,7 @@ export class Gate implements Disposable {
       greet: async (frames, signal) => this.#greet(this.#helloOptions(peer, frames, signal)),
       answer: async (frames, signal) => this.#answer(this.#helloOptions(peer, frames, signal)),
     })
-    if ('greeting' in result) return { peerId, greeting: result.greeting, withheld, greetedMs }
+    if ('greeting' in result) return { peerId, greeting: result.greeting, own, greetedMs }
     return failed(peer, result.cause)
   }
 
@@ -368,12 +374,7 @@ export class Gate implements Disposable {
     return hasFailed ? outcome.error : refusal(peerId, new Error(why))
   }
 
-  #admit(
-    direction: Direction,
-    raw: MultiaddrConnection,
-    peerId: string,
-    { greeting, withheld, greetedMs }: Greeted,
-  ): void {
+  #admit(direction: Direction, raw: MultiaddrConnection, peerId: string, { greeting, own, greetedMs }: Greeted): void {
     const { open, members, faults, guest } = greeting
     const sinceMs = this.#options.party.now()
     const live: Live = {
@@ -383,7 +384,7 @@ export class Gate implements Disposable {
       sinceMs,
       admission: { open, members, faults, guest },
       proven: new Map(),
-      withheld,
+      own,
       greetedMs,
       repeatMs: 0,
     }
@@ -407,7 +408,6 @@ export class Gate implements Disposable {
   #check(): void {
     this.recheck()
     const { party } = this.#options
-    const now = party.now()
     const count = party.networks().reduce((sum, { network }) => sum + party.revocations(network).reprieves, 0)
     this.#undone = { count, ms: count > this.#undone.count ? performance.now() : this.#undone.ms }
     // A peer that a delegate's revocation had made a stranger, or that takes this node for one, may still be connected.
@@ -417,7 +417,7 @@ export class Gate implements Disposable {
       .flat()
       .filter(
         (live) =>
-          performance.now() >= live.repeatMs && (isOutdated(live, now) || this.#predatesJoin(live) || isUndone(live)),
+          performance.now() >= live.repeatMs && (isOutdated(live, party) || this.#predatesJoin(live) || isUndone(live)),
       )
     for (const live of due.slice(0, REPEATS_MAX)) void this.#repeat(live)
   }
@@ -425,10 +425,10 @@ export class Gate implements Disposable {
   /** Without this, a machine that booted with a wrong clock would stay a stranger for as long as the open network keeps it connected. */
   async #repeat(live: Live): Promise<void> {
     live.repeatMs = performance.now() + REPEAT_MS_MIN
-    const withheld = this.#untimely()
+    const own = ownChains(this.#options.party)
     try {
       await this.refresh(live.peerId, AbortSignal.timeout(HELLO_MS_MAX))
-      live.withheld = withheld
+      live.own = own
     } catch (error) {
       this.#log.debug({ peerId: live.peerId, reason: reasonOf(error) }, 'hello.failed')
     }
@@ -439,12 +439,6 @@ export class Gate implements Disposable {
     return this.#joinedMs
       .entries()
       .some(([id, ms]) => ms > greetedMs && !members.some(({ network }) => hexOf(network) === id))
-  }
-
-  #untimely(): Chain[] {
-    const { party } = this.#options
-    const chains = party.chains?.() ?? party.networks().map(({ chain }) => chain)
-    return chains.filter((chain) => !isTimely(chain, party.now()))
   }
 
   #forget(live: Live): void {

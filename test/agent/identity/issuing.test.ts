@@ -237,7 +237,7 @@ describe('a certificate', () => {
     const guest = makeHome()
     const net = letIn(founder, guest)
     const subject = makeKey().publicKey
-    expect(() => guest.issuer.issue(net, { subject, name: 'a', labels: {} })).toThrow(/not allowed to invite others/)
+    expect(() => guest.issuer.issue(net, { subject, name: 'a', labels: {} })).toThrow(/not allowed to invite or label/)
     const labels = Object.fromEntries(
       Array.from({ length: 16 }, (_, nth) => [`${'k'.repeat(30)}${nth}`, 'v'.repeat(63)]),
     )
