@@ -11,8 +11,8 @@ import { turnFault } from './web-pages.ts'
 
 /** NATs keep a UDP flow for 30 to 180 s. */
 const IDLE_MS = 60_000
-/** Datagrams queued while the tunnel opens: enough for a client's first few retries. */
-const WAITING_MAX = 16
+/** Datagrams queued while the tunnel opens: about what a socket's buffer holds, since statsd and syslog send in bursts. */
+const WAITING_MAX = { count: 256, bytes: 256 * 1024 }
 /** Per listener. Above this, the least recently used flow that awaits no reply is evicted, or else the new one is dropped. */
 const FLOWS_MAX = 256
 /** How long an open flow awaits its first reply. Without this, a burst of DNS queries would evict each one before its answer. */
@@ -23,6 +23,7 @@ type Opens = (signal: AbortSignal) => Promise<DatagramTunnel>
 type Flow = {
   tunnel: DatagramTunnel | undefined
   waiting: Uint8Array[]
+  waitingBytes: number
   /** The flow cannot be evicted before this performance.now() time. */
   keptUntilMs: number
   timer: NodeJS.Timeout
@@ -50,7 +51,10 @@ export class DatagramFlows implements Disposable {
     const flow = this.#flows.get(key) ?? this.#begin(key, open, reply)
     this.#touch(key, flow)
     if (flow.tunnel !== undefined) this.#pass(key, flow.tunnel, bytes)
-    else if (flow.waiting.length < WAITING_MAX) flow.waiting.push(bytes)
+    else if (flow.waiting.length < WAITING_MAX.count && flow.waitingBytes < WAITING_MAX.bytes) {
+      flow.waiting.push(bytes)
+      flow.waitingBytes += bytes.byteLength
+    }
   }
 
   [Symbol.dispose](): void {
@@ -68,7 +72,14 @@ export class DatagramFlows implements Disposable {
   #begin(key: string, open: Opens, reply: (bytes: Uint8Array) => void): Flow {
     const end = new AbortController()
     const timer = setTimeout(() => this.#close(key), IDLE_MS).unref()
-    const flow: Flow = { tunnel: undefined, waiting: [], keptUntilMs: Number.POSITIVE_INFINITY, timer, end }
+    const flow: Flow = {
+      tunnel: undefined,
+      waiting: [],
+      waitingBytes: 0,
+      keptUntilMs: Number.POSITIVE_INFINITY,
+      timer,
+      end,
+    }
     this.#flows.set(key, flow)
     void this.#open(key, flow, open, reply)
     return flow

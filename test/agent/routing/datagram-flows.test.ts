@@ -1,5 +1,5 @@
 /** More UDP clients than a listener has room for. */
-import { expect, it } from 'vitest'
+import { expect, it, vi } from 'vitest'
 import { DatagramFlows } from '../../../agent/routing/datagram-flows.ts'
 import { localDatagrams } from '../../../agent/routing/local.ts'
 import { until } from '../../agents.ts'
@@ -38,4 +38,16 @@ it.each([
   for (const hex of ['000300002112a442', '01']) flows.send('page', Buffer.from(hex, 'hex'), open, () => undefined)
   await until(() => arrived.includes(1), { what: 'the last one has arrived' })
   expect(arrived).toEqual(lengths)
+})
+
+it.each([
+  [100, 60],
+  [60_000, 5],
+])('of 60 datagrams of %i bytes that wait for the tunnel, sends %i', async (sizeBytes, count) => {
+  using flows = new DatagramFlows(() => undefined)
+  const { near } = localDatagrams(instance())
+  const send = vi.spyOn(near, 'send').mockReturnValue()
+  const open = async () => near
+  for (let nth = 0; nth < 60; nth++) flows.send('statsd', new Uint8Array(sizeBytes), open, () => undefined)
+  await expect.poll(() => send.mock.calls.length).toBe(count)
 })
