@@ -107,7 +107,7 @@ function hold(path: string): DatabaseSync {
     if (!/locked|busy/.test(reasonOf(cause))) throw unusable(path, cause)
     throw new AgentError('taken', `another agent uses the state in ${path}${whoHolds(path)}`, {
       cause,
-      next: 'Stop it first (the service: sudo systemctl stop undernet.socket), or give this one its own state directory with --state DIR.',
+      next: 'Stop it first (the service: sudo systemctl stop undernet.socket). For a second node, choose another directory with --state DIR.',
     })
   }
 }

@@ -78,7 +78,9 @@ export function addRestore(line: CommandLine): void {
       )
     if (config !== undefined) terminal.print(`Its configuration is in ${config}.`)
     if (config !== undefined && config !== configPlace)
-      terminal.print(`The agent reads ${configPlace} instead. To see what differs: diff -N ${configPlace} ${config}`)
+      terminal.print(
+        `The agent reads ${configPlace} instead. To see what differs: ${isRoot ? 'sudo ' : ''}diff -N ${configPlace} ${config}`,
+      )
     terminal.note(
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       isService || directory === SERVICE_STATE

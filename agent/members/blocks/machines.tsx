@@ -87,7 +87,10 @@ function NewNetwork() {
   const run = () => call('POST', 'networks', { body: { name } })
   return (
     <Form button="Create" action={{ command: command`network create ${name}`, run, done: `Created ${name}.` }}>
-      <p>Do this on one machine only. Its members share files and services, and trust each other’s Nix builds.</p>
+      <p>
+        Do this on one machine only. Its members share files, services and volumes, can run and enter containers, and
+        trust each other’s Nix builds.
+      </p>
       <Field label="Name" value={name} onChange={setName} {...NAME_FIELD} />
     </Form>
   )

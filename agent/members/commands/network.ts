@@ -72,7 +72,7 @@ function addCreate(line: CommandLine, parent: Command): void {
       terminal.note(
         strict
           ? 'Nothing is allowed yet: see `agent allow --help`.'
-          : 'Its members share files and services, and trust each other’s Nix builds. `agent deny` restricts that.',
+          : 'Its members share files, services and volumes, can run and enter containers, and trust each other’s Nix builds. `agent deny` restricts that.',
       )
     await offerStore(session, created, shareStore)
     if (!terminal.isInteractive) return
