@@ -6,7 +6,7 @@ import type { Multiaddr } from '@multiformats/multiaddr'
 import { hostIn, isPublicHost, rangeOf } from '../addresses.ts'
 import { isFirstToDial } from '../admission/duplicates.ts'
 
-/** Far more than a node keeps connected. A flood of fake peers evicts failed candidates first, but no member. */
+/** Far more than a node keeps connected. Whoever named the most loses one, failed candidates first, but no member. */
 const CANDIDATES_MAX = 1_000
 const ADDRESSES_MAX = 16
 const BACKOFF_FIRST_MS = 1_000
@@ -30,6 +30,10 @@ export type Candidate = {
   own: Multiaddr[]
   /** Looked up when it is heard of, which costs too much to repeat for every candidate in every round. */
   isMember: boolean
+  /** The ranges of `addresses`, kept for the same reason. */
+  ranges: string[]
+  /** Whose share of the list it uses: a source in the sense of hearsay.ts. */
+  readonly namedBy: string
   source: Source
   failures: number
   /** Not dialled before this time. */
@@ -41,9 +45,16 @@ export class Candidates {
   readonly #self: string
   readonly #random: () => number
   readonly #isMember: (peerId: string) => boolean
+  readonly #namedBy: (peerId: string) => string
   readonly #known = new Map<string, Candidate>()
 
-  constructor(self: string, random: () => number = Math.random, isMember: (peerId: string) => boolean = () => false) {
+  constructor(
+    self: string,
+    random: () => number = Math.random,
+    isMember: (peerId: string) => boolean = () => false,
+    namedBy: (peerId: string) => string = () => '',
+  ) {
+    this.#namedBy = namedBy
     this.#isMember = isMember
     this.#self = self
     this.#random = random
@@ -72,6 +83,8 @@ export class Candidates {
         addresses: addresses.slice(0, ADDRESSES_MAX),
         own: isOwn ? addresses.slice(0, ADDRESSES_MAX) : [],
         isMember,
+        ranges: rangesOf(addresses.slice(0, ADDRESSES_MAX)),
+        namedBy: this.#namedBy(peerId),
         source,
         failures: 0,
         dueMs: politeMs,
@@ -80,8 +93,10 @@ export class Candidates {
       return
     }
     const hasMoved = source === 'network' && addresses.some((one) => !known.addresses.some((old) => old.equals(one)))
-    // Anyone can make claims in the DHT, so they never displace known addresses.
-    known.addresses = source === 'dht' ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
+    // Anyone can make claims in the DHT or on the LAN, so they never displace known addresses. The dialler also gets them from hearsay.ts.
+    const isClaim = source === 'dht' || source === 'lan'
+    known.addresses = isClaim ? merge(known.addresses, addresses) : merge(addresses, known.addresses)
+    known.ranges = rangesOf(known.addresses)
     if (isOwn) known.own = merge(addresses, known.own)
     known.isMember ||= isMember
     known.heardMs = nowMs
@@ -152,10 +167,13 @@ export class Candidates {
   }
 
   #dropWorst(): void {
+    const strangers = [...this.#known.values()].filter(({ isMember }) => !isMember)
+    const shares = [...Map.groupBy(strangers, ({ namedBy }) => namedBy).values()]
+    const most = Math.max(...shares.map(({ length }) => length))
     let worst: Candidate | undefined
-    for (const one of this.#known.values()) {
+    for (const one of shares.filter(({ length }) => length === most).flat()) {
       const isWorse = worst === undefined || (one.failures - worst.failures || worst.heardMs - one.heardMs) > 0
-      if (isWorse && !one.isMember) worst = one
+      if (isWorse) worst = one
     }
     if (worst !== undefined) this.#known.delete(worst.peerId)
   }
@@ -171,7 +189,7 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
   for (const range of connected) add(range)
   const ranked = due.map((candidate) => {
     if (candidate.source === 'lan') return { candidate, nth: -1 }
-    const ranges = rangesOf(candidate)
+    const { ranges } = candidate
     const nth = Math.max(0, ...ranges.map((range) => counts.get(range) ?? 0))
     ranges.forEach(add)
     return { candidate, nth }
@@ -180,7 +198,7 @@ export function spread(due: readonly Candidate[], connected: Iterable<string>): 
 }
 
 /** A candidate's address ranges. Unrelated peers often share the same private addresses. */
-function rangesOf({ addresses }: Candidate): string[] {
+function rangesOf(addresses: readonly Multiaddr[]): string[] {
   const hosts = addresses.map(hostIn).filter((host) => host !== undefined)
   const outside = hosts.filter(isPublicHost)
   return [...new Set((outside.length > 0 ? outside : hosts).map(rangeOf))]

@@ -23,8 +23,8 @@ import { type Candidate, Candidates, spread } from './candidates.ts'
 import type { PeerBook, Sighting } from './peer-book.ts'
 
 const TICK_MS = 1_000
-/** Peers that are discovered within this time share one round of dialling, which looks at every candidate. */
-const FOUND_MS = 50
+/** Peers that are discovered or lost within this time share one round of dialling, which looks at every candidate. */
+const SOON_MS = 50
 /** The share of maxPeers that the node dials; the rest is for inbound connections. */
 const DIALLED_SHARE = 0.5
 /** More would not improve connectivity: gossip uses six, and requests connect on demand. */
@@ -118,7 +118,7 @@ export class ConnectionManager implements AsyncDisposable {
   /** Work begun by a tick and not awaited by it. */
   readonly #work = new Set<Promise<void>>()
   #timer: NodeJS.Timeout | undefined
-  #foundTimer: NodeJS.Timeout | undefined
+  #soonTimer: NodeJS.Timeout | undefined
   #askMs = ASK_FIRST_MS
   #askDueMs = Number.POSITIVE_INFINITY
   #neighboursDueMs: number
@@ -133,7 +133,9 @@ export class ConnectionManager implements AsyncDisposable {
     this.#wants = options.wants ?? (() => false)
     this.#isMember = options.isMember ?? (() => false)
     this.#random = options.random ?? Math.random
-    this.#candidates = new Candidates(this.#host.peerId, this.#random, this.#isMember)
+    this.#candidates = new Candidates(this.#host.peerId, this.#random, this.#isMember, (peerId) =>
+      this.#host.sourceOf(peerId),
+    )
     this.#bootstraps = new Bootstraps(this.#host, this.#log, this.#random)
     this.#addresses = this.#host.addresses().join()
     this.#addressesDueMs = Date.now() + ADDRESSES_MS
@@ -187,7 +189,7 @@ export class ConnectionManager implements AsyncDisposable {
   /** Stops dialling, and waits for the dials in flight. Connections stay until the host is disposed. */
   async [Symbol.asyncDispose](): Promise<void> {
     clearInterval(this.#timer)
-    clearTimeout(this.#foundTimer)
+    clearTimeout(this.#soonTimer)
     for (const unlisten of this.#unlisten) unlisten()
     this.#stopping.abort()
     for (const link of this.#host.links()) await this.#remember(link.peerId, link)
@@ -205,11 +207,15 @@ export class ConnectionManager implements AsyncDisposable {
 
   #found({ peerId, addresses, by }: Found): void {
     this.#candidates.hear(peerId, addresses, by, Date.now())
-    if (this.#foundTimer !== undefined) return
-    this.#foundTimer = setTimeout(() => {
-      this.#foundTimer = undefined
+    this.#tickSoon()
+  }
+
+  #tickSoon(): void {
+    if (this.#soonTimer !== undefined) return
+    this.#soonTimer = setTimeout(() => {
+      this.#soonTimer = undefined
       this.#tick()
-    }, FOUND_MS)
+    }, SOON_MS)
   }
 
   #connected(peerId: string, direction: Direction): void {
@@ -242,7 +248,7 @@ export class ConnectionManager implements AsyncDisposable {
       this.#candidates.dismiss(peerId, untilMs)
       this.#bootstraps.rest(peerId, untilMs)
     }
-    this.#tick()
+    this.#tickSoon()
   }
 
   get #wanted(): number {

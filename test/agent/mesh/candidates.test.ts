@@ -1,8 +1,9 @@
 /** Whom to dial next: back-off, order, politeness and bounds, with the clock and the dice in the test's hand. */
+import { BlockList } from 'node:net'
 import { multiaddr } from '@multiformats/multiaddr'
 import fc from 'fast-check'
-import { describe, expect, test } from 'vitest'
-import { backoffMs, Candidates } from '../../../agent/mesh/peering/candidates.ts'
+import { describe, expect, test, vi } from 'vitest'
+import { backoffMs, Candidates, spread } from '../../../agent/mesh/peering/candidates.ts'
 
 const at = [multiaddr('/ip4/192.0.2.1/tcp/7477')]
 const nobody = () => false
@@ -20,11 +21,11 @@ describe('Candidates', () => {
     expect(ids(larger.due(2_000, false, nobody))).toEqual(['a'])
   })
 
-  test('claims in the DHT do not displace remembered addresses', () => {
+  test.each(['dht', 'lan'] as const)('claims from the %s do not displace remembered addresses', (source) => {
     const candidates = new Candidates('a', half)
     const claimed = Array.from({ length: 32 }, (_, nth) => multiaddr(`/ip4/192.0.2.9/tcp/${nth + 1}`))
     candidates.hear('b', at, 'book', 0)
-    candidates.hear('b', claimed, 'dht', 0)
+    candidates.hear('b', claimed, source, 0)
     expect(candidates.due(0, false, nobody)[0]?.addresses[0]).toBe(at[0])
   })
 
@@ -106,6 +107,24 @@ describe('Candidates', () => {
     }
     expect(candidates.size).toBe(1_000)
     expect(ids(candidates.due(10_000_000, false, nobody))).toContain('good')
+  })
+
+  test('made-up peers evict only those that the same source named', () => {
+    const candidates = new Candidates('a', half, nobody, (peerId) => (peerId === 'good' ? 'honest' : 'liar'))
+    candidates.hear('good', at, 'dht', 0)
+    candidates.failed('good', 0)
+    for (let nth = 0; nth < 1_010; nth++) candidates.hear(`fake-${nth}`, at, 'dht', 1)
+    expect(candidates.size).toBe(1_000)
+    expect(ids(candidates.due(60_000, false, nobody))).toContain('good')
+  })
+
+  test('a round of dialling classifies no address, yet knows the ranges that were heard later', () => {
+    const candidates = new Candidates('a', half)
+    for (const peerId of ['b', 'c']) candidates.hear(peerId, [multiaddr('/ip4/10.0.0.1/tcp/1')], 'dht', 0)
+    candidates.hear('b', at, 'dht', 0)
+    using check = vi.spyOn(BlockList.prototype, 'check')
+    expect(ids(spread(candidates.due(0, false, nobody), ['192.0.2']))).toEqual(['c', 'b'])
+    expect(check).not.toHaveBeenCalled()
   })
 
   test('never holds itself, nor a peer without an address', () => {
