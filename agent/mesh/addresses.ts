@@ -4,7 +4,7 @@
  * A node announces loopback only if it has no other address; otherwise two agents on one machine use the machine's own address.
  * Every multiaddr that comes from a peer passes through `dialable`, and through `fromStranger` unless it is in a member's record or a token.
  */
-import { BlockList, isIP } from 'node:net'
+import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import type { Address } from '@libp2p/interface'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
@@ -119,8 +119,11 @@ export function isOurs(address: string): boolean {
 /** Whether an IP address is loopback or on a local subnet. */
 export function isNear(address: string): boolean {
   const [host = ''] = address.split('%')
-  const family = isIP(host) === 4 ? 'ipv4' : 'ipv6'
-  return isIP(host) !== 0 && [loopback, linkLocal, localNetworks()].some((list) => list.check(host, family))
+  const family = isIP(host)
+  if (family === 0) return false
+  // Parsing costs more than checking, and a list parses a string each time.
+  const parsed = new SocketAddress({ address: host, family: family === 4 ? 'ipv4' : 'ipv6' })
+  return [loopback, linkLocal, localNetworks()].some((list) => list.check(parsed))
 }
 
 /** Sorts for dialling: an address on one of our own networks first, then public ones, other private ones, loopback. */

@@ -189,7 +189,7 @@ export class Host implements Streams, AsyncDisposable {
       host.#lan = Lan.start({
         key,
         addresses: () => host.addresses(),
-        heard: (sighting) => host.#reportFound({ ...sighting, by: 'lan' }),
+        heard: (sighting, sender) => host.#reportFound({ ...sighting, by: 'lan' }, sender),
         log,
       })
     }
@@ -492,10 +492,10 @@ export class Host implements Streams, AsyncDisposable {
     if (other !== undefined && this.#identifying.has(other)) this.#reportPeer({ connection: other })
   }
 
-  #reportFound(found: Found): void {
+  #reportFound(found: Found, lanSender?: string): void {
     const addresses = fromStranger(found.addresses, found.peerId, () => this.#node.getMultiaddrs())
     if (found.peerId === this.peerId || addresses.length === 0) return
-    if (found.by === 'lan') this.#hearsay.note('lan', found.peerId, addresses)
+    if (lanSender !== undefined) this.#hearsay.noteLan(lanSender, found.peerId, addresses)
     for (const listener of this.#onFound) listener({ ...found, addresses })
   }
 

@@ -22,7 +22,7 @@ import { type Answer, AUTHORITATIVE_ANSWER, decode, encode, type Packet } from '
 import type { NodeKey } from '../../identity/node-key.ts'
 import type { Log } from '../../log.ts'
 import { hostIn, isLoopback, isNear, isOurs, peerIdIn } from '../addresses.ts'
-import { CpuBudget } from '../limits/cpu-budget.ts'
+import { CpuBudget, cpuMs } from '../limits/cpu-budget.ts'
 import { type Family, LanSocket } from './lan-socket.ts'
 
 const SERVICE = '_undernet._udp.local'
@@ -55,6 +55,8 @@ const POINTERS_MAX = 8
 /** Of the CPU time, for one sender and for all. Packets over budget are dropped. */
 const SENDER_SHARE = 0.05
 const SHARE = 0.15
+/** Charged for each packet beyond what is measured: receiving it, checking its sender, and the measuring itself. */
+const PACKET_MS = 0.1
 const SENDERS_MAX = 1_024
 /** A copy that misses two queries is gone. */
 const COPY_MS = 2.5 * ASK_EVERY_MS
@@ -66,7 +68,7 @@ export type LanOptions = {
   /** The addresses to announce, each with our peer id. */
   addresses: () => string[]
   /** Called for each response, including repeats. */
-  heard: (sighting: Sighting) => void
+  heard: (sighting: Sighting, sender: string) => void
   log: Log
 }
 
@@ -133,13 +135,18 @@ export class Lan implements AsyncDisposable {
   }
 
   #receive(end: End, bytes: Uint8Array, from: RemoteInfo): void {
-    // The port also takes unicast, from anywhere (RFC 6762, section 11).
-    if (!isNear(from.address)) return
+    // Nobody pays for a dropped packet, so the cheapest checks come first.
     const own = this.#budgets.get(from.address) ?? new CpuBudget(SENDER_SHARE)
     if (bytes.byteLength > PACKET_BYTES_MAX || own.waitMs > 0 || this.#budget.waitMs > 0) return
+    // The port also takes unicast, from anywhere (RFC 6762, section 11).
+    if (!isNear(from.address)) return
     if (this.#budgets.size >= SENDERS_MAX) this.#budgets.clear()
     this.#budgets.set(from.address, own)
-    this.#budget.spend(() => own.spend(() => this.#handle(end, bytes, from)))
+    const startedMs = cpuMs()
+    this.#handle(end, bytes, from)
+    const costMs = cpuMs() - startedMs + PACKET_MS
+    own.charge(costMs)
+    this.#budget.charge(costMs)
   }
 
   #handle(end: End, bytes: Uint8Array, from: RemoteInfo): void {
@@ -158,7 +165,7 @@ export class Lan implements AsyncDisposable {
     // Only an agent on this machine can mean our loopback.
     const near = isOurs(from.address)
     const addresses = sighting.addresses.filter((address) => near || !isLoopback(address))
-    if (addresses.length > 0) this.#options.heard({ peerId: sighting.peerId, addresses })
+    if (addresses.length > 0) this.#options.heard({ peerId: sighting.peerId, addresses }, from.address)
   }
 
   #hearCopy(packet: Packet, address: string): void {

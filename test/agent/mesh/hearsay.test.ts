@@ -9,6 +9,7 @@ import type { Host } from '../../../agent/mesh/host.ts'
 import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import { DialTurns, IN_ALL, PER_SOURCE } from '../../../agent/mesh/peering/dial-turns.ts'
 import { Hearsay } from '../../../agent/mesh/peering/hearsay.ts'
+import { Lan } from '../../../agent/mesh/peering/lan.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { soon } from '../../waiting.ts'
 import { addressesOf, join, startHost, startNode, until } from './nodes.ts'
@@ -138,4 +139,41 @@ test("each source answers for its own claims, and a flood evicts nobody else's",
   const elsewhere = [at(4)]
   for (let nth = 0; nth < 3_000; nth++) hearsay.note('liar', `made-up-${nth}`, elsewhere)
   expect(claims()).toEqual({ honest: String(at(1)), unknown: String(at(3)) })
+})
+
+describe('claims on the LAN', () => {
+  const [peerId = ''] = newIds(1)
+  const at = (port: number) => [multiaddr(`/ip4/192.0.2.1/tcp/${port}/p2p/${peerId}`)]
+  const claimsIn = (hearsay: Hearsay) =>
+    hearsay.claims(peerId, []).map((one) => `${one.source} ${one.addresses.join()}`)
+
+  test('a peer is reached although another sender announces false addresses for it', async () => {
+    using start = vi.spyOn(Lan, 'start')
+    const [host, peer] = await Promise.all([startHost({ mdns: true }), startHost()])
+    const heard = start.mock.lastCall?.[0].heard
+    heard?.({ peerId: peer.peerId, addresses: addressesOf(peer) }, '10.0.0.1')
+    heard?.({ peerId: peer.peerId, addresses: [multiaddr('/ip4/127.0.0.1/tcp/1')] }, '10.0.0.66')
+    await host.reach(peer.peerId, [], soon())
+    expect(host.isConnected(peer.peerId)).toBe(true)
+  })
+
+  test('one sender evicts no other, and many senders hide no other source', () => {
+    const [hearsay, dead] = [new Hearsay(), at(9)]
+    hearsay.noteLan('honest', peerId, at(1))
+    hearsay.note('member', peerId, at(2))
+    for (let nth = 0; nth < 2_100; nth++) hearsay.noteLan('liar', `made-up-${nth}`, dead)
+    expect(claimsIn(hearsay)).toEqual([`lan ${at(1).join()}`, `member ${at(2).join()}`])
+    for (let nth = 0; nth < 2_100; nth++) hearsay.noteLan(`liar-${nth}`, peerId, dead)
+    expect(claimsIn(hearsay).slice(8)).toEqual([`member ${at(2).join()}`])
+  })
+
+  test('the former addresses of a peer do not pile up', () => {
+    const hearsay = new Hearsay()
+    using now = vi.spyOn(Date, 'now')
+    for (const hour of [1, 2]) {
+      now.mockReturnValue(hour * 3_600_000)
+      hearsay.noteLan(`10.0.0.${hour}`, peerId, at(hour))
+    }
+    expect(claimsIn(hearsay)).toEqual([`lan ${at(2).join()}`])
+  })
 })

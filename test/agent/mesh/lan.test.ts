@@ -1,6 +1,7 @@
 /** Multicast DNS on this machine, and the parser of what anybody on a LAN may send. */
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
+import { BlockList } from 'node:net'
 import { type Answer, decode, encode, type Packet } from 'dns-packet'
 import fc from 'fast-check'
 import { describe, expect, onTestFinished, test, vi } from 'vitest'
@@ -100,6 +101,21 @@ describe('Lan', () => {
         address,
       })
     expect(heard.filter((peerId) => peerId === far || peerId === near)).toEqual([near])
+  })
+
+  test("junk uses up its sender's budget, and is then dropped before its address is checked", async () => {
+    const socket = createSocket({ type: 'udp4', reuseAddr: true })
+    await using _lan = Lan.start({ key: KEY, addresses: () => [], heard: () => undefined, log: quiet }, socket)
+    await once(socket, 'listening')
+    using now = vi.spyOn(performance, 'now').mockReturnValue(performance.now())
+    const junk = (address: string) => socket.emit('message', Buffer.alloc(64), { address })
+    for (let nth = 0; nth < 3_001; nth++) junk(HERE)
+    using check = vi.spyOn(BlockList.prototype, 'check')
+    junk(HERE)
+    expect(check).not.toHaveBeenCalled()
+    now.mockReturnValue(performance.now() + 1_000)
+    junk(COPY)
+    expect(check).toHaveBeenCalled()
   })
 
   test('a LAN that cannot be listened on is logged, and no reason to fail', async () => {
