@@ -167,6 +167,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       signersIn,
       mayAsk,
       candidates: (...wanted) => catalog.catalogs.candidates(...wanted).filter(({ peerId }) => peerId !== host.peerId),
+      isConnected: (peerId) => host.isConnected(peerId),
       stores: new StorePeers({
         holders: (hashPart) => networks.list().flatMap((network) => filters.of(network).holders(hashPart)),
         mayAsk,

@@ -10,7 +10,8 @@
  * Peers are queried in the network whose record named them. Each network is tried separately, and content fetched for
  * one is not served in another: see fetcher.ts. The local Nix may read the NARs of store paths, but no other blob: see #openStored.
  *
- * A stalled narinfo fails a whole Nix command, so `narinfo` waits for peers no longer than ANSWER_MS_MAX.
+ * A stalled narinfo fails a whole Nix command, so `narinfo` waits for peers no longer than ANSWER_MS_MAX. Only a connected
+ * member whose record lists the path gets longer, and only if no upstream cache has it: see #awaitMembers.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
@@ -52,6 +53,8 @@ import type { Upstreams } from './upstreams.ts'
 
 /** The peers' share of the 2 s that the local Nix may have to wait. */
 const ANSWER_MS_MAX = 1_500
+/** The further wait for a connected member's manifest: as long as a load may take, and a tenth of Nix's stall timeout. */
+const MEMBER_MS_MAX = 30_000
 /** NAR lookups get longer: Nix already has the narinfo, and a missing NAR fails the whole command. */
 const FOUND_MS_MAX = 10_000
 /** How long a user who inspects an artifact waits for its publisher. */
@@ -81,6 +84,7 @@ type Deps = {
   candidates(hashPart: string, side: Side, isMeant: (claim: Claim) => boolean, rowsMax?: number): readonly Candidate[]
   /** Whether lookups may turn to a peer that claims this signing key in this network. A request tells it what Nix is looking for. */
   mayAsk(claim: { network: string; signer: string }): boolean
+  isConnected: (peerId: string) => boolean
   /** Peers that share their Nix stores. */
   stores?: Pick<StorePeers, 'holders' | 'find'>
   sources: Sources
@@ -95,6 +99,8 @@ type Deps = {
   now?: () => number
   /** WHOLE_BYTES_MAX, smaller for a test. */
   wholeBytesMax?: number
+  /** ANSWER_MS_MAX, shorter for a test. */
+  answerMs?: number
 }
 
 /** A narinfo, or one refusal reason per peer (none if nobody publishes the path). */
@@ -124,10 +130,14 @@ type Lookup = {
   strangers: JudgingLimit
   /** How much longer it may wait for peers. */
   leftMs: number
+  /** Members' offers whose manifests have neither arrived nor failed. */
+  awaited: Set<Candidate>
 }
 
 export class Substituter implements AsyncDisposable {
   readonly #deps: Deps
+  readonly #now: () => number
+  readonly #answerMs: number
   readonly #wholeBytesMax: number
   readonly #prefetch: Sides<Prefetch>
   readonly #answered: AnsweredNars
@@ -140,9 +150,10 @@ export class Substituter implements AsyncDisposable {
   constructor(deps: Deps) {
     this.#deps = deps
     this.#pool = new SignaturePool(deps.trust)
-    const now = deps.now ?? (() => performance.now())
-    this.#answered = new AnsweredNars(now)
-    this.#faults = new PathFaults(deps.onFault, now, deps.log)
+    this.#now = deps.now ?? (() => performance.now())
+    this.#answered = new AnsweredNars(this.#now)
+    this.#faults = new PathFaults(deps.onFault, this.#now, deps.log)
+    this.#answerMs = deps.answerMs ?? ANSWER_MS_MAX
     this.#wholeBytesMax = deps.wholeBytesMax ?? WHOLE_BYTES_MAX
     this.#prefetch = new Sides(() => new Prefetch((...next) => this.#fetchAhead(...next)))
   }
@@ -335,14 +346,22 @@ export class Substituter implements AsyncDisposable {
     }
   }
 
-  async #find(hashPart: string, signal: AbortSignal, msMax = ANSWER_MS_MAX): Promise<Answer> {
+  async #find(hashPart: string, signal: AbortSignal, msMax = this.#answerMs): Promise<Answer> {
     const local = this.local(hashPart)
     if (local) return { narinfo: local }
     const refusals: string[] = []
-    const lookup: Lookup = { refusals, undersigned: [], strangers: new JudgingLimit(), leftMs: msMax }
+    const lookup: Lookup = {
+      refusals,
+      undersigned: [],
+      strangers: new JudgingLimit(),
+      leftMs: msMax,
+      awaited: new Set(),
+    }
     const ofMembers = await this.#findAtPeers('closed', hashPart, lookup, signal)
     if (ofMembers) return { narinfo: ofMembers }
     const { info, refusals: others = [] } = await this.#deps.upstreams.find(hashPart, signal)
+    const late = info ? undefined : await this.#awaitMembers(hashPart, lookup, signal)
+    if (late) return { narinfo: late }
     const ofStrangers = info ? undefined : await this.#findAtPeers('open', hashPart, lookup, signal)
     if (ofStrangers) return { narinfo: ofStrangers }
     for (const [provider, fault] of lookup.undersigned) this.#faults.report(provider, fault, refusals)
@@ -363,6 +382,7 @@ export class Substituter implements AsyncDisposable {
       const closure = this.#deps.closures.peek(candidate.body)
       if (!closure) {
         candidates.push(candidate)
+        if (side === 'closed') lookup.awaited.add(candidate)
         continue
       }
       const narinfo = this.#judge(providerOf(candidate), closure.byHashPart(hashPart), hashPart, lookup)
@@ -385,21 +405,48 @@ export class Substituter implements AsyncDisposable {
     signal: AbortSignal,
   ): Promise<Narinfo | undefined> {
     const deadline = withTimeout(lookup.leftMs, signal)
-    const ask = async (candidate: Candidate) => {
-      const closure = await this.#load(candidate, candidates, deadline, lookup.refusals)
-      const narinfo = closure && this.#judge(providerOf(candidate), closure.byHashPart(hashPart), hashPart, lookup)
-      // Reject, so that Promise.any waits for the others.
-      if (!narinfo) throw new AgentError('not-found', 'not from this one')
-      return narinfo
-    }
+    const ask = (candidate: Candidate) => this.#ask(candidate, candidates, hashPart, lookup, deadline)
     const { closures } = this.#deps
-    const responsive = candidates.filter((candidate) => closures.delayMs(candidate) < ANSWER_MS_MAX)
+    const responsive = candidates.filter((candidate) => closures.delayMs(candidate) < this.#answerMs)
     const worthIt = side === 'open' ? this.#searches.take(responsive, (one) => closures.delayMs(one) > 0) : responsive
     const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, hashPart, lookup)
     const { stores } = this.#deps
     const asked = [...worthIt.map(ask), ...(stores ? [stores.find(holders, hashPart, judge, deadline)] : [])]
     const narinfo = await Promise.any(asked).catch(() => undefined)
     signal.throwIfAborted()
+    return narinfo
+  }
+
+  /**
+   * Waits for the manifests that connected members have yet to deliver. On a slow link they queue behind NARs, and a miss would make Nix
+   * build the path or fail. It waits in rounds, to notice when a member disconnects.
+   */
+  async #awaitMembers(hashPart: string, lookup: Lookup, signal: AbortSignal): Promise<Narinfo | undefined> {
+    const untilMs = this.#now() + MEMBER_MS_MAX
+    while (this.#now() < untilMs && !hasMemberOffer(lookup)) {
+      const awaited = [...lookup.awaited].filter(({ peerId }) => this.#deps.isConnected(peerId))
+      if (awaited.length === 0) break
+      const round = withTimeout(this.#answerMs, signal)
+      const asked = awaited.map((candidate) => this.#ask(candidate, awaited, hashPart, lookup, round))
+      const narinfo = await Promise.any(asked).catch(() => undefined)
+      signal.throwIfAborted()
+      if (narinfo) return narinfo
+    }
+    return undefined
+  }
+
+  /** Rejects on a miss, so that Promise.any waits for the others. */
+  async #ask(
+    candidate: Candidate,
+    others: readonly Candidate[],
+    hashPart: string,
+    lookup: Lookup,
+    deadline: AbortSignal,
+  ): Promise<Narinfo> {
+    const closure = await this.#load(candidate, others, deadline, lookup.refusals)
+    if (closure || !deadline.aborted) lookup.awaited.delete(candidate)
+    const narinfo = closure && this.#judge(providerOf(candidate), closure.byHashPart(hashPart), hashPart, lookup)
+    if (!narinfo) throw new AgentError('not-found', 'not from this one')
     return narinfo
   }
 

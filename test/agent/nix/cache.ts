@@ -67,9 +67,12 @@ export async function restate(
   of.candidate.body.signatures = manifestCid(signatureBytes)
 }
 
-type ReceiverOptions = { wholeBytesMax?: number; logDirectory?: string; isFull?: () => Promise<never> } & Partial<
-  Pick<UpstreamsInit, 'urls' | 'netrc' | 'networkOf' | 'shared' | 'paths' | 'limits' | 'now'>
->
+type ReceiverOptions = {
+  wholeBytesMax?: number
+  answerMs?: number
+  logDirectory?: string
+  isFull?: () => Promise<never>
+} & Partial<Pick<UpstreamsInit, 'urls' | 'netrc' | 'networkOf' | 'shared' | 'paths' | 'limits' | 'now'>>
 
 /** This node: its binary cache, and what it knows of the others. */
 export class Receiver implements AsyncDisposable {
@@ -83,6 +86,7 @@ export class Receiver implements AsyncDisposable {
   readonly faults: PathFault[] = []
   readonly fetched: { path: string; failure: string | undefined }[] = []
   readonly candidates: Published[] = []
+  readonly offline = new Set<string>()
   /** How far ahead the substituter's clock is. */
   aheadMs = 0
   /** Peers that have artifacts without having published them, by network. */
@@ -138,7 +142,7 @@ export class Receiver implements AsyncDisposable {
     registerNixRoutes(this.server, { substituter, sideFiles, storeDirectory: store.directory, log })
   }
 
-  #substituter({ wholeBytesMax }: ReceiverOptions): Substituter {
+  #substituter({ wholeBytesMax, answerMs }: ReceiverOptions): Substituter {
     return new Substituter({
       store: this.store,
       published: this.published,
@@ -154,6 +158,7 @@ export class Receiver implements AsyncDisposable {
           .filter(({ body, network }) => sideOf(network) === side && hasPrefix(body.paths, hashPart))
           .filter(({ body, network }) => isMeant({ network, cid: body.cid.toString(), signer: body.signer })),
       mayAsk: () => true,
+      isConnected: (peerId) => !this.offline.has(peerId),
       stores: this.#stores,
       upstreams: this.upstreams,
       signersIn: (network) => this.signers.get(network) ?? [],
@@ -164,6 +169,7 @@ export class Receiver implements AsyncDisposable {
       log: this.log,
       now: () => performance.now() + this.aheadMs,
       ...(wholeBytesMax !== undefined && { wholeBytesMax }),
+      ...(answerMs !== undefined && { answerMs }),
     })
   }
 
