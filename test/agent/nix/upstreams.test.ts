@@ -1,6 +1,7 @@
 /** Binary caches upstream: what is taken from them, and that those which misbehave cost nothing but the miss. */
 import { randomBytes } from 'node:crypto'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
+import { untilAborted } from '../../../agent/abort.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
@@ -355,5 +356,63 @@ describe('a private cache upstream', () => {
     const text =
       '# machine no\r\nmacdef x\nmachine no\n\nmachine A login machine password "a \\"b"\ndefault login c\nmachine a login d'
     expect([...parseNetrc(text)]).toEqual([['a', { login: 'machine', password: 'a "b' }]])
+  })
+})
+
+describe('a download whose client hangs up', () => {
+  afterEach(() => void vi.useRealTimers())
+
+  /** Downloads wait for `gate`, and `jobs` has their signals. */
+  function slow() {
+    const gate = Promise.withResolvers<void>()
+    const jobs: AbortSignal[] = []
+    let client = new AbortController()
+    const here = receiver({
+      limits: patient,
+      networkOf: () => 'home',
+      shared: {
+        once(_digest, _sizeBytes, _network, fetch, signal) {
+          jobs.push(signal)
+          client.abort()
+          return untilAborted(gate.promise, signal).then(fetch)
+        },
+      },
+    })
+    /** Starts a download and hangs up. Returns a function that asks again. */
+    const leave = async (name: string, { fakesTime = false } = {}) => {
+      const root = await path(name, 100)
+      const { narHash } = await upstream.add(nix.store, root)
+      client = new AbortController()
+      await here.upstreams.find(hashPartOf(root), client.signal)
+      if (fakesTime) vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
+      await expect(here.upstreams.fetch(narHash, hashPartOf(root), client.signal)).rejects.toThrow()
+      return () => here.upstreams.fetch(narHash, hashPartOf(root), new AbortController().signal)
+    }
+    return { gate, jobs, leave }
+  }
+
+  it('goes on for the next attempt, however long that takes', async () => {
+    const { gate, jobs, leave } = slow()
+    const askAgain = await leave('root', { fakesTime: true })
+    vi.advanceTimersByTime(29_000)
+    const fetching = askAgain()
+    vi.advanceTimersByTime(300_000)
+    vi.useRealTimers()
+    gate.resolve()
+    await fetching
+    expect(jobs).toHaveLength(1)
+  })
+
+  it('is cancelled if nobody asks again', async () => {
+    const { jobs, leave } = slow()
+    await leave('root', { fakesTime: true })
+    vi.advanceTimersByTime(30_000)
+    expect(jobs[0]?.aborted).toBe(true)
+  })
+
+  it('is cancelled if it is the oldest of too many', async () => {
+    const { jobs, leave } = slow()
+    for (let nth = 0; nth < 33; nth++) await leave(`path-${nth}`)
+    expect(jobs.map(({ aborted }) => aborted)).toEqual([true, ...Array(32).fill(false)])
   })
 })
