@@ -3,6 +3,7 @@
  * converted too, so clients see the cause (such as a full disk) rather than just "500".
  */
 import { isCancelledByUser } from '../content/downloads.ts'
+import { isTimedOut } from '../content/fetch/outcomes.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 
 /** The codes defined by the specification, and Docker's UNAVAILABLE, since the specification has none for 5xx. */
@@ -98,6 +99,7 @@ export function answerOf(error: unknown): { status: number; body: ErrorBody } {
     return { status, body: { errors: [{ code, message, ...(detail === undefined ? {} : { detail }) }] } }
   }
   if (isCancelledByUser(error)) return { status: STATUS.DENIED, body: { errors: [{ code: 'DENIED', message }] } }
+  if (isTimedOut(error)) return { status: STATUS.UNAVAILABLE, body: { errors: [{ code: 'UNAVAILABLE', message }] } }
   const [code, status] = (error instanceof AgentError && OTHERS[error.code]) || (['UNSUPPORTED', 500] as const)
   return { status, body: { errors: [{ code, message }] } }
 }

@@ -2,6 +2,7 @@
  * One fetch of a blob for one network, shared by all its waiters: which sources to use, how many at once, and when to
  * give up. See fetcher.ts for the rules. Large blobs use several sources in parallel, small ones one at a time.
  * While only strangers run and they are slow, more sources are added, so that no stranger can keep the others waiting.
+ * A member that is late but still delivering keeps its request, and the next source is asked as well.
  *
  * While all its waiters are paused, a job has no sources running, and so no deadlines.
  */
@@ -22,6 +23,7 @@ import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import { Candidates, type Source } from './candidates.ts'
 import { Deadline } from './deadline.ts'
+import type { Deliveries } from './deliveries.ts'
 import { Feed } from './feed.ts'
 import { Filling } from './filling.ts'
 import { cancelled, Outcomes } from './outcomes.ts'
@@ -72,6 +74,7 @@ export type FetchJobInit = {
   isResumed: boolean
   blobs: Blobs
   sessions: PieceSessions
+  deliveries: Deliveries
   whole: WholeBlobs
   slots: SlotsByPeer
   limits: JobLimits
@@ -423,8 +426,8 @@ export class FetchJob {
     const { signal } = this.#stopping
     let free: (() => void) | undefined
     try {
-      if (WholeBlobs.isSmall(this.sizeBytes)) return await this.#fetchSmall(run.source)
-      free = await this.#init.slots.take(run.source.peerId, signal)
+      if (WholeBlobs.isSmall(this.sizeBytes)) return await this.#fetchSmall(run)
+      free = await this.#takeSlot(run)
       run.stop.signal.throwIfAborted()
       if (!(await this.#fetchOverBulk(run.source))) await this.#fetchFrom(run)
     } catch (error) {
@@ -439,9 +442,33 @@ export class FetchJob {
     }
   }
 
-  async #fetchSmall({ peerId, patienceMs }: Source): Promise<void> {
+  /** How much longer a late source gets. Meanwhile it does not keep other sources from starting. */
+  #grace(run: Run): number {
+    const { peerId } = run.source
+    const graceMs = this.#init.deliveries.graceMs({ peerId, network: this.network })
+    if (graceMs > 0) {
+      run.isPatient = true
+      this.#init.onSilence(peerId)
+      this.#notifyChanged()
+    }
+    return graceMs
+  }
+
+  /** A slow member's slots stay taken for long, so waiting for one counts as being late. */
+  async #takeSlot(run: Run): Promise<() => void> {
+    const late = setInterval(() => this.#grace(run), this.#init.limits.pieceMs)
+    try {
+      return await this.#init.slots.take(run.source.peerId, this.#stopping.signal)
+    } finally {
+      clearInterval(late)
+    }
+  }
+
+  async #fetchSmall(run: Run): Promise<void> {
+    const { peerId, patienceMs } = run.source
     const { sizeBytes = 0 } = this
-    await this.#init.whole.fetchSmall({ ...this.#fetching, peerId, sizeBytes, patienceMs }, this.#stopping.signal)
+    const blob = { ...this.#fetching, peerId, sizeBytes, patienceMs, grace: () => this.#grace(run) }
+    await this.#init.whole.fetchSmall(blob, this.#stopping.signal)
     this.#cameWhole(peerId, sizeBytes, false)
   }
 
@@ -468,6 +495,7 @@ export class FetchJob {
     const asked = { peerId: run.source.peerId, network, repository, isPrivate }
     const terms = {
       openMs: this.#init.limits.openMs,
+      grace: () => this.#grace(run),
       signal: AbortSignal.any([this.#stopping.signal, run.stop.signal]),
     }
     await this.#init.sessions.use(asked, terms, (session) => this.#fetchOn(session, run))
@@ -491,14 +519,16 @@ export class FetchJob {
     return { isOrderly }
   }
 
-  async #state({ requester, peerId, bulk }: PieceSession, { source }: Run): Promise<Stated> {
+  async #state({ requester, peerId, bulk }: PieceSession, run: Run): Promise<Stated> {
+    const { source } = run
     const { limits, onAnswer } = this.#init
     const sizes = { sizeBytes: this.sizeBytes, sizeBytesMax: this.sizeBytesMax ?? BLOB_BYTES_MAX }
     const slowness = source.isPatient && this.sizeBytes !== undefined ? SLOW_LISTING : 1
     const patience = { patienceMs: source.patienceMs, listMsPerGib: slowness * limits.listMsPerGib }
     const known = this.#filling.supply?.list
     const isListOnly = (this.sizeBytes ?? 0) >= BULK_BYTES_MIN && bulk?.hasOpen(peerId) === true
-    const terms = { ...sizes, ...patience, known, isListOnly, peerId, network: this.network }
+    const grace = () => this.#grace(run)
+    const terms = { ...sizes, ...patience, grace, known, isListOnly, peerId, network: this.network }
     const stated = await stateList(requester, fromHex(this.digest), terms, this.#stopping.signal)
     onAnswer(peerId)
     return stated
@@ -510,6 +540,7 @@ export class FetchJob {
     using deadline = new Deadline(
       run.source.patienceMs,
       AbortSignal.any([this.#stopping.signal, run.stop.signal, supply.over]),
+      () => this.#grace(run),
     )
     let isAnswering = false
     this.#addRequesters(stated.askers)
@@ -557,7 +588,7 @@ export class FetchJob {
       return
     }
     const hasGiven = this.#init.isResumed || this.#outcomes.hasGiven(peerId) || gaveBytes > 0
-    this.#outcomes.note(peerId, { reason, lied: false, hasGiven })
+    this.#outcomes.note(peerId, { reason, lied: false, hasGiven, error })
     if (code === 'private') for (const { onPrivate } of this.#waiters) onPrivate?.(peerId)
     // It may have some of it later, or be less busy.
     const isNo = (code === 'absent' || code === 'refused') && this.#isLarge

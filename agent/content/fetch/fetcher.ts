@@ -25,6 +25,7 @@ import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
+import { Deliveries } from './deliveries.ts'
 import type { JobLimits } from './fetch-job.ts'
 import { FetchJob } from './fetch-job.ts'
 import type { Lie } from './lies.ts'
@@ -36,7 +37,7 @@ import { WholeBlobs } from './whole-blobs.ts'
 /** Concurrent streams per peer (below the server's limit) and in total, for the open network and again for closed ones. Each may have 8 MiB in flight. */
 const DOWNLOADS_PER_PEER_MAX = 12
 const DOWNLOADS_MAX = 48
-/** Equivalent to 13 KB/s. Below that, another source or a later retry serves the user better. */
+/** Equivalent to 13 KB/s, for all of a member's streams together. Below that, another source or a later retry serves the user better. */
 const PIECE_MS_MAX = 20_000
 /** An honest peer responds within a round trip. A slower one may be overloaded, so it gets more time once no other is left. */
 const HASTE_MS = 4_000
@@ -84,6 +85,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #silent = new Sides(() => new Map<string, number>())
   readonly #now: () => number
   readonly #startedMs = performance.now()
+  readonly #deliveries: Deliveries
   readonly #sessions: PieceSessions
   readonly #whole: WholeBlobs
   #isStopped = false
@@ -100,7 +102,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       ...init.limits,
     }
     this.#now = init.now ?? Date.now
-    this.#sessions = new PieceSessions(init.streams, init.bulk)
+    this.#deliveries = new Deliveries(this.#limits.pieceMs)
+    this.#sessions = new PieceSessions(init.streams, init.bulk, this.#deliveries)
     const { blobs, bulk } = init
     this.#whole = new WholeBlobs({ blobs, sessions: this.#sessions, bulk, openMs: this.#limits.openMs })
   }
@@ -266,6 +269,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       isResumed: performance.now() - this.#startedMs < MEETING_MS && blobs.index.partial(digest)?.network === network,
       blobs,
       sessions: this.#sessions,
+      deliveries: this.#deliveries,
       whole: this.#whole,
       slots: this.#slots.of(network),
       limits: this.#limits,

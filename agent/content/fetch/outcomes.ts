@@ -1,12 +1,13 @@
 /** Records which sources of a blob failed or lied, and builds the error for its waiters. */
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
+import { WireError } from '../../../protocols/error.ts'
 import { AgentError } from '../../error.ts'
 
 /** Reasons per error message; the log has them all. */
 const REASONS_MAX = 5
 
 /** `hasGiven`: the source delivered data before failing. */
-type Outcome = { reason: string; lied: boolean; hasGiven?: boolean }
+type Outcome = { reason: string; lied: boolean; hasGiven?: boolean; error?: WireError }
 
 export class Outcomes {
   readonly #digest: Digest
@@ -43,10 +44,16 @@ export class Outcomes {
     const outcomes = [...this.#of.values()]
     if (outcomes.some(({ lied }) => lied))
       return new AgentError('corrupt', `no peer sent valid data for ${this.#digest}: ${this.reasons()}`)
+    const cause = outcomes.find(({ error }) => error?.code === 'timeout')?.error
     if (outcomes.length > 0)
-      return new AgentError('not-found', `no peer could provide ${this.#digest}: ${this.reasons()}`)
+      return new AgentError('not-found', `no peer could provide ${this.#digest}: ${this.reasons()}`, { cause })
     return new AgentError('not-found', `no peer is known to have ${this.#digest}`)
   }
+}
+
+/** Whether a fetch failed after a source timed out. Its code is still `not-found`, on which callers turn to other sources. */
+export function isTimedOut(error: unknown): boolean {
+  return error instanceof AgentError && error.cause instanceof WireError && error.cause.code === 'timeout'
 }
 
 /** The error for a cancelled fetch: the signal's reason, if that is an AgentError. */

@@ -12,7 +12,8 @@ import { reasonOf } from '../../error.ts'
 import type { Streams } from '../../mesh/streams.ts'
 import type { BulkSource } from '../bulk/connections.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
-import { Deadline } from './deadline.ts'
+import { Deadline, type Grace } from './deadline.ts'
+import type { Deliveries } from './deliveries.ts'
 
 /** Well below the server's idle timeout. */
 const IDLE_MS_MAX = 5_000
@@ -46,18 +47,21 @@ export type Done = { isOrderly: boolean; failure?: WireError }
 
 /** The peer to ask, and the hex id of the network. */
 export type Asked = Pick<PieceSession, 'peerId' | 'network' | 'repository' | 'isPrivate'>
+type OpenTerms = { openMs: number; signal: AbortSignal; grace?: Grace }
 type Idle = PieceSession & { readonly stream: Stream; readonly timer: NodeJS.Timeout }
 
 export class PieceSessions implements AsyncDisposable {
   readonly #streams: OpenStreams
   readonly #bulk: BulkSource | undefined
+  readonly #deliveries: Deliveries | undefined
   readonly #idle = new Map<string, Idle[]>()
   readonly #streamOf = new WeakMap<PieceSession, Stream>()
   readonly #closing = new Set<Promise<void>>()
 
-  constructor(streams: OpenStreams, bulk?: BulkSource) {
+  constructor(streams: OpenStreams, bulk?: BulkSource, deliveries?: Deliveries) {
     this.#streams = streams
     this.#bulk = bulk
+    this.#deliveries = deliveries
   }
 
   /** @throws {WireError} `closed` when the peer cannot be reached. */
@@ -69,6 +73,7 @@ export class PieceSessions implements AsyncDisposable {
     }
     const stream = await this.#openStream(peerId, signal)
     const frames = new Frames(stream)
+    stream.addEventListener('message', ({ data }) => this.#deliveries?.received({ peerId, network }, data.byteLength))
     const requester = new PieceAsker(frames, network === OPEN_NETWORK_ID ? undefined : fromHex(network), useOf(of))
     const session = { peerId, network, repository, isPrivate, frames, requester, bulk: this.#bulk, isUsed: false }
     this.#streamOf.set(session, stream)
@@ -82,18 +87,14 @@ export class PieceSessions implements AsyncDisposable {
    * @throws {WireError} `closed` if the peer is not reached within `openMs`, or the failure that `work` throws or
    *   returns.
    */
-  async use(
-    of: Asked,
-    { openMs, signal }: { openMs: number; signal: AbortSignal },
-    work: (session: PieceSession) => Promise<Done>,
-  ): Promise<void> {
+  async use(of: Asked, terms: OpenTerms, work: (session: PieceSession) => Promise<Done>): Promise<void> {
     for (const fresh of [false, true]) {
-      const session = await this.open(of, { openMs, signal, fresh })
+      const session = await this.open(of, { ...terms, fresh })
       let done: Done | undefined
       try {
         done = await work(session)
       } catch (error) {
-        if (fresh || signal.aborted || !(error instanceof WireError) || error.code !== 'closed') throw error
+        if (fresh || terms.signal.aborted || !(error instanceof WireError) || error.code !== 'closed') throw error
         continue
       } finally {
         if (done?.isOrderly) this.give(session)
@@ -107,9 +108,9 @@ export class PieceSessions implements AsyncDisposable {
   /** Like `take`, with a timeout. */
   async open(
     of: Asked,
-    { openMs, signal, fresh = false }: { openMs: number; signal: AbortSignal; fresh?: boolean },
+    { openMs, signal, grace, fresh = false }: OpenTerms & { fresh?: boolean },
   ): Promise<PieceSession> {
-    using deadline = new Deadline(openMs, signal)
+    using deadline = new Deadline(openMs, signal, grace)
     try {
       return await this.take(of, deadline.signal, { fresh })
     } catch (error) {

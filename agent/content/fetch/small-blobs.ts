@@ -9,7 +9,7 @@ import { fromHex } from '../../../protocols/hex.ts'
 import { isRefusal } from '../../../protocols/pieces/exchange.ts'
 import { onAbort } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
-import { Deadline } from './deadline.ts'
+import { Deadline, type Grace } from './deadline.ts'
 import { type Asked, keyOf, type PieceSession, type PieceSessions } from './piece-sessions.ts'
 
 /** Limits on requests in flight: roughly what a link carries in a tenth of a second. */
@@ -23,6 +23,7 @@ export type SmallBlob = Asked & {
   sizeBytes: number
   /** How long the peer may be silent. */
   patienceMs: number
+  grace: Grace
 }
 
 type Wanted = SmallBlob & {
@@ -105,12 +106,17 @@ class Line {
     this.#running ??= this.#run()
   }
 
+  /** Every blob in the line is late, so each gets to look for another source. */
+  readonly #grace: Grace = () =>
+    [...this.#asked, ...this.#queue].reduce((ms, { isLeft, grace }) => (isLeft ? ms : Math.max(ms, grace())), 0)
+
   async #run(): Promise<void> {
     let isFresh = false
     while (this.#queue.length > 0) {
       let session: PieceSession | undefined
       try {
-        session = await this.#sessions.open(this.#of, { openMs: this.#openMs, signal: this.#stopping, fresh: isFresh })
+        const terms = { openMs: this.#openMs, signal: this.#stopping, grace: this.#grace, fresh: isFresh }
+        session = await this.#sessions.open(this.#of, terms)
         await this.#work(session)
         this.#sessions.give(session)
         isFresh = false
@@ -125,7 +131,7 @@ class Line {
   }
 
   async #work(session: PieceSession): Promise<void> {
-    using deadline = new Deadline(this.#queue[0]?.patienceMs ?? 0, this.#stopping)
+    using deadline = new Deadline(this.#queue[0]?.patienceMs ?? 0, this.#stopping, this.#grace)
     for (;;) {
       await this.#ask(session, deadline.signal)
       const [wanted] = this.#asked

@@ -9,7 +9,7 @@ import { isAbout, readList } from '../../../protocols/pieces/list-statement.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { reasonOf } from '../../error.ts'
 import type { PieceList } from '../content.ts'
-import { Deadline } from './deadline.ts'
+import { Deadline, type Grace } from './deadline.ts'
 
 /** For the list timeout: the size assumed when unknown, and the largest size counted. */
 const UNKNOWN_BYTES = 2 ** 32
@@ -42,6 +42,7 @@ type Terms = Asked & {
   /** The idle timeout, and its extension per GiB the peer may have to read. */
   patienceMs: number
   listMsPerGib: number
+  grace: Grace
   /** The list in use, which need not be sent again. */
   known: PieceList | undefined
   /** Request no piece with the list, because all will arrive another way. */
@@ -52,11 +53,11 @@ type Terms = Asked & {
 export async function stateList(
   requester: PieceAsker,
   digest: Uint8Array,
-  { sizeBytes, sizeBytesMax, patienceMs, listMsPerGib, known, isListOnly, ...asked }: Terms,
+  { sizeBytes, sizeBytesMax, patienceMs, listMsPerGib, grace, known, isListOnly, ...asked }: Terms,
   signal: AbortSignal,
 ): Promise<Stated> {
   const readBytes = Math.min(sizeBytes ?? UNKNOWN_BYTES, sizeBytesMax, LISTING_BYTES_MAX)
-  using deadline = new Deadline(patienceMs + (listMsPerGib * readBytes) / 2 ** 30, signal)
+  using deadline = new Deadline(patienceMs + (listMsPerGib * readBytes) / 2 ** 30, signal, grace)
   const bound = { sizeBytesMax: sizeBytes ?? sizeBytesMax }
   const isSmall = known === undefined && (sizeBytes === undefined ? sizeBytesMax : sizeBytes) <= LIKELY_SMALL_BYTES
   const { stated, first }: { stated: PieceHashes; first?: Uint8Array | undefined } =

@@ -29,7 +29,7 @@ const OPENING_MS_MAX = 250
 export type WholeBlobsInit = { blobs: Blobs; sessions: PieceSessions; bulk: BulkSource | undefined; openMs: number }
 
 /** Bulk connections have their own idle timeout. `moreBytes` is the size of the blobs queued behind this one. */
-type BulkBlob = Omit<SmallBlob, 'patienceMs'> & Fetching & { moreBytes: number }
+type BulkBlob = Omit<SmallBlob, 'patienceMs' | 'grace'> & Fetching & { moreBytes: number }
 
 export class WholeBlobs implements AsyncDisposable {
   readonly #blobs: Blobs

@@ -1,0 +1,83 @@
+/** Members behind a slow link, where one request waits while others receive. */
+import { expect, onTestFinished, test, vi } from 'vitest'
+import { Deadline } from '../../../agent/content/fetch/deadline.ts'
+import { Deliveries } from '../../../agent/content/fetch/deliveries.ts'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { answerOf } from '../../../agent/oci/errors.ts'
+import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
+import { pattern } from '../../protocols/pieces/pattern.ts'
+import { liar, serve, serveRaw } from './hostile.ts'
+import { ContentNode, digestOf, never, Peer } from './peers.ts'
+
+const HOME = 'ab'.repeat(32)
+
+test.each([
+  ['a small blob', 1_000, 0],
+  ['the first piece', 2 * PIECE_BYTES, 0],
+  ['a later piece', 2 * PIECE_BYTES, 1],
+])(
+  'a delivering member that is late with %s keeps the request, and the next source is asked too',
+  async (_what, sizeBytes, late) => {
+    const known = new Map()
+    await using node = await ContentNode.start(known, { limits: { hasteMs: 200, pieceMs: 60_000 } })
+    await using slow = await Peer.start(known)
+    await using next = await Peer.start(known)
+    const [earlier, bytes] = [pattern(PIECE_BYTES, 1), pattern(sizeBytes, 2)]
+    const fetch = (blob: Uint8Array, sources: string[]) =>
+      node.fetcher.fetch(digestOf(blob).digest, { network: HOME, sources, sizeBytes: blob.byteLength, signal: never })
+    const holder = liar(earlier)
+    await serve(slow, holder)
+    await fetch(earlier, [slow.peerId])
+
+    const nextAsked = Promise.withResolvers<void>()
+    await serveRaw(next, async () => nextAsked.resolve())
+    const honest = liar(bytes)
+    let asked = 0
+    holder.hashes = (...request) => honest.hashes(...request)
+    holder.get = async (digest, from, ...rest) => {
+      if (from === late) {
+        asked++
+        await nextAsked.promise
+      }
+      return await honest.get(digest, from, ...rest)
+    }
+    await fetch(bytes, [slow.peerId, next.peerId])
+    expect(asked).toBe(1)
+  },
+)
+
+test.each([
+  ['a member that delivers', 320, HOME, () => 16_000],
+  ['a member that stops', 49, HOME, (second: number) => (second < 30 ? 1e6 : 0)],
+  ['a member that trickles', 20, HOME, () => 1_000],
+  ['a stranger that delivers', 20, OPEN_NETWORK_ID, () => 1e6],
+])('an unanswered request to %s ends after %i s', (_who, seconds, network, bytesAt) => {
+  vi.useFakeTimers()
+  onTestFinished(() => void vi.useRealTimers())
+  const sender = { peerId: 'peer', network }
+  const deliveries = new Deliveries(20_000)
+  using deadline = new Deadline(20_000, never, () => deliveries.graceMs(sender))
+  let second = 0
+  for (; !deadline.isLate && second < 1_000; second++) {
+    deliveries.received(sender, bytesAt(second))
+    vi.advanceTimersByTime(1_000)
+  }
+  expect(second).toBe(seconds)
+})
+
+test('the registry answers a timeout with 503, and an absent blob with 404', async () => {
+  const known = new Map()
+  await using node = await ContentNode.start(known, { limits: { pieceMs: 50 } })
+  await using empty = await ContentNode.start(known)
+  await using silent = await Peer.start(known)
+  await serveRaw(silent, async () => undefined)
+  const failure = ({ fetcher }: ContentNode, peerId: string) =>
+    fetcher
+      .fetch('cd'.repeat(32), { network: HOME, sources: [peerId], sizeBytes: 1, signal: never })
+      .catch((error: unknown) => error)
+  const timeout = await failure(node, silent.peerId)
+  // The mirror falls back to its upstream on this code.
+  expect(timeout).toMatchObject({ code: 'not-found' })
+  expect(answerOf(timeout).status).toBe(503)
+  expect(answerOf(await failure(empty, node.peerId)).status).toBe(404)
+})
