@@ -1,6 +1,7 @@
 /**
  * Accepts bulk connections (protocols/lane/spec.md), from start() until disposed. It issues keys on control streams, accepts TLS
- * connections that use them and hands those to the piece server. A bulk connection closes with its control stream.
+ * connections that use them and hands those to the piece server. A bulk connection closes with its control stream. At their limits,
+ * strangers make room for each other as they do with streams (mesh/limits/served-streams.ts).
  *
  * Clients with a missing, used or expired offer are dropped during the handshake, or before it if no offer is pending. This is
  * logged at debug, because anyone can connect.
@@ -29,6 +30,7 @@ import {
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
+import { leavingFor } from '../../mesh/limits/served-streams.ts'
 import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
 import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
@@ -71,15 +73,18 @@ export type BulkServerInit = {
   offerMs?: number
 }
 
-/** The stream on which a peer's bulk connections were offered. */
-type ControlStream = { peerId: string; deadline: Deadline; sockets: Set<TLSSocket>; isOver: boolean }
+/** The stream on which a peer's bulk connections were offered. `sockets` has the time at which each was opened or last sent a piece. */
+type ControlStream = { peerId: string; deadline: Deadline; sockets: Map<TLSSocket, number>; isOver: boolean }
 type Offer = {
   key: Buffer
   control: ControlStream
+  madeMs: number
   untilMs: number
   /** A member's address range, until a connection comes from there. That one is not metered, and does not wait behind strangers. */
   expected: string | undefined
 }
+/** An offer or a connection, as the quotas see it. */
+type Slot = Holder & { peerId: string; evict(): void }
 
 export class BulkServer implements AsyncDisposable {
   readonly #init: BulkServerInit
@@ -120,7 +125,7 @@ export class BulkServer implements AsyncDisposable {
 
   /** Unused offers, handshakes that have used one, and open connections. */
   get pendingCount(): number {
-    return this.#countOf(() => true)
+    return this.#slots().length
   }
 
   /** Bytes sent since start. */
@@ -179,7 +184,7 @@ export class BulkServer implements AsyncDisposable {
   async #accept(stream: Stream, peerId: string): Promise<void> {
     const frames = new Frames(stream)
     using deadline = new Deadline(QUIET_MS_MAX, this.#stopping.signal)
-    const control: ControlStream = { peerId, deadline, sockets: new Set(), isOver: false }
+    const control: ControlStream = { peerId, deadline, sockets: new Map(), isOver: false }
     this.#controlStreams.add(control)
     // React immediately, not at the next read.
     stream.addEventListener('close', () => this.#cut(control))
@@ -201,42 +206,64 @@ export class BulkServer implements AsyncDisposable {
     if (!pieces.mayGive(peerId, hexOf(digest), inNetwork)) return { error: 'absent' }
     this.#tls ??= await this.#makeTls()
     if (control.isOver) throw new WireError('closed', 'the stream was closed')
-    const ofPeer = this.#countOf((one) => one === peerId)
-    const ofAlike = this.#countOf((one) => isMember(one) === isMember(peerId))
-    const groupOf = (one: string) => (isMember(one) ? one : rangeOf(hostOf?.(one) ?? ''))
-    const group = groupOf(peerId)
-    const ofRange = this.#countOf((one) => groupOf(one) === group)
-    const room = Math.min(
-      CONNECTIONS_PER_PEER_MAX - ofPeer,
-      CONNECTIONS_PER_RANGE_MAX - ofRange,
-      CONNECTIONS_MAX - ofAlike,
-    )
+    const room = this.#makeRoom(peerId, count)
     if (room <= 0) return { error: 'busy' }
     const expected = isMember(peerId) ? rangeOf(hostOf?.(peerId) ?? '') : undefined
-    const lanes = Array.from({ length: Math.min(count, room) }, () => {
+    const lanes = Array.from({ length: room }, () => {
       const [id, key] = [randomBytes(16), randomBytes(32)]
       const identity = identityOf(id)
-      this.#offers.set(identity, { key, control, untilMs: performance.now() + offerMs, expected })
+      const madeMs = performance.now()
+      this.#offers.set(identity, { key, control, madeMs, untilMs: madeMs + offerMs, expected })
       setTimeout(() => this.#offers.delete(identity), offerMs).unref()
       return { id, key }
     })
     return { port: this.#port, expiresMs: offerMs, lanes }
   }
 
-  /** Counts the offers and connections of matching peers. */
-  #countOf(isOne: (peerId: string) => boolean): number {
-    let count = 0
-    for (const { control } of this.#offers.values()) if (isOne(control.peerId)) count++
-    for (const control of this.#controlStreams)
-      if (control.sockets.size > 0 && isOne(control.peerId)) count += control.sockets.size
-    return count
+  /** Returns how many of the `wanted` offers the peer may have. */
+  #makeRoom(peerId: string, wanted: number): number {
+    const [isMember, group] = [this.#init.isMember(peerId), this.#groupOf(peerId)]
+    const alike = this.#slots().filter((one) => this.#init.isMember(one.peerId) === isMember)
+    const most = Math.min(wanted, CONNECTIONS_PER_PEER_MAX - alike.filter((one) => one.peerId === peerId).length)
+    for (let room = 0; room < most; room++) {
+      const ofRange = alike.filter((one) => one.group === group)
+      const isRangeFull = ofRange.length >= CONNECTIONS_PER_RANGE_MAX
+      if (isRangeFull || alike.length >= CONNECTIONS_MAX) {
+        const leaving = isMember ? undefined : leavingFor({ isMember, group }, isRangeFull ? ofRange : alike)
+        if (leaving === undefined) return room
+        alike.splice(alike.indexOf(leaving), 1)
+        leaving.evict()
+      }
+      // Stands for the new offer, which is never idle.
+      alike.push({ peerId, group, activeMs: Number.POSITIVE_INFINITY, evict: () => undefined })
+    }
+    return most
+  }
+
+  #slots(): Slot[] {
+    const slots: Slot[] = []
+    const add = (peerId: string, activeMs: number, evict: () => void) =>
+      slots.push({ peerId, group: this.#groupOf(peerId), activeMs, evict })
+    for (const [identity, { control, madeMs }] of this.#offers)
+      add(control.peerId, madeMs, () => this.#offers.delete(identity))
+    for (const { peerId, sockets } of this.#controlStreams)
+      for (const [socket, activeMs] of sockets)
+        add(peerId, activeMs, () => {
+          sockets.delete(socket)
+          socket.destroy()
+        })
+    return slots
+  }
+
+  #groupOf(peerId: string): string {
+    return this.#init.isMember(peerId) ? peerId : rangeOf(this.#init.hostOf?.(peerId) ?? '')
   }
 
   #cut(control: ControlStream): void {
     control.isOver = true
     this.#controlStreams.delete(control)
     for (const [identity, offer] of this.#offers) if (offer.control === control) this.#offers.delete(identity)
-    for (const socket of control.sockets) socket.destroy()
+    for (const socket of control.sockets.keys()) socket.destroy()
   }
 
   /** Handles a new TCP connection. */
@@ -300,7 +327,7 @@ export class BulkServer implements AsyncDisposable {
     else if (!this.#init.isMember(peerId)) return null
     this.#used.set(socket, offer.control)
     // The handshake takes the offer's place in the quotas.
-    offer.control.sockets.add(socket)
+    offer.control.sockets.set(socket, performance.now())
     socket.once('close', () => offer.control.sockets.delete(socket))
     return offer.key
   }
@@ -324,6 +351,8 @@ export class BulkServer implements AsyncDisposable {
     const frames = new BulkFrames(socket, () => this.#init.turn?.(peerId))
     const onSent = (bytes: number) => {
       this.#sentBytes += bytes
+      // Questions are cheap, so only pieces keep a connection from being evicted.
+      if (bytes > 0 && control.sockets.has(socket)) control.sockets.set(socket, performance.now())
       if (frames.sentBytes >= LANE_BYTES_MAX) socket.destroy()
     }
     this.#init.log.debug({ peerId }, 'bulk.accepted')

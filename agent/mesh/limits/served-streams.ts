@@ -98,7 +98,8 @@ export function reportedActivity(stream: Stream): () => void {
   }
 }
 
-function leavingFor({ isMember, group }: Standing, alike: readonly Served[]): Served | undefined {
+/** The holder that gives up its slot for a newcomer, if any has to. `activeMs` is a reading of `performance.now()`. */
+export function leavingFor<One extends Holder>({ isMember, group }: Standing, alike: readonly One[]): One | undefined {
   const now = performance.now()
   const quiet = yielding(
     alike.filter(({ activeMs }) => now - activeMs > QUIET_MS),

@@ -4,7 +4,7 @@ import { connect as connectTcp, createConnection, createServer } from 'node:net'
 import { Duplex } from 'node:stream'
 import { type ConnectionOptions, connect, type TLSSocket } from 'node:tls'
 import type { Stream } from '@libp2p/interface'
-import { describe, expect, onTestFinished, test } from 'vitest'
+import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { BulkServer, type BulkServerInit } from '../../../agent/content/bulk/server.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { askLanes, identityOf, LANE_GROUP, LANE_PROTOCOL, LANE_SUITES } from '../../../protocols/lane/lane.ts'
@@ -234,30 +234,72 @@ describe('no bulk connection for', () => {
   })
 })
 
-test('strangers share bulk connections by address range, and leave a member its own', async () => {
-  const accepted = Promise.withResolvers<(stream: Stream, peerId: string) => Promise<void> | void>()
-  const bulk = await BulkServer.start({
-    streams: { handle: async (_protocol, handler) => accepted.resolve(handler), unhandle: async () => undefined },
-    pieces: { mayGive: () => true, serveBulk: async () => undefined },
-    isMember: (peerId) => peerId === 'member',
-    hostOf: (peerId) => peerId,
-    hosts: ['127.0.0.1'],
-    port: 0,
-    log: recordingLog().log,
+describe('at the limit', () => {
+  async function started() {
+    const accepted = Promise.withResolvers<(stream: Stream, peerId: string) => Promise<void> | void>()
+    const served = new Map<string, (sentBytes: number) => void>()
+    const bulk = await BulkServer.start({
+      streams: { handle: async (_protocol, handler) => accepted.resolve(handler), unhandle: async () => undefined },
+      pieces: {
+        mayGive: () => true,
+        async serveBulk(frames, peerId, onSent) {
+          served.set(peerId, onSent)
+          await frames.read(never).catch(() => undefined)
+          served.delete(peerId)
+        },
+      },
+      isMember: (peerId) => peerId === 'member',
+      hostOf: (peerId) => peerId,
+      hosts: ['127.0.0.1'],
+      port: 0,
+      log: recordingLog().log,
+    })
+    onTestFinished(() => bulk?.[Symbol.asyncDispose]())
+    const accept = await accepted.promise
+    const framesOf = (peerId: string) => {
+      const [ours, theirs] = streamPair()
+      void accept(theirs, peerId)
+      return new Frames(ours)
+    }
+    const askAs = async (peerId: string, count = 4) =>
+      (await askLanes(framesOf(peerId), { digest, count }, never)).lanes.length
+    return { bulk, served, framesOf, askAs }
+  }
+
+  test('strangers share bulk connections by address range, and leave a member its own', async () => {
+    const { bulk, askAs } = await started()
+    for (const range of [1, 2, 3, 4]) {
+      for (const nth of [1, 2, 3, 4]) expect(await askAs(`10.0.${range}.${nth}`)).toBe(4)
+      await expect(askAs(`10.0.${range}.5`)).rejects.toThrow()
+    }
+    expect(await askAs('10.0.5.1')).toBe(4)
+    await expect(askAs('10.0.1.5')).rejects.toThrow()
+    expect(await askAs('member')).toBe(4)
+    expect(bulk?.pendingCount).toBe(64 + 4)
   })
-  onTestFinished(() => bulk?.[Symbol.asyncDispose]())
-  const accept = await accepted.promise
-  const askAs = async (peerId: string) => {
-    const [ours, theirs] = streamPair()
-    void accept(theirs, peerId)
-    return (await askLanes(new Frames(ours), { digest, count: 4 }, never)).lanes.length
-  }
-  for (const range of [1, 2, 3, 4]) {
-    for (const nth of [1, 2, 3, 4]) expect(await askAs(`10.0.${range}.${nth}`)).toBe(4)
-    await expect(askAs(`10.0.${range}.5`)).rejects.toThrow()
-  }
-  await expect(askAs('10.0.5.1')).rejects.toThrow()
-  expect(await askAs('member')).toBe(4)
+
+  test('the ranges of one IPv6 /48 evict only each other', async () => {
+    const { bulk, framesOf, askAs } = await started()
+    const honest = await offerOf(framesOf('10.0.0.1'))
+    for (let range = 1; range < 80; range++) await askAs(`2001:db8:1:${range}00::1`, 1)
+    expect(bulk?.pendingCount).toBe(64)
+    await connection(honest)
+  })
+
+  test('the connection that has gone longest without a piece is closed for a newcomer', async () => {
+    const { served, framesOf, askAs } = await started()
+    for (const peerId of ['10.0.0.1', '10.0.0.2']) await connection(await offerOf(framesOf(peerId)))
+    await until(() => served.size === 2)
+    for (let nth = 3; nth <= 16; nth++) await askAs(`10.0.0.${nth}`, 1)
+    const now = performance.now.bind(performance)
+    const clock = vi.spyOn(performance, 'now').mockImplementation(() => now() + 11_000)
+    onTestFinished(() => clock.mockRestore())
+    served.get('10.0.0.1')?.(1)
+    served.get('10.0.0.2')?.(0)
+    expect(await askAs('10.0.0.17', 1)).toBe(1)
+    await until(() => served.size === 1)
+    expect([...served.keys()]).toEqual(['10.0.0.1'])
+  })
 })
 
 test("handshakes wait for their address range's turn, except one for each offer to a member", async () => {
