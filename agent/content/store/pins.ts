@@ -68,7 +68,8 @@ export class Pins {
     const { network, cid, name, type, sizeBytes, root = null, pathCount = null, pinnedMs } = pinned
     transaction(db, () => {
       index.unpinAll(reasonOfPin(artifact))
-      for (const digest of digests) index.pin(digest, reasonOfPin(artifact))
+      // In the order of the index, a large folder's pins are written several times faster.
+      for (const digest of [...digests].sort()) index.pin(digest, reasonOfPin(artifact))
       this.#sql.put.run(network, cid, name, type, sizeBytes, root, pathCount, pinnedMs)
     })
     return pinned
