@@ -3,7 +3,15 @@
  * has many. Their answers are shown, and nothing relies on them.
  */
 import { blobOf, type Digest, MANIFEST_BYTES_MAX } from '../../protocols/artifact/artifact.ts'
-import { type Block, blocksOf, type Entry, filesOf, type SizedBlob } from '../../protocols/artifact/tree.ts'
+import {
+  type Block,
+  blockAt,
+  blockCountOf,
+  type Entry,
+  type FileEntry,
+  filesOf,
+  type SizedBlob,
+} from '../../protocols/artifact/tree.ts'
 import { withTimeout } from '../abort.ts'
 import { BLOBS_MAX, type Holders } from '../content/holders.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
@@ -17,6 +25,8 @@ import { eachBySize, type FetchByRefDeps, isHere, partsOf, readEntries, readMani
 const MANIFEST_MS_MAX = 2_000
 /** Few, because a folder that is served in place reads each block to confirm it. */
 const BLOCKS_SAMPLED = 8
+/** Sorting all files of a large folder would block the event loop. */
+const FILES_SAMPLED = 4_096
 
 type CopiesDeps = Omit<FetchByRefDeps, 'nix'> & { content: { holders: Pick<Holders, 'of'> } }
 
@@ -90,10 +100,24 @@ async function sampleOf(
 }
 
 /** Evenly spaced blocks, from the first to arrive (and be evicted) to the last. */
-function spreadOf(entries: readonly Entry[]): Block[] {
-  const blocks = filesOf(entries)
-    .sort((a, b) => a.mtimeMs - b.mtimeMs)
-    .flatMap(blocksOf)
-  const step = (blocks.length - 1) / (BLOCKS_SAMPLED - 1)
-  return Array.from({ length: BLOCKS_SAMPLED }, (_, nth) => blocks[Math.round(nth * step)] ?? []).flat()
+export function spreadOf(entries: readonly Entry[]): Block[] {
+  const files = thinned(filesOf(entries).filter(({ sizeBytes }) => sizeBytes > 0)).sort((a, b) => a.mtimeMs - b.mtimeMs)
+  const count = files.reduce((sum, { sizeBytes }) => sum + blockCountOf(sizeBytes), 0)
+  return Array.from({ length: BLOCKS_SAMPLED }, (_, nth) => {
+    let at = Math.round((nth * (count - 1)) / (BLOCKS_SAMPLED - 1))
+    for (const file of files) {
+      if (at < blockCountOf(file.sizeBytes)) return blockAt(file, at)
+      at -= blockCountOf(file.sizeBytes)
+    }
+    return []
+  }).flat()
+}
+
+/** Evenly spaced files, with the oldest and the newest. */
+function thinned(files: FileEntry[]): FileEntry[] {
+  if (files.length <= FILES_SAMPLED) return files
+  const oldest = files.reduce((a, b) => (b.mtimeMs < a.mtimeMs ? b : a))
+  const newest = files.reduce((a, b) => (b.mtimeMs < a.mtimeMs ? a : b))
+  const step = Math.ceil(files.length / FILES_SAMPLED)
+  return files.filter((file, at) => at % step === 0 || file === oldest || file === newest)
 }

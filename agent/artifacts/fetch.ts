@@ -16,8 +16,8 @@ import {
   type TreeManifest,
 } from '../../protocols/artifact/artifact.ts'
 import {
+  allBlocksOf,
   decodeTree,
-  distinctBlocksOf,
   type Entry,
   filesOf,
   pagesOf,
@@ -41,6 +41,7 @@ import type { Content } from '../content/start.ts'
 import { FOLDER_MARK } from '../content/store/blob-notes.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
+import { eachInSlices } from '../slices.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
 import { type LocalCopies, reusableIn } from './local-copies.ts'
@@ -55,7 +56,7 @@ const SMALL_AT_ONCE = 32
 type Listed = SizedBlob & { path?: string }
 type ArtifactPart = Listed & { kind: 'file' | 'nar' | 'tree' }
 
-/** A fetched artifact. `root` is the root store path of a closure. A tree's only part is its manifest, and `tree` has the rest. */
+/** A fetched artifact. `root` is the root store path of a closure. A tree's only part is its manifest, and `tree` has all its blobs. */
 export type Fetched = {
   type: 'file' | 'folder' | 'nix' | 'app'
   root?: string
@@ -197,7 +198,7 @@ function explainFailure(
 }
 
 function digestsOf(cid: CID, { parts, tree }: Fetched, also: readonly Digest[]): Digest[] {
-  return [...new Set([blobOf(cid).digest, ...also, ...(tree?.digests ?? []), ...parts.map(({ digest }) => digest)])]
+  return tree?.digests ?? [...new Set([blobOf(cid).digest, ...also, ...parts.map(({ digest }) => digest)])]
 }
 
 /**
@@ -213,6 +214,8 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
   const failed = new AbortController()
   const both = AbortSignal.any([signal, failed.signal])
   const fetch = async ({ digest: wanted, ...terms }: Wanted, onProgress: FetchArtifactDeps['onProgress']) => {
+    // After a failure, nothing would remove the pin.
+    failed.signal.throwIfAborted()
     // Pin existing parts too, so that they are not evicted to make space for the rest.
     pinned.add(wanted)
     deps.blobs.pin(wanted, pin)
@@ -273,7 +276,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
       const entries = await readEntries(deps.holdings, manifest, signal, (pages) => fetchAll(pages, what))
       const sizeBytes = totalBytesOf(filesOf(entries))
       checkSize(download.name, sizeBytes, deps.sizeBytes)
-      await fetchAll(distinctBlocksOf(entries), what, deps.onProgress)
+      await fetchAll(await distinctBlocksOf(entries, signal), what, deps.onProgress)
       return { type: 'folder', parts, tree: { sizeBytes, digests: [...pinned] } }
     }
     const parts = partsOf(manifest)
@@ -285,7 +288,7 @@ export async function fetchArtifact(cid: CID, deps: FetchArtifactDeps, signal: A
     failed.abort(error)
     throw error
   } finally {
-    if (deps.pin === undefined) for (const one of pinned) deps.blobs.unpin(one, pin)
+    if (deps.pin === undefined) await eachInSlices(pinned, (one) => deps.blobs.unpin(one, pin))
   }
 }
 
@@ -336,17 +339,27 @@ export async function readEntries(
   }
 }
 
-/** The blobs that a stored manifest leads to, as far as this node can tell without fetching. */
+/** The blocks of all files, each once. */
+export async function distinctBlocksOf(entries: readonly Entry[], signal: AbortSignal): Promise<SizedBlob[]> {
+  const blocks = new Map<Digest, SizedBlob>()
+  await eachInSlices(allBlocksOf(entries), ({ digest, sizeBytes }) => blocks.set(digest, { digest, sizeBytes }), signal)
+  return [...blocks.values()]
+}
+
+/** A stored manifest and the blobs that it leads to, as far as this node can tell without fetching. */
 export async function listedBy(
   holder: Pick<BlobStore, 'open' | 'has'>,
   digest: Digest,
   signal: AbortSignal,
-): Promise<SizedBlob[]> {
+): Promise<Set<Digest>> {
   const manifest = await readManifest(holder, digest, signal)
-  if (manifest.type !== 'tree') return partsOf(manifest)
-  const pages = pagesOf(manifest)
-  if (!pages.every((page) => holder.has(page.digest))) return pages
-  return [...pages, ...distinctBlocksOf(await readEntries(holder, manifest, signal))]
+  const parts = manifest.type === 'tree' ? pagesOf(manifest) : partsOf(manifest)
+  const listed = new Set([digest, ...parts.map((part) => part.digest)])
+  if (manifest.type === 'tree' && parts.every((page) => holder.has(page.digest))) {
+    const entries = await readEntries(holder, manifest, signal)
+    await eachInSlices(allBlocksOf(entries), (block) => listed.add(block.digest), signal)
+  }
+  return listed
 }
 
 export async function readWhole(
@@ -420,9 +433,9 @@ export async function eachBySize<Part extends Listed>(
   parts: readonly Part[],
   work: (part: Part) => Promise<void>,
 ): Promise<void> {
-  const { small = [], large = [] } = Object.groupBy(parts, ({ sizeBytes }) =>
-    sizeBytes < PIECE_BYTES ? 'small' : 'large',
-  )
+  const small: Part[] = []
+  const large: Part[] = []
+  await eachInSlices(parts, (part) => (part.sizeBytes < PIECE_BYTES ? small : large).push(part))
   await Promise.all([eachAtOnce(small, SMALL_AT_ONCE, work), eachAtOnce(large, LARGE_AT_ONCE, work)])
 }
 

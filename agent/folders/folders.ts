@@ -5,13 +5,13 @@
 import { randomUUID } from 'node:crypto'
 import { once } from 'node:events'
 import { type Digest, manifestCid } from '../../protocols/artifact/artifact.ts'
-import { distinctBlocksOf, filesOf, pagesOf, type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
+import { filesOf, pagesOf, type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
 import { onAbort, untilAborted } from '../abort.ts'
 import type { OnProgress } from '../api/route.ts'
 import type { Warning } from '../api/schemas.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPublish } from '../artifacts/destination.ts'
-import { eachAtOnce, readEntries, readManifest } from '../artifacts/fetch.ts'
+import { distinctBlocksOf, eachAtOnce, readEntries, readManifest } from '../artifacts/fetch.ts'
 import { viewOf } from '../artifacts/start.ts'
 import { checkName, checkRoom } from '../artifacts/upload.ts'
 import type { Content } from '../content/start.ts'
@@ -106,7 +106,7 @@ export class Folders {
         next: 'Check that its disk is mounted. If it is meant to be empty, publish it once without --follow.',
       })
     }
-    const blocks = distinctBlocksOf(entries)
+    const blocks = await distinctBlocksOf(entries, signal)
     const copied = request.inPlace ? [] : blocks
     const copiedBytes = totalBytesOf(copied.filter(({ digest }) => !blobs.has(digest)))
     checkRoom(name, copiedBytes, { ...blobs.stats, keptBytes: blobs.index.pinnedBytes() }, NO_ROOM)

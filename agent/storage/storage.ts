@@ -14,6 +14,7 @@ import { AgentError } from '../error.ts'
 import type { Log } from '../log.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { SharedStore } from '../nix/store/shared-store.ts'
+import { eachInSlices } from '../slices.ts'
 import type {
   ContentItem,
   ContentList,
@@ -30,6 +31,8 @@ const DIGEST_PATTERN = /^[0-9a-f]{64}$/
 const FREED_SHOWN_MAX = 1_000
 /** Published store paths considered for a listing. The smallest paths of a larger closure are of no interest. */
 const PUBLISHED_SORTED_MAX = 2_000
+/** Blobs per query: starting one costs far more than a lookup. */
+const LOOKUPS_AT_ONCE = 512
 /** Pins of uploaded blobs that are not published under a name. */
 const UPLOAD_PIN = 'upload'
 
@@ -117,8 +120,7 @@ export class Storage {
       return { items: items.slice(0, limit), truncated: items.length > limit, ...totals }
     }
     const digests = await this.#digestsOf(ref, this.#deps.networks.idOf(network), signal)
-    const items = digests.map((digest) => this.#item(digest)).sort(BY[sort])
-    return { items: items.slice(0, limit), truncated: items.length > limit, ...totals }
+    return { items: await this.#firstItems(digests, sort, limit, signal), truncated: digests.length > limit, ...totals }
   }
 
   async gc({ all, dryRun }: GcRequest, signal: AbortSignal): Promise<GcResult> {
@@ -197,6 +199,27 @@ export class Storage {
       used: timeOf(usedMs || undefined),
       served: { times: served.times, bytes: served.bytes },
     }
+  }
+
+  /** The first items in this sort order. A folder may list a million blobs, so the others are dropped along the way. */
+  async #firstItems(
+    digests: Digest[],
+    sort: ContentRequest['sort'],
+    limit: number,
+    signal: AbortSignal,
+  ): Promise<ContentItem[]> {
+    const { content, nixStore } = this.#deps
+    const items: ContentItem[] = []
+    let stored = new Set<Digest>()
+    const add = ([at, digest]: [number, Digest]) => {
+      if (at % LOOKUPS_AT_ONCE === 0) stored = content.blobs.index.among(digests.slice(at, at + LOOKUPS_AT_ONCE))
+      // Absent blobs sort last.
+      if (at >= limit && !stored.has(digest) && nixStore.pathOf(digest) === undefined) return
+      items.push(this.#item(digest))
+      if (items.length > 2 * limit) items.sort(BY[sort]).splice(limit)
+    }
+    await eachInSlices(digests.entries(), add, signal)
+    return items.sort(BY[sort]).slice(0, limit)
   }
 
   /** The first store paths, in this sort order, that are served straight from the Nix store. */
@@ -290,8 +313,9 @@ export class Storage {
     const own = [blobOf(cid).digest, ...also]
     const { digest, isManifest } = blobOf(cid)
     if (!isManifest || !blobs.has(digest)) return own
-    const listed = await listedBy(blobs, digest, signal)
-    return [...new Set([...own, ...listed.map(({ digest }) => digest)])]
+    const digests = await listedBy(blobs, digest, signal)
+    for (const one of also) digests.add(one)
+    return [...digests]
   }
 }
 

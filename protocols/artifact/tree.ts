@@ -112,25 +112,30 @@ export function blockBytesOf(fileBytes: number): number {
   return fileBytes > LARGE_FILE_BYTES ? BLOCK_BYTES_MAX : MIB
 }
 
-export function blocksOf({ sizeBytes, blocks }: Pick<FileEntry, 'sizeBytes' | 'blocks'>): Block[] {
+export function blockCountOf(fileBytes: number): number {
+  return Math.ceil(fileBytes / blockBytesOf(fileBytes))
+}
+
+export function blockAt({ sizeBytes, blocks }: Pick<FileEntry, 'sizeBytes' | 'blocks'>, at: number): Block {
   const step = blockBytesOf(sizeBytes)
-  return Array.from({ length: Math.ceil(sizeBytes / step) }, (_, at) => ({
+  return {
     digest: blocks.slice(2 * HASH_BYTES * at, 2 * HASH_BYTES * (at + 1)),
     offset: at * step,
     sizeBytes: Math.min(step, sizeBytes - at * step),
-  }))
+  }
+}
+
+export function blocksOf(file: Pick<FileEntry, 'sizeBytes' | 'blocks'>): Block[] {
+  return Array.from({ length: blockCountOf(file.sizeBytes) }, (_, at) => blockAt(file, at))
 }
 
 export function filesOf(entries: readonly Entry[]): FileEntry[] {
   return entries.filter((one) => one.type === 'file')
 }
 
-/** The blocks of all files, each once. */
-export function distinctBlocksOf(entries: readonly Entry[]): SizedBlob[] {
-  const blocks = new Map<Digest, SizedBlob>()
-  for (const file of filesOf(entries))
-    for (const { digest, sizeBytes } of blocksOf(file)) blocks.set(digest, { digest, sizeBytes })
-  return [...blocks.values()]
+/** The blocks of all files, made on demand, since there may be a million. */
+export function* allBlocksOf(entries: readonly Entry[]): Generator<Block> {
+  for (const file of filesOf(entries)) for (let at = 0; at < blockCountOf(file.sizeBytes); at++) yield blockAt(file, at)
 }
 
 export function totalBytesOf(items: readonly { sizeBytes: number }[]): number {
@@ -165,7 +170,7 @@ function entryChecker(): (entry: Entry) => void {
     if (type === 'link' && one.target === '') throw malformed('has no target')
     if (type !== 'file') return
     if (one.sizeBytes > BLOB_BYTES_MAX) throw malformed(`is larger than ${BLOB_BYTES_MAX / 2 ** 30} GiB`)
-    const count = Math.ceil(one.sizeBytes / blockBytesOf(one.sizeBytes))
+    const count = blockCountOf(one.sizeBytes)
     if (one.blocks.length !== 2 * HASH_BYTES * count) throw malformed('has the wrong number of blocks')
     blocks += count
     if (blocks > BLOCKS_MAX) throw new WireError('too-large', `more than ${BLOCKS_MAX} blocks`)

@@ -84,6 +84,8 @@ export class BlobIndex {
       touch: db.prepare('UPDATE content_blobs SET used_ms = ? WHERE digest = ?'),
       drop: db.prepare('DELETE FROM content_blobs WHERE digest = ?'),
       all: db.prepare('SELECT digest FROM content_blobs'),
+      among: db.prepare(`SELECT value AS digest FROM json_each(?)
+        WHERE value IN (SELECT digest FROM content_blobs) OR value IN (SELECT digest FROM content_partials)`),
       totals: db.prepare('SELECT count(*) AS blobs, coalesce(sum(size_bytes), 0) AS bytes FROM content_blobs'),
       pin: db.prepare('INSERT OR IGNORE INTO content_pins VALUES (?, ?)'),
       unpin: db.prepare('DELETE FROM content_pins WHERE digest = ? AND reason = ?'),
@@ -228,6 +230,11 @@ export class BlobIndex {
 
   digests(): Set<Digest> {
     return digestsOf(this.#sql.all.all())
+  }
+
+  /** Those of these blobs that are stored, in whole or in part. */
+  among(digests: readonly Digest[]): Set<Digest> {
+    return digestsOf(this.#sql.among.all(JSON.stringify(digests)))
   }
 
   totals(): { blobs: number; bytes: number } {
