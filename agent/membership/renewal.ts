@@ -54,6 +54,7 @@ type RenewedMembership = {
   readonly network: Uint8Array
   /** This node's certificate. */
   readonly chain: Chain
+  readonly rootKey: 'here' | 'exported' | 'absent'
   can(right: 'issue'): unknown
   labelsOf(member: Pick<Member, 'key' | 'labels'>): Member['labels']
   /** Verifies and stores it; false if it is already current. @throws if it is invalid */
@@ -303,6 +304,8 @@ export class Renewal implements AsyncDisposable {
     const own = membership.chain
     if (chain.statement.name !== own.statement.name) return 'renamed'
     if (isCutShort(chain, own, this.#now())) return 'shortened'
+    // It could list any key there, whose revocation would one day shut the root key out.
+    if (membership.rootKey !== 'absent' && chain.statement.renews !== undefined) return 'dependent'
     // Such a delegate may remove labels, and its statement can arrive after the certificate.
     if (chain.delegation.may.includes('revoke')) return undefined
     const labelsOf = ({ statement: { labels } }: Chain) => membership.labelsOf({ key: own.statement.subject, labels })

@@ -189,6 +189,15 @@ describe("a delegate's certificate", () => {
     expect('fault' in renewed ? renewed : { ...renewed.statement.labels }).toEqual({ role: 'admin' })
   })
 
+  it('cannot make the node with the root key depend on another key', async () => {
+    const { founder, b, gate, sign } = await startDelegate(30)
+    await startRenewal(founder)
+    await meet(gate, founder)
+    const { subject, name } = founder.net.chain.statement
+    const planted = sign({ subject, name, renews: [{ issuer: b.key.publicKey, issued: 1, delegated: 1 }] })
+    await expect(speak(gate, founder, (frames) => handOver(frames, planted, soon()))).rejects.toThrow('dependent')
+  })
+
   it('does not tie the member to a delegation that is about to end', async () => {
     const { b, hand } = await startDelegate(1)
     await startRenewal(b)
