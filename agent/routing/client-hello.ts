@@ -6,12 +6,12 @@ const RECORD_BYTES_MAX = 16 * 1024
 /** After the headers of the record and the handshake, the version and the random bytes. */
 const SESSION_ID_AT = HEADER_BYTES + 4 + 2 + 32
 const SERVER_NAME = 0
-/** Firefox offers delegated credentials and an encrypted hello, which libraries do not by default. */
-const FIREFOX_EXTENSIONS = [34, 0xfe0d]
+/** Only Firefox offers the first, and libraries offer neither by default. */
+const [DELEGATED_CREDENTIALS, ENCRYPTED_HELLO] = [34, 0xfe0d]
 /** Chromium and Safari offer reserved values (RFC 8701). */
 const GREASE = { mask: 0x0f0f, value: 0x0a0a }
 
-export type ClientHello = { serverName: string; isFromBrowser: boolean }
+export type ClientHello = { serverName: string; browser?: 'firefox' | 'other' }
 
 /** Undefined for another protocol, and for a hello that is malformed or split into small records. */
 export function readClientHello(bytes: Buffer): ClientHello | 'incomplete' | 'too-long' | undefined {
@@ -31,10 +31,11 @@ function helloIn(record: Buffer): ClientHello {
   const after = (at: number, lengthBytes: number) => at + lengthBytes + record.readUIntBE(at, lengthBytes)
   const ciphersAt = after(SESSION_ID_AT, 1)
   const extensionsAt = after(after(ciphersAt, 2), 1)
-  const hello = { serverName: '', isFromBrowser: false }
+  const hello: ClientHello = { serverName: '' }
   for (let at = extensionsAt + 2; at < record.byteLength; at = after(at + 2, 2)) {
     const type = record.readUInt16BE(at)
-    hello.isFromBrowser ||= (type & GREASE.mask) === GREASE.value || FIREFOX_EXTENSIONS.includes(type)
+    if (type === DELEGATED_CREDENTIALS) hello.browser = 'firefox'
+    else if (type === ENCRYPTED_HELLO || (type & GREASE.mask) === GREASE.value) hello.browser ??= 'other'
     // The name follows the extension's header, the list's length, and its own type and length.
     if (type === SERVER_NAME) hello.serverName = record.toString('latin1', at + 9, after(at + 2, 2))
   }

@@ -126,9 +126,12 @@ If ${name} is a name of this machine, or a site of your own reverse proxy, ${how
 export function helloRefusal(hello: ClientHello | 'too-long', site: Site): Answer | undefined {
   if (hello === 'too-long')
     return answerOf(403, 'Forbidden', `${serviceName(site.target)} refused a TLS hello that is too long to check.`)
-  return hello.isFromBrowser
-    ? hostRefusal({ method: '', url: '', headers: { host: hello.serverName } }, site)
-    : undefined
+  // A page at an IP address has no name, and Firefox takes its session to any host and port that it gives in Alt-Svc.
+  if (hello.browser === 'firefox' && hello.serverName === '') {
+    const text = `${serviceName(site.target)} refused HTTPS from Firefox at an IP address, which a web page could have started. Use a name instead, such as localhost or this machine's host name.`
+    return answerOf(421, 'Misdirected Request', text)
+  }
+  return hello.browser ? hostRefusal({ method: '', url: '', headers: { host: hello.serverName } }, site) : undefined
 }
 
 /** Why the start of a stream, or a datagram, must not reach the service. One that is named as a TURN server gets everything. */

@@ -22,10 +22,10 @@ it('recognises Chromium', needs('chromium'), async () => {
   await using browser = await launchBrowser()
   const page = await browser.newPage()
   const hello = await helloFrom((port) => void page.goto(`https://a.localhost:${port}`).catch(() => undefined))
-  expect(hello).toEqual({ serverName: 'a.localhost', isFromBrowser: true })
+  expect(hello).toEqual({ serverName: 'a.localhost', browser: 'other' })
 })
 
 it('does not take OpenSSL for a browser', async () => {
   const hello = await helloFrom((port) => connect(port, '127.0.0.1', { servername: 'db' }).on('error', () => undefined))
-  expect(hello).toEqual({ serverName: 'db', isFromBrowser: false })
+  expect(hello).toEqual({ serverName: 'db' })
 })

@@ -125,6 +125,11 @@ it.each(['\x2a\x2a', '\0\x22'])("passes a browser's TLS hello only under a name 
     expect((await sent(hello.slice(0, 50), hello.slice(50), 'more')).passed).toBe(`${hello}more`)
 })
 
+it('refuses a TLS hello without a name from Firefox, which follows Alt-Svc to any port', async () => {
+  expect(await sent(helloOf('', '\0\x22'))).toEqual({ passed: '', told: expect.stringContaining('Use a name') })
+  expect((await sent(helloOf('', '\x2a\x2a'))).told).toBe('')
+})
+
 it("passes another program's TLS hello under any name, and a damaged one whole or not at all", async () => {
   const hello = helloOf('db.example.org', '\0\x17')
   expect((await sent(hello)).passed).toBe(hello)
