@@ -7,6 +7,7 @@
 import { withTimeout } from '../abort.ts'
 import { type AgentError, reasonOf } from '../error.ts'
 import type { DatagramTunnel } from './dialer.ts'
+import { type Datagrams, holdQuicTokens } from './quic-tokens.ts'
 import { turnFault } from './web-pages.ts'
 
 /** NATs keep a UDP flow for 30 to 180 s. */
@@ -21,7 +22,7 @@ const OPEN_MS_MAX = 15_000
 
 type Opens = (signal: AbortSignal) => Promise<DatagramTunnel>
 type Flow = {
-  tunnel: DatagramTunnel | undefined
+  tunnel: Datagrams | undefined
   waiting: Uint8Array[]
   waitingBytes: number
   /** The flow cannot be evicted before this performance.now() time. */
@@ -90,15 +91,14 @@ export class DatagramFlows implements Disposable {
     try {
       const tunnel = await open(withTimeout(OPEN_MS_MAX, signal))
       if (signal.aborted) return tunnel.close()
-      flow.tunnel = tunnel
       flow.keptUntilMs = performance.now() + REPLY_MS
-      tunnel.onDatagram((bytes) => {
+      flow.tunnel = holdQuicTokens(tunnel, (bytes) => {
         flow.keptUntilMs = 0
         this.#touch(key, flow)
         reply(bytes)
       })
       tunnel.onClose(() => this.#close(key, flow))
-      for (const bytes of flow.waiting.splice(0)) this.#pass(key, tunnel, bytes)
+      for (const bytes of flow.waiting.splice(0)) this.#pass(key, flow.tunnel, bytes)
     } catch (error) {
       if (signal.aborted) return
       this.#onRefused(error instanceof Error ? error : new Error(reasonOf(error)), key)
@@ -106,7 +106,7 @@ export class DatagramFlows implements Disposable {
     }
   }
 
-  #pass(key: string, tunnel: DatagramTunnel, bytes: Uint8Array): void {
+  #pass(key: string, tunnel: Datagrams, bytes: Uint8Array): void {
     const fault = turnFault(bytes, tunnel.instance.service)
     if (fault === undefined) tunnel.send(bytes)
     else this.#onRefused(new Error(fault), key)
