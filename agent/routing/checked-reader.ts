@@ -6,6 +6,7 @@
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { mergeIn, mergeTail } from '../chunks.ts'
+import { containerFault } from '../http/caller.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import { UnreadBytes } from '../unread-bytes.ts'
 import { readClientHello } from './client-hello.ts'
@@ -28,6 +29,8 @@ import {
 const HEAD_BYTES_MAX = 64 * 1024
 /** Time for a refused client to finish sending, or it might not read the response. */
 const PARTING_MS_MAX = 5_000
+const REQUEST_START = /^(?:GET|HEAD|POST|PUT|PATCH|DELETE) \//
+const REQUEST_START_BYTES = 8
 /** SHOUTcast says ICY. */
 const RESPONSE_START = /HTTP\/|^ICY/i
 const RESPONSE_START_BYTES = 16
@@ -53,6 +56,7 @@ export function readChecked(socket: Socket, site: Site) {
     /** The first bytes, until they have been checked. */
     let start: UnreadBytes | undefined = new UnreadBytes()
     let hasTurn = false
+    let callerFault: string | undefined
     const early = holdEarlyResponse(tunnel, socket, site)
     const end = () => {
       early.release()
@@ -74,6 +78,7 @@ export function readChecked(socket: Socket, site: Site) {
     }
     const waitForTurn = async (chunk: Buffer) => {
       socket.pause().unshift(chunk)
+      if (start !== undefined) callerFault = await containerFault(socket)
       await takeTurn(socket)
       hasTurn = true
       socket.resume()
@@ -84,7 +89,7 @@ export function readChecked(socket: Socket, site: Site) {
       if (start === undefined) return pass(chunk)
       start.append(chunk)
       const { bytes } = start
-      const refusal = startRefusal(bytes, site)
+      const refusal = callerRefusal(bytes, callerFault) ?? startRefusal(bytes, site)
       if (refusal === 'incomplete') return
       start = undefined
       if (refusal === undefined) pass(bytes)
@@ -125,6 +130,12 @@ export function readChecked(socket: Socket, site: Site) {
     }
     socket.on('data', look).once('end', end).resume()
   }
+}
+
+/** A caller that has hung up may send other protocols, but not HTTP: it could be Podman, which a member can point at any URL. */
+function callerRefusal(bytes: Buffer, fault: string | undefined): Answer | undefined {
+  const isRefused = fault !== undefined && REQUEST_START.test(bytes.toString('latin1', 0, REQUEST_START_BYTES))
+  return isRefused ? answerOf(403, 'Forbidden', fault) : undefined
 }
 
 /** Checks the protocols other than HTTP in which a page can send text. */

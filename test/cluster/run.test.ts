@@ -107,7 +107,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     net.pi = await net.lab.restart(net.pi, { loopback: {}, flags })
   })
 
-  test('takes nothing through the proxy from a user who has hung up, but delivers it through a forward', async () => {
+  test('takes no HTTP from a user who has hung up, but delivers other protocols through a forward', async () => {
     const heard: string[] = []
     const vault = createServer((socket) =>
       socket
@@ -136,6 +136,7 @@ describe('apps', needs('rootless podman', 'curl'), () => {
     process.kill(net.pi.pid, 'SIGSTOP')
     try {
       await send(PODMAN_UID, proxy, post)
+      await send(PODMAN_UID, forward, 'GET /blind HTTP/1.1\\r\\nHost: localhost\\r\\n\\r\\n')
       await send(65_534, forward, 'note')
     } finally {
       process.kill(net.pi.pid, 'SIGCONT')
