@@ -78,6 +78,8 @@ describe('a folder', () => {
     expect((await type(['publish', other], { socket: nas.socket, answers: ['n'] })).err).toContain(
       'nothing was changed',
     )
+    expect((await nas.run('publish', other, '--name', 'trip')).stderr).toContain(`replaces ${lab.path('2025/trip')}`)
+    expect((await nas.run('publish', lab.path('2025/trip'))).stderr).toContain(`replaces ${other}`)
     using _lock = await new Notes('received', join(to, 'trip')).lock('')
     expect(await refuses(laptop, 'get', 'trip', '--to', to)).toContain('another `agent get` is writing')
     await nas.client.post('unpublish', { ref: 'trip' })

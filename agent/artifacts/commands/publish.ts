@@ -50,7 +50,7 @@ export function addPublish(line: CommandLine): void {
     }
     const { Publisher } = await import('../../folders/commands/publisher.ts')
     const publisher = new Publisher(session, source.path, { name: source.name, ...naming })
-    if (naming.name === undefined) await publisher.confirmName()
+    await publisher.confirmName(naming.name !== undefined)
     if (!follow) return reportFolder(session, await publisher.copy(signal), naming, false)
     try {
       await waitForAgent(session, signal)

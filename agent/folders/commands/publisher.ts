@@ -47,13 +47,19 @@ export class Publisher {
     this.#retries = new Retries(session.terminal)
   }
 
-  /** For a name that the user did not choose: two folders called `photos` would replace each other in every mirror. */
-  async confirmName(): Promise<void> {
+  /** Two folders called `photos` would replace each other in every mirror. Scripts, and users who chose the name, get only a warning. */
+  async confirmName(isChosen: boolean): Promise<void> {
     const { name, network } = this.#naming
     const notes = new Notes<string>('named', `${network} ${name}`)
     const earlier = notes.read() ?? this.#folder
     const question = `You last published ${printable(earlier)} as ${name}; add --name to keep both. Replace it, also in its mirrors?`
-    await agreed(this.#session, earlier === this.#folder || !existsSync(earlier), question)
+    const isOther = earlier !== this.#folder && existsSync(earlier)
+    const { terminal } = this.#session
+    await agreed(this.#session, !isOther || isChosen, question)
+    if (isOther && (isChosen || !terminal.canAsk))
+      terminal.note(
+        `Warning: this replaces ${printable(earlier)} as ${printable(name)}, also in its mirrors. Earlier versions stay available.`,
+      )
     notes.write(this.#folder)
   }
 
