@@ -66,6 +66,7 @@ const NEEDS = {
   chromium: programs('chromium', 'chromium'),
   containerd: programs('containerd', 'containerd', 'ctr'),
   curl: programs('curl', 'curl'),
+  firefox: programs('firefox-esr', 'firefox-esr'),
   'deb tools': programs('binutils git', 'dpkg-deb', 'deb-systemd-helper', 'readelf', 'strip', 'git'),
   dig: programs('bind9-dnsutils', 'dig'),
   dnsmasq: programs('dnsmasq-base', 'dnsmasq'),
