@@ -115,7 +115,7 @@ async function uninstall(line: CommandLine, session: Session, options: Options):
       undoing.map(({ entry }) => entry.path),
     )
     const lost = [
-      ...(state.length > 0 ? [`this node’s identity, networks and content (${state.join(', ')})`] : []),
+      ...(state.length > 0 ? [`this node’s identity, networks, root keys and content (${state.join(', ')})`] : []),
       ...(hasVolumes ? [VOLUMES] : []),
       ...(images ? [`this machine’s volumes and copies (${images})`] : []),
     ]
