@@ -22,7 +22,7 @@ import {
   noteForward,
   pageRefusal,
   type Site,
-  turnFault,
+  stunFault,
 } from './web-pages.ts'
 
 /** Held back for one request. Servers take less. */
@@ -140,7 +140,7 @@ function callerRefusal(bytes: Buffer, fault: string | undefined): Answer | undef
 
 /** Checks the protocols other than HTTP in which a page can send text. */
 function startRefusal(bytes: Buffer, site: Site): Answer | 'incomplete' | undefined {
-  const fault = turnFault(bytes, site.target.service)
+  const fault = stunFault(bytes, site.target.service, 'stream')
   if (fault !== undefined) return answerOf(403, 'Forbidden', fault)
   const hello = readClientHello(bytes)
   return hello === undefined || hello === 'incomplete' ? hello : helloRefusal(hello, site)

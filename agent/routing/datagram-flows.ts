@@ -8,7 +8,7 @@ import { withTimeout } from '../abort.ts'
 import { type AgentError, reasonOf } from '../error.ts'
 import type { DatagramTunnel } from './dialer.ts'
 import { type Datagrams, holdQuicTokens } from './quic-tokens.ts'
-import { turnFault } from './web-pages.ts'
+import { stunFault } from './web-pages.ts'
 
 /** NATs keep a UDP flow for 30 to 180 s. */
 const IDLE_MS = 60_000
@@ -107,7 +107,7 @@ export class DatagramFlows implements Disposable {
   }
 
   #pass(key: string, tunnel: Datagrams, bytes: Uint8Array): void {
-    const fault = turnFault(bytes, tunnel.instance.service)
+    const fault = stunFault(bytes, tunnel.instance.service, 'datagram')
     if (fault === undefined) tunnel.send(bytes)
     else this.#onRefused(new Error(fault), key)
   }

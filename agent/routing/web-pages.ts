@@ -4,7 +4,7 @@
  * - A page can point its own name at such an address (DNS rebinding), so the Host must name the service or be impossible to rebind.
  * - A page can send requests to the service's real name, so it must be local: on this machine, or a service of the same network. Links from
  *   anywhere work.
- * - Through WebRTC, a page can send text of its choice to any port, as the user name in a TURN request.
+ * - Through WebRTC, a page can send text of its choice to any port, as the user name in a TURN request or a connectivity check.
  * - Its server can put such text into a TLS session, which the browser offers to whatever has that name next. So the name in a browser's hello counts as a Host.
  *
  * The user can allow other names. That is for reverse proxies, which pass on their visitors' headers and so look like browsers, and for sign-in pages.
@@ -36,8 +36,8 @@ const LOOPBACK_HOSTS = ['127.0.0.1', '::1', '0.0.0.0']
 /** How long this machine's addresses are remembered. Listing them costs far more than a request costs its sender. */
 const ADDRESSES_MS_MAX = 1_000
 
-/** The type of a TURN Allocate request, and the cookie of every STUN message (RFC 8656, RFC 8489). */
-const TURN = { allocate: 0x0003, cookie: 0x2112_a442 }
+/** RFC 8489. On a stream, a connectivity check comes after two bytes of length (RFC 6544). */
+const STUN = { cookie: 0x2112_a442, cookieAt: { datagram: [4], stream: [4, 6] }, headerBytes: 20 }
 
 export type Answer = { status: number; phrase: string; headers: Record<string, string>; body: string }
 
@@ -134,12 +134,14 @@ export function helloRefusal(hello: ClientHello | 'too-long', site: Site): Answe
   return hello.browser ? hostRefusal({ method: '', url: '', headers: { host: hello.serverName } }, site) : undefined
 }
 
-/** Why the start of a stream, or a datagram, must not reach the service. One that is named as a TURN server gets everything. */
-export function turnFault(bytes: Uint8Array, service: string): string | undefined {
+/** Why the start of a stream, or a datagram, must not reach the service. One that is named as a server for WebRTC gets everything. */
+export function stunFault(bytes: Uint8Array, service: string, kind: 'stream' | 'datagram'): string | undefined {
+  // A request for the sender's address, as SIP phones send it, has no room for text.
+  if (kind === 'datagram' && bytes.byteLength <= STUN.headerBytes) return undefined
   const view = new DataView(bytes.buffer, bytes.byteOffset, bytes.byteLength)
-  const isTurn = bytes.byteLength >= 8 && view.getUint16(0) === TURN.allocate && view.getUint32(4) === TURN.cookie
-  if (!isTurn || /(?:^|-)(?:co)?turn(?:$|-)/.test(service)) return undefined
-  return `${service} refused a TURN request, which any web page can send. If it is a TURN server, name the service ${service}-turn.`
+  const isStun = STUN.cookieAt[kind].some((at) => bytes.byteLength >= at + 4 && view.getUint32(at) === STUN.cookie)
+  if (!isStun || /(?:^|-)(?:turn|coturn|stun|webrtc)(?:$|-)/.test(service)) return undefined
+  return `${service} refused a STUN or TURN request, which any web page can send. If it needs those, name the service ${service}-webrtc.`
 }
 
 /** A page can change its User-Agent, but only after a preflight, which has an Origin. */

@@ -23,11 +23,11 @@ it('evicts flows that have their answer, not those that wait for it', async () =
 })
 
 it.each([
-  ['statsd', [1]],
-  ['return', [1]],
-  ['coturn', [8, 1]],
-  ['calls-turn', [8, 1]],
-])('passes a TURN request to %s only if it is named as a TURN server', async (service, lengths) => {
+  ['statsd', [20, 1]],
+  ['return', [20, 1]],
+  ['coturn', [28, 28, 20, 1]],
+  ['calls-webrtc', [28, 28, 20, 1]],
+])('passes STUN with a user name to %s only if it is named for WebRTC', async (service, lengths) => {
   using flows = new DatagramFlows(() => undefined)
   const arrived: number[] = []
   const open = async () => {
@@ -35,7 +35,9 @@ it.each([
     far.onDatagram(({ byteLength }) => arrived.push(byteLength))
     return near
   }
-  for (const hex of ['000300002112a442', '01']) flows.send('page', Buffer.from(hex, 'hex'), open, () => undefined)
+  const [id, user] = [`2112a442${'00'.repeat(12)}`, '0006000461626364']
+  for (const hex of [`00030008${id}${user}`, `00010008${id}${user}`, `00010000${id}`, '01'])
+    flows.send('page', Buffer.from(hex, 'hex'), open, () => undefined)
   await until(() => arrived.includes(1), { what: 'the last one has arrived' })
   expect(arrived).toEqual(lengths)
 })

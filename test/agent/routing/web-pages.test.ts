@@ -96,13 +96,15 @@ it.each([
   expect(await sent(requestOf(method, fields))).toEqual({ passed: '', told })
 })
 
-it('passes no TURN request, whose user name a page chooses, but other STUN', async () => {
+it.each([
+  ['TURN request', '\x00\x03'],
+  ['connectivity check', '\x00\x24\x00\x01'],
+])('passes no %s, whose user name a page chooses', async (_, start) => {
   const rest = '\x00\x10\x21\x12\xa4\x42123456789012\x00\x06\x00\x0c\r\nFLUSHALL\r\n'
-  expect(await sent(`\x00\x03${rest}`)).toEqual({
+  expect(await sent(start + rest)).toEqual({
     passed: '',
-    told: expect.stringContaining('name the service web-turn'),
+    told: expect.stringContaining('name the service web-webrtc'),
   })
-  expect((await sent(`\x00\x01${rest}`)).passed).toBe(`\x00\x01${rest}`)
 })
 
 /** A TLS hello with a session ticket, a name and one more extension. */
