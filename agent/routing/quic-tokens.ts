@@ -18,20 +18,28 @@ const IDS_AT = 5
 const ID_BYTES = { firstMin: 8, max: 20 }
 /** A hello takes two packets. The client repeats any that are dropped. */
 const HELD_MAX = 4
+const SERVERS_MAX = 1_024
+
+/** The instances that have answered in QUIC. Not all servers answer the probe, but a client got its token from an earlier connection. */
+const servers = new Set<string>()
 
 export type Datagrams = Pick<DatagramTunnel, 'instance' | 'send' | 'close'>
 
 /** Passes the tunnel's replies to `onReply`, and returns its checked sending side. */
 export function holdQuicTokens(tunnel: DatagramTunnel, onReply: (bytes: Uint8Array) => void): Datagrams {
   const held: Uint8Array[] = []
-  let speaksQuic = false
+  const { id } = tunnel.instance
+  let speaksQuic = servers.has(id)
   tunnel.onDatagram((bytes) => {
     const version = versionOf(bytes)
     const answersProbe =
       version === VERSION.negotiation && PROBE_IDS.equals(bytes.subarray(IDS_AT, IDS_AT + PROBE_IDS.byteLength))
     if (!answersProbe) onReply(bytes)
-    speaksQuic ||= answersProbe || initialTypeOf(version) !== undefined
-    if (speaksQuic) for (const one of held.splice(0)) tunnel.send(one)
+    if (speaksQuic || (!answersProbe && initialTypeOf(version) === undefined)) return
+    speaksQuic = true
+    if (servers.size >= SERVERS_MAX) servers.clear()
+    servers.add(id)
+    for (const one of held.splice(0)) tunnel.send(one)
   })
   const send = (bytes: Uint8Array) => {
     if (speaksQuic || !hasToken(bytes)) return tunnel.send(bytes)

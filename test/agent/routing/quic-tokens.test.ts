@@ -1,4 +1,5 @@
 /** A page's server chooses the token that a browser sends to a local UDP port. */
+import { randomUUID } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import fc from 'fast-check'
 import { expect, it, vi } from 'vitest'
@@ -16,8 +17,8 @@ function initial(token: string, start = 'c300000001'): Buffer {
   return Buffer.concat([header, Buffer.of(token.length), Buffer.from(token)], 1_250)
 }
 
-function flowTo(flows: DatagramFlows, serve: (bytes: Uint8Array) => void = () => undefined) {
-  const { near, far } = localDatagrams(instance())
+function flowTo(flows: DatagramFlows, serve: (bytes: Uint8Array) => void = () => undefined, id = randomUUID()) {
+  const { near, far } = localDatagrams({ ...instance(), id })
   const arrived: Buffer[] = []
   const reply = vi.fn()
   far.onDatagram((bytes) => {
@@ -50,6 +51,17 @@ it('passes a token to a real QUIC server, and shows the client nothing of the pr
   send(initial(TOKEN))
   await expect.poll(() => arrived).toContainEqual(initial(TOKEN))
   expect(reply).not.toHaveBeenCalled()
+})
+
+it('passes a token at once to a server that has answered in QUIC before', async () => {
+  const id = randomUUID()
+  for (const token of ['', TOKEN]) {
+    using flows = new DatagramFlows(() => undefined)
+    const { far, arrived, reply, send } = flowTo(flows, () => far.send(initial('')), id)
+    send(initial(token))
+    await expect.poll(() => reply.mock.calls.length).toBe(1)
+    expect(arrived).toEqual([initial(token)])
+  }
 })
 
 it('passes short datagrams of any protocol in both directions', () => {
