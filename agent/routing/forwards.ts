@@ -7,7 +7,7 @@ import { once } from 'node:events'
 import { type AddressInfo, createServer, isIPv6, type Server, type Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { withTimeout } from '../abort.ts'
-import { holderOf, isListenedOn, type Protocol } from '../bound-sockets.ts'
+import { holderOf, type Protocol, socketsOn } from '../bound-sockets.ts'
 import { showHttp } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
@@ -74,6 +74,7 @@ export class Forward implements AsyncDisposable {
   #server: Server | undefined
   #ipv6: Server | undefined
   #datagrams: DatagramSocket | undefined
+  #ipv6Datagrams: DatagramSocket | undefined
 
   private constructor(options: ForwardOptions) {
     this.#options = options
@@ -90,7 +91,8 @@ export class Forward implements AsyncDisposable {
       throw listenError(error, proto === 'udp' ? 'udp' : 'tcp', options)
     }
     const { address } = forward
-    Forward.#listening.set(forward, forward.#ipv6 === undefined ? [address] : [address, { ...address, host: '::1' }])
+    const ipv6 = forward.#ipv6 ?? forward.#ipv6Datagrams
+    Forward.#listening.set(forward, ipv6 === undefined ? [address] : [address, { ...address, host: '::1' }])
     const { rival } = forward
     forward.#hasOwnName = rival === undefined && isOnIpv6Too(address.host)
     if (!options.isIsolated || rival === undefined) return forward
@@ -120,8 +122,8 @@ export class Forward implements AsyncDisposable {
   get rival(): string | undefined {
     const { host, port, proto } = this.address
     const ipv6 = { host: '::1', port }
-    const isTaken = isOnIpv6Too(host) && proto === 'tcp' && !Forward.listensAt(ipv6) && isListenedOn(ipv6)
-    return isTaken ? holderOf('tcp', ipv6) : undefined
+    const isTaken = isOnIpv6Too(host) && !Forward.listensAt(ipv6) && socketsOn(proto, ipv6).length > 0
+    return isTaken ? holderOf(proto, ipv6) : undefined
   }
 
   /** Stops listening and closes all connections. */
@@ -131,7 +133,7 @@ export class Forward implements AsyncDisposable {
     for (const socket of this.#connections) socket.destroy()
     for (const server of this.#borrowed) server.off('connection', this.#onConnection)
     const own = [this.#server, this.#ipv6].filter((server) => server && !this.#borrowed.has(server))
-    const closed = [...own, this.#datagrams].map(
+    const closed = [...own, this.#datagrams, this.#ipv6Datagrams].map(
       (one) => new Promise<void>((resolve) => (one === undefined ? resolve() : one.close(() => resolve()))),
     )
     Forward.#listening.delete(this)
@@ -160,14 +162,25 @@ export class Forward implements AsyncDisposable {
 
   async #listenDatagrams(): Promise<void> {
     const { host, port } = this.#options
+    this.#datagrams = await this.#bindDatagrams(host, port)
+    // Without IPv6 nobody can have that port, and `rival` reports a program that does.
+    if (isOnIpv6Too(this.address.host))
+      this.#ipv6Datagrams = await this.#bindDatagrams('::1', this.address.port).catch(() => undefined)
+  }
+
+  async #bindDatagrams(host: string, port: number): Promise<DatagramSocket> {
     const socket = createSocket(isIPv6(host) ? 'udp6' : 'udp4')
-    this.#datagrams = socket
     socket.on('message', (bytes, { address, port: from }) => {
       const open = (signal: AbortSignal) => this.#options.dialer.openDatagrams(this.#target(), signal)
       this.#flows.send(`${address} ${from}`, bytes, open, (reply) => sendTo(socket, reply, { address, port: from }))
     })
-    await once(socket.bind(port, host), 'listening')
-    socket.on('error', (error) => this.#refused(error))
+    try {
+      await once(socket.bind(port, host), 'listening')
+    } catch (error) {
+      socket.close()
+      throw error
+    }
+    return socket.on('error', (error) => this.#refused(error))
   }
 
   /** Never rejects. */

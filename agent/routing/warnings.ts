@@ -28,7 +28,7 @@ export function forwardWarnings(text: string, forward: Forward | Error, systemd:
     warnings.push({
       code: 'ports.localhost-taken',
       message: `${rival} has [::1]:${address.port}: it can impersonate the forward ${text} to clients of localhost:${address.port}`,
-      next: `Find it with \`sudo ss -ltnp 'sport = :${address.port}'\`, stop it, and restart the agent.`,
+      next: `Find it with \`sudo ss -ltunp 'sport = :${address.port}'\`, stop it, and restart the agent.`,
     })
   }
   if (systemd.isService && address.proto === 'tcp' && !isHeld) {

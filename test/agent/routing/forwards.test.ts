@@ -1,4 +1,5 @@
 /** Ports of this machine that lead to services. */
+import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type AddressInfo, connect, createServer } from 'node:net'
 import { hostname, networkInterfaces, userInfo } from 'node:os'
@@ -184,6 +185,18 @@ describe('a forward', () => {
     await once(squatter, 'listening')
     const { port } = squatter.address() as AddressInfo
     await expect(start({ port, isIsolated: true })).rejects.toMatchObject({ code: 'taken' })
+  })
+
+  it('takes datagrams on ::1 too, or names the user who does', async () => {
+    const resolve = () => ({ network: 'home', service: 'web', instances: [instanceOf({ proto: 'udp' })] })
+    await using squatter = createSocket('udp6')
+    await once(squatter.bind(0, '::1'), 'listening')
+    const taken = await start({ port: squatter.address().port, services: { resolve } })
+    expect(taken.forward.rival).toBe(`a program of user ${userInfo().username}`)
+    const { forward, refused } = await start({ services: { resolve } })
+    squatter.send('x', forward.address.port, '::1')
+    await expect.poll(() => refused).toEqual(['no datagrams'])
+    expect(forward.rival).toBeUndefined()
   })
 
   const lan = Object.values(networkInterfaces())
