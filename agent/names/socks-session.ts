@@ -4,10 +4,12 @@
  *
  * SOCKS refusals carry only a code, so the reason goes to the log.
  */
-import { createSocket, type Socket as UdpSocket } from 'node:dgram'
+
+import { createSocket, type RemoteInfo, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import type { Socket } from 'node:net'
 import { onAbort, withTimeout } from '../abort.ts'
+import { ownerOfClient, sendersAt } from '../http/socket-owner.ts'
 import { accountBehind, isFlooding } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
@@ -116,7 +118,7 @@ function read<T>(
   })
 }
 
-/** Relays datagrams through a dedicated port. The first sender from the client's address is taken to be the client. */
+/** Relays datagrams through a dedicated port. The first sender with the client's address and user is taken to be the client. */
 async function associate(socket: Socket, requested: SocksAddress, deps: SocksDeps, gone: AbortSignal): Promise<void> {
   const local = (socket.localAddress ?? '127.0.0.1').replace(/^::ffff:/, '')
   const client = (socket.remoteAddress ?? '').replace(/^::ffff:/, '')
@@ -129,10 +131,13 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
     await once(udp.bind({ address: local, port: 0, exclusive: true }), 'listening')
     deps.associations.add(udp)
     udp.on('error', (error) => deps.log.debug({ reason: error.message }, 'proxy.udp_failed'))
+    const [user, userOf] = await Promise.all([ownerOfClient(socket), sendersAt(udp.address())])
+    const isOwn = (from: RemoteInfo) => user === undefined || userOf === undefined || userOf(from) === user
     let sender = requested.port === 0 ? undefined : requested.port
     udp.on('message', (bytes, from) => {
-      sender ??= from.port
-      if (from.address !== client || from.port !== sender || isFlooding(account)) return
+      if (from.address !== client) return
+      if (sender === undefined && isOwn(from)) sender = from.port
+      if (from.port !== sender || isFlooding(account)) return
       const datagram = readDatagram(bytes)
       if (datagram === undefined) return
       const { host, port } = datagram

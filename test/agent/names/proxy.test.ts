@@ -238,6 +238,17 @@ describe('SOCKS 5 datagrams', () => {
     return { control, relay: reply.readUInt16BE(8) }
   }
 
+  it('stay with the user who asked, although another sends first', needs('root'), async () => {
+    const { control, relay } = await associated()
+    await run('setpriv', ['--reuid=65534', 'bash', '-c', `echo > /dev/udp/127.0.0.1/${relay}`])
+    await using client = createSocket('udp4')
+    const heard: Buffer[] = []
+    const datagram = writeDatagram({ host: 'time.home.internal', port: 123 }, Buffer.from('mine'))
+    client.on('message', (bytes) => heard.push(bytes)).send(datagram, relay, '127.0.0.1')
+    await expect.poll(() => heard).toEqual([datagram])
+    control.destroy()
+  })
+
   it('go to a service and back, for the program that asked, for as long as it stays', async () => {
     const { control, relay } = await associated()
     expect(proxy.udpPorts).toContain(relay)
