@@ -11,6 +11,7 @@ import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { untilAborted } from '../abort.ts'
 import { decompressed } from '../compression.ts'
 import type { BlobStore } from '../content/content.ts'
+import { UnattendedDownloads } from '../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { hashPartOf } from './closures.ts'
@@ -33,10 +34,6 @@ const FAILED_MS = 10_000
 const SPOILT_MAX = 1_000
 /** Members asked for a path while its cache is down. Every miss costs that many queries. */
 const MEMBERS_ASKED_MAX = 16
-/** A download continues this long without clients. Nix gets no byte before the NAR is verified, so it hangs up on a slow one and asks again. */
-const UNATTENDED_MS_MAX = 30_000
-/** Downloads without clients, at one time: Nix has up to 25 connections. Above this, the oldest is cancelled. */
-const UNATTENDED_MAX = 32
 
 /** Coordinates downloads among the members of a network. */
 type SharedFetch = {
@@ -90,8 +87,7 @@ export class Upstreams implements AsyncDisposable {
   /** `url digest` -> why the NAR is avoided, and until when. */
   readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
   readonly #jobs = new Map<Digest, Job>()
-  /** Jobs without clients, oldest first, and the timers that cancel them. */
-  readonly #unattended = new Map<Job, NodeJS.Timeout>()
+  readonly #unattended = new UnattendedDownloads()
   #fetchedBytes = 0
 
   constructor(init: UpstreamsInit) {
@@ -150,11 +146,11 @@ export class Upstreams implements AsyncDisposable {
     const running = this.#jobs.get(digest)
     const job = running && !running.stop.signal.aborted ? running : this.#begin(digest, hashPart)
     job.waiting++
-    this.#stopCountdown(job)
+    this.#unattended.delete(job.stop)
     try {
       await untilAborted(job.promise, signal)
     } finally {
-      if (--job.waiting === 0 && this.#jobs.get(digest) === job) this.#startCountdown(job)
+      if (--job.waiting === 0 && this.#jobs.get(digest) === job) this.#unattended.add(job.stop)
     }
   }
 
@@ -173,28 +169,12 @@ export class Upstreams implements AsyncDisposable {
     const promise = this.#run(digest, hashPart, stop.signal).finally(() => {
       if (this.#jobs.get(digest)?.stop === stop) this.#jobs.delete(digest)
       // Also ends the queries that slower caches have not answered.
-      this.#abandon(job)
+      this.#unattended.cancel(job.stop)
     })
     promise.catch(() => undefined)
     const job: Job = { promise, stop, waiting: 0 }
     this.#jobs.set(digest, job)
     return job
-  }
-
-  #startCountdown(job: Job): void {
-    this.#unattended.set(job, setTimeout(() => this.#abandon(job), UNATTENDED_MS_MAX).unref())
-    const [oldest = job] = this.#unattended.keys()
-    if (this.#unattended.size > UNATTENDED_MAX) this.#abandon(oldest)
-  }
-
-  #stopCountdown(job: Job): void {
-    clearTimeout(this.#unattended.get(job))
-    this.#unattended.delete(job)
-  }
-
-  #abandon(job: Job): void {
-    this.#stopCountdown(job)
-    job.stop.abort(new AgentError('cancelled', 'no client is waiting for it'))
   }
 
   /** Tries the caches in turn, as long as they offer this exact NAR. */

@@ -26,6 +26,7 @@ import type { BlobHolder, BlobSource, BlobStore } from '../../content/content.ts
 import { useOf } from '../../content/fetch/piece-sessions.ts'
 import type { Uploads } from '../../content/serve/uploads.ts'
 import type { Blobs } from '../../content/store/blobs.ts'
+import { UnattendedDownloads } from '../../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
@@ -47,10 +48,6 @@ const STREAMS_MAX = 32
 /** How long to use only the upstream after a hash mismatch. */
 const SPOILT_MS = 10 * 60_000
 const SPOILT_MAX = 1_000
-/** A download continues this long without readers, so that a disconnected client can resume. */
-const UNREAD_MS_MAX = 30_000
-/** Downloads without readers, at one time: a client that reads in ranges leaves one for each layer. Above this, the oldest is cancelled. */
-const UNREAD_MAX = 32
 const CHUNK_BYTES = 256 * 1024
 /** Minimum read size, except at the end: network data arrives in small chunks, and each read costs a turn of the event loop. */
 const PART_BYTES_MIN = 128 * 1024
@@ -103,13 +100,18 @@ export type WantedBlob = {
   fromHolder: (peerId: string, signal: AbortSignal) => Promise<BlobSource>
 }
 
-/** `unread` lists all downloads without readers, oldest first. */
-type ArrivalInit = { digest: Digest; sizeBytes: number; audience: string; stopping: AbortSignal; unread: Set<Arrival> }
+type ArrivalInit = {
+  digest: Digest
+  sizeBytes: number
+  audience: string
+  stopping: AbortSignal
+  unattended: UnattendedDownloads
+}
 
 export class Arrivals implements AsyncDisposable {
   readonly #init: ArrivalsInit
   readonly #arrivals = new Map<string, Arrival>()
-  readonly #unread = new Set<Arrival>()
+  readonly #unattended = new UnattendedDownloads()
   readonly #scopes = new Map<string, ArrivalScope>()
   /** Digest -> expiry. */
   readonly #spoilt = new Map<Digest, number>()
@@ -177,7 +179,13 @@ export class Arrivals implements AsyncDisposable {
 
   #begin(key: string, wanted: WantedBlob): Arrival {
     const { digest, sizeBytes, audience } = wanted
-    const arrival = new Arrival({ digest, sizeBytes, audience, stopping: this.#stopping.signal, unread: this.#unread })
+    const arrival = new Arrival({
+      digest,
+      sizeBytes,
+      audience,
+      stopping: this.#stopping.signal,
+      unattended: this.#unattended,
+    })
     this.#arrivals.set(key, arrival)
     // Unregister before signalling completion, so that later callers find the complete blob or start over.
     void arrival.run(async () => {
@@ -406,7 +414,7 @@ class Arrival {
   readonly #stop = new AbortController()
   readonly #end: () => void
   readonly #begun = Promise.withResolvers<string | undefined>()
-  readonly #unread: Set<Arrival>
+  readonly #unattended: UnattendedDownloads
   /** Waiting readers, and the offset that each needs. */
   readonly #waiting = new Map<() => void, number>()
   /** Consecutive chunks, ending at #writtenBytes. */
@@ -417,13 +425,12 @@ class Arrival {
   #isWhole = false
   #failure: Error | undefined
   #readers = 0
-  #timer: NodeJS.Timeout | undefined
 
-  constructor({ digest, sizeBytes, audience, stopping, unread }: ArrivalInit) {
+  constructor({ digest, sizeBytes, audience, stopping, unattended }: ArrivalInit) {
     this.digest = digest
     this.sizeBytes = sizeBytes
     this.audience = audience
-    this.#unread = unread
+    this.#unattended = unattended
     this.signal = AbortSignal.any([stopping, this.#stop.signal])
     const { promise, resolve } = Promise.withResolvers<void>()
     this.ended = promise
@@ -446,7 +453,7 @@ class Arrival {
       this.#failure = error as Error
       this.#begun.reject(error)
     }
-    this.#stopCountdown()
+    this.#unattended.delete(this.#stop)
     this.#wakeReaders()
     this.#close()
     this.#end()
@@ -475,36 +482,20 @@ class Arrival {
   /** The download continues while any reader is open. */
   reader(): BlobSource & { close(): Promise<void> } {
     this.#readers++
-    this.#stopCountdown()
+    this.#unattended.delete(this.#stop)
     let isOpen = true
     const close = async () => {
       if (!isOpen) return
       isOpen = false
       if (--this.#readers > 0) return
       if (this.#isOver) this.#close()
-      else this.#startCountdown()
+      else this.#unattended.add(this.#stop)
     }
     return { sizeBytes: this.sizeBytes, read: (offset, length, signal) => this.#read(offset, length, signal), close }
   }
 
   get #isOver(): boolean {
     return this.#isWhole || this.#failure !== undefined
-  }
-
-  #startCountdown(): void {
-    this.#timer = setTimeout(() => this.#abandon(), UNREAD_MS_MAX).unref()
-    const [oldest = this] = this.#unread.add(this)
-    if (this.#unread.size > UNREAD_MAX) oldest.#abandon()
-  }
-
-  #stopCountdown(): void {
-    clearTimeout(this.#timer)
-    this.#unread.delete(this)
-  }
-
-  #abandon(): void {
-    this.#stopCountdown()
-    this.#stop.abort(new AgentError('cancelled', 'no client is waiting for it'))
   }
 
   async *#read(offset: number, length: number, signal: AbortSignal): AsyncGenerator<Uint8Array> {
