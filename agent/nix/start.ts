@@ -237,7 +237,7 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
 function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, signersIn, substituter }: Cache) {
   const { store, cacheKey: key } = nixStore
   return {
-    vouch: substituter.vouch.bind(substituter),
+    vouch: substituter.offers.vouch.bind(substituter.offers),
     async pack({ storePath, name, description }: PublishRequest, pin: string, signal: AbortSignal) {
       const made = await publishStorePath(storePath, { name, description, pin, signal }, { store, key, blobs })
       return { ...made, blobs: [made.blobs.manifest, made.blobs.signatures] }
@@ -245,7 +245,7 @@ function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, si
     async trustIn(entry: Artifact & { body: NixArtifactBody }) {
       const { signer } = entry.body
       const signerTrusted = trust.has(signer) || signersIn(entry.network).some(({ text }) => text === signer)
-      const refused = entry.isOwn ? undefined : await substituter.refusal(entry)
+      const refused = entry.isOwn ? undefined : await substituter.offers.refusal(entry)
       return { signer, signerTrusted, ...(refused !== undefined && { refused }) }
     },
   }

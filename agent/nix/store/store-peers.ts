@@ -17,7 +17,7 @@ const HOLDERS_MAX = 64
 type Init = {
   /** An in-memory lookup across all networks. */
   holders: (hashPart: string) => readonly Holder[]
-  /** As in the substituter. */
+  /** As in peer-offers.ts. */
   mayAsk: (holder: Holder) => boolean
   paths: Pick<StorePaths, 'ask' | 'isShunned'>
   isConnected: (peerId: string) => boolean

@@ -180,7 +180,7 @@ it('takes a path that a member signed who may, in the network where that is so',
   const other = await publisher('peer-a', nix.store, root, undefined, home)
   here.meet(other)
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
-  const refused = await here.substituter.refusal(other.candidate)
+  const refused = await here.substituter.offers.refusal(other.candidate)
   expect(refused).toContain(
     `signed by ${other.key.publicKey.name}, which this agent does not trust; it needs a signature`,
   )
@@ -188,7 +188,7 @@ it('takes a path that a member signed who may, in the network where that is so',
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
   here.signers.set(home, [other.key.publicKey])
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
-  expect(await here.substituter.refusal(other.candidate)).toBeUndefined()
+  expect(await here.substituter.offers.refusal(other.candidate)).toBeUndefined()
 })
 
 it('refuses a forged narinfo, and takes the same path from an honest peer', async () => {
@@ -323,9 +323,11 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   const signal = soon()
   const stranger = await publisher('peer-stranger', nix.store, root)
   const { body } = stranger.candidate
-  await expect(here.substituter.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({ code: 'not-found' })
+  await expect(here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({
+    code: 'not-found',
+  })
   here.meet(stranger)
-  await expect(here.substituter.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({
+  await expect(here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({
     code: 'not-allowed',
     message: expect.stringMatching(/peer-stranger: .*does not trust/),
     next: expect.stringContaining(`agent trust add ${stranger.key.publicKey.text}`),
@@ -334,7 +336,7 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   const friend = await publisher('peer-friend', nix.store, root)
   here.meet(friend)
   here.trust.add(friend.key.publicKey.text)
-  await here.substituter.vouch(body, OPEN_NETWORK_ID, signal)
+  await here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)
 
   // One path of the closure forged, and not the one that it is named after.
   await using other = new Receiver(nix.store)
@@ -346,7 +348,9 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   other.meet(liar)
   other.trust.add(liar.key.publicKey.text)
   const forged = { code: 'corrupt', message: expect.stringMatching(/peer-liar: .*leaf: its signature/) }
-  await expect(other.substituter.vouch(liar.candidate.body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject(forged)
+  await expect(other.substituter.offers.vouch(liar.candidate.body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject(
+    forged,
+  )
   expect(other.faults).toMatchObject([{ peerId: 'peer-liar', code: 'forged' }])
 })
 
@@ -407,9 +411,11 @@ describe('in several networks', () => {
     here.meet(stranger)
     here.trust.add(friend.key.publicKey.text)
     const { body } = stranger.candidate
-    await expect(here.substituter.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({ code: 'not-allowed' })
+    await expect(here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)).rejects.toMatchObject({
+      code: 'not-allowed',
+    })
     expect(here.peers.asked.map(({ peerId }) => peerId)).not.toContain('peer-friend')
-    await here.substituter.vouch(body, CLOSED, signal)
+    await here.substituter.offers.vouch(body, CLOSED, signal)
   })
 
   it('is not kept from the publishers of one by however many there are in another', async () => {

@@ -1,0 +1,406 @@
+/**
+ * The store paths that peers offer, in artifacts (found by the prefixes in their records) and in shared stores (by their filters). Peers are
+ * queried in the network whose record named them.
+ *
+ * An offer is accepted only if the path is named after its NAR's hash or signed by a trusted key. Other offers are reported through `onFault`,
+ * and the next publisher is tried.
+ *
+ * A stalled narinfo fails a whole Nix command, so a lookup waits for peers no longer than ANSWER_MS_MAX. Only a connected member whose
+ * record lists the path gets longer: see awaitMembers.
+ */
+
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
+import { WireError } from '../../protocols/error.ts'
+import { withTimeout } from '../abort.ts'
+import type { Claim } from '../artifacts/artifacts.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { type Side, sideOf } from '../content/sides.ts'
+import { AgentError, reasonOf } from '../error.ts'
+import type { Log } from '../log.ts'
+import { type Closures, hashPartOf, type PublishedClosure, type PublishedPath } from './closures.ts'
+import { JudgingLimit } from './judging-limit.ts'
+import {
+  type Candidate,
+  type Fault,
+  faultOf,
+  type PathFault,
+  PathFaults,
+  type Provider,
+  providerOf,
+} from './path-faults.ts'
+import { SearchLimit } from './search-limit.ts'
+import { SignaturePool } from './signature-pool.ts'
+import type { PublicKey } from './signing.ts'
+import type { Holder } from './store/filters.ts'
+import type { NixStore } from './store/nix-store.ts'
+import type { StorePeers } from './store/store-peers.ts'
+import type { TrustedKeys } from './trust.ts'
+
+/** The peers' share of the 2 s that the local Nix may have to wait. */
+const ANSWER_MS_MAX = 1_500
+/** The further wait for a connected member's manifest: as long as a load may take, and a tenth of Nix's stall timeout. */
+const MEMBER_MS_MAX = 30_000
+/** How long a user who inspects an artifact waits for its publisher. */
+const SHOWN_MS_MAX = 1_000
+/** Publishers tried per path and network. With many publishers, one of the first is likely to work. */
+const CANDIDATES_MAX = 16
+/** Signatures verified before yielding to the event loop: about 5 ms. */
+const JUDGED_AT_ONCE = 32
+
+export type PeerOffersDeps = {
+  store: Pick<NixStore, 'directory'>
+  closures: Pick<Closures, 'peek' | 'load' | 'delayMs'>
+  trust: Pick<TrustedKeys, 'judge' | 'has'>
+  /** Artifacts of other nodes whose prefixes have this hash part. In memory: called for every path that Nix asks for. */
+  candidates(hashPart: string, side: Side, isMeant: (claim: Claim) => boolean, rowsMax?: number): readonly Candidate[]
+  /** Whether lookups may turn to a peer that claims this signing key in this network. A request tells it what Nix is looking for. */
+  mayAsk(claim: { network: string; signer: string }): boolean
+  isConnected: (peerId: string) => boolean
+  /** Peers that share their Nix stores. */
+  stores?: Pick<StorePeers, 'holders' | 'find'>
+  sources: Sources
+  /** Orders the peers of a network that claim to hold something, best first. */
+  ranked: (network: string, claimed: readonly string[]) => string[]
+  /** Keys of the members that a network's policy allows to sign. */
+  signersIn: (network: string) => readonly PublicKey[]
+  onFault: (fault: PathFault) => void
+  log: Log
+  now?: () => number
+  /** ANSWER_MS_MAX, shorter for a test. */
+  answerMs?: number
+}
+
+/** Peers in a network that may hold an artifact, possibly including its publishers. */
+type Sources = (
+  cid: NixArtifactBody['cid'],
+  network: string,
+  signal: AbortSignal,
+) => Iterable<string> | AsyncIterable<string>
+
+type Offer = { entry: PublishedPath; network: string }
+type Search = { isMeant?: (claim: Claim) => boolean; rowsMax?: number | undefined }
+/** The peers of a network that offer a path. */
+export type Place = { network: string; candidates: readonly Candidate[]; holders: readonly Holder[] }
+
+/**
+ * `undersigned` offers become faults only if no other peer supplies the missing signatures. An `unsigned` offer is the last resort, because a
+ * content address does not cover the size, and a wrong size makes Nix fail.
+ */
+type Lookup = {
+  refusals: string[]
+  undersigned: [Provider, Fault][]
+  unsigned?: Offer
+  strangers: JudgingLimit
+  /** How much longer it may wait for peers. */
+  leftMs: number
+  /** Members' offers whose manifests have neither arrived nor failed. */
+  awaited: Set<Candidate>
+}
+
+export class PeerOffers {
+  readonly #deps: PeerOffersDeps
+  readonly #now: () => number
+  readonly #answerMs: number
+  readonly #faults: PathFaults
+  readonly #pool: SignaturePool
+  readonly #searches = new SearchLimit()
+
+  constructor(deps: PeerOffersDeps) {
+    this.#deps = deps
+    this.#pool = new SignaturePool(deps.trust)
+    this.#now = deps.now ?? (() => performance.now())
+    this.#faults = new PathFaults(deps.onFault, this.#now, deps.log)
+    this.#answerMs = deps.answerMs ?? ANSWER_MS_MAX
+  }
+
+  /**
+   * Resolves if some publisher in the network offers this closure with every path trusted. Needed when an artifact is
+   * requested by name, since only a CID authenticates its content.
+   * @throws {AgentError} `not-allowed` (untrusted), `corrupt` (forged) or `not-found`; the message names the
+   * publishers.
+   */
+  async vouch(body: Pick<NixArtifactBody, 'cid' | 'root'>, network: string, signal: AbortSignal): Promise<void> {
+    const cid = body.cid.toString()
+    const isMeant = (claim: Claim) => claim.network === network && claim.cid === cid
+    const all = this.#ranked(hashPartOf(body.root), sideOf(network), { isMeant })
+    const refusals: string[] = []
+    const faults: Fault[] = []
+    for (const candidate of all) {
+      const closure = await this.#load(candidate, all, signal, refusals)
+      signal.throwIfAborted()
+      const fault = closure && (await this.#faultIn(candidate, closure))
+      if (closure && !fault) return
+      if (!fault) continue
+      this.#faults.report(providerOf(candidate), fault, refusals)
+      faults.push(fault)
+    }
+    const [first] = faults
+    const code = first === undefined ? 'not-found' : first.code === 'untrusted' ? 'not-allowed' : 'corrupt'
+    throw new AgentError(code, `${body.root} is refused: ${refusals.join('; ') || 'nobody publishes it any more'}`, {
+      next: [first?.next, `To fetch it anyway, use its CID: ${body.cid.toString()}`].filter(Boolean).join(' '),
+    })
+  }
+
+  /** Why the artifact's root would be withheld from the local Nix; undefined if it would be served, or on timeout. */
+  async refusal(candidate: Candidate): Promise<string | undefined> {
+    const closure = await this.#load(candidate, [candidate], AbortSignal.timeout(SHOWN_MS_MAX), [])
+    const entry = closure?.byHashPart(hashPartOf(candidate.body.root))
+    const verdict = entry && this.#verdictOn(entry, candidate.network)
+    return verdict?.ok === false ? verdict.reason : undefined
+  }
+
+  /** The networks on one side in which a path is offered, starting with `first` if it is on that side. */
+  places(hashPart: string, side: Side, first: string | undefined): Place[] {
+    const [candidates, holders] = [this.#ranked(hashPart, side), this.#holders(hashPart, side)]
+    const others = [...candidates, ...holders].map(({ network }) => network)
+    const networks = new Set(first !== undefined && sideOf(first) === side ? [first, ...others] : others)
+    return Array.from(networks, (network) => ({
+      network,
+      candidates: candidates.filter((one) => one.network === network),
+      holders: holders.filter((one) => one.network === network),
+    }))
+  }
+
+  /** Peers to try within one network, each once: publishers and peers whose stores have the path, by rank, then other holders of the artifacts. */
+  async *peersAt({ network, candidates, holders }: Place, signal: AbortSignal): AsyncGenerator<string> {
+    const { sources, ranked } = this.#deps
+    const seen = new Set(
+      ranked(
+        network,
+        [...candidates, ...holders].map(({ peerId }) => peerId),
+      ),
+    )
+    yield* seen
+    const distinct = new Map(candidates.map(({ body }) => [body.cid.toString(), body.cid]))
+    for (const cid of distinct.values()) {
+      for await (const peerId of sources(cid, network, signal)) {
+        if (seen.has(peerId)) continue
+        seen.add(peerId)
+        yield peerId
+      }
+    }
+  }
+
+  /** Starts the lookup of one path, which may wait `leftMs` for members and strangers together. */
+  begin(leftMs = this.#answerMs): Lookup {
+    return { refusals: [], undersigned: [], strangers: new JudgingLimit(), leftMs, awaited: new Set() }
+  }
+
+  /** Ends a lookup that found no signed offer. */
+  giveUp({ undersigned, refusals }: Lookup): void {
+    for (const [provider, fault] of undersigned) this.#faults.report(provider, fault, refusals)
+  }
+
+  /** Tries the closures that are in memory, and then asks peers. */
+  async find(side: Side, hashPart: string, lookup: Lookup, signal: AbortSignal): Promise<Offer | undefined> {
+    const candidates: Candidate[] = []
+    const search = (rowsMax?: number) => this.#ranked(hashPart, side, { rowsMax })
+    for (const candidate of side === 'open' ? this.#searches.read(search) : search()) {
+      const closure = this.#deps.closures.peek(candidate.body)
+      if (!closure) {
+        candidates.push(candidate)
+        if (side === 'closed') lookup.awaited.add(candidate)
+        continue
+      }
+      const offer = this.#judge(providerOf(candidate), closure.byHashPart(hashPart), lookup)
+      if (offer) return offer
+    }
+    // The question would tell strangers what is being installed.
+    const holders = side === 'open' && hasMemberOffer(lookup) ? [] : this.#holders(hashPart, side)
+    if (candidates.length + holders.length === 0) return undefined
+    const startedMs = performance.now()
+    const offer = await this.#findSlowly({ side, candidates, holders }, hashPart, lookup, signal)
+    lookup.leftMs = Math.max(0, Math.ceil(lookup.leftMs - (performance.now() - startedMs)))
+    return offer
+  }
+
+  /** Queries all responsive candidates in parallel and takes the first acceptable answer. */
+  async #findSlowly(
+    { side, candidates, holders }: Omit<Place, 'network'> & { side: Side },
+    hashPart: string,
+    lookup: Lookup,
+    signal: AbortSignal,
+  ): Promise<Offer | undefined> {
+    const deadline = withTimeout(lookup.leftMs, signal)
+    const ask = (candidate: Candidate) => this.#ask(candidate, candidates, hashPart, lookup, deadline)
+    const { closures } = this.#deps
+    const responsive = candidates.filter((candidate) => closures.delayMs(candidate) < this.#answerMs)
+    const worthIt = side === 'open' ? this.#searches.take(responsive, (one) => closures.delayMs(one) > 0) : responsive
+    const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, lookup)
+    const { stores } = this.#deps
+    const asked = [...worthIt.map(ask), ...(stores ? [stores.find(holders, hashPart, judge, deadline)] : [])]
+    const offer = await Promise.any(asked).catch(() => undefined)
+    signal.throwIfAborted()
+    return offer
+  }
+
+  /**
+   * Waits for the manifests that connected members have yet to deliver. On a slow link they queue behind NARs, and a miss would make Nix
+   * build the path or fail. It waits in rounds, to notice when a member disconnects.
+   */
+  async awaitMembers(hashPart: string, lookup: Lookup, signal: AbortSignal): Promise<Offer | undefined> {
+    const untilMs = this.#now() + MEMBER_MS_MAX
+    while (this.#now() < untilMs && !hasMemberOffer(lookup)) {
+      const awaited = [...lookup.awaited].filter(({ peerId }) => this.#deps.isConnected(peerId))
+      if (awaited.length === 0) break
+      const round = withTimeout(this.#answerMs, signal)
+      const asked = awaited.map((candidate) => this.#ask(candidate, awaited, hashPart, lookup, round))
+      const offer = await Promise.any(asked).catch(() => undefined)
+      signal.throwIfAborted()
+      if (offer) return offer
+    }
+    return undefined
+  }
+
+  /** Rejects on a miss, so that Promise.any waits for the others. */
+  async #ask(
+    candidate: Candidate,
+    others: readonly Candidate[],
+    hashPart: string,
+    lookup: Lookup,
+    deadline: AbortSignal,
+  ): Promise<Offer> {
+    const closure = await this.#load(candidate, others, deadline, lookup.refusals)
+    if (closure || !deadline.aborted) lookup.awaited.delete(candidate)
+    const offer = closure && this.#judge(providerOf(candidate), closure.byHashPart(hashPart), lookup)
+    if (!offer) throw new AgentError('not-found', 'not from this one')
+    return offer
+  }
+
+  async #load(
+    candidate: Candidate,
+    others: readonly Candidate[],
+    signal: AbortSignal,
+    refusals: string[],
+  ): Promise<PublishedClosure | undefined> {
+    const { peerId, body, network } = candidate
+    const same = others.filter((other) => other.network === network && other.body.cid.equals(body.cid))
+    const sources = (loading: AbortSignal) =>
+      this.peersAt({ network, candidates: [candidate, ...same], holders: [] }, loading)
+    try {
+      return await this.#deps.closures.load({ peerId, body, network, sources }, signal)
+    } catch (error) {
+      if (error instanceof WireError) {
+        this.#faults.report(
+          providerOf(candidate),
+          { path: body.root, code: 'malformed', reason: error.message, next: undefined },
+          refusals,
+        )
+      } else if (!signal.aborted) {
+        refusals.push(`${peerId}: ${reasonOf(error)}`)
+        this.#deps.log.debug({ peerId, path: body.root, reason: reasonOf(error) }, 'nix.manifest_failed')
+      }
+      return undefined
+    }
+  }
+
+  /** Accepts a provider's metadata, if trusted keys have signed it. */
+  #judge(provider: Provider, offer: PublishedPath | undefined, lookup: Lookup): Offer | undefined {
+    // Short prefixes give false positives, and a peer may use a different store directory.
+    if (!offer?.path.startsWith(`${this.#deps.store.directory}/`)) return undefined
+    const entry = provider.network === OPEN_NETWORK_ID ? lookup.strangers.take(offer) : offer
+    if (!entry) {
+      const fault: Fault = {
+        path: offer.path,
+        code: 'malformed',
+        reason: 'it has too many references',
+        next: undefined,
+      }
+      this.#faults.report(provider, fault, lookup.refusals)
+      return undefined
+    }
+    const verdict = this.#verdictOn(entry, provider.network)
+    if (!verdict.ok) {
+      const fault = this.#faultOf(provider, entry, verdict)
+      if (verdict.counted) lookup.undersigned.push([provider, fault])
+      else this.#faults.report(provider, fault, lookup.refusals)
+      return undefined
+    }
+    if (verdict.by === 'content') {
+      const { network } = provider
+      if (!lookup.unsigned || (network !== OPEN_NETWORK_ID && !hasMemberOffer(lookup)))
+        lookup.unsigned = { entry: this.#passedOn(entry, network), network }
+      return undefined
+    }
+    const passed = this.#passedOn({ ...entry, signatures: verdict.signatures }, provider.network)
+    return { entry: { ...passed, ca: verdict.ca }, network: provider.network }
+  }
+
+  /** Nix records a narinfo's deriver and signatures for good, so a stranger's offer keeps only what trusted keys have signed. */
+  #passedOn(entry: PublishedPath, network: string): PublishedPath {
+    if (network !== OPEN_NETWORK_ID) return entry
+    const { path, narHash, narSize, references, ca } = entry
+    const facts = { path, narHash, narSize, references }
+    const signatures = entry.signatures.filter((signature) => {
+      const verdict = this.#deps.trust.judge(facts, [signature])
+      return verdict.ok || verdict.counted !== undefined
+    })
+    return { ...facts, ca, signatures }
+  }
+
+  /** The first reason to distrust a closure. */
+  async #faultIn(candidate: Candidate, closure: PublishedClosure): Promise<Fault | undefined> {
+    const { root } = candidate.body
+    if (!closure.byHashPart(hashPartOf(root))) {
+      return { path: root, code: 'malformed', reason: 'its closure does not contain this path', next: undefined }
+    }
+    let judged = 0
+    let fault: Fault | undefined
+    for (const entry of closure.paths()) {
+      if (++judged % JUDGED_AT_ONCE === 0) await nextTurn()
+      const verdict = this.#verdictOn(entry, candidate.network)
+      if (verdict.ok) continue
+      fault ??= this.#faultOf(providerOf(candidate), entry, verdict)
+      // Otherwise keep collecting signatures, which the next publisher may complete.
+      if (!verdict.counted) break
+    }
+    return fault
+  }
+
+  #faultOf(...[provider, entry, verdict]: Parameters<typeof faultOf>): Fault {
+    return { ...faultOf(provider, entry, verdict), isResolved: () => this.#verdictOn(entry, provider.network).ok }
+  }
+
+  #verdictOn(entry: PublishedPath, network: string) {
+    return this.#pool.judge(entry, network, this.#deps.signersIn(network))
+  }
+
+  /** The most promising candidates first: already decoded, or built with a trusted key. Decoys claim that too, so publishers take turns and refused offers come last. */
+  #ranked(
+    hashPart: string,
+    side: Side,
+    { isMeant = (claim) => this.#deps.mayAsk(claim), rowsMax }: Search = {},
+  ): Candidate[] {
+    const rank = ({ body }: Candidate) =>
+      this.#deps.closures.peek(body) ? 0 : this.#deps.trust.has(body.signer) ? 1 : 2
+    const counts = new Map<string, number>()
+    const meant = this.#deps.candidates(hashPart, side, isMeant, rowsMax)
+    return [...Map.groupBy(meant, ({ peerId }) => peerId).values()]
+      .flatMap((offers) =>
+        offers
+          .sort((one, other) => rank(one) - rank(other))
+          .map((candidate, nth) => ({
+            candidate,
+            nth,
+            rank: rank(candidate),
+            refused: Number(this.#faults.has(providerOf(candidate))),
+          })),
+      )
+      .sort((one, other) => one.refused - other.refused || one.nth - other.nth || one.rank - other.rank)
+      .map(({ candidate }) => candidate)
+      .filter(({ network }) => {
+        const count = (counts.get(network) ?? 0) + 1
+        counts.set(network, count)
+        return count <= CANDIDATES_MAX
+      })
+  }
+
+  #holders(hashPart: string, side: Side): readonly Holder[] {
+    return this.#deps.stores?.holders(hashPart).filter(({ network }) => sideOf(network) === side) ?? []
+  }
+}
+
+function hasMemberOffer({ unsigned }: Lookup): boolean {
+  return unsigned !== undefined && unsigned.network !== OPEN_NETWORK_ID
+}
