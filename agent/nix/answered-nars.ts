@@ -17,6 +17,8 @@ export type Answered = {
   hashPart: string
   network: string | undefined
   isUnsigned: boolean
+  /** Whether it took a login. */
+  isPrivate: boolean
   /** Whether every key that was trusted then still is. Nix keeps a narinfo for 30 days, so only withholding the NAR ends a signer's say. */
   isCurrent(): boolean
 }
@@ -33,18 +35,24 @@ export class AnsweredNars {
   }
 
   /** The answer for this path. Without one, the latest for any path with this NAR. */
-  get(digest: Digest, hashPart?: string): Answered | undefined {
-    const key = keyOf(digest, hashPart)
+  get(digest: Digest, hashPart: string | undefined, evenIfPrivate: boolean): Answered | undefined {
+    const ofLogin = evenIfPrivate ? this.#current(keyOf(digest, hashPart, true)) : undefined
+    return ofLogin ?? this.#current(keyOf(digest, hashPart, false))
+  }
+
+  #current(key: string): Answered | undefined {
     if (this.#all.get(key)?.isCurrent() === false) this.#all.delete(key)
     return this.#all.get(key)
   }
 
-  /** An unsigned offer does not displace a signed one. */
+  /** An unsigned offer does not displace a signed one, nor a private answer a public one. */
   set(digest: Digest, answered: Answered): void {
     for (const hashPart of [undefined, answered.hashPart]) {
-      if (answered.isUnsigned && this.get(digest, hashPart)?.isUnsigned === false) continue
-      this.#all.delete(keyOf(digest, hashPart))
-      this.#all.set(keyOf(digest, hashPart), answered)
+      if (answered.isUnsigned && this.get(digest, hashPart, false)?.isUnsigned === false) continue
+      if (!answered.isUnsigned) this.#all.delete(keyOf(digest, hashPart, true))
+      const key = keyOf(digest, hashPart, answered.isPrivate)
+      this.#all.delete(key)
+      this.#all.set(key, answered)
       const [oldest = ''] = this.#all.keys()
       if (this.#all.size > ANSWERED_MAX) this.#all.delete(oldest)
     }
@@ -64,6 +72,6 @@ export class AnsweredNars {
   }
 }
 
-function keyOf(digest: Digest, hashPart = ''): string {
-  return `${digest} ${hashPart}`
+function keyOf(digest: Digest, hashPart: string | undefined, isPrivate: boolean): string {
+  return `${digest} ${hashPart ?? ''} ${isPrivate}`
 }

@@ -2,6 +2,8 @@
  * Metadata of store paths whose NARs are local blobs, either pushed here or fetched from an upstream cache. A row
  * records that a path was accepted; only the blob store knows whether its NAR still exists. Signatures are rechecked
  * whenever a path is served, because trusted keys change.
+ *
+ * A path is private if it was fetched with a login. Pushing it, or fetching it without one, ends that.
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
@@ -23,6 +25,8 @@ const SCHEMA = [
    ) STRICT, WITHOUT ROWID;`,
   `ALTER TABLE nix_held ADD COLUMN ultimate INTEGER NOT NULL DEFAULT 0;`,
   `ALTER TABLE nix_held ADD COLUMN shared_in TEXT;`,
+  `ALTER TABLE nix_held ADD COLUMN private INTEGER;
+   CREATE INDEX nix_held_private ON nix_held (private, digest);`,
 ]
 
 type Row = {
@@ -35,6 +39,8 @@ type Row = {
   deriver: string | null
   ultimate: number
   shared_in: string | null
+  /** Null until `classifyOld` has run. */
+  private: number | null
 }
 
 export class HeldPaths {
@@ -53,20 +59,36 @@ export class HeldPaths {
     return infoOf(this.#db.prepare('SELECT * FROM nix_held WHERE path = ?').get(path) as Row | undefined)
   }
 
-  byHashPart(hashPart: string): PathInfo | undefined {
-    return infoOf(this.#rowOf(hashPart))
+  byHashPart(hashPart: string, evenIfPrivate = false): PathInfo | undefined {
+    const row = this.#rowOf(hashPart)
+    return evenIfPrivate || row?.private === 0 ? infoOf(row) : undefined
   }
 
-  /** A path from an upstream cache that is shared in the network. */
+  /** Whether only private paths have this NAR. */
+  isPrivateNar(digest: Digest): boolean {
+    const rows = this.#db.prepare('SELECT 1 FROM nix_held WHERE private = ? AND digest = ?')
+    return rows.get(1, digest) !== undefined && rows.get(0, digest) === undefined
+  }
+
+  /** A path from an upstream cache that is shared in the network. Never a private one: a member would serve it to all its users. */
   sharedIn(network: string, hashPart: string): PathInfo | undefined {
     const row = this.#rowOf(hashPart)
-    return row?.shared_in === network ? infoOf(row) : undefined
+    return row?.shared_in === network && row.private === 0 ? infoOf(row) : undefined
   }
 
-  /** Inserts or replaces a path from an upstream cache that is shared in the network. */
-  putShared(info: PathInfo, network: string): void {
-    this.put(info)
-    this.#db.prepare('UPDATE nix_held SET shared_in = ? WHERE path = ?').run(network, info.path)
+  /** Inserts or replaces a path from an upstream cache. `network` is where that cache is shared. */
+  putCached(info: PathInfo, network: string | undefined, isPrivate: boolean): void {
+    transaction(this.#db, () => this.#insert(info, network, isPrivate))
+  }
+
+  /** Decides once which paths are private, among those that older agents stored without their origin. */
+  classifyOld(isPrivate: (digest: Digest) => boolean): void {
+    const old = this.#db.prepare('SELECT digest FROM nix_held WHERE private IS NULL').all() as Pick<Row, 'digest'>[]
+    if (old.length === 0) return
+    const update = this.#db.prepare('UPDATE nix_held SET private = ? WHERE private IS NULL AND digest = ?')
+    transaction(this.#db, () => {
+      for (const { digest } of old) update.run(Number(isPrivate(digest)), digest)
+    })
   }
 
   #rowOf(hashPart: string): Row | undefined {
@@ -79,28 +101,34 @@ export class HeldPaths {
   /** Inserts or replaces a path. If `network` is given, also queues it for publication there. */
   put(info: PathInfo, network?: string): void {
     transaction(this.#db, () => {
-      this.#db
-        .prepare('INSERT OR REPLACE INTO nix_held VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL)')
-        .run(
-          info.path,
-          info.narHash,
-          info.narSize,
-          info.references.join(' '),
-          info.signatures.join(' '),
-          info.ca ?? null,
-          info.deriver ?? null,
-          Date.now(),
-          Number(info.ultimate),
-        )
+      this.#insert(info, undefined, false)
       if (network !== undefined)
         this.#db.prepare('INSERT OR IGNORE INTO nix_pushed VALUES (?, ?)').run(network, info.path)
-      if (++this.#puts % COUNTED_EVERY !== 0) return
-      const { rows } = this.#db.prepare('SELECT count(*) AS rows FROM nix_held').get() as { rows: number }
-      if (rows <= ROWS_MAX) return
-      this.#db
-        .prepare('DELETE FROM nix_held WHERE path IN (SELECT path FROM nix_held ORDER BY since_ms LIMIT ?)')
-        .run(rows - ROWS_MAX)
     })
+  }
+
+  #insert(info: PathInfo, sharedIn: string | undefined, isPrivate: boolean): void {
+    this.#db
+      .prepare('INSERT OR REPLACE INTO nix_held VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)')
+      .run(
+        info.path,
+        info.narHash,
+        info.narSize,
+        info.references.join(' '),
+        info.signatures.join(' '),
+        info.ca ?? null,
+        info.deriver ?? null,
+        Date.now(),
+        Number(info.ultimate),
+        sharedIn ?? null,
+        Number(isPrivate),
+      )
+    if (++this.#puts % COUNTED_EVERY !== 0) return
+    const { rows } = this.#db.prepare('SELECT count(*) AS rows FROM nix_held').get() as { rows: number }
+    if (rows <= ROWS_MAX) return
+    this.#db
+      .prepare('DELETE FROM nix_held WHERE path IN (SELECT path FROM nix_held ORDER BY since_ms LIMIT ?)')
+      .run(rows - ROWS_MAX)
   }
 
   forget(path: string): void {

@@ -100,7 +100,8 @@ export const NIX_KEYS = {
     byDefault: () => [],
     reloads: true,
     help: 'binary cache to use when no member has a path; ?network=NAME shares its paths in that network',
-    details: 'Without `?network=`, they are shared in your closed network if you have exactly one.',
+    details:
+      'Without `?network=`, they are shared in your closed network if you have exactly one, unless the cache has a login.',
   },
   netrc_file: {
     field: 'netrcFile',
@@ -108,7 +109,8 @@ export const NIX_KEYS = {
     byDefault: () => 'off',
     credential: 'undernet.netrc',
     help: 'netrc file with credentials for private upstream caches',
-    details: 'Their paths are served to local users and shared like those of any other upstream.',
+    details:
+      'Their paths are served only to users who may push, such as root’s nix-daemon, and shared only with `?network=`. Every user can read what Nix installs.',
   },
   private_paths: {
     field: 'privatePaths',

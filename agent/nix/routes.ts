@@ -22,7 +22,7 @@ import { listNar } from './listing.ts'
 import { digestOfNarFile, formatCacheInfo, formatNarinfo, type Narinfo } from './narinfo.ts'
 import { HASH_PART_PATTERN } from './nix32.ts'
 import { SIDE_DIRECTORIES, type SideFiles } from './side-files.ts'
-import type { Substituter } from './substituter.ts'
+import type { Caller, Substituter } from './substituter.ts'
 
 const TEXT = 'text/plain; charset=utf-8'
 const METHODS = ['GET', 'HEAD']
@@ -32,13 +32,15 @@ const LISTED_BYTES = 16 * 1024
 type Deps = {
   substituter: Pick<Substituter, 'narinfo' | 'narSize' | 'openNar'>
   sideFiles: Pick<SideFiles, 'open'>
+  /** The reason why this client may not push, if any. */
+  refusal: (socket: Socket) => Promise<string | undefined>
   storeDirectory: string
   log: Log
 }
 
 export function registerNixRoutes(
   server: FastifyInstance,
-  { substituter, sideFiles, storeDirectory, log }: Deps,
+  { substituter, sideFiles, refusal, storeDirectory, log }: Deps,
 ): void {
   refuseNavigation(server, '/nix/')
   server.route({
@@ -55,8 +57,9 @@ export function registerNixRoutes(
       if (!HASH_PART_PATTERN.test(hashPart)) return absent(reply, [])
       const hangUp = hangUpOf(reply)
       try {
-        const { narinfo, refusals } = await substituter.narinfo(hashPart, hangUp)
-        if (narinfo && kind === 'ls') return await answerListing(reply, narinfo, substituter, hangUp)
+        const caller = await callerOf(reply, refusal, hangUp)
+        const { narinfo, refusals } = await substituter.narinfo(hashPart, caller)
+        if (narinfo && kind === 'ls') return await answerListing(reply, narinfo, substituter, caller)
         if (narinfo) return await reply.type('text/x-nix-narinfo').send(formatNarinfo(narinfo))
         return absent(reply, refusals)
       } catch (error) {
@@ -69,9 +72,13 @@ export function registerNixRoutes(
   server.route<{ Params: { file: string }; Querystring: { of?: unknown } }>({
     method: METHODS,
     url: '/nix/nar/:file',
-    handler: (request, reply) => answerNar(request, reply, substituter, log),
+    handler: (request, reply) => answerNar(request, reply, { substituter, refusal, log }),
   })
   for (const kind of SIDE_DIRECTORIES) registerSideFiles(server, kind, { sideFiles, log })
+}
+
+async function callerOf({ request }: FastifyReply, refusal: Deps['refusal'], signal: AbortSignal): Promise<Caller> {
+  return { mayPush: (await refusal(request.raw.socket)) === undefined, signal }
 }
 
 /** Fetches the NAR if it is missing; the client's next requests would need it anyway. */
@@ -79,9 +86,10 @@ async function answerListing(
   reply: FastifyReply,
   { path, narHash }: Narinfo,
   substituter: Deps['substituter'],
-  hangUp: AbortSignal,
+  caller: Caller,
 ): Promise<FastifyReply> {
-  const source = await substituter.openNar(narHash, hashPartOf(path), hangUp)
+  const hangUp = caller.signal
+  const source = await substituter.openNar(narHash, hashPartOf(path), caller)
   if (!source) return absent(reply, [])
   try {
     const { socket } = reply.request
@@ -136,8 +144,7 @@ function registerSideFiles(
 async function answerNar(
   request: FastifyRequest<{ Params: { file: string }; Querystring: { of?: unknown } }>,
   reply: FastifyReply,
-  substituter: Deps['substituter'],
-  log: Log,
+  { substituter, refusal, log }: Pick<Deps, 'substituter' | 'refusal' | 'log'>,
 ): Promise<FastifyReply> {
   const digest = digestOfNarFile(request.params.file)
   if (digest === undefined) return absent(reply, [])
@@ -145,12 +152,13 @@ async function answerNar(
   const hashPart = typeof of === 'string' && HASH_PART_PATTERN.test(of) ? of : undefined
   const hangUp = hangUpOf(reply)
   try {
+    const caller = await callerOf(reply, refusal, hangUp)
     if (request.method === 'HEAD') {
-      const sizeBytes = await substituter.narSize(digest, hashPart, hangUp)
+      const sizeBytes = await substituter.narSize(digest, hashPart, caller)
       if (sizeBytes === undefined) return absent(reply, [])
       return narHeaders(reply, digest).header('content-length', sizeBytes).send()
     }
-    const source = await substituter.openNar(digest, hashPart, hangUp)
+    const source = await substituter.openNar(digest, hashPart, caller)
     if (!source) return absent(reply, [])
     closeWith(source, hangUp)
     const { sizeBytes } = source

@@ -141,6 +141,8 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
   const netrc = config.netrcFile === undefined ? undefined : new Netrc(config.netrcFile, log)
+  // Pushed paths are pinned; any other may have come with a login.
+  held.classifyOld((digest) => netrc !== undefined && blobs.index.pins(digest).length === 0)
   const membersOf = (id: string) => [
     ...(networks
       .closed()
@@ -220,10 +222,10 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
     trust,
     signersIn,
     find: async (hashPart, signal) => {
-      const { narinfo } = await substituter.narinfo(hashPart, signal)
+      const { narinfo } = await substituter.narinfo(hashPart, { mayPush: true, signal })
       return narinfo && pathInfoOf(narinfo)
     },
-    fetch: (info, signal) => substituter.fetch(info, signal),
+    fetch: (info, signal) => substituter.fetch(info, { mayPush: true, signal }),
     place: (reference) => {
       const network = networkToPush(networks, reference)
       const own = catalog.publications.of(network)
@@ -293,7 +295,7 @@ function registerHttp(
   const { held } = nixStore
   const storeDirectory = nixStore.store.directory
   const sideFiles = new SideFiles({ db, blobs, logDirectory: process.env.NIX_LOG_DIR ?? LOG_DIRECTORY })
-  registerNixRoutes(app, { substituter, sideFiles, storeDirectory, log })
+  registerNixRoutes(app, { substituter, sideFiles, refusal: loopback.refusal, storeDirectory, log })
   registerPushRoutes(app, {
     pushes,
     sideFiles,

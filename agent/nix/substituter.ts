@@ -7,7 +7,7 @@
  * nix.conf must trust.
  *
  * Each network is tried separately, and content fetched for one is not served in another: see fetcher.ts. The local Nix may read the NARs
- * of store paths, but no other blob: see #openStored.
+ * of store paths, but no other blob: see #openStored. What took a login is only for callers who may push; for others, lookups go on without it.
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
@@ -38,7 +38,7 @@ type Deps = PeerOffersDeps & {
   key: Pick<CacheKey, 'sign'>
   trust: Pick<TrustedKeys, 'changes'>
   blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'>
-  held: Pick<HeldPaths, 'byHashPart'>
+  held: Pick<HeldPaths, 'byHashPart' | 'isPrivateNar'>
   fetcher: BlobFetcher
   upstreams: Pick<Upstreams, 'find' | 'fetch'>
   /** Used when there is no space to store a NAR. */
@@ -51,10 +51,13 @@ type Deps = PeerOffersDeps & {
   wholeBytesMax?: number
 }
 
+/** A client of the cache. The signal fires when it hangs up. */
+export type Caller = { mayPush: boolean; signal: AbortSignal }
+
 /** A narinfo, or one refusal reason per peer (none if nobody publishes the path). */
 export type Answer = { narinfo: Narinfo; refusals?: undefined } | { narinfo?: undefined; refusals: readonly string[] }
 
-type Accepted = { entry: PublishedPath; network: string | undefined; isUnsigned?: boolean }
+type Accepted = { entry: PublishedPath; network: string | undefined; isUnsigned?: boolean; isPrivate?: boolean }
 /** `moreBytes` is the total size queued behind this NAR. */
 type Wanted = Answered & { moreBytes?: number }
 
@@ -82,48 +85,49 @@ export class Substituter implements AsyncDisposable {
 
   /** The store path of an offered NAR, for reporting peers that send corrupt data. */
   pathOf(digest: Digest): string | undefined {
-    return this.#answered.get(digest)?.path
+    return this.#answered.get(digest, undefined, true)?.path
   }
 
   /** Looks up a store path and starts prefetching its NAR. Rejects only when the signal fires. */
-  async narinfo(hashPart: string, signal: AbortSignal): Promise<Answer> {
-    const answer = await this.#find(hashPart, signal)
+  async narinfo(hashPart: string, caller: Caller): Promise<Answer> {
+    const answer = await this.#find(hashPart, caller)
     if (answer.narinfo) this.#hits++
     else this.#misses++
     return answer
   }
 
   /** The size of a NAR; undefined if unavailable. `hashPart` identifies its store path, if the request included it. */
-  async narSize(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<number | undefined> {
-    const own = await this.#openPublished(digest, hashPart, signal)
+  async narSize(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<number | undefined> {
+    const own = await this.#openPublished(digest, hashPart, caller)
     const here =
-      own ?? (this.#isOwn(digest, hashPart) ? await openNarBlob(this.#deps.blobs, digest, signal) : undefined)
-    if (!here) return (await this.#answeredFor(digest, hashPart, signal))?.sizeBytes
+      own ??
+      (this.#isOwn(digest, hashPart, caller) ? await openNarBlob(this.#deps.blobs, digest, caller.signal) : undefined)
+    if (!here) return (await this.#answeredFor(digest, hashPart, caller))?.sizeBytes
     await here.close?.()
     return here.sizeBytes
   }
 
   /** Opens a local or remote NAR; undefined if unavailable. The caller closes it. Rejects only when the signal fires. */
-  async openNar(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<BlobSource | undefined> {
-    const own = await this.#openPublished(digest, hashPart, signal)
-    const here = own ?? (await this.#openStored(digest, hashPart, signal))
+  async openNar(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<BlobSource | undefined> {
+    const own = await this.#openPublished(digest, hashPart, caller)
+    const here = own ?? (await this.#openStored(digest, hashPart, caller))
     if (here) {
-      this.#prefetch.of(this.#answered.get(digest)?.network).claim(digest, here.sizeBytes)
+      this.#prefetch.of(this.#answered.get(digest, undefined, true)?.network).claim(digest, here.sizeBytes)
       return own === undefined && this.#answered.isFresh(digest) ? here : checkedSource(digest, here)
     }
-    const answered = await this.#answeredFor(digest, hashPart, signal)
+    const answered = await this.#answeredFor(digest, hashPart, caller)
     if (!answered) return undefined
     const { path, sizeBytes } = answered
     const side = sideOf(answered.network)
     this.#deps.named?.(digest, path)
     try {
-      const kept = await this.#openKept(digest, answered, signal).catch((error: unknown) =>
-        this.#openPassThrough(digest, answered, error, signal),
+      const kept = await this.#openKept(digest, answered, caller).catch((error: unknown) =>
+        this.#openPassThrough(digest, answered, error, caller.signal),
       )
       if (sizeBytes <= this.#wholeBytesMax) this.#deps.onFetched(path, side, undefined)
       return kept
     } catch (error) {
-      signal.throwIfAborted()
+      caller.signal.throwIfAborted()
       if (isCancelledByUser(error)) return undefined
       this.#deps.log.warn({ path, reason: reasonOf(error) }, 'nix.nar_failed')
       // The fetcher has already reported corrupt data.
@@ -133,57 +137,52 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** Opens the NAR of a path that was published here, unless it is wanted for another path that is not trusted. */
-  async #openPublished(
-    digest: Digest,
-    hashPart: string | undefined,
-    signal: AbortSignal,
-  ): Promise<BlobSource | undefined> {
+  async #openPublished(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<BlobSource | undefined> {
     const own = await this.#deps.published.open(digest)
-    if (own === undefined || hashPart === undefined || this.#isOwn(digest, hashPart)) return own
+    if (own === undefined || hashPart === undefined || this.#isOwn(digest, hashPart, caller)) return own
     await own.close?.()
-    return (await this.#answeredFor(digest, hashPart, signal)) && (await this.#deps.published.open(digest))
+    return (await this.#answeredFor(digest, hashPart, caller)) && (await this.#deps.published.open(digest))
   }
 
   /** Opens a stored blob if it is the NAR of a store path. Older agents publish folders as NARs too, and those are not for every local user. */
-  async #openStored(
-    digest: Digest,
-    hashPart: string | undefined,
-    signal: AbortSignal,
-  ): Promise<BlobSource | undefined> {
+  async #openStored(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<BlobSource | undefined> {
     const { blobs } = this.#deps
     if (!blobs.has(digest)) return undefined
-    if (!this.#isOwn(digest, hashPart)) {
-      const answered = await this.#answeredFor(digest, hashPart, signal)
-      if (answered === undefined || this.#needsProof(digest, answered)) return undefined
+    if (!this.#isOwn(digest, hashPart, caller)) {
+      const answered = await this.#answeredFor(digest, hashPart, caller)
+      if (answered === undefined || this.#needsProof(digest, answered, caller)) return undefined
     }
-    return await openNarBlob(blobs, digest, signal)
+    return await openNarBlob(blobs, digest, caller.signal)
   }
 
   /** Whether this is the NAR of a path that was published here, or pushed or cached and is still trusted. */
-  #isOwn(digest: Digest, hashPart: string | undefined): boolean {
+  #isOwn(digest: Digest, hashPart: string | undefined, { mayPush }: Caller): boolean {
     if (hashPart === undefined) return false
     const { published, held, trust } = this.#deps
     if (published.byHashPart(hashPart)?.narHash === digest) return true
-    const path = held.byHashPart(hashPart)
+    const path = held.byHashPart(hashPart, mayPush)
     return path?.narHash === digest && trust.judge(path, path.signatures).ok
   }
 
-  /** An unsigned offer gives access only to bytes that its own network has supplied. */
-  #needsProof(digest: Digest, { isUnsigned, network }: Answered): boolean {
-    return isUnsigned && !Array.from(this.#deps.blobs.networksOf(digest)).some((one) => one === network)
+  /** An offer gives access only to bytes that its own network has supplied, if it is unsigned or the copy here is not for this caller. */
+  #needsProof(digest: Digest, { isUnsigned, network }: Answered, { mayPush }: Caller): boolean {
+    const { held, blobs } = this.#deps
+    const isGuarded = isUnsigned || (!mayPush && held.isPrivateNar(digest))
+    return isGuarded && !Array.from(blobs.networksOf(digest)).some((one) => one === network)
   }
 
   /** Fetches the NAR and stores it for later requests. */
-  async #openKept(digest: Digest, wanted: Answered, signal: AbortSignal): Promise<BlobSource | undefined> {
+  async #openKept(digest: Digest, wanted: Answered, caller: Caller): Promise<BlobSource | undefined> {
     const { fetcher, upstreams } = this.#deps
-    const stored = () => this.#openStored(digest, wanted.hashPart, signal)
+    const { mayPush, signal } = caller
+    const stored = () => this.#openStored(digest, wanted.hashPart, caller)
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(wanted, signal, {
         peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }),
-        upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal).then(stored),
+        upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush).then(stored),
       })
     }
-    const fetching = this.#fetchHere(digest, wanted, signal)
+    const fetching = this.#fetchHere(digest, wanted, caller)
     this.#prefetch.of(wanted.network).claim(digest, wanted.sizeBytes)
     return await fetching.then(stored)
   }
@@ -201,9 +200,9 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** Looks up a local path: published from the store, or pushed or cached and still trusted. */
-  local(hashPart: string): Narinfo | undefined {
+  local(hashPart: string, mayPush = false): Narinfo | undefined {
     const own = this.#deps.published.byHashPart(hashPart)
-    const held = this.#deps.held.byHashPart(hashPart)
+    const held = this.#deps.held.byHashPart(hashPart, mayPush)
     if (own) {
       const pushed = held?.narHash === own.narHash ? held.signatures : []
       return { ...own, signatures: this.#signaturesOf(own, [...own.signatures, ...pushed]) }
@@ -216,31 +215,32 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** Fetches a NAR from peers or upstream caches. @throws {AgentError} `not-found` */
-  async fetch({ path, narHash }: Pick<Narinfo, 'path' | 'narHash'>, signal: AbortSignal): Promise<void> {
-    const source = await this.openNar(narHash, hashPartOf(path), signal)
+  async fetch({ path, narHash }: Pick<Narinfo, 'path' | 'narHash'>, caller: Caller): Promise<void> {
+    const source = await this.openNar(narHash, hashPartOf(path), caller)
     if (!source) throw new AgentError('not-found', `${path} is not available`)
     try {
       // A streamed NAR is complete once it has been read to the end.
-      for await (const _ of source.read(0, source.sizeBytes, signal));
+      for await (const _ of source.read(0, source.sizeBytes, caller.signal));
     } finally {
       await source.close?.()
     }
   }
 
-  async #find(hashPart: string, signal: AbortSignal, msMax?: number): Promise<Answer> {
-    const local = this.local(hashPart)
+  async #find(hashPart: string, caller: Caller, msMax?: number): Promise<Answer> {
+    const local = this.local(hashPart, caller.mayPush)
     if (local) return { narinfo: local }
     const { offers } = this
+    const { mayPush, signal } = caller
     const lookup = offers.begin(msMax)
     const ofMembers = await offers.find('closed', hashPart, lookup, signal)
     if (ofMembers) return this.#accept(ofMembers, hashPart)
-    const { info, refusals = [] } = await this.#deps.upstreams.find(hashPart, signal)
+    const { info, isPrivate = false, refusals } = await this.#deps.upstreams.find(hashPart, signal, mayPush)
     const late = info ? undefined : await offers.awaitMembers(hashPart, lookup, signal)
     if (late) return this.#accept(late, hashPart)
     const ofStrangers = info ? undefined : await offers.find('open', hashPart, lookup, signal)
     if (ofStrangers) return this.#accept(ofStrangers, hashPart)
     offers.giveUp(lookup)
-    if (info) return this.#accept({ entry: info, network: undefined }, hashPart)
+    if (info) return this.#accept({ entry: info, network: undefined, isPrivate }, hashPart)
     if (lookup.unsigned) return this.#accept({ ...lookup.unsigned, isUnsigned: true }, hashPart)
     return { refusals: [...lookup.refusals, ...refusals] }
   }
@@ -250,10 +250,10 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** Remembers where the NAR is, starts prefetching it, and signs the narinfo if a trusted key has. */
-  #accept({ entry, network, isUnsigned = false }: Accepted, hashPart: string): Answer {
+  #accept({ entry, network, isUnsigned = false, isPrivate = false }: Accepted, hashPart: string): Answer {
     const { path, narHash, narSize: sizeBytes } = entry
     const isCurrent = this.#trustCheck(network)
-    this.#answered.set(narHash, { path, sizeBytes, hashPart, network, isUnsigned, isCurrent })
+    this.#answered.set(narHash, { path, sizeBytes, hashPart, network, isUnsigned, isPrivate, isCurrent })
     if (sizeBytes <= this.#wholeBytesMax) this.#prefetch.of(network).want(entry)
     if (isUnsigned) return { narinfo: { ...entry, deriver: undefined } }
     return { narinfo: { ...entry, signatures: this.#signaturesOf(entry, entry.signatures) } }
@@ -272,26 +272,31 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** The narinfo served for this NAR. Looked up again if Nix cached it before the agent restarted, or before a signer lost our trust. */
-  async #answeredFor(digest: Digest, hashPart: string | undefined, signal: AbortSignal): Promise<Answered | undefined> {
-    const known = this.#answered.get(digest, hashPart)
+  async #answeredFor(digest: Digest, hashPart: string | undefined, caller: Caller): Promise<Answered | undefined> {
+    const known = this.#answered.get(digest, hashPart, caller.mayPush)
     if (known || hashPart === undefined) return known
-    await this.#find(hashPart, signal, FOUND_MS_MAX)
-    return this.#answered.get(digest, hashPart)
+    await this.#find(hashPart, caller, FOUND_MS_MAX)
+    return this.#answered.get(digest, hashPart, caller.mayPush)
   }
 
   async #fetchAhead(digest: Digest, moreBytes: number, signal: AbortSignal): Promise<void> {
-    const answered = this.#answered.get(digest)
+    const answered = this.#answered.get(digest, undefined, true)
     if (!answered) return
     this.#deps.named?.(digest, answered.path)
-    await this.#fetchHere(digest, { ...answered, moreBytes }, signal)
+    await this.#fetchHere(digest, { ...answered, moreBytes }, { mayPush: answered.isPrivate, signal })
   }
 
-  async #fetchHere(digest: Digest, wanted: Wanted, signal: AbortSignal): Promise<void> {
-    if (this.#deps.blobs.has(digest) && !this.#needsProof(digest, wanted)) return
+  async #fetchHere(digest: Digest, wanted: Wanted, caller: Caller): Promise<void> {
+    if (this.#deps.blobs.has(digest) && !this.#needsProof(digest, wanted, caller)) return
     const { fetcher, upstreams } = this.#deps
+    const { mayPush, signal } = caller
     await this.#fromAnywhere(wanted, signal, {
-      peers: (options) => fetcher.fetch(digest, { ...options, evenIfHere: wanted.isUnsigned }),
-      upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal),
+      peers: (options) =>
+        fetcher.fetch(digest, {
+          ...options,
+          evenIfHere: wanted.isUnsigned || this.#needsProof(digest, wanted, caller),
+        }),
+      upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush),
     })
     this.#answered.markFresh(digest)
   }

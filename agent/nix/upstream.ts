@@ -87,16 +87,21 @@ export class Upstream implements Disposable {
     return this.state === 'resting' ? this.#reason : undefined
   }
 
+  /** Whether there are credentials for it. Requests carry them only if their `withLogin` says so. */
+  async hasLogin(): Promise<boolean> {
+    return (await this.#netrc?.authorization(new URL(this.url).hostname)) !== undefined
+  }
+
   /**
    * The text of a narinfo; undefined if the cache does not have it.
    * @throws {AgentError} `failed` if the cache does not respond, and immediately while it is suspended
    */
-  async narinfo(hashPart: string, signal: AbortSignal): Promise<string | undefined> {
+  async narinfo(hashPart: string, signal: AbortSignal, withLogin = false): Promise<string | undefined> {
     if (this.state === 'resting') {
       this.#tryAgain()
       throw new AgentError('failed', `it is temporarily skipped because ${this.#reason}`)
     }
-    return await this.#ask(`${hashPart}.narinfo`, signal)
+    return await this.#ask(`${hashPart}.narinfo`, signal, withLogin)
   }
 
   /**
@@ -106,6 +111,7 @@ export class Upstream implements Disposable {
   async *nar(
     { url, compression }: Pick<ForeignNarinfo, 'url' | 'compression'>,
     signal: AbortSignal,
+    withLogin = false,
   ): AsyncGenerator<Uint8Array> {
     const target = new URL(url, this.url)
     if (target.origin !== new URL(this.url).origin)
@@ -114,7 +120,7 @@ export class Upstream implements Disposable {
     for (let failures = 0; ; ) {
       const before = at
       try {
-        for await (const chunk of this.#part(target, at, compression !== 'none', signal)) {
+        for await (const chunk of this.#part(target, at, compression !== 'none', signal, withLogin)) {
           at += chunk.byteLength
           yield chunk
         }
@@ -140,10 +146,16 @@ export class Upstream implements Disposable {
     this.#stopping.abort(new AgentError('cancelled', 'the agent is stopping'))
   }
 
-  async *#part(target: URL, at: number, isCompressed: boolean, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+  async *#part(
+    target: URL,
+    at: number,
+    isCompressed: boolean,
+    signal: AbortSignal,
+    withLogin: boolean,
+  ): AsyncGenerator<Uint8Array> {
     const limited = AbortSignal.any([signal, this.#stopping.signal])
     const get = (headers: Record<string, string>) =>
-      this.#send(target, { headers, quietMs: this.#quietMs, isCompressed, signal: limited })
+      this.#send(target, { headers, quietMs: this.#quietMs, isCompressed, signal: limited }, withLogin)
     let response = await get(at > 0 ? { range: `bytes=${at}-` } : {})
     // A range counts encoded bytes, but `at` counts decoded ones.
     if (response.status === 416 || (response.status === 206 && response.headers['content-encoding'] !== undefined)) {
@@ -160,7 +172,7 @@ export class Upstream implements Disposable {
     this.#succeeded()
   }
 
-  async #ask(file: string, signal: AbortSignal): Promise<string | undefined> {
+  async #ask(file: string, signal: AbortSignal, withLogin: boolean): Promise<string | undefined> {
     const timeout = AbortSignal.timeout(this.#narinfoMs)
     const { signal: given } = this.#waiting
     const begunMs = performance.now()
@@ -173,7 +185,7 @@ export class Upstream implements Disposable {
     }
     try {
       const limited = AbortSignal.any([signal, timeout, given, this.#stopping.signal])
-      const response = await this.#send(new URL(file, this.url), { signal: limited })
+      const response = await this.#send(new URL(file, this.url), { signal: limited }, withLogin)
       if (!response.ok) response.discard()
       if (ABSENT_STATUSES.has(response.status)) {
         answered()
@@ -196,8 +208,8 @@ export class Upstream implements Disposable {
   }
 
   /** Sends credentials without waiting for a challenge, as Nix does. Callers ensure that the URL has the cache's origin. */
-  async #send(url: URL, request: OutboundRequest): Promise<OutboundResponse> {
-    const authorization = await this.#netrc?.authorization(url.hostname)
+  async #send(url: URL, request: OutboundRequest, withLogin: boolean): Promise<OutboundResponse> {
+    const authorization = withLogin ? await this.#netrc?.authorization(url.hostname) : undefined
     return await send(url, { ...request, headers: { ...request.headers, ...(authorization && { authorization }) } })
   }
 
@@ -205,7 +217,7 @@ export class Upstream implements Disposable {
   #tryAgain(): void {
     if (this.#isTrying || this.#now() < this.#restsUntil || this.#stopping.signal.aborted) return
     this.#isTrying = true
-    this.#ask('nix-cache-info', this.#stopping.signal)
+    this.#ask('nix-cache-info', this.#stopping.signal, true)
       .catch(() => undefined)
       .finally(() => {
         this.#isTrying = false

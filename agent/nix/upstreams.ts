@@ -5,6 +5,9 @@
  * Misses are cached for a while. So are NARs that did not match their narinfo, in which case the next cache is tried.
  * Concurrent requests share one download. If a closed network shares a cache's content, its members first agree on
  * which of them downloads it (see shared-fetches.ts), and ask each other for narinfos while the cache is down.
+ *
+ * A cache with a login is private. It is asked only for callers who may push, its NARs are shared only in a network that its URL names, and
+ * its narinfos in none.
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
@@ -54,7 +57,7 @@ export type UpstreamsInit = {
   urls: readonly string[]
   netrc?: UpstreamOptions['netrc']
   blobs: Pick<BlobStore, 'write' | 'has'>
-  held: Pick<HeldPaths, 'put' | 'putShared'>
+  held: Pick<HeldPaths, 'putCached' | 'isPrivateNar'>
   trust: Pick<TrustedKeys, 'judge'>
   storeDirectory: string
   /** Id of the network in which a cache's content is shared: the named one, or the only one. Undefined if it is not shared. */
@@ -69,18 +72,17 @@ export type UpstreamsInit = {
 }
 
 /** `narinfo` is missing if a member answered in place of the cache. */
-type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream }
+type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream; isPrivate: boolean }
 type Miss = 'absent' | 'refused' | 'down'
-type Job = { promise: Promise<void>; stop: AbortController; waiting: number }
-export type UpstreamAnswer =
-  | { info: PathInfo; refusals?: undefined }
-  | { info?: undefined; refusals: readonly string[] }
+type Job = { promise: Promise<void>; stop: AbortController; waiting: number; withLogins: boolean }
+type Query = { hashPart: string; withLogins: boolean; signal: AbortSignal }
+export type UpstreamAnswer = { info?: PathInfo; isPrivate?: boolean; refusals: readonly string[] }
 
 export class Upstreams implements AsyncDisposable {
   readonly #init: UpstreamsInit
   readonly #now: () => number
   #all: Upstream[]
-  /** Hash part -> expiry of the cached miss. */
+  /** `withLogins hashPart` -> expiry of the cached miss. */
   readonly #absent = new Map<string, number>()
   /** By hash part, oldest first. */
   readonly #found = new Map<string, Found>()
@@ -115,36 +117,58 @@ export class Upstreams implements AsyncDisposable {
   }
 
   /** Trusted metadata for a path, or the reasons why there is none. Rejects only when the signal fires. */
-  async find(hashPart: string, signal: AbortSignal): Promise<UpstreamAnswer> {
-    if (this.#all.length === 0) return { refusals: [] }
-    const known = this.#found.get(hashPart)
-    if (known?.narinfo && this.#whySpoilt(known.upstream, known.info.narHash) === undefined) return { info: known.info }
-    if ((this.#absent.get(hashPart) ?? 0) > this.#now()) return { refusals: [] }
+  async find(hashPart: string, signal: AbortSignal, mayPush = false): Promise<UpstreamAnswer> {
     const refusals: string[] = []
+    const found = await this.#find({ hashPart, withLogins: this.#usesLogins(mayPush), signal }, refusals)
+    return found ? { info: found.info, isPrivate: found.isPrivate, refusals: [] } : { refusals }
+  }
+
+  /** Without a netrc file, all callers share their misses and downloads. */
+  #usesLogins(mayPush: boolean): boolean {
+    return mayPush && this.#init.netrc !== undefined
+  }
+
+  async #find(query: Query, refusals: string[]): Promise<Found | undefined> {
+    const { hashPart, withLogins, signal } = query
+    if (this.#all.length === 0) return undefined
+    const known = this.#found.get(hashPart)
+    const isUsable = known?.narinfo && (withLogins || !known.isPrivate)
+    if (isUsable && this.#whySpoilt(known.upstream, known.info.narHash) === undefined) return known
+    const key = `${withLogins} ${hashPart}`
+    if ((this.#absent.get(key) ?? 0) > this.#now()) return undefined
     const asked = this.#all
-    const answers = asked.map((upstream) => this.#askOne(upstream, hashPart, signal, refusals))
+    const answers = asked.map((upstream) => this.#askOne(upstream, query, refusals))
     const standIn = async (upstream: Upstream, nth: number) =>
       (await answers[nth]) === 'down' ? await this.#askMembers(upstream, hashPart, signal) : 'refused'
     const found = (await firstFound(answers)) ?? (await firstFound(asked.map(standIn)))
     signal.throwIfAborted()
     if (found) {
       this.#remember(found)
-      return { info: found.info }
+      return found
     }
     // Cache a miss only if every cache confirmed it: one that is down may have the path.
-    if ((await Promise.all(answers)).every((answer) => answer === 'absent')) this.#noteAbsent(hashPart)
-    return { refusals }
+    if ((await Promise.all(answers)).every((answer) => answer === 'absent')) this.#noteAbsent(key)
+    return undefined
   }
 
   /**
    * Downloads a NAR located by `find` into the blob store. The download outlasts the signal for a while, for the next caller.
    * @throws {AgentError} `not-found`, `corrupt`, `failed`, `limit`; `cancelled` when the signal fires
    */
-  async fetch(digest: Digest, hashPart: string, signal: AbortSignal): Promise<void> {
-    if (this.#init.blobs.has(digest)) return
-    signal.throwIfAborted()
-    const running = this.#jobs.get(digest)
-    const job = running && !running.stop.signal.aborted ? running : this.#begin(digest, hashPart)
+  async fetch(digest: Digest, hashPart: string, signal: AbortSignal, mayPush = false): Promise<void> {
+    const { blobs, held } = this.#init
+    const withLogins = this.#usesLogins(mayPush)
+    while (!blobs.has(digest) || (!mayPush && held.isPrivateNar(digest))) {
+      signal.throwIfAborted()
+      const running = this.#jobs.get(digest)
+      const job = running && !running.stop.signal.aborted ? running : this.#begin(digest, hashPart, withLogins)
+      if (job.withLogins === withLogins) return await this.#attend(digest, job, signal)
+      // That job uses other caches than this caller would, so its outcome may not apply.
+      await this.#attend(digest, job, signal).catch(() => undefined)
+    }
+  }
+
+  async #attend(digest: Digest, job: Job, signal: AbortSignal): Promise<void> {
     job.waiting++
     this.#unattended.delete(job.stop)
     try {
@@ -164,27 +188,27 @@ export class Upstreams implements AsyncDisposable {
     return urls.map((url) => new Upstream(url, { now: this.#now, netrc: this.#init.netrc, ...this.#init.limits }))
   }
 
-  #begin(digest: Digest, hashPart: string): Job {
+  #begin(digest: Digest, hashPart: string, withLogins: boolean): Job {
     const stop = new AbortController()
-    const promise = this.#run(digest, hashPart, stop.signal).finally(() => {
+    const promise = this.#run(digest, { hashPart, withLogins, signal: stop.signal }).finally(() => {
       if (this.#jobs.get(digest)?.stop === stop) this.#jobs.delete(digest)
       // Also ends the queries that slower caches have not answered.
       this.#unattended.cancel(job.stop)
     })
     promise.catch(() => undefined)
-    const job: Job = { promise, stop, waiting: 0 }
+    const job: Job = { promise, stop, waiting: 0, withLogins }
     this.#jobs.set(digest, job)
     return job
   }
 
   /** Tries the caches in turn, as long as they offer this exact NAR. */
-  async #run(digest: Digest, hashPart: string, signal: AbortSignal): Promise<void> {
+  async #run(digest: Digest, query: Query): Promise<void> {
+    const { hashPart, signal } = query
     const failures = new Map<Upstream, unknown>()
     for (let tried = 0; tried <= this.#all.length; tried++) {
-      const { info } = await this.find(hashPart, signal)
-      const found = this.#found.get(hashPart)
-      if (info?.narHash !== digest || !found) break
-      const { upstream } = found
+      const found = await this.#find(query, [])
+      if (found?.info.narHash !== digest) break
+      const { info, upstream } = found
       try {
         await this.#fetchFrom(found, signal)
         this.#found.delete(hashPart)
@@ -203,22 +227,27 @@ export class Upstreams implements AsyncDisposable {
   }
 
   async #fetchFrom(found: Found, signal: AbortSignal): Promise<void> {
-    const { info, upstream } = found
-    const network = this.#init.networkOf(upstream.network)
-    if (network === undefined) return await this.#download(found, undefined, signal)
+    const { info, upstream, isPrivate } = found
+    const { networkOf, blobs, shared, held } = this.#init
+    const network = isPrivate && upstream.network === undefined ? undefined : networkOf(upstream.network)
     const fetch = () => this.#download(found, network, signal)
-    await this.#init.shared.once(info.narHash, info.narSize, network, fetch, signal)
-    this.#init.held.putShared(info, network)
+    // A copy that is here already is private, and a member's claim to have one too must not end that.
+    if (network === undefined || blobs.has(info.narHash)) await fetch()
+    else await shared.once(info.narHash, info.narSize, network, fetch, signal)
+    held.putCached(info, network, isPrivate)
   }
 
-  async #download({ narinfo, info, upstream }: Found, network: string | undefined, signal: AbortSignal): Promise<void> {
-    const { blobs, held, log } = this.#init
+  async #download(
+    { narinfo, info, upstream, isPrivate }: Found,
+    network: string | undefined,
+    signal: AbortSignal,
+  ): Promise<void> {
+    const { blobs, log } = this.#init
     if (narinfo === undefined)
       throw new AgentError('failed', `${upstream.host} is down, and no member supplied the NAR`)
-    const bytes = decompressed(upstream.nar(narinfo, signal), narinfo.compression, signal)
+    const bytes = decompressed(upstream.nar(narinfo, signal, isPrivate), narinfo.compression, signal)
     const options = network === undefined ? { isLate: true } : { isLate: true, network }
     await blobs.write(info.narHash, this.#counted(bytes, info.narSize), signal, options)
-    held.put(info)
     log.info({ url: upstream.url, path: info.path, sizeBytes: info.narSize }, 'upstream.fetched')
   }
 
@@ -233,10 +262,16 @@ export class Upstreams implements AsyncDisposable {
   }
 
   /** Never rejects. */
-  async #askOne(upstream: Upstream, hashPart: string, signal: AbortSignal, refusals: string[]): Promise<Found | Miss> {
+  async #askOne(
+    upstream: Upstream,
+    { hashPart, withLogins, signal }: Query,
+    refusals: string[],
+  ): Promise<Found | Miss> {
     const { storeDirectory, trust, log } = this.#init
+    const isPrivate = await upstream.hasLogin()
+    if (isPrivate && !withLogins) return 'absent'
     try {
-      const text = await upstream.narinfo(hashPart, signal)
+      const text = await upstream.narinfo(hashPart, signal, isPrivate)
       if (text === undefined) return 'absent'
       const narinfo = parseNarinfo(text, storeDirectory)
       if (hashPartOf(narinfo.path) !== hashPart)
@@ -247,14 +282,19 @@ export class Upstreams implements AsyncDisposable {
       if (!verdict.ok) throw new AgentError('not-allowed', `${narinfo.path}: ${verdict.reason}`)
       const { path, narHash, narSize, deriver } = narinfo
       const lists = { references: [...narinfo.references], signatures: [...narinfo.signatures] }
-      return { narinfo, upstream, info: { path, narHash, narSize, ...lists, deriver, ca: verdict.ca, ultimate: false } }
+      return {
+        narinfo,
+        upstream,
+        isPrivate,
+        info: { path, narHash, narSize, ...lists, deriver, ca: verdict.ca, ultimate: false },
+      }
     } catch (error) {
       if (!signal.aborted) {
         refusals.push(`${upstream.host}: ${reasonOf(error)}`)
         log.debug({ url: upstream.url, hashPart, reason: reasonOf(error) }, 'upstream.refused')
       }
       const isOutage = !signal.aborted && error instanceof AgentError && error.code === 'failed'
-      return isOutage ? 'down' : 'refused'
+      return isOutage && !isPrivate ? 'down' : 'refused'
     }
   }
 
@@ -270,7 +310,11 @@ export class Upstreams implements AsyncDisposable {
       if (!verdict.ok || verdict.by !== 'signature' || this.#whySpoilt(upstream, entry.narHash) !== undefined)
         return 'refused'
       const lists = { references: [...entry.references], signatures: [...entry.signatures] }
-      return { upstream, info: { ...entry, ...lists, deriver: undefined, ca: verdict.ca, ultimate: false } }
+      return {
+        upstream,
+        isPrivate: false,
+        info: { ...entry, ...lists, deriver: undefined, ca: verdict.ca, ultimate: false },
+      }
     }
     const members = membersOf(network).filter((peerId) => !paths.isShunned(peerId, network))
     return (await firstFound(members.slice(0, MEMBERS_ASKED_MAX).map(ask))) ?? 'refused'
@@ -283,9 +327,9 @@ export class Upstreams implements AsyncDisposable {
     dropOldest(this.#found, FOUND_MAX)
   }
 
-  #noteAbsent(hashPart: string): void {
-    this.#absent.delete(hashPart)
-    this.#absent.set(hashPart, this.#now() + ABSENT_MS)
+  #noteAbsent(key: string): void {
+    this.#absent.delete(key)
+    this.#absent.set(key, this.#now() + ABSENT_MS)
     dropOldest(this.#absent, ABSENT_MAX)
   }
 

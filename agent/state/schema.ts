@@ -29,7 +29,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'name-addresses': 1,
   networks: 1,
   nix: 2,
-  'nix-held': 3,
+  'nix-held': 4,
   'nix-side-files': 1,
   oci: 3,
   'oci-answers': 1,

@@ -135,7 +135,7 @@ it('makes one Nix listing at a time for each user, and none for a client that ha
     narinfo: () => ({ narinfo: { path: `/nix/store/${'a'.repeat(32)}-source` } }),
     openNar: () => ++opened && source,
   }
-  const connect = await serve((app) => registerNixRoutes(app, { substituter, log } as never))
+  const connect = await serve((app) => registerNixRoutes(app, { substituter, refusal: () => undefined, log } as never))
   const list = async (uid: number) => {
     const [socket, before] = [await connect(uid), opened]
     void get(socket, `/nix/${'a'.repeat(32)}.ls`)

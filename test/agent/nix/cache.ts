@@ -89,6 +89,9 @@ export class Receiver implements AsyncDisposable {
   readonly offline = new Set<string>()
   /** How far ahead the substituter's clock is. */
   aheadMs = 0
+  /** Whether the client of the next request may push. */
+  mayPush = true
+  readonly db = openDatabase(':memory:')
   /** Peers that have artifacts without having published them, by network. */
   readonly holders = new Map<string, string[]>()
   /** Peers who give out their stores, and what they say. */
@@ -116,7 +119,7 @@ export class Receiver implements AsyncDisposable {
     this.passThrough = new MemoryPeers(new MemoryBlobs(), this.peers.peers)
     if (isFull !== undefined) this.peers.fetch = isFull
     this.closures = new Closures({ blobs: this.blobs, fetcher: this.peers, passThrough: this.passThrough })
-    const db = openDatabase(':memory:')
+    const { db } = this
     this.published = new NarSource({ db, store, log: this.log })
     this.held = new HeldPaths(db, store.directory)
     this.trust = new TrustedKeys(db, this.key.publicKey, [])
@@ -139,7 +142,8 @@ export class Receiver implements AsyncDisposable {
     this.substituter = this.#substituter(options)
     const { substituter, log } = this
     const sideFiles = new SideFiles({ db, blobs: this.blobs, logDirectory: options.logDirectory ?? '/nonexistent' })
-    registerNixRoutes(this.server, { substituter, sideFiles, storeDirectory: store.directory, log })
+    const refusal = async () => (this.mayPush ? undefined : 'no rights')
+    registerNixRoutes(this.server, { substituter, sideFiles, refusal, storeDirectory: store.directory, log })
   }
 
   #substituter({ wholeBytesMax, answerMs }: ReceiverOptions): Substituter {

@@ -628,13 +628,13 @@ it("fetches few manifests per lookup once strangers' decoys have used up their s
       const body = { ...honest.candidate.body, cid: manifestCid(Uint8Array.of(round, nth)) }
       here.candidates.push({ ...honest.candidate, peerId: `decoy-${round}-${nth}`, body })
     }
-    expect((await here.substituter.narinfo(hashPartOf(path), never)).narinfo).toBeUndefined()
+    expect((await here.substituter.narinfo(hashPartOf(path), { mayPush: true, signal: never })).narinfo).toBeUndefined()
   }
   expect(load.mock.calls.length).toBeLessThan(20 * 16)
   const { path, honest } = await offer('real')
   here.trust.add(honest.key.publicKey.text)
   here.meet(honest)
-  expect((await here.substituter.narinfo(hashPartOf(path), never)).narinfo?.path).toBe(path)
+  expect((await here.substituter.narinfo(hashPartOf(path), { mayPush: true, signal: never })).narinfo?.path).toBe(path)
 })
 
 it('checks few signatures over few references, whatever strangers offer, and still finds the honest one', async () => {
