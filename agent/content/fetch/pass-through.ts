@@ -24,7 +24,8 @@ import type { Log } from '../../log.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
 import { Sides } from '../sides.ts'
-import { Deadline } from './deadline.ts'
+import { Deadline, type Grace } from './deadline.ts'
+import { Deliveries } from './deliveries.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
 import { Slots } from './slots.ts'
 
@@ -34,7 +35,7 @@ const WHOLE_BYTES_MAX = 8 * 1024 * 1024
 const AT_ONCE_MAX = 8
 /** Pieces per request; two requests are in flight. */
 const GET_PIECES = 4
-/** Idle timeout before trying the next peer. */
+/** Idle timeout before trying the next peer. A member gets longer while its streams together deliver a piece in this time. */
 const QUIET_MS_MAX = 20_000
 /** The peer may have to read the whole blob to list its pieces. */
 const LIST_MS_MAX = 60_000
@@ -50,11 +51,13 @@ export type PassThroughInit = {
 }
 
 /** A seeder and its piece list. */
-type Listed = { session: PieceSession; list: PieceList }
+type Listed = { session: PieceSession; list: PieceList; grace: Grace }
+type PeersInit = PassThroughInit & { deliveries: Deliveries }
 
 export class PassThrough implements AsyncDisposable {
   readonly #init: PassThroughInit
   readonly #sessions: PieceSessions
+  readonly #deliveries = new Deliveries(QUIET_MS_MAX)
   readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
   #count = 0
   #lastBytes = 0
@@ -62,7 +65,7 @@ export class PassThrough implements AsyncDisposable {
 
   constructor(init: PassThroughInit) {
     this.#init = init
-    this.#sessions = new PieceSessions(init.streams)
+    this.#sessions = new PieceSessions(init.streams, undefined, this.#deliveries)
   }
 
   /** How many blobs were passed through since start, and the time and size of the last one. */
@@ -80,7 +83,7 @@ export class PassThrough implements AsyncDisposable {
     const free = () => held.dispose()
     const part = held.use(this.#init.downloads?.enter(digest, asked))
     const options = part?.options ?? asked
-    const peers = new Peers(digest, options, this.#sessions, this.#init)
+    const peers = new Peers(digest, options, this.#sessions, { ...this.#init, deliveries: this.#deliveries })
     try {
       await part?.untilResumed()
       held.defer(await this.#slots.of(options.network).take(options.signal))
@@ -184,13 +187,15 @@ class Peers {
   readonly #digest: Digest
   readonly #options: FetchOptions
   readonly #sessions: PieceSessions
-  readonly #init: PassThroughInit
+  readonly #init: PeersInit
   readonly #iterator: AsyncIterator<string> | Iterator<string>
   /** A source that was left for a pause. */
   #putBack: string | undefined
+  /** Tells callers that the blob may exist after all: see `isTimedOut`. */
+  #timeout: WireError | undefined
   readonly #reasons: { peerId: string; reason: string; lied: boolean }[] = []
 
-  constructor(digest: Digest, options: FetchOptions, sessions: PieceSessions, init: PassThroughInit) {
+  constructor(digest: Digest, options: FetchOptions, sessions: PieceSessions, init: PeersInit) {
     this.#digest = digest
     this.#options = options
     this.#sessions = sessions
@@ -220,7 +225,8 @@ class Peers {
 
   async #ask(peerId: string, how?: { fresh: boolean }): Promise<Listed> {
     const { network, repository = '', isPrivate, sizeBytes, sizeBytesMax = BLOB_BYTES_MAX, signal } = this.#options
-    using deadline = new Deadline(LIST_MS_MAX, signal)
+    const grace = () => this.#init.deliveries.graceMs({ peerId, network })
+    using deadline = new Deadline(LIST_MS_MAX, signal, grace)
     const session = await this.#sessions.take({ peerId, network, repository, isPrivate }, deadline.signal, how)
     try {
       const limit = { sizeBytesMax: sizeBytes ?? sizeBytesMax }
@@ -229,7 +235,7 @@ class Peers {
         throw new WireError('refused', `it has ${list.sizeBytes} bytes instead of ${sizeBytes}`)
       // A leecher cannot vouch for its list and may lack the next piece.
       if (list.pieces !== undefined) throw new WireError('absent', 'the peer has only part of the blob')
-      return { session, list }
+      return { session, list, grace }
     } catch (error) {
       const code = error instanceof WireError ? error.code : undefined
       if (code === 'private') this.#options.onPrivate?.(peerId)
@@ -245,6 +251,7 @@ class Peers {
     const reason = reasonOf(error)
     const lied = error instanceof WireError && (error.code === 'mismatch' || error.code === 'malformed')
     this.#reasons.push({ peerId, reason, lied })
+    if (error instanceof WireError && error.code === 'timeout') this.#timeout = error
     if (!lied) return
     this.#init.log.warn({ peerId, digest: this.#digest, reason }, 'blob.fault')
     this.#init.onFault?.({ peerId, digest: this.#digest, reason })
@@ -256,6 +263,7 @@ class Peers {
     return new AgentError(
       code,
       `no peer could provide ${this.#digest}: ${told.join('; ') || 'none is known to have it'}`,
+      { cause: code === 'not-found' ? this.#timeout : undefined },
     )
   }
 
@@ -362,13 +370,13 @@ class StreamedBlob implements BlobSource {
 
 /** Yields verified pieces from an index on, with two requests in flight. */
 async function* piecesFrom(
-  { session: { requester }, list }: Listed,
+  { session: { requester }, list, grace }: Listed,
   digest: Uint8Array,
   from: number,
   signal: AbortSignal,
 ): AsyncGenerator<Uint8Array> {
   const count = pieceCount(list.sizeBytes)
-  using deadline = new Deadline(QUIET_MS_MAX, signal)
+  using deadline = new Deadline(QUIET_MS_MAX, signal, grace)
   const runAt = (start: number) => Math.min(GET_PIECES, count - start)
   await requester.askGet(digest, from, runAt(from), deadline.signal)
   for (let start = from; start < count; start += GET_PIECES) {

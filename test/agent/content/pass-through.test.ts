@@ -1,10 +1,11 @@
 /** What cannot be kept is still had: verified, from whoever gives it, and nothing of it is written down. */
 import { readdirSync } from 'node:fs'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, onTestFinished, test } from 'vitest'
+import { afterAll, beforeAll, describe, expect, onTestFinished, test, vi } from 'vitest'
 import type { BlobSource, Fault } from '../../../agent/content/content.ts'
 import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { answerOf } from '../../../agent/oci/errors.ts'
 import type { PieceHashes } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
@@ -206,4 +207,18 @@ test('a quota that is full of pins refuses a fetch, and what is fetched past it 
   expect(node.store.blobs.stats.blobs).toBe(1)
   expect(readdirSync(join(node.store.directory, 'blobs', 'partial'))).toEqual([])
   expect([...node.store.blobs.networksOf(ID.large)]).toEqual([])
+})
+
+test('a source that times out makes the registry answer 503, and one without the blob 404', async () => {
+  const { open } = await passing()
+  expect(await open('0'.repeat(64), [honest.peerId]).catch(answerOf)).toMatchObject({ status: 404 })
+  await using mute = await Peer.start(known)
+  const asked = Promise.withResolvers<void>()
+  const get = () => new Promise<never>(() => asked.resolve())
+  await serve(mute, { ...liar(SMALL), get })
+  using timers = vi.spyOn(globalThis, 'setTimeout')
+  const answer = open(ID.small, [mute.peerId]).catch(answerOf)
+  await asked.promise
+  for (const [expire, ms] of timers.mock.calls) if (ms === 20_000) expire()
+  expect(await answer).toMatchObject({ status: 503 })
 })
