@@ -6,13 +6,13 @@
  * and the next publisher is tried.
  *
  * A stalled narinfo fails a whole Nix command, so a lookup waits for peers no longer than ANSWER_MS_MAX. Only a connected member whose
- * record lists the path gets longer: see awaitMembers.
+ * record or filter lists the path gets longer: see awaitMembers.
  */
 
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { WireError } from '../../protocols/error.ts'
-import { withTimeout } from '../abort.ts'
+import { untilAborted, withTimeout } from '../abort.ts'
 import type { Claim } from '../artifacts/artifacts.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, sideOf } from '../content/sides.ts'
@@ -39,7 +39,7 @@ import type { TrustedKeys } from './trust.ts'
 
 /** The peers' share of the 2 s that the local Nix may have to wait. */
 const ANSWER_MS_MAX = 1_500
-/** The further wait for a connected member's manifest: as long as a load may take, and a tenth of Nix's stall timeout. */
+/** The further wait for a connected member's answer: as long as a load may take, and a tenth of Nix's stall timeout. */
 const MEMBER_MS_MAX = 30_000
 /** How long a user who inspects an artifact waits for its publisher. */
 const SHOWN_MS_MAX = 1_000
@@ -58,7 +58,7 @@ export type PeerOffersDeps = {
   mayAsk(claim: { network: string; signer: string }): boolean
   isConnected: (peerId: string) => boolean
   /** Peers that share their Nix stores. */
-  stores?: Pick<StorePeers, 'holders' | 'find'>
+  stores?: Pick<StorePeers, 'holders' | 'find' | 'mayAwait' | 'askPatiently'>
   sources: Sources
   /** Orders the peers of a network that claim to hold something, best first. */
   ranked: (network: string, claimed: readonly string[]) => string[]
@@ -96,6 +96,8 @@ type Lookup = {
   leftMs: number
   /** Members' offers whose manifests have neither arrived nor failed. */
   awaited: Set<Candidate>
+  /** Stores that may have the path and have not answered. */
+  silent: Set<Holder>
 }
 
 export class PeerOffers {
@@ -184,7 +186,14 @@ export class PeerOffers {
 
   /** Starts the lookup of one path, which may wait `leftMs` for members and strangers together. */
   begin(leftMs = this.#answerMs): Lookup {
-    return { refusals: [], undersigned: [], strangers: new JudgingLimit(), leftMs, awaited: new Set() }
+    return {
+      refusals: [],
+      undersigned: [],
+      strangers: new JudgingLimit(),
+      leftMs,
+      awaited: new Set(),
+      silent: new Set(),
+    }
   }
 
   /** Ends a lookup that found no signed offer. */
@@ -209,6 +218,7 @@ export class PeerOffers {
     // The question would tell strangers what is being installed.
     const holders = side === 'open' && hasMemberOffer(lookup) ? [] : this.#holders(hashPart, side)
     if (candidates.length + holders.length === 0) return undefined
+    for (const holder of holders) lookup.silent.add(holder)
     const startedMs = performance.now()
     const offer = await this.#findSlowly({ side, candidates, holders }, hashPart, lookup, signal)
     lookup.leftMs = Math.max(0, Math.ceil(lookup.leftMs - (performance.now() - startedMs)))
@@ -229,28 +239,51 @@ export class PeerOffers {
     const worthIt = side === 'open' ? this.#searches.take(responsive, (one) => closures.delayMs(one) > 0) : responsive
     const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, lookup)
     const { stores } = this.#deps
-    const asked = [...worthIt.map(ask), ...(stores ? [stores.find(holders, hashPart, judge, deadline)] : [])]
+    const ofStores = stores?.find(holders, hashPart, judge, deadline, (holder) => lookup.silent.delete(holder))
+    const asked = [...worthIt.map(ask), ...(ofStores ? [ofStores] : [])]
     const offer = await Promise.any(asked).catch(() => undefined)
     signal.throwIfAborted()
     return offer
   }
 
   /**
-   * Waits for the manifests that connected members have yet to deliver. On a slow link they queue behind NARs, and a miss would make Nix
+   * Waits for the manifests and store metadata that connected members have yet to deliver. On a slow link they queue behind NARs, and a miss would make Nix
    * build the path or fail. It waits in rounds, to notice when a member disconnects.
    */
   async awaitMembers(hashPart: string, lookup: Lookup, signal: AbortSignal): Promise<Offer | undefined> {
     const untilMs = this.#now() + MEMBER_MS_MAX
+    const queries = this.#askStoresAgain(hashPart, lookup, signal)
+    const isConnected = ({ peerId }: Candidate | Holder) => this.#deps.isConnected(peerId)
     while (this.#now() < untilMs && !hasMemberOffer(lookup)) {
-      const awaited = [...lookup.awaited].filter(({ peerId }) => this.#deps.isConnected(peerId))
-      if (awaited.length === 0) break
+      const awaited = [...lookup.awaited].filter(isConnected)
+      const pending = queries.filter(({ holder }) => lookup.silent.has(holder) && isConnected(holder))
+      if (awaited.length + pending.length === 0) break
       const round = withTimeout(this.#answerMs, signal)
-      const asked = awaited.map((candidate) => this.#ask(candidate, awaited, hashPart, lookup, round))
+      const asked = [
+        ...awaited.map((candidate) => this.#ask(candidate, awaited, hashPart, lookup, round)),
+        ...pending.map(async ({ holder, answer }) => {
+          const offer = await untilAborted(answer, round)
+          lookup.silent.delete(holder)
+          if (!offer) throw new AgentError('not-found', 'not from this one')
+          return offer
+        }),
+      ]
       const offer = await Promise.any(asked).catch(() => undefined)
       signal.throwIfAborted()
       if (offer) return offer
     }
     return undefined
+  }
+
+  /** These queries outlast the rounds: a repeated one would queue anew. */
+  #askStoresAgain(hashPart: string, lookup: Lookup, signal: AbortSignal) {
+    const { stores } = this.#deps
+    if (stores === undefined || hasMemberOffer(lookup)) return []
+    const judge = (provider: Provider, entry: PublishedPath) => this.#judge(provider, entry, lookup)
+    return [...lookup.silent]
+      .filter((holder) => stores.mayAwait(holder))
+      .slice(0, CANDIDATES_MAX)
+      .map((holder) => ({ holder, answer: stores.askPatiently(holder, hashPart, judge, signal) }))
   }
 
   /** Rejects on a miss, so that Promise.any waits for the others. */

@@ -3,6 +3,7 @@
  * protocols/paths/spec.md.
  *
  * Concurrent queries to one peer are batched. A silent or misbehaving peer is skipped for a while; its faults have no other effect.
+ * A patient query waits much longer, and has its own list of skipped peers, so that a member on a slow link can still be asked.
  */
 
 import { setTimeout as delay } from 'node:timers/promises'
@@ -19,6 +20,7 @@ import {
   type PathFacts,
 } from '../../../protocols/paths/exchange.ts'
 import { onAbort, withTimeout } from '../../abort.ts'
+import { Deadline } from '../../content/fetch/deadline.ts'
 import { Sides } from '../../content/sides.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
@@ -33,6 +35,8 @@ import { type StoreRules, storePathName } from './store-rules.ts'
 
 /** Per-peer timeout. Short, because Nix is waiting for the narinfo. */
 const ANSWER_MS_MAX = 700
+/** The same for a patient query: on a slow link, answers queue behind NARs. */
+const PATIENT_MS_MAX = 30_000
 /** The first dial may outlast the query. It continues, so that the stream is ready for later ones. */
 const OPEN_MS_MAX = 5_000
 /** Doubles with each consecutive failure. */
@@ -77,7 +81,12 @@ type Init = {
 /** Looks up a path that this node has from an upstream cache that it shares in the network. */
 export type CachedPaths = (hashPart: string) => PathInfo | undefined
 
-type Question = { hashPart: string; resolve: (facts: PathFacts | null) => void; reject: (error: Error) => void }
+type Question = {
+  hashPart: string
+  isPatient: boolean
+  resolve: (facts: PathFacts | null) => void
+  reject: (error: Error) => void
+}
 /** The query queue for one peer in one network. */
 type Line = {
   /** When opening the stream began, if that is in progress. */
@@ -120,23 +129,30 @@ export class StorePaths implements AsyncDisposable {
   }
 
   /** Whether to skip a peer that failed recently or is slow to connect. */
-  isShunned(peerId: string, network: string): boolean {
+  isShunned(peerId: string, network: string, isPatient = false): boolean {
     const key = `${network} ${peerId}`
     const { openingMs = Number.POSITIVE_INFINITY } = this.#lines.get(key) ?? {}
-    const isSlow = performance.now() - openingMs > this.#answerMs
-    return isSlow || (this.#backoffs.of(network).get(key)?.untilMs ?? 0) > performance.now()
+    if (!isPatient && performance.now() - openingMs > this.#answerMs) return true
+    return (this.#backoffs.of(network).get(isPatient ? patientKey(key) : key)?.untilMs ?? 0) > performance.now()
   }
 
   /** Queries a peer; undefined if it does not share the path. Rejects if the peer is unreachable or times out. */
-  async ask(peerId: string, network: string, hashPart: string, signal: AbortSignal): Promise<StorePath | undefined> {
+  async ask(
+    peerId: string,
+    network: string,
+    hashPart: string,
+    signal: AbortSignal,
+    isPatient = false,
+  ): Promise<StorePath | undefined> {
     const key = `${network} ${peerId}`
-    const limited = withTimeout(this.#answerMs, signal)
+    const limited = withTimeout(isPatient ? PATIENT_MS_MAX : this.#answerMs, signal)
     try {
-      const facts = await this.#queue(key, peerId, network, hashPart, limited)
-      this.#backoffs.of(network).delete(key)
+      const facts = await this.#queue(key, peerId, network, { hashPart, isPatient }, limited)
+      for (const one of [key, patientKey(key)]) this.#backoffs.of(network).delete(one)
       return facts === null ? undefined : storePathOf(facts)
     } catch (error) {
       if (!signal.aborted && this.#lines.get(key)?.openingMs === undefined) this.#backOff(key, network)
+      if (!signal.aborted && isPatient) this.#backOff(patientKey(key), network)
       this.#init.log.debug({ peerId, hashPart, reason: reasonOf(error) }, 'store.query_failed')
       throw error
     }
@@ -152,7 +168,7 @@ export class StorePaths implements AsyncDisposable {
     key: string,
     peerId: string,
     network: string,
-    hashPart: string,
+    wanted: Pick<Question, 'hashPart' | 'isPatient'>,
     signal: AbortSignal,
   ): Promise<PathFacts | null> {
     signal.throwIfAborted()
@@ -167,7 +183,7 @@ export class StorePaths implements AsyncDisposable {
     if (isFull || this.#stopping.signal.aborted) throw new AgentError('limit', 'too many pending path queries')
     this.#lines.set(key, line)
     return new Promise((resolve, reject) => {
-      const question: Question = { hashPart, resolve, reject }
+      const question: Question = { ...wanted, resolve, reject }
       line.waiting.push(question)
       onAbort(signal, () => {
         line.waiting = line.waiting.filter((one) => one !== question)
@@ -189,7 +205,11 @@ export class StorePaths implements AsyncDisposable {
       await new Promise<void>((resolve) => setImmediate(resolve))
       const asked = line.waiting.splice(0, ASKED_MAX)
       try {
-        const limited = withTimeout(OPEN_MS_MAX, this.#stopping.signal)
+        const untilMs = performance.now() + PATIENT_MS_MAX
+        const grace = () =>
+          [...asked, ...line.waiting].some(({ isPatient }) => isPatient) ? untilMs - performance.now() : 0
+        using deadline = new Deadline(OPEN_MS_MAX, this.#stopping.signal, grace)
+        const limited = deadline.signal
         if (line.frames === undefined) {
           line.openingMs = performance.now()
           line.frames = new Frames(await this.#open(of, limited))
@@ -301,6 +321,10 @@ export class StorePaths implements AsyncDisposable {
       ...(hasPublicDeriver && { deriver: baseName(deriver) }),
     }
   }
+}
+
+function patientKey(key: string): string {
+  return `${key} patient`
 }
 
 function storePathOf({ path, nar, sizeBytes, references, signatures, ca, deriver }: PathFacts): StorePath {

@@ -25,6 +25,8 @@ type Init = {
   isTrusted: (signer: string) => boolean
 }
 
+type Judge<T> = (provider: Provider, info: StorePath) => T | undefined
+
 export class StorePeers {
   readonly #init: Init
 
@@ -32,10 +34,12 @@ export class StorePeers {
     this.#init = init
   }
 
-  /** Peers that may have the path: members first, then by being connected and claiming a trusted key. Omits peers that failed recently. */
+  /** Peers that may have the path: members first, then by being connected and claiming a trusted key. Omits peers that failed recently, but not members that were only late. */
   holders(hashPart: string): Holder[] {
     const { holders, mayAsk, paths, isConnected, isTrusted } = this.#init
-    const found = holders(hashPart).filter((one) => mayAsk(one) && !paths.isShunned(one.peerId, one.network))
+    const found = holders(hashPart).filter(
+      (one) => mayAsk(one) && (!paths.isShunned(one.peerId, one.network) || this.mayAwait(one)),
+    )
     if (found.length < 2) return [...found]
     const rank = ({ peerId, network, signer }: Holder) =>
       (network === OPEN_NETWORK_ID ? 4 : 0) + (isConnected(peerId) ? 0 : 2) + (isTrusted(signer) ? 0 : 1)
@@ -43,21 +47,41 @@ export class StorePeers {
     return ranked.map(({ holder }) => holder).slice(0, HOLDERS_MAX)
   }
 
+  /** Whether the holder is a connected member that has not let a long wait fail recently. */
+  mayAwait({ peerId, network }: Holder): boolean {
+    const { isConnected, paths } = this.#init
+    return network !== OPEN_NETWORK_ID && isConnected(peerId) && !paths.isShunned(peerId, network, true)
+  }
+
+  /** Waits long for one holder. Undefined if it fails, or `judge` does not accept its answer. */
+  async askPatiently<T>(
+    { peerId, network, signer }: Holder,
+    hashPart: string,
+    judge: Judge<T>,
+    signal: AbortSignal,
+  ): Promise<T | undefined> {
+    const info = await this.#init.paths.ask(peerId, network, hashPart, signal, true).catch(() => undefined)
+    return info && judge({ peerId, network, signer, about: 'store' }, info)
+  }
+
   /**
-   * The first answer of these holders that `judge` accepts.
+   * The first prompt answer of these holders that `judge` accepts. `onAnswer` is called for each that answers at all.
    * @throws {AgentError} `not-found` if there is none before the signal fires
    */
   async find<T>(
     holders: readonly Holder[],
     hashPart: string,
-    judge: (provider: Provider, info: StorePath) => T | undefined,
+    judge: Judge<T>,
     signal: AbortSignal,
+    onAnswer?: (holder: Holder) => void,
   ): Promise<T> {
-    const waiting = [...holders]
+    const waiting = holders.filter(({ peerId, network }) => !this.#init.paths.isShunned(peerId, network))
     const askOn = async (): Promise<T> => {
       for (let next = waiting.shift(); next !== undefined && !signal.aborted; next = waiting.shift()) {
         const { peerId, network, signer } = next
-        const info = await this.#init.paths.ask(peerId, network, hashPart, signal).catch(() => undefined)
+        const info = await this.#init.paths.ask(peerId, network, hashPart, signal).catch(() => null)
+        if (info === null) continue
+        onAnswer?.(next)
         const made = info && judge({ peerId, network, signer, about: 'store' }, info)
         if (made !== undefined) return made
       }

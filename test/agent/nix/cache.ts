@@ -101,7 +101,7 @@ export class Receiver implements AsyncDisposable {
     holders: (hashPart) => this.storesOf(hashPart),
     mayAsk: () => true,
     paths: { ask: (...all) => this.askStore(...all), isShunned: () => false },
-    isConnected: () => true,
+    isConnected: (peerId) => !this.offline.has(peerId),
     isTrusted: () => false,
   })
   /** Keys of members who may sign, by network. */

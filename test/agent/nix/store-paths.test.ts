@@ -175,6 +175,33 @@ describe('asked of a peer', () => {
     )
   })
 
+  it('is still asked patiently of a late peer, until that fails too', async () => {
+    const link = Promise.withResolvers<void>()
+    const answer: Handler = async (stream) => {
+      const frames = new Frames(stream)
+      await link.promise
+      for (const bytes of [
+        encodePathsAnswer({ paths: [null] }),
+        encodePathsAnswer({ paths: [null] }),
+        Uint8Array.of(0xff),
+      ]) {
+        await frames.read(signal)
+        await frames.write(bytes, signal)
+      }
+    }
+    await town.scopeOf('slow').handle('', answer, { maxInboundStreams: 1 })
+    const requester = await joins('requester', new Map(), 60)
+    const ask = (isPatient: boolean) => requester.ask('slow', HOME, hashPart(1), signal, isPatient)
+    const patient = ask(true)
+    await until(() => town.opened === 1, { what: 'the query is under way' })
+    await expect(ask(false)).rejects.toThrow()
+    expect(requester.isShunned('slow', HOME, true)).toBe(false)
+    link.resolve()
+    expect([await patient, await ask(true)]).toEqual([undefined, undefined])
+    await expect(ask(true)).rejects.toThrow()
+    expect(requester.isShunned('slow', HOME, true)).toBe(true)
+  })
+
   it('is not waited for while the peer is dialled for long, and had when it is there', async () => {
     paths.set(hashPart(1), info(1))
     await joins('builder', paths)

@@ -107,10 +107,33 @@ describe('a path in the stores of peers', () => {
     expect([statusCode, asked]).toEqual([404, []])
   })
 
-  it('is waited for within the budget, whoever is silent', async () => {
+  it.each([
+    ['a connected member', HOME, 200],
+    ['no stranger', OPEN_NETWORK_ID, 404],
+  ])('is waited for longer from %s', async (_who, network, status) => {
+    using nix = new FakeNix()
+    const { here, url } = await made(nix, ['slow'])
+    await using _here = here
+    here.trust.add(builder.publicKey.text)
+    here.storesOf = () => [{ peerId: 'slow', signer: '', network }]
+    const { askStore } = here
+    here.askStore = (peerId, network, hashPart, signal, isPatient) =>
+      isPatient ? askStore(peerId, network, hashPart, signal) : Promise.reject(new Error('late'))
+    expect((await here.server.inject(url)).statusCode).toBe(status)
+  })
+
+  it('is asked only once of a member that lacks it', async () => {
+    using nix = new FakeNix()
+    const { here, url } = await made(nix, ['empty-1'])
+    await using _here = here
+    expect([(await here.server.inject(url)).statusCode, asked.length]).toEqual([404, 1])
+  })
+
+  it('is waited for within the budget, however many offline members are silent', async () => {
     using nix = new FakeNix()
     const { here, url } = await made(nix, ['mute-1', 'mute-2', 'mute-3'])
     await using _here = here
+    for (const nth of [1, 2, 3]) here.offline.add(`mute-${nth}`)
     here.askStore = (_peerId, _network, _hashPart, signal) =>
       new Promise((_resolve, reject) => signal.addEventListener('abort', () => reject(new Error('late'))))
     const elapsedMs = stopwatch()
