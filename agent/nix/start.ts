@@ -141,6 +141,8 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
   const networkOf = (name: string | undefined) => sharedIn(name, networks, log)
   const [urls, storeDirectory] = [config.upstreams, store.directory]
   const netrc = config.netrcFile === undefined ? undefined : new Netrc(config.netrcFile, log)
+  // Pushed paths are pinned; any other may have come with a login.
+  held.classifyOld((digest) => netrc !== undefined && blobs.index.pins(digest).length === 0)
   const membersOf = (id: string) => [
     ...(networks
       .closed()
@@ -220,10 +222,10 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
     trust,
     signersIn,
     find: async (hashPart, signal) => {
-      const { narinfo } = await substituter.narinfo(hashPart, signal)
+      const { narinfo } = await substituter.narinfo(hashPart, { mayPush: true, signal })
       return narinfo && pathInfoOf(narinfo)
     },
-    fetch: (info, signal) => substituter.fetch(info, signal),
+    fetch: (info, signal) => substituter.fetch(info, { mayPush: true, signal }),
     place: (reference) => {
       const network = networkToPush(networks, reference)
       const own = catalog.publications.of(network)
@@ -237,7 +239,7 @@ function startPushes({ log }: Context, deps: NixDeps, { trust, substituter, sign
 function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, signersIn, substituter }: Cache) {
   const { store, cacheKey: key } = nixStore
   return {
-    vouch: substituter.vouch.bind(substituter),
+    vouch: substituter.offers.vouch.bind(substituter.offers),
     async pack({ storePath, name, description }: PublishRequest, pin: string, signal: AbortSignal) {
       const made = await publishStorePath(storePath, { name, description, pin, signal }, { store, key, blobs })
       return { ...made, blobs: [made.blobs.manifest, made.blobs.signatures] }
@@ -245,7 +247,7 @@ function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, si
     async trustIn(entry: Artifact & { body: NixArtifactBody }) {
       const { signer } = entry.body
       const signerTrusted = trust.has(signer) || signersIn(entry.network).some(({ text }) => text === signer)
-      const refused = entry.isOwn ? undefined : await substituter.refusal(entry)
+      const refused = entry.isOwn ? undefined : await substituter.offers.refusal(entry)
       return { signer, signerTrusted, ...(refused !== undefined && { refused }) }
     },
   }
@@ -293,7 +295,7 @@ function registerHttp(
   const { held } = nixStore
   const storeDirectory = nixStore.store.directory
   const sideFiles = new SideFiles({ db, blobs, logDirectory: process.env.NIX_LOG_DIR ?? LOG_DIRECTORY })
-  registerNixRoutes(app, { substituter, sideFiles, storeDirectory, log })
+  registerNixRoutes(app, { substituter, sideFiles, refusal: loopback.refusal, storeDirectory, log })
   registerPushRoutes(app, {
     pushes,
     sideFiles,
