@@ -8,6 +8,7 @@ import { ADDRESSES_MAX, type DeviceBody } from '../../protocols/vpn/records.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { DNS_LINK_ADDRESS, VPN_DEVICE } from '../loopback-names.ts'
 import { isPublicHost, isUndialable } from '../mesh/addresses.ts'
+import { type DatagramLimitOptions, limitDatagrams } from '../mesh/limits/datagram-limit.ts'
 import type { StunClient } from '../mesh/nat/stun-client.ts'
 import { sendTo } from '../udp.ts'
 import { AGENT_PORTS } from './net/names.ts'
@@ -29,7 +30,10 @@ export class SharedPort implements Disposable {
   }
 
   /** The number is random, so that no other user can take it first. @throws {AgentError} */
-  static async open(onDatagram: (bytes: Uint8Array, from: Place) => void): Promise<SharedPort> {
+  static async open(
+    limit: DatagramLimitOptions,
+    onDatagram: (bytes: Uint8Array, from: Place) => void,
+  ): Promise<SharedPort> {
     for (let tries = 1; ; tries++) {
       const shared = new SharedPort(createSocket('udp4'), createSocket({ type: 'udp6', ipv6Only: true }))
       const number = agentPort()
@@ -38,6 +42,7 @@ export class SharedPort implements Disposable {
           await once(socket.bind({ port: number, exclusive: true }), 'listening')
           // Each hole and circuit that is being set up listens here as well.
           socket.setMaxListeners(0).on('error', () => undefined)
+          limitDatagrams(socket, limit)
           socket.on('message', (bytes, { address, port }) => {
             if (port !== 0 && !address.includes('%') && !isUndialable(address)) onDatagram(bytes, { address, port })
           })

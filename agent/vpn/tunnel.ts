@@ -4,7 +4,7 @@
  */
 import { hexOf } from '../../protocols/hex.ts'
 import { CIRCUIT_LEASE_MS, decodeVpnRequest, MESSAGE_BYTES_MAX } from '../../protocols/vpn/exchange.ts'
-import { probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
+import { PROBE_ID_AT, probeIdOf, probeKeys, publicKeyOf } from '../../protocols/vpn/probe.ts'
 import { type DeviceBody, LINKS_MAX, RTT_MS_MAX } from '../../protocols/vpn/records.ts'
 import { withTimeout } from '../abort.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -101,7 +101,8 @@ export class Tunnel implements AsyncDisposable {
   /** @throws {AgentError} `taken` */
   static async start(deps: TunnelDeps): Promise<Tunnel> {
     const byProbeId = new Map<string, Peer>()
-    const port = await SharedPort.open((bytes, from) => {
+    const ids = { at: PROBE_ID_AT, list: () => byProbeId.keys() }
+    const port = await SharedPort.open({ ids, log: deps.log }, (bytes, from) => {
       const peer = byProbeId.get(probeIdOf(bytes) ?? '')
       if (peer?.isReady) peer.link.receive(bytes, from)
     })

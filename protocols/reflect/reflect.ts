@@ -29,8 +29,8 @@ const SIGNED_BYTES = REFLECT_DATAGRAM_BYTES - MAC_BYTES
 const QUESTION_MAGIC = Buffer.from('unq1')
 const ANSWER_MAGIC = Buffer.from('una1')
 /** Where the fields of a datagram begin. */
-const ID_AT = 4
-const NONCE_AT = ID_AT + ID_BYTES
+export const QUESTION_ID_AT = 4
+const NONCE_AT = QUESTION_ID_AT + ID_BYTES
 const FAMILY_AT = NONCE_AT + NONCE_BYTES
 const PORT_AT = FAMILY_AT + 1
 const ADDRESS_AT = PORT_AT + 2
@@ -97,7 +97,7 @@ export function decodeReflectAnswer(bytes: Uint8Array): ReflectOffer | ReflectRe
 export function encodeQuestion(key: ReflectKey, nonce: Uint8Array): Uint8Array {
   const bytes = Buffer.alloc(REFLECT_DATAGRAM_BYTES)
   QUESTION_MAGIC.copy(bytes)
-  bytes.set(key.id, ID_AT)
+  bytes.set(key.id, QUESTION_ID_AT)
   bytes.set(nonce.subarray(0, NONCE_BYTES), NONCE_AT)
   bytes.set(macOf(key, 'ask', bytes), SIGNED_BYTES)
   return bytes
@@ -106,7 +106,7 @@ export function encodeQuestion(key: ReflectKey, nonce: Uint8Array): Uint8Array {
 /** A request's key id in hexadecimal, not yet authenticated; undefined for other datagrams. */
 export function questionId(bytes: Uint8Array): string | undefined {
   if (bytes.byteLength !== REFLECT_DATAGRAM_BYTES || !startsWith(bytes, QUESTION_MAGIC)) return undefined
-  return hexOf(bytes.subarray(ID_AT, NONCE_AT))
+  return hexOf(bytes.subarray(QUESTION_ID_AT, NONCE_AT))
 }
 
 /** The response to a request from `from`; undefined unless it was authenticated with this key. */
@@ -128,7 +128,8 @@ export function answerQuestion(key: ReflectKey, question: Uint8Array, from: Plac
 /** The address in a response to this request; undefined for other datagrams. */
 export function readReflection(key: ReflectKey, question: Uint8Array, bytes: Uint8Array): Place | undefined {
   if (bytes.byteLength !== REFLECT_DATAGRAM_BYTES || !startsWith(bytes, ANSWER_MAGIC)) return undefined
-  if (Buffer.compare(bytes.subarray(ID_AT, FAMILY_AT), question.subarray(ID_AT, FAMILY_AT)) !== 0) return undefined
+  if (Buffer.compare(bytes.subarray(QUESTION_ID_AT, FAMILY_AT), question.subarray(QUESTION_ID_AT, FAMILY_AT)) !== 0)
+    return undefined
   if (!isSound(key, 'answer', bytes)) return undefined
   const plain = Buffer.from(bytes)
   hide(plain, question)

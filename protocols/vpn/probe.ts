@@ -6,8 +6,8 @@ export const NONCE_BYTES = 12
 const MAGIC = Buffer.from('unv1')
 const ID_BYTES = 8
 const MAC_BYTES = 16
-const ID_AT = MAGIC.byteLength + 1
-const NONCE_AT = ID_AT + ID_BYTES
+export const PROBE_ID_AT = MAGIC.byteLength + 1
+const NONCE_AT = PROBE_ID_AT + ID_BYTES
 const MAC_AT = NONCE_AT + NONCE_BYTES
 /** A `call` is a ping that also asks the receiver to keep the path open from its side. */
 const TYPES = ['ping', 'call', 'pong'] as const
@@ -55,7 +55,7 @@ export function encodeProbe(key: ProbeKey, { type, nonce }: Probe): Uint8Array {
 /** The id of the key that a probe claims, in hexadecimal. Undefined for any other datagram. */
 export function probeIdOf(bytes: Uint8Array): string | undefined {
   const isProbe = bytes.byteLength === MAC_AT + MAC_BYTES && MAGIC.equals(bytes.subarray(0, MAGIC.byteLength))
-  return isProbe ? hexOf(bytes.subarray(ID_AT, NONCE_AT)) : undefined
+  return isProbe ? hexOf(bytes.subarray(PROBE_ID_AT, NONCE_AT)) : undefined
 }
 
 /** Undefined unless the probe was made with this key. */

@@ -27,6 +27,9 @@ export class PunchProxy implements AsyncDisposable {
 
   /** Takes ownership of the socket. */
   static async open(outer: Socket, place: Place): Promise<PunchProxy> {
+    // The kernel then drops datagrams from other sources.
+    outer.connect(place.port, place.address)
+    await once(outer, 'connect')
     const inner = createSocket('udp4')
     inner.on('error', () => undefined)
     inner.bind({ port: 0, address: LOOPBACK, exclusive: true })
@@ -36,8 +39,9 @@ export class PunchProxy implements AsyncDisposable {
     inner.on('message', (bytes: Uint8Array, from: RemoteInfo) => {
       // Only the first local sender is served.
       client ??= from.port
-      if (from.port === client) send(outer, bytes, place)
+      if (from.port === client) send(outer, bytes)
     })
+    // This also ends the socket's limit on datagrams, which is far too low for a connection.
     outer.removeAllListeners('message')
     outer.on('message', (bytes: Uint8Array, from: RemoteInfo) => {
       const isPeer = from.address === place.address && from.port === place.port
@@ -58,8 +62,9 @@ export class PunchProxy implements AsyncDisposable {
   }
 }
 
-function send(socket: Socket, bytes: Uint8Array, { address, port }: Place): void {
-  if (socket.getSendQueueSize() < WAITING_BYTES_MAX) sendTo(socket, bytes, { address, port })
+/** Without `to`, the socket must be connected. */
+function send(socket: Socket, bytes: Uint8Array, to?: Place): void {
+  if (socket.getSendQueueSize() < WAITING_BYTES_MAX) sendTo(socket, bytes, to)
 }
 
 function enlarge(socket: Socket): void {

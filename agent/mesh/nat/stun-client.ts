@@ -26,6 +26,7 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { sendTo } from '../../udp.ts'
 import { isPublicHost } from '../addresses.ts'
+import { limitDatagrams } from '../limits/datagram-limit.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
 
@@ -192,6 +193,7 @@ export class StunClient {
 /** An IPv4 socket on all addresses. */
 export async function openSocket(port = 0): Promise<Socket> {
   const socket = createSocket('udp4')
+  limitDatagrams(socket)
   // A socket that fails gets no answers.
   socket.on('error', () => undefined)
   socket.bind({ port, exclusive: true })

@@ -17,6 +17,7 @@ import {
   encodeReflectAnswer,
   encodeReflectSeen,
   type Place,
+  QUESTION_ID_AT,
   questionId,
   REFLECT_ANSWERS_MAX,
   REFLECT_KEY_MS_MAX,
@@ -29,6 +30,7 @@ import {
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { sendTo } from '../../udp.ts'
+import { limitDatagrams } from '../limits/datagram-limit.ts'
 import type { Streams } from '../streams.ts'
 import { Prelude } from '../transports/prelude.ts'
 
@@ -83,7 +85,7 @@ export class StunServer implements AsyncDisposable {
     try {
       for (let nth = 0; nth < PORTS && options.hosts.length > 0; nth++) {
         const port = options.port === 0 ? 0 : options.port - nth
-        server.#ports.push(await server.#listen(options.hosts, port))
+        server.#ports.push(await server.#listen(options, port))
       }
       options.log.info({ ports: server.#ports }, 'stun.listening')
     } catch (error) {
@@ -168,7 +170,7 @@ export class StunServer implements AsyncDisposable {
   }
 
   /** One port for all addresses: the one wanted, or one that the system chooses. */
-  async #listen(hosts: readonly string[], wanted: number): Promise<number> {
+  async #listen({ hosts, log }: StunServerOptions, wanted: number): Promise<number> {
     for (let tries = 1; ; tries++) {
       const sockets: Socket[] = []
       let port = tries === 1 ? wanted : 0
@@ -180,6 +182,7 @@ export class StunServer implements AsyncDisposable {
           socket.bind({ address: host, port, exclusive: true })
           await once(socket, 'listening')
           port = socket.address().port
+          limitDatagrams(socket, { ids: { at: QUESTION_ID_AT, list: () => this.#keys.keys() }, log })
           socket.on('message', (bytes, from) => this.#question(socket, bytes, from))
           socket.unref()
         }

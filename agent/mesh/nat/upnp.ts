@@ -11,6 +11,7 @@ import { isIPv4 } from 'node:net'
 import { WireError } from '../../../protocols/error.ts'
 import { onAbort, withTimeout } from '../../abort.ts'
 import { type OutboundRequest, send } from '../../outbound.ts'
+import { limitDatagrams } from '../limits/datagram-limit.ts'
 import type { Gateway } from './gateway.ts'
 import type { Transport } from './nat-pmp.ts'
 
@@ -169,6 +170,7 @@ class Refusal extends WireError {
 /** Resolves with the gateway's first valid answer. */
 async function search({ address, localAddress }: Gateway, signal: AbortSignal): Promise<URL> {
   const socket = createSocket('udp4')
+  limitDatagrams(socket)
   const found = Promise.withResolvers<URL>()
   const give = () => found.reject(new WireError('timeout', 'the router does not respond to UPnP'))
   const timers: NodeJS.Timeout[] = []

@@ -6,6 +6,7 @@ import { createSocket, type RemoteInfo, type Socket } from 'node:dgram'
 import { networkInterfaces } from 'node:os'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import { limitDatagrams } from '../limits/datagram-limit.ts'
 
 export const MDNS_PORT = 5353
 /** RFC 6762, section 3. */
@@ -45,6 +46,7 @@ export class LanSocket implements AsyncDisposable {
       if (isSix) log.debug(fields, 'lan.failed')
       else log.warn(fields, 'lan.failed')
     })
+    limitDatagrams(this.#socket, { log })
     this.#socket.on('message', heard)
     this.#socket.bind(MDNS_PORT, () => {
       this.#isOpen = true

@@ -1,6 +1,5 @@
 /**
- * Has the kernel drop QUIC packets before the native code reads them, since that queues all it can read and offers no way to refuse any. A socket filter
- * (https://docs.kernel.org/networking/filter.html) needs no privileges.
+ * Has the kernel drop QUIC packets before the native code reads them, since that queues all it can read and offers no way to refuse any.
  *
  * - A site (addresses.ts) that sends masses of tiny frames is blocked for a while. They count only after a handshake, so the source is not forged.
  * - After many handshakes of strangers (quic-leftovers.ts), the ports are reserved for the sites of members. If that does not help, since anybody can
@@ -12,6 +11,18 @@ import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf, siteOf } from '../addresses.ts'
 import { CpuBudget } from '../limits/cpu-budget.ts'
+import {
+  ACCEPT,
+  DROP,
+  type Instruction,
+  IP_HEADER,
+  ifAmong,
+  JUMP,
+  loadSetFilter,
+  OP,
+  SOL_SOCKET,
+  UDP,
+} from '../limits/socket-filter.ts'
 
 /** What reassembling a tiny frame can cost. */
 const FRAME_CPU_MS = 0.007
@@ -26,8 +37,6 @@ export const LEFTOVERS = { reserved: 256, closed: 768 }
 /** How often reserved ports learn of members' new sites. */
 const RESERVED_LOOK_MS = 5_000
 
-const SOL_SOCKET = 1
-const SO_ATTACH_FILTER = 26
 const SO_TYPE = 3
 const SOCK_DGRAM = 2
 /** Level and name of IP_MTU_DISCOVER and IPV6_MTU_DISCOVER. */
@@ -37,29 +46,10 @@ const MTU_OPTIONS = [
 ] as const
 const PMTUDISC_PROBE = 3
 
-/** Classic BPF: an opcode, the jumps if true and if false, and an operand. */
-type Instruction = [code: number, ifTrue: number, ifFalse: number, operand: number]
-const OP = {
-  loadWord: 0x20,
-  loadHalf: 0x28,
-  loadByte: 0x30,
-  loadLength: 0x80,
-  and: 0x54,
-  multiply: 0x24,
-  addX: 0x0c,
-  toX: 0x07,
-}
-const JUMP = { always: 0x05, ifEqual: 0x15, ifAtLeast: 0x35 }
-const DROP: Instruction = [0x06, 0, 0, 0]
-const ACCEPT: Instruction = [0x06, 0, 0, 0xffff_ffff]
-/** Other offsets are in the UDP header. */
-const UDP = { destinationPort: 2, payload: 8 }
 /** The bits of the first byte that mark an Initial packet (RFC 9000, 17.2.2). */
 const INITIAL = { mask: 0xb0, value: 0x80 }
 /** From this size on, the kernel may have joined an Initial packet to another datagram. */
 const JOINED_BYTES_MIN = 2_400
-/** SKF_NET_OFF: offsets from here are in the IP header. */
-const IP_HEADER = -0x10_0000
 /** Spreads the last 16 bits of an IPv6 site over a word, so that one comparison suffices. */
 const SPREAD = 0x9e37_79b1
 
@@ -188,12 +178,6 @@ function ifInitial(then: Instruction[]): Instruction[] {
   ]
 }
 
-/** Compares the accumulator with at most 255 values. */
-function ifAmong(values: number[], verdict: Instruction): Instruction[] {
-  const comparisons = values.map((value, nth): Instruction => [JUMP.ifEqual, values.length - nth, 0, value])
-  return [...comparisons, [JUMP.always, 0, 0, 1], verdict]
-}
-
 function keyOf(site: string): number {
   const isIpv6 = site.includes(':')
   const [a = 0, b = 0, c = 0] = site.split(/[.:]/).map((part) => Number.parseInt(part, isIpv6 ? 16 : 10))
@@ -205,8 +189,6 @@ async function loadAttach(): Promise<(program: Instruction[]) => void> {
   const { default: koffi } = await import('koffi')
   const libc = koffi.load(null)
   const get = libc.func('int getsockopt(int fd, int level, int name, void *value, void *length)')
-  const SockFprog = koffi.struct({ length: 'uint16_t', filter: 'void *' })
-  const set = libc.func('setsockopt', 'int', ['int', 'int', 'int', koffi.pointer(SockFprog), 'uint32_t'])
   const option = (fd: number, level: number, name: number) => {
     const value = new Int32Array(1)
     return get(fd, level, name, value, Uint32Array.of(value.byteLength)) === 0 ? value[0] : undefined
@@ -215,16 +197,6 @@ async function loadAttach(): Promise<(program: Instruction[]) => void> {
   const isQuicSocket = (fd: number) =>
     option(fd, SOL_SOCKET, SO_TYPE) === SOCK_DGRAM &&
     MTU_OPTIONS.some(([level, name]) => option(fd, level, name) === PMTUDISC_PROBE)
-  return (program) => {
-    const words = program.flatMap(([code, ifTrue, ifFalse, operand]) => [
-      code | (ifTrue << 16) | (ifFalse << 24),
-      operand,
-    ])
-    const described = { length: program.length, filter: Uint32Array.from(words) }
-    const sockets = readdirSync('/proc/self/fd').map(Number).filter(isQuicSocket)
-    const failed = sockets.filter(
-      (fd) => set(fd, SOL_SOCKET, SO_ATTACH_FILTER, described, koffi.sizeof(SockFprog)) !== 0,
-    )
-    if (failed.length > 0) throw new Error(`setsockopt: errno ${koffi.errno()}`)
-  }
+  const setFilter = await loadSetFilter()
+  return (program) => setFilter(readdirSync('/proc/self/fd').map(Number).filter(isQuicSocket), program)
 }

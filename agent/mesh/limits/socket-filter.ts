@@ -1,0 +1,49 @@
+/** Socket filters: programs with which the kernel drops packets before the agent reads them (https://docs.kernel.org/networking/filter.html). They need no privileges. */
+
+export const SOL_SOCKET = 1
+const SO_ATTACH_FILTER = 26
+
+/** Classic BPF: an opcode, the jumps if true and if false, and an operand. */
+export type Instruction = [code: number, ifTrue: number, ifFalse: number, operand: number]
+export const OP = {
+  loadWord: 0x20,
+  loadHalf: 0x28,
+  loadByte: 0x30,
+  loadLength: 0x80,
+  and: 0x54,
+  multiply: 0x24,
+  addX: 0x0c,
+  toX: 0x07,
+}
+export const JUMP = { always: 0x05, ifEqual: 0x15, ifAtLeast: 0x35 }
+export const DROP: Instruction = [0x06, 0, 0, 0]
+export const ACCEPT: Instruction = [0x06, 0, 0, 0xffff_ffff]
+/** Offsets count from the UDP header. */
+export const UDP = { destinationPort: 2, payload: 8 }
+/** SKF_NET_OFF: offsets from here are in the IP header. */
+export const IP_HEADER = -0x10_0000
+
+/** Returns a function that replaces the filter of these sockets, and throws if any of them refuses it. */
+export async function loadSetFilter(): Promise<(sockets: number[], program: Instruction[]) => void> {
+  const { default: koffi } = await import('koffi')
+  const libc = koffi.load(null)
+  const SockFprog = koffi.struct({ length: 'uint16_t', filter: 'void *' })
+  const set = libc.func('setsockopt', 'int', ['int', 'int', 'int', koffi.pointer(SockFprog), 'uint32_t'])
+  return (sockets, program) => {
+    const words = program.flatMap(([code, ifTrue, ifFalse, operand]) => [
+      code | (ifTrue << 16) | (ifFalse << 24),
+      operand,
+    ])
+    const described = { length: program.length, filter: Uint32Array.from(words) }
+    const failed = sockets.filter(
+      (fd) => set(fd, SOL_SOCKET, SO_ATTACH_FILTER, described, koffi.sizeof(SockFprog)) !== 0,
+    )
+    if (failed.length > 0) throw new Error(`setsockopt: errno ${koffi.errno()}`)
+  }
+}
+
+/** Compares the accumulator with at most 255 values. */
+export function ifAmong(values: number[], verdict: Instruction): Instruction[] {
+  const comparisons = values.map((value, nth): Instruction => [JUMP.ifEqual, values.length - nth, 0, value])
+  return [...comparisons, [JUMP.always, 0, 0, 1], verdict]
+}
