@@ -17,7 +17,7 @@ export type PublicationsDeps = {
   network: string
   artifacts: Pick<Artifacts, 'announce' | 'withdraw' | 'own' | 'ownNames' | 'ownNamed' | 'shares'>
   pins: {
-    pin(digest: Digest, reason: string): void
+    index: { pinMany(reason: string, digests: readonly Digest[]): void }
     /** Replaces the set of blobs pinned for a reason. Blobs left without a pin are deleted. */
     setPins(reason: string, digests: readonly Digest[]): void
     /** The pin reasons that start with this prefix. */
@@ -62,7 +62,7 @@ export class Publications {
     const key = publicationKey(this.#deps.network, name)
     const reason = `${PUBLICATION_PIN}${key}`
     // The previous content stays pinned until the new record is written.
-    for (const digest of blobs) this.#deps.pins.pin(digest, reason)
+    this.#deps.pins.index.pinMany(reason, blobs)
     if (manifest) this.#deps.paths.publish(key, manifest)
     else this.#deps.paths.withdraw(key)
     const entry = this.#deps.artifacts.announce(name, withHistory(body, before))

@@ -15,6 +15,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'content-lies': 1,
   'content-notes': 1,
   'content-progress': 1,
+  'content-totals': 1,
   dashboard: 1,
   'default-places': 1,
   'earlier-blobs': 1,

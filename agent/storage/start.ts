@@ -21,7 +21,7 @@ import { diskWarnings, lieWarnings, missingContentWarnings, quotaChecks, storage
 
 /** Liars that `agent status` names. The database keeps all of them. */
 const LIARS_SHOWN_MAX = 3
-/** Between searches for missing content that find none: each reads all pins. */
+/** Between searches for missing content that find none: each reads a row for every artifact and image. */
 const RECHECK_MS = 60_000
 
 type StartDeps = Omit<StorageDeps, 'log'> & {

@@ -72,7 +72,7 @@ export class Storage {
         signal,
       )
       const { type, root, parts, tree } = fetched
-      const pinned = content.pins.add(
+      const pinned = await content.pins.add(
         {
           network: rest.network,
           cid: cid.toString(),
@@ -86,14 +86,14 @@ export class Storage {
       log.info({ cid: pinned.cid, name: pinned.name, blobs: digests.length }, 'artifact.pinned')
       return { ...this.#pinView(pinned), ...(stranger && { stranger }) }
     } finally {
-      content.blobs.index.unpinAll(hold)
+      await content.blobs.index.unpinInSlices(hold)
     }
   }
 
-  unpin(ref: string, network?: string): PinView {
+  async unpin(ref: string, network?: string): Promise<PinView> {
     const { content, networks, log } = this.#deps
     const view = this.pinned(ref, network)
-    const { cid, name } = content.pins.remove(ref, networks.idOf(network))
+    const { cid, name } = await content.pins.remove(ref, networks.idOf(network))
     log.info({ cid, name }, 'artifact.unpinned')
     return view
   }
@@ -157,8 +157,10 @@ export class Storage {
   #pinView(pinned: PinnedArtifact): PinView {
     const { pins } = this.#deps.content
     const { network, cid, name, type, sizeBytes, root, pathCount, pinnedMs } = pinned
-    const digests = pins.blobsOf(pinned)
-    const elsewhere = pins.absentOf(pinned)
+    const { blobs, absent } = pins.countsOf(pinned)
+    // A large folder consists of blocks, so searching the Nix store for them would only block.
+    const mayBeInStore = absent > 0 && (type === 'nix' || blobs <= LOOKUPS_AT_ONCE)
+    const elsewhere = mayBeInStore ? pins.absentOf(pinned) : []
     const inStore = elsewhere.filter((digest) => this.#deps.nixStore.published.pathOf(digest) !== undefined).length
     return {
       cid,
@@ -167,9 +169,9 @@ export class Storage {
       type,
       sizeBytes,
       pinned: new Date(pinnedMs).toISOString(),
-      parts: digests.length,
+      parts: blobs,
       inStore,
-      missing: elsewhere.length - inStore,
+      missing: absent - inStore,
       ...(root !== undefined && { root }),
       ...(pathCount !== undefined && { pathCount }),
     }

@@ -6,11 +6,13 @@
  * A blob may be served in the networks where this node published it (according to its pins) and in those it was fetched from.
  */
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
+import { eachInSlices } from '../../slices.ts'
 import { type Database, migrate, transaction } from '../../state/database.ts'
 import { WriteBudget } from '../../state/write-budget.ts'
 import { TEMPORARY_PIN } from '../content.ts'
 import { networkOfPin, OPEN_NETWORK_ID } from '../publication-key.ts'
 import { BlobNotes, FOLDER_MARK } from './blob-notes.ts'
+import { PinTotals } from './pin-totals.ts'
 
 /** Strangers can read blobs of the open network at will. Beyond this, their last use is not recorded. */
 const TOUCHED_BYTES_PER_DAY_MAX = 128 * 1024 * 1024
@@ -55,6 +57,8 @@ const SCHEMA = [
 
 /** Up to this many blobs from the open network, sorting them is faster than looking for them among all blobs in order of use. */
 const SORTED_MAX = 1_000
+/** Pins per transaction when there may be very many: a few milliseconds. */
+const PINS_AT_ONCE = 256
 
 export type BlobRow = { digest: Digest; sizeBytes: number; usedMs: number }
 /** A half-fetched blob, and the network and image repository that it is fetched for. */
@@ -68,6 +72,7 @@ export class BlobIndex {
   readonly notes: BlobNotes
   readonly #touches = new WriteBudget(TOUCHED_BYTES_PER_DAY_MAX)
   readonly progress: BlobProgress
+  readonly pinTotals: PinTotals
   readonly #db: Database
   readonly #sql
 
@@ -75,6 +80,7 @@ export class BlobIndex {
     migrate(db, 'content', SCHEMA)
     this.notes = new BlobNotes(db)
     this.progress = new BlobProgress(db)
+    this.pinTotals = new PinTotals(db)
     this.#db = db
     this.#sql = {
       get: db.prepare('SELECT digest, size_bytes AS sizeBytes, used_ms AS usedMs FROM content_blobs WHERE digest = ?'),
@@ -89,19 +95,19 @@ export class BlobIndex {
       totals: db.prepare('SELECT count(*) AS blobs, coalesce(sum(size_bytes), 0) AS bytes FROM content_blobs'),
       pin: db.prepare('INSERT OR IGNORE INTO content_pins VALUES (?, ?)'),
       unpin: db.prepare('DELETE FROM content_pins WHERE digest = ? AND reason = ?'),
+      // With triggers, one statement for many pins is much faster than one for each.
+      pinMany: db.prepare('INSERT OR IGNORE INTO content_pins SELECT value, ? FROM json_each(?)'),
+      unpinMany: db.prepare('DELETE FROM content_pins WHERE reason = ? AND digest IN (SELECT value FROM json_each(?))'),
       unpinTemporary: db.prepare('DELETE FROM content_pins WHERE substr(reason, 1, ?) = ?'),
       unpinAll: db.prepare('DELETE FROM content_pins WHERE reason = ? RETURNING digest'),
       reasons: db.prepare('SELECT DISTINCT reason FROM content_pins ORDER BY reason'),
       pins: db.prepare('SELECT reason FROM content_pins WHERE digest = ? ORDER BY reason'),
-      pinnedBytes: db.prepare(
-        'SELECT coalesce(sum(size_bytes), 0) AS bytes FROM content_blobs WHERE digest IN (SELECT digest FROM content_pins)',
+      pinnedAfter: db.prepare(
+        `SELECT digest FROM content_pins WHERE reason = ? AND digest > ? ORDER BY digest LIMIT ${PINS_AT_ONCE}`,
       ),
       pinned: db.prepare('SELECT digest FROM content_pins WHERE reason = ?'),
       absent: db.prepare(
         'SELECT digest FROM content_pins WHERE reason = ? AND digest NOT IN (SELECT digest FROM content_blobs)',
-      ),
-      incomplete: db.prepare(
-        'SELECT DISTINCT reason FROM content_pins WHERE digest NOT IN (SELECT digest FROM content_blobs)',
       ),
       // Uses the index, because a full store runs this query for every new blob.
       evictable: db.prepare(`
@@ -245,6 +251,10 @@ export class BlobIndex {
     this.#sql.pin.run(digest, reason)
   }
 
+  pinMany(reason: string, digests: readonly Digest[]): void {
+    this.#sql.pinMany.run(reason, JSON.stringify(digests.toSorted()))
+  }
+
   unpin(digest: Digest, reason: string): void {
     this.#sql.unpin.run(digest, reason)
   }
@@ -261,9 +271,11 @@ export class BlobIndex {
   setPins(reason: string, digests: readonly Digest[]): BlobRow[] {
     const network = networkOfPin(reason)
     return transaction(this.#db, () => {
-      const before = digestsOf(this.#sql.unpinAll.all(reason))
-      for (const digest of digests) this.#sql.pin.run(digest, reason)
+      const before = digestsOf(this.#sql.pinned.all(reason))
+      const added = digests.filter((digest) => !before.has(digest))
+      this.pinMany(reason, added)
       for (const digest of digests) before.delete(digest)
+      this.#sql.unpinMany.run(reason, JSON.stringify([...before]))
       if (network !== undefined) for (const digest of before) this.#sql.dropFetched.run(digest, network)
       return this.#dropUnneeded(before)
     })
@@ -287,7 +299,7 @@ export class BlobIndex {
   }
 
   pinnedBytes(): number {
-    return (this.#sql.pinnedBytes.get() as { bytes: number }).bytes
+    return this.pinTotals.bytes()
   }
 
   /** Eviction candidates, least recently used first. */
@@ -319,15 +331,39 @@ export class BlobIndex {
     return [...digestsOf(this.#sql.absent.all(reason))]
   }
 
-  /** The pin reasons with this prefix that have absent blobs. Reads every pin. */
+  /** The pin reasons with this prefix that have absent blobs. */
   incomplete(prefix: string): string[] {
-    const rows = this.#sql.incomplete.all() as { reason: string }[]
-    return rows.map(({ reason }) => reason).filter((reason) => reason.startsWith(prefix))
+    return this.pinTotals.incomplete().filter((reason) => reason.startsWith(prefix))
   }
 
   /** Removes a pin from all blobs without deleting them. Joins the caller's transaction, if any. */
   unpinAll(reason: string): void {
     this.#sql.unpinAll.all(reason)
+  }
+
+  /** Pins any number of blobs while other work goes on. Not atomic. */
+  async pinInSlices(reason: string, digests: Iterable<Digest>, signal: AbortSignal): Promise<void> {
+    // In the order of the index, pins are written several times faster. Sorting them all at once would block.
+    const groups = new Map<string, Digest[]>()
+    const group = (digest: Digest) =>
+      groups.get(digest.slice(0, 2))?.push(digest) ?? groups.set(digest.slice(0, 2), [digest])
+    await eachInSlices(digests, group, signal)
+    await eachInSlices(sortedBatches(groups.values()), (batch) => this.pinMany(reason, batch), signal)
+  }
+
+  /** Like `unpinAll`, but other work goes on meanwhile. Not atomic. */
+  async unpinInSlices(reason: string, except?: ReadonlySet<Digest>): Promise<void> {
+    await eachInSlices(this.#pinnedBatches(reason), (batch) =>
+      this.#sql.unpinMany.run(reason, JSON.stringify(batch.filter((digest) => !except?.has(digest)))),
+    )
+  }
+
+  *#pinnedBatches(reason: string): Iterable<Digest[]> {
+    for (let last: Digest | undefined = ''; last !== undefined; ) {
+      const batch: Digest[] = [...digestsOf(this.#sql.pinnedAfter.all(reason, last))]
+      yield batch
+      last = batch[PINS_AT_ONCE - 1]
+    }
   }
 
   /** A partial blob. Its size is the full size, as its sources state it. */
@@ -365,6 +401,13 @@ function* byUse(whole: { iterate(): Iterable<unknown> }, partials: Evictable[]):
     yield { ...blob, partialOf: undefined }
   }
   for (; next; next = partials.shift()) yield next
+}
+
+function* sortedBatches(groups: Iterable<Digest[]>): Iterable<Digest[]> {
+  for (const group of groups) {
+    group.sort()
+    for (let at = 0; at < group.length; at += PINS_AT_ONCE) yield group.slice(at, at + PINS_AT_ONCE)
+  }
 }
 
 function networksIn(rows: unknown[]): string[] {

@@ -2,13 +2,17 @@
  * Artifacts that the user has pinned: all their blobs are kept regardless of the quota. A pin is local and grants no
  * access; that depends on where the content was published or fetched.
  *
- * A pin is identified by network and CID; its name is for display. Its row and its blobs' pins are written in one
- * transaction.
+ * A pin is identified by network and CID; its name is for display. A folder may have a million blobs, so their pins take many
+ * transactions. The artifact's row is written after them and deleted before them: a listed artifact is always fully pinned, and
+ * pins that a crash leaves without a row are removed at the next start.
  */
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { AgentError } from '../../error.ts'
-import { type Database, migrate, transaction } from '../../state/database.ts'
+import { eachInSlices } from '../../slices.ts'
+import { type Database, migrate } from '../../state/database.ts'
+import { Turns } from '../../turns.ts'
 import type { BlobIndex } from './blob-index.ts'
+import type { PinCounts } from './pin-totals.ts'
 
 /** The prefix of blob pins that belong to pinned artifacts. */
 const ARTIFACT_PIN = 'pin:'
@@ -37,7 +41,10 @@ type Row = Omit<PinnedArtifact, 'root' | 'pathCount'> & { root: string | null; p
 
 export type PinsDeps = {
   db: Database
-  index: Pick<BlobIndex, 'pin' | 'pinned' | 'absent' | 'unpinAll'>
+  index: Pick<
+    BlobIndex,
+    'pinInSlices' | 'unpinInSlices' | 'unpinAll' | 'pinned' | 'absent' | 'pinReasons' | 'pinTotals'
+  >
   /** Removes blobs that lose their last pin when a network is left. */
   blobs: { setPins(reason: string, digests: readonly Digest[]): void }
   now?: () => number
@@ -46,9 +53,13 @@ export type PinsDeps = {
 export class Pins {
   readonly #deps: PinsDeps
   readonly #sql
+  /** Otherwise unpinning an artifact could remove the pins that a new request for it has just written. */
+  readonly #turns = new Turns()
+  /** Unfinished calls of `add`, with their networks. */
+  readonly #adding = new Map<AbortController, string>()
 
   constructor(deps: PinsDeps) {
-    const { db } = deps
+    const { db, index } = deps
     migrate(db, 'artifact-pins', SCHEMA)
     this.#deps = deps
     const columns = `network, cid, name, type, size_bytes AS sizeBytes, root, path_count AS pathCount,
@@ -59,20 +70,44 @@ export class Pins {
       put: db.prepare('INSERT OR REPLACE INTO artifact_pins VALUES (?, ?, ?, ?, ?, ?, ?, ?)'),
       drop: db.prepare('DELETE FROM artifact_pins WHERE network = ? AND cid = ?'),
     }
+    for (const reason of index.pinReasons(ARTIFACT_PIN)) if (!this.pinnedFor(reason)) index.unpinAll(reason)
   }
 
-  /** Pins these blobs for the artifact. The caller must hold them until this returns. */
-  add(artifact: Omit<PinnedArtifact, 'pinnedMs'>, digests: Iterable<Digest>): PinnedArtifact {
-    const { db, index, now = Date.now } = this.#deps
+  /** Pins these distinct blobs for the artifact. The caller must hold them until this settles. @throws {AgentError} `cancelled` if this node leaves the network */
+  async add(artifact: Omit<PinnedArtifact, 'pinnedMs'>, digests: readonly Digest[]): Promise<PinnedArtifact> {
+    const left = new AbortController()
+    this.#adding.set(left, artifact.network)
+    try {
+      return await this.#turns.take(() => this.#write(artifact, digests, left.signal))
+    } finally {
+      this.#adding.delete(left)
+    }
+  }
+
+  async #write(
+    artifact: Omit<PinnedArtifact, 'pinnedMs'>,
+    digests: readonly Digest[],
+    signal: AbortSignal,
+  ): Promise<PinnedArtifact> {
+    const { index, now = Date.now } = this.#deps
+    const reason = reasonOfPin(artifact)
     const pinned = { ...artifact, pinnedMs: now() }
     const { network, cid, name, type, sizeBytes, root = null, pathCount = null, pinnedMs } = pinned
-    transaction(db, () => {
-      index.unpinAll(reasonOfPin(artifact))
-      // In the order of the index, a large folder's pins are written several times faster.
-      for (const digest of [...digests].sort()) index.pin(digest, reasonOfPin(artifact))
+    try {
+      await index.pinInSlices(reason, digests, signal)
+      // An earlier pin of the same closure may have had other signatures.
+      if (this.countsOf(artifact).blobs !== digests.length) {
+        const wanted = new Set<Digest>()
+        await eachInSlices(digests, (digest) => wanted.add(digest))
+        await index.unpinInSlices(reason, wanted)
+      }
+      signal.throwIfAborted()
       this.#sql.put.run(network, cid, name, type, sizeBytes, root, pathCount, pinnedMs)
-    })
-    return pinned
+      return pinned
+    } catch (error) {
+      if (!this.pinnedFor(reason)) await index.unpinInSlices(reason)
+      throw error
+    }
   }
 
   /** @throws {AgentError} `not-found`; `usage` if `ref` is ambiguous. */
@@ -94,11 +129,11 @@ export class Pins {
   }
 
   /** Unpins an artifact. Its blobs stay until they are evicted or `agent gc` runs. @throws {AgentError} as `resolve` does */
-  remove(ref: string, network?: string): PinnedArtifact {
+  async remove(ref: string, network?: string): Promise<PinnedArtifact> {
     const pinned = this.resolve(ref, network)
-    transaction(this.#deps.db, () => {
+    await this.#turns.take(async () => {
       this.#sql.drop.run(pinned.network, pinned.cid)
-      this.#deps.index.unpinAll(reasonOfPin(pinned))
+      await this.#deps.index.unpinInSlices(reasonOfPin(pinned))
     })
     return pinned
   }
@@ -121,6 +156,10 @@ export class Pins {
     return this.#deps.index.pinned(reasonOfPin(pinned))
   }
 
+  countsOf(pinned: Pick<PinnedArtifact, 'network' | 'cid'>): PinCounts {
+    return this.#deps.index.pinTotals.counts(reasonOfPin(pinned))
+  }
+
   /** The artifact's blobs that are not in the blob directory. */
   absentOf(pinned: Pick<PinnedArtifact, 'network' | 'cid'>): Digest[] {
     return this.#deps.index.absent(reasonOfPin(pinned))
@@ -140,10 +179,12 @@ export class Pins {
 
   /** This node left the network. */
   forgetNetwork(network: string): void {
-    for (const one of this.list().filter((pinned) => pinned.network === network)) {
-      this.#deps.blobs.setPins(reasonOfPin(one), [])
-      this.#sql.drop.run(one.network, one.cid)
-    }
+    const { index, blobs } = this.#deps
+    for (const [left, id] of this.#adding)
+      if (id === network) left.abort(new AgentError('cancelled', 'this node has left the network'))
+    // By reason, since an artifact that is being pinned or unpinned has no row.
+    for (const reason of index.pinReasons(reasonOfPin({ network, cid: '' }))) blobs.setPins(reason, [])
+    for (const one of this.list()) if (one.network === network) this.#sql.drop.run(network, one.cid)
   }
 }
 

@@ -76,7 +76,7 @@ export function fakeStorage(replaced: Partial<StorageApi> = {}): StorageApi {
     pins: () => ({ pins: [pin] }),
     pin: async () => pin,
     pinned: () => pin,
-    unpin: () => pin,
+    unpin: async () => pin,
     content: async () => contentList,
     gc: async ({ dryRun }) => ({ ...gcResult, dryRun }),
     ...replaced,

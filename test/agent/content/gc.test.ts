@@ -202,20 +202,21 @@ class Room {
     return [...this.blobs][nth % Math.max(1, this.blobs.size)]
   }
 
-  pin(nth: number): void {
+  async pin(nth: number): Promise<void> {
     const [digest, model] = this.#nth(nth) ?? []
     if (digest === undefined || model === undefined) return
-    this.pins.add({ network: OPEN_NETWORK_ID, cid: digest, name: 'x', type: 'file', sizeBytes: model.sizeBytes }, [
-      digest,
-    ])
+    await this.pins.add(
+      { network: OPEN_NETWORK_ID, cid: digest, name: 'x', type: 'file', sizeBytes: model.sizeBytes },
+      [digest],
+    )
     model.isPinned = true
   }
 
-  unpin(nth: number): void {
+  async unpin(nth: number): Promise<void> {
     const [digest, model] = this.#nth(nth) ?? []
     if (digest === undefined || model === undefined) return
-    if (model.isPinned) this.pins.remove(digest)
-    else expect(() => this.pins.remove(digest)).toThrow(AgentError)
+    if (model.isPinned) await this.pins.remove(digest)
+    else await expect(this.pins.remove(digest)).rejects.toThrow(AgentError)
     model.isPinned = false
   }
 

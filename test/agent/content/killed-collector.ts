@@ -23,7 +23,7 @@ const pins = new Pins({ db: store.db, index: store.index, blobs: store.blobs })
 for (let at = 0; at < BLOBS; at++) {
   const { digest, sizeBytes } = await store.blobs.write(undefined, [pattern(3_000, Number(run) * BLOBS + at)], never)
   if (at % PINNED !== 0) continue
-  pins.add({ network: OPEN_NETWORK_ID, cid: digest, name: `n${at}`, type: 'file', sizeBytes }, [digest])
+  await pins.add({ network: OPEN_NETWORK_ID, cid: digest, name: `n${at}`, type: 'file', sizeBytes }, [digest])
   writeSync(1, `pinned ${digest}\n`)
 }
 await collectGarbage(

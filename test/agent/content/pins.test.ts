@@ -1,7 +1,10 @@
 /** Pinned artifacts and the notes on blobs: what they say, and that they survive what happens to the agent. */
-import { describe, expect, test } from 'vitest'
+import { hash } from 'node:crypto'
+import { setImmediate as nextTurn } from 'node:timers/promises'
+import { describe, expect, test, vi } from 'vitest'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { BlobNotes } from '../../../agent/content/store/blob-notes.ts'
+import { PinTotals } from '../../../agent/content/store/pin-totals.ts'
 import { Pins } from '../../../agent/content/store/pins.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { digestOf, never, Store } from './peers.ts'
@@ -16,13 +19,13 @@ describe('pinned artifacts', () => {
   test('keep their blobs whatever the quota, across restarts, until they are unpinned', async () => {
     using store = new Store({ quotaBytes: 2_000 })
     const { digest } = await store.blobs.write(undefined, [pattern(1_500)], never)
-    pinsOf(store).add(hello, [digest])
+    await pinsOf(store).add(hello, [digest])
     using after = store.reopened({ quotaBytes: 2_000 })
     const pins = pinsOf(after)
     expect(pins.list()).toEqual([{ ...hello, pinnedMs: 5 }])
     expect(pins.blobsOf(hello)).toEqual([digest])
     await expect(after.blobs.write(undefined, [pattern(1_000, 2)], never)).rejects.toMatchObject({ code: 'limit' })
-    expect(pins.remove('hello')).toMatchObject(hello)
+    expect(await pins.remove('hello')).toMatchObject(hello)
     expect(after.blobs.has(digest)).toBe(true)
     await after.blobs.write(undefined, [pattern(1_000, 2)], never)
     expect(after.blobs.has(digest)).toBe(false)
@@ -33,42 +36,42 @@ describe('pinned artifacts', () => {
     using store = new Store()
     const { digest } = await store.blobs.write(undefined, [pattern(10)], never)
     const pins = pinsOf(store)
-    pins.add(hello, [digest])
-    pins.add({ ...hello, cid: 'c2', name: 'other' }, [digest])
-    pins.remove('hello')
+    await pins.add(hello, [digest])
+    await pins.add({ ...hello, cid: 'c2', name: 'other' }, [digest])
+    await pins.remove('hello')
     expect(store.index.pins(digest)).toEqual([`pin:${OPEN_NETWORK_ID}/c2`])
     expect(pins.pinnedFor(`pin:${OPEN_NETWORK_ID}/c2`)?.name).toBe('other')
     expect(pins.pinnedFor('published')).toBeUndefined()
   })
 
-  test('pinned again are one, with the blobs of the second time', () => {
+  test('pinned again are one, with the blobs of the second time', async () => {
     using store = new Store()
     const pins = pinsOf(store)
-    pins.add(hello, ['a', 'b'])
-    pins.add({ ...hello, name: 'renamed' }, ['b'])
+    await pins.add(hello, ['a', 'b'])
+    await pins.add({ ...hello, name: 'renamed' }, ['b'])
     expect(pins.list()).toMatchObject([{ name: 'renamed' }])
     expect(pins.blobsOf(hello)).toEqual(['b'])
     expect(pins.absentOf(hello)).toEqual(['b'])
   })
 
-  test('are named by CID, name, publisher and name, or store path; several are asked back', () => {
+  test('are named by CID, name, publisher and name, or store path; several are asked back', async () => {
     using store = new Store()
     const pins = pinsOf(store)
-    pins.add({ ...hello, type: 'nix', root, pathCount: 2 }, [])
+    await pins.add({ ...hello, type: 'nix', root, pathCount: 2 }, [])
     for (const ref of ['hello', 'apple/hello', 'c1', root]) expect(pins.find(ref)).toHaveLength(1)
-    expect(() => pins.remove('nope')).toThrow(expect.objectContaining({ code: 'not-found' }) as Error)
-    pins.add({ ...hello, cid: 'c2' }, [])
-    expect(() => pins.remove('hello')).toThrow(
+    await expect(pins.remove('nope')).rejects.toThrow(expect.objectContaining({ code: 'not-found' }) as Error)
+    await pins.add({ ...hello, cid: 'c2' }, [])
+    await expect(pins.remove('hello')).rejects.toThrow(
       expect.objectContaining({ code: 'usage', next: 'Choose one by its CID: c1 or c2.' }) as Error,
     )
-    pins.add({ ...hello, network: HOME }, [])
-    expect(() => pins.remove('c1')).toThrow(
+    await pins.add({ ...hello, network: HOME }, [])
+    await expect(pins.remove('c1')).rejects.toThrow(
       expect.objectContaining({ next: expect.stringContaining('--network') }) as Error,
     )
-    expect(pins.remove('c1', HOME)).toMatchObject({ network: HOME })
+    expect(await pins.remove('c1', HOME)).toMatchObject({ network: HOME })
     // Whoever publishes something under the name of a CID does not keep that from being unpinned.
-    pins.add({ ...hello, cid: 'c3', name: 'c1' }, [])
-    expect(pins.remove('c1')).toMatchObject({ cid: 'c1' })
+    await pins.add({ ...hello, cid: 'c3', name: 'c1' }, [])
+    expect(await pins.remove('c1')).toMatchObject({ cid: 'c1' })
   })
 
   test('of a network that was left go, and what is here for them only', async () => {
@@ -78,8 +81,8 @@ describe('pinned artifacts', () => {
       await store.blobs.write(undefined, [pattern(10)], never),
       await store.blobs.write(undefined, [pattern(11)], never),
     ]
-    pins.add({ ...hello, network: HOME }, [digest, both.digest])
-    pins.add(hello, [both.digest])
+    await pins.add({ ...hello, network: HOME }, [digest, both.digest])
+    await pins.add(hello, [both.digest])
     expect(pins.networks()).toEqual(new Set([HOME, OPEN_NETWORK_ID]))
     pins.forgetNetwork(HOME)
     expect([digest, both.digest].map((one) => store.blobs.has(one))).toEqual([false, true])
@@ -89,9 +92,90 @@ describe('pinned artifacts', () => {
   test('give nobody a right to be given their blobs', async () => {
     using store = new Store()
     const { digest } = await store.blobs.write(undefined, [pattern(10)], never)
-    pinsOf(store).add({ ...hello, network: HOME }, [digest])
+    await pinsOf(store).add({ ...hello, network: HOME }, [digest])
     expect([...store.blobs.networksOf(digest)]).toEqual([])
   })
+})
+
+describe('a large pinned artifact', () => {
+  const many = Array.from({ length: 2_000 }, (_, nth) => hash('sha256', String(nth)))
+  /** Makes each step seem to take a millisecond. */
+  const slowSteps = (nowMs = performance.now()) => vi.spyOn(performance, 'now').mockImplementation(() => nowMs++)
+
+  test('is pinned and unpinned over several turns, and listed only while it is complete', async () => {
+    using store = new Store()
+    using _clock = slowSteps()
+    const pins = pinsOf(store)
+    for (const [change, end] of [
+      [() => pins.add(hello, many), many.length],
+      [() => pins.remove('hello'), 0],
+    ] as const) {
+      const done = change()
+      const listed = new Set<number>()
+      for (; pins.countsOf(hello).blobs !== end; await nextTurn())
+        if (pins.countsOf(hello).blobs % many.length !== 0) listed.add(pins.list().length)
+      await done
+      expect([...listed]).toEqual([0])
+    }
+  })
+
+  test('is complete if it is pinned again while it is being unpinned', async () => {
+    using store = new Store()
+    const pins = pinsOf(store)
+    await pins.add(hello, many)
+    using _clock = slowSteps()
+    const last = many.toSorted().slice(-1)
+    await Promise.all([pins.remove('hello'), pins.add(hello, last)])
+    expect([pins.list().length, pins.blobsOf(hello)]).toEqual([1, last])
+  })
+
+  test('leaves no pins behind if its network is left half-way', async () => {
+    using store = new Store()
+    using _clock = slowSteps()
+    const pins = pinsOf(store)
+    const adding = pins.add(hello, many)
+    while (pins.countsOf(hello).blobs === 0) await nextTurn()
+    pins.forgetNetwork(hello.network)
+    await expect(adding).rejects.toMatchObject({ code: 'cancelled' })
+    expect([pins.list(), store.index.pinReasons('')]).toEqual([[], []])
+  })
+
+  test('leaves no pins behind after a crash half-way', async () => {
+    using store = new Store()
+    await pinsOf(store).add(hello, ['a'])
+    store.index.pin('a', `pin:${HOME}/unfinished`)
+    using after = store.reopened()
+    pinsOf(after)
+    expect(after.index.pins('a')).toEqual([`pin:${OPEN_NETWORK_ID}/c1`])
+  })
+})
+
+test('the totals of pins follow every change, and start from what an older agent left', () => {
+  using store = new Store()
+  const { index, db } = store
+  for (let step = 0; step < 500; step++) {
+    const [what = 0, blob = 0, why = 0] = hash('sha256', String(step), 'buffer')
+    const [digest, reason] = [`d${blob % 4}`, ['a', 'b', 'temporary:c'][why % 3] ?? '']
+    const changes = [
+      () => index.put({ digest, sizeBytes: 2 ** (blob % 4), usedMs: step }),
+      () => index.drop(digest),
+      () => index.pin(digest, reason),
+      () => index.unpin(digest, reason),
+      () => index.setPins(reason, [digest, 'd0']),
+    ]
+    changes[what % changes.length]?.()
+    if (step % 100 === 50) {
+      for (const name of ['pin', 'reason', 'unpin', 'put', 'drop']) db.exec(`DROP TRIGGER content_totals_${name}`)
+      db.exec(
+        "DROP TABLE content_pinned; DROP TABLE content_reasons; DELETE FROM schema_versions WHERE part = 'content-totals'",
+      )
+      new PinTotals(db)
+    }
+    const kept = [...index.digests()].filter((one) => index.pins(one).length > 0)
+    expect(index.pinnedBytes()).toBe(kept.reduce((sum, one) => sum + (index.get(one)?.sizeBytes ?? 0), 0))
+    expect(index.pinTotals.counts('a')).toEqual({ blobs: index.pinned('a').length, absent: index.absent('a').length })
+    expect(index.incomplete('')).toEqual(['a', 'b'].filter((one) => index.absent(one).length > 0))
+  }
 })
 
 test('the last use of a blob in the open network is recorded only so often, unlike that of others', async () => {
