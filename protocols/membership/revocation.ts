@@ -434,8 +434,13 @@ function listOf<T>(lists: Map<string, T[]>, key: Uint8Array): T[] {
 function insert(list: Revocation[], added: Revocation): void {
   const isOlder = ({ statement: { issued, id } }: Revocation) =>
     (issued - added.statement.issued || Buffer.compare(id, added.statement.id)) < 0
-  const at = list.findIndex(isOlder)
-  list.splice(at < 0 ? list.length : at, 0, added)
+  let [low, high] = [0, list.length]
+  while (low < high) {
+    const middle = (low + high) >>> 1
+    if (isOlder(list[middle] as Revocation)) high = middle
+    else low = middle + 1
+  }
+  list.splice(low, 0, added)
 }
 
 function endingOf(by: Revocation): Ending {

@@ -48,6 +48,17 @@ function worthOf(revocations: Revocations, chain: Chain) {
 }
 
 describe('revocations', () => {
+  it('of labels are put in order without comparing each with all the others', () => {
+    const known = knowing(
+      ...Array.from({ length: 256 }, (_, nth) => revocation({ scope: 'labels', labels: { a: `v${nth}` } })),
+    )
+    using compare = vi.spyOn(Buffer, 'compare')
+    const stated = known.copy().statedFor(web.publicKey)
+    expect(compare.mock.calls.length).toBeLessThan(256 * 9)
+    const ids = stated.map(({ statement }) => Buffer.from(statement.id).toString('hex'))
+    expect(ids).toEqual(ids.toSorted().reverse())
+  })
+
   it('of a member cover every certificate of the key, whenever it was issued', () => {
     const known = knowing(revocation({}))
     expect(worth(known)).toBe('revoked')
