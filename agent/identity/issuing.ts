@@ -169,15 +169,17 @@ export class Issuer {
 
   /**
    * Renews a current member's certificate, or returns why it cannot. `shown` proves membership and defaults to the latest certificate
-   * issued here. This node may renew its own even after expiry, since it may certify anyone else.
+   * issued here. This node may renew its own even after expiry, or with the root key after its issuer's revocation, since it may certify anyone else.
    */
   renew(membership: Membership, subject: Uint8Array, shown?: Chain): Chain | Refusal | NameRefusal {
     const isOwn = sameBytes(subject, membership.self.key)
     const chain = shown ?? (isOwn ? membership.chain : this.#certificates.get(membership.id, subject)?.chain)
     if (chain === undefined) return { fault: 'foreign', why: 'no certificate of this key is known here' }
     const fault = this.#faultOf(membership, chain, subject)
-    if (fault !== undefined && !(isOwn && fault.fault === 'expired')) return fault
-    const present = chain.statement
+    const isEnded = membership.revocations.faultOf({ key: subject, chain }) === 'issuer-revoked'
+    const isExcused = isOwn && (fault?.fault === 'expired' || (isEnded && membership.rootKey !== 'absent'))
+    if (fault !== undefined && !isExcused) return fault
+    const present = isEnded ? { ...chain.statement, labels: {} } : chain.statement
     const issued = this.#certificates.seen(membership.id, chain)
     const held = this.#sources(membership, subject, chain)
     const { name } = held[0] ?? present

@@ -328,13 +328,21 @@ export class Membership {
     if (sameBytes(chain.bytes, this.#chain.bytes)) return false
     if (chain.statement.issued <= this.#chain.statement.issued && this.fault() === undefined) return false
     const { issuer, renews } = this.#chain.statement
-    // For #fallBack. One per issuer, so the root's delegations limit their number.
-    if (renews === undefined && this.fault() === undefined)
-      rows.putStatement(this.id, { kind: 'certificate', key: hexOf(issuer), bytes: this.#chain.bytes }, true)
+    // Only the first kind is for #fallBack. One of each per issuer, so the root's delegations limit their number.
+    const kind = renews === undefined && this.fault() === undefined ? 'certificate' : 'former-certificate'
+    rows.putStatement(this.id, { kind, key: hexOf(issuer), bytes: this.#chain.bytes }, true)
     rows.setChain(this.id, chain.bytes)
     this.#chain = chain
     this.#notify('certificate')
     return true
+  }
+
+  /** This node's certificate, and the last ones that it had from each issuer. */
+  chainsHeld(): Chain[] {
+    const held = [this.#chain]
+    for (const kind of ['certificate', 'former-certificate'] as const)
+      this.#load(kind, (bytes) => held.push(decodeChain(bytes)))
+    return held
   }
 
   /** Subscribes to changes. Returns a function that unsubscribes. */

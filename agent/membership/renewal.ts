@@ -11,12 +11,15 @@ import { WireError } from '../../protocols/error.ts'
 import { Frames } from '../../protocols/frame.ts'
 import type { Chain, Member } from '../../protocols/membership/certificate.ts'
 import {
+  addsIssuer,
   answerRenewal,
   askRenewal,
   handOver,
   isCutShort,
   RENEWAL_PROTOCOL,
+  SHORTENED_MS_MIN,
 } from '../../protocols/membership/renewal.ts'
+import type { Revocations } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
@@ -54,7 +57,9 @@ type RenewedMembership = {
   readonly network: Uint8Array
   /** This node's certificate. */
   readonly chain: Chain
+  readonly revocations: Pick<Revocations, 'faultOf'>
   readonly rootKey: 'here' | 'exported' | 'absent'
+  chainsHeld(): Chain[]
   can(right: 'issue'): unknown
   labelsOf(member: Pick<Member, 'key' | 'labels'>): Member['labels']
   /** Verifies and stores it; false if it is already current. @throws if it is invalid */
@@ -110,6 +115,7 @@ export class Renewal implements AsyncDisposable {
     renewal.#unlisten.push(
       membership.onChange((what) => {
         if (what === 'certificate') renewal.#replaced()
+        else if (renewal.#isStranded()) renewal.#plan()
       }),
       scope.onPeer(() => renewal.#met()),
     )
@@ -136,7 +142,18 @@ export class Renewal implements AsyncDisposable {
     const { notBefore, notAfter } = this.#options.membership.chain.statement
     this.#failures = 0
     this.#dueMs = notBefore + (notAfter - notBefore) * (RENEWED_AT + SPREAD * this.#random())
+    if (this.#isStranded()) this.#dueMs = 0
     this.#look()
+  }
+
+  /** Whether this node's certificate has ended with a delegate, and the root key is here to replace it. */
+  #isStranded(): boolean {
+    const { membership } = this.#options
+    const { chain, revocations } = membership
+    return (
+      revocations.faultOf({ key: chain.statement.subject, chain }) === 'issuer-revoked' &&
+      membership.rootKey !== 'absent'
+    )
   }
 
   #look(): void {
@@ -172,10 +189,16 @@ export class Renewal implements AsyncDisposable {
     const reasons: string[] = []
     try {
       if (this.#takeOwn(reasons)) return
-      for (const peerId of this.#candidates().slice(0, ASKED_MAX)) {
+      const asked = this.#candidates().slice(0, ASKED_MAX)
+      // A node that was restored from a backup has forgotten its later issuers. Rather than expire, it asks again and believes the answer.
+      const isUrgent = before.statement.notAfter - this.#now() < SHORTENED_MS_MIN
+      const firstRound = asked.length
+      for (const [nth, peerId] of asked.entries()) {
+        const isLastResort = nth >= firstRound
         try {
           const chain = await this.#with(peerId, this.#stopping.signal, askRenewal)
-          const harm = this.#harmOf(chain)
+          const harm = this.#harmOf(chain, { isLastResort })
+          if (harm === 'dependent' && isUrgent && !isLastResort) asked.push(peerId)
           if (harm === undefined && this.#take(chain)) return
           reasons.push(`${peerId} returned an unusable certificate: ${harm ?? 'it does not expire later'}`)
         } catch (error) {
@@ -236,10 +259,10 @@ export class Renewal implements AsyncDisposable {
       .map(({ peerId }) => peerId)
   }
 
-  /** Accepts a certificate only if it expires later than the current one. */
+  /** Accepts a certificate only if it expires later than the current one, or that one has ended. */
   #take(chain: Chain): boolean {
     const { membership } = this.#options
-    if (chain.statement.notAfter <= membership.chain.statement.notAfter) return false
+    if (chain.statement.notAfter <= membership.chain.statement.notAfter && !this.#isStranded()) return false
     return membership.takeChain(chain)
   }
 
@@ -298,7 +321,7 @@ export class Renewal implements AsyncDisposable {
   }
 
   /** A refusal code if a delegate's certificate takes something from this node. Any delegate can sign one for any key. */
-  #harmOf(chain: Chain): string | undefined {
+  #harmOf(chain: Chain, { isLastResort = false } = {}): string | undefined {
     if (chain.delegation === undefined) return undefined
     const { membership } = this.#options
     const own = membership.chain
@@ -306,6 +329,7 @@ export class Renewal implements AsyncDisposable {
     if (isCutShort(chain, own, this.#now())) return 'shortened'
     // It could list any key there, whose revocation would one day shut the root key out.
     if (membership.rootKey !== 'absent' && chain.statement.renews !== undefined) return 'dependent'
+    if (!isLastResort && addsIssuer(chain, membership.chainsHeld(), this.#now())) return 'dependent'
     // Such a delegate may remove labels, and its statement can arrive after the certificate.
     if (chain.delegation.may.includes('revoke')) return undefined
     const labelsOf = ({ statement: { labels } }: Chain) => membership.labelsOf({ key: own.statement.subject, labels })

@@ -7,10 +7,11 @@ import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import type { Frames } from '../frame.ts'
 import { CHAIN_BYTES_MAX, type Chain, decodeChain } from './certificate.ts'
+import { sameBytes } from './statement.ts'
 
 export const RENEWAL_PROTOCOL = '/undernet/renewal/1'
 /** The least that is left of a shortened lifetime: enough to find another issuer, or to notice the warning. */
-const SHORTENED_MS_MIN = 7 * 24 * 3_600_000
+export const SHORTENED_MS_MIN = 7 * 24 * 3_600_000
 /** A chain plus encoding overhead. */
 const MESSAGE_BYTES_MAX = CHAIN_BYTES_MAX + 128
 
@@ -81,4 +82,15 @@ async function ask<T>(
 export function isCutShort({ statement, delegation }: Chain, current: Chain, now: number): boolean {
   if (delegation === undefined || statement.notAfter >= current.statement.notAfter) return false
   return statement.notAfter < Math.max(delegation.notAfter, now + SHORTENED_MS_MIN)
+}
+
+/**
+ * Whether `renews` lists an issuer that is behind none of the certificates that the member has `held`, whose revocation would put it out. An
+ * entry that is dated ahead counts too, since it would end even if the member is kept.
+ */
+export function addsIssuer({ statement }: Chain, held: readonly Chain[], now: number): boolean {
+  const known = held.flatMap((one) => [...(one.delegation ? [one.statement] : []), ...(one.statement.renews ?? [])])
+  return (statement.renews ?? []).some(
+    ({ issuer, issued }) => !known.some((one) => sameBytes(one.issuer, issuer) && issued <= Math.max(one.issued, now)),
+  )
 }

@@ -5,6 +5,8 @@ import { Frames } from '../../../protocols/frame.ts'
 import { hexOf } from '../../../protocols/hex.ts'
 import { type CertificateFields, issueCertificate } from '../../../protocols/membership/certificate.ts'
 import { answerRenewal, askRenewal, handOver, RENEWAL_PROTOCOL } from '../../../protocols/membership/renewal.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { makeKey } from '../../protocols/membership/people.ts'
 import { soon } from '../../waiting.ts'
 import { DAY } from '../identity/homes.ts'
 import { quiet, until } from '../mesh/nodes.ts'
@@ -12,7 +14,7 @@ import { type MemberNode, meet, startNetwork } from './nodes.ts'
 
 type Started = { renewal: Renewal; asked: string[] }
 
-async function startRenewal(node: MemberNode, issuers: readonly MemberNode[] = []): Promise<Started> {
+async function startRenewal(node: MemberNode, issuers: readonly MemberNode[] = [], log = quiet): Promise<Started> {
   const { net: membership, scope, gate, home } = node
   const asked: string[] = []
   const renewal = await Renewal.start({
@@ -26,7 +28,7 @@ async function startRenewal(node: MemberNode, issuers: readonly MemberNode[] = [
     },
     issuers: () => issuers.map(({ peerId }) => peerId),
     refresh: (peerId, signal) => gate.refresh(peerId, signal),
-    log: quiet,
+    log,
     now: home.clock.now,
   })
   onTestFinished(() => renewal[Symbol.asyncDispose]())
@@ -196,6 +198,66 @@ describe("a delegate's certificate", () => {
     const { subject, name } = founder.net.chain.statement
     const planted = sign({ subject, name, renews: [{ issuer: b.key.publicKey, issued: 1, delegated: 1 }] })
     await expect(speak(gate, founder, (frames) => handOver(frames, planted, soon()))).rejects.toThrow('dependent')
+  })
+
+  it('can name as earlier issuers only those that the member has had', async () => {
+    const { founder, b, hand } = await startDelegate(30)
+    await startRenewal(b)
+    const { issuer, clock } = founder.home
+    const other = makeKey()
+    const delegation = issuer.delegate(founder.net, other.publicKey, { may: ['issue'], notAfter: endOf(b) })
+    const issued = clock.now() + 10
+    const entry = { issuer: other.publicKey, issued, delegated: delegation.issued }
+    await expect(hand({ renews: [entry] })).rejects.toThrow('dependent')
+    const { network, subject, name, labels } = b.net.chain.statement
+    const fields = { network, subject, name, labels, issued, notBefore: issued, notAfter: issued + DAY }
+    const renews = [{ ...entry, issuer: makeKey().publicKey }]
+    expect(b.net.takeChain(issueCertificate({ ...fields, renews }, other, delegation))).toBe(true)
+    // The delegate has missed that the member is back with the root key.
+    laterBy(100, founder)
+    expect(b.net.takeChain(issuer.relabel(founder.net, { key: subject, name }, { role: 'admin' }))).toBe(true)
+    await expect(hand({ renews: [{ ...entry, issued: issued + DAY }] })).rejects.toThrow('dependent')
+    expect(await hand({ renews: [...renews, entry] })).toBe(true)
+  })
+
+  it.each([
+    [50, false],
+    [85, true],
+  ])('with an unknown earlier issuer is only a last resort (day %i)', async (days, isTaken) => {
+    const { founder, b, gate, sign } = await startDelegate(365)
+    laterBy(days * DAY, founder, b, gate)
+    const chain = sign({ renews: [{ issuer: makeKey().publicKey, issued: 1, delegated: 1 }] })
+    await gate.scope.handle(
+      RENEWAL_PROTOCOL,
+      async (stream) => {
+        const frames = new Frames(stream)
+        await answerRenewal(frames, { renew: () => chain, take: () => false }, soon())
+        await frames.close(soon())
+      },
+      { maxInboundStreams: 1 },
+    )
+    const warn = vi.fn()
+    await startRenewal(b, [gate], { ...quiet, warn })
+    await until('it has tried', () => warn.mock.calls.length > 0 || endOf(b) === chain.statement.notAfter)
+    expect(endOf(b) === chain.statement.notAfter).toBe(isTaken)
+  })
+
+  it.each(['running', 'stopped'])('is replaced by the root key when it ends on its %s node', async (state) => {
+    const { founder, gate, sign } = await startDelegate(365)
+    const { net, home } = founder
+    const { network, subject, name } = net.chain.statement
+    laterBy(80 * DAY, founder)
+    net.takeChain(sign({ subject, name }))
+    laterBy(20 * DAY, founder)
+    if (state === 'running') await startRenewal(founder)
+    const other = makeKey()
+    const issued = home.clock.now()
+    const right = home.issuer.delegate(net, other.publicKey, { may: ['revoke'], notAfter: issued + DAY })
+    for (const scope of ['certificates', 'member'] as const)
+      net.takeRevocation(issueRevocation({ network, key: gate.key.publicKey, scope, issued }, other, right).bytes)
+    if (state === 'stopped') await startRenewal(founder)
+    expect(net.fault()).toBeUndefined()
+    expect([net.self.name, net.self.labels, net.chain.statement.renews]).toEqual([name, {}, undefined])
   })
 
   it('does not tie the member to a delegation that is about to end', async () => {
