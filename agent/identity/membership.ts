@@ -54,6 +54,9 @@ export type Issuing = { readonly signer: StatementSigner; readonly delegation: D
 /** The attributes of a member that the policy evaluates. */
 export type Judged = Pick<Member, 'key' | 'name' | 'labels'>
 
+/** See networks/name-contests.ts. */
+type Contests = { has(member: Judged): boolean; refresh(): boolean }
+
 export type MembershipChange = 'revocations' | 'policy' | 'certificate' | 'rights'
 
 export type MembershipOptions = {
@@ -88,6 +91,7 @@ export class Membership {
   #decided: { atMs: number; of: WeakMap<Judged, Map<string, boolean>> } | undefined
   /** When delegations end under which labels were stated. */
   readonly #labelEndsMs = new Set<number>()
+  #contests: Contests | undefined
   #chain: Chain
   #policy: Policy | undefined
 
@@ -239,12 +243,23 @@ export class Membership {
     return isAllowed
   }
 
+  /** Until disposed, grants for a name skip the members whose claim to it is contested. */
+  heed(contests: Contests): Disposable {
+    this.#contests = contests
+    return {
+      [Symbol.dispose]: () => {
+        this.#contests = undefined
+      },
+    }
+  }
+
   /** A member as the policy sees it. The peer id is computed on demand, since few rules need it. */
   subjectOf(member: Judged): Subject {
     let peerId: string | undefined
     return {
       name: member.name,
       labels: this.labelsOf(member),
+      isContested: () => this.#contests?.has(member) ?? false,
       get peerId() {
         peerId ??= peerIdOf(member.key)
         return peerId
@@ -352,12 +367,12 @@ export class Membership {
     return () => void this.#listeners.delete(own)
   }
 
-  /** Call regularly: tells the listeners when a policy or labels have expired with their delegation. */
+  /** Call regularly: tells the listeners when a policy or labels have expired with their delegation, or a name's grants have moved. */
   checkExpiry(): void {
     if (this.#policy !== undefined && !this.#isInTime(this.#policy)) this.#settlePolicy()
     const ended = [...this.#labelEndsMs].filter((endMs) => endMs <= this.#options.now())
     for (const endMs of ended) this.#labelEndsMs.delete(endMs)
-    if (ended.length > 0) this.#notify('revocations')
+    if (this.#contests?.refresh() || ended.length > 0) this.#notify('revocations')
   }
 
   /** Call after importing, exporting or removing the root key. */

@@ -162,16 +162,27 @@ export function removalWarnings(
   })
 }
 
-/** Members that another issuer gave a name which this node has, gave or promised. */
+/** Members that another issuer gave a name which this node has, gave or promised, and other names that several members have. */
 export function contestedWarnings({ name: network, known }: ClosedNetwork): Warning[] {
-  return known
-    .decoys()
+  const decoys = known.decoys()
+  const taken = new Set(decoys.map(({ name }) => name))
+  const shared = known
+    .sharedNames()
+    .filter((name) => !taken.has(name))
+    .slice(0, NAMED_MAX)
+    .map((name) => ({
+      code: 'member.name-contested',
+      message: `several members of "${network}" are called ${name}, so that name reaches none of them, and grants for it may not apply`,
+      next: `\`agent member ls --network ${network}\` shows them. Rename or revoke all but one, on the machine with the root key.`,
+    }))
+  return decoys
     .slice(0, NAMED_MAX)
     .map(({ key, name }) => ({
       code: 'member.name-contested',
       message: `another issuer gave the name ${name} in "${network}" to ${peerIdOf(key)}, but this machine has it, gave it to another, or made an invitation for it`,
       next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
     }))
+    .concat(shared)
 }
 
 export function syncWarnings(

@@ -141,6 +141,35 @@ export class KnownMembers {
     return [...new Map(decoys.map((one) => [hexOf(one.key), one])).values()]
   }
 
+  /**
+   * The keys that have the name in a certificate. All are contested but the one with the best claim, if there is just one: this node, then the member
+   * that it gave the name to, then one that has it from the root key alone. Dates do not count, since issuers choose them.
+   */
+  claimsTo(name: string): { key: Uint8Array; isContested: boolean }[] {
+    const { id, chain } = this.#membership
+    const assignee = this.#witnesses.issuer.names.assigneeOf(id, name)
+    const all = this.#all(name)
+    const current = all.filter((one) => one.name === name)
+    const [best, rival] =
+      [
+        current.filter(({ key }) => sameBytes(key, chain.statement.subject)),
+        current.filter(({ key }) => assignee !== undefined && sameBytes(key, assignee)),
+        current.filter((one) => isByRootAlone(one.chain)),
+        current,
+      ].find((some) => some.length > 0) ?? all
+    return all.map((one) => ({
+      key: one.key,
+      isContested: one !== best || rival !== undefined || this.#isUninvited({ key: one.key, name }),
+    }))
+  }
+
+  /** The names that several members announce or present. */
+  sharedNames(): string[] {
+    const connected = this.#witnesses.gate.membersOf(this.#membership.network).map(({ member }) => member)
+    const byName = Map.groupBy([...(this.#announced?.list() ?? []), ...connected], ({ name }) => name)
+    return [...byName].flatMap(([name, all]) => (distinct(all.map(({ key }) => key)).length > 1 ? name : []))
+  }
+
   /** Whether a member, other than `except`, announces the name, was given it by this node, or is this node. */
   isTaken(name: string, except?: Uint8Array): boolean {
     const bearers = [...(this.#announced?.list().filter((one) => one.name === name) ?? []), ...this.#assignedAs(name)]

@@ -127,7 +127,11 @@ export const DEFAULT_GRANTS: readonly Grant[] = [
 export type PolicyCheck = { isRevoked(key: Uint8Array): boolean; isVoid(signed: Signed): boolean }
 
 /** The member attributes that selectors match. */
-export type Subject = Pick<Member, 'name' | 'labels'> & { readonly peerId?: string }
+export type Subject = Pick<Member, 'name' | 'labels'> & {
+  readonly peerId?: string
+  /** Whether another key has at least as good a claim to the name. */
+  readonly isContested?: () => boolean
+}
 
 export type Decision =
   /** `text` is the grant as people write it; `index` its place in the document. */
@@ -396,6 +400,7 @@ export function overlaps(one: string, other: string): boolean {
 export function selects(selector: string, subject: Subject): boolean {
   if (selector === '*') return true
   if (selector.startsWith('peer:')) return selector.slice(5) === subject.peerId
+  if (selector === `name:${subject.name}`) return !subject.isContested?.()
   if (selector.startsWith('name:')) return fitsName(selector.slice(5), subject.name)
   if (!selector.startsWith('label:')) return false
   const [key, value] = labelIn(selector.slice(6))
@@ -409,7 +414,14 @@ function labelIn(text: string): [key: string, value: string] {
 
 function missingText(grants: readonly Rule[], from: Subject, to: Subject, verb: string): string {
   const wanted = `no grant gives ${verb} from ${subjectText(from)} to ${subjectText(to)}`
-  const near = grants.find(({ allow }) => allow.some((one) => covers(one, verb)))
+  const relevant = grants.filter(({ allow }) => allow.some((one) => covers(one, verb)))
+  for (const [side, { name, isContested }] of [
+    ['from', from],
+    ['to', to],
+  ] as const)
+    if (relevant.some((one) => one[side] === `name:${name}`) && isContested?.())
+      return `${wanted}; name:${name} does not count, because that name was also given to another machine`
+  const [near] = relevant
   if (near !== undefined) {
     const who = selects(near.from, from) ? 'to' : 'from'
     return `${wanted}; the nearest, "${ruleText(near)}", is ${who === 'to' ? `to ${near.to}` : `from ${near.from}`}`

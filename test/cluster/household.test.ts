@@ -255,6 +255,12 @@ describe('a household', () => {
     const fetches = [`get vault/tool --network home --to ${lab.path('got')}`, 'run vault/tool --network home']
     for (const line of ['allow vault api:admin --yes', '--on vault status', ...fetches])
       expect(await refuses(nas, ...line.split(' '))).toContain('did not use the invitation')
+    const policy = await type(nas, 'policy show')
+    const grant = '[[grants]]\nfrom = "name:vault"\nto = "*"\nallow = ["api:read"]'
+    await type(nas, `policy set ${lab.file('vault.toml', `${policy}\n${grant}`)} --yes`)
+    await soon(() => type(impostor, 'policy show')).toContain('name:vault')
+    await refuses(impostor, '--on', (await nas.status()).peerId, 'status')
+    await type(nas, `policy set ${lab.file('before.toml', policy)} --yes`)
     await type(nas, `member revoke ${(await impostor.status()).peerId} --yes`)
     expect(await warningsOf(nas)).not.toContain('member.name-contested')
     expect(await refuses(nas, 'show', 'vault/tool', '--network', 'open')).toContain('no member is called vault now')

@@ -13,6 +13,7 @@ import { contestedWarnings } from '../../../agent/members/warnings.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { KnownMembers } from '../../../agent/networks/known-members.ts'
 import { memberNamed } from '../../../agent/networks/member-named.ts'
+import { NameContests } from '../../../agent/networks/name-contests.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
 import { takesName } from '../../../agent/routing/member-names.ts'
@@ -90,6 +91,36 @@ describe('a member', () => {
     expect(views.keyOf(net, peerId)).toEqual({ key: publicKey, name: null })
     expect(() => views.member(net, peerId)).toThrow(notFound)
     expect(() => views.keyOf(net, 'nobody')).toThrow(notFound)
+  })
+})
+
+describe('a grant for a name that two members have', () => {
+  it.each(['a delegate', 'the root key', 'this node'])('skips the second if the first has it from %s', (source) => {
+    const connected: Member[] = []
+    const { net, issuer, network } = makeViews({}, connected)
+    const contests = new NameContests(network.known)
+    using _heeded = net.heed(contests)
+    issuer.setPolicy(net, [
+      { from: 'name:db', to: '*', allow: ['api:admin'] },
+      { from: 'name:d*', to: '*', allow: ['api:read'] },
+    ])
+    const delegation = issuer.delegate(net, makeKey().publicKey, { may: ['issue'], notAfter: NOW + DAY })
+    const second = { ...net.self, name: 'db', key: makeKey().publicKey, chain: { ...net.chain, delegation } }
+    const first = { ...second, key: publicKey, ...(source === 'the root key' && { chain: net.chain }) }
+    if (source === 'this node') issuer.issue(net, { subject: publicKey, name: 'db', labels: {} })
+    connected.push(first)
+    expect(net.allows(first, 'api:admin')).toBe(true)
+    connected.push(second)
+    contests.note(second)
+    net.checkExpiry()
+    expect(net.allows(first, 'api:admin')).toBe(source !== 'a delegate')
+    expect(net.decide(second, net.self, 'api:admin')).toMatchObject({ missing: expect.stringContaining('also given') })
+    expect(net.allows(second, 'api:read')).toBe(true)
+    expect(() => network.known.meantBy('db')).toThrow(usage)
+    expect(contestedWarnings(network)).toHaveLength(1)
+    connected.pop()
+    net.checkExpiry()
+    expect(net.allows(first, 'api:admin')).toBe(true)
   })
 })
 
