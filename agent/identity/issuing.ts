@@ -316,6 +316,11 @@ export class Issuer {
     )
   }
 
+  /** The name that `known` gives, without the cost of merging the key's labels. */
+  nameOf(membership: Membership, key: Uint8Array): string | undefined {
+    return this.#held(membership, key)[0]?.name
+  }
+
   /** The keys that this node has certified, or only those on record under `name`. */
   subjects({ id }: Membership, name?: string): Uint8Array[] {
     return name === undefined ? this.#certificates.subjects(id) : this.#certificates.holdersOf(id, name)

@@ -238,8 +238,9 @@ export class AdmissionControl implements Disposable {
   }
 
   #memberName(membership: Membership, key: Uint8Array): string | undefined {
-    if (sameBytes(key, membership.self.key)) return membership.self.name
-    const name = this.issuer.known(membership, key)?.name
+    const own = membership.chain.statement
+    if (sameBytes(key, own.subject)) return own.name
+    const name = this.issuer.nameOf(membership, key)
     return name && this.nameOf(membership, { key, name })
   }
 

@@ -11,6 +11,7 @@ import type { AuditEntry } from '../../../agent/members/audit/api.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { AdmissionControl } from '../../../agent/networks/admission-control.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
+import { hexOf } from '../../../protocols/hex.ts'
 import { SOON_MS_MAX, soon } from '../../waiting.ts'
 import { quiet, startHost } from '../mesh/nodes.ts'
 
@@ -144,4 +145,15 @@ describe('admission control', () => {
       { event: 'certificate.renewed', network: 'home', name: 'founder' },
     ])
   })
+})
+
+it("audits a label statement without merging all of that member's statements again", async () => {
+  const { admission, audited } = await start()
+  const home = admission.networks.create('home', { memberName: 'founder' })
+  const key = ephemeralNodeKey().publicKey
+  admission.issuer.issue(home, { subject: key, name: 'web', labels: {} })
+  const merged = vi.spyOn(home.revocations, 'labelsNow')
+  admission.issuer.removeLabels(home, key, ['role'])
+  expect(merged.mock.calls.map(([one]) => hexOf(one))).not.toContain(hexOf(key))
+  expect(await audited()).toContainEqual(expect.objectContaining({ event: 'member.labelled', name: 'web' }))
 })
