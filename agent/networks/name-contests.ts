@@ -35,7 +35,7 @@ export class NameContests {
 
   /** Returns whether an earlier answer has changed since the last call. */
   refresh(): boolean {
-    for (const name of [...this.#due]) this.#judge(name)
+    for (const name of this.#due) this.#judge(name)
     const hasChanged = this.#hasChanged
     this.#hasChanged = false
     return hasChanged
