@@ -54,6 +54,9 @@ export type Issuing = { readonly signer: StatementSigner; readonly delegation: D
 /** The attributes of a member that the policy evaluates. */
 export type Judged = Pick<Member, 'key' | 'name' | 'labels'>
 
+/** See networks/name-contests.ts. */
+type Contests = { has(member: Judged): boolean; refresh(): boolean }
+
 export type MembershipChange = 'revocations' | 'policy' | 'certificate' | 'rights'
 
 export type MembershipOptions = {
@@ -88,6 +91,7 @@ export class Membership {
   #decided: { atMs: number; of: WeakMap<Judged, Map<string, boolean>> } | undefined
   /** When delegations end under which labels were stated. */
   readonly #labelEndsMs = new Set<number>()
+  #contests: Contests | undefined
   #chain: Chain
   #policy: Policy | undefined
 
@@ -239,12 +243,23 @@ export class Membership {
     return isAllowed
   }
 
+  /** Until disposed, grants for a name skip the members whose claim to it is contested. */
+  heed(contests: Contests): Disposable {
+    this.#contests = contests
+    return {
+      [Symbol.dispose]: () => {
+        this.#contests = undefined
+      },
+    }
+  }
+
   /** A member as the policy sees it. The peer id is computed on demand, since few rules need it. */
   subjectOf(member: Judged): Subject {
     let peerId: string | undefined
     return {
       name: member.name,
       labels: this.labelsOf(member),
+      isContested: () => this.#contests?.has(member) ?? false,
       get peerId() {
         peerId ??= peerIdOf(member.key)
         return peerId
@@ -328,13 +343,21 @@ export class Membership {
     if (sameBytes(chain.bytes, this.#chain.bytes)) return false
     if (chain.statement.issued <= this.#chain.statement.issued && this.fault() === undefined) return false
     const { issuer, renews } = this.#chain.statement
-    // For #fallBack. One per issuer, so the root's delegations limit their number.
-    if (renews === undefined && this.fault() === undefined)
-      rows.putStatement(this.id, { kind: 'certificate', key: hexOf(issuer), bytes: this.#chain.bytes }, true)
+    // Only the first kind is for #fallBack. One of each per issuer, so the root's delegations limit their number.
+    const kind = renews === undefined && this.fault() === undefined ? 'certificate' : 'former-certificate'
+    rows.putStatement(this.id, { kind, key: hexOf(issuer), bytes: this.#chain.bytes }, true)
     rows.setChain(this.id, chain.bytes)
     this.#chain = chain
     this.#notify('certificate')
     return true
+  }
+
+  /** This node's certificate, and the last ones that it had from each issuer. */
+  chainsHeld(): Chain[] {
+    const held = [this.#chain]
+    for (const kind of ['certificate', 'former-certificate'] as const)
+      this.#load(kind, (bytes) => held.push(decodeChain(bytes)))
+    return held
   }
 
   /** Subscribes to changes. Returns a function that unsubscribes. */
@@ -344,12 +367,12 @@ export class Membership {
     return () => void this.#listeners.delete(own)
   }
 
-  /** Call regularly: tells the listeners when a policy or labels have expired with their delegation. */
+  /** Call regularly: tells the listeners when a policy or labels have expired with their delegation, or a name's grants have moved. */
   checkExpiry(): void {
     if (this.#policy !== undefined && !this.#isInTime(this.#policy)) this.#settlePolicy()
     const ended = [...this.#labelEndsMs].filter((endMs) => endMs <= this.#options.now())
     for (const endMs of ended) this.#labelEndsMs.delete(endMs)
-    if (ended.length > 0) this.#notify('revocations')
+    if (this.#contests?.refresh() || ended.length > 0) this.#notify('revocations')
   }
 
   /** Call after importing, exporting or removing the root key. */
