@@ -270,11 +270,10 @@ export class Records implements Disposable {
 
   /** Whether `noteUse` was called for the publisher. */
   wasOfUse(peerId: string): boolean {
-    const publisher = publisherOf(peerId)
-    return publisher !== undefined && this.#used.has(publisher)
+    return this.#used.hasPeer(peerId)
   }
 
-  /** Notes that this node has fetched a publisher's content, so that strangers cannot crowd out its records. */
+  /** Notes that this node has fetched a publisher's content, so that strangers cannot crowd out its records or connections. */
   noteUse(peerId: string): void {
     const publisher = publisherOf(peerId)
     try {

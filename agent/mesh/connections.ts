@@ -7,6 +7,7 @@ import type { Connection, Libp2p, PeerId } from '@libp2p/interface'
 import { withTimeout } from '../abort.ts'
 import { hostIn, isOurs, rangeOf } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
+import { type Claimant, reservedAmong } from './limits/reserve.ts'
 import type { Standing } from './limits/served-streams.ts'
 import { type Holder, yielding } from './limits/yielding.ts'
 import type { Liveness } from './liveness.ts'
@@ -53,6 +54,7 @@ export type ConnectionsInit = {
   /** Whether the connection was hole-punched. */
   isPunched: (connection: Connection) => boolean
   gate: Pick<Gate, 'isMember'>
+  wasOfUse: (peerId: string) => boolean
   maxPeers: number
 }
 
@@ -61,15 +63,17 @@ export class Connections {
   readonly #liveness: ConnectionsInit['liveness']
   readonly #isPunched: ConnectionsInit['isPunched']
   readonly #gate: ConnectionsInit['gate']
+  readonly #wasOfUse: ConnectionsInit['wasOfUse']
   readonly #inboundMax: number
   /** Evicted connections, which report 'open' until their streams have closed. */
   readonly #leaving = new WeakSet<Connection>()
 
-  constructor({ node, liveness, isPunched, gate, maxPeers }: ConnectionsInit) {
+  constructor({ node, liveness, isPunched, gate, wasOfUse, maxPeers }: ConnectionsInit) {
     this.#node = node
     this.#liveness = liveness
     this.#isPunched = isPunched
     this.#gate = gate
+    this.#wasOfUse = wasOfUse
     this.#inboundMax = Math.max(INBOUND_MAX_LEAST, maxPeers * INBOUND_FACTOR)
   }
 
@@ -93,7 +97,7 @@ export class Connections {
 
   /**
    * Call when a peer connects: evicts another inbound peer if there are too many. Members and strangers are counted separately, so strangers can never
-   * lock out a member. Outbound connections are left to the connection manager.
+   * lock out a member. Peers that were of use have a reserve among the strangers. Outbound connections are left to the connection manager.
    */
   makeRoomFor(newcomer: Connection): void {
     if (newcomer.direction === 'outbound') return
@@ -105,8 +109,10 @@ export class Connections {
       )
       .filter(({ remotePeer }) => this.#gate.isMember(remotePeer.toString()) === isMember)
     if (others.length < this.#inboundMax) return
+    const holders = others.map((connection) => this.#holderOf(connection))
+    const reserved = reservedAmong(holders, this.#inboundMax)
     const leaving = yielding(
-      others.map((connection) => this.#holderOf(connection)),
+      holders.filter((one) => !reserved.has(one)),
       groupOf(newcomer),
     )?.connection
     if (leaving === undefined) return
@@ -141,10 +147,15 @@ export class Connections {
     }
   }
 
-  #holderOf(connection: Connection): Holder & { connection: Connection } {
+  #holderOf(connection: Connection): Holder & Claimant & { connection: Connection } {
     const openedMs = connection.timeline.open - performance.timeOrigin
     const activeMs = isBusy(connection) ? performance.now() : Math.max(openedMs, this.#liveness.activeMs(connection))
-    return { connection, group: groupOf(connection), activeMs }
+    return {
+      connection,
+      group: groupOf(connection),
+      activeMs,
+      wasOfUse: this.#wasOfUse(connection.remotePeer.toString()),
+    }
   }
 
   #linkOf(connection: Connection): Link {

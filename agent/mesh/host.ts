@@ -87,6 +87,8 @@ export class Host implements Streams, AsyncDisposable {
   readonly peerId: string
   /** Whether a connected peer shares a closed network with this node. */
   readonly isMember: (peerId: string) => boolean
+  /** Whether a peer is in the tier between members and strangers: see limits/reserve.ts. */
+  readonly wasOfUse = (peerId: string): boolean => this.#wasOfUse(peerId) && !this.isMember(peerId)
   readonly #node: Libp2p<Services>
   readonly #log: Log
   readonly #liveness: Liveness
@@ -112,6 +114,7 @@ export class Host implements Streams, AsyncDisposable {
   #relays: Pick<Relays, 'knows' | 'reach'> | undefined
   #announced: DiallerOptions['announced'] = () => undefined
   #isBootstrap: StackOptions['isBootstrap'] = () => false
+  #wasOfUse: (peerId: string) => boolean = () => false
 
   private constructor(
     node: Libp2p<Services>,
@@ -130,7 +133,7 @@ export class Host implements Streams, AsyncDisposable {
     this.#identifying = new Identifying({ ask: (connection, how) => identify.identify(connection, how), log })
     this.quic = quic
     const isPunched = (connection: Connection) => quic?.isPunched(connection) === true
-    this.#connections = new Connections({ node, liveness, gate, isPunched, maxPeers })
+    this.#connections = new Connections({ node, liveness, gate, wasOfUse: this.wasOfUse, isPunched, maxPeers })
     const isDirect = (peer: PeerId) => this.#connections.isDirect(peer)
     const announced = (peerId: string) => this.#announced(peerId)
     this.#dialler = new Dialler({ node, hasQuic: quic !== undefined, isDirect, hearsay: this.#hearsay, announced, log })
@@ -299,6 +302,11 @@ export class Host implements Streams, AsyncDisposable {
     this.#isBootstrap = isBootstrap
   }
 
+  /** Sets where to look up whether a peer was of use. */
+  useWasOfUse(wasOfUse: (peerId: string) => boolean): void {
+    this.#wasOfUse = wasOfUse
+  }
+
   /** For Relays: ensures a direct connection. */
   async connectDirect(peerId: string, signal: AbortSignal): Promise<void> {
     if (!this.isDirect(peerId)) await this.#dialler.dialKnown(peerIdFromString(peerId), signal)
@@ -361,7 +369,7 @@ export class Host implements Streams, AsyncDisposable {
       async (stream, connection) => {
         const peerId = connection.remotePeer.toString()
         try {
-          const standing = standingOf(connection, this)
+          const standing = { ...standingOf(connection, this), wasOfUse: this.wasOfUse(peerId) }
           if (!served.admits(stream, standing)) throw new Error('too many streams')
           this.#strangersTime.pace(stream, connection)
           await served.run(stream, standing, () => handler(stream, peerId))

@@ -107,6 +107,7 @@ export class Network {
       wasOfUse: (peerId) => records.wasOfUse(peerId),
       groupOf: (peerId) => host.groupOf(peerId),
     }
+    host.useWasOfUse(standings.wasOfUse)
     const init = { id, name, self, db, records, nodes, names: nodes, streams: host, providers, standings, log }
     const network = new Network(init)
     await network.run(parts, stack, () => {

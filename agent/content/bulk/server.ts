@@ -30,6 +30,7 @@ import {
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { rangeOf } from '../../mesh/addresses.ts'
+import { type Claimant, reservedAmong } from '../../mesh/limits/reserve.ts'
 import { leavingFor } from '../../mesh/limits/served-streams.ts'
 import { type Holder, yielding } from '../../mesh/limits/yielding.ts'
 import { Deadline } from '../fetch/deadline.ts'
@@ -59,6 +60,8 @@ export type BulkServerInit = {
   pieces: Pick<PieceServer, 'mayGive' | 'serveBulk'>
   /** Whether the peer shares a closed network with this node. */
   isMember: (peerId: string) => boolean
+  /** Whether the peer may use the reserve among the strangers' slots. */
+  wasOfUse?: (peerId: string) => boolean
   /** The peer's IP address, unless it is relayed. */
   hostOf?: (peerId: string) => string | undefined
   /** Resolves when more of the peer's input may be processed, so that its cost is charged as it is on streams. */
@@ -84,7 +87,7 @@ type Offer = {
   expected: string | undefined
 }
 /** An offer or a connection, as the quotas see it. */
-type Slot = Holder & { peerId: string; evict(): void }
+type Slot = Holder & Claimant & { peerId: string; evict(): void }
 
 export class BulkServer implements AsyncDisposable {
   readonly #init: BulkServerInit
@@ -223,36 +226,43 @@ export class BulkServer implements AsyncDisposable {
   /** Returns how many of the `wanted` offers the peer may have. */
   #makeRoom(peerId: string, wanted: number): number {
     const [isMember, group] = [this.#init.isMember(peerId), this.#groupOf(peerId)]
+    const newcomer = { isMember, group, wasOfUse: this.#wasOfUse(peerId) }
     const alike = this.#slots().filter((one) => this.#init.isMember(one.peerId) === isMember)
     const most = Math.min(wanted, CONNECTIONS_PER_PEER_MAX - alike.filter((one) => one.peerId === peerId).length)
     for (let room = 0; room < most; room++) {
       const ofRange = alike.filter((one) => one.group === group)
       const isRangeFull = ofRange.length >= CONNECTIONS_PER_RANGE_MAX
       if (isRangeFull || alike.length >= CONNECTIONS_MAX) {
-        const leaving = isMember ? undefined : leavingFor({ isMember, group }, isRangeFull ? ofRange : alike)
+        const reserved = reservedAmong([...alike, newcomer], CONNECTIONS_MAX)
+        const leaving = isMember ? undefined : leavingFor(newcomer, isRangeFull ? ofRange : alike, reserved)
         if (leaving === undefined) return room
         alike.splice(alike.indexOf(leaving), 1)
         leaving.evict()
       }
       // Stands for the new offer, which is never idle.
-      alike.push({ peerId, group, activeMs: Number.POSITIVE_INFINITY, evict: () => undefined })
+      alike.push({ ...newcomer, peerId, activeMs: Number.POSITIVE_INFINITY, evict: () => undefined })
     }
     return most
   }
 
+  /** Connections come first, so that they have the better claim to the reserve. */
   #slots(): Slot[] {
     const slots: Slot[] = []
     const add = (peerId: string, activeMs: number, evict: () => void) =>
-      slots.push({ peerId, group: this.#groupOf(peerId), activeMs, evict })
-    for (const [identity, { control, madeMs }] of this.#offers)
-      add(control.peerId, madeMs, () => this.#offers.delete(identity))
+      slots.push({ peerId, group: this.#groupOf(peerId), wasOfUse: this.#wasOfUse(peerId), activeMs, evict })
     for (const { peerId, sockets } of this.#controlStreams)
       for (const [socket, activeMs] of sockets)
         add(peerId, activeMs, () => {
           sockets.delete(socket)
           socket.destroy()
         })
+    for (const [identity, { control, madeMs }] of this.#offers)
+      add(control.peerId, madeMs, () => this.#offers.delete(identity))
     return slots
+  }
+
+  #wasOfUse(peerId: string): boolean {
+    return this.#init.wasOfUse?.(peerId) === true
   }
 
   #groupOf(peerId: string): string {

@@ -1,12 +1,13 @@
 /**
  * Limits the inbound streams of one protocol across all peers. Members and strangers are counted separately, so strangers can never block a member. At
  * the limit, an idle stream is evicted (yielding.ts). If none is idle, the new stream is refused, unless another address range holds far more
- * or a stranger's range holds none.
+ * or a stranger's range holds none. Peers that were of use have a reserve among the strangers (reserve.ts).
  *
  * A handler may outlive its stream. Such handlers are limited too, or a peer could start any number by resetting its streams.
  */
 import type { Stream } from '@libp2p/interface'
 import { onClosed } from './closed-streams.ts'
+import { type Claimant, reservedAmong } from './reserve.ts'
 import { type Holder, yielding } from './yielding.ts'
 
 /** A stream is idle after this: longer than a peer waits for its turn when this node uploads to many. */
@@ -24,7 +25,7 @@ export type HandleOptions = {
 }
 
 /** How a peer is counted for quotas. */
-export type Standing = { readonly isMember: boolean; readonly group: string }
+export type Standing = Claimant & { readonly isMember: boolean }
 type Served = Holder & Standing & { readonly stream: Stream; activeMs: number; isReported: boolean }
 
 const servedOf = new WeakMap<Stream, Served>()
@@ -42,17 +43,17 @@ export class ServedStreams {
   }
 
   /** Tries to reserve a slot until the stream closes. */
-  admits(stream: Stream, { isMember, group }: Standing): boolean {
-    if (this.#hasLeftTooMany({ isMember, group })) return false
+  admits(stream: Stream, standing: Standing): boolean {
+    if (this.#hasLeftTooMany(standing)) return false
     if (this.#max === undefined) return true
-    const alike = [...this.#all].filter((one) => one.isMember === isMember)
+    const alike = [...this.#all].filter((one) => one.isMember === standing.isMember)
     if (alike.length >= this.#max) {
-      const leaving = leavingFor({ isMember, group }, alike)
+      const leaving = leavingFor(standing, alike, reservedAmong([...alike, standing], this.#max))
       if (leaving === undefined) return false
       this.#all.delete(leaving)
       leaving.stream.abort(new Error('stream evicted to make room for another'))
     }
-    const served: Served = { stream, isMember, group, activeMs: performance.now(), isReported: false }
+    const served: Served = { ...standing, stream, activeMs: performance.now(), isReported: false }
     servedOf.set(stream, served)
     const send = stream.send.bind(stream)
     stream.send = (data) => {
@@ -98,8 +99,14 @@ export function reportedActivity(stream: Stream): () => void {
   }
 }
 
-/** The holder that gives up its slot for a newcomer, if any has to. `activeMs` is a reading of `performance.now()`. */
-export function leavingFor<One extends Holder>({ isMember, group }: Standing, alike: readonly One[]): One | undefined {
+/** The holder that gives up its slot for a newcomer, if any has to. `reserved` may include the newcomer. `activeMs` is a reading of `performance.now()`. */
+export function leavingFor<One extends Holder>(
+  newcomer: Standing,
+  holders: readonly One[],
+  reserved: ReadonlySet<Claimant>,
+): One | undefined {
+  const { isMember, group } = newcomer
+  const alike = holders.filter((one) => !reserved.has(one))
   const now = performance.now()
   const quiet = yielding(
     alike.filter(({ activeMs }) => now - activeMs > QUIET_MS),
@@ -108,6 +115,6 @@ export function leavingFor<One extends Holder>({ isMember, group }: Standing, al
   if (quiet !== undefined) return quiet
   const countOf = (one: string) => alike.filter((other) => other.group === one).length
   const busy = yielding(alike, group)
-  if (!isMember && countOf(group) === 0) return busy
+  if (reserved.has(newcomer) || (!isMember && countOf(group) === 0)) return busy
   return busy !== undefined && countOf(busy.group) > UNFAIR_FACTOR * (countOf(group) + 1) ? busy : undefined
 }

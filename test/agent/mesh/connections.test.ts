@@ -25,6 +25,7 @@ class Crowd {
     },
     isPunched: () => false,
     gate: { isMember: (peerId) => this.members.has(peerId) },
+    wasOfUse: () => false,
     maxPeers: 24,
   })
 

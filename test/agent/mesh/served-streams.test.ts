@@ -7,9 +7,9 @@ import { streamPair } from '../../stream-pair.ts'
 const MAX = 8
 const QUIET_MS = 11_000
 
-function ask(served: ServedStreams, group: string, count = 1, isMember = false) {
+function ask(served: ServedStreams, group: string, count = 1, isMember = false, wasOfUse = false) {
   const streams = Array.from({ length: count }, () => streamPair()[0])
-  const admitted = streams.filter((stream) => served.admits(stream, { isMember, group }))
+  const admitted = streams.filter((stream) => served.admits(stream, { isMember, group, wasOfUse }))
   return { admitted, open: () => admitted.filter(({ status }) => status === 'open').length }
 }
 
@@ -47,6 +47,18 @@ describe('streams of one protocol', () => {
       for (let nth = 0; nth < MAX; nth++) ask(served, `${nth}`, 1, isMember)
       expect(ask(served, 'new', 2, isMember).open()).toBe(isMember ? 0 : 1)
     }
+  })
+
+  test.each([
+    ['a quarter in all', (nth: number) => `45.8.${nth}`, 8],
+    ['a sixteenth for one range', () => '45.8.0', 2],
+    ['a sixteenth for one IPv6 site', (nth: number) => `2001:db8:1:${nth}00`, 2],
+  ])('of peers that were of use leave to newcomers all but %s', (_, rangeOf, kept) => {
+    const length = 32
+    const served = new ServedStreams({ maxStreams: length, maxInboundStreams: MAX })
+    const useful = Array.from({ length }, (_, nth) => ask(served, rangeOf(nth), 1, false, true))
+    for (let nth = 0; nth < 2 * length; nth++) expect(ask(served, `45.9.${nth}`).open()).toBe(1)
+    expect(useful.filter(({ open }) => open() > 0)).toHaveLength(kept)
   })
 
   test('whose handler reports activity are idle whatever else they send', () => {
