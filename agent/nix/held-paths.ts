@@ -64,10 +64,11 @@ export class HeldPaths {
     return evenIfPrivate || row?.private === 0 ? infoOf(row) : undefined
   }
 
-  /** Whether only private paths have this NAR. */
-  isPrivateNar(digest: Digest): boolean {
+  /** `private` if only private paths have this NAR. An `unknown` one may be private too: its row comes after the blob, and can go before it. */
+  accessTo(digest: Digest): 'public' | 'private' | 'unknown' {
     const rows = this.#db.prepare('SELECT 1 FROM nix_held WHERE private = ? AND digest = ?')
-    return rows.get(1, digest) !== undefined && rows.get(0, digest) === undefined
+    if (rows.get(0, digest) !== undefined) return 'public'
+    return rows.get(1, digest) === undefined ? 'unknown' : 'private'
   }
 
   /** A path from an upstream cache that is shared in the network. Never a private one: a member would serve it to all its users. */

@@ -38,7 +38,7 @@ type Deps = PeerOffersDeps & {
   key: Pick<CacheKey, 'sign'>
   trust: Pick<TrustedKeys, 'changes'>
   blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'>
-  held: Pick<HeldPaths, 'byHashPart' | 'isPrivateNar'>
+  held: Pick<HeldPaths, 'byHashPart' | 'accessTo'>
   fetcher: BlobFetcher
   upstreams: Pick<Upstreams, 'find' | 'fetch'>
   /** Used when there is no space to store a NAR. */
@@ -164,11 +164,14 @@ export class Substituter implements AsyncDisposable {
     return path?.narHash === digest && trust.judge(path, path.signatures).ok
   }
 
-  /** An offer gives access only to bytes that its own network has supplied, if it is unsigned or the copy here is not for this caller. */
+  /** An offer gives access only to bytes that its own network has supplied, if it is unsigned or the copy here may be private. */
   #needsProof(digest: Digest, { isUnsigned, network }: Answered, { mayPush }: Caller): boolean {
     const { held, blobs } = this.#deps
-    const isGuarded = isUnsigned || (!mayPush && held.isPrivateNar(digest))
-    return isGuarded && !Array.from(blobs.networksOf(digest)).some((one) => one === network)
+    const access = mayPush ? 'public' : held.accessTo(digest)
+    if (access === 'public' && !isUnsigned) return false
+    // The NAR of a peer's signed offer may have come from another network than the narinfo.
+    const isAnyEnough = access === 'unknown' && !isUnsigned && network !== undefined
+    return !Array.from(blobs.networksOf(digest)).some((one) => isAnyEnough || one === network)
   }
 
   /** Fetches the NAR and stores it for later requests. */

@@ -57,7 +57,7 @@ export type UpstreamsInit = {
   urls: readonly string[]
   netrc?: UpstreamOptions['netrc']
   blobs: Pick<BlobStore, 'write' | 'has'>
-  held: Pick<HeldPaths, 'putCached' | 'isPrivateNar'>
+  held: Pick<HeldPaths, 'putCached' | 'accessTo'>
   trust: Pick<TrustedKeys, 'judge'>
   storeDirectory: string
   /** Id of the network in which a cache's content is shared: the named one, or the only one. Undefined if it is not shared. */
@@ -158,7 +158,7 @@ export class Upstreams implements AsyncDisposable {
   async fetch(digest: Digest, hashPart: string, signal: AbortSignal, mayPush = false): Promise<void> {
     const { blobs, held } = this.#init
     const withLogins = this.#usesLogins(mayPush)
-    while (!blobs.has(digest) || (!mayPush && held.isPrivateNar(digest))) {
+    while (!blobs.has(digest) || (!mayPush && held.accessTo(digest) !== 'public')) {
       signal.throwIfAborted()
       const running = this.#jobs.get(digest)
       const job = running && !running.stop.signal.aborted ? running : this.#begin(digest, hashPart, withLogins)
@@ -231,7 +231,7 @@ export class Upstreams implements AsyncDisposable {
     const { networkOf, blobs, shared, held } = this.#init
     const network = isPrivate && upstream.network === undefined ? undefined : networkOf(upstream.network)
     const fetch = () => this.#download(found, network, signal)
-    // A copy that is here already is private, and a member's claim to have one too must not end that.
+    // A copy that is here already may be private, and a member's claim to have one too must not end that.
     if (network === undefined || blobs.has(info.narHash)) await fetch()
     else await shared.once(info.narHash, info.narSize, network, fetch, signal)
     held.putCached(info, network, isPrivate)

@@ -63,6 +63,14 @@ it('is not unlocked by a peer that repeats its narinfo, until the peer supplies 
   expect(await statuses(false)).toEqual([200])
 })
 
+it('must come from a public cache again if nothing says how the copy here was fetched', async () => {
+  const { nix, root, open, here, statuses } = await privatePath()
+  await statuses(true)
+  here.held.forget(root)
+  await open.add(nix.store, root)
+  expect([await statuses(false), open.nars.length]).toEqual([[200], 1])
+})
+
 it('is for everyone once a public cache has supplied it', async () => {
   const { nix, root, open, statuses } = await privatePath()
   await statuses(true)
