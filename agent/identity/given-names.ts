@@ -4,10 +4,11 @@
  */
 
 import { fromHex, hexOf } from '../../protocols/hex.ts'
+import type { Chain } from '../../protocols/membership/certificate.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 
-/** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node assigned. */
+/** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node or the root key assigned. */
 const NAMES_MAX = 100_000
 
 /** Runs after the Networks and Issuer migrations, and imports the names of members already certified here. */
@@ -32,9 +33,11 @@ const SCHEMA = [
    INSERT OR REPLACE INTO given_names SELECT network, name, subject, 1 FROM issued_certificates
      WHERE not_after_ms > unixepoch() * 1000 ORDER BY not_after_ms;
    DROP TABLE last_names;`,
+  'ALTER TABLE given_names ADD COLUMN by_root INTEGER NOT NULL DEFAULT 0;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
+export type Seen = Named & { readonly chain?: Chain }
 
 export class GivenNames {
   readonly #db: Database
@@ -45,16 +48,21 @@ export class GivenNames {
   }
 
   /** Records the names of certified or known members, writing only changes. */
-  note(network: string, members: readonly Named[]): void {
-    const known = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ?')
-    const fresh = members.filter(({ key, name }) => known.get(network, name, hexOf(key)) === undefined)
+  note(network: string, members: readonly Seen[]): void {
+    const rowOf = ({ key, name, chain }: Seen) => [network, name, hexOf(key), chain && isByRootAlone(chain) ? 1 : 0]
+    const known = this.#db.prepare(
+      'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root >= ?',
+    )
+    const fresh = members.filter((one) => known.get(...rowOf(one)) === undefined)
     if (fresh.length === 0) return
     durably(this.#db, () => {
-      const put = this.#db.prepare('INSERT OR IGNORE INTO given_names VALUES (?, ?, ?, 0)')
-      for (const { key, name } of fresh) put.run(network, name, hexOf(key))
+      const put = this.#db.prepare(
+        'INSERT INTO given_names VALUES (?, ?, ?, 0, ?) ON CONFLICT DO UPDATE SET by_root = max(by_root, excluded.by_root)',
+      )
+      for (const one of fresh) put.run(...rowOf(one))
       this.#db
         .prepare(
-          `DELETE FROM given_names WHERE network = $network AND NOT is_assigned AND rowid <=
+          `DELETE FROM given_names WHERE network = $network AND NOT is_assigned AND NOT by_root AND rowid <=
              (SELECT rowid FROM given_names WHERE network = $network ORDER BY rowid DESC LIMIT 1 OFFSET ${NAMES_MAX})`,
         )
         .run({ network })
@@ -66,7 +74,7 @@ export class GivenNames {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
-      this.#db.prepare('INSERT INTO given_names VALUES (?, ?, ?, 1)').run(network, name, hexOf(key))
+      this.#db.prepare('INSERT INTO given_names VALUES (?, ?, ?, 1, 0)').run(network, name, hexOf(key))
     })
   }
 
@@ -84,6 +92,12 @@ export class GivenNames {
       .prepare('SELECT name FROM given_names WHERE network = ? AND key = ? AND is_assigned ORDER BY rowid DESC')
       .get(network, hexOf(key))
     return row && (row.name as string)
+  }
+
+  /** Whether the key has had the name from the root key alone. Its present certificate does not tell, since a delegate can replace that. */
+  wasByRoot(network: string, { key, name }: Named): boolean {
+    const row = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root')
+    return row.get(network, name, hexOf(key)) !== undefined
   }
 
   /** Every key seen under the name since this node last assigned it, earliest first. */
@@ -124,4 +138,8 @@ export class GivenNames {
       .get(network, name)
     return row && (row as { key: string }).key
   }
+}
+
+export function isByRootAlone({ delegation, statement }: Chain): boolean {
+  return delegation === undefined && statement.renews === undefined
 }

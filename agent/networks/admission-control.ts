@@ -10,7 +10,7 @@ import type { Members } from '../catalog/members.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { reasonOf } from '../error.ts'
 import { Audit } from '../identity/audit.ts'
-import type { Named } from '../identity/given-names.ts'
+import type { Named, Seen } from '../identity/given-names.ts'
 import { Invitations } from '../identity/invitations.ts'
 import type { Roll } from '../identity/issuing.ts'
 import { Issuer } from '../identity/issuing.ts'
@@ -184,7 +184,7 @@ export class AdmissionControl implements Disposable {
     this.audit[Symbol.dispose]()
   }
 
-  #noteNames(id: string, members: readonly Named[], log: Log): void {
+  #noteNames(id: string, members: readonly Seen[], log: Log): void {
     try {
       this.issuer.names.note(id, members)
     } catch (error) {

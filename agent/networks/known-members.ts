@@ -7,12 +7,13 @@
  * Nor does a name that this node has promised in an invitation, if a delegate gives it to a key first.
  */
 import { hexOf } from '../../protocols/hex.ts'
-import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import type { Member } from '../../protocols/membership/certificate.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { Members } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
+import { isByRootAlone } from '../identity/given-names.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -143,18 +144,19 @@ export class KnownMembers {
 
   /**
    * The keys that have the name in a certificate. All are contested but the one with the best claim, if there is just one: this node, then the member
-   * that it gave the name to, then one that has it from the root key alone. Dates do not count, since issuers choose them.
+   * that it gave the name to, then one that has had it from the root key alone. Dates do not count, since issuers choose them.
    */
   claimsTo(name: string): { key: Uint8Array; isContested: boolean }[] {
     const { id, chain } = this.#membership
-    const assignee = this.#witnesses.issuer.names.assigneeOf(id, name)
+    const { names } = this.#witnesses.issuer
+    const assignee = names.assigneeOf(id, name)
     const all = this.#all(name)
     const current = all.filter((one) => one.name === name)
     const [best, rival] =
       [
         current.filter(({ key }) => sameBytes(key, chain.statement.subject)),
         current.filter(({ key }) => assignee !== undefined && sameBytes(key, assignee)),
-        current.filter((one) => isByRootAlone(one.chain)),
+        current.filter((one) => isByRootAlone(one.chain) || names.wasByRoot(id, one)),
         current,
       ].find((some) => some.length > 0) ?? all
     return all.map((one) => ({
@@ -268,10 +270,6 @@ export class KnownMembers {
       .concat(issuer.subjects(membership, name))
     return distinct(keys).flatMap((key) => this.of(key) ?? [])
   }
-}
-
-function isByRootAlone({ delegation, statement }: Chain): boolean {
-  return delegation === undefined && statement.renews === undefined
 }
 
 function distinct(keys: readonly Uint8Array[]): Uint8Array[] {

@@ -22,9 +22,10 @@ export class NameContests {
     const hex = hexOf(key)
     const known = this.#claims.get(name)?.get(hex)
     if (known !== undefined) return known
-    // A VPN guest has no certificate, and so no claim.
+    // A VPN guest has no certificate, and a member may have stopped using its own. Either yields to any claim.
     const claims = this.#judge(name)
-    if (!claims.has(hex)) claims.set(hex, false)
+    if (!claims.has(hex)) claims.set(hex, claims.size > 0)
+    if (claims.get(hex) === true) this.#due.add(name)
     return claims.get(hex) === true
   }
 
@@ -43,7 +44,8 @@ export class NameContests {
 
   #judge(name: string): Map<string, boolean> {
     const claims = new Map(this.#known.claimsTo(name).map(({ key, isContested }) => [hexOf(key), isContested]))
-    for (const [hex, was] of this.#claims.get(name) ?? []) this.#hasChanged ||= was !== (claims.get(hex) ?? was)
+    for (const [hex, was] of this.#claims.get(name) ?? [])
+      this.#hasChanged ||= was !== (claims.get(hex) ?? claims.size > 0)
     this.#claims.set(name, claims)
     if (claims.values().some((isContested) => isContested)) this.#due.add(name)
     else this.#due.delete(name)

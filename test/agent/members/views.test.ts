@@ -110,6 +110,10 @@ describe('a grant for a name that two members have', () => {
     if (source === 'this node') issuer.issue(net, { subject: publicKey, name: 'db', labels: {} })
     connected.push(first)
     expect(net.allows(first, 'api:admin')).toBe(true)
+    // A delegate can replace any certificate.
+    issuer.names.note(net.id, [first])
+    connected[0] = { ...first, chain: second.chain }
+    issuer.names.note(net.id, connected)
     connected.push(second)
     contests.note(second)
     net.checkExpiry()
@@ -121,6 +125,7 @@ describe('a grant for a name that two members have', () => {
     connected.pop()
     net.checkExpiry()
     expect(net.allows(first, 'api:admin')).toBe(true)
+    expect(net.allows(second, 'api:admin')).toBe(false)
   })
 })
 
