@@ -32,7 +32,7 @@ it('recognises Chromium', needs('chromium'), async () => {
 it('recognises Firefox, which sends no name to an IP address', needs('firefox'), async () => {
   const hello = await helloFrom((port) => {
     const home = mkdtempSync(join(tmpdir(), 'undernet-firefox-'))
-    const firefox = spawn('firefox-esr', ['--headless', '--profile', home, `https://127.0.0.1:${port}`], {
+    const firefox = spawn('/usr/bin/firefox-esr', ['--headless', '--profile', home, `https://127.0.0.1:${port}`], {
       env: { PATH: process.env.PATH, HOME: home },
       stdio: 'ignore',
       detached: true,
