@@ -132,19 +132,24 @@ async function associate(socket: Socket, requested: SocksAddress, deps: SocksDep
     deps.associations.add(udp)
     udp.on('error', (error) => deps.log.debug({ reason: error.message }, 'proxy.udp_failed'))
     const [user, userOf] = await Promise.all([ownerOfClient(socket), sendersAt(udp.address())])
-    const isOwn = (from: RemoteInfo) => user === undefined || userOf === undefined || userOf(from) === user
     let sender = requested.port === 0 ? undefined : requested.port
+    const accepts = (from: RemoteInfo) => {
+      if (sender !== undefined) return from.port === sender
+      const owner = user === undefined || userOf === undefined ? user : userOf(from)
+      if (owner === user) sender = from.port
+      // A program that sends one message has closed its socket by now. It could be anybody's, so it gets a separate flow and no reply.
+      return owner === user || owner === undefined
+    }
     udp.on('message', (bytes, from) => {
-      if (from.address !== client) return
-      if (sender === undefined && isOwn(from)) sender = from.port
-      if (from.port !== sender || isFlooding(account)) return
+      if (from.address !== client || !accepts(from) || isFlooding(account)) return
       const datagram = readDatagram(bytes)
       if (datagram === undefined) return
       const { host, port } = datagram
       const open = async (signal: AbortSignal) =>
         await deps.dialer.openDatagrams(destinationOf({ host, port }, 'datagrams', deps.destinations), signal, socket)
       const reply = (data: Uint8Array) => sendTo(udp, writeDatagram({ host, port }, data), from)
-      flows.send(`${host}:${port}`, datagram.data, open, reply)
+      if (sender === undefined) flows.send(`${host}:${port} (one way)`, datagram.data, open, () => undefined)
+      else flows.send(`${host}:${port}`, datagram.data, open, reply)
     })
     const bound = udp.address()
     socket.write(writeReply(SUCCEEDED, { host: bound.address, port: bound.port }))

@@ -1,4 +1,6 @@
 /** The proxy on loopback, with real clients: who is led where, who is refused and how he is told, and what hostile ones cannot do. */
+
+import { spawnSync } from 'node:child_process'
 import { createHash, randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
@@ -246,6 +248,14 @@ describe('SOCKS 5 datagrams', () => {
     const datagram = writeDatagram({ host: 'time.home.internal', port: 123 }, Buffer.from('mine'))
     client.on('message', (bytes) => heard.push(bytes)).send(datagram, relay, '127.0.0.1')
     await expect.poll(() => heard).toEqual([datagram])
+    control.destroy()
+  })
+
+  it('arrive from a program that has closed its socket already', async () => {
+    const { control, relay } = await associated()
+    const input = writeDatagram({ host: 'time.home.internal', port: 123 }, Buffer.from('once'))
+    spawnSync('bash', ['-c', `cat > /dev/udp/127.0.0.1/${relay}`], { input })
+    await expect.poll(() => dialer.targets.map(({ service }) => service)).toEqual(['time'])
     control.destroy()
   })
 
