@@ -20,6 +20,10 @@ const STYLES: Readonly<Record<string, Style>> = {
   unknown: 'dim',
 }
 
+const UNPRIVILEGED_PORT_MIN = 1_024
+/** Suggests port 10053 for 53. */
+const FORWARD_PORT_BASE = 10_000
+
 type InNetwork = { network?: string }
 type AddOptions = InNetwork & {
   proto?: string
@@ -96,6 +100,14 @@ function reportAdded({ name, network, address, proto, offer, access }: ServiceDe
   } else if (denied === undefined)
     warn(`${network} has no other members yet.`, `Add one with \`agent invite --network ${network}\`.`)
   else warn(`No other member is allowed to use ${name} yet.`, allowHint(denied, name, network))
+  if (proto === 'udp') {
+    terminal.note('  The agent cannot tell whether an application is listening on a UDP port.')
+    if (offer !== null && offer.port < UNPRIVILEGED_PORT_MIN)
+      warn(
+        `Names do not answer on UDP ports below ${UNPRIVILEGED_PORT_MIN}.`,
+        `Members can use the SOCKS proxy, or: agent forward ${name}.${network} ${FORWARD_PORT_BASE + offer.port}`,
+      )
+  }
   if (offer?.why !== undefined)
     warn(`${name} is not responding: ${offer.why}.`, 'It becomes available as soon as the application responds.')
 }
