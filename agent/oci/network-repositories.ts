@@ -114,7 +114,8 @@ export class NetworkRepositories implements Repositories {
         const from = { ...terms, sources: network.sources(near, wanted.blob, signal, chosen), evenIfHere }
         return this.#init.fetched.fetch(name, evenIfHere ? { ...wanted, isUnlisted: false } : wanted, from, signal)
       })
-      if (announced) network.tags.noteUse(announced)
+      // Signatures and other referrers are fetched merely to show an image.
+      if (announced && reference.tag !== undefined && !/^sha\d+-/.test(reference.tag)) network.tags.noteUse(announced)
       return got
     } catch (error) {
       signal.throwIfAborted()

@@ -2,12 +2,13 @@
  * Limits what is buffered for all strangers together, and for all members, since a hundred connections that each keep to their own limits could hold
  * gigabytes.
  *
- * - Strangers: the address range that holds the most loses its fullest connection.
+ * - Strangers: the address range (/24, /48) that holds the most loses its fullest connection.
  * - Members: the one that holds the most loses its fullest stream, so its other transfers and its gossip go on. Open tunnels have a total of
  *   their own (routing/flows.ts).
  */
 import type { Connection, MessageStream, Stream } from '@libp2p/interface'
 import type { Log } from '../../log.ts'
+import { siteOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 
@@ -44,7 +45,7 @@ export class BufferTotals {
   /** Counts the connection until it closes. */
   watch(connection: Connection): void {
     if (connection.status !== 'open') return
-    this.#groups.set(connection, groupOf(connection))
+    this.#groups.set(connection, siteOf(groupOf(connection)))
     const { maConn } = connection as unknown as Internals
     maConn.addEventListener('close', () => this.#groups.delete(connection), { once: true })
     maConn.addEventListener('message', () => {

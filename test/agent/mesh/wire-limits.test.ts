@@ -204,15 +204,15 @@ describe("the total of strangers' buffers", () => {
         readBufferLength: 0,
         writeBufferLength: share * STRANGERS_BYTES_MAX,
       })
-      const remoteAddr = multiaddr(`/ip4/${host}/tcp/1`)
+      const remoteAddr = multiaddr(`/ip6/2001:db8:${host}/tcp/1`)
       const abort = () => aborted.push(remotePeer)
       memory.watch({ status: 'open', streams: [], remotePeer, remoteAddr, maConn, abort } as unknown as Connection)
       return maConn
     }
-    hold('member', '192.0.2.1', 1)
-    hold('elsewhere', '198.51.100.1', 0.5)
-    hold('larger', '192.0.2.2', 0.4)
-    hold('smaller', '192.0.2.3', 0.3).dispatchEvent(new Event('message'))
+    hold('member', '1::1', 1)
+    hold('elsewhere', '2::1', 0.5)
+    hold('larger', '1:100::1', 0.4)
+    hold('smaller', '1:200::1', 0.3).dispatchEvent(new Event('message'))
     expect(aborted).toEqual(['larger'])
   })
 })

@@ -27,6 +27,7 @@ let repositories: NetworkRepositories
 const said = new Map<string, string>()
 /** Repositories that the other node says are private. */
 const withheld = new Set<string>()
+const used = new Set<string>()
 
 beforeAll(async () => {
   ;[here, stranger] = await Promise.all([
@@ -44,7 +45,7 @@ beforeAll(async () => {
     return { repository, peerId: stranger.peerId, body }
   }
   const tags = {
-    noteUse: () => undefined,
+    noteUse: ({ repository }: { repository: string }) => used.add(repository),
     callOf: (repository: string) => repository,
     get: (repository: string) => recordOf(repository, said.get(repository) ?? ''),
     announcement: (repository: string, digest: string) =>
@@ -89,6 +90,18 @@ it('gives any user of the machine what was pushed to the repository', async () =
   local.addBlob(name, digest, true)
   const held = repositories.blob(anyone(name), `sha256:${digest}` as OciDigest, never)
   expect((await read(held)).toString()).toBe('pushed')
+})
+
+it.each([
+  ['latest', true],
+  ['sha256-00.sig', false],
+])('counts fetching the tag %s as use of its publisher: %s', async (tag, isUse) => {
+  const manifest = manifestOf(Buffer.from(tag))
+  await stranger.store.publish(manifest, HOME)
+  said.set(tag, digestOf(manifest))
+  const name = { space: HOME, path: tag as RepositoryPath, text: tag }
+  expect(await repositories.resolve(name, { tag: tag as Tag }, never)).toBeDefined()
+  expect(used.has(tag)).toBe(isUse)
 })
 
 it('gives an app no layer that is on disk for another repository', async () => {
