@@ -111,12 +111,19 @@ function useDetail<Detail>(path: string, network: string | undefined, revision: 
 function Artifact({ artifact, revision }: { artifact: ArtifactView; revision: string }) {
   const { cid, name, type, sizeBytes, network } = artifact
   const detail = useDetail<ArtifactDetail>(at`artifacts/${cid}`, network, revision)
-  const isPinned = useLive<PinList>('pins')?.pins.some((one) => one.cid === cid) ?? false
+  const pins = useLive<PinList>('pins')?.pins.filter((one) => one.cid === cid) ?? []
+  const isPinned = pins.length > 0
+  // The same content may be pinned under other names or versions too.
+  const own = pins.findLast((one) => one.name === name && one.network === network)
+  const ref = own && pins.length > 1 ? `${name}${own.version ? `@${own.version}` : ''}:${cid}` : cid
   const unpin = () =>
     perform({
-      command: command`pin rm ${cid}`,
-      run: () => call('DELETE', at`pins/${cid}`, { query: { network } }),
-      done: `${name} may now be removed when space is needed.`,
+      command: command`pin rm ${ref}`,
+      run: () => call('DELETE', at`pins/${ref}`, { query: { network } }),
+      done:
+        pins.length > 1
+          ? `Another pin still keeps the content of ${name}.`
+          : `${name} may now be removed when space is needed.`,
     })
   const title = (
     <Button kind="link" onClick={() => showDialog(name, <Details artifact={artifact} />)}>

@@ -27,6 +27,7 @@ import {
 import { WireError } from '../../protocols/error.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
+import { adviceIn } from '../advice.ts'
 import {
   type BlobFetcher,
   type BlobHolder,
@@ -39,6 +40,7 @@ import { type Downloads, isCancelledByUser } from '../content/downloads.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import { FOLDER_MARK } from '../content/store/blob-notes.ts'
+import type { PinnedArtifact } from '../content/store/pins.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices } from '../slices.ts'
@@ -96,8 +98,8 @@ export type FetchArtifactDeps = {
 
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
-  content: LocalCopies & Pick<Content, 'fetcher' | 'downloads'>
-  networks: Pick<RunningNetworks, 'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom'>
+  content: LocalCopies & Pick<Content, 'fetcher' | 'downloads' | 'pins'>
+  networks: Pick<RunningNetworks, 'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom' | 'localName'>
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
 }
@@ -107,6 +109,8 @@ export type FetchedArtifact = {
   cid: CID
   network: string
   entry: Artifact | undefined
+  /** Without a record: its pin in a closed network, which remembers what a member called it. */
+  kept?: PinnedArtifact | undefined
   /** The publisher's peer id, if it shares no closed network with this node. */
   stranger?: string
   fetched: Fetched
@@ -135,15 +139,25 @@ export async function fetchByRef(
     ...(pin !== undefined && { pin }),
   }
   const cid = cidIn(ref)
-  const resolve = () => resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
+  const resolve = () => {
+    try {
+      return resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
+    } catch (error) {
+      throw offeringPin(error, content.pins.find(ref, wanted).at(-1), networks)
+    }
+  }
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
   // Content requested by hash verifies itself, so it needs no record. A stranger's is ignored: it could give the content any name or type.
   if (cid !== undefined && (catalogs.holders(cid.toString(), wanted).length === 0 || !isKnown(resolve()))) {
-    const network = wanted ?? OPEN_NETWORK_ID
+    const kept = content.pins
+      .find(cid.toString(), wanted)
+      .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
+    const known = kept && { name: kept.name, type: kept.type }
+    const network = wanted ?? kept?.network ?? OPEN_NETWORK_ID
     const isReusable = reusableIn(content, network, blobOf(cid).digest)
-    const fetched = await fetchArtifact(cid, { ...deps, network, isReusable }, signal)
-    return { cid, network, entry: undefined, fetched, digests: digestsOf(cid, fetched, []) }
+    const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal)
+    return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
   }
   const entry = resolve()
   const { network, body, name } = entry
@@ -166,6 +180,15 @@ export async function fetchByRef(
   networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
+}
+
+/** A pin never stands in for a name, since its publisher may be revoked or a stranger. The user has to choose it by CID. */
+function offeringPin(cause: unknown, pin: PinnedArtifact | undefined, networks: FetchByRefDeps['networks']): unknown {
+  if (pin === undefined || !(cause instanceof AgentError) || cause.code !== 'not-found') return cause
+  const name = pin.version === undefined ? pin.name : `${pin.name}@${pin.version}`
+  const offer = `This machine has pinned ${name}. If you still trust its publisher, \`agent get ${pin.cid}\` writes that copy.`
+  const next = `${adviceIn(networks.localName(pin.network), offer)} ${cause.next ?? ''}`.trim()
+  return new AgentError(cause.code, cause.message, { cause, next })
 }
 
 /** The fetcher knows only digests and peer ids. This says the same with names. */

@@ -122,14 +122,14 @@ async function publish(
 }
 
 function resultOf(
-  { cid, network, entry, stranger, fetched: { type, root, parts, tree } }: FetchedArtifact,
+  { cid, network, entry, kept, stranger, fetched: { type, root, parts, tree } }: FetchedArtifact,
   networks: RunningNetworks,
 ): FetchResult {
   if (entry) return { artifact: { ...viewOf(entry, networks), ...(stranger && { stranger }) }, parts }
   const sizeBytes = tree?.sizeBytes ?? parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   const unnamed = {
     cid: cid.toString(),
-    name: cid.toString(),
+    name: kept?.name ?? cid.toString(),
     network: networks.localName(network),
     type,
     description: '',

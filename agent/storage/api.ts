@@ -32,6 +32,8 @@ const pin = z.object({
   network: z.string(),
   /** The name it was pinned by. */
   name: z.string(),
+  /** The version that the name had, if known. */
+  version: count.exactOptional(),
   type: z.enum(['file', 'folder', 'nix', 'app']),
   sizeBytes: count,
   pinned: time,

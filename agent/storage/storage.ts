@@ -4,6 +4,7 @@ import type { CID } from 'multiformats/cid'
 import { blobOf, type Digest } from '../../protocols/artifact/artifact.ts'
 import { totalBytesOf } from '../../protocols/artifact/tree.ts'
 import { cidIn, type FetchByRefDeps, fetchByRef, listedBy } from '../artifacts/fetch.ts'
+import { versionOf } from '../artifacts/versions.ts'
 import { TEMPORARY_PIN } from '../content/content.ts'
 import { imageOfPin, PUBLICATION_PIN, publicationOf } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
@@ -65,23 +66,27 @@ export class Storage {
     const hold = `${TEMPORARY_PIN}${randomUUID()}`
     try {
       const asked = { ref, network: networks.idOf(network) }
-      const { cid, entry, stranger, fetched, digests, ...rest } = await fetchByRef(
+      const { cid, entry, kept, stranger, fetched, digests, ...rest } = await fetchByRef(
         asked,
         this.#deps,
         { onProgress, pin: hold },
         signal,
       )
       const { type, root, parts, tree } = fetched
+      const version = entry ? versionOf(entry.body) : kept?.version
+      // Only a record names a closure's signatures, so without one the pin keeps those it has.
+      const blobs = kept?.type === 'nix' ? [...new Set([...digests, ...content.pins.blobsOf(kept)])] : digests
       const pinned = await content.pins.add(
         {
           network: rest.network,
           cid: cid.toString(),
-          name: entry?.name ?? cid.toString(),
+          name: (entry ?? kept)?.name ?? cid.toString(),
+          ...(version !== undefined && { version }),
           type,
           sizeBytes: tree?.sizeBytes ?? parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
           ...(root !== undefined && { root, pathCount: parts.length }),
         },
-        digests,
+        blobs,
       )
       log.info({ cid: pinned.cid, name: pinned.name, blobs: digests.length }, 'artifact.pinned')
       return { ...this.#pinView(pinned), ...(stranger && { stranger }) }
@@ -101,7 +106,8 @@ export class Storage {
   pinned(ref: string, network?: string): PinView {
     const { content, networks } = this.#deps
     const pinned = content.pins.resolve(ref, networks.idOf(network))
-    if (network === undefined && ref === pinned.name) networks.expectDefault(pinned.network, `has pinned ${ref}`)
+    const isBare = ref === pinned.name || ref === `${pinned.name}@${pinned.version}`
+    if (network === undefined && isBare) networks.expectDefault(pinned.network, `has pinned ${ref}`)
     return this.#pinView(pinned)
   }
 
@@ -156,7 +162,7 @@ export class Storage {
 
   #pinView(pinned: PinnedArtifact): PinView {
     const { pins } = this.#deps.content
-    const { network, cid, name, type, sizeBytes, root, pathCount, pinnedMs } = pinned
+    const { network, cid, name, version, type, sizeBytes, root, pathCount, pinnedMs } = pinned
     const { blobs, absent } = pins.countsOf(pinned)
     // A large folder consists of blocks, so searching the Nix store for them would only block.
     const mayBeInStore = absent > 0 && (type === 'nix' || blobs <= LOOKUPS_AT_ONCE)
@@ -166,6 +172,7 @@ export class Storage {
       cid,
       network: this.#networkName(network),
       name,
+      ...(version !== undefined && { version }),
       type,
       sizeBytes,
       pinned: new Date(pinnedMs).toISOString(),

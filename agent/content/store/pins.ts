@@ -2,9 +2,11 @@
  * Artifacts that the user has pinned: all their blobs are kept regardless of the quota. A pin is local and grants no
  * access; that depends on where the content was published or fetched.
  *
- * A pin is identified by network and CID; its name is for display. A folder may have a million blobs, so their pins take many
- * transactions. The artifact's row is written after them and deleted before them: a listed artifact is always fully pinned, and
- * pins that a crash leaves without a row are removed at the next start.
+ * A pin is identified by network, CID, name and version. Pins of the same content in a network share the pins of its blobs, which go
+ * with the last of them.
+ *
+ * A folder may have a million blobs, so their pins take many transactions. The artifact's row is written after them and deleted before
+ * them: a listed artifact is always fully pinned, and pins that a crash leaves without a row are removed at the next start.
  */
 import type { Digest } from '../../../protocols/artifact/artifact.ts'
 import { AgentError } from '../../error.ts'
@@ -23,6 +25,15 @@ const SCHEMA = [
      network TEXT NOT NULL, cid TEXT NOT NULL, name TEXT NOT NULL, type TEXT NOT NULL, size_bytes INTEGER NOT NULL,
      root TEXT, path_count INTEGER, pinned_ms INTEGER NOT NULL, PRIMARY KEY (network, cid)
    ) STRICT, WITHOUT ROWID;`,
+  // Version 0 means none.
+  `ALTER TABLE artifact_pins RENAME TO artifact_pins_old;
+   CREATE TABLE artifact_pins (
+     network TEXT NOT NULL, cid TEXT NOT NULL, name TEXT NOT NULL, type TEXT NOT NULL, size_bytes INTEGER NOT NULL,
+     root TEXT, path_count INTEGER, pinned_ms INTEGER NOT NULL, version INTEGER NOT NULL,
+     PRIMARY KEY (network, cid, name, version)
+   ) STRICT, WITHOUT ROWID;
+   INSERT INTO artifact_pins SELECT *, 0 FROM artifact_pins_old;
+   DROP TABLE artifact_pins_old;`,
 ]
 
 export type PinnedArtifact = {
@@ -30,6 +41,8 @@ export type PinnedArtifact = {
   network: string
   cid: string
   name: string
+  /** Absent if it was pinned without a record, or by an agent that did not store versions. */
+  version?: number
   type: 'file' | 'folder' | 'nix' | 'app'
   sizeBytes: number
   /** For a closure: its root store path and number of paths. */
@@ -62,13 +75,14 @@ export class Pins {
     const { db, index } = deps
     migrate(db, 'artifact-pins', SCHEMA)
     this.#deps = deps
-    const columns = `network, cid, name, type, size_bytes AS sizeBytes, root, path_count AS pathCount,
+    const columns = `network, cid, name, version, type, size_bytes AS sizeBytes, root, path_count AS pathCount,
       pinned_ms AS pinnedMs`
     this.#sql = {
       all: db.prepare(`SELECT ${columns} FROM artifact_pins ORDER BY pinned_ms, cid`),
       get: db.prepare(`SELECT ${columns} FROM artifact_pins WHERE network = ? AND cid = ?`),
-      put: db.prepare('INSERT OR REPLACE INTO artifact_pins VALUES (?, ?, ?, ?, ?, ?, ?, ?)'),
-      drop: db.prepare('DELETE FROM artifact_pins WHERE network = ? AND cid = ?'),
+      put: db.prepare('INSERT OR REPLACE INTO artifact_pins VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)'),
+      drop: db.prepare('DELETE FROM artifact_pins WHERE network = ? AND cid = ? AND name = ? AND version = ?'),
+      forget: db.prepare('DELETE FROM artifact_pins WHERE network = ?'),
     }
     for (const reason of index.pinReasons(ARTIFACT_PIN)) if (!this.pinnedFor(reason)) index.unpinAll(reason)
   }
@@ -92,17 +106,20 @@ export class Pins {
     const { index, now = Date.now } = this.#deps
     const reason = reasonOfPin(artifact)
     const pinned = { ...artifact, pinnedMs: now() }
-    const { network, cid, name, type, sizeBytes, root = null, pathCount = null, pinnedMs } = pinned
+    const { network, cid, name, version = 0, type, sizeBytes, root = null, pathCount = null, pinnedMs } = pinned
     try {
       await index.pinInSlices(reason, digests, signal)
-      // An earlier pin of the same closure may have had other signatures.
-      if (this.countsOf(artifact).blobs !== digests.length) {
+      const isShared = this.#sql.get.all(network, cid).some((row) => row.name !== name)
+      // An earlier pin of the same closure may have had other signatures. One under another name still needs them.
+      if (!isShared && this.countsOf(artifact).blobs !== digests.length) {
         const wanted = new Set<Digest>()
         await eachInSlices(digests, (digest) => wanted.add(digest))
         await index.unpinInSlices(reason, wanted)
       }
       signal.throwIfAborted()
-      this.#sql.put.run(network, cid, name, type, sizeBytes, root, pathCount, pinnedMs)
+      this.#sql.put.run(network, cid, name, type, sizeBytes, root, pathCount, pinnedMs, version)
+      // The same pin, from before its version was known.
+      if (version > 0) this.#sql.drop.run(network, cid, name, 0)
       return pinned
     } catch (error) {
       if (!this.pinnedFor(reason)) await index.unpinInSlices(reason)
@@ -119,10 +136,11 @@ export class Pins {
       })
     }
     if (others.length > 0) {
-      const cids = [pinned, ...others].map(({ cid }) => cid)
-      throw new AgentError('usage', `${cids.length} pinned artifacts are named ${ref}`, {
-        next:
-          new Set(cids).size > 1 ? `Choose one by its CID: ${cids.join(' or ')}.` : 'Choose a network with --network.',
+      const all = this.list()
+      const choices = new Set([pinned, ...others].map((one) => simplestRef(one, all)))
+      const isOneNetwork = others.every((one) => one.network === pinned.network)
+      throw new AgentError('usage', `${others.length + 1} pinned artifacts are named ${ref}`, {
+        next: isOneNetwork ? `Choose one: ${[...choices].join(' or ')}.` : 'Choose a network with --network.',
       })
     }
     return pinned
@@ -132,18 +150,19 @@ export class Pins {
   async remove(ref: string, network?: string): Promise<PinnedArtifact> {
     const pinned = this.resolve(ref, network)
     await this.#turns.take(async () => {
-      this.#sql.drop.run(pinned.network, pinned.cid)
-      await this.#deps.index.unpinInSlices(reasonOfPin(pinned))
+      this.#sql.drop.run(pinned.network, pinned.cid, pinned.name, pinned.version ?? 0)
+      const reason = reasonOfPin(pinned)
+      if (!this.pinnedFor(reason)) await this.#deps.index.unpinInSlices(reason)
     })
     return pinned
   }
 
-  /** Looks up by CID first, then by name or store path. */
+  /** Looks up by CID first, then by store path or any other form of `refsOf`. */
   find(ref: string, network?: string): PinnedArtifact[] {
     const name = ref.slice(ref.startsWith('/') ? 0 : ref.lastIndexOf('/') + 1)
     const all = this.list().filter((one) => network === undefined || one.network === network)
     const exact = all.filter(({ cid }) => cid === ref)
-    return exact.length > 0 ? exact : all.filter((one) => one.name === name || one.root === ref)
+    return exact.length > 0 ? exact : all.filter((one) => refsOf(one).includes(name) || one.root === ref)
   }
 
   /** The oldest first. */
@@ -165,7 +184,7 @@ export class Pins {
     return this.#deps.index.absent(reasonOfPin(pinned))
   }
 
-  /** The artifact behind a blob's pin; undefined for other pins. */
+  /** One of the artifacts behind a blob's pin; undefined for other pins. */
   pinnedFor(reason: string): PinnedArtifact | undefined {
     const [, network, cid] = ARTIFACT_PIN_PATTERN.exec(reason) ?? []
     if (network === undefined || cid === undefined) return undefined
@@ -184,12 +203,28 @@ export class Pins {
       if (id === network) left.abort(new AgentError('cancelled', 'this node has left the network'))
     // By reason, since an artifact that is being pinned or unpinned has no row.
     for (const reason of index.pinReasons(reasonOfPin({ network, cid: '' }))) blobs.setPins(reason, [])
-    for (const one of this.list()) if (one.network === network) this.#sql.drop.run(network, one.cid)
+    this.#sql.forget.run(network)
   }
 }
 
-function pinnedOf({ root, pathCount, ...rest }: Row): PinnedArtifact {
-  return { ...rest, ...(root !== null && { root }), ...(pathCount !== null && { pathCount }) }
+/** The ways to refer to a pin, simplest first. Only the last is always unique in a network. */
+function refsOf({ name, version, cid }: PinnedArtifact): string[] {
+  const versioned = version === undefined ? name : `${name}@${version}`
+  return [name, versioned, cid, `${name}:${cid}`, `${versioned}:${cid}`]
+}
+
+function simplestRef(pinned: PinnedArtifact, all: readonly PinnedArtifact[]): string {
+  const refs = all.filter(({ network }) => network === pinned.network).map(refsOf)
+  return refsOf(pinned).find((ref) => refs.filter((ofOne) => ofOne.includes(ref)).length === 1) ?? pinned.cid
+}
+
+function pinnedOf({ version, root, pathCount, ...rest }: Row): PinnedArtifact {
+  return {
+    ...rest,
+    ...(version && { version }),
+    ...(root !== null && { root }),
+    ...(pathCount !== null && { pathCount }),
+  }
 }
 
 function reasonOfPin({ network, cid }: Pick<PinnedArtifact, 'network' | 'cid'>): string {

@@ -20,7 +20,7 @@ export function addPin(line: CommandLine): void {
       usage: 'pin <ref>',
       summary: 'fetch an artifact and keep it, even when space runs short',
       details:
-        'The reference is a name, publisher/name, or a content id. All its parts are kept until it is unpinned, even if its publisher withdraws it. Store paths that this node shares from its own Nix store stay there: use a GC root to keep those.',
+        'The reference is a name, publisher/name, name@version, or a content id. All its parts are kept until it is unpinned, even if its publisher withdraws it. Store paths that this node shares from its own Nix store stay there: use a GC root to keep those.',
       examples: [
         ['pin hello', 'by name'],
         ['pin apple/toolchain --network home', 'the one published in home by the node apple'],
@@ -77,8 +77,12 @@ function addRemove(line: CommandLine, parent: Command): void {
       parent,
       usage: 'rm <ref>',
       summary: 'remove the pin from an artifact',
-      details: 'It stays until the space is needed, or `agent gc --all` frees it.',
-      examples: [['pin rm hello', 'by its pinned name, content id or store path']],
+      details:
+        'It stays until the space is needed, or `agent gc --all` frees it. Content that is also pinned under another name or version is kept.',
+      examples: [
+        ['pin rm hello', 'by its pinned name, content id or store path'],
+        ['pin rm holidays@1', 'one of several pinned versions'],
+      ],
     })
     .option(...IN_NETWORK)
   line.asks<[string], { network?: string }>(command, async ({ client, terminal, isJson }, { network }, ref) => {
@@ -125,23 +129,34 @@ export function pinTable(
   nowMs: number,
 ): string[] {
   const isMixed = pins.some(({ network }) => network !== OPEN)
+  const byName = Map.groupBy(pins, ({ network, name }) => `${network}/${name}`)
+  const labelOf = ({ network, name, version }: PinView) =>
+    version === undefined || (version === 1 && byName.get(`${network}/${name}`)?.length === 1)
+      ? name
+      : `${name}@${version}`
+  // `pin rm` asks for a CID where versions do not tell the pins of a name apart.
+  const needsCids = byName
+    .values()
+    .some((same) => same.length > 1 && new Set(same.flatMap(({ version }) => version ?? [])).size < same.length)
   const columns = [
-    { title: 'NAME', cut: 'end' as const, style: (text: string) => terminal.style('bold', text) },
+    { title: 'NAME', cut: 'middle' as const, style: (text: string) => terminal.style('bold', text) },
     ...(isMixed ? [{ title: 'NETWORK', cut: 'end' as const }] : []),
     { title: 'KIND' },
     { title: 'SIZE', align: 'right' as const },
     { title: 'PARTS', align: 'right' as const },
     { title: 'PINNED', align: 'right' as const },
     { title: 'HERE', style: (text: string) => (text === 'all' ? text : terminal.style('yellow', text)) },
+    ...(needsCids ? [{ title: 'CID' }] : []),
   ]
-  const rows = pins.map(({ name, network, type, sizeBytes, parts, inStore, missing, pinned: since }) => [
-    name,
-    ...(isMixed ? [network] : []),
-    type,
-    showSize(sizeBytes),
-    String(parts),
-    ageText(since, nowMs),
-    missing > 0 ? `${missing} missing` : inStore > 0 ? `${inStore} in the store` : 'all',
+  const rows = pins.map((pin) => [
+    labelOf(pin),
+    ...(isMixed ? [pin.network] : []),
+    pin.type,
+    showSize(pin.sizeBytes),
+    String(pin.parts),
+    ageText(pin.pinned, nowMs),
+    pin.missing > 0 ? `${pin.missing} missing` : pin.inStore > 0 ? `${pin.inStore} in the store` : 'all',
+    ...(needsCids ? [pin.cid] : []),
   ])
   return table(columns, rows, terminal.columns)
 }

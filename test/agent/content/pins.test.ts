@@ -6,6 +6,8 @@ import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { BlobNotes } from '../../../agent/content/store/blob-notes.ts'
 import { PinTotals } from '../../../agent/content/store/pin-totals.ts'
 import { Pins } from '../../../agent/content/store/pins.ts'
+import { migrate } from '../../../agent/state/database.ts'
+import { SCHEMA_VERSIONS } from '../../../agent/state/schema.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
 import { digestOf, never, Store } from './peers.ts'
 
@@ -48,10 +50,40 @@ describe('pinned artifacts', () => {
     using store = new Store()
     const pins = pinsOf(store)
     await pins.add(hello, ['a', 'b'])
-    await pins.add({ ...hello, name: 'renamed' }, ['b'])
-    expect(pins.list()).toMatchObject([{ name: 'renamed' }])
+    await pins.add({ ...hello, version: 1 }, ['b'])
+    expect(pins.list()).toMatchObject([{ version: 1 }])
     expect(pins.blobsOf(hello)).toEqual(['b'])
     expect(pins.absentOf(hello)).toEqual(['b'])
+  })
+
+  test('that share names, versions or content are removed one at a time', async () => {
+    using store = new Store()
+    const pins = pinsOf(store)
+    await pins.add({ ...hello, version: 1 }, ['a', 'signatures'])
+    await pins.add({ ...hello, version: 3 }, ['a', 'signatures'])
+    await pins.add({ ...hello, version: 1, name: 'other' }, ['a'])
+    await pins.add({ ...hello, version: 1, cid: 'c2' }, ['b'])
+    await expect(pins.remove('c1')).rejects.toMatchObject({ next: 'Choose one: hello@1:c1 or hello@3 or other.' })
+    for (const ref of ['other', 'hello@1:c1', 'hello@3']) {
+      expect(pins.blobsOf(hello)).toEqual(['a', 'signatures'])
+      await pins.remove(ref)
+    }
+    expect([pins.blobsOf(hello), pins.list()]).toMatchObject([[], [{ cid: 'c2' }]])
+  })
+
+  test('survive the upgrade that added versions', () => {
+    using store = new Store()
+    const versions = SCHEMA_VERSIONS as Record<string, number>
+    {
+      using _older = vi.spyOn(versions, 'artifact-pins', 'get').mockReturnValue(1)
+      migrate(store.db, 'artifact-pins', [
+        `CREATE TABLE artifact_pins (network, cid, name, type, size_bytes, root, path_count, pinned_ms);
+         INSERT INTO artifact_pins VALUES ('${OPEN_NETWORK_ID}', 'c1', 'hello', 'file', 1000, NULL, NULL, 5)`,
+      ])
+    }
+    store.index.pin('a', `pin:${OPEN_NETWORK_ID}/c1`)
+    const pins = pinsOf(store)
+    expect([pins.list(), pins.blobsOf(hello)]).toEqual([[{ ...hello, pinnedMs: 5 }], ['a']])
   })
 
   test('are named by CID, name, publisher and name, or store path; several are asked back', async () => {
@@ -62,7 +94,7 @@ describe('pinned artifacts', () => {
     await expect(pins.remove('nope')).rejects.toThrow(expect.objectContaining({ code: 'not-found' }) as Error)
     await pins.add({ ...hello, cid: 'c2' }, [])
     await expect(pins.remove('hello')).rejects.toThrow(
-      expect.objectContaining({ code: 'usage', next: 'Choose one by its CID: c1 or c2.' }) as Error,
+      expect.objectContaining({ code: 'usage', next: 'Choose one: c1 or c2.' }) as Error,
     )
     await pins.add({ ...hello, network: HOME }, [])
     await expect(pins.remove('c1')).rejects.toThrow(

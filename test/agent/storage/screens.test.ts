@@ -33,6 +33,7 @@ site   folder  4.0 KiB      2     3 d  1 missing
 notes  file       12 B      1     3 d  all
 `.trim(),
     )
+    expect(pinTable([pin, { ...pin, cid: 'c2' }], pipe, NOW)[2], 'only the CID tells them apart').toMatch(/ c2$/)
     const mixed = pinTable([pin, { ...pin, network: 'home' }], pipe, NOW)
     expect(mixed[0]).toContain('NETWORK')
     expect(mixed[2]).toContain('home')
