@@ -55,7 +55,7 @@ export type Issuing = { readonly signer: StatementSigner; readonly delegation: D
 export type Judged = Pick<Member, 'key' | 'name' | 'labels'>
 
 /** See networks/name-contests.ts. */
-type Contests = { has(member: Judged): boolean; refresh(): boolean }
+type Contests = { has(member: Judged): boolean; note(member: Pick<Judged, 'name'>): void; refresh(): boolean }
 
 export type MembershipChange = 'revocations' | 'policy' | 'certificate' | 'rights'
 
@@ -373,6 +373,12 @@ export class Membership {
     const ended = [...this.#labelEndsMs].filter((endMs) => endMs <= this.#options.now())
     for (const endMs of ended) this.#labelEndsMs.delete(endMs)
     if (this.#contests?.refresh() || ended.length > 0) this.#notify('revocations')
+  }
+
+  /** Decides again, at once, who gets the grants for a name. */
+  recheckName(name: string): void {
+    this.#contests?.note({ name })
+    this.checkExpiry()
   }
 
   /** Call after importing, exporting or removing the root key. */

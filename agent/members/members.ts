@@ -218,6 +218,7 @@ export class MemberRequests {
       uses,
       expires: Date.now() + expiresSeconds * 1_000,
     })
+    this.#closed(membership)?.recheckName(name)
     const invitation = this.#views.invitation(made.invitation)
     audit.append({ event: 'invitation.made', network: membership.name, invitation: invitation.id })
     const isLocal = [...own, ...relays].every((address) => isLoopback(multiaddr(address)))
@@ -242,8 +243,10 @@ export class MemberRequests {
   }
 
   withdrawInvitation(id: string): InvitationView {
-    const { invitations, audit } = this.#parts
-    const view = this.#views.invitation(invitations.withdraw(id))
+    const { invitations, audit, running } = this.#parts
+    const withdrawn = invitations.withdraw(id)
+    running.getClosed(withdrawn.network)?.recheckName(withdrawn.name)
+    const view = this.#views.invitation(withdrawn)
     audit.append({ event: 'invitation.withdrawn', network: view.network, invitation: view.id })
     return view
   }

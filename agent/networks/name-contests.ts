@@ -29,8 +29,8 @@ export class NameContests {
     return claims.get(hex) === true
   }
 
-  /** Call when a member announces or presents a certificate. */
-  note(member: Named | undefined): void {
+  /** Call when a member announces or presents a certificate, or an invitation for the name is made or cancelled. */
+  note(member: Pick<Named, 'name'> | undefined): void {
     if (member !== undefined && this.#claims.has(member.name)) this.#due.add(member.name)
   }
 

@@ -420,7 +420,7 @@ function missingText(grants: readonly Rule[], from: Subject, to: Subject, verb: 
     ['to', to],
   ] as const)
     if (relevant.some((one) => one[side] === `name:${name}`) && isContested?.())
-      return `${wanted}; name:${name} does not count, because that name was also given to another machine`
+      return `${wanted}; name:${name} does not count, because that name was also given or promised to another machine: see \`agent status\``
   const [near] = relevant
   if (near !== undefined) {
     const who = selects(near.from, from) ? 'to' : 'from'
