@@ -266,7 +266,10 @@ export type ExportedRoot = z.infer<typeof exportedRoot>
 const lostLabels = z.array(named.extend({ labels: labelsView }))
 export type LostLabels = z.infer<typeof lostLabels>
 
-const delegationPlan = named.extend({ lostRights: z.array(right), lostLabels })
+/** Present if another policy would come into force: sentences that say who would gain and lose what. */
+const policyEffects = z.array(z.string()).optional()
+
+const delegationPlan = named.extend({ lostRights: z.array(right), lostLabels, policyEffects })
 export type DelegationPlan = z.infer<typeof delegationPlan>
 
 const delegation = delegatedRights.extend({
@@ -344,6 +347,7 @@ const revocationPlan = z.object({
   lostLabels,
   /** Labels that would return, because it had removed them. */
   gainedLabels: lostLabels,
+  policyEffects,
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
 

@@ -173,6 +173,7 @@ export class MemberRequests {
       ...this.#views.named(membership, member),
       lostRights: [...rights.difference(new Set(request.may))],
       lostLabels: this.#views.lostLabels(membership, draft),
+      ...this.#views.policyChange(membership, draft),
     }
   }
 
@@ -305,6 +306,7 @@ export class MemberRequests {
         certificate: hexOf(statement.id),
       })),
       lostLabels: this.#views.lostLabels(membership, draft),
+      ...this.#views.policyChange(membership, draft),
       gainedLabels: this.#views.gainedLabels(membership, draft),
     }
   }

@@ -25,6 +25,7 @@ import type {
   Right,
   SignerView,
 } from './api.ts'
+import { policyChange } from './ended-policy.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
 
@@ -117,17 +118,29 @@ export class MembershipViews {
     return this.#labelsOnlyIn(membership, draft, membership)
   }
 
+  /** Compares the draft's policy with the current one, for the members that are left and the labels that they keep. */
+  policyChange(membership: Membership, draft: Membership): { policyEffects?: string[] } {
+    return policyChange(membership, draft, () =>
+      this.roll(membership).flatMap((member) => {
+        const left = this.#labelsIn(membership, draft, member)
+        const labels = Object.fromEntries(left.toReversed().flatMap((one) => Object.entries(one)))
+        return left.length === 0 ? [] : { ...this.memberView(membership, member), labels }
+      }),
+    )
+  }
+
+  /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
+  #labelsIn(membership: Membership, judge: Membership, { key, chain: used }: Known): Known['labels'][] {
+    return [used, this.#parts.issuer.certified(membership, key)?.chain ?? []]
+      .flat()
+      .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
+      .map(({ statement: { labels } }) => judge.labelsOf({ key, labels }))
+  }
+
   #labelsOnlyIn(membership: Membership, having: Membership, lacking: Membership): LostLabels {
     return this.roll(membership).flatMap((member) => {
-      const { key } = member
-      // A member whose certificate ends returns to the one from this node.
-      const chains = [member.chain, this.#parts.issuer.certified(membership, key)?.chain ?? []].flat()
-      const labelsIn = (one: Membership) =>
-        chains
-          .filter((chain) => one.revocations.faultOf({ key, chain }) === undefined)
-          .map(({ statement: { labels } }) => one.labelsOf({ key, labels }))
-      const left = labelsIn(lacking)
-      const lost = labelsIn(having)
+      const left = this.#labelsIn(membership, lacking, member)
+      const lost = this.#labelsIn(membership, having, member)
         .flatMap((labels) => Object.entries(labels))
         .filter(([label, value]) => left.every((labels) => labels[label] !== value))
       if (left.length === 0 || lost.length === 0) return []

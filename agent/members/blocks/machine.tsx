@@ -174,6 +174,7 @@ function Revoke({ network, member: { peerId, name } }: Props) {
       )}
       {labelChanges('loses', value.lostLabels)}
       {labelChanges('gets back', value.gainedLabels)}
+      {value.policyEffects && <p class="caution">The current policy ends too: {value.policyEffects.join('; ')}</p>}
     </Form>
   )
 }

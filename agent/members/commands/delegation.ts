@@ -31,6 +31,21 @@ export function lostLabelsLines(lost: LostLabels): string[] {
   ]
 }
 
+/** Empty if the policy stays. Without `willAsk`, it is too late for advice on keeping it. */
+export function endedPolicyLines(effects: string[] | undefined, network: string, willAsk: boolean): string[] {
+  if (effects === undefined) return []
+  const advice = [
+    'To keep the current policy, answer n and run these first on the machine with the root key. Review the file in between.',
+    `  agent policy show --network ${printable(network)} > policy.toml`,
+    `  agent policy set policy.toml --network ${printable(network)}`,
+  ]
+  return [
+    'The current policy ends too, and one that was set before takes over:',
+    ...effects.map((one) => `  ${printable(one)}`),
+    ...(willAsk ? advice : []),
+  ]
+}
+
 /** For `agent member show` and `agent network show`. */
 export function delegationFields(rights: DelegatedRights | undefined, nowMs: number): [string, string][] {
   if (rights === undefined) return []

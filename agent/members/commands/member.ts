@@ -19,7 +19,7 @@ import type {
   RevokeResult,
   SignerView,
 } from '../api.ts'
-import { delegationFields, lostLabelsLines } from './delegation.ts'
+import { delegationFields, endedPolicyLines, lostLabelsLines } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
 import {
@@ -172,7 +172,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
       ...request,
       network: options.network,
     })
-    const { network } = plan
+    const { network, lostLabels, policyEffects } = plan
     const others = outWith(plan, options)
     if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
       throw new AgentError(
@@ -189,7 +189,8 @@ function addRevoke(line: CommandLine, parent: Command): void {
       )
     if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
       throw new AgentError('usage', rootKeyText(plan), { next: 'Add --yes to revoke it anyway.' })
-    if (!isJson) terminal.print(...stayingLines(plan), ...lostLabelsLines(plan.lostLabels))
+    const policyLines = endedPolicyLines(policyEffects, network, terminal.canAsk && options.yes !== true)
+    if (!isJson) terminal.print(...stayingLines(plan), ...lostLabelsLines(lostLabels), ...policyLines)
     await agreed(
       session,
       options.yes === true,
@@ -201,7 +202,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
       ...(request.keep && { keepAsShown: plan.kept.map(({ certificate, labels }) => ({ certificate, labels })) }),
       network,
     })
-    if (isJson) return terminal.json({ ...result, lostLabels: plan.lostLabels })
+    if (isJson) return terminal.json({ ...result, lostLabels, policyEffects })
     const who = result.name === null ? printable(result.peerId) : nameText(result)
     terminal.print(`Revoked: ${who} is permanently removed from ${printable(result.network)}.`)
     const cut = result.cut > 0 ? `; ${count(result.cut, 'connection')} closed here` : ''
