@@ -12,6 +12,8 @@ export class NameContests {
   readonly #claims = new Map<string, Map<string, boolean>>()
   /** Names to judge again. Contested ones stay, since a rival can expire without notice. */
   readonly #due = new Set<string>()
+  /** Whether a name has a claim, if a key without one has asked for it. Such keys are not kept, so this shows when their answer changes. */
+  readonly #isClaimed = new Map<string, boolean>()
   #hasChanged = false
 
   constructor(known: Pick<KnownMembers, 'claimsTo'>) {
@@ -24,7 +26,10 @@ export class NameContests {
     if (known !== undefined) return known
     // A VPN guest has no certificate, and a member may have stopped using its own. Either yields to any claim.
     const claims = this.#judge(name)
-    if (!claims.has(hex)) claims.set(hex, claims.size > 0)
+    if (!claims.has(hex)) {
+      this.#isClaimed.set(name, claims.size > 0)
+      claims.set(hex, claims.size > 0)
+    }
     if (claims.get(hex) === true) this.#due.add(name)
     return claims.get(hex) === true
   }
@@ -47,7 +52,11 @@ export class NameContests {
     for (const [hex, was] of this.#claims.get(name) ?? [])
       this.#hasChanged ||= was !== (claims.get(hex) ?? claims.size > 0)
     this.#claims.set(name, claims)
-    if (claims.values().some((isContested) => isContested)) this.#due.add(name)
+    if (this.#isClaimed.has(name)) {
+      this.#hasChanged ||= this.#isClaimed.get(name) !== claims.size > 0
+      this.#isClaimed.set(name, claims.size > 0)
+    }
+    if (this.#isClaimed.get(name) || claims.values().some((isContested) => isContested)) this.#due.add(name)
     else this.#due.delete(name)
     return claims
   }

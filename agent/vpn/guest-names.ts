@@ -1,4 +1,4 @@
-/** Grants select a guest by its name, so a member with that name would share them. Only the host knows its guests. */
+/** Grants select a guest by its name, so a member with that name would take them. Only the host knows its guests. */
 import type { Warning } from '../api/schemas.ts'
 import type { Site } from './site.ts'
 import type { Vpn } from './vpn.ts'
@@ -13,7 +13,7 @@ export function guestWarnings(vpn: Vpn, { network }: Site): Warning[] {
     .filter((name) => network.known.isTaken(name))
     .map((name) => ({
       code: 'vpn.guest_name_taken',
-      message: `a member of ${network.name} has the name of the guest ${name}, so grants for name:${name} apply to both`,
+      message: `a member of ${network.name} has the name of the guest ${name}, so grants for name:${name} no longer apply to the guest`,
       next: `Rename the member with \`agent member rename\`, or run \`agent vpn guest ${name} --rm\` and choose another name.`,
     }))
 }

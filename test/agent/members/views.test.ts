@@ -129,6 +129,20 @@ describe('a grant for a name that two members have', () => {
   })
 })
 
+it('reports each time that a guest loses or regains its name', () => {
+  const claims: { key: Uint8Array; isContested: boolean }[] = []
+  const contests = new NameContests({ claimsTo: () => claims })
+  const guest = { key: makeKey().publicKey, name: 'phone' }
+  expect(contests.has(guest)).toBe(false)
+  contests.note(guest)
+  expect(contests.refresh()).toBe(false)
+  claims.push({ key: publicKey, isContested: false })
+  contests.note(guest)
+  expect([contests.refresh(), contests.has(guest), contests.refresh()]).toEqual([true, true, false])
+  claims.pop()
+  expect([contests.refresh(), contests.has(guest)]).toEqual([true, false])
+})
+
 describe('a member that hides', () => {
   it('is listed without a record while its certificate from this node is valid', () => {
     const { net, issuer, clock, views } = makeViews({})
