@@ -62,7 +62,7 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
  * carries the traffic of containers, which may use what is open to the LAN.
  *
  * A client that has hung up may have been Podman's user, so it is refused too. `mayHangUp` is for ports that carry any protocol, where sending and
- * closing at once is ordinary use.
+ * closing at once is ordinary use. routing/checked-reader.ts still refuses its HTTP there.
  */
 export async function containerFault(socket: Socket, { mayHangUp = false } = {}): Promise<string | undefined> {
   // A closed socket has no address.

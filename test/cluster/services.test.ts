@@ -221,6 +221,12 @@ describe('a service of a network', needs('curl'), () => {
     }
   })
 
+  test('suggests a forward for a UDP port that names cannot have', async () => {
+    const { stderr } = await second.run('service', 'add', 'ntp', '123', '--proto', 'udp')
+    expect(stderr).toMatch(/cannot tell whether.*agent forward ntp\.\w+ 10123/s)
+    expect((await second.run('service', 'rm', 'ntp')).code).toBe(0)
+  })
+
   test('carries datagrams', async () => {
     await offer(second, 'echo', await apps.datagrams(), '--proto', 'udp')
     await sees(client, 'echo', ['second healthy'])
