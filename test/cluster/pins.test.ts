@@ -53,6 +53,15 @@ it('lists and unpins versions as they are typed', async () => {
   expect(await Promise.all(cids.map(pinsOf))).toMatchObject([[], [{ version: 2 }]])
 })
 
+it('does not take one publisher’s pin for another’s', async () => {
+  const cid = await publishAndPin('notes', 'by pi')
+  expect(await refuses(nas, 'pin', 'rm', 'nas/notes')).toContain('not currently published as nas/notes')
+  await refuses(nas, 'content', 'nas/notes')
+  expect(await pinsOf(cid)).toHaveLength(1)
+  await says(nas, 'pin', 'rm', 'pi/notes@1')
+  expect(await pinsOf(cid)).toEqual([])
+})
+
 it.each([
   ['unpublished', () => says(pi, 'unpublish', 'unpublished')],
   ['revoked', () => says(nas, 'member', 'revoke', 'pi', '-y')],
