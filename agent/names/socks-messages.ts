@@ -18,6 +18,8 @@ const COMMANDS = new Map([
 const IPV4 = 1
 const DOMAIN = 3
 const IPV6 = 4
+/** `::ffff:0:0/96`, in which programs with IPv6 sockets write an IPv4 address. */
+const MAPPED_PREFIX = Buffer.from('00000000000000000000ffff', 'hex')
 const COMMAND_NOT_SUPPORTED = 0x07
 const ADDRESS_NOT_SUPPORTED = 0x08
 const GENERAL_FAILURE = 0x01
@@ -98,6 +100,7 @@ function readAddress(bytes: Uint8Array, at: number): Read<SocksAddress> {
 
 function hostOf(kind: number, bytes: Buffer): string {
   if (kind === IPV4) return bytes.join('.')
+  if (kind === IPV6 && MAPPED_PREFIX.equals(bytes.subarray(0, -4))) return bytes.subarray(-4).join('.')
   if (kind === IPV6) return Array.from({ length: 8 }, (_, nth) => bytes.readUInt16BE(nth * 2).toString(16)).join(':')
   const name = bytes.toString('latin1')
   // The name ends up in messages, so it must be printable.

@@ -35,6 +35,13 @@ describe('SOCKS 5', () => {
     )
   })
 
+  it.each([
+    ['00000000000000000000ffff7f400001', '127.64.0.1'],
+    ['fd000000000000000000ffff7f400001', 'fd00:0:0:0:0:ffff:7f40:1'],
+  ])('reads the IPv6 address %s as %s', (hex, expected) => {
+    expect(readRequest(Buffer.from(`05010004${hex}0050`, 'hex'))?.value.host).toBe(expected)
+  })
+
   it('takes whatever bytes for a message, for the beginning of one, or for a fault', () => {
     fc.assert(
       fc.property(fc.uint8Array({ maxLength: 600 }), (bytes) => {
