@@ -31,6 +31,7 @@ const PAUSE_MS = 250
 const PAUSE_MS_MAX = 10_000
 /** As in Nix. Some object stores return 403 for missing objects. */
 const ABSENT_STATUSES = new Set([403, 404, 410])
+const LOGIN_REFUSED = 'it needs valid credentials in `netrc_file` (HTTP 401)'
 
 export type UpstreamOptions = {
   netrc?: Pick<Netrc, 'authorization'> | undefined
@@ -82,9 +83,10 @@ export class Upstream implements Disposable {
     return this.#failures >= FAILURES_MAX ? 'resting' : 'well'
   }
 
-  /** The last error, while the cache is suspended. */
+  /** The last error, while the cache is suspended or refuses the login, which waiting does not cure. */
   get reason(): string | undefined {
-    return this.state === 'resting' ? this.#reason : undefined
+    const isRefused = this.#failures > 0 && this.#reason === LOGIN_REFUSED
+    return this.state === 'resting' || isRefused ? this.#reason : undefined
   }
 
   /** Whether there are credentials for it. Requests carry them only if their `withLogin` says so. */
@@ -191,7 +193,7 @@ export class Upstream implements Disposable {
         answered()
         return undefined
       }
-      if (response.status === 401) throw new Error('it needs valid credentials in `netrc_file` (HTTP 401)')
+      if (response.status === 401) throw new Error(LOGIN_REFUSED)
       if (!response.ok) throw new Error(`it answers with HTTP ${response.status}`)
       const text = (await response.whole(NARINFO_BYTES_MAX))?.toString('utf8')
       if (text === undefined) throw new Error(`its answer has more than ${NARINFO_BYTES_MAX} bytes`)

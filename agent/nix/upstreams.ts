@@ -111,7 +111,7 @@ export class Upstreams implements AsyncDisposable {
     return this.#fetchedBytes
   }
 
-  /** Currently suspended caches, with the reason. */
+  /** Caches that are suspended or refuse the login, with the reason. */
   unavailable(): { url: string; reason: string }[] {
     return this.#all.flatMap(({ url, reason }) => (reason === undefined ? [] : [{ url, reason }]))
   }

@@ -347,6 +347,7 @@ describe('a private cache upstream', () => {
       receiver({ limits: patient, netrc: new Netrc(`${await nix.add('netrc', text)}/file`, memoryLog()) })
     const other = await withNetrc('machine example.org password token\ndefault password token')
     expect((await other.server.inject(narinfoUrl(root))).body).toContain('netrc_file')
+    expect(other.upstreams.unavailable()[0]?.reason, 'status warns at the first refusal').toContain('HTTP 401')
     const here = await withNetrc('machine 127.0.0.1\npassword token\n')
     const { body } = await here.server.inject(narinfoUrl(root))
     expect(sha256((await narOf(here, body)).rawPayload)).toBe(narHash)
