@@ -8,6 +8,8 @@
  * Add up to one tick to each. This uses yamux's 12-byte ping, whereas libp2p's connection monitor opens a stream each time (about 1 KB and ten times the
  * CPU). Only one side pings, since a ping is itself a sign of life. The reply gives the round-trip time that yamux needs to grow its windows, so its own
  * keep-alive is off.
+ *
+ * On a saturated link, the sender's ping waits behind its own data. So a node that has only been receiving sends a heartbeat every second or so.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { Connection } from '@libp2p/interface'
@@ -25,6 +27,9 @@ const QUICK_ANSWER_MS = 2_500
 /** On slow or congested links, wait at least this many round trips. */
 const ROUND_TRIPS_MIN = 4
 const TICK_MS = 500
+const HEARTBEAT_MS = 1_000
+/** A yamux window update of zero bytes for a stream that does not exist, which peers ignore. Yamux allows only one unanswered ping. */
+const HEARTBEAT = { type: 1, flag: 0, streamID: 2 ** 31 - 1, length: 0 }
 /** Size of an encrypted yamux ping or window update. These show that a peer is alive, but do not count as activity. */
 const CONTROL_BYTES_MAX = 30
 /** How often the round trip is measured on a link that is never silent. The first one, during the handshakes, is too long. */
@@ -39,7 +44,12 @@ type Internals = {
     addEventListener(type: 'message', listener: (event: { data: { byteLength: number } }) => void): void
     send(data: { byteLength: number }): boolean
   }
-  muxer?: { ping?(): Promise<number>; rttMs?: number; remoteGoAway?: number }
+  muxer?: {
+    ping?(): Promise<number>
+    sendFrame?(header: typeof HEARTBEAT): void
+    rttMs?: number
+    remoteGoAway?: number
+  }
 }
 
 type Link = {
@@ -47,6 +57,8 @@ type Link = {
   heardMs: number
   /** When data other than control frames last passed in either direction. */
   activeMs: number
+  /** When the first data arrived since this node last sent anything. */
+  unansweredMs: number | undefined
   rttMs: number | undefined
   measuredMs: number
   asking: boolean
@@ -72,6 +84,7 @@ export class Liveness implements Disposable {
       connection,
       heardMs: performance.now(),
       activeMs: Number.NEGATIVE_INFINITY,
+      unansweredMs: undefined,
       rttMs: undefined,
       measuredMs: Number.NEGATIVE_INFINITY,
       asking: false,
@@ -84,12 +97,14 @@ export class Liveness implements Disposable {
     }
     maConn.addEventListener('message', ({ data }) => {
       link.heardMs = performance.now()
+      if (data.byteLength > CONTROL_BYTES_MAX) link.unansweredMs ??= link.heardMs
       note(data)
       for (const heard of link.waiting) heard()
     })
     const send = maConn.send.bind(maConn)
     maConn.send = (data) => {
       note(data)
+      link.unansweredMs = undefined
       return send(data)
     }
     connection.addEventListener('close', () => this.#forget(connection.id), { once: true })
@@ -127,6 +142,7 @@ export class Liveness implements Disposable {
   #look(): void {
     const now = performance.now()
     for (const link of this.#links.values()) {
+      if (link.heardMs - (link.unansweredMs ?? now) >= HEARTBEAT_MS) sendHeartbeat(link)
       const silentMs = now - link.heardMs
       if (silentMs >= SILENT_MS) void this.#ask(link, ANSWER_MS)
       else if (silentMs >= OWED_SILENT_MS && this.#isAwaited(link, silentMs)) {
@@ -199,6 +215,15 @@ export class Liveness implements Disposable {
 /** Whether the peer closed the connection gracefully (yamux's go-away). */
 export function closedGracefully(connection: Connection): boolean {
   return insidesOf(connection).muxer?.remoteGoAway === 0
+}
+
+function sendHeartbeat(link: Link): void {
+  link.unansweredMs = undefined
+  try {
+    insidesOf(link.connection).muxer?.sendFrame?.(HEARTBEAT)
+  } catch {
+    // The connection is closing.
+  }
 }
 
 function insidesOf(connection: Connection): Internals {
