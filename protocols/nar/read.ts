@@ -1,12 +1,9 @@
 /**
- * Parses a NAR as a stream and unpacks it to disk. The input is untrusted, so any deviation from the canonical form is rejected: a tree has
+ * Parses a NAR as a stream. The input is untrusted, so any deviation from the canonical form is rejected: a tree has
  * exactly one NAR, and no name can escape the destination.
  *
  * Format and limits: spec.md. Uses only Node's builtins, because the command line loads this file too.
  */
-import { constants } from 'node:fs'
-import { type FileHandle, mkdir, open, rm, symlink } from 'node:fs/promises'
-import { resolve } from 'node:path'
 import { WireError } from '../error.ts'
 
 /** Opens every NAR. */
@@ -109,82 +106,6 @@ async function parseName(words: Words, last: Buffer | undefined): Promise<Buffer
   if (last && Buffer.compare(last, name) >= 0) throw malformed(`the name ${JSON.stringify(text)} is out of order`)
   await words.expect('node')
   return name
-}
-
-/**
- * Unpacks a NAR to `destination`, which must not exist while its parent must. Everything is created exclusively, so nothing that was
- * there is written to or through. After a failure what was made is removed.
- *
- * @throws {WireError} as parseNar; and the errors of the file system as they are.
- */
-export async function unpackNar(
-  chunks: AsyncIterable<Uint8Array>,
-  destination: string,
-  signal?: AbortSignal,
-): Promise<void> {
-  const root = Buffer.from(resolve(destination))
-  await using unpacking = new Unpacking(root, signal)
-  await parseNar(chunks, unpacking)
-  unpacking.done()
-}
-
-class Unpacking implements NarVisitor, AsyncDisposable {
-  readonly #root: Buffer
-  readonly #signal: AbortSignal | undefined
-  #file: FileHandle | undefined
-  #made = false
-  #done = false
-
-  constructor(root: Buffer, signal: AbortSignal | undefined) {
-    this.#root = root
-    this.#signal = signal
-  }
-
-  async directory(path: Buffer): Promise<void> {
-    this.#signal?.throwIfAborted()
-    await mkdir(this.#place(path))
-    this.#made = true
-  }
-
-  async symlink(path: Buffer, target: Buffer): Promise<void> {
-    this.#signal?.throwIfAborted()
-    await symlink(target, this.#place(path))
-    this.#made = true
-  }
-
-  async file(path: Buffer, { executable }: { executable: boolean }): Promise<void> {
-    this.#signal?.throwIfAborted()
-    const flags = constants.O_WRONLY | constants.O_CREAT | constants.O_EXCL | constants.O_NOFOLLOW
-    this.#file = await open(this.#place(path), flags, executable ? 0o777 : 0o666)
-    this.#made = true
-  }
-
-  async contents(bytes: Uint8Array): Promise<void> {
-    this.#signal?.throwIfAborted()
-    for (let done = 0; done < bytes.byteLength; ) {
-      const { bytesWritten } = (await this.#file?.write(bytes, done)) ?? { bytesWritten: bytes.byteLength }
-      done += bytesWritten
-    }
-  }
-
-  async fileEnd(): Promise<void> {
-    const file = this.#file
-    this.#file = undefined
-    await file?.close()
-  }
-
-  done(): void {
-    this.#done = true
-  }
-
-  async [Symbol.asyncDispose](): Promise<void> {
-    await this.fileEnd()
-    if (this.#made && !this.#done) await rm(this.#root, { recursive: true, force: true })
-  }
-
-  #place(path: Buffer): Buffer {
-    return path.byteLength > 0 ? Buffer.concat([this.#root, SLASH, path]) : this.#root
-  }
 }
 
 const SLASH = Buffer.from('/')

@@ -73,6 +73,14 @@ describe('agent volume open', needs('btrfs', 'fuse'), () => {
     for (const helper of helpers) await helper[Symbol.asyncDispose]()
   })
 
+  it('is not mounted by root where another user could redirect it', async () => {
+    mkdirSync(lab.path('shared'))
+    chmodSync(lab.path('shared'), 0o777)
+    expect(await refuses(laptop, 'volume', 'open', 'films', lab.path('shared/films'))).toContain(
+      'another user controls',
+    )
+  })
+
   it('finds a volume by its bare name on a machine in two networks, but does not delete it', async () => {
     await says(laptop, 'network', 'create', 'club')
     expect(await says(laptop, 'volume', 'show', 'films')).toContain('before')

@@ -1,18 +1,30 @@
 /**
  * Writes a fetched part under a temporary name next to its destination, and moves it into place once its hash is verified. Existing files are
  * never written through, and identical ones are left alone. An update replaces only an earlier version, and renames any other file.
+ *
+ * The caller may be root and the destination another user's, so every change goes through a Directory.
  */
 import { createHash, type Hash, randomBytes } from 'node:crypto'
-import { createReadStream, createWriteStream, existsSync, lstatSync, type Stats, statfsSync } from 'node:fs'
-import { link, lstat, mkdir, rename, rm, unlink } from 'node:fs/promises'
+import {
+  createReadStream,
+  createWriteStream,
+  existsSync,
+  linkSync,
+  openSync,
+  type Stats,
+  statfsSync,
+  unlinkSync,
+} from 'node:fs'
 import { basename, dirname, join, parse, resolve } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { pipe } from 'it-pipe'
-import { unpackNar } from '../../../protocols/nar/read.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
+import { createDestination, ensureDirectory } from '../../folders/commands/destination.ts'
+import { Directory, READING } from '../../folders/commands/directory.ts'
 import type { ArtifactPart } from '../api.ts'
+import { unpackNar } from './unpack.ts'
 
 /** The rules of protocols/artifact and Nix, checked again here because names become paths. */
 const NAME_PATTERN = /^[0-9a-zA-Z+\-_?=][0-9a-zA-Z+\-._?=]{0,127}$/
@@ -44,38 +56,35 @@ export async function place(
   signal: AbortSignal,
 ): Promise<Placed> {
   const path = pathOf(part, { name, directory })
-  // An earlier artifact named `nix` could have left a link here, which would lead out of the directory.
-  for (const parent of part.path === undefined ? [] : [dirname(dirname(path)), dirname(path)])
-    if ((await statOf(parent))?.isDirectory() === false) throw taken(parent)
-  const there = await statOf(path)
+  using parent = openParent(part, directory)
+  const entry = basename(path)
+  const there = parent.stat(entry)
   if (there) {
-    if (await isIdentical(path, there, part, signal)) return { path, isNew: false }
+    if (await isIdentical(parent, entry, there, part, signal)) return { path, isNew: false }
     const canUpdate = part.kind === 'file' && there.isFile()
     if (!canUpdate || !update) throw taken(path, { canUpdate })
     checkRoom(part.sizeBytes, { name, directory })
   }
-  const parent = dirname(path)
-  await mkdir(parent, { recursive: true })
-  const temporary = join(parent, `.${randomBytes(6).toString('hex')}.partial`)
+  const temporary = `.${randomBytes(6).toString('hex')}.partial`
   const hash = createHash('sha256')
   try {
     const bytes = pipe(open(), hashing(hash))
-    if (part.kind === 'file') await writeFile(bytes, temporary, there, signal)
-    else await unpackNar(bytes, temporary, signal)
+    if (part.kind === 'file') await writeFile(bytes, parent, temporary, there, signal)
+    else await unpackNar(bytes, parent, temporary, signal)
     if (hash.digest('hex') !== part.digest) {
       throw new AgentError('corrupt', `the data that the agent sent for ${path} does not match its digest`, {
         next: 'Nothing was kept. Run the command again; if it fails again, check the agent’s disk with `agent doctor`.',
       })
     }
     // Later commands follow a link that the user names, so `agent publish NAME` would send whatever this one leads to.
-    if (part.path === undefined && (await lstat(temporary)).isSymbolicLink())
+    if (part.path === undefined && parent.stat(temporary)?.isSymbolicLink())
       throw new AgentError('corrupt', `${name} is a symbolic link instead of a folder`, {
         next: 'Nothing was written.',
       })
-    if (there && update) await replace(temporary, path, update, signal)
-    else await move(temporary, path, part.kind)
+    if (there && update) await replace(parent, temporary, entry, update, signal)
+    else move(parent, temporary, entry, part.kind)
   } catch (error) {
-    await rm(temporary, { recursive: true, force: true })
+    parent.remove(temporary)
     throw error
   }
   return { path, isNew: true }
@@ -118,16 +127,35 @@ export function keptNameOf(path: string, exists: (path: string) => boolean): str
   }
 }
 
-async function replace(from: string, path: string, { earlier, onKept }: Update, signal: AbortSignal): Promise<void> {
-  const before = await lstat(path)
-  const hash = createHash('sha256')
-  for await (const chunk of createReadStream(path, { signal })) hash.update(chunk)
-  if (!earlier.includes(hash.digest('hex')) || lstatSync(path).ctimeMs !== before.ctimeMs) {
-    const movedTo = keptNameOf(path, (other) => lstatSync(other, { throwIfNoEntry: false }) !== undefined)
-    await rename(path, movedTo)
-    onKept({ path: basename(path), movedTo: basename(movedTo) })
+function openParent(part: ArtifactPart, directory: string): Directory {
+  const { path } = createDestination(directory)
+  if (part.path === undefined) return new Directory(path)
+  using top = new Directory(path)
+  for (const level of ['nix', 'nix/store']) {
+    top.at(level, ensureDirectory)
+    // An earlier artifact named `nix` could have left a link here.
+    if (!top.stat(level)?.isDirectory()) throw taken(resolve(directory, level))
   }
-  await rename(from, path)
+  return new Directory(join(path, 'nix/store'))
+}
+
+async function replace(
+  parent: Directory,
+  from: string,
+  name: string,
+  { earlier, onKept }: Update,
+  signal: AbortSignal,
+): Promise<void> {
+  const before = parent.stat(name)
+  if (
+    !earlier.includes(await digestOf(readFile(parent, name, signal))) ||
+    parent.stat(name)?.ctimeMs !== before?.ctimeMs
+  ) {
+    const movedTo = keptNameOf(name, (other) => parent.stat(other) !== undefined)
+    parent.rename(name, movedTo)
+    onKept({ path: name, movedTo })
+  }
+  parent.rename(from, name)
 }
 
 /** Relative to the destination directory. Names and paths come from a peer and are untrusted. */
@@ -143,43 +171,58 @@ function relativePathOf(part: ArtifactPart, name: string): string {
 
 async function writeFile(
   bytes: AsyncIterable<Uint8Array>,
-  path: string,
+  parent: Directory,
+  name: string,
   replaced: Stats | undefined,
   signal: AbortSignal,
 ): Promise<void> {
-  const asUpdate = replaced && { mode: replaced.mode & 0o777, flush: true }
-  await pipeline(bytes, createWriteStream(path, { flags: 'wx', highWaterMark: WRITE_BYTES, ...asUpdate }), { signal })
+  const fd = parent.at(name, (entry) => openSync(entry, 'wx', (replaced?.mode ?? 0o666) & 0o777))
+  await pipeline(bytes, createWriteStream('', { fd, highWaterMark: WRITE_BYTES, flush: replaced !== undefined }), {
+    signal,
+  })
+}
+
+function readFile(parent: Directory, name: string, signal: AbortSignal): AsyncIterable<Uint8Array> {
+  return createReadStream('', { fd: parent.at(name, (entry) => openSync(entry, READING)), signal })
 }
 
 /** Never replaces: link and rename fail if something has appeared at the destination since the check. */
-async function move(from: string, to: string, kind: ArtifactPart['kind']): Promise<void> {
+function move(parent: Directory, from: string, to: string, kind: ArtifactPart['kind']): void {
+  const rename = () => {
+    if (parent.stat(to)) throw taken(join(parent.path, to))
+    parent.rename(from, to)
+  }
   try {
     if (kind === 'file') {
-      await link(from, to)
-      await unlink(from)
-    } else if (await statOf(to)) throw taken(to)
-    else await rename(from, to)
+      parent.at(to, (target) => parent.at(from, (source) => linkSync(source, target)))
+      parent.at(from, unlinkSync)
+    } else rename()
   } catch (error) {
     const { code } = error as NodeJS.ErrnoException
-    if (code === 'EEXIST' || code === 'ENOTEMPTY') throw taken(to)
+    if (code === 'EEXIST' || code === 'ENOTEMPTY') throw taken(join(parent.path, to))
     // File systems without hard links.
     if (code !== 'EPERM' && code !== 'ENOTSUP') throw error
-    if (await statOf(to)) throw taken(to)
-    await rename(from, to)
+    rename()
   }
 }
 
-async function isIdentical(path: string, stats: Stats, part: ArtifactPart, signal: AbortSignal): Promise<boolean> {
+async function isIdentical(
+  parent: Directory,
+  name: string,
+  stats: Stats,
+  { kind, sizeBytes, digest }: ArtifactPart,
+  signal: AbortSignal,
+): Promise<boolean> {
+  if (kind === 'file')
+    return stats.isFile() && stats.size === sizeBytes && (await digestOf(readFile(parent, name, signal))) === digest
+  const layout = await layoutNar(join(parent.path, name), signal)
+  return layout.sizeBytes === sizeBytes && (await digestOf(layout.read(0, sizeBytes, signal))) === digest
+}
+
+async function digestOf(bytes: AsyncIterable<Uint8Array>): Promise<string> {
   const hash = createHash('sha256')
-  if (part.kind === 'file') {
-    if (!stats.isFile() || stats.size !== part.sizeBytes) return false
-    for await (const chunk of createReadStream(path, { signal })) hash.update(chunk)
-  } else {
-    const layout = await layoutNar(path, signal)
-    if (layout.sizeBytes !== part.sizeBytes) return false
-    for await (const chunk of layout.read(0, layout.sizeBytes, signal)) hash.update(chunk)
-  }
-  return hash.digest('hex') === part.digest
+  for await (const chunk of bytes) hash.update(chunk)
+  return hash.digest('hex')
 }
 
 /** Hashes the bytes that pass through. */
@@ -189,15 +232,6 @@ function hashing(hash: Hash) {
       hash.update(chunk)
       yield chunk
     }
-  }
-}
-
-async function statOf(path: string): Promise<Stats | undefined> {
-  try {
-    return await lstat(path)
-  } catch (error) {
-    if ((error as NodeJS.ErrnoException).code === 'ENOENT') return undefined
-    throw error
   }
 }
 

@@ -3,15 +3,30 @@
  * openat(), so each step goes through /proc/self/fd. Paths are relative, in the form of protocols/artifact/tree.ts.
  */
 import { hash } from 'node:crypto'
-import { closeSync, constants, fstatSync, lstatSync, openSync, read, readlinkSync, type Stats } from 'node:fs'
+import {
+  closeSync,
+  constants,
+  fstatSync,
+  lstatSync,
+  openSync,
+  read,
+  readdirSync,
+  readlinkSync,
+  renameSync,
+  rmdirSync,
+  type Stats,
+  unlinkSync,
+} from 'node:fs'
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { type Block, blockBytesOf, pathText } from '../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../error.ts'
 
 /** Without O_NONBLOCK, opening a named pipe would hang. */
-const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY
+export const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY
 const ENTERING = READING | constants.O_DIRECTORY
+/** With O_PATH, which Node does not define, a directory need not be readable. */
+export const HOLDING = ENTERING | 0o10000000
 
 const readAt = promisify(read)
 
@@ -25,7 +40,7 @@ export class Directory implements Disposable {
   /** `path` is absolute and contains no links. */
   constructor(path: string) {
     this.path = path
-    this.#fd = openSync(path, ENTERING)
+    this.#fd = openSync(path, HOLDING)
     if (readlinkSync(`/proc/self/fd/${this.#fd}`) === path) return
     closeSync(this.#fd)
     throw new AgentError('failed', `${path} now leads to another directory`)
@@ -58,6 +73,10 @@ export class Directory implements Disposable {
     return unlessGone(() => this.at(path, (name) => lstatSync(name, { throwIfNoEntry: false })))
   }
 
+  rename(from: string, to: string): void {
+    this.at(to, (target) => this.at(from, (source) => renameSync(source, target)))
+  }
+
   target(path: string): string {
     return this.at(path, (name) => readlinkSync(name, 'latin1'))
   }
@@ -65,6 +84,11 @@ export class Directory implements Disposable {
   open(path: string): { fd: number } & Disposable {
     const fd = this.at(path, (name) => openSync(name, READING))
     return { fd, [Symbol.dispose]: () => closeSync(fd) }
+  }
+
+  /** Removes an entry and everything below it, if it exists. */
+  remove(path: string): void {
+    unlessGone(() => this.at(path, removeTree))
   }
 
   /** The digests of a file's blocks; undefined unless the file matches `stats` throughout. */
@@ -106,6 +130,20 @@ export function unlessGone<T>(work: () => T): T | undefined {
     if (['ENOENT', 'ENOTDIR', 'ELOOP'].includes((error as NodeJS.ErrnoException).code ?? '')) return undefined
     throw error
   }
+}
+
+/** Node's recursive rm works by path, so it follows a link that replaces a subdirectory meanwhile. */
+function removeTree(entry: Buffer): void {
+  if (lstatSync(entry).isDirectory()) {
+    const fd = openSync(entry, ENTERING)
+    try {
+      for (const name of readdirSync(`/proc/self/fd/${fd}`, 'latin1'))
+        removeTree(Buffer.from(`/proc/self/fd/${fd}/${name}`, 'latin1'))
+    } finally {
+      closeSync(fd)
+    }
+    rmdirSync(entry)
+  } else unlinkSync(entry)
 }
 
 async function fill(fd: number, bytes: Uint8Array, offset: number): Promise<boolean> {

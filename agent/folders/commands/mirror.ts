@@ -320,7 +320,7 @@ export class Mirror {
   }
 
   #rename(from: string, to: string): void {
-    this.#root.at(to, (target) => this.#root.at(from, (source) => fs.renameSync(source, target)))
+    this.#root.rename(from, to)
   }
 
   #unlink(path: string): void {

@@ -1,8 +1,8 @@
 /** `agent get` for a folder. The caller may be root, so everything that the agent sends is verified against the CID again. */
 import { hash, randomBytes, randomUUID } from 'node:crypto'
-import { lstatSync, mkdirSync, realpathSync, renameSync, rmSync } from 'node:fs'
+import { mkdirSync } from 'node:fs'
 import { readdir } from 'node:fs/promises'
-import { basename, dirname, join } from 'node:path'
+import { join } from 'node:path'
 import { CID } from 'multiformats/cid'
 import { blobOf, decodeManifest } from '../../../protocols/artifact/artifact.ts'
 import {
@@ -23,6 +23,7 @@ import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
 import { ByteReader } from '../byte-reader.ts'
+import { createDestination } from './destination.ts'
 import { Directory } from './directory.ts'
 import { type Changes, Mirror, PARTIAL_PATTERN, type ReadBlobs } from './mirror.ts'
 import { Mounts } from './mounts.ts'
@@ -56,10 +57,10 @@ export async function receiveFolder(
   const sizeBytes = totalBytesOf(filesOf(entries))
   checkSize(artifact.name, sizeBytes, statedBytes)
   if (update) new Mounts(path).update()
-  mkdirSync(dirname(path), { recursive: true })
-  const folder = join(realpathSync(dirname(path)), basename(path))
+  using parent = new Directory(createDestination(to).path)
+  const folder = join(parent.path, artifact.name)
   using _lock = await new Notes('received', folder).lock(`another \`agent get\` is writing to ${folder}`)
-  const existing = lstatSync(folder, { throwIfNoEntry: false })
+  const existing = parent.stat(artifact.name)
   if (existing?.isSymbolicLink()) {
     throw new AgentError('taken', `${path} is a symbolic link, which is never followed`, {
       next: 'Give --to the directory that holds the real folder.',
@@ -82,34 +83,34 @@ export async function receiveFolder(
   }
 
   const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
-  if (!existing) await removeLeftovers(dirname(folder), prefix)
-  const target =
-    existing || update ? folder : join(dirname(folder), `${prefix}${randomBytes(4).toString('hex')}.partial`)
-  if (!existing) mkdirSync(target, entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700)
+  if (!existing) await removeLeftovers(parent, prefix)
+  const target = existing || update ? artifact.name : `${prefix}${randomBytes(4).toString('hex')}.partial`
+  const mode = entries[0]?.type === 'directory' ? entries[0].mode | 0o700 : 0o700
+  if (!existing) parent.at(target, (entry) => mkdirSync(entry, mode))
   try {
-    using root = new Directory(target)
+    using root = new Directory(join(parent.path, target))
     const mirror = new Mirror({ root, entries, receipts, onKept, signal })
     if (existing && !update) {
       if (await mirror.isCurrent()) return { path, sizeBytes, isNew: false }
       throw taken(path, { canUpdate: true })
     }
     const changes = await mirror.update(read)
-    if (target !== folder) renameSync(target, folder)
+    if (target !== artifact.name) parent.rename(target, artifact.name)
     if (!receipts.finish(entries) && update)
       session.terminal.note(
         'Cannot write to ~/.cache, so the next update will keep old files as if they were yours. Set XDG_CACHE_HOME to a directory that you own.',
       )
     return { path, sizeBytes, isNew: !existing || changes.written + changes.removed > 0, ...(existing && { changes }) }
   } finally {
-    if (target !== folder) rmSync(target, { recursive: true, force: true })
+    if (target !== artifact.name) parent.remove(target)
   }
 }
 
 /** Removes what a killed command of this user has left. Call it with the lock held. */
-async function removeLeftovers(parent: string, prefix: string): Promise<void> {
-  for (const name of await readdir(parent).catch(() => [])) {
+async function removeLeftovers(parent: Directory, prefix: string): Promise<void> {
+  for (const name of await readdir(parent.path).catch(() => [])) {
     if (!name.startsWith(prefix) || !PARTIAL_PATTERN.test(name)) continue
-    if (lstatSync(join(parent, name)).uid === process.getuid?.()) rmSync(join(parent, name), { recursive: true })
+    if (parent.stat(name)?.uid === process.getuid?.()) parent.remove(name)
   }
 }
 

@@ -1,12 +1,13 @@
 /** `agent volume open` and `close`: a snapshot as a read-only directory on this machine. mount-process.ts serves it. */
 import { spawn } from 'node:child_process'
-import { mkdirSync, readdirSync, realpathSync } from 'node:fs'
+import { readdirSync, realpathSync } from 'node:fs'
 import { basename, dirname, join, resolve } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import type { Command } from 'commander'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { socketCandidates } from '../../cli/find-socket.ts'
 import { AgentError } from '../../error.ts'
+import { createDestination } from '../../folders/commands/destination.ts'
 import { printable, shellWord } from '../../printable.ts'
 import type { VolumeView } from '../api.ts'
 import { MOMENT_HELP, showTime, snapshotAt, splitRef } from '../commands/moment.ts'
@@ -112,10 +113,15 @@ function emptyDirectory(given: string): string {
     throw new AgentError('taken', `a volume is already open in ${directory}`, {
       next: `Close it with \`agent volume close ${shellWord(directory)}\`.`,
     })
-  mkdirSync(directory, { recursive: true })
-  if (readdirSync(directory).length > 0)
-    throw new AgentError('taken', `${directory} is not empty`, { next: 'Name an empty or new directory.' })
-  return directory
+  const { path, isExposed } = createDestination(given)
+  // fusermount takes a path, and mounts wherever that leads by then.
+  if (isExposed)
+    throw new AgentError('not-allowed', `another user controls ${path}, so root does not mount a volume there`, {
+      next: 'Name a new directory in /mnt, or run the command as an ordinary user.',
+    })
+  if (readdirSync(path).length > 0)
+    throw new AgentError('taken', `${path} is not empty`, { next: 'Name an empty or new directory.' })
+  return path
 }
 
 /** Resolves with the id of the serving process, once the mount is there. */

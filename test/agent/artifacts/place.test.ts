@@ -1,6 +1,6 @@
 /** `agent get` does not start to write what cannot fit, and leaves no link in a folder's place. */
 import { createHash } from 'node:crypto'
-import { readdirSync, readFileSync, statfsSync, symlinkSync, writeFileSync } from 'node:fs'
+import { mkdirSync, readdirSync, readFileSync, renameSync, statfsSync, symlinkSync, writeFileSync } from 'node:fs'
 import { mkdtempDisposable } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -45,3 +45,29 @@ test('a folder that is only a link is refused, but a store path may be one', asy
   const path = `/nix/store/${'a'.repeat(32)}-p`
   expect(await place({ ...part, path }, destination, open, soon())).toMatchObject({ isNew: true })
 })
+
+test.each(['the partial folder', 'the destination'])(
+  'a link that replaces %s leads no write or removal',
+  async (what) => {
+    await using directory = await mkdtempDisposable(join(tmpdir(), 'undernet-place-'))
+    const at = (path: string) => join(directory.path, path)
+    mkdirSync(at('source'))
+    writeFileSync(at('source/planted'), 'x')
+    const layout = await layoutNar(at('source'))
+    const nar = Buffer.concat(await Array.fromAsync(layout.read(0, layout.sizeBytes, soon())))
+    let victim = ''
+    async function* swapping() {
+      yield nar.subarray(0, nar.indexOf('entry'))
+      const [partial = ''] = readdirSync(at('to'))
+      victim = at(`victim/${partial}`)
+      mkdirSync(join(victim, 'kept'), { recursive: true })
+      const swapped = what === 'the destination' ? '' : `/${partial}`
+      renameSync(at(`to${swapped}`), at('aside'))
+      symlinkSync(at(`victim${swapped}`), at(`to${swapped}`))
+      yield nar.subarray(nar.indexOf('entry'))
+    }
+    const part = { digest, kind: 'nar', sizeBytes: nar.length } as const
+    await expect(place(part, { name: 'site', directory: at('to') }, swapping, soon())).rejects.toThrow()
+    expect(readdirSync(victim)).toEqual(['kept'])
+  },
+)

@@ -13,10 +13,12 @@ import {
   writeFileSync,
 } from 'node:fs'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { basename, dirname, join } from 'node:path'
 import fc from 'fast-check'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { parseNar, unpackNar } from '../../../protocols/nar/read.ts'
+import { unpackNar } from '../../../agent/artifacts/commands/unpack.ts'
+import { Directory } from '../../../agent/folders/commands/directory.ts'
+import { parseNar } from '../../../protocols/nar/read.ts'
 import vectors from '../../../protocols/nar/vectors.json' with { type: 'json' }
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { needs } from '../../needs.ts'
@@ -160,12 +162,17 @@ describe('writing', () => {
   })
 })
 
+async function unpack(chunks: AsyncIterable<Uint8Array>, path: string, signal?: AbortSignal): Promise<void> {
+  using parent = new Directory(dirname(path))
+  await unpackNar(chunks, parent, basename(path), signal)
+}
+
 describe('reading', () => {
   it('makes what was written, in chunks of any size', async () => {
     const nar = await narOf(oddTree())
     for (const size of [1000, 65_536, nar.byteLength]) {
       const destination = fresh()
-      await unpackNar(
+      await unpack(
         chunked(nar, () => size),
         destination,
       )
@@ -181,7 +188,7 @@ describe('reading', () => {
     symlinkSync('somewhere', link)
     for (const path of [file, link]) {
       const destination = fresh()
-      await unpackNar(
+      await unpack(
         chunked(await narOf(path), () => 1),
         destination,
       )
@@ -195,14 +202,14 @@ describe('reading', () => {
     const destination = fresh()
     mkdirSync(destination)
     writeFileSync(join(destination, 'mine'), 'mine')
-    await expect(unpackNar(whole(nar), destination)).rejects.toMatchObject({ code: 'EEXIST' })
+    await expect(unpack(whole(nar), destination)).rejects.toMatchObject({ code: 'EEXIST' })
     expect(readdirSync(destination)).toEqual(['mine'])
     const cut = fresh()
-    await expect(unpackNar(whole(nar.subarray(0, -8)), cut)).rejects.toMatchObject({ code: 'closed' })
+    await expect(unpack(whole(nar.subarray(0, -8)), cut)).rejects.toMatchObject({ code: 'closed' })
     expect(() => lstatSync(cut)).toThrow(/ENOENT/)
     const stop = new AbortController()
     stop.abort()
-    await expect(unpackNar(whole(nar), cut, stop.signal)).rejects.toThrow(/abort/)
+    await expect(unpack(whole(nar), cut, stop.signal)).rejects.toThrow(/abort/)
   })
 
   it('lets the source go when it refuses', async () => {
@@ -214,7 +221,7 @@ describe('reading', () => {
         released = true
       }
     }
-    await expect(unpackNar(source(), fresh())).rejects.toMatchObject({ code: 'malformed' })
+    await expect(unpack(source(), fresh())).rejects.toMatchObject({ code: 'malformed' })
     expect(released).toBe(true)
   })
 
@@ -231,7 +238,7 @@ describe('reading', () => {
         for (const { at, to } of changes) altered[at] = to
         const destination = fresh()
         try {
-          await unpackNar(whole(altered), destination)
+          await unpack(whole(altered), destination)
         } catch (error) {
           expect(error).toMatchObject({ name: 'WireError' })
           return
@@ -248,7 +255,7 @@ describe('test vectors', () => {
   it.each(vectors.valid)('takes $name', async ({ hex }) => {
     const nar = Buffer.from(hex, 'hex')
     const destination = fresh()
-    await unpackNar(whole(nar), destination)
+    await unpack(whole(nar), destination)
     expect((await narOf(destination)).equals(nar)).toBe(true)
   })
 
