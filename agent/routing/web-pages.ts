@@ -63,7 +63,8 @@ export function noteForward(port: number, network: string): void {
 /** The response that refuses a request from a foreign page; undefined for any other request. */
 export function pageRefusal(head: Head, site: Site): Answer | undefined {
   const { origin, referer, host = '', 'sec-fetch-site': relation } = head.headers
-  if (relation === 'same-origin' || isAllowed(host, site) || isNavigation(head)) return undefined
+  if (isAllowed(host, site) || isNavigation(head)) return undefined
+  if (relation === 'same-origin') return workerFormRefusal(head, site)
   const isUnmarked = (relation ?? origin) === undefined
   if (isUnmarked && !couldBeFromPage(head)) return undefined
   const page = URL.parse((origin === 'null' ? undefined : origin) ?? referer ?? '')
@@ -74,13 +75,25 @@ export function pageRefusal(head: Head, site: Site): Answer | undefined {
     origin === undefined ? isUnmarked || head.headers['sec-fetch-mode'] === 'navigate' : origin !== 'null'
   if (seemsLocal && isBelieved) return undefined
   const foreign = seemsLocal ? null : page
-  if (relation === undefined && (foreign === null || isUnmarked)) return cookieRefusal(head, foreign, site)
   // The ports of one host are one site, whichever networks they lead to.
   const isOneNetwork =
     parseForwardedName(withoutPort(host)) !== undefined ||
     networkByPort.values().every((network) => network === site.target.network)
+  const mayBeLink = head.method === 'GET' && head.headers['upgrade-insecure-requests'] !== undefined
+  const cookieDecides =
+    isOneNetwork || mayBeLink || site.forward === undefined || networkOf(withoutPort(host)) === site.target.network
+  if (relation === undefined && (foreign === null || isUnmarked) && cookieDecides)
+    return cookieRefusal(head, foreign, site)
   if (foreign === null && relation === 'same-site' && isOneNetwork) return undefined
   return forbidden(isBelieved ? page : null, host, site)
+}
+
+/** When the app's service worker passes on a form, Firefox gives it the app's origin, wherever it came from. Only the Referer stays true. */
+function workerFormRefusal({ method, headers }: Head, site: Site): Answer | undefined {
+  const { host = '', referer = '', 'sec-fetch-mode': mode, 'upgrade-insecure-requests': navigates } = headers
+  if (method !== 'POST' || mode !== 'same-origin' || navigates === undefined) return undefined
+  const page = URL.parse(referer)
+  return page !== null && isLocalPage(page, host, site) ? undefined : forbidden(page, host, site)
 }
 
 /**

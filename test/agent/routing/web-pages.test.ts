@@ -17,6 +17,14 @@ const site = {
 noteForward(8001, 'work')
 const BROWSER = ['User-Agent: Mozilla/5.0 (X11) Gecko/20100101', 'Accept-Language: en']
 const [FORWARD, NAME] = ['Host: 127.0.0.1:8000', 'Host: web.home.internal']
+const LAN = ['Host: 192.168.1.5:8000', 'Cookie: undernet-same-site=1']
+/** As Firefox 153 sends any site's form, once the app's service worker has passed it on. */
+const WORKER_FORM = [
+  FORWARD,
+  'Sec-Fetch-Site: same-origin',
+  'Sec-Fetch-Mode: same-origin',
+  'Upgrade-Insecure-Requests: 1',
+]
 
 function requestOf(method: string, fields: string[], body = ''): string {
   const all = [...fields, ...BROWSER, `Content-Length: ${body.length}`]
@@ -52,6 +60,9 @@ it.each([
   ['GET', NAME, 'User-Agent: Mozilla/5.0 (Linux) mirall/3.13'],
   ['GET', NAME, 'Sec-Fetch-Mode: cors'],
   ['CONNECT', 'Host: example.org:443'],
+  ['POST', ...WORKER_FORM, 'Referer: http://127.0.0.1:8000/'],
+  ['POST', FORWARD, 'Sec-Fetch-Site: same-origin', 'Sec-Fetch-Mode: same-origin', 'Origin: null'],
+  ['GET', ...LAN, 'Upgrade-Insecure-Requests: 1'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: https://wiki.example.org'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: moz-extension://0a1b'],
   ['POST', 'Host: wiki.example.org', 'Sec-Fetch-Site: cross-site', 'Origin: https://login.example'],
@@ -69,6 +80,10 @@ it.each([
 it.each([
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: document', 'Origin: https://evil.example'],
   ['POST', FORWARD, 'Sec-Fetch-Site: cross-site', 'Origin: null', 'Cookie: session=1'],
+  ['POST', ...WORKER_FORM, 'Origin: http://127.0.0.1:8000', 'Referer: http://evil.example/'],
+  ['POST', ...WORKER_FORM, 'Origin: null'],
+  ['POST', ...LAN, 'Origin: null', 'Upgrade-Insecure-Requests: 1'],
+  ['GET', ...LAN],
   ['GET', FORWARD, 'Sec-Fetch-Site: cross-site', 'Sec-Fetch-Dest: image'],
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Sec-Fetch-Dest: document', 'Sec-Purpose: prefetch'],
   ['GET', FORWARD, 'Sec-Fetch-Site: none', 'Origin: http://evil.example'],
