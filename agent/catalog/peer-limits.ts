@@ -34,17 +34,18 @@ export class PeerLimits {
     this.#now = now
   }
 
-  /** Takes a token from the peer's gossip budget; false if none is left. */
-  takeGossip(peerId: string, isMember = false): boolean {
+  /** Whether any of the peer's gossip budget is left. */
+  mayGossip(peerId: string): boolean {
     const peer = this.#peer(peerId)
     const now = this.#now()
     const elapsedMs = Math.max(0, now - peer.tokensAt)
     peer.tokens = Math.min(GOSSIP_BURST, peer.tokens + (elapsedMs / 1_000) * GOSSIP_PER_SECOND)
     peer.tokensAt = now
-    const cost = isMember ? MEMBER_COST : 1
-    if (peer.tokens < cost) return false
-    peer.tokens -= cost
-    return true
+    return peer.tokens > 0
+  }
+
+  chargeGossip(peerId: string, isMember = false): void {
+    this.#peer(peerId).tokens -= isMember ? MEMBER_COST : 1
   }
 
   pause(peerId: string): void {

@@ -2,7 +2,7 @@
  * Replicates records between this node and its peers, from start() until disposed.
  *
  * Our own records are gossiped immediately; received gossip is validated before it is forwarded. Gossip is lossy and misses
- * offline nodes, so nodes also sync: on connecting, shortly afterwards, and with one random peer every 30 seconds. Records
+ * offline nodes, so nodes also sync: on connecting, shortly afterwards, and with up to three random peers every 30 seconds. Records
  * learned in a sync are passed on, by gossip if there are few and by further syncs if there are many, so that a partition heals
  * quickly even through a single node.
  *
@@ -58,7 +58,7 @@ const REQUESTS_MAX = 4_096
 export type Gossip = {
   /** How many peers it was sent to. */
   publish(bytes: Uint8Array): Promise<number>
-  subscribe(validate: (bytes: Uint8Array, fromPeerId: string) => Verdict): void
+  subscribe(validate: (bytes: Uint8Array, fromPeerId: string) => Verdict, maySend: (peerId: string) => boolean): void
 }
 /** Forward it; drop it without penalty; drop it and penalise the sender. */
 export type Verdict = 'accept' | 'ignore' | 'reject'
@@ -71,6 +71,9 @@ export type Peers = Streams & {
   isMember?(peerId: string): boolean
   /** Open network only: the address range at which this node dialled the peer; undefined if it did not. */
   dialledRange?(peerId: string): string | undefined
+  /** Open network only: a stranger's address range. */
+  groupOf?(peerId: string): string | undefined
+  wasOfUse?(peerId: string): boolean
 }
 
 export type ReplicatorOptions = {
@@ -138,7 +141,10 @@ export class Replicator implements AsyncDisposable {
       unlistenPeers()
       unlistenMembers?.()
     })
-    gossip.subscribe((bytes, from) => replicator.#validate(bytes, from))
+    gossip.subscribe(
+      (bytes, from) => replicator.#validate(bytes, from),
+      (from) => replicator.#limits.mayGossip(from),
+    )
     replicator.#compareNowAndThen()
     return replicator
   }
@@ -157,7 +163,8 @@ export class Replicator implements AsyncDisposable {
   }
 
   #validate(bytes: Uint8Array, from: string): Verdict {
-    if (this.#stopping.signal.aborted || !this.#limits.takeGossip(from, this.#records.isClosed)) return 'ignore'
+    if (this.#stopping.signal.aborted) return 'ignore'
+    this.#limits.chargeGossip(from, this.#records.isClosed)
     try {
       const acceptance = this.#records.accept(bytes)
       if (acceptance === 'new') return 'accept'
@@ -186,9 +193,20 @@ export class Replicator implements AsyncDisposable {
       const connected = this.#peers.connected()
       // Peers that come and go could otherwise fill the queue faster than it empties.
       for (const gone of this.#queue.difference(new Set(connected))) this.#queue.delete(gone)
-      const peerId = connected[Math.floor(this.#random() * connected.length)]
-      if (peerId) this.#enqueue(peerId)
+      for (const peerId of this.#partnersAmong(connected)) this.#enqueue(peerId)
       this.#compareNowAndThen()
+    })
+  }
+
+  /** One member, one peer that this node dialled or has used, and one other. Keys are free, so each address range has the same chance. */
+  #partnersAmong(connected: readonly string[]): string[] {
+    const peers = this.#peers
+    const tierOf = (peerId: string) =>
+      this.#isMember(peerId) ? 'member' : peers.dialledRange?.(peerId) || peers.wasOfUse?.(peerId) ? 'known' : 'other'
+    const anyOf = <T>(all: readonly T[] = []) => all[Math.floor(this.#random() * all.length)]
+    return [...Map.groupBy(connected, tierOf).values()].flatMap((tier) => {
+      const ranges = Map.groupBy(tier, (peerId) => peers.groupOf?.(peerId))
+      return anyOf(anyOf([...ranges.values()])) ?? []
     })
   }
 

@@ -20,7 +20,7 @@ import {
 } from '@libp2p/gossipsub'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
-import { guardIntake, type PeerTurn, Turns } from './limits/gossip-intake.ts'
+import { guardIntake, type PeerTurn, type SenderCheck, Turns } from './limits/gossip-intake.ts'
 import { dropOverflow, keepStreams, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
 
 type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[string]
@@ -134,6 +134,7 @@ export class Topic implements Disposable {
   readonly #log: Log
   readonly #turn: (peerId: string) => Promise<void>
   #validate: Validate = () => 'ignore'
+  #maySend: SenderCheck['maySend'] = () => true
 
   private constructor(pubsub: PubSub, name: string, log: Log, turn: (peerId: string) => Promise<void>) {
     this.#pubsub = pubsub
@@ -147,7 +148,8 @@ export class Topic implements Disposable {
     if (pubsub.getTopics().includes(name)) throw new Error(`topic ${name} was joined already`)
     const topic = new Topic(pubsub, name, log, turn)
     ;(pubsub as unknown as Internals).opts.scoreParams.topics[name] = TOPIC_SCORE
-    pubsub.topicValidators.set(name, topic.#judge)
+    const check: SenderCheck = { maySend: (peerId) => topic.#maySend(peerId) }
+    pubsub.topicValidators.set(name, Object.assign(topic.#judge, check))
     pubsub.subscribe(name)
     return topic
   }
@@ -164,8 +166,9 @@ export class Topic implements Disposable {
     return recipients.length
   }
 
-  /** Receives each message once, except our own. */
-  subscribe(validate: Validate): void {
+  /** Receives each message once, except our own. What `maySend` refuses can still arrive from another peer, unlike what `validate` ignores. */
+  subscribe(validate: Validate, maySend = this.#maySend): void {
+    this.#maySend = maySend
     this.#validate = validate
   }
 

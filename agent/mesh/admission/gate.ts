@@ -419,6 +419,8 @@ export class Gate implements Disposable {
         (live) =>
           performance.now() >= live.repeatMs && (isOutdated(live, party) || this.#predatesJoin(live) || isUndone(live)),
       )
+    // Otherwise peers that always refuse would take every turn.
+    due.sort((a, b) => a.repeatMs - b.repeatMs)
     for (const live of due.slice(0, REPEATS_MAX)) void this.#repeat(live)
   }
 

@@ -24,6 +24,7 @@ const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 /** Public in the class, though not in its interface (17.x). */
 type Internals = {
   peers: Map<string, PeerId>
+  topicValidators: Map<string, Partial<SenderCheck>>
   /** Reads one peer's RPCs until the stream ends. */
   pipePeerReadStream(peerId: PeerId, inbound: { rawStream: Stream; source: AsyncIterable<Encoded> }): Promise<void>
   decodeRpc(bytes: Uint8Array): Rpc
@@ -39,6 +40,8 @@ type Rpc = { subscriptions: unknown[]; messages: Message[]; control?: unknown }
 type Message = { topic: string }
 /** Private in libp2p's types, but present in 3.x. */
 type Buffered = { readBuffer: { sublist(): StreamMessageEvent['data']; consume(bytes: number): void } }
+/** On a topic's validator. The library marks a message as seen before it validates, so refusing a sender only then would suppress honest copies. */
+export type SenderCheck = { maySend: (peerId: string) => boolean }
 /** Resolves when a peer's input may be processed. */
 export type PeerTurn = (peer: PeerId, signal: AbortSignal) => Promise<void>
 
@@ -74,6 +77,7 @@ export function guardIntake(pubsub: GossipSub, rpcBytesMax: number, turn?: PeerT
           await takeTurn({ isInOne: true })
           // One RPC may hold thousands of forged signatures.
           if (!insides.acceptFrom(peerId)) break
+          if (insides.topicValidators.get(message.topic)?.maySend?.(peerId) === false) continue
           const receiving = insides.handleReceivedMessage(peer, copyOf(message)).catch(() => undefined)
           await untilAborted(receiving, signal)
         }

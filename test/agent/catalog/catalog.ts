@@ -160,7 +160,8 @@ export class FakeMesh {
   #gossipOf(peerId: string): Gossip {
     return {
       publish: async (bytes) => (this.isGossiping ? this.#flood(peerId, bytes, new Set()) : 0),
-      subscribe: (validate) => void this.#validators.set(peerId, validate),
+      subscribe: (validate, maySend) =>
+        void this.#validators.set(peerId, (bytes, from) => (maySend(from) ? validate(bytes, from) : 'ignore')),
     }
   }
 

@@ -23,7 +23,7 @@ test('a peer keeps its run of syncs while strangers come and go, and loses it wh
   const limits = new PeerLimits(() => 1_000_000)
   for (let nth = 0; nth < 2_000; nth++) {
     if (nth % 500 === 0) limits.noteSync('reliable', true)
-    limits.takeGossip(`stranger ${nth}`)
+    limits.chargeGossip(`stranger ${nth}`)
   }
   expect(limits.syncsOf('reliable')).toBe(4)
   limits.noteSync('reliable', false)

@@ -59,6 +59,17 @@ describe('replication', () => {
     await until(() => agree([a, b]), 2_000)
   })
 
+  it('compares with a member in every interval, however many strangers have connected', async () => {
+    await using mesh = new FakeMesh()
+    const [node, member] = [await mesh.node({ intervalMs: 50 }), await mesh.node()]
+    const strangers = await Promise.all(Array.from({ length: 20 }, () => mesh.node()))
+    mesh.members.add(member.peerId)
+    for (const peer of [...strangers, member]) mesh.connect(peer, node)
+    const partners = () => mesh.opened.filter(({ from }) => from === node.peerId).map(({ to }) => to)
+    await until(() => partners().length >= 2)
+    expect(partners().slice(0, 2)).toContain(member.peerId)
+  })
+
   it('passes on to others what a comparison brought: a little by gossip, much by comparing', async () => {
     for (const count of [3, 300]) {
       await using mesh = new FakeMesh()

@@ -56,6 +56,20 @@ describe('gossip to a connected peer', () => {
     expect(send.mock.calls[0]?.[0].byteLength).toBeLessThan(4 * 1024 * 1024)
   })
 
+  test('arrives although a sender without budget sent the same message first', async () => {
+    const { a, b, ta, tb } = await gossiping()
+    const censor = await startHost()
+    const { topic } = take(censor)
+    await join(censor, b)
+    await until('it gossips', () => topic.subscribers().includes(b.peerId))
+    const [validate, maySend] = [vi.fn<Validate>(() => 'accept'), vi.fn((from: string) => from === a.peerId)]
+    tb.topic.subscribe(validate, maySend)
+    await topic.publish(Uint8Array.of(1))
+    await until('its copy is refused', () => maySend.mock.calls.length > 0)
+    await ta.topic.publish(Uint8Array.of(1))
+    await expect.poll(() => validate.mock.calls.map(([, from]) => from)).toEqual([a.peerId])
+  })
+
   test('resumes after both streams were reset', async () => {
     const { a, b, bothHear } = await gossiping()
     for (const stream of [streamOf(a, b), streamOf(b, a)]) stream?.abort(new Error('lost'))
