@@ -37,6 +37,8 @@ import { readBackup } from './read.ts'
 
 /** Holds extracted files until they are verified. */
 const ARRIVING = 'restore.new'
+/** The backup's configuration, if it cannot go in its place. */
+const RESTORED_CONFIG = 'agent.toml.restored'
 /** The restore has made or checked these itself by the time of the swap. */
 const OWN = [...LOCK_FILES, RESTORING, ARRIVING]
 
@@ -85,6 +87,8 @@ export async function restoreBackup(options: RestoreOptions, opened?: FileHandle
     const keep = (name: string, bytes: AsyncIterable<Uint8Array>) => writeFile(join(arriving, name), bytes)
     const manifest = await readBackup(file, passphrase, keep, refuseNewer, opened)
     checkFiles(arriving, manifest)
+    // The backup of a restored node has one from that time.
+    remove(join(arriving, RESTORED_CONFIG))
     const { strays, ...found } = await surveyKept(directory, join(arriving, 'state.db')).catch((cause: unknown) => {
       throw unchangedError(directory, cause)
     })
@@ -187,7 +191,7 @@ function putConfig(from: string, to: string | undefined, directory: string): str
       if (!/^(EEXIST|EACCES|EPERM|EROFS)$/.test((error as NodeJS.ErrnoException).code ?? '')) throw error
     }
   }
-  const beside = join(directory, 'agent.toml.restored')
+  const beside = join(directory, RESTORED_CONFIG)
   writeFileSync(beside, text, { mode: 0o600, flag: 'wx' })
   return beside
 }

@@ -142,6 +142,15 @@ describe('a backup', () => {
     expect(config).toBe(join(directory, 'agent.toml.restored'))
   })
 
+  it('of a restored node can be restored too', async () => {
+    const { directory, configFile, db } = node()
+    db.close()
+    writeFileSync(join(directory, 'agent.toml.restored'), 'older')
+    const file = await sealedFile(await makeBackup(source(directory, configFile)))
+    const { config = '' } = await into(scratch(), file, { configFile: undefined })
+    expect(readFileSync(config, 'utf8')).toBe('name = "elder"\n')
+  })
+
   it('is whole although the audit log grows meanwhile', async () => {
     const { directory, db } = node()
     const grow = () => appendFileSync(join(directory, 'audit.jsonl'), '{}\n')
