@@ -4,6 +4,7 @@ import type { Socket } from 'node:net'
 import type { FastifyInstance } from 'fastify'
 import type { HttpAddress } from '../config/values.ts'
 import type { Log } from '../log.ts'
+import type { TakenPorts } from '../taken-ports.ts'
 import { callerFault, ownRules } from './caller.ts'
 import { type Http2Handler, HttpServer } from './server.ts'
 
@@ -20,6 +21,7 @@ type LoopbackOptions = {
   /** Whether the agent belongs to its group, and not only to its owner. */
   isShared: boolean
   parts: readonly LoopbackHooks[]
+  taken: TakenPorts
   log: Log
 }
 
@@ -45,11 +47,12 @@ export class Loopback {
   }
 
   async open(stack: AsyncDisposableStack): Promise<void> {
-    const { address, parts, log } = this.#options
+    const { address, parts, taken, log } = this.#options
     if (address === undefined) return
     const register = (app: FastifyInstance) => {
       for (const part of parts) part.http?.(app)
     }
-    this.#server = stack.use(await HttpServer.start(address, register, log, parts.find(({ http2 }) => http2)?.http2))
+    const starting = HttpServer.start(address, register, log, parts.find(({ http2 }) => http2)?.http2)
+    this.#server = stack.use(await taken.unlessTaken('http', address.port, starting))
   }
 }

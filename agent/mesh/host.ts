@@ -64,6 +64,8 @@ export type HostOptions = {
   key: Pick<NodeKey, 'libp2pKey' | 'peerId' | 'sign'>
   /** Multiaddrs to listen on; none makes a node that only dials. */
   listen: readonly string[]
+  /** Decides whether a port that is in use is an error, as it is by default. */
+  taken?: StackOptions['taken']
   mdns: boolean
   /** Admits peers. The caller disposes it. */
   gate: Pick<Gate, 'secure' | 'streamed' | 'gater' | 'service' | 'isMember' | 'revocationTest'>
@@ -161,6 +163,7 @@ export class Host implements Streams, AsyncDisposable {
     const node: Libp2p<Services> = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,
+      taken: options.taken,
       userAgent: `undernet/${options.version ?? '0'}`,
       gater: newcomers.gater({ ...gate.gater(), ...admission.gater() }),
       gate,

@@ -5,6 +5,7 @@
  * Three libp2p behaviours are disabled: redialling peers that the DHT tagged and dialling peers that it discovers, which are the connection manager's
  * job, and pinging over streams (see liveness.ts).
  */
+
 import { randomBytes } from 'node:crypto'
 import { yamux } from '@chainsafe/libp2p-yamux'
 import type { GossipSub, GossipSubComponents } from '@libp2p/gossipsub'
@@ -30,6 +31,7 @@ import { createLibp2p, type Libp2pOptions } from 'libp2p'
 import { base32 } from 'multiformats/bases/base32'
 import { base58btc } from 'multiformats/bases/base58'
 import { CID } from 'multiformats/cid'
+import type { TakenPorts } from '../taken-ports.ts'
 import { announced, byReach, fromStranger, PEER_ADDRESSES_MAX } from './addresses.ts'
 import type { Gate } from './admission/gate.ts'
 import type { Newcomers } from './admission/newcomers.ts'
@@ -53,6 +55,7 @@ import { eager } from './transports/eager-noise.ts'
 import { endable } from './transports/last-words.ts'
 import type { Quic } from './transports/quic.ts'
 import { quick, thrifty, WINDOW_BYTES_MAX } from './transports/quick-channel.ts'
+import { withSparePort } from './transports/spare-port.ts'
 
 /** libp2p uses one global count and refuses the latest arrival. Instead, admission/newcomers.ts and connections.ts enforce the limits. */
 const UNLIMITED = Number.POSITIVE_INFINITY
@@ -103,6 +106,7 @@ export type Services = {
 export type StackOptions = {
   privateKey: Ed25519PrivateKey
   listen: readonly string[]
+  taken?: TakenPorts | undefined
   userAgent: string
   gater: ConnectionGater
   gate: Pick<Gate, 'secure' | 'service' | 'isMember'>
@@ -147,10 +151,13 @@ export async function makeStack(options: StackOptions): Promise<Libp2p<Services>
     peerStore: { maxAddressAge: Number.POSITIVE_INFINITY },
     addresses: { listen, announceFilter: (all) => announced(all).slice(0, ADDRESSES_MAX) },
     transports: [
-      tcp({
-        inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
-        outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
-      }),
+      withSparePort(
+        tcp({
+          inboundSocketInactivityTimeout: SOCKET_IDLE_MS,
+          outboundSocketInactivityTimeout: SOCKET_IDLE_MS,
+        }),
+        options.taken,
+      ),
       ...(options.quic === undefined ? [] : [options.quic.factory]),
       options.relays.factory,
     ],

@@ -1,6 +1,7 @@
 /** The mesh, assembled: the libp2p host, streams within closed networks, and NAT traversal. */
 
 import type { Context } from '../context.ts'
+import type { TakenPorts } from '../taken-ports.ts'
 import { VERSION } from '../version.ts'
 import type { Gate } from './admission/gate.ts'
 import type { HostOptions } from './host.ts'
@@ -17,13 +18,15 @@ export type Mesh = { host: Host; streams: NetworkStreams; traversal: Traversal; 
 
 export async function startMesh(
   { config, db, key, log, stack }: Context<MeshConfig & { open: boolean }>,
-  { gate, metrics }: { gate: Gate; metrics: NonNullable<HostOptions['metrics']> },
+  { gate, taken, metrics }: { gate: Gate; taken: TakenPorts; metrics: NonNullable<HostOptions['metrics']> },
 ): Promise<Mesh> {
   const { listen, mdns, open, maxPeers, relay, reflectPort, punch } = config
   const book = new PeerBook(db)
   const seen = book.recent(MEMBERS_SEEN_MAX).filter(({ isMember }) => isMember)
   const version = VERSION
-  const host = stack.use(await Host.start({ key, listen, mdns, gate, open, maxPeers, seen, version, metrics, log }))
+  const host = stack.use(
+    await Host.start({ key, listen, taken, mdns, gate, open, maxPeers, seen, version, metrics, log }),
+  )
   const streams = stack.use(await NetworkStreams.start({ host, gate, log }))
   const traversal = stack.use(await Traversal.start({ host, gate, listen, relay, reflectPort, punch, log }))
   return { host, streams, traversal, book }

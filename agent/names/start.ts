@@ -6,6 +6,7 @@ import { AgentError } from '../error.ts'
 import type { Part } from '../part.ts'
 import { domainOf } from '../routing/internal-names.ts'
 import type { Router } from '../routing/router.ts'
+import type { TakenPorts } from '../taken-ports.ts'
 import type { DnsConfView } from './api.ts'
 import { nameRoutes } from './api.ts'
 import { dnsConf } from './client-conf.ts'
@@ -18,7 +19,7 @@ import { ServiceProxy } from './proxy.ts'
 /** `resolver` is a second address for the DNS server. */
 export function startNames(
   { config, db, key, log }: Context<NamesConfig>,
-  { router, machine }: { router: Router; machine: Zones['machine'] },
+  { router, machine, taken }: { router: Router; machine: Zones['machine']; taken: TakenPorts },
   resolver: HttpAddress | undefined,
 ) {
   let current = config
@@ -47,7 +48,15 @@ export function startNames(
       const networks = () => router.networks().map(({ name }) => name)
       const nameAt = (address: string) => names.nameAt(address)
       const destinations = { services, networks, nameAt, webHosts }
-      proxy = config.proxy && stack.use(await ServiceProxy.start(config.proxy, { destinations, dialer, log }))
+      proxy =
+        config.proxy &&
+        stack.use(
+          await taken.unlessTaken(
+            'proxy',
+            config.proxy.port,
+            ServiceProxy.start(config.proxy, { destinations, dialer, log }),
+          ),
+        )
       const zones = {
         networks,
         services,
@@ -58,8 +67,11 @@ export function startNames(
           return names.reverseZone
         },
       }
-      dns = config.dns && stack.use(await DnsServer.start(config.dns, zones, log))
-      if (resolver !== undefined) stack.use(await DnsServer.start(resolver, zones, log))
+      for (const place of [config.dns, resolver]) {
+        const server =
+          place && stack.use(await taken.unlessTaken('dns', place.port, DnsServer.start(place, zones, log)))
+        dns ??= server
+      }
       await names.resume()
     },
   }

@@ -1,4 +1,5 @@
 /** This node's API for other machines: for members through their networks, and for programs with an access token over HTTPS. */
+
 import { hostname } from 'node:os'
 import type { Duplex } from 'node:stream'
 import { type Guard, RemoteServer } from '../api/remote-server.ts'
@@ -9,6 +10,7 @@ import { ClosedNetwork } from '../networks/closed-network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import type { Part } from '../part.ts'
 import { diskError } from '../state/disk.ts'
+import type { TakenPorts } from '../taken-ports.ts'
 import { remoteRoutes } from './api.ts'
 import { carry, findTarget } from './carrier.ts'
 import type { Certificate, Endpoint } from './endpoint.ts'
@@ -20,10 +22,13 @@ import { Tokens } from './tokens.ts'
 const KEY_FILE = 'endpoint.key'
 const ANY_HOST = ['0.0.0.0', '::']
 
-type Deps = { admission: AdmissionControl; networks: RunningNetworks; parts: readonly Part[] }
+type Deps = { admission: AdmissionControl; networks: RunningNetworks; taken: TakenPorts; parts: readonly Part[] }
 type Https = { endpoint: Endpoint; url: string; certificate: Certificate; load(config: RemoteConfig): Certificate }
 
-export function startRemote(context: Context<RemoteConfig & DaemonConfig>, { admission, networks, parts }: Deps): Part {
+export function startRemote(
+  context: Context<RemoteConfig & DaemonConfig>,
+  { admission, networks, taken, parts }: Deps,
+): Part {
   const { config, db, log } = context
   const { audit } = admission
   const tokens = new Tokens(db)
@@ -72,7 +77,7 @@ export function startRemote(context: Context<RemoteConfig & DaemonConfig>, { adm
         openServer = undefined
         server = undefined
       })
-      https = await startHttps(context, { server: { serve }, tokens, audit, log }, stack)
+      https = await startHttps(context, { server: { serve }, tokens, audit, log }, taken, stack)
     },
     validate: (next) => void https?.load(next),
     configure(next) {
@@ -85,18 +90,22 @@ export function startRemote(context: Context<RemoteConfig & DaemonConfig>, { adm
   }
 }
 
-/** Undefined if the endpoint is off, in which case TLS is not even loaded. */
+/** Undefined if the endpoint is off, in which case TLS is not even loaded, or its port is taken. */
 async function startHttps(
   { config, state, log }: Context<RemoteConfig>,
   deps: Parameters<typeof Endpoint.start>[2],
+  taken: TakenPorts,
   stack: AsyncDisposableStack,
 ): Promise<Https | undefined> {
   if (config.endpoint === undefined) return undefined
   const { Endpoint, loadCertificate } = await import('./endpoint.ts')
   const load = ({ endpointCert }: RemoteConfig) => loadCertificate(endpointCert, state.file(KEY_FILE))
   const certificate = load(config)
-  const endpoint = stack.use(await Endpoint.start(config.endpoint, certificate, deps))
-  const { host } = config.endpoint
+  const { host, port } = config.endpoint
+  const endpoint = stack.use(
+    await taken.unlessTaken('endpoint', port, Endpoint.start(config.endpoint, certificate, deps)),
+  )
+  if (endpoint === undefined) return undefined
   const url = `https://${showAddress({ host: ANY_HOST.includes(host) ? hostname() : host, port: endpoint.port })}`
   log.info({ url, pin: certificate.pin }, 'endpoint.listening')
   return { endpoint, url, certificate, load }

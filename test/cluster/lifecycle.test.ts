@@ -159,6 +159,20 @@ describe('an agent that cannot start says why, ends with 1 and leaves nothing be
     await start({ name: 'b', state })
   })
 
+  test('but the service goes on without ports that another process has, and warns', async () => {
+    const port = await freePort()
+    const listen = `/ip4/127.0.0.1/tcp/${port}`
+    await start({ name: 'a', listen })
+    const keys = ['http', 'proxy', 'dns', 'endpoint']
+    const flags = keys.flatMap((key) => [`--${key}`, `127.0.0.1:${port}`])
+    const env = { NOTIFY_SOCKET: join(temporary(), 'nobody'), RUNTIME_DIRECTORY: temporary() }
+    const { warnings, listen: bound } = await (await start({ name: 'b', listen, flags, env })).status()
+    expect(warnings.filter(({ code }) => code === 'ports.taken').map(({ next }) => next)).toEqual(
+      ['listen', ...keys].map((key) => expect.stringContaining(`change \`${key}\``)),
+    )
+    expect(bound).toEqual([expect.stringContaining('/ip4/127.0.0.1/tcp/')])
+  })
+
   test('another agent is listening on the socket', async () => {
     const a = await start({ name: 'a' })
     const state = temporary()
