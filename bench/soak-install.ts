@@ -3,6 +3,7 @@
  * who may use it, what happens when it is killed, hangs or cannot start, what Nix, container engines and the resolver are told, and that nothing is
  * left in the end. Needs root, debootstrap and systemd-nspawn (apt-get install debootstrap systemd-container); builds dist/ if it is not there.
  */
+
 import { chmodSync, existsSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
@@ -10,6 +11,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { fileURLToPath } from 'node:url'
 import { styleText } from 'node:util'
 import type { PublishResult } from '../agent/artifacts/api.ts'
+import { HOLD_FIRST_PORT } from '../agent/config/paths.ts'
 import { copyProgram, runningProgram } from '../agent/install/program.ts'
 import { Root } from '../agent/install/root.ts'
 import type { Status } from '../agent/status/api.ts'
@@ -183,6 +185,10 @@ async function ports({ first }: Machines): Promise<string> {
     [await property(first, 'ActiveState'), await get(), await property(first, 'ActiveState')],
     ['inactive', 0, 'active'],
   )
+  await first.does('systemctl', 'mask', '--runtime', '--now', UNIT)
+  same([(await get()) === 0, await property(first, 'ActiveState')], [false, 'inactive'])
+  await first.does('systemctl', 'unmask', '--runtime', UNIT)
+  await first.does('systemctl', 'start', UNIT)
   await first.does('sh', '-c', "echo 'max_peer = 3' >>/etc/undernet/agent.toml")
   await first.run('systemctl', 'restart', UNIT)
   // Reset, or closed without an answer: neither refused nor left waiting.
@@ -212,9 +218,8 @@ async function followsConfiguration(machine: Machine): Promise<void> {
     (await statusOf(machine)).warnings.filter(({ code }) => code === 'ports.not-reserved').length
   const takeOver = async () => {
     await machine.does('systemctl', 'daemon-reload')
-    await machine.does('systemctl', 'restart', 'undernet.socket')
-    // The service starts again with it, and this waits until it has.
-    await machine.does('systemctl', 'start', UNIT)
+    await machine.does('systemctl', 'restart', UNIT)
+    if ((await unreserved()) > 0) await machine.does('sh', '-c', HOLD_FIRST_PORT.replace('sudo ', ''))
   }
   await machine.does('sh', '-c', `echo 'http = "127.0.0.1:8000"' >>/etc/undernet/agent.toml`)
   await machine.does('systemctl', 'restart', UNIT)
@@ -252,7 +257,7 @@ async function holdsForwards(machine: Machine): Promise<void> {
   const count = "ss -Hltn 'sport = :8000 or sport = :8001' | wc -l"
   same(await shell(`systemctl stop ${UNIT}; ${count}`), '4')
   await shell(
-    "sed -i '/^forwards = /d' /etc/undernet/agent.toml; systemctl daemon-reload; systemctl restart undernet.socket",
+    "sed -i '/^forwards = /d' /etc/undernet/agent.toml; systemctl daemon-reload; systemctl stop 'undernet-*@*:800[01].socket'",
   )
   same(await shell(`systemctl start ${UNIT}; ${count}`), '0')
 }

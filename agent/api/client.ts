@@ -4,13 +4,14 @@
  *
  * node:http is loaded with getBuiltinModule because importing it adds 50 ms to a short-lived command.
  */
+
 import { closeSync, constants, lstatSync, openSync, realpathSync } from 'node:fs'
 import type { ClientRequest, IncomingMessage, RequestOptions } from 'node:http'
 import type { Socket } from 'node:net'
 import { resolve as absolute, dirname } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
-import { hasService, SERVICE_SOCKET } from '../config/paths.ts'
+import { hasService, SERVICE_SOCKET, startService } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import { parseJson } from '../parse-json.ts'
 import type { GroupConnector } from './group-connector.ts'
@@ -228,7 +229,7 @@ export class Client {
     }
     if (candidates.includes(SERVICE_SOCKET) && hasService())
       throw new AgentError('not-running', 'the undernet service is not running', {
-        next: 'Start it with `sudo systemctl start undernet`. If that fails, see `sudo journalctl -eu undernet`.',
+        next: `Start it with \`${startService()}\`. If that fails, see \`sudo journalctl -eu undernet\`.`,
       })
     const looked = candidates.length > 1 ? `looked at ${candidates.join(', ')}` : `on ${candidates[0]}`
     throw new AgentError('not-running', `no agent is running (${looked})`, {

@@ -32,6 +32,22 @@ export const UNIT_FILE = '/etc/systemd/system/undernet.service'
 export const LOW_PORTS_CONF = `${UNIT_FILE}.d/low-ports.conf`
 export const PACKAGE_LAUNCHER = '/usr/bin/agent'
 
+/** Keeps the service off until it is resumed or the machine restarts, while systemd holds its ports: see systemd/socket-unit.ts. */
+export const STOP_SERVICE = 'sudo systemctl mask --runtime --now undernet'
+export const RESUME_SERVICE = 'sudo systemctl unmask --runtime undernet && sudo systemctl start undernet'
+/** Makes systemd hold newly configured ports. */
+export const HOLD_PORTS = 'sudo systemctl daemon-reload && sudo systemctl restart undernet'
+/** For undernet.socket, which holds nothing after its address has changed. A plain restart would release the other units' ports. */
+export const HOLD_FIRST_PORT =
+  'sudo systemctl restart --job-mode=ignore-requirements undernet undernet.socket undernet-ipv6.socket'
+/** What STOP_SERVICE creates. */
+export const RUNTIME_MASK = '/run/systemd/system/undernet.service'
+
+/** The command that starts the service, as things are now. */
+export function startService(): string {
+  return existsSync(RUNTIME_MASK) ? RESUME_SERVICE : 'sudo systemctl start undernet'
+}
+
 /** Whether the agent is installed as a service on this machine, running or not. */
 export function hasService(exists: (path: string) => boolean = existsSync): boolean {
   return [UNIT_FILE, ...PACKAGE_UNITS].some((path) => exists(path))

@@ -65,7 +65,7 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
       const next = readAgain()
       return [
         ...(next instanceof AgentError ? [configWarning(next)] : []),
-        ...portWarnings(sockets.unreserved),
+        ...portWarnings(sockets.unreserved, sockets.lacksFirst),
         ...(sockets.isService ? staleWarnings(loaded.values.http) : []),
         ...taken,
       ]

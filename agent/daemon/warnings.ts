@@ -3,17 +3,18 @@
 import { readFileSync } from 'node:fs'
 import type { Warning } from '../api/schemas.ts'
 import { holderOf, socketsOf, socketsOn } from '../bound-sockets.ts'
+import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { marksIn, staleWarning } from '../systemd/client-marks.ts'
 
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
-export function portWarnings(unreserved: readonly string[]): Warning[] {
+export function portWarnings(unreserved: readonly string[], lacksFirst = false): Warning[] {
   if (unreserved.length === 0) return []
   return [
     {
       code: 'ports.not-reserved',
       message: `systemd does not hold ${unreserved.join(', ')}: while the agent restarts, any local user can listen there and impersonate it`,
-      next: 'Run `sudo systemctl daemon-reload`, then `sudo systemctl restart undernet.socket`.',
+      next: `Run \`${lacksFirst ? HOLD_FIRST_PORT : HOLD_PORTS}\`, then \`agent status\` again.`,
     },
   ]
 }

@@ -1,6 +1,8 @@
 /** Checks who has the service's loopback ports. Root's programs trust whatever answers there, so only systemd may. */
+
 import { existsSync } from 'node:fs'
 import { isBoundTo, type Protocol, socketsOn, userName } from '../bound-sockets.ts'
+import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
 import { AgentError } from '../error.ts'
 import { isOnIpv6Too } from '../ipv6-loopback.ts'
@@ -23,7 +25,10 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
   if (configured === undefined || configured.port === 0) return undefined
   const isOnBoth = configured.host === 'localhost' && part !== 'dns' && existsSync('/proc/net/if_inet6')
   for (const place of [numeric(configured), ...(isOnBoth ? [{ ...configured, host: '::1' }] : [])])
-    if (!(await isHeld(place, run))) return refusal(place, socketsOn('tcp', place)[0]?.uid)
+    if (!(await isHeld(place, run))) {
+      const hold = (await isListed(place, SOCKET_UNIT, run)) ? HOLD_FIRST_PORT : HOLD_PORTS
+      return refusal(place, socketsOn('tcp', place)[0]?.uid, hold)
+    }
   if (part !== 'dns') return undefined
   // The unit that holds this one comes with the part. Some machines let users bind low ports.
   const other = PROTOCOLS.flatMap((protocol) => socketsOn(protocol, RESOLVER_PLACE)).find(({ uid }) => uid !== 0)
@@ -48,16 +53,19 @@ export async function takenPorts(root: Root): Promise<string[]> {
 
 /** After a reload, a unit lists addresses that it has not bound yet, so the kernel must agree. */
 async function isHeld(place: HttpAddress, run: Run): Promise<boolean> {
-  const { output } = await run(['systemctl', 'show', '--property=ActiveState,Listen', SOCKET_UNITS])
-  const isListed = listsAddress(output, showHttp(place))
-  return isListed && socketsOn('tcp', place).some((socket) => socket.uid === 0 && isBoundTo(socket, place))
+  return (
+    (await isListed(place, SOCKET_UNITS, run)) &&
+    socketsOn('tcp', place).some((socket) => socket.uid === 0 && isBoundTo(socket, place))
+  )
 }
 
-function refusal(place: HttpAddress, uid: number | undefined): AgentError {
+async function isListed(place: HttpAddress, units: string, run: Run): Promise<boolean> {
+  const { output } = await run(['systemctl', 'show', '--property=ActiveState,Listen', units])
+  return listsAddress(output, showHttp(place))
+}
+
+function refusal(place: HttpAddress, uid: number | undefined, hold = HOLD_PORTS): AgentError {
   const fault = `systemd does not hold ${showHttp(place)} for the agent`
-  // Restarting the service starts the unit that failed, without releasing the other ports.
-  const unit = uid === undefined || userName(uid) === SERVICE_NAME ? SOCKET_UNIT : SERVICE_NAME
-  const hold = `sudo systemctl daemon-reload && sudo systemctl restart ${unit}`
   if (uid === undefined || userName(uid) === SERVICE_NAME)
     return new AgentError('failed', `${fault}, so any user could answer there`, { next: `Run \`${hold}\`.` })
   return new AgentError('taken', `${fault}: a program of user ${userName(uid)} listens there`, {

@@ -1,6 +1,7 @@
 /** Manages the system service: its user, and the commands that make systemd apply the installed files. */
+
 import { existsSync } from 'node:fs'
-import { UNIT_FILE } from '../config/paths.ts'
+import { RESUME_SERVICE, UNIT_FILE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { SOCKET_UNITS } from '../systemd/socket-unit.ts'
 import { IPV6_SOCKET_UNIT, SERVICE_NAME } from '../systemd/unit.ts'
@@ -61,6 +62,10 @@ export async function runOnService(run: Run, command: Command): Promise<void> {
   const { status, output } = await run(command)
   if (status === 0) return
   const isStart = command[0] === 'systemctl' && /^(re)?start$/.test(command[1] ?? '')
+  if (isStart && output.includes(`${UNIT} is masked`))
+    throw new AgentError('failed', `all files are installed, but ${UNIT} is masked`, {
+      next: `Run \`${RESUME_SERVICE}\`, then this command again.`,
+    })
   const log = isStart
     ? await run(['journalctl', '-u', UNIT, '-p', 'err', '-n', LOG_LINES, '-o', 'cat', '--no-pager'])
     : undefined

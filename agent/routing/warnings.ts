@@ -48,7 +48,7 @@ function afterFailure({ port, proto }: WrittenForward, error: Error, systemd: Sy
   if (code === 'not-allowed' && systemd.isService && proto !== 'udp') return `To have systemd bind it, run ${HOLD}.`
   if (code !== 'taken') return 'Correct it in the configuration.'
   if (systemd.hasIdle(port))
-    return 'systemd still holds that port at another address. Run `sudo systemctl daemon-reload && sudo systemctl restart undernet.socket`.'
+    return `systemd still holds that port at another address. Run \`sudo systemctl stop 'undernet-tcp@*:${port}.socket'\`, then ${HOLD}.`
   const retry = systemd.isService ? HOLD : '`agent config reload`'
   return `Find it with \`sudo ss -ltunp 'sport = :${port}'\`, stop it, and run ${retry}. Or choose another port.`
 }

@@ -4,6 +4,7 @@
  * The lock is an operating system lock (SQLite's reserved lock on `lock`), so it ends with the process. A kill -9 or
  * power cut leaves no stale lock.
  */
+
 import {
   chmodSync,
   constants,
@@ -17,7 +18,7 @@ import {
 } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
-import { SERVICE_STATE } from '../config/paths.ts'
+import { SERVICE_STATE, STOP_SERVICE } from '../config/paths.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { diskError } from './disk.ts'
 import { remove } from './entries.ts'
@@ -107,7 +108,7 @@ function hold(path: string): DatabaseSync {
     if (!/locked|busy/.test(reasonOf(cause))) throw unusable(path, cause)
     throw new AgentError('taken', `another agent uses the state in ${path}${whoHolds(path)}`, {
       cause,
-      next: 'Stop it first (the service: sudo systemctl stop undernet.socket). For a second node, choose another directory with --state DIR.',
+      next: `Stop it first (the service: ${STOP_SERVICE}). For a second node, choose another directory with --state DIR.`,
     })
   }
 }

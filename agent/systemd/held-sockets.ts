@@ -25,6 +25,8 @@ type Places = Pick<Config, 'http' | 'proxy' | 'dns'>
 export class HeldSockets implements Disposable {
   /** Whether the agent runs as a service, whose ports systemd should hold. */
   readonly isService: boolean
+  /** Whether undernet.socket itself has passed no socket. */
+  readonly lacksFirst: boolean
   readonly #held: readonly Held[]
   /** In use by a part of the agent. */
   readonly #taken = new Set<Held>()
@@ -32,14 +34,15 @@ export class HeldSockets implements Disposable {
   readonly #servers = new Map<Held, Server>()
   readonly #unreserved: string[] = []
 
-  private constructor(held: readonly Held[], isService: boolean) {
+  private constructor(held: readonly Held[], isService: boolean, lacksFirst: boolean) {
+    this.lacksFirst = lacksFirst
     this.#held = held
     this.isService = isService
   }
 
   /** Removes the variables from the environment, so that child processes do not inherit them. */
   static fromEnvironment(env: Environment = process.env, pid = process.pid): HeldSockets {
-    const { LISTEN_PID, LISTEN_FDS, NOTIFY_SOCKET, RUNTIME_DIRECTORY } = env
+    const { LISTEN_PID, LISTEN_FDS, LISTEN_FDNAMES, NOTIFY_SOCKET, RUNTIME_DIRECTORY } = env
     for (const name of ['LISTEN_PID', 'LISTEN_FDS', 'LISTEN_FDNAMES']) delete env[name]
     const count = Number(LISTEN_PID) === pid ? Number(LISTEN_FDS) : 0
     const inodes = new Map<string, number>()
@@ -49,7 +52,8 @@ export class HeldSockets implements Disposable {
       const fd = inodes.get(socket.inode)
       return fd === undefined ? [] : [{ ...socket, fd }]
     })
-    return new HeldSockets(held, Boolean(NOTIFY_SOCKET && RUNTIME_DIRECTORY))
+    const lacksFirst = !LISTEN_FDNAMES?.split(':').includes('undernet.socket')
+    return new HeldSockets(held, Boolean(NOTIFY_SOCKET && RUNTIME_DIRECTORY), lacksFirst)
   }
 
   /** Adds the descriptors of the matching sockets to the configured addresses. */

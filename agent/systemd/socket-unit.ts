@@ -2,7 +2,8 @@
  * Generates the systemd socket units that hold the agent's loopback ports and its TCP forwards. Clients trust whatever answers there, and any user could bind them first,
  * so systemd holds them from early boot, even while the agent is restarting or has failed. held-sockets.ts takes them over.
  *
- * As with any socket unit, a connection starts a stopped service. `systemctl stop undernet.socket` stops both and releases the ports.
+ * As with any socket unit, a connection starts a stopped service. `systemctl stop undernet.socket` stops both and releases the ports, so we
+ * advise a mask instead (STOP_SERVICE), which keeps them held.
  *
  * A unit that cannot bind one address releases all of them, so each address has its own. undernet.socket and undernet-ipv6.socket hold the first
  * port, normally that of HTTP. The others are instances such as undernet-tcp@127.0.0.1:7479.socket, which start and stop with undernet.socket.
@@ -11,7 +12,7 @@
  * An address that has left the configuration stays held while another program's settings name it (client-marks.ts). The agent refuses connections there.
  */
 
-import { SERVICE_CONFIG } from '../config/paths.ts'
+import { RUNTIME_MASK, SERVICE_CONFIG, STOP_SERVICE, UNIT_FILE } from '../config/paths.ts'
 import { KEYS } from '../keys.ts'
 import { MARK, MARKED_FILES } from './client-marks.ts'
 import { RESOLVER_UNIT } from './low-ports-unit.ts'
@@ -31,7 +32,7 @@ const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
 /** Has the default address. The generator overrides it with the configured one. */
 export function socketUnit(): string {
   return `# Holds the loopback ports of the undernet agent, so that no other user can answer there.
-# The ports are configured in ${SERVICE_CONFIG}. To stop the agent: systemctl stop ${SERVICE_NAME}.socket
+# The ports are configured in ${SERVICE_CONFIG}. To stop the agent and keep them held: ${STOP_SERVICE}
 [Unit]
 Description=undernet agent: its loopback ports
 Wants=${IPV6_SOCKET_UNIT}
@@ -69,6 +70,7 @@ export function portsGenerator(): string {
 set -f
 config=${SERVICE_CONFIG}
 units=$1
+early=$2
 
 # words KEY: the words of a value, which may span lines.
 words() {
@@ -130,10 +132,12 @@ for one in $streams; do
 done
 [ -z "$dns" ] || hold udp "$dns"
 
+masks() { [ -e "$1" ] && [ ! -s "$1" ]; }
+masks ${UNIT_FILE} || masks ${RUNTIME_MASK} || exit 0
+# The unit that 'agent install' writes outranks a runtime mask, but not this one.
+[ ! -s ${UNIT_FILE} ] || ln -sf /dev/null "$early/${SERVICE_NAME}.service"
+
 # A socket unit whose service is masked fails and releases its port, so it gets another service, which answers nobody.
-service=/etc/systemd/system/${SERVICE_NAME}.service
-[ -e $service ] || service=/run/systemd/system/${SERVICE_NAME}.service
-[ -e $service ] && [ ! -s $service ] || exit 0
 cat >"$units/${MASKED_UNIT}" <<END
 ${maskedUnit()}END
 for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${RESOLVER_UNIT}; do

@@ -62,7 +62,7 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
         {
           key: 'PartOf',
           value: `${SERVICE_NAME}.socket`,
-          comment: 'Stop that unit to stop both: while it is active, any client starts the agent again.',
+          comment: 'While that unit is active, any client starts the agent again, unless the agent is masked.',
         },
         { key: 'StartLimitIntervalSec', value: '0', comment: 'Never give up restarting.' },
         {

@@ -40,7 +40,7 @@ case "$*" in
   'start undernet'*) running || start ;;
   'restart undernet'*) stop; start ;;
   'reload undernet'*) kill -HUP "$(cat $pid)" ;;
-  'stop undernet'*) stop ;;
+  'stop undernet'* | 'mask --runtime --now undernet') stop ;;
   'is-active undernet'*) running ;;
 esac
 `

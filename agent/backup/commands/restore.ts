@@ -6,7 +6,14 @@ import type { CommandLine } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
 import { knownPassphrase, PASSPHRASE_FILE } from '../../cli/passphrase.ts'
 import type { Terminal } from '../../cli/terminal.ts'
-import { configFile, hasService, SERVICE_CONFIG, SERVICE_STATE } from '../../config/paths.ts'
+import {
+  configFile,
+  hasService,
+  SERVICE_CONFIG,
+  SERVICE_STATE,
+  STOP_SERVICE,
+  startService,
+} from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import { loadConfig } from '../../keys.ts'
 import { printable, shellWord } from '../../printable.ts'
@@ -42,7 +49,7 @@ export function addRestore(line: CommandLine): void {
     if (!isService && options.state === undefined && hasService()) {
       const what = file === undefined ? '--before-upgrade' : `${shellWord(file)} --replace`
       throw new AgentError('not-allowed', 'the agent is installed as a service here, and only root can restore it', {
-        next: `Run \`sudo systemctl stop undernet.socket undernet && sudo agent restore ${what}\`. For a second node, use --state.`,
+        next: `Run \`${STOP_SERVICE} && sudo agent restore ${what}\`. For a second node, use --state.`,
       })
     }
     if (file === undefined) return await undo(directory, terminal, isJson)
@@ -84,7 +91,7 @@ export function addRestore(line: CommandLine): void {
     terminal.note(
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       isService || directory === SERVICE_STATE
-        ? 'Start it: sudo systemctl start undernet. Never start the old one again: two nodes with one key conflict.'
+        ? `Start it: ${startService()}. Never start the old one again: two nodes with one key conflict.`
         : 'Start it: agent start. Never start the old one again: two nodes with one key conflict.',
     )
   })
@@ -96,5 +103,9 @@ async function undo(directory: string, terminal: Terminal, isJson: boolean): Pro
   terminal.print(
     `Rolled ${printable(databases.join(', '))} back to before the upgrade; the newer versions were moved to ${replaced}.`,
   )
-  terminal.note('Start the older agent now.')
+  terminal.note(
+    directory === SERVICE_STATE
+      ? `Install the older agent, then start it: ${startService()}`
+      : 'Start the older agent now.',
+  )
 }

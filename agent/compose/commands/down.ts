@@ -1,7 +1,9 @@
 /** `agent down`: removes the apps of a compose project, and on request its volumes. */
+
 import { adviceIn } from '../../advice.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { CommandLine } from '../../cli/command-line.ts'
+import { STOP_SERVICE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceView } from '../../run/api.ts'
@@ -14,8 +16,7 @@ import { instancesOf, removeApps } from '../removal.ts'
 import { filesOf, type ProjectFlags, planOf, refusal, withProjectFlags } from './project-flags.ts'
 
 /** For somebody who knows `down` from a VPN. */
-const OTHERWISE =
-  'Name a project, as in `agent down blog`. To stop the agent instead, run `sudo systemctl stop undernet.socket`, or press Ctrl-C where `agent start` is running.'
+const OTHERWISE = `Name a project, as in \`agent down blog\`. To stop the agent instead, run \`${STOP_SERVICE}\`, or press Ctrl-C where \`agent start\` is running.`
 /** A project's name has no dot or slash. */
 const PATH = /[./]/
 

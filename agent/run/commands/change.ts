@@ -1,14 +1,15 @@
 /** `agent stop`, `resume`, `rollback` and `rm`: change an app on whichever members run it. */
+
 import { agreed } from '../../cli/agreement.ts'
 import { type CommandLine, type CommandSpec, IN_NETWORK } from '../../cli/command-line.ts'
+import { STOP_SERVICE } from '../../config/paths.ts'
 import { AgentError } from '../../error.ts'
 import { printable } from '../../printable.ts'
 import type { InstanceList, InstanceView } from '../api.ts'
 import { instancePath, labelOf, plainVolumes, reportInstances, reportReplicated } from './ps.ts'
 
 const REPLICA = 'NAME.1 means one replica.'
-const STOP_AGENT =
-  'Name one, as in `agent stop web`. To stop the agent, run `sudo systemctl stop undernet.socket`, or press Ctrl-C where `agent start` is running.'
+const STOP_AGENT = `Name one, as in \`agent stop web\`. To stop the agent, run \`${STOP_SERVICE}\`, or press Ctrl-C where \`agent start\` is running.`
 const OTHER_THINGS =
   '`agent ps` lists the apps. For other things, see `agent unpublish`, `agent member rm`, `agent service rm` and `agent image rm`.'
 

@@ -6,6 +6,7 @@ import {
   mkdtempSync,
   readdirSync,
   readFileSync,
+  readlinkSync,
   rmSync,
   symlinkSync,
   writeFileSync,
@@ -40,7 +41,7 @@ function generate(config: string, files: Record<string, string> = {}): string {
     if (text === MASKED) symlinkSync(text, root + path)
     else writeFileSync(root + path, text)
   }
-  execFileSync('sh', ['-c', portsGenerator().replace(/\/(etc|run)\//g, `${root}$&`), 'generator', output])
+  execFileSync('sh', ['-c', portsGenerator().replace(/\/(etc|run)\//g, `${root}$&`), 'generator', output, output])
   return output
 }
 
@@ -118,8 +119,14 @@ forwards = [ # "no=1"
     }
     expect(isReplaced({ [`/etc${SERVICE}`]: MASKED })).toBe(true)
     expect(isReplaced({ [`/run${SERVICE}`]: MASKED })).toBe(true)
-    expect(isReplaced({ [`/run${SERVICE}`]: MASKED, [`/etc${SERVICE}`]: '[Unit]' })).toBe(false)
+    expect(isReplaced({ [`/run${SERVICE}`]: MASKED, [`/etc${SERVICE}`]: '[Unit]' })).toBe(true)
+    expect(isReplaced({ [`/etc${SERVICE}`]: '[Unit]' })).toBe(false)
     expect(isReplaced({})).toBe(false)
+  })
+
+  it('let a runtime mask outrank the unit of `agent install`', () => {
+    const output = generate('', { [`/run${SERVICE}`]: MASKED, [`/etc${SERVICE}`]: '[Unit]' })
+    expect(readlinkSync(join(output, 'undernet.service'))).toBe(MASKED)
   })
 
   it('do not list an address whose own unit has failed', () => {
