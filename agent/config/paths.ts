@@ -34,7 +34,8 @@ export const PACKAGE_LAUNCHER = '/usr/bin/agent'
 
 /** Keeps the service off until it is resumed or the machine restarts, while systemd holds its ports: see systemd/socket-unit.ts. */
 export const STOP_SERVICE = 'sudo systemctl mask --runtime --now undernet'
-export const RESUME_SERVICE = 'sudo systemctl unmask --runtime undernet && sudo systemctl start undernet'
+/** Without -q, systemctl may claim that it cannot unmask the unit, although it does. */
+export const RESUME_SERVICE = 'sudo systemctl -q unmask --runtime undernet && sudo systemctl start undernet'
 /** Makes systemd hold newly configured ports. */
 export const HOLD_PORTS = 'sudo systemctl daemon-reload && sudo systemctl restart undernet'
 /** For undernet.socket, which holds nothing after its address has changed. A plain restart would release the other units' ports. */
