@@ -231,6 +231,13 @@ export class Artifacts implements Disposable {
     return this.#entry(meaning)[0]
   }
 
+  /** Whether the first part of `publisher/name` means this peer, whatever it publishes now. @throws {AgentError} as `memberCalled` does */
+  isPublisher(typed: string, peerId: string): boolean {
+    const key = this.#keyOf(typed)
+    if (key !== undefined) return peerIdOf(key) === peerId
+    return this.network === OPEN_NETWORK_ID && typed === this.#nodes.nameOf(peerId)
+  }
+
   /** Ids of the peers that announce this content. */
   holders(cid: string): string[] {
     return [...new Set(this.#index.withCid(cid, this.#records.now()).map(({ publisher }) => peerIdOf(publisher)))]
@@ -271,6 +278,10 @@ export class Artifacts implements Disposable {
     return (this.#members ?? this.#nodes).nameOf(peerId) ?? undefined
   }
 
+  #keyOf(publisher: string): Uint8Array | undefined {
+    return publisherOf(publisher) ?? publisherOf(this.#members?.memberCalled(publisher) ?? '')
+  }
+
   #rowsOf(ref: string): ArtifactRow[] {
     const now = this.#records.now()
     const cid = cidOf(ref)
@@ -279,7 +290,7 @@ export class Artifacts implements Disposable {
     const name = ref.slice(slash + 1)
     if (slash < 0) return this.#index.named(name, now)
     const publisher = ref.slice(0, slash)
-    const key = publisherOf(publisher) ?? publisherOf(this.#members?.memberCalled(publisher) ?? '')
+    const key = this.#keyOf(publisher)
     if (key !== undefined) return this.#index.namedBy(key, name, now)
     // A member's record can show a name that it does not go by.
     if (this.network !== OPEN_NETWORK_ID) return []
@@ -395,8 +406,8 @@ export function theOne(
     return `${fullName(one)} (${age} ago)${networkOf ? ` in ${networkOf(one)}` : ''}`
   })
   const more = meanings.length > LISTED_MAX ? `, and ${meanings.length - LISTED_MAX} more` : ''
-  // Any stranger, or member of another network, can be the newest, so none is recommended.
-  const inOne = first.network === OPEN_NETWORK_ID && !first.isOwn ? `PEER-ID/${first.name}` : fullName(first)
+  // Any publisher can make itself the newest, so none is recommended.
+  const inOne = `${first.network === OPEN_NETWORK_ID ? 'PEER-ID' : 'PUBLISHER'}/${first.name}`
   const example = networkOf ? `${ref} --network NETWORK` : inOne
   throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, {
     next: `Say which one you mean, for example \`${example}\`.`,

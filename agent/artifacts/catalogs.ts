@@ -29,7 +29,7 @@ const SIMILAR_MAX = 50
 /** The artifacts of one network. */
 export type NetworkArtifacts = Pick<
   Artifacts,
-  'network' | 'search' | 'meanings' | 'open' | 'holders' | 'candidates' | 'count' | 'own'
+  'network' | 'search' | 'meanings' | 'open' | 'holders' | 'isPublisher' | 'candidates' | 'count' | 'own'
 >
 
 type Joined = Pick<RunningNetworks, 'joined' | 'closed' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
@@ -119,6 +119,11 @@ export class Catalogs {
   /** Reads a match's record; undefined if it has since been removed. */
   open(meaning: Meaning): Artifact | undefined {
     return this.#networks.get(meaning.network)?.artifacts.open(meaning)
+  }
+
+  /** See `Artifacts.isPublisher`. Only a peer id will do while the network does not run. */
+  isPublisher(typed: string, peerId: string, network: string): boolean {
+    return this.#networks.get(network)?.artifacts.isPublisher(typed, peerId) ?? typed === peerId
   }
 
   /** Peer ids of the publishers of this content. */

@@ -143,7 +143,8 @@ export async function fetchByRef(
     try {
       return resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
     } catch (error) {
-      throw offeringPin(error, content.pins.find(ref, wanted).at(-1), networks)
+      if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+      throw offeringPin(error, content.pins.find(ref, wanted, catalogs).at(-1), networks)
     }
   }
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
@@ -183,8 +184,12 @@ export async function fetchByRef(
 }
 
 /** A pin never stands in for a name, since its publisher may be revoked or a stranger. The user has to choose it by CID. */
-function offeringPin(cause: unknown, pin: PinnedArtifact | undefined, networks: FetchByRefDeps['networks']): unknown {
-  if (pin === undefined || !(cause instanceof AgentError) || cause.code !== 'not-found') return cause
+function offeringPin(
+  cause: AgentError,
+  pin: PinnedArtifact | undefined,
+  networks: FetchByRefDeps['networks'],
+): AgentError {
+  if (pin === undefined) return cause
   const name = pin.version === undefined ? pin.name : `${pin.name}@${pin.version}`
   const offer = `This machine has pinned ${name}. If you still trust its publisher, \`agent get ${pin.cid}\` writes that copy.`
   const next = `${adviceIn(networks.localName(pin.network), offer)} ${cause.next ?? ''}`.trim()

@@ -8,7 +8,7 @@
 export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'access-tokens': 1,
   'address-range': 1,
-  'artifact-pins': 2,
+  'artifact-pins': 3,
   artifacts: 2,
   catalog: 3,
   content: 5,

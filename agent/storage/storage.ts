@@ -4,7 +4,7 @@ import type { CID } from 'multiformats/cid'
 import { blobOf, type Digest } from '../../protocols/artifact/artifact.ts'
 import { totalBytesOf } from '../../protocols/artifact/tree.ts'
 import { cidIn, type FetchByRefDeps, fetchByRef, listedBy } from '../artifacts/fetch.ts'
-import { versionOf, versionsOf } from '../artifacts/versions.ts'
+import { versionOf } from '../artifacts/versions.ts'
 import { TEMPORARY_PIN } from '../content/content.ts'
 import { imageOfPin, PUBLICATION_PIN, publicationOf } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
@@ -28,8 +28,6 @@ import type {
 } from './api.ts'
 
 const DIGEST_PATTERN = /^[0-9a-f]{64}$/
-/** `publisher/name`, without any version or CID that follows. */
-const BY_PUBLISHER_PATTERN = /^[^/]+\/[^@:]*/
 /** Freed blobs listed in the result. */
 const FREED_SHOWN_MAX = 1_000
 /** Published store paths considered for a listing. The smallest paths of a larger closure are of no interest. */
@@ -76,6 +74,7 @@ export class Storage {
       )
       const { type, root, parts, tree } = fetched
       const version = entry ? versionOf(entry.body) : kept?.version
+      const publisher = entry?.peerId ?? kept?.publisher
       // Only a record names a closure's signatures, so without one the pin keeps those it has.
       const blobs = kept?.type === 'nix' ? [...new Set([...digests, ...content.pins.blobsOf(kept)])] : digests
       const pinned = await content.pins.add(
@@ -84,6 +83,7 @@ export class Storage {
           cid: cid.toString(),
           name: (entry ?? kept)?.name ?? cid.toString(),
           ...(version !== undefined && { version }),
+          ...(publisher !== undefined && { publisher }),
           type,
           sizeBytes: tree?.sizeBytes ?? parts.reduce((sum, { sizeBytes }) => sum + sizeBytes, 0),
           ...(root !== undefined && { root, pathCount: parts.length }),
@@ -98,37 +98,19 @@ export class Storage {
   }
 
   async unpin(ref: string, network?: string): Promise<PinView> {
-    const { content, networks, log } = this.#deps
+    const { catalog, content, networks, log } = this.#deps
     const view = this.pinned(ref, network)
-    const { cid, name } = await content.pins.remove(ref, networks.idOf(network))
+    const { cid, name } = await content.pins.remove(ref, networks.idOf(network), catalog.catalogs)
     log.info({ cid, name }, 'artifact.unpinned')
     return view
   }
 
   pinned(ref: string, network?: string): PinView {
-    const { content, networks } = this.#deps
-    const pinned = content.pins.resolve(ref, networks.idOf(network))
+    const { catalog, content, networks } = this.#deps
+    const pinned = content.pins.resolve(ref, networks.idOf(network), catalog.catalogs)
     const isBare = ref === pinned.name || ref === `${pinned.name}@${pinned.version}`
     if (network === undefined && isBare) networks.expectDefault(pinned.network, `has pinned ${ref}`)
-    if (!this.#fitsPublisher(ref, pinned))
-      throw new AgentError('not-found', `the pinned ${pinned.name} is not currently published as ${ref}`, {
-        next: `If you mean that pin, leave out the publisher: see \`agent pin ls\`.`,
-      })
     return this.#pinView(pinned)
-  }
-
-  /** Pins do not store a publisher, so the catalog has to confirm one that `ref` names. */
-  #fitsPublisher(ref: string, { cid, network }: PinnedArtifact): boolean {
-    const [named] = BY_PUBLISHER_PATTERN.exec(ref) ?? []
-    if (named === undefined) return true
-    try {
-      return versionsOf(this.#deps.catalog.catalogs.resolve(named, network)).some(
-        ({ body }) => body.cid.toString() === cid,
-      )
-    } catch (error) {
-      if (error instanceof AgentError && error.code === 'not-found') return false
-      throw error
-    }
   }
 
   async content({ ref, network, sort, limit }: ContentRequest, signal: AbortSignal): Promise<ContentList> {
@@ -318,7 +300,7 @@ export class Storage {
     if (DIGEST_PATTERN.test(ref)) return [ref]
     const named = content.blobs.index.notes.named(ref)
     if (named.length > 0 && ref.startsWith('/')) return named
-    const pinned = content.pins.find(ref, network).find((one) => this.#fitsPublisher(ref, one))
+    const [pinned] = content.pins.find(ref, network, catalog.catalogs)
     if (pinned) return content.pins.blobsOf(pinned)
     const cid = cidIn(ref)
     if (cid !== undefined) return await this.#partsOf(cid, [], signal)

@@ -55,7 +55,11 @@ it('lists and unpins versions as they are typed', async () => {
 
 it('does not take one publisher’s pin for another’s', async () => {
   const cid = await publishAndPin('notes', 'by pi')
-  expect(await refuses(nas, 'pin', 'rm', 'nas/notes')).toContain('not currently published as nas/notes')
+  expect(await refuses(nas, 'pin', 'rm', 'nas/notes')).toContain('Leave out the publisher')
+  await says(pi, 'unpublish', 'notes')
+  await listed('notes', undefined)
+  expect(await refuses(nas, 'get', 'nas/notes')).not.toContain(cid)
+  expect(await refuses(nas, 'get', 'pi/notes')).toContain(cid)
   await refuses(nas, 'content', 'nas/notes')
   expect(await pinsOf(cid)).toHaveLength(1)
   await says(nas, 'pin', 'rm', 'pi/notes@1')

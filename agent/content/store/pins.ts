@@ -34,6 +34,7 @@ const SCHEMA = [
    ) STRICT, WITHOUT ROWID;
    INSERT INTO artifact_pins SELECT *, 0 FROM artifact_pins_old;
    DROP TABLE artifact_pins_old;`,
+  'ALTER TABLE artifact_pins ADD COLUMN publisher TEXT;',
 ]
 
 export type PinnedArtifact = {
@@ -43,6 +44,8 @@ export type PinnedArtifact = {
   name: string
   /** Absent if it was pinned without a record, or by an agent that did not store versions. */
   version?: number
+  /** The peer id in the record that it was last pinned from. Absent without a record, or if an older agent pinned it. */
+  publisher?: string
   type: 'file' | 'folder' | 'nix' | 'app'
   sizeBytes: number
   /** For a closure: its root store path and number of paths. */
@@ -50,7 +53,14 @@ export type PinnedArtifact = {
   pathCount?: number
   pinnedMs: number
 }
-type Row = Omit<PinnedArtifact, 'root' | 'pathCount'> & { root: string | null; pathCount: number | null }
+type Row = Omit<PinnedArtifact, 'root' | 'pathCount' | 'publisher'> & {
+  root: string | null
+  pathCount: number | null
+  publisher: string | null
+}
+
+/** Tells whether the first part of `publisher/name` means this peer in a network. */
+type Publishers = { isPublisher(typed: string, peerId: string, network: string): boolean }
 
 export type PinsDeps = {
   db: Database
@@ -76,11 +86,11 @@ export class Pins {
     migrate(db, 'artifact-pins', SCHEMA)
     this.#deps = deps
     const columns = `network, cid, name, version, type, size_bytes AS sizeBytes, root, path_count AS pathCount,
-      pinned_ms AS pinnedMs`
+      pinned_ms AS pinnedMs, publisher`
     this.#sql = {
       all: db.prepare(`SELECT ${columns} FROM artifact_pins ORDER BY pinned_ms, cid`),
       get: db.prepare(`SELECT ${columns} FROM artifact_pins WHERE network = ? AND cid = ?`),
-      put: db.prepare('INSERT OR REPLACE INTO artifact_pins VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)'),
+      put: db.prepare('INSERT OR REPLACE INTO artifact_pins VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)'),
       drop: db.prepare('DELETE FROM artifact_pins WHERE network = ? AND cid = ? AND name = ? AND version = ?'),
       forget: db.prepare('DELETE FROM artifact_pins WHERE network = ?'),
     }
@@ -117,7 +127,18 @@ export class Pins {
         await index.unpinInSlices(reason, wanted)
       }
       signal.throwIfAborted()
-      this.#sql.put.run(network, cid, name, type, sizeBytes, root, pathCount, pinnedMs, version)
+      this.#sql.put.run(
+        network,
+        cid,
+        name,
+        type,
+        sizeBytes,
+        root,
+        pathCount,
+        pinnedMs,
+        version,
+        pinned.publisher ?? null,
+      )
       // The same pin, from before its version was known.
       if (version > 0) this.#sql.drop.run(network, cid, name, 0)
       return pinned
@@ -128,11 +149,11 @@ export class Pins {
   }
 
   /** @throws {AgentError} `not-found`; `usage` if `ref` is ambiguous. */
-  resolve(ref: string, network?: string): PinnedArtifact {
-    const [pinned, ...others] = this.find(ref, network)
+  resolve(ref: string, network?: string, publishers?: Publishers): PinnedArtifact {
+    const [pinned, ...others] = this.find(ref, network, publishers)
     if (pinned === undefined) {
       throw new AgentError('not-found', `no pinned artifact is named ${JSON.stringify(ref)}`, {
-        next: '`agent pin ls` lists what is pinned.',
+        next: `\`agent pin ls\` lists what is pinned.${ref.indexOf('/') > 0 ? ' Leave out the publisher to match any.' : ''}`,
       })
     }
     if (others.length > 0) {
@@ -147,8 +168,8 @@ export class Pins {
   }
 
   /** Unpins an artifact. Its blobs stay until they are evicted or `agent gc` runs. @throws {AgentError} as `resolve` does */
-  async remove(ref: string, network?: string): Promise<PinnedArtifact> {
-    const pinned = this.resolve(ref, network)
+  async remove(ref: string, network?: string, publishers?: Publishers): Promise<PinnedArtifact> {
+    const pinned = this.resolve(ref, network, publishers)
     await this.#turns.take(async () => {
       this.#sql.drop.run(pinned.network, pinned.cid, pinned.name, pinned.version ?? 0)
       const reason = reasonOfPin(pinned)
@@ -157,12 +178,17 @@ export class Pins {
     return pinned
   }
 
-  /** Looks up by CID first, then by store path or any other form of `refsOf`. */
-  find(ref: string, network?: string): PinnedArtifact[] {
-    const name = ref.slice(ref.startsWith('/') ? 0 : ref.lastIndexOf('/') + 1)
+  /** Looks up by CID first, then by store path or any other form of `refsOf`, which may follow a publisher. */
+  find(ref: string, network?: string, publishers?: Publishers): PinnedArtifact[] {
+    const at = ref.startsWith('/') ? 0 : ref.lastIndexOf('/') + 1
+    const isByPublisher = (one: PinnedArtifact) =>
+      at === 0 ||
+      (one.publisher !== undefined && publishers?.isPublisher(ref.slice(0, at - 1), one.publisher, one.network))
     const all = this.list().filter((one) => network === undefined || one.network === network)
     const exact = all.filter(({ cid }) => cid === ref)
-    return exact.length > 0 ? exact : all.filter((one) => refsOf(one).includes(name) || one.root === ref)
+    return exact.length > 0
+      ? exact
+      : all.filter((one) => (refsOf(one).includes(ref.slice(at)) && isByPublisher(one)) || one.root === ref)
   }
 
   /** The oldest first. */
@@ -218,10 +244,11 @@ function simplestRef(pinned: PinnedArtifact, all: readonly PinnedArtifact[]): st
   return refsOf(pinned).find((ref) => refs.filter((ofOne) => ofOne.includes(ref)).length === 1) ?? pinned.cid
 }
 
-function pinnedOf({ version, root, pathCount, ...rest }: Row): PinnedArtifact {
+function pinnedOf({ version, root, pathCount, publisher, ...rest }: Row): PinnedArtifact {
   return {
     ...rest,
     ...(version && { version }),
+    ...(publisher !== null && { publisher }),
     ...(root !== null && { root }),
     ...(pathCount !== null && { pathCount }),
   }

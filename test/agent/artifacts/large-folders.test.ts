@@ -58,6 +58,7 @@ test('`agent content` looks up a few blocks in each turn, and finds the largest'
     setImmediate(() => inTurn.clear())
   }
   const storage = new Storage({
+    catalog: {},
     content: { blobs, pins: { find: () => [] } },
     nixStore: { pathOf, published: { sizeOf: () => undefined, keysOf: () => [] } },
     networks: { idOf: () => undefined },

@@ -89,10 +89,13 @@ describe('pinned artifacts', () => {
   test('are named by CID, name, publisher and name, or store path; several are asked back', async () => {
     using store = new Store()
     const pins = pinsOf(store)
-    await pins.add({ ...hello, type: 'nix', root, pathCount: 2 }, [])
-    for (const ref of ['hello', 'apple/hello', 'c1', root]) expect(pins.find(ref)).toHaveLength(1)
+    await pins.add({ ...hello, type: 'nix', root, pathCount: 2, publisher: 'apple' }, [])
+    const publishers = { isPublisher: (typed: string, peerId: string) => typed === peerId }
+    for (const ref of ['hello', 'apple/hello', 'c1', root])
+      expect(pins.find(ref, undefined, publishers)).toHaveLength(1)
     await expect(pins.remove('nope')).rejects.toThrow(expect.objectContaining({ code: 'not-found' }) as Error)
     await pins.add({ ...hello, cid: 'c2' }, [])
+    expect(pins.find('pear/hello', undefined, publishers)).toEqual([])
     await expect(pins.remove('hello')).rejects.toThrow(
       expect.objectContaining({ code: 'usage', next: 'Choose one: c1 or c2.' }) as Error,
     )
