@@ -100,6 +100,12 @@ export class GivenNames {
     return row.get(network, name, hexOf(key)) !== undefined
   }
 
+  /** Whether any key has had the name from the root key alone, since this node last assigned it. */
+  wasGivenByRoot(network: string, name: string): boolean {
+    const row = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND by_root')
+    return row.get(network, name) !== undefined
+  }
+
   /** Every key seen under the name since this node last assigned it, earliest first. */
   bearersOf(network: string, name: string): Uint8Array[] {
     const rows = this.#db

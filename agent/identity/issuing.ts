@@ -280,7 +280,7 @@ export class Issuer {
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
     for (const former of new Set(held.map((one) => one.chain.statement.name)))
-      this.formerNames.add(id, { key, name: former, untilMs })
+      if (former !== name) this.formerNames.add(id, { key, name: former, untilMs })
     this.#certificates.put(id, chain, { lifetimeMs, isOwed: !sameBytes(key, membership.self.key) })
     this.names.assign(id, { key, name })
     return chain

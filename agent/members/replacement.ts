@@ -66,6 +66,10 @@ export function replacementNotice(
     }[standing],
     `A new machine called ${name} gets what the policy grants to ${['everyone', ...new Set(selectors)].join(', ')}${Object.keys(invited).length > 0 ? ' and the labels of this invitation' : ''}.`,
   ]
+  if (membership.rootKey === 'absent' && selectors.includes(`name:${name}`))
+    intro.push(
+      `But if the root key named the old machine, grants for name:${name} follow only an invitation from the machine with the root key.`,
+    )
   // A delegate can give any key the name, and would so choose the commands.
   if (standing === 'contested' || standing === 'unclear') {
     const rest = `It does not get the denials, grants or labels of another key: see \`agent policy show ${network}\`.`

@@ -1,7 +1,7 @@
 /** Warnings about closed networks: expiring certificates and policies, orphaned root keys, failed networks and incompatible members. */
 
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
-import { rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
+import { namesIn, rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { adviceIn } from '../advice.ts'
 import type { Warning } from '../api/schemas.ts'
@@ -162,18 +162,27 @@ export function removalWarnings(
   })
 }
 
-/** Members that another issuer gave a name which this node has, gave or promised, and other names that several members have. */
-export function contestedWarnings({ name: network, known }: ClosedNetwork): Warning[] {
+/** Members that another issuer gave a name which this node has, gave or promised, other names that several members have, and grants that skip a replacement. */
+export function contestedWarnings({ name: network, known, membership }: ClosedNetwork): Warning[] {
   const decoys = known.decoys()
   const taken = new Set(decoys.map(({ name }) => name))
-  const shared = known
-    .sharedNames()
+  const sharedNames = known.sharedNames()
+  const shared = sharedNames
     .filter((name) => !taken.has(name))
     .slice(0, NAMED_MAX)
     .map((name) => ({
       code: 'member.name-contested',
       message: `several members of "${network}" are called ${name}, so that name reaches none of them, and grants for it may not apply`,
       next: `\`agent member ls --network ${network}\` shows them. Rename or revoke all but one, on the machine with the root key.`,
+    }))
+  const granted = new Set(namesIn(membership.policy?.statement.grants ?? []))
+  const skipped = known
+    .standIns([...granted].filter((name) => !taken.has(name) && !sharedNames.includes(name)))
+    .slice(0, NAMED_MAX)
+    .map(({ key, name }) => ({
+      code: 'member.name-contested',
+      message: `grants for name:${name} in "${network}" skip ${peerIdOf(key)}: it has that name from a delegate, but the root key gave it to another machine`,
+      next: `If you do not know that member, revoke it. If it is the replacement, run \`agent policy show --network ${network} > policy.toml\` on the machine that manages the network, change name:${name} to peer:${peerIdOf(key)}, and run \`agent policy set policy.toml --network ${network}\`.`,
     }))
   return decoys
     .slice(0, NAMED_MAX)
@@ -182,7 +191,7 @@ export function contestedWarnings({ name: network, known }: ClosedNetwork): Warn
       message: `another issuer gave the name ${name} in "${network}" to ${peerIdOf(key)}, but this machine has it, gave it to another, or made an invitation for it`,
       next: `\`agent member show ${peerIdOf(key)} --network ${network}\` names the issuer. If you do not know that member, revoke it. Otherwise rename it, or cancel the invitation with \`agent invite rm ID\`.`,
     }))
-    .concat(shared)
+    .concat(shared, skipped)
 }
 
 export function syncWarnings(

@@ -5,6 +5,7 @@
  * A delegate can certify any key under any name, its own included, and can revoke the name's bearer. So a name that has meant two keys grants and
  * revokes nothing (`soleBearer`). It reaches nobody either (`meantBy`), unless the root key itself gave it to its latest bearer.
  * Nor does a name that this node has promised in an invitation, if a delegate gives it to a key first.
+ * Revoking a member that the root key named does not pass its grants to a key that a delegate gives the name, before or afterwards (`#isStandIn`).
  */
 import { hexOf } from '../../protocols/hex.ts'
 import type { Member } from '../../protocols/membership/certificate.ts'
@@ -42,12 +43,23 @@ export class KnownMembers {
   readonly #membership: Membership
   readonly #announced: Announced | undefined
   readonly #witnesses: Witnesses
+  #isGuest: ((name: string) => boolean) | undefined
 
   /** `announced` is undefined while the network does not run. */
   constructor(membership: Membership, announced: Announced | undefined, witnesses: Witnesses) {
     this.#membership = membership
     this.#announced = announced
     this.#witnesses = witnesses
+  }
+
+  /** Until disposed, a member's claim to the name of one of this node's VPN guests is contested, unless this node gave it that name. */
+  heedGuests(isGuest: (name: string) => boolean): Disposable {
+    this.#isGuest = isGuest
+    return {
+      [Symbol.dispose]: () => {
+        this.#isGuest = undefined
+      },
+    }
   }
 
   /** Every key known to have a valid certificate, and always this node. */
@@ -93,6 +105,8 @@ export class KnownMembers {
     if (member === undefined || this.#assignedAs(reference).length > 0) return member
     const bearers = distinct([...this.#bearers(reference), member.key])
     if (bearers.length > 1 && !this.#isSuccessor(member, bearers)) throw this.#ambiguity(reference, bearers)
+    // Other nodes cannot confirm an honest replacement, so they would lose the name for good.
+    if (this.#membership.rootKey !== 'absent' && this.#isStandIn(member)) throw this.#unconfirmed(member)
     return member
   }
 
@@ -102,6 +116,7 @@ export class KnownMembers {
     if (found?.name !== reference) return found
     const claimants = distinct([...this.#bearers(reference), found.key])
     if (claimants.length > 1) throw this.#ambiguity(reference, claimants)
+    if (this.#isStandIn(found)) throw this.#unconfirmed(found)
     return found
   }
 
@@ -161,8 +176,18 @@ export class KnownMembers {
       ].find((some) => some.length > 0) ?? all
     return all.map((one) => ({
       key: one.key,
-      isContested: one !== best || rival !== undefined || this.#isUninvited({ key: one.key, name }),
+      isContested:
+        one !== best ||
+        rival !== undefined ||
+        this.#isUninvited({ key: one.key, name }) ||
+        this.#isStandIn({ ...one, name }) ||
+        (this.#isGuest?.(name) === true && !this.#isNamedHere({ key: one.key, name })),
     }))
+  }
+
+  /** The members that have one of these names from a delegate, although the root key gave it to another machine. */
+  standIns(names: readonly string[]): Known[] {
+    return names.flatMap((name) => this.#all(name).filter((one) => one.name === name && this.#isStandIn(one)))
   }
 
   /** The names that several members announce or present. */
@@ -190,6 +215,38 @@ export class KnownMembers {
     if (key === undefined || (membership.rootKey === 'absent' && !issuer.certified(membership, key))) return own
     const member = this.of(key)
     return member === undefined ? own : [...own, member]
+  }
+
+  /** Whether the key is this node's, or this node gave it the name. */
+  #isNamedHere({ key, name }: Pick<Member, 'key' | 'name'>): boolean {
+    const { id, chain } = this.#membership
+    const assignee = this.#witnesses.issuer.names.assigneeOf(id, name)
+    return sameBytes(key, chain.statement.subject) || (assignee !== undefined && sameBytes(key, assignee))
+  }
+
+  /** Whether the root key gave the member's name to another key, whatever became of that one, and neither it nor this node gave it to the member. */
+  #isStandIn(member: Member): boolean {
+    const { id, rootKey } = this.#membership
+    const { names } = this.#witnesses.issuer
+    const { name, chain } = member
+    if (isByRootAlone(chain) || names.wasByRoot(id, member) || this.#isNamedHere(member)) return false
+    return names.wasGivenByRoot(id, name) || (rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
+  }
+
+  #unconfirmed({ key, name }: Known): AgentError {
+    const { name: network, rootKey } = this.#membership
+    const peerId = peerIdOf(key)
+    const confirm =
+      rootKey === 'absent'
+        ? ''
+        : `, or confirm the name for this machine: \`agent member rename ${peerId} ${name} --network ${network}\``
+    return new AgentError(
+      'usage',
+      `a delegate gave the name ${name} to ${peerId}, but the root key gave it to another machine`,
+      {
+        next: `Compare that peer id with \`agent status\` on the machine that you mean. If they match, give the peer id instead${confirm}.`,
+      },
+    )
   }
 
   /** Whether another delegate gave the key a name that an invitation of this node specifies. */

@@ -1,5 +1,6 @@
 /** Grants select a guest by its name, so a member with that name would take them. Only the host knows its guests. */
 import type { Warning } from '../api/schemas.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
 import type { Site } from './site.ts'
 import type { Vpn } from './vpn.ts'
 
@@ -8,12 +9,16 @@ export function guestsIn({ choices }: Vpn, id: string): string[] {
   return (choices.networks[id] ?? choices.earlier?.[id])?.guests.map(({ name }) => name) ?? []
 }
 
+/** Does not suggest `agent member rename`, which would move the guest's grants to the member's new name. */
 export function guestWarnings(vpn: Vpn, { network }: Site): Warning[] {
-  return guestsIn(vpn, network.id)
-    .filter((name) => network.known.isTaken(name))
-    .map((name) => ({
-      code: 'vpn.guest_name_taken',
-      message: `a member of ${network.name} has the name of the guest ${name}, so grants for name:${name} no longer apply to the guest`,
-      next: `Rename the member with \`agent member rename\`, or run \`agent vpn guest ${name} --rm\` and choose another name.`,
-    }))
+  return guestsIn(vpn, network.id).flatMap((name) =>
+    network.known
+      .claimsTo(name)
+      .slice(0, 1)
+      .map(({ key }) => ({
+        code: 'vpn.guest_name_taken',
+        message: `a member of ${network.name} has the name of the guest ${name}, so grants for name:${name} no longer apply to the guest`,
+        next: `If you do not know that member, run \`agent member revoke ${peerIdOf(key)} --network ${network.name}\`. Otherwise run \`agent vpn guest ${name} --rm\`, choose another name, and move the guest's grants to it.`,
+      })),
+  )
 }

@@ -41,7 +41,11 @@ export function startVpn(
       const site = stack.use(new Site(network, () => void vpn.tunnel?.apply()))
       sites.set(network.id, site)
       stack.defer(() => void sites.delete(network.id))
-      stack.use(network.reserveNames((name) => guestsIn(vpn, network.id).includes(name)))
+      const isGuest = (name: string) => guestsIn(vpn, network.id).includes(name)
+      stack.use(network.reserveNames(isGuest))
+      stack.use(network.known.heedGuests(isGuest))
+      // Members may have been judged before this part joined.
+      for (const name of guestsIn(vpn, network.id)) network.membership.recheckName(name)
       stack.defer(network.scope.onPeer(() => vpn.tunnel?.memberArrived()))
       await network.scope.handle(
         VPN_PROTOCOL,

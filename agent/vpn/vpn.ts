@@ -179,7 +179,8 @@ export class Vpn implements AsyncDisposable {
 
   /** The guest's private key is not kept. */
   async addGuest(site: Site, name: string): Promise<Guest & { privateKey: string }> {
-    if (site.network.known.isTaken(name))
+    const { known } = site.network
+    if (known.isTaken(name) || known.claimsTo(name).length > 0)
       throw new AgentError('taken', `a member is called ${name}`, { next: 'Choose another name for the guest.' })
     const privateKey = randomBytes(32)
     const guest = { name, key: Buffer.from(publicKeyOf(privateKey)).toString('base64') }

@@ -18,7 +18,7 @@ beforeAll(async () => {
 })
 afterAll(() => lab?.[Symbol.asyncDispose]())
 
-test('a replacement gets the grants for its name, except while an invitation promises that name', async () => {
+test('a delegate’s replacement gets the grants for a name from the root key only once confirmed', async () => {
   await soon(() => type(laptop, 'network show')).toMatch(/Rights +issue, policy/)
   const [old, pi] = await Promise.all([lab.start({ name: 'old' }), lab.start({ name: 'pi' })])
   await type(old, `join ${(await invite(nas, 'pi')).token}`)
@@ -29,14 +29,18 @@ test('a replacement gets the grants for its name, except while an invitation pro
   const { peerId } = await pi.status()
   const explain = `policy explain ${peerId} nas api:read`
   await soon(() => type(nas, 'member ls')).toMatch(/pi +online/)
-  await type(nas, explain)
+  await type(nas, explain, 4)
+  expect(await type(nas, 'status')).toContain(`peer:${peerId}`)
 
   const { invitation } = await invite(nas, 'pi')
   expect(await type(nas, explain, 4)).toMatch(/name:pi does not count.*agent status/s)
   expect(await type(nas, 'member ls')).toContain('pi (contested)')
   await type(nas, `invite rm ${invitation.id}`)
-  await type(nas, explain)
+  const confirm = `member rename ${peerId} pi --network home`
+  expect((await nas.run('allow', 'pi', 'api:admin', '--yes')).stderr).toContain(confirm)
   expect(await type(nas, 'member ls')).not.toContain('contested')
+  await type(nas, confirm)
+  await soon(() => type(nas, explain)).toContain('name:pi')
   await type(pi, '--on nas status')
 })
 

@@ -17,6 +17,7 @@ import { NameContests } from '../../../agent/networks/name-contests.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
 import { takesName } from '../../../agent/routing/member-names.ts'
+import { guestWarnings } from '../../../agent/vpn/guest-names.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { isGoodName, looksLikeId } from '../../../protocols/membership/words.ts'
@@ -127,6 +128,41 @@ describe('a grant for a name that two members have', () => {
     expect(net.allows(first, 'api:admin')).toBe(true)
     expect(net.allows(second, 'api:admin')).toBe(false)
   })
+})
+
+it.each([true, false])('revoking a member leaves nothing to a delegate’s namesake (root key here: %s)', (hasRoot) => {
+  const connected: Member[] = []
+  const { net, issuer, network, views } = makeViews({}, connected)
+  using _heeded = net.heed(new NameContests(network.known))
+  issuer.setPolicy(net, [{ from: 'name:db', to: '*', allow: ['api:admin'] }])
+  const real = makeKey().publicKey
+  if (hasRoot) issuer.issue(net, { subject: real, name: 'db', labels: {} })
+  else issuer.names.note(net.id, [{ key: real, name: 'db', chain: net.chain }])
+  const delegation = issuer.delegate(net, publicKey, { may: ['issue'], notAfter: NOW + DAY })
+  const decoy = { ...net.self, name: 'db', key: publicKey, chain: { ...net.chain, delegation } }
+  connected.push(decoy)
+  issuer.revoke(net, { key: real, scope: 'member' })
+  if (!hasRoot) Object.defineProperty(net, 'rootKey', { value: 'absent' })
+  expect(net.allows(decoy, 'api:admin')).toBe(false)
+  expect(() => views.keyOf(net, 'db')).toThrow(usage)
+  expect(contestedWarnings(network)).toEqual([listing(`name:db to peer:${peerId}`)])
+  if (!hasRoot) expect(network.known.meantBy('db')?.key).toEqual(publicKey)
+
+  connected[0] = { ...decoy, chain: net.chain }
+  net.checkExpiry()
+  expect([net.allows(decoy, 'api:admin'), contestedWarnings(network)]).toEqual([true, []])
+})
+
+it('warns of a member without a record that has a guest’s name, and withholds the grants for it', () => {
+  const member = { ...makeFounder().net.self, key: publicKey, name: 'phone' }
+  const { network } = makeViews({}, [member])
+  const vpn = { choices: { networks: { id: { guests: [{ name: 'phone' }, { name: 'tv' }] } } } }
+  expect(guestWarnings(vpn as never, { network: { known: network.known, id: 'id' } } as never)).toEqual([
+    listing(peerId),
+  ])
+  expect(network.known.claimsTo('phone')).toMatchObject([{ isContested: false }])
+  using _heeded = network.known.heedGuests((name) => name === 'phone')
+  expect(network.known.claimsTo('phone')).toMatchObject([{ isContested: true }])
 })
 
 it('reports each time that a guest loses or regains its name', () => {
@@ -253,7 +289,7 @@ describe('a name that has meant two keys', () => {
     expect(() => views.keyOf(net, 'laptop')).toThrow(listing(both))
   })
 
-  it('leads no data to the key that a delegate put in its place, until the first is revoked here', () => {
+  it('leads no data to the key that a delegate put in its place, until the name is confirmed here', () => {
     const { net, issuer, network, laptop, revoke, certify } = makeStandIn()
     Object.assign(network.members.of(publicKey) ?? {}, { chain: certify(publicKey, 'laptop') })
     revoke(laptop)
@@ -262,6 +298,8 @@ describe('a name that has meant two keys', () => {
     expect(() => findTarget(networks, 'laptop')).toThrow(listing('(revoked by a delegate)'))
     expect(memberNamed(network, peerId).key).toEqual(publicKey)
     issuer.revoke(net, { key: laptop, scope: 'member' })
+    expect(() => memberNamed(network, 'laptop')).toThrow(listing(`agent member rename ${peerId} laptop`))
+    issuer.names.assign(net.id, { key: publicKey, name: 'laptop' })
     expect(memberNamed(network, 'laptop').key).toEqual(publicKey)
   })
 
