@@ -113,6 +113,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     recipients,
     onServed,
     sign,
+    isMember,
     pay: (peerId: string, costMs: number) => (isMember(peerId) ? undefined : turn(peerId, costMs)),
     log,
   }

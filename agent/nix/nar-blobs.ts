@@ -18,7 +18,7 @@ export async function openNarBlob(
   digest: Digest,
   signal: AbortSignal,
 ): Promise<BlobSource | undefined> {
-  const source = await blobs.open(digest)
+  const source = await blobs.open(digest, signal)
   if (source === undefined) return undefined
   let isNar = false
   try {

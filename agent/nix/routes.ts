@@ -11,6 +11,7 @@ import { Readable } from 'node:stream'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { onAbort } from '../abort.ts'
 import type { BlobSource } from '../content/content.ts'
+import { markWithoutRights } from '../content/store/holds.ts'
 import { reasonOf } from '../error.ts'
 import { rangeOf } from '../http/ranges.ts'
 import { hangUpOf, refuseNavigation } from '../http/server.ts'
@@ -74,11 +75,17 @@ export function registerNixRoutes(
     url: '/nix/nar/:file',
     handler: (request, reply) => answerNar(request, reply, { substituter, refusal, log }),
   })
-  for (const kind of SIDE_DIRECTORIES) registerSideFiles(server, kind, { sideFiles, log })
+  for (const kind of SIDE_DIRECTORIES) registerSideFiles(server, kind, { sideFiles, refusal, log })
 }
 
-async function callerOf({ request }: FastifyReply, refusal: Deps['refusal'], signal: AbortSignal): Promise<Caller> {
-  return { mayPush: (await refusal(request.raw.socket)) === undefined, signal }
+async function callerOf(
+  { request, raw }: FastifyReply,
+  refusal: Deps['refusal'],
+  signal: AbortSignal,
+): Promise<Caller> {
+  const mayPush = (await refusal(request.raw.socket)) === undefined
+  if (!mayPush) markWithoutRights(signal, () => raw.destroy())
+  return { mayPush, signal }
 }
 
 /** Fetches the NAR if it is missing; the client's next requests would need it anyway. */
@@ -118,7 +125,7 @@ async function* inTurns(
 function registerSideFiles(
   server: FastifyInstance,
   kind: string,
-  { sideFiles, log }: Pick<Deps, 'sideFiles' | 'log'>,
+  { sideFiles, refusal, log }: Pick<Deps, 'sideFiles' | 'refusal' | 'log'>,
 ): void {
   server.route<{ Params: { '*': string } }>({
     method: METHODS,
@@ -126,7 +133,8 @@ function registerSideFiles(
     handler: async ({ params: { '*': name } }, reply) => {
       const hangUp = hangUpOf(reply)
       try {
-        const file = await sideFiles.open(`${kind}/${name}`, hangUp)
+        const { signal } = await callerOf(reply, refusal, hangUp)
+        const file = await sideFiles.open(`${kind}/${name}`, signal)
         if (file === undefined) return absent(reply, [])
         closeWith(file, hangUp)
         if (file.encoding !== undefined) reply.header('content-encoding', file.encoding)

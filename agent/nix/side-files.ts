@@ -90,7 +90,7 @@ export class SideFiles {
   async open(name: string, signal: AbortSignal): Promise<SideFile | undefined> {
     const row = this.#deps.db.prepare('SELECT digest, encoding FROM nix_side_files WHERE name = ?').get(name)
     const { digest, encoding } = (row ?? {}) as { digest?: Digest; encoding?: string | null }
-    const source = digest === undefined ? undefined : await this.#deps.blobs.open(digest)
+    const source = digest === undefined ? undefined : await this.#deps.blobs.open(digest, signal)
     if (source === undefined) return await this.#localLog(name)
     return {
       bytes: source.read(0, source.sizeBytes, signal),

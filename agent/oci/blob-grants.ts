@@ -95,7 +95,7 @@ export class BlobGrants {
       blobs: {
         has: (blob) => blobs.has(blob),
         sizeOf: (blob) => blobs.sizeOf(blob),
-        open: (blob) => blobs.open(blob),
+        open: (blob, reader) => blobs.open(blob, reader),
         write: async (blob, chunks, signal, options) => {
           if (blob === undefined) throw new TypeError('a fetched blob must have a digest')
           using _guard = options?.network === undefined ? undefined : this.guard(blob, options.network)

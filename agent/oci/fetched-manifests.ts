@@ -129,7 +129,7 @@ export class FetchedManifests {
   ): Promise<HeldManifest> {
     const { local, blobs } = this.#init
     const { digest, blob, mediaType } = wanted
-    const source = await blobs.open(blob)
+    const source = await blobs.open(blob, signal)
     if (source === undefined)
       throw new AgentError('not-found', `the manifest ${digest} is no longer stored on this node`)
     if (source.sizeBytes > MANIFEST_BYTES_MAX) {
@@ -142,7 +142,12 @@ export class FetchedManifests {
     this.#note(name, wanted, manifest)
     if (isFetched && !wanted.isUnlisted)
       await local.adoptManifest(name, { digest, tags: [], bytes, mediaType: manifest.mediaType }, signal)
-    return { digest, sizeBytes: bytes.byteLength, mediaType: manifest.mediaType, open: () => opened(blobs, blob) }
+    return {
+      digest,
+      sizeBytes: bytes.byteLength,
+      mediaType: manifest.mediaType,
+      open: (reader) => opened(blobs, blob, reader),
+    }
   }
 }
 
@@ -156,8 +161,8 @@ export async function wholeOf(source: BlobSource, sizeBytes: number, signal: Abo
 }
 
 /** @throws {AgentError} `not-found` */
-export async function opened(blobs: Pick<BlobStore, 'open'>, blob: Digest): Promise<BlobSource> {
-  const source = await blobs.open(blob)
+export async function opened(blobs: Pick<BlobStore, 'open'>, blob: Digest, signal: AbortSignal): Promise<BlobSource> {
+  const source = await blobs.open(blob, signal)
   if (source) return source
   throw new AgentError('not-found', `the blob ${blob} is no longer stored on this node`, { next: 'Retry the request.' })
 }

@@ -89,7 +89,7 @@ export class LocalRepositories implements Repositories, Disposable {
     if (found === undefined || !this.#blobs.has(found.row.blob)) return undefined
     const { digest, row } = found
     const { blob, sizeBytes, mediaType } = row
-    return { digest, sizeBytes, mediaType, open: () => this.#open(blob) }
+    return { digest, sizeBytes, mediaType, open: (reader) => this.#open(blob, reader) }
   }
 
   async blob({ space, path }: RepositoryName, digest: OciDigest): Promise<Held | undefined> {
@@ -97,7 +97,7 @@ export class LocalRepositories implements Repositories, Disposable {
     const blob = this.#rows.blobNamed(digest)
     if (repository === undefined || blob === undefined || !this.#rows.hasBlob(repository, blob)) return undefined
     const sizeBytes = this.#blobs.sizeOf(blob)
-    return sizeBytes === undefined ? undefined : { digest, sizeBytes, open: () => this.#open(blob) }
+    return sizeBytes === undefined ? undefined : { digest, sizeBytes, open: (reader) => this.#open(blob, reader) }
   }
 
   async tags(
@@ -299,8 +299,8 @@ export class LocalRepositories implements Repositories, Disposable {
     return digest && row ? { repository, digest, row } : undefined
   }
 
-  async #open(blob: Digest): Promise<BlobSource> {
-    const source = await this.#blobs.open(blob)
+  async #open(blob: Digest, reader: AbortSignal): Promise<BlobSource> {
+    const source = await this.#blobs.open(blob, reader)
     if (source) return source
     throw new AgentError('not-found', `the blob ${blob} is no longer stored on this node`, { next: 'Push it again.' })
   }

@@ -163,7 +163,12 @@ export class NetworkRepositories implements Repositories {
       network.isHeld(network.tags.publishers(calledIn(network, name)), blob, until)
     // A manifest may reference blobs outside its repository, such as a private image's. For unprivileged users and apps, peers must supply the blob.
     if (!name.isForAnyone && !name.isForApp && blobs.has(blob) && algorithmOf(digest) === 'sha256')
-      return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, isAvailable, open: () => opened(blobs, blob) }
+      return {
+        digest,
+        sizeBytes: blobs.sizeOf(blob) ?? sizeBytes,
+        isAvailable,
+        open: (until) => opened(blobs, blob, until),
+      }
     if (part.isDisputed) {
       // Only the blob itself shows which manifest is right about its size.
       await this.#fetchBlob(name, digest, { isPushed: false }, signal).catch(ignoreNotFound)
@@ -396,15 +401,18 @@ export class NetworkRepositories implements Repositories {
   async #openLong({ digest, blob }: Part & { blob: Digest }, options: FetchOptions): Promise<BlobSource> {
     const { local, fetcher, blobs } = this.#init
     await fetcher.fetch(blob, options)
-    const source = await opened(blobs, blob)
-    const hasher = createHash('sha512')
-    for await (const chunk of source.read(0, source.sizeBytes, options.signal)) hasher.update(chunk)
-    if (hasher.digest('hex') === digestHex(digest)) {
+    const source = await opened(blobs, blob, options.signal)
+    try {
+      const hasher = createHash('sha512')
+      for await (const chunk of source.read(0, source.sizeBytes, options.signal)) hasher.update(chunk)
+      if (hasher.digest('hex') !== digestHex(digest))
+        throw new AgentError('corrupt', `what is announced to be ${digest} is something else`)
       local.nameBlob(digest, blob)
       return source
+    } catch (error) {
+      await source.close?.()
+      throw error
     }
-    await source.close?.()
-    throw new AgentError('corrupt', `what is announced to be ${digest} is something else`)
   }
 
   async #describe(name: RepositoryName, held: HeldManifest, signal: AbortSignal): Promise<AnnouncedManifest> {

@@ -7,6 +7,7 @@
  */
 import type { Socket } from 'node:net'
 import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
+import { markWithoutRights } from '../content/store/holds.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { hangUpOf, refuseNavigation } from '../http/server.ts'
@@ -79,6 +80,7 @@ async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDep
     if (!isRead && passed === undefined) await requireRights(request, deps)
     const located = passed ?? locate(endpoint.path, query, reply, deps)
     const name = isRead && passed === undefined ? await readable(located, request, deps) : located
+    if (name.isForAnyone) markWithoutRights(hangUp, () => reply.raw.destroy())
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)
     return await act({ request, reply, name, query, hangUp })

@@ -39,6 +39,11 @@ export class Deadline implements Disposable {
     this.#timer.refresh()
   }
 
+  /** Fires the signal now. */
+  abort(reason: Error): void {
+    this.#controller.abort(reason)
+  }
+
   /** Restarts with a new timeout. */
   allow(quietMs: number): void {
     clearTimeout(this.#overtime)

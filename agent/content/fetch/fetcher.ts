@@ -24,6 +24,7 @@ import type { BlobDownload, Downloads } from '../downloads.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
+import { isWithoutRights } from '../store/holds.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
 import { Deliveries } from './deliveries.ts'
 import type { JobLimits } from './fetch-job.ts'
@@ -124,7 +125,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     const options = blob?.options ?? asked
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
     // A blob from the open network is the first to be evicted, even before its caller has opened it.
-    const release = blobs.hold(digest)
+    const release = blobs.hold(digest, asked.signal)
     try {
       for (;;) {
         const joined = await this.#join(digest, options, blob)
@@ -151,11 +152,14 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   async open(digest: Digest, options: FetchOptions): Promise<BlobSource> {
     const { blobs } = this.#init
     if (options.pin !== undefined) blobs.pin(digest, options.pin)
-    const whole = options.evenIfHere ? undefined : await blobs.open(digest)
+    const whole = options.evenIfHere ? undefined : await blobs.open(digest, options.signal)
     if (whole) return whole
+    // Pass-through is better than the layers of one pull cutting each other off.
+    if (isWithoutRights(options.signal) && !this.#jobs.has(digest))
+      blobs.checkRoom(options.sizeBytes ?? 0, { digest, sparesReaders: true })
     const blob = this.#init.downloads?.enter(digest, options)
     try {
-      const source = await this.#open(digest, blob?.options ?? options, blob)
+      const source = await this.#open(digest, options, blob)
       if (source instanceof ArrivingBlob) return source
       blob?.end('done')
       blob?.[Symbol.dispose]()
@@ -167,11 +171,12 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     }
   }
 
-  async #open(digest: Digest, options: FetchOptions, blob: BlobDownload | undefined): Promise<BlobSource> {
+  async #open(digest: Digest, asked: FetchOptions, blob: BlobDownload | undefined): Promise<BlobSource> {
     const { blobs } = this.#init
+    const options = blob?.options ?? asked
     const wanted = { ...options }
     for (;;) {
-      const whole = wanted.evenIfHere ? undefined : await blobs.open(digest)
+      const whole = wanted.evenIfHere ? undefined : await blobs.open(digest, asked.signal)
       if (whole) return whole
       const joined = await this.#join(digest, wanted, blob)
       if (!joined) continue
@@ -183,7 +188,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
           continue
         }
         // Once it is whole, the reader is all that keeps it from being evicted.
-        const release = blobs.hold(digest)
+        const release = partial.hold(asked.signal)
         if (blob) {
           joined.job.wait(options.signal).then(
             () => blob.end('done'),

@@ -63,7 +63,7 @@ export type StreamBlobSourceInit = {
 export type Outgoing = { digest: Digest; network: string; from: number; pieces: AsyncIterable<Uint8Array> }
 
 type IsSound = (piece: Uint8Array, hashes: Uint8Array, index: number) => boolean
-type Pay = StreamBlobSourceInit['pay']
+type Reader = Pick<StreamBlobSourceInit, 'holdings' | 'pay' | 'deadline'>
 type Range = { from: number; count: number; isSound: IsSound }
 
 type Pieces = Pick<PieceList, 'sizeBytes' | 'hashes'>
@@ -137,7 +137,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const isSound: IsSound = this.#init.isUnchecked ? () => true : isPiece
     const pieces =
       'part' in held
-        ? arrivedPieces(held.part, held.list, { from, count, isSound }, this.#init.pay)
+        ? arrivedPieces(held.part, held.list, { from, count, isSound }, this.#init)
         : await this.#piecesOf(held.whole, networkId(network), { from, count, isSound }, signal)
     if (!pieces) return { error: 'absent' }
     const chunks = this.#init.give({ digest: hexOf(digest), network: networkId(network), from, pieces })
@@ -175,9 +175,8 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   /** Undefined if the blob turns out to be gone. */
   async #sourceOf(whole: Whole): Promise<BlobSource | undefined> {
     if (whole.source) return whole.source
-    const { holdings, pay } = this.#init
-    if (whole.openingMs !== undefined) await pay(whole.openingMs)
-    whole.source = await openCharged(holdings, whole.digest, pay)
+    if (whole.openingMs !== undefined) await this.#init.pay(whole.openingMs)
+    whole.source = await openCharged(whole.digest, this.#init)
     return whole.source
   }
 
@@ -213,27 +212,28 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     if (mayGet === 'whole' && this.#last?.digest === digest) return { whole: this.#last }
     await this[Symbol.asyncDispose]()
     if (mayGet === undefined) return undefined
-    this.#last = mayGet === 'whole' ? await wholeIn(this.#init.holdings, digest, this.#init.pay) : undefined
+    this.#last = mayGet === 'whole' ? await wholeIn(digest, this.#init) : undefined
     if (this.#last) return { whole: this.#last }
     const part = this.#init.arriving(digest, id)
     return part && { part }
   }
 }
 
-async function wholeIn(holdings: BlobHolder, digest: Digest, pay: Pay): Promise<Whole | undefined> {
+async function wholeIn(digest: Digest, reader: Reader): Promise<Whole | undefined> {
+  const { holdings, pay } = reader
   const indexedBytes = holdings.sizeOf?.(digest)
   if (indexedBytes !== undefined) return { digest, sizeBytes: indexedBytes }
   const sizeBytes = await holdings.peek?.(digest)
   await pay(DISK_MS)
   if (sizeBytes !== undefined)
     return { digest, sizeBytes, openingMs: Math.min(OPENING.msMax, sizeBytes / OPENING.bytesPerMs) }
-  const source = await openCharged(holdings, digest, pay)
+  const source = await openCharged(digest, reader)
   return source && { digest, sizeBytes: source.sizeBytes, source }
 }
 
 /** Opens a blob. The opening and each chunk that is read are followed by a turn. */
-async function openCharged(holdings: BlobHolder, digest: Digest, pay: Pay): Promise<BlobSource | undefined> {
-  const source = await holdings.open(digest)
+async function openCharged(digest: Digest, { holdings, pay, deadline }: Reader): Promise<BlobSource | undefined> {
+  const source = await holdings.open(digest, deadline.signal)
   try {
     await pay(DISK_MS)
   } catch (error) {
@@ -259,8 +259,9 @@ async function* arrivedPieces(
   part: PartSource,
   list: Pieces,
   { from, count, isSound }: Range,
-  pay: Pay,
+  { pay, deadline }: Reader,
 ): AsyncIterable<Uint8Array> {
+  const release = part.hold(deadline.signal)
   part.retain()
   try {
     for (let index = from; index < from + count; index++) {
@@ -276,6 +277,7 @@ async function* arrivedPieces(
       yield piece
     }
   } finally {
+    release()
     await part.release()
   }
 }

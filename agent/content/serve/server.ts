@@ -19,6 +19,7 @@ import type { Streams } from '../../mesh/streams.ts'
 import type { BulkFrames } from '../bulk/frames.ts'
 import type { BlobHolder, PartSource } from '../content.ts'
 import { Deadline } from '../fetch/deadline.ts'
+import { markWithoutRights } from '../store/holds.ts'
 import type { PieceLists } from '../store/piece-lists.ts'
 import { type Outgoing, StreamBlobSource, type StreamBlobSourceInit } from './blob-source.ts'
 import type { Recipients } from './recipients.ts'
@@ -46,6 +47,8 @@ export type PieceServerInit = {
   sign?: StreamBlobSourceInit['sign']
   /** Waits for a stranger's turn, and charges it `costMs` on top of the work that follows. Members do not wait. */
   pay?: (peerId: string, costMs: number) => Promise<void> | undefined
+  /** Other peers lose their stream when the room of the blob that they read is needed. */
+  isMember?: (peerId: string) => boolean
   log: Log
   quietMsMax?: number
   /** Shared with whatever else sends pieces to peers. */
@@ -153,6 +156,8 @@ export class PieceServer implements AsyncDisposable {
   async #serve(frames: Frames | BulkFrames, peerId: string, onSent: (bytes: number) => void): Promise<void> {
     const { holdings, lists, arriving = () => undefined, sign, log, quietMsMax = QUIET_MS_MAX } = this.#init
     using deadline = new Deadline(quietMsMax, this.#stopping.signal)
+    if (!this.#init.isMember?.(peerId))
+      markWithoutRights(deadline.signal, () => deadline.abort(new WireError('closed', 'the blob was evicted')))
     const mayGet: StreamBlobSourceInit['mayGet'] = (...asked) => this.#mayGet(peerId, ...asked)
     const give: StreamBlobSourceInit['give'] = (pieces) => this.#give(peerId, pieces, deadline)
     const isBusy = () => this.#uploads.isBusy(peerId)

@@ -11,7 +11,7 @@ type Owner = { onClose(): void; onCorrupt(): void }
 
 export class BlobFile implements BlobSource {
   readonly sizeBytes: number
-  readonly #fd: number
+  readonly fd: number
   readonly #owner: Owner
   #reading = 0
   #closed = false
@@ -32,7 +32,7 @@ export class BlobFile implements BlobSource {
   }
 
   private constructor(fd: number, sizeBytes: number, owner: Owner) {
-    this.#fd = fd
+    this.fd = fd
     this.sizeBytes = sizeBytes
     this.#owner = owner
   }
@@ -64,7 +64,7 @@ export class BlobFile implements BlobSource {
     if (this.#reading === 0) this.#quiet.resolve()
     await this.#quiet.promise
     try {
-      closeSync(this.#fd)
+      closeSync(this.fd)
     } finally {
       this.#owner.onClose()
     }
@@ -76,7 +76,7 @@ export class BlobFile implements BlobSource {
     this.#reading++
     try {
       const count = await new Promise<number>((resolve, reject) => {
-        read(this.#fd, into, from, into.byteLength - from, position, (error, bytes) =>
+        read(this.fd, into, from, into.byteLength - from, position, (error, bytes) =>
           error ? reject(error) : resolve(bytes),
         )
       })

@@ -7,7 +7,8 @@
  *
  * A blob is written, synced and renamed before it gets its row. Blobs that can be fetched again are marked and synced
  * later (late-sync.ts). Eviction removes the least recently used blobs, starting with those from the open network, except
- * those that are pinned, open or being fetched. The quota counts content bytes, not file system blocks.
+ * those that are pinned, open or being fetched. If that is not enough, readers without rights lose theirs (holds.ts).
+ * The quota counts content bytes, not file system blocks.
  *
  * Only bytes that have arrived take room or evict anything. A size is just a claim until then, so it is only checked (`checkRoom`).
  *
@@ -31,6 +32,7 @@ import { blobPath, type Fetching, INCOMING, partialPath, recoverBlobs } from './
 import { BlobFile } from './blob-file.ts'
 import type { BlobIndex, BlobRow, Evictable } from './blob-index.ts'
 import { FreshPieces } from './fresh-pieces.ts'
+import { type FdOf, Holds, type Room } from './holds.ts'
 import { BOOT, LateSync } from './late-sync.ts'
 import type { PieceLists } from './piece-lists.ts'
 
@@ -53,7 +55,10 @@ export type BlobsInit = {
 }
 
 /** The blob that room is made for. */
-type Arrival = Pick<WriteOptions, 'isUnrequested'>
+type Arrival = Pick<WriteOptions, 'isUnrequested'> & {
+  /** It must fit without cutting off a reader. */
+  sparesReaders?: boolean
+}
 /** What a partial file holds, and the largest size stated for it: pieces under a new list overwrite those of the old one. */
 type PartialRoom = { heldBytes: number; bytesMax: number }
 
@@ -65,7 +70,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
   readonly #log: Log
   readonly #now: () => number
   readonly #freeBytes: () => number | undefined
-  readonly #openCounts = new Map<Digest, number>()
+  readonly #holds = new Holds()
   /** Digests whose partial file a fetch is working on. */
   readonly #fetching = new Set<Digest>()
   readonly #partials = new Map<Digest, PartialRoom>()
@@ -131,37 +136,30 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return this.index.networksOf(digest)
   }
 
-  async open(digest: Digest): Promise<BlobSource | undefined> {
+  async open(digest: Digest, reader?: AbortSignal): Promise<BlobSource | undefined> {
     const row = this.index.get(digest)
     if (!row) return undefined
-    const release = this.hold(digest)
+    const opening = this.hold(digest, reader)
+    let release: (() => void) | undefined
     try {
-      const file = await this.#openFile(row, release)
-      if (file === undefined) release()
-      else this.#touch(row)
+      const file = await this.#openFile(row, () => release?.())
+      if (file === undefined) return undefined
+      release = this.hold(digest, reader, () => file.fd)
+      this.#touch(row)
       return file
-    } catch (error) {
-      release()
-      throw error
+    } finally {
+      opening()
     }
   }
 
-  /** Protects a blob from eviction. Returns an idempotent release function. */
-  hold(digest: Digest): () => void {
-    this.#openCounts.set(digest, (this.#openCounts.get(digest) ?? 0) + 1)
-    let isHeld = true
-    return () => {
-      if (!isHeld) return
-      isHeld = false
-      const count = (this.#openCounts.get(digest) ?? 1) - 1
-      if (count > 0) this.#openCounts.set(digest, count)
-      else this.#openCounts.delete(digest)
-    }
+  /** Protects a blob from eviction, as far as the reader's rights go. Returns an idempotent release function. */
+  hold(digest: Digest, reader?: AbortSignal, fdOf?: FdOf): () => void {
+    return this.#holds.add(digest, reader, fdOf)
   }
 
   /** Whether it is being read or fetched. */
   isInUse(digest: Digest): boolean {
-    return this.#openCounts.has(digest) || this.#fetching.has(digest)
+    return this.#holds.has(digest) || this.#fetching.has(digest)
   }
 
   async write(
@@ -191,6 +189,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
       return { digest, sizeBytes }
     } catch (cause) {
       rmSync(path, { force: true })
+      if (expected !== undefined) this.#holds.noteDeleted(expected)
       throw diskError(cause, this.#directory)
     } finally {
       this.giveRoom(hasher.sizeBytes)
@@ -273,6 +272,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     const place = this.pathOf(digest)
     mkdirSync(dirname(place), { recursive: true, mode: 0o700 })
     await rename(path, place)
+    this.#holds.noteDeleted(digest)
     // Sync the directory entries of the file and of its parent, which may be new.
     if (!isLate) for (const directory of [dirname(place), this.#directory]) await syncPath(directory)
     const isNew = !this.has(digest)
@@ -327,9 +327,12 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   dropPartial({ digest, network }: Fetching): void {
+    const { heldBytes = 0 } = this.#partials.get(digest) ?? {}
     this.#forgetPartial(digest)
     this.index.dropPartial(digest)
     rmSync(this.partialPathOf({ digest, network }), { force: true })
+    // Readers that got nothing yet are about to be told why.
+    if (heldBytes > 0) this.#holds.cutDeleted(digest)
   }
 
   /**
@@ -365,7 +368,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** Other programs can fill the disk regardless of the quota. */
   makeDiskRoom(bytes: number, arrival: Arrival = {}): void {
-    for (const one of this.#toFitDisk(bytes, arrival)) this.evict(one)
+    for (const one of this.#toFitDisk(bytes, arrival)) one.free()
   }
 
   /** Whether the disk takes this much without eviction. Bulk connections need that, since they write before room is made. */
@@ -375,7 +378,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** Bytes over the quota; negative if there is room. */
   get excessBytes(): number {
-    return this.#bytes + this.#partialBytes + this.#writingBytes - this.#quotaBytes
+    return this.#bytes + this.#partialBytes + this.#writingBytes + this.#holds.deletedBytes - this.#quotaBytes
   }
 
   /** Eviction candidates, least recently used first. Do not evict while iterating. */
@@ -395,11 +398,11 @@ export class Blobs implements BlobStore, AsyncDisposable {
   }
 
   #makeRoom(bytes: number, blobBytes: number, arrival: Arrival): void {
-    for (const one of this.#toFitQuota(bytes, blobBytes, arrival)) this.evict(one)
+    for (const one of this.#toFitQuota(bytes, blobBytes, arrival)) one.free()
   }
 
   /** What has to go for `bytes` more to fit the quota. */
-  #toFitQuota(bytes: number, blobBytes: number, arrival: Arrival): Evictable[] {
+  #toFitQuota(bytes: number, blobBytes: number, arrival: Arrival): Room[] {
     if (blobBytes > BLOB_BYTES_MAX)
       throw new AgentError('limit', `a blob cannot be larger than ${sizeText(BLOB_BYTES_MAX)}`)
     const leaving = bytes > 0 ? this.#toFree(this.excessBytes + bytes, arrival) : []
@@ -407,7 +410,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return leaving
   }
 
-  #toFitDisk(bytes: number, arrival: Arrival): Evictable[] {
+  #toFitDisk(bytes: number, arrival: Arrival): Room[] {
     const leaving = bytes > 0 ? this.#toFree(this.#diskExcessBytes(bytes), arrival) : []
     if (leaving === undefined)
       throw diskError(Object.assign(new Error('no space'), { code: 'ENOSPC' }), this.#directory)
@@ -439,24 +442,44 @@ export class Blobs implements BlobStore, AsyncDisposable {
 
   /** Whether the complete or partial blob is unused. */
   #isEvictable({ digest, partialOf }: Pick<Evictable, 'digest' | 'partialOf'>): boolean {
-    return partialOf === undefined ? !this.#openCounts.has(digest) : !this.#fetching.has(digest)
+    return partialOf === undefined ? !this.#holds.has(digest) : !this.#fetching.has(digest)
   }
 
-  /** The least recently used blobs that add up to `bytes`, those from the open network first; undefined if there are too few. */
-  #toFree(bytes: number, { isUnrequested }: Arrival): Evictable[] | undefined {
+  /** What has to go to free `bytes`; undefined if there is too little. */
+  #toFree(bytes: number, arrival: Arrival): Room[] | undefined {
     if (bytes <= 0) return []
-    const leaving = new Map<string, Evictable>()
+    const leaving: Room[] = []
     let missing = bytes
+    for (const one of this.#freeable(arrival)) {
+      leaving.push(one)
+      missing -= one.sizeBytes
+      if (missing <= 0) return leaving
+    }
+    return undefined
+  }
+
+  /** The least recently used blobs, those from the open network first, and then what readers without rights keep. */
+  *#freeable({ isUnrequested, sparesReaders }: Arrival): Iterable<Room> {
+    const seen = new Set<string>()
+    const beingRead: Evictable[] = []
     for (const candidates of [this.index.evictableFromOpen(), isUnrequested ? [] : this.index.evictable()]) {
       for (const one of candidates) {
         const key = `${one.digest} ${one.partialOf}`
-        if (leaving.has(key) || !this.#isEvictable(one)) continue
-        leaving.set(key, one)
-        missing -= this.#asHeld(one).sizeBytes
-        if (missing <= 0) return [...leaving.values()]
+        if (seen.has(key)) continue
+        seen.add(key)
+        if (this.#isEvictable(one)) yield { sizeBytes: this.#asHeld(one).sizeBytes, free: () => this.evict(one) }
+        else if (one.partialOf === undefined && this.#holds.mayCut(one.digest)) beingRead.push(one)
       }
     }
-    return undefined
+    if (sparesReaders) return
+    yield* this.#holds.deletedFiles()
+    for (const one of beingRead) yield { sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one) }
+  }
+
+  #takeFromReaders(one: Evictable): void {
+    this.#log.info({ digest: one.digest }, 'blob.readers_cut')
+    this.#holds.cut(one.digest)
+    this.evict(one)
   }
 
   #noRoom(blobBytes: number): AgentError {
@@ -510,6 +533,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     this.#blobs--
     this.#bytes -= sizeBytes
     rmSync(this.pathOf(digest), { force: true })
+    this.#holds.noteDeleted(digest)
   }
 }
 

@@ -286,6 +286,10 @@ export class PartialBlob implements PartSource {
     this.#users++
   }
 
+  hold(reader: AbortSignal): () => void {
+    return this.#blobs.hold(this.digest, reader, () => this.#file.fd)
+  }
+
   async release(): Promise<void> {
     if (--this.#users === 0) await this.#file.close()
   }

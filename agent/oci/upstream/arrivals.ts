@@ -26,6 +26,7 @@ import type { BlobHolder, BlobSource, BlobStore } from '../../content/content.ts
 import { useOf } from '../../content/fetch/piece-sessions.ts'
 import type { Uploads } from '../../content/serve/uploads.ts'
 import type { Blobs } from '../../content/store/blobs.ts'
+import { isWithoutRights } from '../../content/store/holds.ts'
 import { UnattendedDownloads } from '../../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { peerIdOf, publisherOf } from '../../identity/peer-id.ts'
@@ -65,7 +66,7 @@ export type ArrivalScope = Pick<Streams, 'openStream' | 'handle' | 'unhandle'>
 
 export type ArrivalsInit = {
   self: string
-  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'checkRoom' | 'makeDiskRoom'>
+  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'hold' | 'checkRoom' | 'makeDiskRoom'>
   holdings: Pick<BlobHolder, 'open' | 'networksOf'>
   shared: {
     claim(digest: Digest, sizeBytes: number, network: string, signal: AbortSignal): Promise<Claim>
@@ -101,6 +102,7 @@ export type WantedBlob = {
 }
 
 type ArrivalInit = {
+  blobs: Pick<Blobs, 'hold'>
   digest: Digest
   sizeBytes: number
   audience: string
@@ -148,15 +150,15 @@ export class Arrivals implements AsyncDisposable {
   async open(wanted: WantedBlob, signal: AbortSignal): Promise<BlobSource> {
     const { digest, network } = wanted
     for (let tries = 0; ; ) {
-      const whole = wanted.mayUseCopy() ? await this.#init.blobs.open(digest) : undefined
+      const whole = wanted.mayUseCopy() ? await this.#init.blobs.open(digest, signal) : undefined
       if (whole) return whole
       const key = `${network ?? ''} ${digest}`
-      const arrival = this.#arrivals.get(key) ?? this.#begin(key, wanted)
+      const arrival = this.#arrivals.get(key) ?? this.#begin(key, wanted, isWithoutRights(signal))
       if (arrival.audience !== wanted.audience || arrival.isAbandoned) {
         await untilAborted(arrival.ended, signal)
         continue
       }
-      const reader = arrival.reader()
+      const reader = arrival.reader(signal)
       try {
         const holder = await arrival.begun(signal)
         if (holder === undefined) return reader
@@ -177,9 +179,10 @@ export class Arrivals implements AsyncDisposable {
     await Promise.all([...this.#arrivals.values()].map((arrival) => arrival.ended))
   }
 
-  #begin(key: string, wanted: WantedBlob): Arrival {
+  #begin(key: string, wanted: WantedBlob, sparesReaders: boolean): Arrival {
     const { digest, sizeBytes, audience } = wanted
     const arrival = new Arrival({
+      blobs: this.#init.blobs,
       digest,
       sizeBytes,
       audience,
@@ -190,7 +193,7 @@ export class Arrivals implements AsyncDisposable {
     // Unregister before signalling completion, so that later callers find the complete blob or start over.
     void arrival.run(async () => {
       try {
-        return await this.#run(arrival, wanted)
+        return await this.#run(arrival, wanted, sparesReaders)
       } finally {
         this.#arrivals.delete(key)
       }
@@ -199,7 +202,7 @@ export class Arrivals implements AsyncDisposable {
   }
 
   /** Downloads the blob, or returns a peer that already has a complete copy. */
-  async #run(arrival: Arrival, wanted: WantedBlob): Promise<string | undefined> {
+  async #run(arrival: Arrival, wanted: WantedBlob, sparesReaders: boolean): Promise<string | undefined> {
     const { digest, network } = wanted
     const { blobs, shared, log } = this.#init
     using _guard = network === undefined ? undefined : wanted.guard?.(network)
@@ -207,7 +210,7 @@ export class Arrivals implements AsyncDisposable {
     using claim = isAlone ? undefined : await shared.claim(digest, wanted.sizeBytes, network, arrival.signal)
     if (claim?.isHere) return claim.peerId
     // Check for space before reading anything, so that callers can still fall back to streaming without storing.
-    blobs.checkRoom(wanted.sizeBytes, { digest })
+    blobs.checkRoom(wanted.sizeBytes, { digest, sparesReaders })
     try {
       const options = { ...(network !== undefined && { network }), onFile: (path: string) => arrival.opens(path) }
       await blobs.write(digest, this.#withDiskRoom(this.#bytes(arrival, wanted, claim)), arrival.signal, options)
@@ -345,7 +348,7 @@ export class Arrivals implements AsyncDisposable {
       return { error: 'busy', followers: followers.slice(0, FOLLOWERS_MAX) }
     }
     const isWhole = arrival === undefined && new Set(holdings.networksOf(digest)).has(network)
-    const source = isWhole ? await holdings.open(digest) : arrival?.reader()
+    const source = isWhole ? await holdings.open(digest) : arrival?.reader(signal)
     if (source === undefined) return { error: 'absent' }
     kept.defer(async () => source.close?.())
     if (arrival) {
@@ -411,6 +414,7 @@ class Arrival {
   readonly followers = new Set<string>()
   /** Whether the source is a member rather than the upstream. */
   isFollowing = false
+  readonly #blobs: ArrivalInit['blobs']
   readonly #stop = new AbortController()
   readonly #end: () => void
   readonly #begun = Promise.withResolvers<string | undefined>()
@@ -426,7 +430,8 @@ class Arrival {
   #failure: Error | undefined
   #readers = 0
 
-  constructor({ digest, sizeBytes, audience, stopping, unattended }: ArrivalInit) {
+  constructor({ blobs, digest, sizeBytes, audience, stopping, unattended }: ArrivalInit) {
+    this.#blobs = blobs
     this.digest = digest
     this.sizeBytes = sizeBytes
     this.audience = audience
@@ -479,14 +484,16 @@ class Arrival {
     return await untilAborted(this.#begun.promise, signal)
   }
 
-  /** The download continues while any reader is open. */
-  reader(): BlobSource & { close(): Promise<void> } {
+  /** The download continues while any reader is open. Each holds the blob, since evicting an open file would free nothing. */
+  reader(request: AbortSignal): BlobSource & { close(): Promise<void> } {
+    const release = this.#blobs.hold(this.digest, request, () => this.#file)
     this.#readers++
     this.#unattended.delete(this.#stop)
     let isOpen = true
     const close = async () => {
       if (!isOpen) return
       isOpen = false
+      release()
       if (--this.#readers > 0) return
       if (this.#isOver) this.#close()
       else this.#unattended.add(this.#stop)

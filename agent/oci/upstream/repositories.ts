@@ -190,7 +190,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       return await this.#fromMembers(target, target.network, { ...known, blob }, signal)
     }
     if (sizeBytes === undefined) return undefined
-    if (copyBytes !== undefined) return { digest, sizeBytes: copyBytes, open: () => opened(blobs, blob) }
+    if (copyBytes !== undefined) return { digest, sizeBytes: copyBytes, open: (until) => opened(blobs, blob, until) }
     const open = (until: AbortSignal) => this.#open(target, { digest, blob, sizeBytes }, until)
     return { digest, sizeBytes, isClaimed: true, open }
   }
@@ -370,7 +370,7 @@ export class UpstreamRepositories implements Pick<Repositories, 'exists' | 'reso
       fetcher.fetch(blob, { ...terms, ...options(signal), sizeBytesMax: sizeBytes }),
     )
     local.addBlob(name, blob, false)
-    return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, open: () => opened(blobs, blob) }
+    return { digest, sizeBytes: blobs.sizeOf(blob) ?? sizeBytes, open: (until) => opened(blobs, blob, until) }
   }
 
   async #tagged(target: Target, tag: Tag, signal: AbortSignal): Promise<HeldManifest | undefined> {

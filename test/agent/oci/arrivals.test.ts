@@ -5,6 +5,7 @@ import type { Stream } from '@libp2p/interface'
 import { afterEach, describe, expect, it } from 'vitest'
 import type { BlobSource } from '../../../agent/content/content.ts'
 import { Uploads } from '../../../agent/content/serve/uploads.ts'
+import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import { AgentError } from '../../../agent/error.ts'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
@@ -110,7 +111,7 @@ class Crowd implements AsyncDisposable {
     return this.members[nth] as (typeof this.members)[number]
   }
 
-  want(nth: number, more: Partial<WantedBlob> = {}): Promise<BlobSource> {
+  want(nth: number, more: Partial<WantedBlob> = {}, signal = never): Promise<BlobSource> {
     const { arrivals } = this.at(nth)
     return arrivals.open(
       {
@@ -127,7 +128,7 @@ class Crowd implements AsyncDisposable {
         },
         ...more,
       },
-      never,
+      signal,
     )
   }
 
@@ -148,6 +149,22 @@ let crowd: Crowd
 afterEach(async () => await crowd[Symbol.asyncDispose]())
 
 describe('a blob from outside', () => {
+  it('is not evicted behind its first reader, who is cut off only for someone with rights', async () => {
+    crowd = await Crowd.of(1)
+    const { blobs } = crowd.at(0).store
+    blobs.setQuota(bytes.byteLength)
+    const reader = new AbortController()
+    markWithoutRights(reader.signal, () => reader.abort())
+    const source = await crowd.want(0, {}, reader.signal)
+    await all(await crowd.want(0))
+    expect([...blobs.evictable()]).toEqual([])
+    await expect(crowd.want(0, { digest: 'b'.repeat(64) }, reader.signal)).rejects.toMatchObject({ code: 'limit' })
+    expect(reader.signal.aborted).toBe(false)
+    blobs.takeRoom(1, 1)
+    expect(reader.signal.aborted).toBe(true)
+    await source.close?.()
+  })
+
   it('is read while it arrives, by several at once, and kept for the network', async () => {
     crowd = await Crowd.of(1)
     crowd.outside.limitBytes = 10 * CHUNK

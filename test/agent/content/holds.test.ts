@@ -1,0 +1,139 @@
+/** Readers without rights keep a blob only while there is other room, and no disk beyond the quota. */
+import { once } from 'node:events'
+import { get, type IncomingMessage } from 'node:http'
+import { buffer } from 'node:stream/consumers'
+import { expect, onTestFinished, test } from 'vitest'
+import { Holdings } from '../../../agent/content/holdings.ts'
+import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { PieceServer } from '../../../agent/content/serve/server.ts'
+import { markWithoutRights } from '../../../agent/content/store/holds.ts'
+import { HttpServer } from '../../../agent/http/server.ts'
+import { openNarBlob } from '../../../agent/nix/nar-blobs.ts'
+import { registerNixRoutes } from '../../../agent/nix/routes.ts'
+import type { Caller } from '../../../agent/nix/substituter.ts'
+import { Frames } from '../../../protocols/frame.ts'
+import { PIECES_PROTOCOL, PieceAsker } from '../../../protocols/pieces/exchange.ts'
+import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
+import { Registry } from '../oci/registry.ts'
+import { ContentNode, never, Peer, Store } from './peers.ts'
+
+/** More than a connection's buffers take. */
+const LARGE = Buffer.alloc(24 * 1024 * 1024, '\r\0\0\0\0\0\0\0nix-archive-1')
+const network = OPEN_NETWORK_ID
+
+function withoutRights(): AbortSignal {
+  const reader = new AbortController()
+  markWithoutRights(reader.signal, () => reader.abort())
+  return reader.signal
+}
+
+async function write({ blobs }: Store, fill: number): Promise<string> {
+  return (await blobs.write(undefined, [Buffer.alloc(100, fill)], never)).digest
+}
+
+async function open({ blobs }: Store, digest: string, reader = withoutRights()): Promise<AbortSignal> {
+  const source = await blobs.open(digest, reader)
+  onTestFinished(() => source?.close?.())
+  return reader
+}
+
+async function stalled(url: string): Promise<IncomingMessage> {
+  const [response] = await once(get(url), 'response')
+  return response
+}
+
+test('a reader without rights is cut off last, and not if that would free too little', async () => {
+  using store = new Store({ quotaBytes: 300 })
+  const [shared, own] = [await write(store, 1), await write(store, 2), await write(store, 3)]
+  await open(store, shared, never)
+  const readers = [await open(store, shared), await open(store, own)]
+  store.blobs.takeRoom(100, 100)
+  expect(() => store.blobs.takeRoom(101, 101)).toThrow('no room')
+  expect(readers.map(({ aborted }) => aborted)).toEqual([false, false])
+  store.blobs.takeRoom(100, 100)
+  expect(readers.map(({ aborted }) => aborted)).toEqual([false, true])
+  expect(store.blobs.excessBytes).toBe(0)
+})
+
+test('a replaced file counts once against the quota, until its readers are cut off', async () => {
+  using store = new Store({ quotaBytes: 200 })
+  const digest = await write(store, 1)
+  const readers = [await open(store, digest), await open(store, digest)]
+  store.blobs.pin(await write(store, 1), 'test')
+  expect(store.blobs.excessBytes).toBe(0)
+  expect(readers.some(({ aborted }) => aborted)).toBe(false)
+  await write(store, 2)
+  expect(readers.every(({ aborted }) => aborted)).toBe(true)
+  expect(store.blobs.excessBytes).toBe(0)
+})
+
+test('the reader of a fetch from peers is cut off too', async () => {
+  const known = new Map()
+  await using holder = await ContentNode.start(known)
+  await using node = await ContentNode.start(known)
+  const { digest, sizeBytes } = await holder.store.publish(LARGE.subarray(0, 9 * PIECE_BYTES))
+  node.store.blobs.setQuota(sizeBytes)
+  const signal = withoutRights()
+  const source = await node.fetcher.open(digest, { network, sources: [holder.peerId], signal })
+  await Array.fromAsync(source.read(0, sizeBytes, signal))
+  node.store.blobs.takeRoom(1, 1)
+  expect(signal.aborted).toBe(true)
+  await source.close?.()
+})
+
+test('the registry cuts off a user without rights, but not one with them', async () => {
+  await using registry = await Registry.start()
+  const { blobs } = registry
+  const { digest } = await registry.push('home/app', LARGE)
+  const blob = digest.slice('sha256:'.length)
+  for (const reason of blobs.index.pins(blob)) blobs.unpin(blob, reason)
+  blobs.setQuota(LARGE.byteLength)
+  const url = `${registry.url}/v2/home/app/blobs/${digest}`
+  const root = await stalled(url)
+  expect(() => blobs.takeRoom(1, 1)).toThrow('no room')
+  await buffer(root)
+  registry.refusal = 'no rights'
+  const nobody = await stalled(url)
+  blobs.takeRoom(1, 1)
+  await expect(buffer(nobody)).rejects.toThrow('aborted')
+})
+
+test('the binary cache cuts off a user without rights', async () => {
+  using store = new Store({ quotaBytes: LARGE.byteLength })
+  const { blobs, log } = store
+  const { digest } = await blobs.write(undefined, [LARGE], never)
+  const openNar = (_digest: string, _of: string, { signal }: Caller) => openNarBlob(blobs, digest, signal)
+  const deps = { substituter: { openNar }, refusal: () => 'no rights', log } as never
+  await using server = await HttpServer.start(
+    { host: '127.0.0.1', port: 0 },
+    (app) => registerNixRoutes(app, deps),
+    log,
+  )
+  const nobody = await stalled(`${server.url}/nix/nar/${'0'.repeat(52)}.nar`)
+  blobs.takeRoom(1, 1)
+  await expect(buffer(nobody)).rejects.toThrow('aborted')
+})
+
+test.each([true, false])('a peer keeps its blob only as a member: %s', async (isMember) => {
+  using store = new Store({ quotaBytes: 100 })
+  const { blobs, lists, log } = store
+  const known = new Map()
+  await using peer = await Peer.start(known)
+  await using asking = await Peer.start(known)
+  const { digest } = await blobs.write(undefined, [Buffer.alloc(100)], never, { network })
+  const access = { mayFetch: () => true, isMember: () => isMember }
+  await using _server = await PieceServer.start({
+    streams: peer.streams,
+    holdings: new Holdings([blobs]),
+    lists,
+    log,
+    ...access,
+  })
+  const frames = new Frames(await asking.streams.openStream(peer.peerId, PIECES_PROTOCOL, never))
+  const asker = new PieceAsker(frames)
+  await asker.askGet(Buffer.from(digest, 'hex'), 0, 1, never)
+  await frames.readBytes(await asker.readGet(never), never)
+  if (isMember) return expect(() => blobs.takeRoom(1, 1)).toThrow('no room')
+  blobs.takeRoom(1, 1)
+  await expect(frames.read(never)).rejects.toMatchObject({ code: 'closed' })
+})
