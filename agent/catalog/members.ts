@@ -171,9 +171,9 @@ export class Members implements Names, Disposable {
     if (this.#isOutdated(member)) return peerId
     this.#named ??= { counts: countOf(this.list().map(({ name }) => name)), decoys: new Map() }
     const { counts, decoys } = this.#named
+    if ((counts.get(member.name) ?? 0) > 1) return peerId
     if (!decoys.has(peerId)) decoys.set(peerId, this.#isDecoy(member))
-    const isOnly = (counts.get(member.name) ?? 0) <= 1 && !decoys.get(peerId)
-    return isOnly && !looksLikeId(member.name) ? member.name : peerId
+    return !decoys.get(peerId) && !looksLikeId(member.name) ? member.name : peerId
   }
 
   /** Tells the listeners if a peer's hello, or its departure, has changed what it is called. */
