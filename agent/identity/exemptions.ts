@@ -29,8 +29,8 @@ export type Ended = {
   readonly limits?: Delegation
   /** The certificates that are to stay valid. */
   readonly certificates: readonly Chain[]
-  /** Whether its revocations and label removals are to be undone. */
-  readonly isUndone?: boolean
+  /** Its revocations and label removals dated after this are to be undone. By default, none is. */
+  readonly undoneAfter?: number
 }
 
 /** What the local issuer knows about a key. */
@@ -64,7 +64,10 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const isOwnEnd = ({ statement }: Revocation) =>
     statement.scope === 'member' && sameBytes(statement.key, chain.statement.subject)
   const inForce = revocations.by(ended.key)
-  const signed = ended.isUndone ? [] : inForce.filter((one) => !isOwnEnd(one) && !isSelfRevocation(one))
+  const { undoneAfter = Number.POSITIVE_INFINITY } = ended
+  const signed = inForce.filter(
+    (one) => one.statement.issued <= undoneAfter && !isOwnEnd(one) && !isSelfRevocation(one),
+  )
   const groupsOf = (scope: 'member' | 'labels') => {
     const inScope = signed.filter(({ statement }) => statement.scope === scope)
     const groups = [...Map.groupBy(inScope, ({ statement }) => hexOf(statement.key)).values()] as Group[]

@@ -77,6 +77,7 @@ export type RevocationWish = {
   readonly scope: 'member' | 'issuer'
   /** Fail unless everything the key signed can be voided, which requires the root key. */
   readonly endsSigned?: boolean
+  /** Exempts its known removals up to this time, by id. The date itself is never signed, since the key could go on backdating. */
   readonly issuedAfter?: number | undefined
   readonly reason?: string | undefined
   /** Certificates signed by the key that should remain valid. */
@@ -401,8 +402,8 @@ export class Issuer {
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
     const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
     this.#endHidden(membership, key, keeps, shown)
-    if (by.delegation === undefined)
-      return this.#end(membership, { key, scope, issuedAfter, reason }, { certificates: keeps, isUndone: isRoots })
+    const ended = { certificates: keeps, ...(isRoots && { undoneAfter: issuedAfter ?? -1 }) }
+    if (by.delegation === undefined) return this.#end(membership, { key, scope, reason }, ended)
     // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
     this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
     return this.#revoke(membership, { key, scope, reason }, by)

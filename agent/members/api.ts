@@ -127,11 +127,11 @@ const revokeRequest = z
       .exactOptional(),
     /** Also cancels the revocations it signed. Fails without the root key, which alone can void its signatures. */
     issuer: z.boolean().exactOptional(),
-    /** With `issuer`: void only what it signed after this time. */
+    /** With `issuer`: keep the certificates and removals that this node knows now, if they are dated up to this time. */
     issuedAfter: time.exactOptional(),
     /** Members it admitted that should stay; `*` for all known ones. */
     keep: z.array(member).max(KEPT_MAX).exactOptional(),
-    /** In place of `keep`: what the plan listed. A member that has since switched certificates does not stay, and gets no other label from it. */
+    /** In place of the members that `keep` and `issuedAfter` select: what the plan listed. A member that has since switched certificates does not stay, and gets no other label from it. */
     keepAsShown: z
       .array(z.strictObject({ certificate: z.hex().length(64), labels: labelsOf(labelValue) }))
       .max(KEPT_MAX)
@@ -269,7 +269,28 @@ export type LostLabels = z.infer<typeof lostLabels>
 /** Present if another policy would come into force: sentences that say who would gain and lose what. */
 const policyEffects = z.array(z.string()).optional()
 
-const delegationPlan = named.extend({ lostRights: z.array(right), lostLabels, policyEffects })
+/** Keys whose revocations are undone. Only the first few are listed, starting with delegates. */
+const returning = z.object({
+  members: z.array(z.object({ peerId, name: z.string().nullable(), labels: labelsView, isDelegate: z.boolean() })),
+  total: count,
+})
+export type Returning = z.infer<typeof returning>
+
+/** What revoking or narrowing a delegate would do to others. */
+const preview = z.object({
+  /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
+  outWith: z.array(named.extend({ sharesName: z.boolean() })),
+  lostLabels,
+  /** Labels that would return, because it had removed them. */
+  gainedLabels: lostLabels,
+  policyEffects,
+  returning: returning.optional(),
+  /** In place of `policyEffects` if the policy stays: what it allows those who return. */
+  regained: z.array(z.string()).optional(),
+})
+export type Preview = z.infer<typeof preview>
+
+const delegationPlan = named.extend({ lostRights: z.array(right), ...preview.shape })
 export type DelegationPlan = z.infer<typeof delegationPlan>
 
 const delegation = delegatedRights.extend({
@@ -340,14 +361,9 @@ const revocationPlan = z.object({
   name: z.string().nullable(),
   /** It seems to have the root key, and this node does not. */
   hasRootKey: z.boolean(),
-  /** Members it admitted, which would lose their membership too. With `sharesName`, another member has or had that name. */
-  outWith: z.array(named.extend({ sharesName: z.boolean() })),
   /** Members it admitted that would stay, with the name, labels and certificate that they would keep. */
   kept: z.array(named.extend({ labels: labelsView, certificate: z.string() })),
-  lostLabels,
-  /** Labels that would return, because it had removed them. */
-  gainedLabels: lostLabels,
-  policyEffects,
+  ...preview.shape,
 })
 export type RevocationPlan = z.infer<typeof revocationPlan>
 
@@ -370,6 +386,7 @@ const revokeResult = z.object({
   delegates: z.array(named),
   /** Members it revoked, which stay revoked. */
   stillOut: z.array(z.object({ peerId, name: z.string().nullable() })),
+  returning: returning.optional(),
   /** It had signed the current policy, so the previous one applies again. */
   policyEnded: z.boolean(),
   /** Connected members that have acknowledged it. */

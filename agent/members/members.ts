@@ -12,7 +12,7 @@ import { adviceIn } from '../advice.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { AgentError } from '../error.ts'
 import type { Audit } from '../identity/audit.ts'
-import { keptBefore, ownIfLetIn } from '../identity/exemptions.ts'
+import { ownIfLetIn } from '../identity/exemptions.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import { redone } from '../identity/lost-changes.ts'
@@ -55,9 +55,11 @@ import type {
 } from './api.ts'
 import type { AuditEntry, AuditRequest } from './audit/api.ts'
 import type { Joining } from './joining.ts'
+import { asCertified, keptMembers } from './kept-members.ts'
 import type { ExplainRequest, Explanation, PolicyCheck, PolicyView, SetPolicyRequest } from './policy/api.ts'
 import { checkFormerNames, renamedGrants } from './renaming.ts'
 import { type Predecessor, replacementNotice } from './replacement.ts'
+import { returnersOf, returningView } from './returning.ts'
 import { iso } from './times.ts'
 import { MembershipViews, rightsView } from './views.ts'
 
@@ -172,8 +174,7 @@ export class MemberRequests {
     return {
       ...this.#views.named(membership, member),
       lostRights: [...rights.difference(new Set(request.may))],
-      lostLabels: this.#views.lostLabels(membership, draft),
-      ...this.#views.policyChange(membership, draft),
+      ...this.#views.preview(membership, draft, member.key),
     }
   }
 
@@ -286,8 +287,6 @@ export class MemberRequests {
   revocationPlan(reference: string, request: RevokeRequest): RevocationPlan {
     const membership = this.#networkOf([reference], request.network)
     const { key, name } = this.#views.keyOf(membership, reference)
-    const letIn = this.#onlyBy(membership, key)
-    const kept = keptBefore(membership, key, letIn)
     const draft = membership.draft()
     const staying = this.#revoke(draft, key, request, name ?? peerIdOf(key)).map(asCertified)
     return {
@@ -295,19 +294,13 @@ export class MemberRequests {
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
-      outWith: letIn
-        .filter((one) => !kept.includes(one))
-        .map(asCertified)
-        .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !this.#isMeant(membership, one) })),
       kept: staying.map(({ key, name, chain: { statement } }) => ({
         peerId: peerIdOf(key),
         name,
         labels: { ...draft.labelsOf({ key, labels: statement.labels }) },
         certificate: hexOf(statement.id),
       })),
-      lostLabels: this.#views.lostLabels(membership, draft),
-      ...this.#views.policyChange(membership, draft),
-      gainedLabels: this.#views.gainedLabels(membership, draft),
+      ...this.#views.preview(membership, draft, key),
     }
   }
 
@@ -327,14 +320,13 @@ export class MemberRequests {
     }))
     const issues =
       certified.length > 0 || this.#views.roll(membership).some((one) => one.issues && sameBytes(one.key, key))
-    const letIn = this.#onlyBy(membership, key)
+    const earlier = membership.draft()
     const kept = this.#revoke(membership, key, request, name ?? peerId)
     const cut = gate.recheck()
-    const alsoOut = before.filter(
-      ({ member }) => revocations.faultOf(member) !== undefined && letIn.some((one) => sameBytes(one.key, member.key)),
-    )
+    const alsoOut = before.filter(({ member }) => this.#views.isOutWithIssuer(membership, member))
+    const returning = returningView(returnersOf(earlier, membership, issuer))
     const named = issuer.names.byKey(membership.id)
-    const revoked = request.issuer ? [] : revocations.by(key).filter(({ statement }) => statement.scope === 'member')
+    const revoked = revocations.by(key).filter(({ statement }) => statement.scope === 'member')
     const onePerKey = new Map(revoked.map(({ statement }) => [hexOf(statement.key), statement]))
     const stillOut = [...onePerKey.values()].flatMap((statement) => {
       const called = issuer.known(membership, statement.key)?.name ?? named.get(hexOf(statement.key))
@@ -342,6 +334,7 @@ export class MemberRequests {
     })
     const running = this.#closed(membership)
     const unconfirmed = (await running?.unconfirmed(CONFIRM_MS_MAX)) ?? []
+    const isMeant = this.#views.soleNames(membership)
     return {
       network: membership.name,
       peerId,
@@ -350,13 +343,14 @@ export class MemberRequests {
       issues,
       canRevoke: membership.delegationsOf(key).some(({ may }) => may.includes('revoke')),
       kept: [...kept, ...(ownIfLetIn(membership, key).length > 0 ? [membership.self] : [])].map((one) =>
-        this.#isMeant(membership, one) ? one.name : peerIdOf(one.key),
+        isMeant(one) ? one.name : peerIdOf(one.key),
       ),
       alsoOut: alsoOut.map(({ named, labels }) => ({ ...named, labels })),
       delegates: alsoOut
         .filter(({ member }) => membership.delegationsOf(member.key).some((one) => rightsView(one).may.length > 0))
         .map(({ named }) => named),
       stillOut,
+      ...returning,
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
       announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
       unconfirmed,
@@ -520,7 +514,7 @@ export class MemberRequests {
     // What it gave itself beyond the new limits ends, if it has a certificate from this node to return to.
     const isUndone = ({ key, chain }: Known) =>
       sameBytes(key, member.key) &&
-      this.#isOwn(membership, key) &&
+      this.#views.isOwn(membership, key) &&
       !issuer.gave(membership, key, chain.statement) &&
       (!may.includes('issue') || excessIn(chain.statement, limits) !== undefined)
     const stay = letIn.filter((one) => !isUndone(one))
@@ -531,35 +525,29 @@ export class MemberRequests {
       keeps: stay.map(({ chain }) => chain),
       endsPolicy,
     })
-    return { delegation, stay }
+    return { delegation, stay: stay.filter((one) => membership.revocations.faultOf(one) === undefined) }
   }
 
-  /** Signs a revocation, and returns the members that were asked to stay. */
+  /** Signs a revocation, and returns the members that were asked to stay and do: it has room for only so many. */
   #revoke(membership: Membership, key: Uint8Array, request: RevokeRequest, called: string): Known[] {
     const { issuer } = this.#parts
     const certified = this.#views.certifiedBy(membership, key)
-    const { keep, keepAsShown } = request
+    const { keepAsShown } = request
     const shown = keepAsShown && new Map(keepAsShown.map(({ certificate, labels }) => [certificate, labels]))
-    const kept = shown
-      ? certified.filter(({ chain }) => shown.has(hexOf(chain.statement.id)))
-      : keep
-        ? this.#kept(membership, key, keep, called)
-        : keptBefore(membership, key, certified)
+    const kept = keptMembers(this.#views, membership, { key, called, certified }, request)
     // The certificate is what gets exempted, so its claims count, not those that are displayed.
-    const stay = certified.filter(
-      (one) => kept.some(({ key }) => sameBytes(key, one.key)) || issuer.gave(membership, one.key, one.chain.statement),
-    )
+    const given = certified.filter((one) => issuer.gave(membership, one.key, one.chain.statement))
     const issuedAfter = request.issuedAfter === undefined ? undefined : Date.parse(request.issuedAfter)
     issuer.revoke(membership, {
       key,
       scope: 'member',
       endsSigned: request.issuer === true,
       issuedAfter,
-      keeps: stay.map(({ chain }) => chain),
+      keeps: [...new Set([...given, ...kept])].map(({ chain }) => chain),
       shown,
       reason: request.reason,
     })
-    return kept
+    return kept.filter((one) => membership.revocations.faultOf(one) === undefined)
   }
 
   /**
@@ -593,57 +581,6 @@ export class MemberRequests {
       .list(membership.id)
       .filter(({ key }) => !membership.revocations.isRevoked(key))
       .map((one) => ({ ...one, current: issuer.names.assignedTo(membership.id, one.key) ?? peerIdOf(one.key) }))
-  }
-
-  /** Other members that depend on this issuer. One that this node admitted does not: it returns to this node's certificate. */
-  #onlyBy(membership: Membership, key: Uint8Array): Known[] {
-    return this.#views
-      .certifiedBy(membership, key)
-      .filter((member) => !sameBytes(member.key, key) && !this.#isOwn(membership, member.key))
-  }
-
-  /** Whether the key has a valid certificate from this node that depends on no other issuer. */
-  #isOwn(membership: Membership, key: Uint8Array): boolean {
-    return this.#parts.issuer.gave(membership, key, { labels: {} })
-  }
-
-  /** Selects the members whose certificates from an issuer are to stay. @throws {AgentError} `not-found`, `usage` */
-  #kept(membership: Membership, key: Uint8Array, references: readonly string[], issuer: string): Known[] {
-    const certified = this.#views.certifiedBy(membership, key)
-    const select = (reference: string) => {
-      const member = this.#views.member(membership, reference)
-      if (certified.some((one) => sameBytes(one.key, member.key))) return member
-      throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
-    }
-    const kept = references.includes('*') ? this.#onlyBy(membership, key) : references.map(select)
-    const implied = kept.filter((one) => !references.includes(peerIdOf(one.key)))
-    const renamed = implied.find((one) => one.name !== asCertified(one).name)
-    if (renamed === undefined) {
-      // Its next certificate would no longer show that the name came from a delegate.
-      const namesake = implied.find((one) => !this.#isMeant(membership, one))
-      if (namesake === undefined) return kept
-      throw new AgentError(
-        'usage',
-        `${issuer} gave the name ${namesake.name} to ${peerIdOf(namesake.key)}, but it has also meant another machine`,
-        {
-          next: `Keeping that member would confirm its name. List the members to keep instead of *, and add its peer id only if \`agent status\` on your ${namesake.name} shows it.`,
-        },
-      )
-    }
-    throw new AgentError(
-      'usage',
-      `${renamed.name} uses a certificate from ${issuer} with the name ${asCertified(renamed).name}, which would stay valid`,
-      { next: `Leave it out of --keep, or keep that certificate by adding the peer id: ${peerIdOf(renamed.key)}.` },
-    )
-  }
-
-  /** Whether the member's name means it, and nobody else. */
-  #isMeant(membership: Membership, { key, name }: Known): boolean {
-    try {
-      return sameBytes(this.#views.member(membership, name).key, key)
-    } catch {
-      return false
-    }
   }
 
   /** The key that has the name, or else the first that had it. */
@@ -684,9 +621,4 @@ export class MemberRequests {
 
 function underEachName(member: Known): Known[] {
   return member.alsoCalled === undefined ? [member] : [member, { ...member, name: member.alsoCalled }]
-}
-
-/** A member under the name in its certificate. After a rename, it is displayed under another. */
-function asCertified(member: Known): Known {
-  return { ...member, name: member.chain.statement.name }
 }

@@ -22,7 +22,13 @@ const SAMPLES_MAX = 16
 const ANY_OTHER = { name: 'any-other-name', subnet: '192.0.2.0/31' }
 
 /** As in the list of members: `name` is what to show, but selectors match the name in the certificate. */
-type Listed = Subject & { readonly contestedName?: string }
+export type Listed = Subject & {
+  readonly contestedName?: string
+  /** It is no member before the change, so it gains all that it is allowed after. */
+  readonly isReturning?: boolean
+}
+
+type When = 'before' | 'after'
 
 /** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
 export function effectsOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {
@@ -31,18 +37,21 @@ export function effectsOf(before: Grant[], after: Grant[], members: readonly Lis
   const selectors = selectorsIn(rules)
   // Members that the same selectors match fare alike, which keeps a large fleet cheap.
   const groups = [
-    ...Map.groupBy(members, (member) => selectors.filter((one) => selects(one, judged(member))).join(' ')).values(),
+    ...Map.groupBy(members, (member) =>
+      [member.isReturning, ...selectors.filter((one) => selects(one, judged(member)))].join(' '),
+    ).values(),
   ]
   const entries = rules.reduce((sum, { allow, deny }) => sum + allow.length + deny.length, 0)
   // Each verb's samples are compared with all verbs, and then it is decided for each pair of groups.
   if (verbs.length * (SAMPLES_MAX * verbs.length + groups.length ** 2 * entries) > EVALUATIONS_MAX)
     return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
   const samples = new Map(verbs.map((verb) => [verb, sampleOf(verb, verbs)]))
-  const may = (grants: Grant[], [from]: Listed[], [to]: Listed[], verb: string) =>
+  const may = (when: When, [from]: Listed[], [to]: Listed[], verb: string) =>
     from !== undefined &&
     to !== undefined &&
-    decide({ grants }, judged(from), judged(to), samples.get(verb) ?? verb).allowed
-  const sentences = (word: string, allowing: Grant[], refusing: Grant[]) => {
+    (when === 'after' || !from.isReturning) &&
+    decide({ grants: { before, after }[when] }, judged(from), judged(to), samples.get(verb) ?? verb).allowed
+  const sentences = (word: string, allowing: When, refusing: When) => {
     const affected = new Map<string, Subject[]>()
     for (const from of groups) {
       const targets = (verb: string) =>
@@ -57,7 +66,7 @@ export function effectsOf(before: Grant[], after: Grant[], members: readonly Lis
     }
     return [...affected].map(([what, who]) => `${namesText(who)} ${word}${who.length === 1 ? 's' : ''} ${what}`)
   }
-  return [...sentences('lose', before, after), ...sentences('gain', after, before)]
+  return [...sentences('lose', 'before', 'after'), ...sentences('gain', 'after', 'before')]
 }
 
 /** Who matches each newly used name: a member may have picked its name before that granted anything. */

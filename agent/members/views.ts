@@ -22,10 +22,14 @@ import type {
   MemberView,
   NetworkDetail,
   OwnMembership,
+  Preview,
   Right,
   SignerView,
 } from './api.ts'
 import { policyChange } from './ended-policy.ts'
+import { asCertified } from './kept-members.ts'
+import type { Listed } from './policy-preview.ts'
+import { type Returner, returnersOf, returningView } from './returning.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
 
@@ -37,7 +41,7 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified' | 'gave'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }
@@ -109,29 +113,80 @@ export class MembershipViews {
     )
   }
 
-  /** Compares the labels of the members that are left in a draft with those that they have now. */
-  lostLabels(membership: Membership, draft: Membership): LostLabels {
-    return this.#labelsOnlyIn(membership, membership, draft)
+  /** Whether the key has a valid certificate from this node that depends on no other issuer. */
+  isOwn(membership: Membership, key: Uint8Array): boolean {
+    return this.#parts.issuer.gave(membership, key, { labels: {} })
   }
 
-  gainedLabels(membership: Membership, draft: Membership): LostLabels {
-    return this.#labelsOnlyIn(membership, draft, membership)
+  /** A member that this node admitted never is: it returns to this node's certificate. */
+  isOutWithIssuer(membership: Membership, member: Known): boolean {
+    return membership.revocations.faultOf(member) === 'issuer-revoked' && !this.isOwn(membership, member.key)
   }
 
-  /** Compares the draft's policy with the current one, for the members that are left and the labels that they keep. */
-  policyChange(membership: Membership, draft: Membership): { policyEffects?: string[] } {
-    return policyChange(membership, draft, () =>
-      this.roll(membership).flatMap((member) => {
-        const left = this.#labelsIn(membership, draft, member)
-        const labels = Object.fromEntries(left.toReversed().flatMap((one) => Object.entries(one)))
-        return left.length === 0 ? [] : { ...this.memberView(membership, member), labels }
-      }),
-    )
+  /** Tests whether a member's name means it and nobody else. Each name is resolved once, among its own bearers, so testing all members is linear. */
+  soleNames(membership: Membership): (member: Pick<Known, 'key' | 'name'>) => boolean {
+    const announced = this.#parts.running.getClosed(membership.id)?.members
+    const byName = Map.groupBy(announced?.list() ?? [], ({ name }) => name)
+    const resolve = (name: string) => {
+      const bearers = announced && {
+        list: () => byName.get(name) ?? [],
+        of: (key: Uint8Array) => announced.of(key),
+        nameOf: (peerId: string) => announced.nameOf(peerId),
+      }
+      try {
+        return new KnownMembers(membership, bearers, this.#parts).soleBearer(name)?.key
+      } catch (error) {
+        if (error instanceof AgentError) return undefined
+        throw error
+      }
+    }
+    const meant = new Map<string, Uint8Array | undefined>()
+    return ({ key, name }) => {
+      if (!meant.has(name)) meant.set(name, resolve(name))
+      const bearer = meant.get(name)
+      return bearer !== undefined && sameBytes(bearer, key)
+    }
+  }
+
+  /** Compares the present with a draft in which `delegate` is revoked or narrowed. It does not read the request, so no option can make it wrong. */
+  preview(membership: Membership, draft: Membership, delegate: Uint8Array): Preview {
+    const isMeant = this.soleNames(membership)
+    const returners = returnersOf(membership, draft, this.#parts.issuer)
+    return {
+      outWith: this.certifiedBy(membership, delegate)
+        .filter((one) => this.isOutWithIssuer(draft, one))
+        .map(asCertified)
+        .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !isMeant(one) })),
+      ...returningView(returners),
+      lostLabels: this.#labelsOnlyIn(membership, membership, draft),
+      gainedLabels: this.#labelsOnlyIn(membership, draft, membership),
+      ...policyChange(membership, draft, returners.length > 0, () => this.#membersIn(membership, draft, returners)),
+    }
+  }
+
+  /** The members of a draft, with the labels that they have there. */
+  #membersIn(membership: Membership, draft: Membership, returners: readonly Returner[]): Listed[] {
+    const back = new Set(returners.map(({ peerId }) => peerId))
+    const staying = this.roll(membership).flatMap((member) => {
+      const left = this.#labelsIn(draft, member)
+      if (left.length === 0 || back.has(peerIdOf(member.key))) return []
+      const labels = Object.fromEntries(left.toReversed().flatMap((one) => Object.entries(one)))
+      return { ...this.named(membership, member), contestedName: member.name, labels }
+    })
+    const taken = new Set(staying.map(({ contestedName }) => contestedName))
+    const returning = returners.map(({ peerId, name, labels }) => ({
+      peerId,
+      name: name === null || taken.has(name) ? peerId : name,
+      contestedName: name ?? peerId,
+      labels,
+      isReturning: true,
+    }))
+    return [...staying, ...returning]
   }
 
   /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
-  #labelsIn(membership: Membership, judge: Membership, { key, chain: used }: Known): Known['labels'][] {
-    return [used, this.#parts.issuer.certified(membership, key)?.chain ?? []]
+  #labelsIn(judge: Membership, { key, chain: used }: Known): Known['labels'][] {
+    return [used, this.#parts.issuer.certified(judge, key)?.chain ?? []]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
       .map(({ statement: { labels } }) => judge.labelsOf({ key, labels }))
@@ -139,8 +194,8 @@ export class MembershipViews {
 
   #labelsOnlyIn(membership: Membership, having: Membership, lacking: Membership): LostLabels {
     return this.roll(membership).flatMap((member) => {
-      const left = this.#labelsIn(membership, lacking, member)
-      const lost = this.#labelsIn(membership, having, member)
+      const left = this.#labelsIn(lacking, member)
+      const lost = this.#labelsIn(having, member)
         .flatMap((labels) => Object.entries(labels))
         .filter(([label, value]) => left.every((labels) => labels[label] !== value))
       if (left.length === 0 || lost.length === 0) return []

@@ -246,7 +246,7 @@ describe('in a network of five', () => {
     expect(refusals.map(({ peerId }) => peerId)).toContain(revoked.peerId)
   })
 
-  it('covers what a revoked issuer gave after a stated time, and all of it when no time is stated', async () => {
+  it('covers what a revoked issuer gave after a stated time, and more when an earlier time is stated', async () => {
     const gate = await join(root, 'gate')
     const { peerId } = await gate.status()
     const known = async () => (await root.client.get<MemberList>('members')).members.some(({ name }) => name === 'gate')
@@ -262,6 +262,8 @@ describe('in a network of five', () => {
     const [first, second] = [new Puller(early, address, blob), new Puller(late, address, blob)]
     await runs([first, second])
 
+    // Only what the root knows is kept, and these members announce nothing.
+    for (const one of [early, late]) await one.enter(await root.address())
     await revoke(root, peerId, { issuer: true, issuedAfter: new Date(statedMs).toISOString() })
     await second.ended
     const cut = await cutOff(right(), late.peerId, 'member.revoked', peerId)
@@ -272,7 +274,7 @@ describe('in a network of five', () => {
     const gone = async () => (await right().status()).peers.every((peer) => peer.peerId !== peerId)
     await until(gone, { what: 'the delegate is out as well', ms: SOON_MS_MAX })
 
-    await revoke(root, peerId, { issuer: true })
+    await revoke(root, peerId, { issuer: true, issuedAfter: new Date(0).toISOString() })
     await first.ended
     expectInTime('issued before', await cutOff(right(), early.peerId, 'member.revoked', peerId))
     await expectOut(early, [root, right()])

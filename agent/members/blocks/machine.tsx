@@ -172,6 +172,12 @@ function Revoke({ network, member: { peerId, name } }: Props) {
           {value.outWith.map((one) => (one.sharesName ? one.peerId : one.name)).join(', ')}.
         </p>
       )}
+      {value.returning && (
+        <p class="caution">
+          Removed machines become members again ({value.returning.total} in all):{' '}
+          {value.returning.members.map((one) => one.name ?? one.peerId).join(', ')}.
+        </p>
+      )}
       {labelChanges('loses', value.lostLabels)}
       {labelChanges('gets back', value.gainedLabels)}
       {value.policyEffects && <p class="caution">The current policy ends too: {value.policyEffects.join('; ')}</p>}

@@ -1,6 +1,6 @@
 /** Describes what a delegate may do, and what ends with it. */
 import { printable } from '../../printable.ts'
-import type { DelegatedRights, LostLabels } from '../api.ts'
+import type { DelegatedRights, LostLabels, Preview, Returning } from '../api.ts'
 import { labelsText } from './labels.ts'
 import { endingOf, endingText } from './lifetime.ts'
 
@@ -22,8 +22,37 @@ export function limitsText({ names, labels }: DelegatedRights): string {
   return printable(limits.filter(Boolean).join(' and '))
 }
 
+/** What revoking or narrowing a delegate does to those who are members afterwards. Without `willAsk`, it is too late to prevent it. */
+export function previewLines(preview: Preview, network: string, willAsk: boolean): string[] {
+  const { returning, regained = [], gainedLabels, lostLabels, policyEffects } = preview
+  const advice = willAsk
+    ? 'To keep one out, answer n and run its command first'
+    : 'To remove one again, run its command'
+  return [
+    ...returningLines(returning, network, `These removed machines become members again. ${advice}:`),
+    ...regained.map((one) => printable(one)),
+    ...gainedLabels.map(({ name, labels }) => printable(`${name} gets back ${labelsText(labels)}`)),
+    ...lostLabelsLines(lostLabels),
+    ...endedPolicyLines(policyEffects, network, willAsk),
+  ]
+}
+
+/** Empty if nobody returns. */
+export function returningLines(returning: Returning | undefined, network: string, heading: string): string[] {
+  if (returning === undefined) return []
+  const { members, total } = returning
+  return [
+    heading,
+    ...members.flatMap(({ peerId, name, labels, isDelegate }) => [
+      `  ${printable(name ?? 'an unknown machine')} (${printable(labelsText(labels, 'no known labels'))})${isDelegate ? ', a delegate: its rights, its policy and the members that it let in return too' : ''}`,
+      `    agent member revoke ${printable(peerId)} --network ${printable(network)}`,
+    ]),
+    ...(total > members.length ? [`  and ${total - members.length} more`] : []),
+  ]
+}
+
 /** Empty if no member loses a label. */
-export function lostLabelsLines(lost: LostLabels): string[] {
+function lostLabelsLines(lost: LostLabels): string[] {
   if (lost.length === 0) return []
   return [
     ...lost.map(({ name, labels }) => printable(`${name} loses ${labelsText(labels)}`)),
@@ -32,7 +61,7 @@ export function lostLabelsLines(lost: LostLabels): string[] {
 }
 
 /** Empty if the policy stays. Without `willAsk`, it is too late for advice on keeping it. */
-export function endedPolicyLines(effects: string[] | undefined, network: string, willAsk: boolean): string[] {
+function endedPolicyLines(effects: string[] | undefined, network: string, willAsk: boolean): string[] {
   if (effects === undefined) return []
   const advice = [
     'To keep the current policy, answer n and run these first on the machine with the root key. Review the file in between.',

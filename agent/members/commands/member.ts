@@ -7,7 +7,7 @@ import { count } from '../../cli/measures.ts'
 import { fields, shorten, table } from '../../cli/table.ts'
 import type { Style, Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import type {
   LabelResult,
   MemberDetail,
@@ -19,7 +19,7 @@ import type {
   RevokeResult,
   SignerView,
 } from '../api.ts'
-import { delegationFields, endedPolicyLines, lostLabelsLines } from './delegation.ts'
+import { delegationFields, previewLines, returningLines } from './delegation.ts'
 import { collect, labelsText, readLabelKey, readLabels, readName } from './labels.ts'
 import { endingOf, endingText, minuteText, renewalText } from './lifetime.ts'
 import {
@@ -148,13 +148,13 @@ function addRevoke(line: CommandLine, parent: Command): void {
       usage: 'revoke <member>',
       summary: 'permanently remove a member from the network',
       details:
-        'Each member that learns of the revocation closes its connections to that key and refuses it from then on. The key can never rejoin. This also invalidates what the member signed: any policy it set, and the members it invited, unless you keep them. To revoke a key that is not known here, give its peer id.',
+        'Each member that learns of the revocation closes its connections to that key and refuses it from then on. The key can never rejoin. This also invalidates what the member signed: any policy it set, and the members it invited, unless you keep them. To revoke a key that is not known here, give its peer id. --issued-after goes by the dates that the member wrote, which a thief can have forged: check who is listed as staying.',
       examples: [
         ['member revoke web1 --reason "stolen"', 'asks for confirmation on a terminal'],
         ["member revoke gate --keep '*'", 'keep the members that gate invited'],
         [
           'member revoke gate --issuer --issued-after 2026-11-01',
-          'what gate signed before that date stays valid, except a policy',
+          'keep the members and removals known here from before that date',
         ],
       ],
     })
@@ -162,7 +162,10 @@ function addRevoke(line: CommandLine, parent: Command): void {
     .option('--reason <text>', 'reason to record, at most 200 bytes')
     .option('--keep <members>', 'comma-separated members it invited that should stay, or * for all')
     .option('--issuer', 'also undo its revocations and label removals; needs the root key')
-    .option('--issued-after <time>', 'with --issuer: only what it signed after this (2026-11-01, or with a time)')
+    .option(
+      '--issued-after <time>',
+      'with --issuer: keep what is known here and dated up to this (2026-11-01, or with a time)',
+    )
     .option('-y, --yes', 'do not ask for confirmation')
   line.asks<[string], RevokeOptions>(command, async (session, options, ref) => {
     const { client, terminal, isJson } = session
@@ -173,24 +176,24 @@ function addRevoke(line: CommandLine, parent: Command): void {
       network: options.network,
     })
     const { network, lostLabels, policyEffects } = plan
-    const others = outWith(plan, options)
+    const others = outWith(plan)
     if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
       throw new AgentError(
         'usage',
         `${printable(plan.name ?? ref)} let in ${others.join(', ')}, and they would be removed too`,
         {
           next: [
-            keepable(plan, others).length === 0
+            keepable(plan).length === 0
               ? 'Add --yes to remove them.'
-              : `Add --keep ${keepable(plan, others).join(',')} to keep them, or --yes to remove them.`,
-            ...namesakeNotes(plan, others),
+              : `Add --keep ${keepWord(plan, options)} to keep them, or --yes to remove them.`,
+            ...namesakeNotes(plan),
           ].join(' '),
         },
       )
     if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
       throw new AgentError('usage', rootKeyText(plan), { next: 'Add --yes to revoke it anyway.' })
-    const policyLines = endedPolicyLines(policyEffects, network, terminal.canAsk && options.yes !== true)
-    if (!isJson) terminal.print(...stayingLines(plan), ...lostLabelsLines(lostLabels), ...policyLines)
+    const willAsk = terminal.canAsk && options.yes !== true
+    if (!isJson) terminal.print(...stayingLines(plan), ...previewLines(plan, network, willAsk))
     await agreed(
       session,
       options.yes === true,
@@ -199,7 +202,9 @@ function addRevoke(line: CommandLine, parent: Command): void {
     )
     const result = await client.post<RevokeResult>(`${memberPath(plan.peerId)}/revoke`, {
       ...request,
-      ...(request.keep && { keepAsShown: plan.kept.map(({ certificate, labels }) => ({ certificate, labels })) }),
+      ...((request.keep ?? request.issuedAfter) !== undefined && {
+        keepAsShown: plan.kept.map(({ certificate, labels }) => ({ certificate, labels })),
+      }),
       network,
     })
     if (isJson) return terminal.json({ ...result, lostLabels, policyEffects })
@@ -219,11 +224,8 @@ function addRevoke(line: CommandLine, parent: Command): void {
   })
 }
 
-function stayingLines({ kept, gainedLabels }: RevocationPlan): string[] {
-  return [
-    ...kept.map((one) => `${nameText(one)} stays, with ${labelsText(one.labels, 'no labels')}`),
-    ...gainedLabels.map(({ name, labels }) => `${printable(name)} gets back ${labelsText(labels)}`),
-  ]
+function stayingLines({ kept }: RevocationPlan): string[] {
+  return kept.map((one) => `${nameText(one)} stays, with ${labelsText(one.labels, 'no labels')}`)
 }
 
 /** A revocation's side effects and limits, and what to do about them. */
@@ -249,6 +251,9 @@ function consequences(result: RevokeResult): string[] {
       `  ${nameText(one)} is a delegate itself, and can still use its rights, also to let itself back in.`,
       `  To end that: agent member revoke ${printable(one.peerId)} --network ${shown}`,
     ]),
+    ...returningLines(result.returning, network, 'These are members again. To remove one, run its command:').map(
+      (line) => `  ${line}`,
+    ),
     ...(stillOut.length === 0
       ? []
       : [
@@ -404,20 +409,24 @@ function styleOf(member: MemberView | undefined): Style | undefined {
 }
 
 /** What to call the members that would be removed along with it. A delegate can give its own key the name of another member. */
-function outWith({ outWith: all }: RevocationPlan, { keep }: RevokeOptions): string[] {
-  const kept = keep === undefined ? [] : keptOf(keep)
-  const isOut = (one: (typeof all)[number]) => !['*', one.name, one.peerId].some((word) => kept.includes(word))
-  return all.filter(isOut).map(({ name, peerId, sharesName }) => printable(sharesName ? peerId : name))
+function outWith(plan: RevocationPlan): string[] {
+  return plan.outWith.map(({ name, peerId, sharesName }) => printable(sharesName ? peerId : name))
 }
 
 /** Those of `outWith` whose names nobody disputes. Keeping a member confirms its name. */
-function keepable(plan: RevocationPlan, names: string[]): string[] {
-  return names.filter((name) => !plan.outWith.some(({ peerId }) => printable(peerId) === name))
+function keepable(plan: RevocationPlan): string[] {
+  return plan.outWith.filter(({ sharesName }) => !sharesName).map(({ name }) => name)
 }
 
-function namesakeNotes(plan: RevocationPlan, names: string[]): string[] {
+/** The value of --keep that adds those. It replaces what an earlier revocation kept, so it repeats that. */
+function keepWord(plan: RevocationPlan, { keep, issuedAfter }: RevokeOptions): string {
+  const earlier = issuedAfter === undefined ? plan.kept.map(({ peerId }) => peerId) : []
+  return printable([...(keep === undefined ? earlier : keptOf(keep)), ...keepable(plan)].join(','))
+}
+
+function namesakeNotes(plan: RevocationPlan): string[] {
   return plan.outWith
-    .filter(({ peerId }) => names.includes(printable(peerId)))
+    .filter(({ sharesName }) => sharesName)
     .map(({ name, peerId }) =>
       printable(
         `${peerId} is called ${name}, as another machine is or was: add it to --keep only if it is the real one.`,
@@ -431,21 +440,25 @@ function rootKeyText({ name, peerId }: RevocationPlan): string {
 
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions, inNetwork: string): string {
   const { name, peerId } = plan
-  const { keep, network } = options
+  const { keep = '', network, issuer, issuedAfter, reason } = options
   const who = name === null ? `the unknown machine ${printable(peerId)}` : `${printable(name)} (${peerId})`
-  const names = outWith(plan, options)
+  const names = outWith(plan)
   if (names.length === 0) return `Permanently revoke ${who}${inNetwork}?`
-  const where = network === undefined ? '' : ` --network ${printable(network)}`
+  const valued = Object.entries({ 'issued-after': issuedAfter, network, reason }).map(([flag, value]) =>
+    value === undefined ? '' : ` --${flag} ${shellWord(value)}`,
+  )
+  const flags = printable((issuer ? ' --issuer' : '') + valued.join(''))
   const removed = `${printable(name ?? ref)} also let in ${names.join(', ')}. They will be removed too.`
-  const more = keepable(plan, names)
+  // With *, only those are left for which the revocation has no room.
+  const more = keptOf(keep).includes('*') ? [] : keepable(plan)
   return [
     ...(more.length === 0
       ? [removed]
       : [
           `${removed} To keep them, answer n and run:`,
-          `  agent member revoke ${printable(ref)}${where} --keep ${[...(keep === undefined ? [] : keptOf(keep)), ...more].join(',')}`,
+          `  agent member revoke ${printable(ref)}${flags} --keep ${keepWord(plan, options)}`,
         ]),
-    ...namesakeNotes(plan, names),
+    ...namesakeNotes(plan),
     `Permanently revoke ${who} and ${names.join(', ')}${inNetwork}?`,
   ].join('\n')
 }

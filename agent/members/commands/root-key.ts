@@ -16,7 +16,7 @@ import { AgentError } from '../../error.ts'
 import { EXPORT_LENGTH_MAX, openRoot, sealRoot } from '../../identity/sealed-root.ts'
 import { printable } from '../../printable.ts'
 import type { DelegationPlan, DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
-import { endedPolicyLines, limitsText, lostLabelsLines, rightsText } from './delegation.ts'
+import { limitsText, previewLines, rightsText } from './delegation.ts'
 import { collect, readLabelLists, readNamePattern } from './labels.ts'
 import { endingOf } from './lifetime.ts'
 import { nameText } from './member.ts'
@@ -209,15 +209,19 @@ function addDelegate(line: CommandLine, parent: Command): void {
     const { id, name } = await networkNamed(client, named)
     const path = `${networkPath(id)}/delegate`
     const plan = await client.post<DelegationPlan>(`${path}/plan`, request)
-    const { lostRights, lostLabels, policyEffects } = plan
-    const losses = lostLabelsLines(lostLabels)
+    const { lostRights, lostLabels, gainedLabels, policyEffects, outWith, returning } = plan
+    const losses = previewLines(plan, name, terminal.canAsk && options.yes !== true)
+    if (outWith.length > 0)
+      losses.unshift(
+        `It has signed too much to keep it all, so these members are removed: ${outWith.map(nameText).join(', ')}.`,
+      )
     if (lostRights.length > 0)
       losses.unshift(`${nameText(plan)} loses the right to ${rightsText({ may: lostRights }, printable(name))}.`)
-    losses.push(...endedPolicyLines(policyEffects, name, terminal.canAsk && options.yes !== true))
     if (!isJson) terminal.print(...losses)
     await agreed(session, options.yes === true || losses.length === 0, 'Apply this change?')
     const made = await client.post<DelegationView>(path, { ...request, member: plan.peerId })
-    if (isJson) return terminal.json({ ...made, lostRights, lostLabels, policyEffects })
+    if (isJson)
+      return terminal.json({ ...made, lostRights, lostLabels, gainedLabels, policyEffects, outWith, returning })
     terminal.print(
       made.may.length === 0
         ? `${nameText(made)} is no longer a delegate in ${printable(made.network)}. It stays a member, as do the machines that it invited.`

@@ -129,7 +129,14 @@ export function fakeMembership(replaced: Partial<MembershipApi> = {}): Membershi
     importRoot: () => ({ ...home, rootKey: 'exported' }),
     restoreNetwork: async () => ({ ...home, rootKey: 'exported' }),
     removeRoot: () => ({ ...home, rootKey: 'absent', may: [], issues: false }),
-    delegationPlan: () => ({ peerId: pear.peerId, name: pear.name, lostRights: [], lostLabels: [] }),
+    delegationPlan: () => ({
+      peerId: pear.peerId,
+      name: pear.name,
+      lostRights: [],
+      outWith: [],
+      gainedLabels: [],
+      lostLabels: [],
+    }),
     delegate: (_network, { may, names, labels, days }) => ({
       network: 'home',
       peerId: pear.peerId,

@@ -195,10 +195,12 @@ describe('agent member', () => {
     )
     const { out } = await ask(['member', 'revoke', 'pear'], { revoke })
     expect(revoked).toEqual(
-      [{ reason: 'stolen' }, { issuer: true, issuedAfter: '2026-11-01T00:00:00.000Z' }, {}].map((one) => ({
-        ...one,
-        network: 'home',
-      })),
+      [{ reason: 'stolen' }, { issuer: true, issuedAfter: '2026-11-01T00:00:00.000Z', keepAsShown: [] }, {}].map(
+        (one) => ({
+          ...one,
+          network: 'home',
+        }),
+      ),
     )
     expect(out).toBe(
       `Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
@@ -253,7 +255,7 @@ describe('agent member', () => {
   it('names those who go with it, and what to type so that they stay, or come back', async () => {
     const outWith = ['pi', 'tv', 'cam'].map((name) => ({ name, peerId: pear.peerId, sharesName: false }))
     const replaced: Partial<MembershipApi> = {
-      revocationPlan: () => ({
+      revocationPlan: (_, { keep = [] }) => ({
         network: 'home',
         peerId: pear.peerId,
         name: pear.name,
@@ -261,7 +263,7 @@ describe('agent member', () => {
         kept: [],
         lostLabels: [],
         gainedLabels: [],
-        outWith,
+        outWith: outWith.filter(({ name }) => !keep.includes(name) && !keep.includes('*')),
       }),
       revoke: async (member, request) => ({
         ...(await fakeMembership().revoke(member, request)),
@@ -280,6 +282,9 @@ describe('agent member', () => {
     expect(out).toContain(
       '    agent invite --network home --name pi --label role=media --label zone=a\n    agent invite --network home --name tv\n',
     )
+    const flags = ['--issuer', '--issued-after', '2026-11-01', '--reason', 'was lost']
+    const dated = await ask(['member', 'revoke', 'pear', ...flags], replaced, { answers: ['n'] })
+    expect(plain(dated.err)).toContain("pear --issuer --issued-after 2026-11-01 --reason 'was lost' --keep pi,tv,cam")
     // Nobody is there to be asked.
     const script = await ask(['member', 'revoke', 'pear'], replaced)
     expect(script).toMatchObject({ status: 2, out: '' })

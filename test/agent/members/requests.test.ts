@@ -1,6 +1,7 @@
 /** Requests about members on a node with real state, in a network where a delegate has admitted keys. */
-import { describe, expect, it } from 'vitest'
-import { peerIdOf } from '../../../agent/identity/peer-id.ts'
+import { describe, expect, it, vi } from 'vitest'
+import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
+import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
 import { type CertificateFields, issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
@@ -32,7 +33,7 @@ function makeNetwork() {
       audit: { append: (entry: unknown) => audited.push(entry) },
       gate: {
         membersOf: () => connected.map((member) => ({ member })),
-        memberOf: (_: Uint8Array, peerId: string) => connected.find(({ key }) => peerIdOf(key) === peerId),
+        memberOf: (_: Uint8Array, peerId: string) => memberOf(publisherOf(peerId) ?? expect.unreachable()),
         recheck: () => 0,
       },
       host: { isConnected: () => false },
@@ -284,7 +285,105 @@ describe('a member that is kept', () => {
   })
 })
 
+/** Before and after `date`, gate admits a member and revokes one. The second, `stolen`, is a delegate that has made itself an admin. */
+function makeHistory() {
+  const network = makeNetwork()
+  const { founder, gate, gateNet, clock, admit } = network
+  const { net, issuer } = founder
+  const expel = (key: Uint8Array) => net.takeRevocation(gate.issuer.revoke(gateNet, { key, scope: 'member' }).bytes)
+  const [lost, thief] = [makeHome({ clock }), makeHome({ clock })]
+  const thiefNet = letIn(founder, thief, { name: 'stolen' })
+  const all = [admit('early'), thiefNet.self, letIn(founder, lost, { name: 'lost' }).self]
+  expel(lost.key.publicKey)
+  const date = new Date(clock.at).toISOString()
+  clock.at += 1_000
+  all.push(admit('late'))
+  thiefNet.takeDelegation(
+    issuer.delegate(net, thief.key.publicKey, { may: ['policy'], notAfter: clock.at + DAY }).bytes,
+  )
+  net.takePolicy(thief.issuer.setPolicy(thiefNet, [{ from: 'name:stolen', to: '*', allow: ['api:admin'] }]).bytes)
+  expel(thief.key.publicKey)
+  const inside = () => new Set(namesOf(all.filter((one) => net.revocations.faultOf(one) === undefined)))
+  return { ...network, date, expel, inside, stolen: thiefNet.self }
+}
+
+const namesOf = (some: readonly { name: string | null }[] = []) => some.map(({ name }) => name)
+
 describe('a preview', () => {
+  it.each<[{ issuer?: true; keep?: string[]; dated?: true; again?: true; narrow?: true }, string[], string[]]>([
+    [{}, ['early', 'late'], []],
+    [{ keep: ['late'] }, ['early'], []],
+    [{ keep: ['*'] }, [], []],
+    [{ issuer: true }, ['early', 'late'], ['stolen', 'lost']],
+    [{ issuer: true, keep: ['late'] }, ['early'], ['stolen', 'lost']],
+    [{ issuer: true, dated: true }, ['late'], ['stolen']],
+    [{ issuer: true, dated: true, keep: ['late'] }, [], ['stolen']],
+    [{ again: true, issuer: true }, [], ['stolen', 'lost']],
+    [{ again: true, keep: ['late'] }, ['early'], []],
+    [{ narrow: true }, [], []],
+  ])('is what then happens: %j', async ({ dated, again, narrow, ...flags }, out, back) => {
+    const {
+      founder: { net },
+      gate,
+      requests,
+      date,
+      inside,
+      stolen,
+    } = makeHistory()
+    const member = peerIdOf(gate.key.publicKey)
+    if (again) await requests.revoke(member, { keep: ['*'] })
+    const request = { ...flags, ...(dated && { issuedAfter: date }) }
+    const narrower = { member, may: [], days: 1 }
+    const before = inside()
+    const plan = narrow ? requests.delegationPlan('lab', narrower) : requests.revocationPlan(member, request)
+    expect([plan.outWith, plan.returning?.members].map(namesOf)).toEqual([out, back])
+    if (narrow) requests.delegate('lab', narrower)
+    else {
+      const result = await requests.revoke(member, request)
+      expect([result.alsoOut, result.returning?.members].map(namesOf)).toEqual([out, back])
+    }
+    expect([[...before.difference(inside())], [...inside().difference(before)]]).toEqual([out, back])
+    expect(plan.policyEffects?.includes('stolen gains api:admin') ?? false).toBe(
+      net.decide(stolen, net.self, 'api:admin').allowed,
+    )
+  })
+
+  it('lists a few of those who return and what they regain, but none that the root key has revoked', async () => {
+    const { requests, expel, stolen } = makeHistory()
+    for (let nth = 0; nth < 25; nth++) expel(makeKey().publicKey)
+    await requests.revoke(peerIdOf(stolen.key), {})
+    const { returning, regained } = requests.revocationPlan('gate', { issuer: true })
+    expect(returning).toMatchObject({ total: 26 })
+    expect(namesOf(returning?.members)).toEqual(['lost', ...Array(19).fill(null)])
+    expect(regained).toEqual([expect.stringContaining('21 more gain')])
+  })
+
+  it('with a date keeps no namesake, and nothing that is backdated afterwards', async () => {
+    const { founder, requests, clock, date, admit, expel, inside } = makeHistory()
+    clock.at = Date.parse(date)
+    const namesake = admit('founder')
+    await requests.revoke('gate', { issuer: true, issuedAfter: date })
+    for (const one of [namesake, admit('forged')]) expect(founder.net.revocations.faultOf(one)).toBe('issuer-revoked')
+    expel(founder.key.publicKey)
+    expect(founder.net.fault()).toBeUndefined()
+    expect(inside()).toContain('early')
+  })
+
+  it('lists the members that there is no room to keep', () => {
+    const { requests, admit } = makeNetwork()
+    for (let nth = 0; nth <= EXEMPTED_MAX; nth++) admit(`ci-${nth}`)
+    const { outWith } = requests.delegationPlan('lab', { member: 'gate', may: [], days: 1 })
+    expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX}`])
+  })
+
+  it('does work in proportion to the number of namesakes', () => {
+    const { founder, requests, admit } = makeNetwork()
+    const lookUps = vi.spyOn(founder.issuer, 'certified')
+    for (let nth = 0; nth < 60; nth++) admit('ci')
+    expect(requests.revocationPlan('gate', {}).outWith).toHaveLength(60)
+    expect(lookUps.mock.calls.length).toBeLessThan(60 * 20)
+  })
+
   it('writes, signs into force, announces and audits nothing, with the root key or at a delegate', async () => {
     const { clock, founder, gate, gateNet, audited, requests, requestsOf, admit } = makeNetwork()
     const { net, issuer } = founder
@@ -315,7 +414,10 @@ describe('a preview', () => {
       lostLabels,
     })
     for (const request of [{}, { issuer: true }, { keep: ['*'] }])
-      expect(requests.revocationPlan('gate', request)).toMatchObject({ outWith: [{ peerId }], lostLabels })
+      expect(requests.revocationPlan('gate', request)).toMatchObject({
+        outWith: request.keep ? [] : [{ peerId }],
+        lostLabels,
+      })
     expect(requestsOf(gate).revocationPlan('web', {})).toMatchObject({ peerId })
     expect(() => requests.delegationPlan('lab', { ...narrower, endsPolicy: false })).toThrow(usage)
     expect(state()).toEqual(before)

@@ -1,0 +1,76 @@
+/** Chooses the members whose certificates from a delegate stay valid when it is revoked. A delegate can invent thousands, so the work is linear. */
+import { hexOf } from '../../protocols/hex.ts'
+import { sameBytes } from '../../protocols/membership/statement.ts'
+import { AgentError } from '../error.ts'
+import { keptBefore } from '../identity/exemptions.ts'
+import type { Membership } from '../identity/membership.ts'
+import { peerIdOf } from '../identity/peer-id.ts'
+import type { Known } from '../networks/known-members.ts'
+import type { RevokeRequest } from './api.ts'
+import type { MembershipViews } from './views.ts'
+
+type Views = Pick<MembershipViews, 'member' | 'soleNames' | 'isOwn'>
+/** The revoked key, what to call it, and the members that it certified. */
+type Revoked = { key: Uint8Array; called: string; certified: readonly Known[] }
+
+/** Those of `certified` that the request asks to keep. @throws {AgentError} `not-found`, `usage` */
+export function keptMembers(views: Views, membership: Membership, revoked: Revoked, request: RevokeRequest): Known[] {
+  const { key, certified } = revoked
+  const { keep, keepAsShown, issuedAfter } = request
+  if (keepAsShown !== undefined) {
+    const shown = new Set(keepAsShown.map(({ certificate }) => certificate))
+    return certified.filter(({ chain }) => shown.has(hexOf(chain.statement.id)))
+  }
+  if (keep === undefined && issuedAfter === undefined) return keptBefore(membership, key, certified)
+  const listed = listedIn(views, membership, revoked, keep ?? [])
+  if (issuedAfter === undefined) return listed
+  const isMeant = views.soleNames(membership)
+  const isEarly = ({ chain: { statement } }: Known) =>
+    [statement, ...(statement.renews ?? [])].every(
+      ({ issuer, issued }) => !sameBytes(issuer, key) || issued <= Date.parse(issuedAfter),
+    )
+  // The delegate chose the date, so that alone must not confirm a disputed name.
+  return [...new Set([...listed, ...certified.filter((one) => isEarly(one) && isMeant(asCertified(one)))])]
+}
+
+/** A member under the name in its certificate. After a rename, it is displayed under another. */
+export function asCertified(member: Known): Known {
+  return { ...member, name: member.chain.statement.name }
+}
+
+function listedIn(
+  views: Views,
+  membership: Membership,
+  { key, called: issuer, certified }: Revoked,
+  references: readonly string[],
+): Known[] {
+  const byKey = new Map(certified.map((one) => [hexOf(one.key), one]))
+  const select = (reference: string) => {
+    const member = byKey.get(hexOf(views.member(membership, reference).key))
+    if (member !== undefined) return member
+    throw new AgentError('not-found', `${issuer} did not admit anyone called "${reference.slice(0, 80)}"`)
+  }
+  const kept = references.includes('*')
+    ? certified.filter((one) => !sameBytes(one.key, key) && !views.isOwn(membership, one.key))
+    : references.map(select)
+  const isMeant = views.soleNames(membership)
+  const implied = kept.filter((one) => !references.includes(peerIdOf(one.key)))
+  const renamed = implied.find((one) => one.name !== asCertified(one).name)
+  if (renamed === undefined) {
+    // Its next certificate would no longer show that the name came from a delegate.
+    const namesake = implied.find((one) => !isMeant(one))
+    if (namesake === undefined) return kept
+    throw new AgentError(
+      'usage',
+      `${issuer} gave the name ${namesake.name} to ${peerIdOf(namesake.key)}, but it has also meant another machine`,
+      {
+        next: `Keeping that member would confirm its name. List the members to keep instead of *, and add its peer id only if \`agent status\` on your ${namesake.name} shows it.`,
+      },
+    )
+  }
+  throw new AgentError(
+    'usage',
+    `${renamed.name} uses a certificate from ${issuer} with the name ${asCertified(renamed).name}, which would stay valid`,
+    { next: `Leave it out of --keep, or keep that certificate by adding the peer id: ${peerIdOf(renamed.key)}.` },
+  )
+}
