@@ -7,9 +7,12 @@ import type { Membership } from '../identity/membership.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import type { Known } from '../networks/known-members.ts'
 import type { RevokeRequest } from './api.ts'
-import type { MembershipViews } from './views.ts'
 
-type Views = Pick<MembershipViews, 'member' | 'soleNames' | 'isOwn'>
+type Views = {
+  member(membership: Membership, reference: string): Known
+  soleNames(membership: Membership): (member: Known) => boolean
+  isOwn(membership: Membership, key: Uint8Array): boolean
+}
 /** The revoked key, what to call it, and the members that it certified. */
 type Revoked = { key: Uint8Array; called: string; certified: readonly Known[] }
 
