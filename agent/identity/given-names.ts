@@ -34,6 +34,9 @@ const SCHEMA = [
      WHERE not_after_ms > unixepoch() * 1000 ORDER BY not_after_ms;
    DROP TABLE last_names;`,
   'ALTER TABLE given_names ADD COLUMN by_root INTEGER NOT NULL DEFAULT 0;',
+  // A delegate can give one name to thousands of keys, and these are looked up for each of them.
+  `CREATE INDEX given_names_assigned ON given_names (network, name) WHERE is_assigned;
+   CREATE INDEX given_names_by_root ON given_names (network, name) WHERE by_root;`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }

@@ -22,7 +22,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   failover: 1,
   folders: 1,
   'former-names': 1,
-  'given-names': 3,
+  'given-names': 4,
   'image-names': 1,
   images: 3,
   invitations: 2,

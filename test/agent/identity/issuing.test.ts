@@ -662,6 +662,7 @@ it('still knows which names it assigned after an upgrade', () => {
   const subject = makeKey().publicKey
   issuer.issue(net, { subject, name: 'web', labels: {} })
   db.exec(`DROP INDEX given_names_by_key;
+    DROP INDEX given_names_assigned;
     ALTER TABLE given_names DROP COLUMN is_assigned;
     UPDATE schema_versions SET version = 1 WHERE part = 'given-names'`)
   expect(founder.restart().issuer.names.assigneeOf(net.id, 'web')).toEqual(Buffer.from(subject))
