@@ -159,7 +159,7 @@ export class Host implements Streams, AsyncDisposable {
     const strangersTime = new StrangersTime(gate)
     const newcomers = new Newcomers(gate, (cpuMs) => strangersTime.charge(cpuMs), options.seen)
     const [turn, familiar] = [() => strangersTime.urgentTurn(), () => newcomers.familiar()]
-    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn, familiar, log })
+    const quic = await Quic.load({ privateKey: key.libp2pKey, gate, turn, familiar, taken: options.taken, log })
     const node: Libp2p<Services> = await makeStack({
       privateKey: key.libp2pKey,
       listen: options.listen,

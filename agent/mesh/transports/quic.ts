@@ -24,6 +24,7 @@ import type { Place } from '../../../protocols/reflect/reflect.ts'
 import { untilAborted } from '../../abort.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
+import type { TakenPorts } from '../../taken-ports.ts'
 import { peerIdIn, rangeOf } from '../addresses.ts'
 import type { Gate } from '../admission/gate.ts'
 import { STREAMS_MAX } from '../limits/stream-room.ts'
@@ -62,6 +63,7 @@ export type QuicInit = {
   turn: () => Promise<void>
   /** The address ranges that members have used, the latest last. */
   familiar: () => string[]
+  taken?: TakenPorts | undefined
   log: Log
 }
 type Components = { upgrader: Upgrader; logger: ComponentLogger }
@@ -195,9 +197,17 @@ export class Quic implements AsyncDisposable {
     const listen = listener.listen.bind(listener)
     // Not fatal: only TCP is essential.
     listener.listen = (address) =>
-      listen(address).catch((error: unknown) =>
-        this.#init.log.warn({ address: address.toString(), reason: reasonOf(error) }, 'quic.listen_failed'),
-      )
+      listen(address).catch((error: unknown) => {
+        const { taken, log } = this.#init
+        const [text, reason] = [address.toString(), reasonOf(error)]
+        if (taken?.isTolerated && reason.includes('in use'))
+          taken.note(
+            'listen',
+            Number(/\/udp\/(\d+)/.exec(text)?.[1]),
+            `the port of ${text} was in use when the agent started: peers must use TCP`,
+          )
+        else log.warn({ address: text, reason }, 'quic.listen_failed')
+      })
     return listener
   }
 

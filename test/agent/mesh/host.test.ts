@@ -1,5 +1,6 @@
 /** Real hosts on loopback: streams, pings, errors for people, one connection per peer, and strangers at the door. */
 import { randomBytes } from 'node:crypto'
+import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { connect, createServer } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -9,16 +10,25 @@ import { describe, expect, onTestFinished, test, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { Liveness } from '../../../agent/mesh/liveness.ts'
+import { TakenPorts } from '../../../agent/taken-ports.ts'
 import { Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
 import { soon } from '../../waiting.ts'
-import { addressesOf, join, LOOPBACK, lay, startHost, until } from './nodes.ts'
+import { addressesOf, join, LOOPBACK, lay, quiet, startHost, until } from './nodes.ts'
 
 function portOf(host: Host): number {
   return Number(addressesOf(host)[0]?.toString().split('/')[4])
 }
 
 describe('Host', () => {
+  test('of the service warns if its port for QUIC is taken', async () => {
+    await using other = createSocket('udp4')
+    await once(other.bind(0, '127.0.0.1'), 'listening')
+    const [{ port }, taken] = [other.address(), new TakenPorts(true, quiet)]
+    await startHost({ listen: [LOOPBACK, `/ip4/127.0.0.1/udp/${port}/quic-v1`], taken })
+    expect(taken.warnings[0]?.next).toContain(`:${port}`)
+  })
+
   test('two hosts report each other once, with the direction, and who went', async () => {
     const [a, b] = await Promise.all([startHost(), startHost()])
     const seen: string[] = []
