@@ -13,12 +13,11 @@ import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET, startService } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import { O_PATH } from '../held-path.ts'
 import { parseJson } from '../parse-json.ts'
 import type { GroupConnector } from './group-connector.ts'
 import type { ErrorBody, ErrorLine } from './schemas.ts'
 
-/** See open(2). Node does not define it. */
-const O_PATH = 0o10000000
 /** In such a directory, users can replace only their own entries. */
 const STICKY = 0o1000
 /** The prefix of every endpoint. A breaking change gets a new one. */

@@ -2,6 +2,7 @@
 import { link, open, rm, statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { AgentError } from '../error.ts'
+import { errorAt, holdNewPath } from '../held-path.ts'
 import { encrypterFor } from '../identity/passphrase.ts'
 import { sizeText, syncPath } from '../state/disk.ts'
 import { BACKUP_BYTES_MAX } from './format.ts'
@@ -32,7 +33,8 @@ export type Written = { sizeBytes: number; peerId: string; files: number }
 export async function writeBackup(options: WriteOptions): Promise<Written> {
   const { file, passphrase, workFactor } = options
   const encrypter = await encrypterFor(passphrase, workFactor)
-  const partial = `${file}.${process.pid}.new`
+  using held = holdNewPath(file)
+  const partial = `${held.alias}.${process.pid}.new`
   try {
     let sizeBytes = 0
     {
@@ -44,13 +46,15 @@ export async function writeBackup(options: WriteOptions): Promise<Written> {
       }
       await out.sync()
     }
-    const { peerId, files } = await readBackup(partial, passphrase)
+    const { peerId, files } = await readBackup(file, passphrase, undefined, undefined, await open(partial))
     // Never overwrite: the existing file may be an older backup.
-    await link(partial, file).catch((cause: NodeJS.ErrnoException) => {
+    await link(partial, held.alias).catch((cause: NodeJS.ErrnoException) => {
       throw cause.code === 'EEXIST' ? existsError(file) : cause
     })
-    await syncPath(dirname(file))
+    await syncPath(dirname(partial))
     return { sizeBytes, peerId, files: files.length }
+  } catch (error) {
+    throw errorAt(file, error)
   } finally {
     await rm(partial, { force: true })
   }

@@ -4,9 +4,11 @@
  * The same files give the same archive on every machine: times, owners and the umask are left out, and names are sorted.
  */
 import { createHash } from 'node:crypto'
-import { createReadStream, existsSync, lstatSync, readdirSync, readFileSync, readlinkSync, type Stats } from 'node:fs'
+import { existsSync, lstatSync, type Stats } from 'node:fs'
 import { join } from 'node:path'
 import { AgentError } from '../error.ts'
+import { Directory } from '../folders/commands/directory.ts'
+import { readHeld, realPathOf } from '../held-path.ts'
 import { tarEnd, tarHeader, tarPadding } from '../tar.ts'
 import { type Confined, isWithin } from './containerfile.ts'
 
@@ -20,17 +22,18 @@ const TIME_MS = 315_619_200_000
 /** @throws {AgentError} `usage` if a step binds a path that is a link or lies behind one */
 export async function* packContext(directory: string, containerfile: Confined): AsyncGenerator<Uint8Array> {
   const hashes = new Map(containerfile.bound.map((path) => [path, createHash('sha256')]))
-  for (const name of namesIn(directory, '', await rulesOf(directory))) {
+  using root = new Directory(realPathOf(directory))
+  for (const name of namesIn(root, '', await rulesOf(directory))) {
     if (name === PACKED_CONTAINERFILE || name === IGNORE_FILES[0]) continue
     const path = join(directory, name)
-    const stats = lstatSync(path)
+    const stats = root.at(bytesOf(name), (entry) => lstatSync(entry))
     const behind = stats.isSymbolicLink() ? containerfile.bound.find((one) => isWithin(one, name)) : undefined
     if (behind !== undefined)
       throw new AgentError('usage', `a step binds ${behind}, but ${path} is a link and could lead outside the build`, {
         next: 'Give source= the path that the link leads to, or use COPY.',
       })
     const covering = [...hashes].filter(([bound]) => isWithin(name, bound))
-    for await (const bytes of entryOf(path, name, stats)) {
+    for await (const bytes of entryOf(root, name, stats)) {
       for (const [, hash] of covering) hash.update(bytes)
       yield bytes
     }
@@ -47,16 +50,19 @@ export async function* packContext(directory: string, containerfile: Confined): 
   yield tarEnd()
 }
 
-async function* entryOf(path: string, name: string, stats: Stats): AsyncGenerator<Uint8Array> {
+async function* entryOf(root: Directory, name: string, stats: Stats): AsyncGenerator<Uint8Array> {
   if (stats.isDirectory()) yield tarHeader({ type: 'directory', name, mode: 0o755 }, TIME_MS)
   else if (stats.isSymbolicLink())
-    yield tarHeader({ type: 'symlink', name, mode: 0o777, target: readlinkSync(path, 'buffer') }, TIME_MS)
+    yield tarHeader(
+      { type: 'symlink', name, mode: 0o777, target: Buffer.from(root.target(bytesOf(name)), 'latin1') },
+      TIME_MS,
+    )
   else if (stats.isFile()) {
     yield tarHeader({ type: 'file', name, mode: stats.mode & 0o100 ? 0o755 : 0o644, sizeBytes: stats.size }, TIME_MS)
-    const stream = createReadStream(path)
+    const stream = root.stream(bytesOf(name))
     yield* stream
     if (stream.bytesRead !== stats.size)
-      throw new AgentError('failed', `${path} changed while it was being read`, {
+      throw new AgentError('failed', `${join(root.path, name)} changed while it was being read`, {
         next: 'Try again, or list it in .containerignore.',
       })
     yield tarPadding(stats.size)
@@ -67,7 +73,7 @@ type Rules = { ignores(name: string): boolean; mayKeepBelow(name: string): boole
 
 async function rulesOf(directory: string): Promise<Rules> {
   const file = IGNORE_FILES.map((name) => join(directory, name)).find((path) => existsSync(path))
-  const lines = file === undefined ? [] : readFileSync(file, 'utf8').split(/\r?\n/)
+  const lines = file === undefined ? [] : readHeld(file).split(/\r?\n/)
   const { default: module } = await import('@balena/dockerignore')
   const matcher = module.default({ ignorecase: false }).add(lines)
   // What each exception starts with, up to its first wildcard.
@@ -78,12 +84,21 @@ async function rulesOf(directory: string): Promise<Rules> {
   }
 }
 
-function* namesIn(root: string, below: string, rules: Rules): Generator<string> {
-  const entries = readdirSync(join(root, below), { withFileTypes: true }).sort((a, b) => (a.name < b.name ? -1 : 1))
+function* namesIn(root: Directory, below: string, rules: Rules): Generator<string> {
+  const entries = root
+    .names(bytesOf(below))
+    .map((name) => Buffer.from(name, 'latin1').toString())
+    .sort()
   for (const entry of entries) {
-    const name = join(below, entry.name)
+    const name = join(below, entry)
     const isIgnored = rules.ignores(name)
     if (!isIgnored) yield name
-    if (entry.isDirectory() && (!isIgnored || rules.mayKeepBelow(name))) yield* namesIn(root, name, rules)
+    if ((!isIgnored || rules.mayKeepBelow(name)) && root.stat(bytesOf(name))?.isDirectory())
+      yield* namesIn(root, name, rules)
   }
+}
+
+/** As a Directory takes a path: one character per byte. */
+function bytesOf(name: string): string {
+  return Buffer.from(name).toString('latin1')
 }

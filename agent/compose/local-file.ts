@@ -3,6 +3,7 @@ import { closeSync, constants, fstatSync, openSync, readSync } from 'node:fs'
 import { relative, resolve } from 'node:path'
 import { showSize } from '../cli/measures.ts'
 import { reasonOf } from '../error.ts'
+import { holdPath } from '../held-path.ts'
 
 /** `fault` continues a sentence that starts with the file's name. */
 export type LocalFile = { bytes: Buffer; mode: number; fault?: never } | { fault: string; isMissing: boolean }
@@ -10,7 +11,8 @@ export type LocalFile = { bytes: Buffer; mode: number; fault?: never } | { fault
 export function readLocalFile(path: string, bytesMax: number): LocalFile {
   let fd: number | undefined
   try {
-    fd = openSync(path, constants.O_RDONLY | constants.O_NONBLOCK)
+    using held = holdPath(path)
+    fd = openSync(held.alias, constants.O_RDONLY | constants.O_NONBLOCK)
     const stats = fstatSync(fd)
     if (!stats.isFile()) return { fault: 'is not a regular file', isMissing: false }
     if (stats.size > bytesMax) return { fault: `is larger than ${showSize(bytesMax)}`, isMissing: false }

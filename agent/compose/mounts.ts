@@ -9,6 +9,7 @@ import { homedir } from 'node:os'
 import { join, posix, relative, resolve } from 'node:path'
 import { showSize } from '../cli/measures.ts'
 import { reasonOf } from '../error.ts'
+import { holdPath } from '../held-path.ts'
 import type { Draft, Fields } from './draft.ts'
 import type { Field } from './field.ts'
 import { readLocalFile } from './local-file.ts'
@@ -208,11 +209,12 @@ function copyOfFile(local: string, path: string, roomBytes: number): Copy[] | st
 function copyOfDirectory(local: string, path: string, roomBytes: number): Copy[] | string {
   const copies: Copy[] = []
   let [entries, leftBytes] = [0, roomBytes]
-  using directory = opendirSync(local, { recursive: true })
+  using held = holdPath(local)
+  using directory = opendirSync(held.alias, { recursive: true })
   for (let entry = directory.readSync(); entry !== null; entry = directory.readSync()) {
     if (++entries > COPY_ENTRIES_MAX) return `has more than ${COPY_ENTRIES_MAX} files. ${TOO_MUCH}`
     if (entry.isDirectory()) continue
-    const below = relative(local, join(entry.parentPath, entry.name))
+    const below = relative(held.alias, join(entry.parentPath, entry.name))
     if (!entry.isFile()) return `contains ${below}, which is not a regular file`
     const copy = copyOfFile(join(local, below), posix.join(path, below), leftBytes)
     if (typeof copy === 'string') return `contains ${below}, which ${copy}`

@@ -52,8 +52,8 @@ export class StateDirectory implements Disposable {
     try {
       refuseRoot(path)
       mkdirSync(path, { recursive: true, mode: 0o700 })
-      // Another user may have created it first.
-      refuseRoot(path)
+      // Another user may have created it first, and may be moving it in and out of sight.
+      refuseRoot(path, { mustExist: true })
       if ((statSync(path).mode & 0o777) !== 0o700) chmodSync(path, 0o700)
     } catch (cause) {
       throw cause instanceof AgentError ? cause : unusable(path, cause)
@@ -132,8 +132,8 @@ function whoHolds(path: string): string {
 }
 
 /** Root would follow that user's symlinks, and the agent's child processes would get root's terminal. */
-function refuseRoot(path: string): void {
-  const owner = otherOwner(path)
+function refuseRoot(path: string, { mustExist = false } = {}): void {
+  const owner = otherOwner(path, { mustExist })
   if (owner === undefined) return
   const asOwner = `sudo -u '#${owner.uid}' agent start --state ${path}`
   throw new AgentError(

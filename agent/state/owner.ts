@@ -24,8 +24,8 @@ type Owner = { uid: number; gid: number }
  *
  * @throws {AgentError} `not-allowed` if other users could replace the directory
  */
-export function otherOwner(directory: string): Owner | undefined {
-  return process.getuid?.() === 0 ? ownerOf(directory) : undefined
+export function otherOwner(directory: string, { mustExist = false } = {}): Owner | undefined {
+  return process.getuid?.() === 0 ? ownerOf(directory, { mustExist }) : undefined
 }
 
 /** The users to whom root hands a node's keys: the service's, and whoever ran sudo. Anyone else may just have created the directory first. */
@@ -76,7 +76,7 @@ function groupOf({ uid, gid }: Owner): number {
  *
  * @throws {AgentError} `not-allowed` if a root-owned directory on the path is writable by others
  */
-export function ownerOf(path: string): Owner | undefined {
+export function ownerOf(path: string, { mustExist = false } = {}): Owner | undefined {
   const names = resolve(path).split('/')
   let at = '/'
   let links = 0
@@ -84,7 +84,7 @@ export function ownerOf(path: string): Owner | undefined {
     if (name === '..') at = dirname(at)
     if (name === '' || name === '.' || name === '..') continue
     const next = join(at, name)
-    const stats = lstatSync(next, { throwIfNoEntry: false })
+    const stats = lstatSync(next, { throwIfNoEntry: mustExist })
     if (stats === undefined) return undefined
     if (stats.uid !== 0 && isUserHere(stats.uid)) return { uid: stats.uid, gid: stats.gid }
     if (stats.isSymbolicLink()) {

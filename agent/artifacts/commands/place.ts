@@ -5,24 +5,15 @@
  * The caller may be root and the destination another user's, so every change goes through a Directory.
  */
 import { createHash, type Hash, randomBytes } from 'node:crypto'
-import {
-  createReadStream,
-  createWriteStream,
-  existsSync,
-  linkSync,
-  openSync,
-  type Stats,
-  statfsSync,
-  unlinkSync,
-} from 'node:fs'
+import { createWriteStream, existsSync, linkSync, openSync, type Stats, statfsSync, unlinkSync } from 'node:fs'
 import { basename, dirname, join, parse, resolve } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { pipe } from 'it-pipe'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
-import { createDestination, ensureDirectory } from '../../folders/commands/destination.ts'
-import { Directory, READING } from '../../folders/commands/directory.ts'
+import { Directory } from '../../folders/commands/directory.ts'
+import { createDestination, ensureDirectory } from '../../held-path.ts'
 import type { ArtifactPart } from '../api.ts'
 import { unpackNar } from './unpack.ts'
 
@@ -148,7 +139,7 @@ async function replace(
 ): Promise<void> {
   const before = parent.stat(name)
   if (
-    !earlier.includes(await digestOf(readFile(parent, name, signal))) ||
+    !earlier.includes(await digestOf(parent.stream(name, signal))) ||
     parent.stat(name)?.ctimeMs !== before?.ctimeMs
   ) {
     const movedTo = keptNameOf(name, (other) => parent.stat(other) !== undefined)
@@ -182,10 +173,6 @@ async function writeFile(
   })
 }
 
-function readFile(parent: Directory, name: string, signal: AbortSignal): AsyncIterable<Uint8Array> {
-  return createReadStream('', { fd: parent.at(name, (entry) => openSync(entry, READING)), signal })
-}
-
 /** Never replaces: link and rename fail if something has appeared at the destination since the check. */
 function move(parent: Directory, from: string, to: string, kind: ArtifactPart['kind']): void {
   const rename = () => {
@@ -214,7 +201,7 @@ async function isIdentical(
   signal: AbortSignal,
 ): Promise<boolean> {
   if (kind === 'file')
-    return stats.isFile() && stats.size === sizeBytes && (await digestOf(readFile(parent, name, signal))) === digest
+    return stats.isFile() && stats.size === sizeBytes && (await digestOf(parent.stream(name, signal))) === digest
   const layout = await layoutNar(join(parent.path, name), signal)
   return layout.sizeBytes === sizeBytes && (await digestOf(layout.read(0, sizeBytes, signal))) === digest
 }

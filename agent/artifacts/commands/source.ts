@@ -2,10 +2,11 @@
  * Interprets the path given to `agent publish`. The agent serves a store path from the Nix store. The command reads files and folders,
  * because the agent may run as a user who cannot read them.
  */
-import { createReadStream } from 'node:fs'
+import { createReadStream, openSync } from 'node:fs'
 import { realpath, stat } from 'node:fs/promises'
 import { basename, relative, resolve } from 'node:path'
 import { AgentError } from '../../error.ts'
+import { holdPath, realPathOf } from '../../held-path.ts'
 import { defaultNameOf } from '../default-name.ts'
 
 const READ_BYTES = 256 * 1024
@@ -33,9 +34,10 @@ export async function sourceOf(
   const real = await realpath(path)
   if (isStorePath(real, env.NIX_STORE_DIR || '/nix/store')) return { kind: 'store path', path: real }
   const name = chosenName ?? artifactNameOf(resolve(path))
-  const stats = await stat(real)
+  using held = holdPath(path)
+  const stats = await stat(held.alias)
   if (stats.isFile()) {
-    const bytes = createReadStream(real, { highWaterMark: READ_BYTES, signal })
+    const bytes = createReadStream('', { fd: openSync(held.alias, 'r'), highWaterMark: READ_BYTES, signal })
     return { kind: 'file', name, sizeBytes: stats.size, bytes }
   }
   if (!stats.isDirectory()) {
@@ -43,7 +45,7 @@ export async function sourceOf(
       next: 'Pipe it in instead: agent publish - --name NAME',
     })
   }
-  return { kind: 'folder', name, path: real }
+  return { kind: 'folder', name, path: realPathOf(path) }
 }
 
 /** Only a top-level store path counts; anything inside one is an ordinary file or folder. */

@@ -1,7 +1,8 @@
 /** Unpacks a NAR to disk. Everything is created exclusively and through a Directory, so nothing that exists is written to or through. */
-import { closeSync, mkdirSync, openSync, symlinkSync, writeFileSync } from 'node:fs'
+import { closeSync, mkdirSync, openSync, writeFileSync } from 'node:fs'
 import { parseNar } from '../../../protocols/nar/read.ts'
 import type { Directory } from '../../folders/commands/directory.ts'
+import { createReceivedLink } from '../../held-path.ts'
 
 /**
  * Creates the entry `name` in `parent`. After a failure, what was created is removed.
@@ -29,7 +30,7 @@ export async function unpackNar(
   try {
     await parseNar(chunks, {
       directory: (path) => create(path, (entry) => mkdirSync(entry)),
-      symlink: (path, target) => create(path, (entry) => symlinkSync(target, entry)),
+      symlink: (path, target) => create(path, (entry) => createReceivedLink(target, entry)),
       file: (path, { executable }) =>
         create(path, (entry) => {
           fd = openSync(entry, 'wx', executable ? 0o777 : 0o666)

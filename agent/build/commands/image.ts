@@ -1,8 +1,9 @@
 /** Has the agent build an image from a directory of this machine, for `agent build` and `agent up`. */
-import { existsSync, readFileSync } from 'node:fs'
+import { existsSync } from 'node:fs'
 import { join, resolve } from 'node:path'
 import type { Session } from '../../cli/command-line.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { readHeld } from '../../held-path.ts'
 import { printable } from '../../printable.ts'
 import type { BuildEvent, BuildRequest, Built, ContextReply } from '../api.ts'
 import { basesOf, confine } from '../containerfile.ts'
@@ -20,7 +21,7 @@ export async function buildImage(session: Session, wanted: ImageBuild, signal: A
   const { context: directory, file = containerfileIn(directory) ?? 'Containerfile', ...rest } = wanted
   let containerfile: string
   try {
-    containerfile = readFileSync(resolve(directory, file), 'utf8')
+    containerfile = readHeld(resolve(directory, file))
   } catch (cause) {
     throw new AgentError('usage', `cannot read the Containerfile: ${reasonOf(cause)}`, { cause })
   }

@@ -11,6 +11,7 @@ import type { CommandLine } from '../../cli/command-line.ts'
 import { filesEnvironment } from '../../config/paths.ts'
 import type { ConfigView } from '../../daemon/api.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { errorAt, holdNewPath } from '../../held-path.ts'
 import { loadConfig } from '../../keys.ts'
 import type { MemberList } from '../../members/api.ts'
 import type { Status } from '../../status/api.ts'
@@ -153,8 +154,9 @@ async function logText(): Promise<string> {
 
 /** Creates a file that only its owner can read; never overwrites. */
 async function create(file: string): Promise<FileHandle> {
-  return await open(file, 'wx', 0o600).catch((cause: NodeJS.ErrnoException) => {
-    if (cause.code !== 'EEXIST') throw cause
+  using held = holdNewPath(file)
+  return await open(held.alias, 'wx', 0o600).catch((cause: NodeJS.ErrnoException) => {
+    if (cause.code !== 'EEXIST') throw errorAt(file, cause)
     throw new AgentError('taken', `${file} exists`, { next: 'Choose another file name.' })
   })
 }

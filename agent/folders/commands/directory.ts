@@ -6,9 +6,11 @@ import { hash } from 'node:crypto'
 import {
   closeSync,
   constants,
+  createReadStream,
   fstatSync,
   lstatSync,
   openSync,
+  type ReadStream,
   read,
   readdirSync,
   readlinkSync,
@@ -21,12 +23,11 @@ import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { type Block, blockBytesOf, pathText } from '../../../protocols/artifact/tree.ts'
 import { AgentError } from '../../error.ts'
+import { errorAt, O_PATH } from '../../held-path.ts'
 
 /** Without O_NONBLOCK, opening a named pipe would hang. */
-export const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY
+const READING = constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK | constants.O_NOCTTY
 const ENTERING = READING | constants.O_DIRECTORY
-/** With O_PATH, which Node does not define, a directory need not be readable. */
-export const HOLDING = ENTERING | 0o10000000
 
 const readAt = promisify(read)
 
@@ -40,7 +41,8 @@ export class Directory implements Disposable {
   /** `path` is absolute and contains no links. */
   constructor(path: string) {
     this.path = path
-    this.#fd = openSync(path, HOLDING)
+    // With O_PATH, it need not be readable.
+    this.#fd = openSync(path, ENTERING | O_PATH)
     if (readlinkSync(`/proc/self/fd/${this.#fd}`) === path) return
     closeSync(this.#fd)
     throw new AgentError('failed', `${path} now leads to another directory`)
@@ -63,7 +65,7 @@ export class Directory implements Disposable {
       }
       return work(nameOf(names.at(-1) || '.'))
     } catch (error) {
-      throw Object.assign(error as Error, { path: join(this.path, pathText(path)) })
+      throw errorAt(join(this.path, pathText(path)), error)
     } finally {
       if (fd !== this.#fd) closeSync(fd)
     }
@@ -84,6 +86,15 @@ export class Directory implements Disposable {
   open(path: string): { fd: number } & Disposable {
     const fd = this.at(path, (name) => openSync(name, READING))
     return { fd, [Symbol.dispose]: () => closeSync(fd) }
+  }
+
+  stream(path: string, signal?: AbortSignal): ReadStream {
+    return createReadStream('', { fd: this.open(path).fd, signal })
+  }
+
+  names(path: string): string[] {
+    using directory = this.open(path)
+    return readdirSync(`/proc/self/fd/${directory.fd}`, 'latin1')
   }
 
   /** Removes an entry and everything below it, if it exists. */

@@ -20,6 +20,7 @@ import {
 import { type Kept, keptNameOf } from '../../artifacts/commands/place.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
+import { createReceivedLink } from '../../held-path.ts'
 import { BATCH_BLOBS_MAX } from '../api.ts'
 import { type Directory, stampOf, unlessGone } from './directory.ts'
 import { type Content, idOf, type Receipts } from './receipts.ts'
@@ -108,7 +109,7 @@ export class Mirror {
       if (entry.type === 'file') continue
       if (this.#makeWay(entry.path, found)) this.#unlink(entry.path)
       this.#root.at(entry.path, (name) => {
-        if (entry.type === 'link') fs.symlinkSync(Buffer.from(entry.target, 'latin1'), name)
+        if (entry.type === 'link') createReceivedLink(Buffer.from(entry.target, 'latin1'), name)
         else fs.mkdirSync(name, this.#modeOf(entry, undefined))
       })
       this.#changes.written++

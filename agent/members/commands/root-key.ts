@@ -13,6 +13,7 @@ import { matching, validated } from '../../cli/reply-form.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { readText } from '../../cli/text-input.ts'
 import { AgentError } from '../../error.ts'
+import { errorAt, holdNewPath } from '../../held-path.ts'
 import { EXPORT_LENGTH_MAX, openRoot, sealRoot } from '../../identity/sealed-root.ts'
 import { printable } from '../../printable.ts'
 import type { DelegationPlan, DelegationView, ExportedRoot, NetworkDetail, Right } from '../api.ts'
@@ -260,8 +261,9 @@ function readRights(text: string): Right[] {
 
 /** Creates the file first: once the agent has exported the key it allows its removal, so creation must not fail afterwards. */
 async function writeNew(path: string, make: () => Promise<string>): Promise<void> {
-  const file = await open(path, 'wx', 0o600).catch((error: NodeJS.ErrnoException) => {
-    if (error.code !== 'EEXIST') throw error
+  using held = holdNewPath(path)
+  const file = await open(held.alias, 'wx', 0o600).catch((error: NodeJS.ErrnoException) => {
+    if (error.code !== 'EEXIST') throw errorAt(path, error)
     throw new AgentError('taken', `${path} exists`, { next: 'Nothing is overwritten: choose another file.' })
   })
   try {
@@ -270,7 +272,7 @@ async function writeNew(path: string, make: () => Promise<string>): Promise<void
     await file.close()
   } catch (error) {
     await file.close().catch(() => undefined)
-    await rm(path, { force: true })
+    await rm(held.alias, { force: true })
     throw error
   }
 }

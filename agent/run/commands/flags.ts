@@ -1,7 +1,8 @@
 /** Turns the flags of `agent run` into an app. */
-import { readFileSync, realpathSync } from 'node:fs'
+import { realpathSync } from 'node:fs'
 import { readCount } from '../../cli/measures.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { readHeld } from '../../held-path.ts'
 import type { AppDraft } from '../api.ts'
 
 const PORT = { min: 1, max: 65_535 }
@@ -153,7 +154,7 @@ export function variableIn(text: string): [string, string] {
 
 function linesOf(file: string | undefined): string[] {
   try {
-    const lines = file === undefined ? [] : readFileSync(file, 'utf8').split(/\r?\n/)
+    const lines = file === undefined ? [] : readHeld(file).split(/\r?\n/)
     return lines.map((line) => line.trimStart()).filter((line) => line !== '' && !line.startsWith('#'))
   } catch (cause) {
     throw new AgentError('usage', `cannot read --env-file: ${reasonOf(cause)}`, { cause })

@@ -1,0 +1,157 @@
+/**
+ * Resolves the paths that commands are given. Root follows no symbolic link that another user or a publisher could have placed: it would
+ * share or overwrite files of their choice. Root trusts whoever ran sudo. Other users follow all links.
+ */
+import {
+  closeSync,
+  constants,
+  fstatSync,
+  lchownSync,
+  lstatSync,
+  mkdirSync,
+  openSync,
+  readFileSync,
+  readlinkSync,
+  type Stats,
+  symlinkSync,
+} from 'node:fs'
+import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
+import { AgentError } from './error.ts'
+
+/** See open(2). Node does not define it. */
+export const O_PATH = 0o10000000
+/** As many as Linux follows. */
+const LINKS_MAX = 40
+/** In a sticky directory such as /tmp, users cannot replace each other's entries. */
+const STICKY = 0o1000
+/** Reserved, so no account has it. */
+const NO_UID = 65_535
+/** What the shell has opened, as for `<(command)`. */
+const DESCRIPTOR_PATTERN = /^\/(?:dev\/stdin|(?:dev|proc\/self)\/fd\/\d+)$/
+
+/** Until it is disposed, no other user can change where root's `alias` leads. */
+type Held = Disposable & { alias: string }
+/** `path` has no links. `isExposed`: this is root, and another user can change where it leads, so use it only through a Directory. */
+type Resolved = { path: string; isExposed: boolean }
+
+/** An existing file or directory. @throws {AgentError} `not-allowed` for an untrusted link, as do the other functions that take a given path */
+export function holdPath(given: string): Held {
+  return isRoot() && !DESCRIPTOR_PATTERN.test(given) ? walk(given) : { alias: given, [Symbol.dispose]: () => undefined }
+}
+
+/** A file that is to be created exclusively, in an existing directory. */
+export function holdNewPath(given: string): Held {
+  const parent = holdPath(dirname(given))
+  return { ...parent, alias: `${parent.alias}/${basename(given)}` }
+}
+
+export function readHeld(given: string): string {
+  using file = holdPath(given)
+  return readFileSync(file.alias, 'utf8')
+}
+
+export function realPathOf(given: string): string {
+  using held = holdPath(given)
+  const fd = openSync(held.alias, O_PATH)
+  try {
+    return readlinkSync(aliasOf(fd))
+  } finally {
+    closeSync(fd)
+  }
+}
+
+/** Creates a directory and its parents, if they are missing. */
+export function createDestination(given: string): Resolved {
+  using held = walk(resolve(given), ensureDirectory)
+  return { path: readlinkSync(held.alias), isExposed: held.isExposed }
+}
+
+/** Leaves any existing entry alone: another command may just have created it. */
+export function ensureDirectory(entry: string | Buffer): void {
+  try {
+    mkdirSync(entry)
+  } catch (error) {
+    if ((error as NodeJS.ErrnoException).code !== 'EEXIST') throw error
+  }
+}
+
+/** Creates a link that a publisher chose. Root gives away one that may lead out of its folder, so that later commands do not trust it. */
+export function createReceivedLink(target: Buffer, entry: Buffer): void {
+  symlinkSync(target, entry)
+  if (!isRoot() || !/^\/|(?:^|\/)\.\.(?:\/|$)/.test(target.toString('latin1'))) return
+  try {
+    lchownSync(entry, NO_UID, -1)
+  } catch {
+    // Some file systems and user namespaces have only one owner.
+  }
+}
+
+function walk(given: string, onMissing?: (entry: string) => void): Held & { isExposed: boolean } {
+  const names = (isAbsolute(given) ? given : `${process.cwd()}/${given}`).split('/')
+  let fd = openSync('/', O_PATH)
+  let isExposed = false
+  let links = 0
+  const enter = (entry: string, isDirectory: boolean) => {
+    // Only O_DIRECTORY triggers an automount.
+    const inner = openSync(entry, O_PATH | constants.O_NOFOLLOW | (isDirectory ? constants.O_DIRECTORY : 0))
+    closeSync(fd)
+    fd = inner
+    const stats = fstatSync(fd)
+    if (stats.isSymbolicLink()) throw untrustedLink(given)
+    isExposed ||= isForeign(stats) || isShared(stats)
+  }
+  try {
+    for (let name = names.shift(); name !== undefined; name = names.shift()) {
+      const entry = `${aliasOf(fd)}/${name || '.'}`
+      const stats = lstatSync(entry, { throwIfNoEntry: false })
+      if (stats === undefined) onMissing?.(entry)
+      if (!stats?.isSymbolicLink()) {
+        enter(entry, onMissing !== undefined || stats?.isDirectory() === true)
+        continue
+      }
+      const parent = readlinkSync(aliasOf(fd))
+      // A process's links in /proc do not lead where their text says.
+      if (isExposed || isForeign(stats) || parent.startsWith('/proc/')) throw untrustedLink(join(parent, name))
+      if (++links > LINKS_MAX) throw new AgentError('usage', `${given} has too many levels of symbolic links`)
+      const target = readlinkSync(entry)
+      if (isAbsolute(target)) enter('/', true)
+      names.unshift(...target.split('/'))
+    }
+    return { alias: aliasOf(fd), isExposed, [Symbol.dispose]: () => closeSync(fd) }
+  } catch (error) {
+    closeSync(fd)
+    throw errorAt(given, error)
+  }
+}
+
+/** Makes an error of the file system name the path that the user knows, instead of an alias. */
+export function errorAt(given: string, error: unknown): unknown {
+  const { path, message } = error as NodeJS.ErrnoException
+  if (path === undefined) return error
+  return Object.assign(error as Error, { path: given, message: message.replace(path, () => given) })
+}
+
+function aliasOf(fd: number): string {
+  return `/proc/self/fd/${fd}`
+}
+
+function isRoot(): boolean {
+  return process.getuid?.() === 0
+}
+
+function isForeign({ uid }: Stats): boolean {
+  return isRoot() && uid !== 0 && uid !== Number(process.env.SUDO_UID)
+}
+
+/** Whether users other than its owner can replace a directory's entries. */
+function isShared({ uid, gid, mode }: Stats): boolean {
+  // A user's private group, with a umask of 002.
+  const writers = gid === uid ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
+  return isRoot() && (mode & writers) !== 0 && (mode & STICKY) === 0
+}
+
+function untrustedLink(path: string): AgentError {
+  return new AgentError('not-allowed', `${path} is a symbolic link that someone else could have placed`, {
+    next: 'Root does not follow it. See where it leads with `ls -l`, and give that path if you mean it.',
+  })
+}

@@ -1,0 +1,98 @@
+/** Root follows only those links that nobody else could have placed. */
+import {
+  chmodSync,
+  chownSync,
+  lchownSync,
+  mkdirSync,
+  mkdtempSync,
+  readdirSync,
+  renameSync,
+  rmSync,
+  symlinkSync,
+  writeFileSync,
+} from 'node:fs'
+import { tmpdir } from 'node:os'
+import { join } from 'node:path'
+import { afterEach, beforeEach, describe, expect, test, vi } from 'vitest'
+import { sourceOf } from '../../agent/artifacts/commands/source.ts'
+import { confine } from '../../agent/build/containerfile.ts'
+import { packContext } from '../../agent/build/context.ts'
+import { readText } from '../../agent/cli/text-input.ts'
+import { readLocalFile } from '../../agent/compose/local-file.ts'
+import { createDestination, createReceivedLink, holdNewPath, readHeld } from '../../agent/held-path.ts'
+import { needs } from '../needs.ts'
+import { soon } from '../waiting.ts'
+
+const OTHER_UID = 41_991
+const UNTRUSTED = 'someone else could have placed'
+
+describe('a path that root names', needs('root'), () => {
+  let top = ''
+  const at = (path: string) => join(top, path)
+  beforeEach(() => {
+    top = mkdtempSync(join(tmpdir(), 'undernet-destination-'))
+    for (const path of ['outer/inner', 'real']) mkdirSync(at(path), { recursive: true })
+    symlinkSync('../../real', at('outer/inner/link'))
+  })
+  afterEach(() => {
+    vi.unstubAllEnvs()
+    rmSync(top, { recursive: true })
+  })
+
+  test.each([0, OTHER_UID])('is created behind a link of root or of whoever ran sudo (%i)', (uid) => {
+    vi.stubEnv('SUDO_UID', String(OTHER_UID))
+    chownSync(at('outer'), uid, uid)
+    expect(createDestination(at('outer/inner/link/a/b'))).toEqual({ path: at('real/a/b'), isExposed: false })
+  })
+
+  test.each([
+    ['belongs to another user', () => chownSync(at('outer'), OTHER_UID, 0)],
+    ['anyone may change', () => chmodSync(at('outer'), 0o777)],
+    ['another user has added it to', () => lchownSync(at('outer/inner/link'), OTHER_UID, 0)],
+  ])('is refused at a link in a directory that %s', (_, expose) => {
+    expose()
+    expect(() => createDestination(at('outer/inner/link/a'))).toThrow(UNTRUSTED)
+    expect(readdirSync(at('real'))).toEqual([])
+  })
+
+  test('may be in another user’s directory', () => {
+    chownSync(at('outer'), OTHER_UID, 0)
+    expect(createDestination(at('outer/new'))).toEqual({ path: at('outer/new'), isExposed: true })
+  })
+
+  test('is neither read nor written through another user’s link', async () => {
+    chownSync(at('outer'), OTHER_UID, 0)
+    writeFileSync(at('real/key'), 'secret')
+    const [link, key] = [at('outer/inner/link'), at('outer/inner/link/key')]
+    for (const path of [link, key]) await expect(sourceOf(path, undefined, soon())).rejects.toThrow(UNTRUSTED)
+    await expect(packContext(link, confine('FROM scratch')).next()).rejects.toThrow(UNTRUSTED)
+    await expect(readText(key, { input: process.stdin }, 100)).rejects.toThrow(UNTRUSTED)
+    expect(readLocalFile(key, 100).fault).toContain(UNTRUSTED)
+    expect(() => holdNewPath(`${link}/new`)).toThrow(UNTRUSTED)
+  })
+
+  test('follows a publisher’s link only if it stays in its folder', () => {
+    for (const path of ['real/key', 'outer/inner/key']) writeFileSync(at(path), path)
+    for (const [name, target] of Object.entries({ up: '../real', absolute: at('real'), chain: 'up', down: 'inner' }))
+      createReceivedLink(Buffer.from(target), Buffer.from(at(`outer/${name}`)))
+    for (const name of ['up', 'absolute', 'chain']) expect(() => readHeld(at(`outer/${name}/key`))).toThrow(UNTRUSTED)
+    expect(readHeld(at('outer/down/key'))).toBe('outer/inner/key')
+  })
+
+  test('is not left by a build when a link replaces a subdirectory', async () => {
+    for (const path of ['real/key', 'outer/inner/a', 'outer/inner/key']) writeFileSync(at(path), `text of ${path}`)
+    const pack = async () => {
+      for await (const bytes of packContext(at('outer'), confine('FROM scratch'))) {
+        if (!Buffer.from(bytes).includes('text of outer/inner/a')) continue
+        renameSync(at('outer/inner'), at('aside'))
+        symlinkSync(at('real'), at('outer/inner'))
+      }
+    }
+    await expect(pack()).rejects.toMatchObject({ code: 'ENOTDIR', path: at('outer/inner/key') })
+  })
+
+  test('is refused at a loop of links', () => {
+    symlinkSync(at('loop'), at('loop'))
+    expect(() => createDestination(at('loop'))).toThrow('too many levels')
+  })
+})
