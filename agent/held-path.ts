@@ -13,6 +13,7 @@ import {
   readFileSync,
   readlinkSync,
   type Stats,
+  statSync,
   symlinkSync,
 } from 'node:fs'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
@@ -60,9 +61,13 @@ export function realPathOf(given: string): string {
   }
 }
 
-/** Creates a directory and its parents, if they are missing. */
+/** Creates a directory and its parents, if they are missing. @throws {AgentError} `not-found` at a dangling link */
 export function createDestination(given: string): Resolved {
-  using held = walk(resolve(given), ensureDirectory)
+  const path = resolve(given)
+  // Node has replaced those bytes, so this would create a directory that only looks the same.
+  if (path.includes('\uFFFD'))
+    throw new AgentError('usage', `the path ${path} is not valid UTF-8`, { next: 'Choose another directory.' })
+  using held = walk(path, ensureDirectory)
   return { path: readlinkSync(held.alias), isExposed: held.isExposed }
 }
 
@@ -114,6 +119,10 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
       if (isExposed || isForeign(stats) || parent.startsWith('/proc/')) throw untrustedLink(join(parent, name))
       if (++links > LINKS_MAX) throw new AgentError('usage', `${given} has too many levels of symbolic links`)
       const target = readlinkSync(entry)
+      if (onMissing && statSync(entry, { throwIfNoEntry: false }) === undefined)
+        throw new AgentError('not-found', `${join(parent, name)} leads to ${target}, which does not exist`, {
+          next: 'Check that its disk is mounted.',
+        })
       if (isAbsolute(target)) enter('/', true)
       names.unshift(...target.split('/'))
     }

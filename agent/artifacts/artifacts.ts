@@ -149,7 +149,7 @@ export class Artifacts implements Disposable {
   announce(name: string, body: ArtifactBody): Artifact {
     if (!NAME_PATTERN.test(name) || name.length > NAME_LENGTH_MAX) {
       throw new AgentError('usage', `"${name}" is not a valid artifact name`, {
-        next: `Choose another with --name: at most ${NAME_LENGTH_MAX} letters, digits and + - . _ ? =, not starting with a dot.`,
+        next: `Choose another with --name: at most ${NAME_LENGTH_MAX} of a-z, A-Z, digits and + - . _ ? =, not starting with a dot.`,
       })
     }
     if (isMisnamed(name, body))

@@ -9,7 +9,7 @@ export function defaultNameOf(fileName: string): string | undefined {
     .replace(/[^0-9A-Za-z+\-._?=]+/g, '-')
     .replace(/^\.+/, '')
     .slice(0, NAME_LENGTH_MAX)
-  // Without their words, two folders would get the same name and replace each other. A leading dash reads as a flag.
-  if (name.startsWith('-') || /\P{ASCII}{2}/u.test(fileName)) return undefined
+  // Without their letters, two folders would get the same name and replace each other. A leading dash reads as a flag.
+  if (name.startsWith('-') || /\P{ASCII}{2}|(?!\p{ASCII})[\p{L}\p{M}]/u.test(fileName)) return undefined
   return name === '' ? 'unnamed' : name
 }

@@ -52,7 +52,7 @@ export async function storeUpload(
 export function checkName(name: string): void {
   if (NAME_PATTERN.test(name)) return
   throw new AgentError('usage', `${JSON.stringify(name)} is not a valid artifact name`, {
-    next: 'Choose another with --name: letters, digits and + - . _ ? =, not starting with a dot.',
+    next: 'Choose another with --name: a-z, A-Z, digits and + - . _ ? =, not starting with a dot.',
   })
 }
 

@@ -79,6 +79,9 @@ export function replacementNotice(
     ...intro,
     lacks.length > 0 && `It does not get the old key's ${lacks.join(', ').replace(/, (?=\w+$)/, ' or ')}.`,
     delegation && membership.rootKey === 'absent' && 'Only the machine with the root key can delegate.',
+    carryOver.length > 0 &&
+      membership.rootKey === 'absent' &&
+      'After a replacement by a delegate, commands may need the new peer id in place of the name. To avoid that, make the invitation on the machine with the root key.',
     labels === undefined && 'Not all of those labels may be known here.',
     typable.length < entries.length &&
       `Some rules for ${old} can only be moved by editing the policy: see \`agent policy show ${network}\`.`,

@@ -91,8 +91,15 @@ describe('a path that root names', needs('root'), () => {
     await expect(pack()).rejects.toMatchObject({ code: 'ENOTDIR', path: at('outer/inner/key') })
   })
 
+  test('is not created behind a dangling link, or under a garbled name', () => {
+    symlinkSync(at('real/disk'), at('dangling'))
+    expect(() => createDestination(at('dangling/photos'))).toThrow('which does not exist')
+    expect(() => createDestination(at('real/B\uFFFDro'))).toThrow('not valid UTF-8')
+    expect(readdirSync(at('real'))).toEqual([])
+  })
+
   test('is refused at a loop of links', () => {
     symlinkSync(at('loop'), at('loop'))
-    expect(() => createDestination(at('loop'))).toThrow('too many levels')
+    expect(() => readHeld(at('loop'))).toThrow('too many levels')
   })
 })

@@ -11,6 +11,7 @@ import { Notes } from '../../agent/folders/commands/notes.ts'
 import { layoutNar } from '../../protocols/nar/write.ts'
 import { run as type } from '../agent/cli/capture.ts'
 import { type RealAgent, run, until } from '../agents.ts'
+import { needs } from '../needs.ts'
 import { findsNamed, invite, joinWith, Lab, refuses, says } from './members.ts'
 
 const MIB = 2 ** 20
@@ -225,4 +226,35 @@ it('a single file is updated too, and set aside if it was edited', async () => {
     expect(textOf('list.txt')).toBe('two')
   }
   expect(textOf('list.local-1.txt')).toBe('mine')
+})
+
+describe('a user is told', () => {
+  beforeAll(async () => void (await publish(write(lab.path('album'), { a: 'a' }))))
+
+  it('to choose a name if letters would be lost', async () => {
+    expect(await refuses(nas, 'publish', write(lab.path('Bär'), { a: 'a' }))).toContain('--name')
+  })
+
+  it('once that a copy has no record', async () => {
+    write(join(to, 'album'), { old: 'old' })
+    const update = async () => (await laptop.run('get', 'album', '--to', to, '--update')).stderr
+    expect(await update()).toContain('no record')
+    expect(await update()).not.toContain('no record')
+  })
+
+  const getting = (path: string) => [...lab.command, 'get', 'album', '--to', path, '--socket', laptop.socket]
+
+  it('which directory is not writable', needs('root'), async () => {
+    const closed = lab.path('closed')
+    fs.mkdirSync(closed, 0o555)
+    const { stderr } = await run('setpriv', ['--bounding-set=-dac_override', ...getting(closed)], lab.env)
+    expect(stderr).toContain(`cannot write to ${closed}:`)
+  })
+
+  it('that the disk of a first get is gone', needs('root'), async () => {
+    const disk = lab.path('usb')
+    fs.mkdirSync(disk)
+    await run('unshare', ['--mount', 'sh', '-c', 'mount -t tmpfs none "$0" && "$@"', disk, ...getting(disk)], lab.env)
+    expect(await refuses(laptop, 'get', 'album', '--to', disk, '--update')).toContain('no longer mounted')
+  })
 })

@@ -3,6 +3,8 @@
  * agent's socket. The agent keeps what it has fetched, so an interrupted command resumes.
  */
 
+import { existsSync } from 'node:fs'
+import { dirname } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { Interrupted } from '../../cli/interruption.ts'
@@ -106,7 +108,7 @@ async function get(session: Session, wanted: Wanted, signal: AbortSignal): Promi
     kept.push({ path, ...(movedTo && { movedTo }) })
     if (!isJson) terminal.note(printable(`Kept your version of ${path}${movedTo ? ` as ${movedTo}` : ''}`))
   }
-  const got = await write(session, result, { ...wanted, onKept, signal })
+  const got = await write(session, result, { ...wanted, onKept, signal }).catch(explainDenial)
   if (isJson) terminal.json({ ...got, ...(wanted.update && { kept }) })
   else report(session, got, to, performance.now() - startedAt)
   return got.artifact
@@ -127,6 +129,15 @@ async function write(
   const destination = { name: artifact.name, directory: how.to, update }
   const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   return { artifact: { ...artifact, sizeBytes }, files: await placeParts(session, parts, destination, how.signal) }
+}
+
+/** The error names an entry that could not be created, but the user has to look at its directory. */
+function explainDenial(cause: NodeJS.ErrnoException): never {
+  if (cause.code !== 'EACCES' || cause.path === undefined || existsSync(cause.path)) throw cause
+  throw new AgentError('not-allowed', `cannot write to ${dirname(cause.path)}: permission denied`, {
+    cause,
+    next: 'Choose another directory with --to, or run the command as its owner.',
+  })
 }
 
 /** CID_PATTERN also matches long names. */

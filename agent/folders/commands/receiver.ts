@@ -22,6 +22,7 @@ import type { Session } from '../../cli/command-line.ts'
 import { Progress } from '../../cli/progress.ts'
 import { AgentError } from '../../error.ts'
 import { createDestination } from '../../held-path.ts'
+import { printable } from '../../printable.ts'
 import { BATCH_BLOBS_MAX, BATCH_BYTES_MAX, type BatchRequest } from '../api.ts'
 import { ByteReader } from '../byte-reader.ts'
 import { Directory } from './directory.ts'
@@ -56,7 +57,7 @@ export async function receiveFolder(
   const entries = await readEntries(artifact, manifest, (blobs) => readBlobs(session, artifact, blobs, signal))
   const sizeBytes = totalBytesOf(filesOf(entries))
   checkSize(artifact.name, sizeBytes, statedBytes)
-  if (update) new Mounts(path).update()
+  new Mounts(path).update()
   using parent = new Directory(createDestination(to).path)
   const folder = join(parent.path, artifact.name)
   using _lock = await new Notes('received', folder).lock(`another \`agent get\` is writing to ${folder}`)
@@ -81,6 +82,12 @@ export async function receiveFolder(
       },
     )
   }
+  if (update && receipts.paths().length === 0 && parent.names(artifact.name).length > 0)
+    session.terminal.note(
+      printable(
+        `There is no record of where the files in ${path} came from, so they all count as yours and none is deleted.`,
+      ),
+    )
 
   const prefix = `.undernet-${hash('sha256', folder).slice(0, 8)}`
   if (!existing) await removeLeftovers(parent, prefix)
