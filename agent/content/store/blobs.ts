@@ -40,6 +40,8 @@ import type { PieceLists } from './piece-lists.ts'
 const USED_MS_STEP = 10 * 60_000
 /** Left free for the database and other files. */
 const DISK_SPARE_BYTES = 1024 * 1024
+/** Of the quota. Beyond this, a blob that only readers without rights are using is evicted like any other. */
+const READERS_SHARE = 1 / 2
 /** The unit of `blocks` in stat(2). */
 const STAT_BLOCK_BYTES = 512
 
@@ -266,6 +268,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
     { digest, sizeBytes }: { digest: Digest; sizeBytes: number },
     { isLate: canWait = false, ...why }: Pick<WriteOptions, 'pin' | 'network' | 'isLate'>,
   ): Promise<void> {
+    // Until the row is written, evicting an earlier copy would delete this file.
+    using _held = { [Symbol.dispose]: this.hold(digest) }
     // A pinned blob may be irreplaceable.
     const isLate = canWait && why.pin === undefined && this.index.pins(digest).length === 0
     if (!isLate) await syncPath(path)
@@ -461,19 +465,27 @@ export class Blobs implements BlobStore, AsyncDisposable {
   /** The least recently used blobs, those from the open network first, and then what readers without rights keep. */
   *#freeable({ isUnrequested, sparesReaders }: Arrival): Iterable<Room> {
     const seen = new Set<string>()
-    const beingRead: Evictable[] = []
+    const spared: Room[] = []
+    let spareBytes = this.#quotaBytes * READERS_SHARE
+    const unlessSpared = (room: Room): Room[] => {
+      if (sparesReaders) return []
+      if (room.sizeBytes > spareBytes) return [room]
+      spareBytes -= room.sizeBytes
+      spared.push(room)
+      return []
+    }
+    for (const file of this.#holds.deletedFiles()) yield* unlessSpared(file)
     for (const candidates of [this.index.evictableFromOpen(), isUnrequested ? [] : this.index.evictable()]) {
       for (const one of candidates) {
         const key = `${one.digest} ${one.partialOf}`
         if (seen.has(key)) continue
         seen.add(key)
         if (this.#isEvictable(one)) yield { sizeBytes: this.#asHeld(one).sizeBytes, free: () => this.evict(one) }
-        else if (one.partialOf === undefined && this.#holds.mayCut(one.digest)) beingRead.push(one)
+        else if (one.partialOf === undefined && this.#holds.mayCut(one.digest))
+          yield* unlessSpared({ sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one) })
       }
     }
-    if (sparesReaders) return
-    yield* this.#holds.deletedFiles()
-    for (const one of beingRead) yield { sizeBytes: one.sizeBytes, free: () => this.#takeFromReaders(one) }
+    yield* spared
   }
 
   #takeFromReaders(one: Evictable): void {

@@ -1,6 +1,6 @@
 /**
  * Who is using which blob. A hold protects its blob from eviction, but that of a reader without rights lasts only until there is no
- * other room: the reader is then cut off. A timeout would not do, because an attacker can read as slowly as an honest client.
+ * other room, or such readers hold too much: the reader is then cut off. A timeout would not do, because an attacker can read as slowly as an honest client.
  *
  * A file that is deleted or replaced takes disk space until it is closed. While such a reader has it open, it counts against the quota.
  */

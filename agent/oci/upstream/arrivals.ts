@@ -459,6 +459,9 @@ class Arrival {
       this.#begun.reject(error)
     }
     this.#unattended.delete(this.#stop)
+    // Only running downloads count towards the limit on these, and a stalled reader may stay for long.
+    this.#recent.length = 0
+    this.#recentBytes = 0
     this.#wakeReaders()
     this.#close()
     this.#end()
@@ -562,12 +565,10 @@ class Arrival {
     for (const wake of this.#waiting.keys()) wake()
   }
 
-  /** Releases the chunks and the file, by now moved or deleted, once the download has ended and no readers remain. */
+  /** Releases the file, by now moved or deleted, once the download has ended and no readers remain. */
   #close(): void {
     if (!this.#isOver || this.#readers > 0 || this.#file === undefined) return
     closeSync(this.#file)
     this.#file = undefined
-    this.#recent.length = 0
-    this.#recentBytes = 0
   }
 }

@@ -1,7 +1,9 @@
 /** Readers without rights keep a blob only while there is other room, and no disk beyond the quota. */
 import { once } from 'node:events'
+import { existsSync, statSync } from 'node:fs'
 import { get, type IncomingMessage } from 'node:http'
 import { buffer } from 'node:stream/consumers'
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import { expect, onTestFinished, test } from 'vitest'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
@@ -136,4 +138,29 @@ test.each([true, false])('a peer keeps its blob only as a member: %s', async (is
   if (isMember) return expect(() => blobs.takeRoom(1, 1)).toThrow('no room')
   blobs.takeRoom(1, 1)
   await expect(frames.read(never)).rejects.toMatchObject({ code: 'closed' })
+})
+
+test('readers without rights keep at most half of the quota from the cache', async () => {
+  using store = new Store({ quotaBytes: 400 })
+  const readers: AbortSignal[] = []
+  for (const fill of [1, 2, 3]) {
+    const { digest } = await store.blobs.write(undefined, [Buffer.alloc(100, fill)], never, { network })
+    readers.push(await open(store, digest))
+  }
+  const cached = await write(store, 4)
+  await write(store, 5)
+  expect([store.blobs.has(cached), readers.filter(({ aborted }) => aborted).length]).toEqual([true, 1])
+})
+
+test('a cached blob is not evicted while a pinned copy takes its place', async () => {
+  using store = new Store()
+  const { blobs } = store
+  const digest = await write(store, 1)
+  const inode = () => statSync(blobs.pathOf(digest)).ino
+  const cached = inode()
+  const writing = blobs.write(undefined, [Buffer.alloc(100, 1)], never, { pin: 'upload' })
+  while (inode() === cached) await nextTurn()
+  for (const one of Array.from(blobs.evictable())) blobs.evict(one)
+  await writing
+  expect(existsSync(blobs.pathOf(digest))).toBe(true)
 })
