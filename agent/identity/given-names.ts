@@ -52,7 +52,12 @@ export class GivenNames {
 
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
-    const rowOf = ({ key, name, chain }: Seen) => [network, name, hexOf(key), chain && isByRootAlone(chain) ? 1 : 0]
+    const rowOf = ({ key, name, chain }: Seen) => [
+      network,
+      name,
+      hexOf(key),
+      chain && isByRootAlone(name, chain) ? 1 : 0,
+    ]
     const known = this.#db.prepare(
       'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root >= ?',
     )
@@ -149,6 +154,7 @@ export class GivenNames {
   }
 }
 
-export function isByRootAlone({ delegation, statement }: Chain): boolean {
-  return delegation === undefined && statement.renews === undefined
+export function isByRootAlone(name: string, { delegation, statement }: Chain): boolean {
+  // A member can use certificates with different names, and each vouches only for its own.
+  return statement.name === name && delegation === undefined && statement.renews === undefined
 }

@@ -43,6 +43,8 @@ import { Removals } from './removals.ts'
 export const LIFETIME_MS = 90 * 24 * 3_600_000
 /** A repeated request within this time gets the same certificate: the reply was lost, or the requester is abusive. */
 const SAME_AGAIN_MS = 10 * 60_000
+/** A certificate must last this long to keep its name. If it expired before `issue`, a delegate's name would count as this node's choice. */
+const NAMING_MS_MAX = 10_000
 
 /** What members announce about themselves, as opposed to what this node issued. */
 export type Roll = {
@@ -301,7 +303,8 @@ export class Issuer {
     pattern?: string,
     { promised = [], incumbent }: { promised?: readonly string[]; incumbent?: Uint8Array | undefined } = {},
   ): string {
-    const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > this.#now())
+    const untilMs = this.#now() + NAMING_MS_MAX
+    const present = this.#held(membership, key).find(({ chain }) => chain.statement.notAfter > untilMs)
     const yields = (holder: Named) =>
       holder.name === pattern &&
       !(incumbent && sameBytes(holder.key, incumbent)) &&

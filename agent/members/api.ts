@@ -283,6 +283,8 @@ const preview = z.object({
   lostLabels,
   /** Labels that would return, because it had removed them. */
   gainedLabels: lostLabels,
+  /** Other labels whose removal is undone. They return if the member has an older certificate with them, which this node may not know. */
+  undoneRemovals: z.array(named.extend({ labels: z.array(z.string()) })).optional(),
   policyEffects,
   returning: returning.optional(),
   /** In place of `policyEffects` if the policy stays: what it allows those who return. */

@@ -33,6 +33,9 @@ import { type Returner, returnersOf, returningView } from './returning.ts'
 import { lapseOf } from './standing.ts'
 import { iso } from './times.ts'
 
+/** Stands for the value of a label in an unknown certificate. No statement can name it. */
+const ANY_VALUE = '\0'
+
 const RIGHTS: readonly Right[] = ['issue', 'revoke', 'policy']
 
 export type ViewsDeps = {
@@ -152,6 +155,8 @@ export class MembershipViews {
   preview(membership: Membership, draft: Membership, delegate: Uint8Array): Preview {
     const isMeant = this.soleNames(membership)
     const returners = returnersOf(membership, draft, this.#parts.issuer)
+    const gainedLabels = this.#labelsOnlyIn(membership, draft, membership)
+    const undoneRemovals = this.#undoneRemovals(membership, draft, delegate, gainedLabels)
     return {
       outWith: this.certifiedBy(membership, delegate)
         .filter((one) => this.isOutWithIssuer(draft, one))
@@ -159,9 +164,31 @@ export class MembershipViews {
         .map((one) => ({ peerId: peerIdOf(one.key), name: one.name, sharesName: !isMeant(one) })),
       ...returningView(returners),
       lostLabels: this.#labelsOnlyIn(membership, membership, draft),
-      gainedLabels: this.#labelsOnlyIn(membership, draft, membership),
+      gainedLabels,
+      ...(undoneRemovals.length > 0 && { undoneRemovals }),
       ...policyChange(membership, draft, returners.length > 0, () => this.#membersIn(membership, draft, returners)),
     }
+  }
+
+  /** Goes by the delegate's statements instead of certificates, since a newer certificate may have replaced the one with the label. */
+  #undoneRemovals(membership: Membership, draft: Membership, delegate: Uint8Array, listed: LostLabels) {
+    const gained = new Map(listed.map(({ peerId, labels }) => [peerId, labels]))
+    const signed = Map.groupBy(membership.revocations.by(delegate), ({ statement }) => peerIdOf(statement.key))
+    return this.roll(membership).flatMap((member) => {
+      const { key } = member
+      const changed = (signed.get(peerIdOf(key)) ?? []).flatMap(({ statement }) =>
+        Object.keys({ ...statement.ends, ...statement.labels }),
+      )
+      const probe = { key, labels: Object.fromEntries(changed.map((label) => [label, ANY_VALUE])) }
+      const [before, after] = [membership.labelsOf(probe), draft.labelsOf(probe)]
+      const labels = Object.keys(probe.labels).filter(
+        (label) =>
+          after[label] === ANY_VALUE &&
+          before[label] !== ANY_VALUE &&
+          !Object.hasOwn(gained.get(peerIdOf(key)) ?? {}, label),
+      )
+      return labels.length === 0 ? [] : { ...this.named(membership, member), labels }
+    })
   }
 
   /** The members of a draft, with the labels that they have there. */

@@ -171,7 +171,7 @@ export class KnownMembers {
       [
         current.filter(({ key }) => sameBytes(key, chain.statement.subject)),
         current.filter(({ key }) => assignee !== undefined && sameBytes(key, assignee)),
-        current.filter((one) => isByRootAlone(one.chain) || names.wasByRoot(id, one)),
+        current.filter((one) => isByRootAlone(name, one.chain) || names.wasByRoot(id, one)),
         current,
       ].find((some) => some.length > 0) ?? all
     return all.map((one) => ({
@@ -187,7 +187,12 @@ export class KnownMembers {
 
   /** The members that have one of these names from a delegate, although the root key gave it to another machine. */
   standIns(names: readonly string[]): Known[] {
-    return names.flatMap((name) => this.#all(name).filter((one) => one.name === name && this.#isStandIn(one)))
+    return names.flatMap((name) =>
+      this.#all(name)
+        .filter((one) => one.name === name || one.alsoCalled === name)
+        .map((one) => ({ ...one, name }))
+        .filter((one) => this.#isStandIn(one)),
+    )
   }
 
   /** The names that several members announce or present. */
@@ -229,7 +234,7 @@ export class KnownMembers {
     const { id, rootKey } = this.#membership
     const { names } = this.#witnesses.issuer
     const { name, chain } = member
-    if (isByRootAlone(chain) || names.wasByRoot(id, member) || this.#isNamedHere(member)) return false
+    if (isByRootAlone(name, chain) || names.wasByRoot(id, member) || this.#isNamedHere(member)) return false
     return names.wasGivenByRoot(id, name) || (rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
   }
 
@@ -275,7 +280,7 @@ export class KnownMembers {
    */
   #isSuccessor({ key, name, chain }: Member, bearers: readonly Uint8Array[]): boolean {
     const earlier = bearers.slice(0, -1)
-    if (earlier.some((one) => sameBytes(one, key)) || !isByRootAlone(chain)) return false
+    if (earlier.some((one) => sameBytes(one, key)) || !isByRootAlone(name, chain)) return false
     const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
     const keepsMembers = ({ statement, delegation }: Revocation) =>
       delegation === undefined &&

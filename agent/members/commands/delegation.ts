@@ -24,7 +24,7 @@ export function limitsText({ names, labels }: DelegatedRights): string {
 
 /** What revoking or narrowing a delegate does to those who are members afterwards. Without `willAsk`, it is too late to prevent it. */
 export function previewLines(preview: Preview, network: string, willAsk: boolean): string[] {
-  const { returning, regained = [], gainedLabels, lostLabels, policyEffects } = preview
+  const { returning, regained = [], undoneRemovals = [], gainedLabels, lostLabels, policyEffects } = preview
   const advice = willAsk
     ? 'To keep one out, answer n and run its command first'
     : 'To remove one again, run its command'
@@ -32,6 +32,12 @@ export function previewLines(preview: Preview, network: string, willAsk: boolean
     ...returningLines(returning, network, `These removed machines become members again. ${advice}:`),
     ...regained.map((one) => printable(one)),
     ...gainedLabels.map(({ name, labels }) => printable(`${name} gets back ${labelsText(labels)}`)),
+    ...undoneRemovals.flatMap(({ peerId, name, labels }) =>
+      [
+        `If ${name} has an older certificate from another issuer, it can use that again, with its ${labels.join(', ')} label. To prevent that:`,
+        `    agent member label ${peerId} ${labels.map((label) => `--remove ${label}`).join(' ')} --network ${network}`,
+      ].map((line) => printable(line)),
+    ),
     ...lostLabelsLines(lostLabels),
     ...endedPolicyLines(policyEffects, network, willAsk),
   ]

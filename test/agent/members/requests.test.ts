@@ -257,6 +257,25 @@ describe('a member that is kept', () => {
     expect(requests.member('db').labels).toEqual({ zone: 'a' })
   })
 
+  it('is listed with a removal that --issuer undoes, although no certificate here has that label', () => {
+    const { founder, requests, state } = makeNetwork()
+    const { publicKey: subject } = makeKey()
+    founder.issuer.issue(founder.net, { subject, name: 'db', labels: {} })
+    state(subject, {}, { role: null })
+    expect(requests.revocationPlan('gate', {}).undoneRemovals).toBeUndefined()
+    expect(requests.revocationPlan('gate', { issuer: true }).undoneRemovals).toMatchObject([
+      { name: 'db', labels: ['role'] },
+    ])
+  })
+
+  it('does not keep its name with a token if its certificate could expire before the new one is signed', () => {
+    const { founder, admit, clock } = makeNetwork()
+    const { key, chain } = admit('db')
+    expect(founder.issuer.nameFor(founder.net, key, undefined, 'tv')).toBe('db')
+    clock.at = chain.statement.notAfter - 1
+    expect(founder.issuer.nameFor(founder.net, key, undefined, 'tv')).toBe('tv')
+  })
+
   it('does not get a label that was uncovered after the plan', async () => {
     const { requests, admit, state } = makeNetwork()
     const { key, peerId } = admit('pear', { role: 'admin' })

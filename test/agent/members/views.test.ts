@@ -32,7 +32,10 @@ const otherForms = [cid.toString(base36), cid.toString(base32), cid.toString(bas
 /** The founder, and members that announce these names. Those in `connected` have proven a certificate at the gate. */
 function makeViews(named: Record<string, Uint8Array>, connected: Member[] = []) {
   const { net, issuer, clock, db } = makeFounder()
-  const others = Object.entries(named).map(([name, key]) => ({ ...net.self, name: name.replace(/ .*/, ''), key }))
+  const others = Object.entries(named).map(([label, key]) => {
+    const name = label.replace(/ .*/, '')
+    return { ...net.self, name, key, chain: chainAs(net.chain, name) }
+  })
   const members = {
     list: () => others,
     of: (key: Uint8Array) => others.find((one) => peerIdOf(one.key) === peerIdOf(key)),
@@ -107,7 +110,7 @@ describe('a grant for a name that two members have', () => {
     ])
     const delegation = issuer.delegate(net, makeKey().publicKey, { may: ['issue'], notAfter: NOW + DAY })
     const second = { ...net.self, name: 'db', key: makeKey().publicKey, chain: { ...net.chain, delegation } }
-    const first = { ...second, key: publicKey, ...(source === 'the root key' && { chain: net.chain }) }
+    const first = { ...second, key: publicKey, ...(source === 'the root key' && { chain: chainAs(net.chain, 'db') }) }
     if (source === 'this node') issuer.issue(net, { subject: publicKey, name: 'db', labels: {} })
     connected.push(first)
     expect(net.allows(first, 'api:admin')).toBe(true)
@@ -137,7 +140,7 @@ it.each([true, false])('revoking a member leaves nothing to a delegate’s names
   issuer.setPolicy(net, [{ from: 'name:db', to: '*', allow: ['api:admin'] }])
   const real = makeKey().publicKey
   if (hasRoot) issuer.issue(net, { subject: real, name: 'db', labels: {} })
-  else issuer.names.note(net.id, [{ key: real, name: 'db', chain: net.chain }])
+  else issuer.names.note(net.id, [{ key: real, name: 'db', chain: chainAs(net.chain, 'db') }])
   const delegation = issuer.delegate(net, publicKey, { may: ['issue'], notAfter: NOW + DAY })
   const decoy = { ...net.self, name: 'db', key: publicKey, chain: { ...net.chain, delegation } }
   connected.push(decoy)
@@ -149,6 +152,9 @@ it.each([true, false])('revoking a member leaves nothing to a delegate’s names
   if (!hasRoot) expect(network.known.meantBy('db')?.key).toEqual(publicKey)
 
   connected[0] = { ...decoy, chain: net.chain }
+  net.checkExpiry()
+  expect(net.allows(decoy, 'api:admin'), 'a root certificate for another name').toBe(false)
+  connected[0] = { ...decoy, chain: chainAs(net.chain, 'db') }
   net.checkExpiry()
   expect([net.allows(decoy, 'api:admin'), contestedWarnings(network)]).toEqual([true, []])
 })
@@ -409,3 +415,7 @@ describe('what looks like an id', () => {
     (text) => expect([looksLikeId(text), isGoodName(text)]).toEqual([false, true]),
   )
 })
+
+function chainAs(chain: Member['chain'], name: string): Member['chain'] {
+  return { ...chain, statement: { ...chain.statement, name } }
+}
