@@ -142,9 +142,13 @@ async function* through(
 /** Whether `xz` is installed; undefined until first use. It runs detached from the agent's terminal, which may be root's: see state/owner.ts. */
 let hasProgram: boolean | undefined
 
-async function* unxz(source: Readable, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+export async function hasXzProgram(): Promise<boolean> {
   hasProgram ??= await canRun('xz')
-  if (hasProgram) yield* throughProgram(source, signal)
+  return hasProgram
+}
+
+async function* unxz(source: Readable, signal: AbortSignal): AsyncGenerator<Uint8Array> {
+  if (await hasXzProgram()) yield* throughProgram(source, signal)
   else yield* throughWasm(source)
 }
 

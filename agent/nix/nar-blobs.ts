@@ -56,7 +56,7 @@ async function* readChecked(digest: Digest, source: BlobSource, signal: AbortSig
   }
   if (hash.digest('hex') !== digest) {
     source.reportCorrupt?.()
-    throw new AgentError('corrupt', `the stored blob ${digest} no longer matches its digest`)
+    throw new AgentError('corrupt', `the blob ${digest} does not match its digest`)
   }
   if (held) yield held
 }

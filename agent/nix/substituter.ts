@@ -13,8 +13,10 @@
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import type { BlobFetcher, BlobSource, BlobStore, FetchOptions } from '../content/content.ts'
 import { isCancelledByUser } from '../content/downloads.ts'
+import type { PassThrough } from '../content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import { type Side, Sides, sideOf } from '../content/sides.ts'
+import type { Blobs } from '../content/store/blobs.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { type Answered, AnsweredNars } from './answered-nars.ts'
 import { hashPartOf, type PublishedPath } from './closures.ts'
@@ -37,12 +39,12 @@ type Deps = PeerOffersDeps & {
   published: Pick<NarSource, 'byHashPart' | 'open'>
   key: Pick<CacheKey, 'sign'>
   trust: Pick<TrustedKeys, 'changes'>
-  blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'>
+  blobs: Pick<BlobStore, 'open' | 'has' | 'networksOf'> & Pick<Blobs, 'expect' | 'hold'>
   held: Pick<HeldPaths, 'byHashPart' | 'accessTo'>
   fetcher: BlobFetcher
-  upstreams: Pick<Upstreams, 'find' | 'fetch'>
+  upstreams: Pick<Upstreams, 'find' | 'fetch' | 'streamOf'>
   /** Used when there is no space to store a NAR. */
-  passThrough?: Pick<BlobFetcher, 'open'>
+  passThrough?: Pick<PassThrough, 'open' | 'openFrom'>
   /** Labels a blob that is about to be fetched. */
   named?(digest: Digest, path: string): void
   /** Reports the outcome of fetching a requested NAR from peers. `failure` names the peers, and `side` is where the path was offered. */
@@ -122,7 +124,7 @@ export class Substituter implements AsyncDisposable {
     this.#deps.named?.(digest, path)
     try {
       const kept = await this.#openKept(digest, answered, caller).catch((error: unknown) =>
-        this.#openPassThrough(digest, answered, error, caller.signal),
+        this.#openPassThrough(digest, answered, error, caller),
       )
       if (sizeBytes <= this.#wholeBytesMax) this.#deps.onFetched(path, side, undefined)
       return kept
@@ -178,6 +180,9 @@ export class Substituter implements AsyncDisposable {
   async #openKept(digest: Digest, wanted: Answered, caller: Caller): Promise<BlobSource | undefined> {
     const { fetcher, upstreams } = this.#deps
     const { mayPush, signal } = caller
+    // Other downloads must not evict it before it is opened.
+    using held = new DisposableStack()
+    held.defer(this.#deps.blobs.hold(digest, signal))
     const stored = () => this.#openStored(digest, wanted.hashPart, caller)
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(wanted, signal, {
@@ -191,11 +196,22 @@ export class Substituter implements AsyncDisposable {
   }
 
   /** Streams the NAR without storing it, if lack of space was the only problem. */
-  async #openPassThrough(digest: Digest, wanted: Answered, error: unknown, signal: AbortSignal): Promise<BlobSource> {
-    const { passThrough } = this.#deps
+  async #openPassThrough(
+    digest: Digest,
+    wanted: Answered,
+    error: unknown,
+    { mayPush, signal }: Caller,
+  ): Promise<BlobSource> {
+    const { passThrough, upstreams } = this.#deps
     const isFull = error instanceof AgentError && error.code === 'limit'
-    if (passThrough === undefined || wanted.network === undefined || !isFull) throw error
-    return await this.#fromAnywhere(wanted, signal, { peers: (options) => passThrough.open(digest, options) })
+    if (passThrough === undefined || !isFull) throw error
+    return await this.#fromAnywhere(wanted, signal, {
+      peers: (options) => passThrough.open(digest, options),
+      upstreams: async () => {
+        const stream = await upstreams.streamOf(digest, wanted.hashPart, signal, mayPush)
+        return await passThrough.openFrom({ digest, sizeBytes: wanted.sizeBytes }, (_, until) => stream(until), signal)
+      },
+    })
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -217,8 +233,11 @@ export class Substituter implements AsyncDisposable {
     return { ...held, signatures, ca: verdict.ca }
   }
 
-  /** Fetches a NAR from peers or upstream caches. @throws {AgentError} `not-found` */
+  /** Fetches a NAR from peers or upstream caches. @throws {AgentError} `not-found`, `corrupt`, `limit` */
   async fetch({ path, narHash }: Pick<Narinfo, 'path' | 'narHash'>, caller: Caller): Promise<void> {
+    // A push needs it stored, which `openNar` does not ensure.
+    const answered = this.#answered.get(narHash, hashPartOf(path), caller.mayPush)
+    if (answered) await this.#fetchHere(narHash, answered, caller)
     const source = await this.openNar(narHash, hashPartOf(path), caller)
     if (!source) throw new AgentError('not-found', `${path} is not available`)
     try {
@@ -293,6 +312,9 @@ export class Substituter implements AsyncDisposable {
     if (this.#deps.blobs.has(digest) && !this.#needsProof(digest, wanted, caller)) return
     const { fetcher, upstreams } = this.#deps
     const { mayPush, signal } = caller
+    // Neither a prefetch nor a user without rights should cut off a reader. Others just try, since nothing is sent before the NAR is whole.
+    const arrival = { digest, network: wanted.network, sparesReaders: true }
+    using _room = mayPush ? undefined : this.#deps.blobs.expect(wanted.sizeBytes, arrival)
     await this.#fromAnywhere(wanted, signal, {
       peers: (options) =>
         fetcher.fetch(digest, {
@@ -311,7 +333,7 @@ export class Substituter implements AsyncDisposable {
   async #fromAnywhere<T>(
     wanted: Wanted,
     signal: AbortSignal,
-    from: { peers: (options: FetchOptions) => Promise<T>; upstreams?: () => Promise<T> },
+    from: { peers: (options: FetchOptions) => Promise<T>; upstreams: () => Promise<T> },
   ): Promise<T> {
     const { path, hashPart, sizeBytes, moreBytes } = wanted
     // Nix does not say which requests belong together. It asks about the top of a closure first, which gives the download its name.
@@ -326,7 +348,7 @@ export class Substituter implements AsyncDisposable {
           const isUnrequested = network === OPEN_NETWORK_ID
           return await from.peers({ ...terms, network, sources, isUnrequested })
         }
-        if (from.upstreams) return await from.upstreams()
+        return await from.upstreams()
       } catch (error) {
         if (place !== 'upstreams' || failure === undefined) failure = error
         if (signal.aborted || isCancelledByUser(error)) break

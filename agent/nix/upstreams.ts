@@ -12,13 +12,14 @@
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { untilAborted } from '../abort.ts'
-import { decompressed } from '../compression.ts'
+import { decompressed, hasXzProgram } from '../compression.ts'
 import type { BlobStore } from '../content/content.ts'
 import { UnattendedDownloads } from '../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { hashPartOf } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
+import { checkedSource } from './nar-blobs.ts'
 import { type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
 import type { PathInfo } from './store/nix-store.ts'
 import type { StorePaths } from './store/store-paths.ts'
@@ -165,6 +166,47 @@ export class Upstreams implements AsyncDisposable {
       if (job.withLogins === withLogins) return await this.#attend(digest, job, signal)
       // That job uses other caches than this caller would, so its outcome may not apply.
       await this.#attend(digest, job, signal).catch(() => undefined)
+    }
+  }
+
+  /**
+   * Returns a function that streams a NAR without storing it. Its last chunk is withheld until the hash matches.
+   * @throws {AgentError} `not-found`
+   */
+  async streamOf(
+    digest: Digest,
+    hashPart: string,
+    signal: AbortSignal,
+    mayPush: boolean,
+  ): Promise<(until: AbortSignal) => AsyncIterable<Uint8Array>> {
+    const found = await this.#find({ hashPart, withLogins: this.#usesLogins(mayPush), signal }, [])
+    const narinfo = found?.narinfo
+    if (found === undefined || narinfo?.narHash !== digest)
+      throw new AgentError('not-found', 'there is no room to store it, and no upstream cache to stream it from')
+    // A stalled read would keep the only built-in decoder from everyone else.
+    if (!mayPush && narinfo.compression === 'xz' && !(await hasXzProgram()))
+      throw new AgentError('not-found', 'there is no room to store it, and streaming it needs the program `xz`')
+    return (until) => this.#stream(found, narinfo, until)
+  }
+
+  async *#stream(
+    { upstream, isPrivate }: Found,
+    narinfo: ForeignNarinfo,
+    signal: AbortSignal,
+  ): AsyncGenerator<Uint8Array> {
+    const { narHash, narSize, compression, path } = narinfo
+    const read = () =>
+      this.#counted(decompressed(upstream.nar(narinfo, signal, isPrivate), compression, signal), narSize)
+    try {
+      const source = checkedSource(narHash, { sizeBytes: narSize, read })
+      // Copied, because the route frees each chunk that it has sent.
+      for await (const chunk of source.read(0, narSize, signal)) yield new Uint8Array(chunk)
+    } catch (error) {
+      signal.throwIfAborted()
+      this.#init.log.warn({ url: upstream.url, path, reason: reasonOf(error) }, 'upstream.nar_failed')
+      // Nix asks again, and then gets the next cache.
+      if (error instanceof AgentError && error.code !== 'failed') this.#noteSpoilt(upstream, narHash, error)
+      throw error
     }
   }
 

@@ -155,8 +155,9 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     const whole = options.evenIfHere ? undefined : await blobs.open(digest, options.signal)
     if (whole) return whole
     // Pass-through is better than the layers of one pull cutting each other off.
-    if (isWithoutRights(options.signal) && !this.#jobs.has(digest))
-      blobs.checkRoom(options.sizeBytes ?? 0, { digest, sparesReaders: true })
+    const arrival = { digest, network: options.network, sparesReaders: isWithoutRights(options.signal) }
+    // By the time this returns, the blob is stored or its partial file has a promise.
+    using _room = this.#jobs.has(digest) ? undefined : blobs.expect(options.sizeBytes ?? 0, arrival)
     const blob = this.#init.downloads?.enter(digest, options)
     try {
       const source = await this.#open(digest, options, blob)

@@ -24,6 +24,7 @@ import type { Log } from '../../log.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
 import { Sides } from '../sides.ts'
+import { isWithoutRights } from '../store/holds.ts'
 import { Deadline, type Grace } from './deadline.ts'
 import { Deliveries } from './deliveries.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
@@ -59,6 +60,8 @@ export class PassThrough implements AsyncDisposable {
   readonly #sessions: PieceSessions
   readonly #deliveries = new Deliveries(QUIET_MS_MAX)
   readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
+  /** Separate, because a stalled read keeps its slot. */
+  readonly #slotsWithoutRights = new Sides(() => new Slots(AT_ONCE_MAX))
   #count = 0
   #lastBytes = 0
   #lastMs: number | undefined
@@ -86,7 +89,7 @@ export class PassThrough implements AsyncDisposable {
     const peers = new Peers(digest, options, this.#sessions, { ...this.#init, deliveries: this.#deliveries })
     try {
       await part?.untilResumed()
-      held.defer(await this.#slots.of(options.network).take(options.signal))
+      held.defer(await this.#slotsFor(asked.signal).of(options.network).take(options.signal))
       for (;;) {
         const listed = await peers.next()
         if (listed === undefined) throw peers.failure()
@@ -115,13 +118,17 @@ export class PassThrough implements AsyncDisposable {
     read: (from: number, signal: AbortSignal) => AsyncIterable<Uint8Array>,
     signal: AbortSignal,
   ): Promise<BlobSource> {
-    const free = await this.#slots.closed.take(signal)
+    const free = await this.#slotsFor(signal).closed.take(signal)
     this.#note(digest, sizeBytes)
     return {
       sizeBytes,
       read: (offset, length, until) => verified(read(0, until), { digest, sizeBytes, offset, length }),
       close: async () => free(),
     }
+  }
+
+  #slotsFor(reader: AbortSignal): Sides<Slots> {
+    return isWithoutRights(reader) ? this.#slotsWithoutRights : this.#slots
   }
 
   #note(digest: Digest, sizeBytes: number): void {

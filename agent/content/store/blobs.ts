@@ -10,7 +10,7 @@
  * those that are pinned, open or being fetched. If that is not enough, readers without rights lose theirs (holds.ts).
  * The quota counts content bytes, not file system blocks.
  *
- * Only bytes that have arrived take room or evict anything. A size is just a claim until then, so it is only checked (`checkRoom`).
+ * Only bytes that have arrived take room or evict anything. A size is just a claim until then, so it is only checked (`checkRoom`, `expect`).
  *
  * `networksOf` determines where a blob may be served. Only publishing it in a network or fetching it from one adds that
  * network; a request for a blob that happens to be here never does.
@@ -76,6 +76,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
   readonly #partials = new Map<Digest, PartialRoom>()
   /** The sizes of running fetches that later ones must leave room for, so that those are refused at once and not half-way. */
   readonly #promised = new Map<Digest, number>()
+  /** Downloads that `expect` has admitted. */
+  readonly #expected = new Map<Digest, { sizeBytes: number; writtenBytes: number; callers: number }>()
   readonly #late: LateSync
   #quotaBytes: number
   #blobs: number
@@ -178,6 +180,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
         signal.throwIfAborted()
         this.takeRoom(chunk.byteLength, hasher.sizeBytes + chunk.byteLength, options)
         hasher.update(chunk)
+        const admitted = expected && this.#expected.get(expected)
+        if (admitted) admitted.writtenBytes = hasher.sizeBytes
         await writeAll(file, chunk)
       }
       signal.throwIfAborted()
@@ -279,6 +283,7 @@ export class Blobs implements BlobStore, AsyncDisposable {
     this.index.put({ digest, sizeBytes, usedMs: this.#now() }, { ...why, unsyncedBoot: isLate ? BOOT : undefined })
     if (isLate) this.#late.add(digest)
     this.#forgetPartial(digest)
+    this.#expected.delete(digest)
     if (!isNew) return
     this.#blobs++
     this.#bytes += sizeBytes
@@ -341,14 +346,36 @@ export class Blobs implements BlobStore, AsyncDisposable {
    *
    * @throws {AgentError} `limit` if it cannot fit the quota or the disk.
    */
-  checkRoom(sizeBytes: number, blob: Arrival & { digest: Digest }): void {
+  checkRoom(sizeBytes: number, blob: Arrival & { digest: Digest }, others = this.#promised): void {
     const missingBytes = this.#missingBytes(blob.digest, sizeBytes)
     if (missingBytes === 0) return
     let promisedBytes = 0
-    for (const [digest, bytes] of this.#promised)
-      if (digest !== blob.digest) promisedBytes += this.#missingBytes(digest, bytes)
+    for (const [digest, bytes] of others) if (digest !== blob.digest) promisedBytes += this.#missingBytes(digest, bytes)
     this.#toFitQuota(missingBytes + promisedBytes, sizeBytes, blob)
     this.#toFitDisk(missingBytes, blob)
+  }
+
+  /**
+   * Like `checkRoom`, for a caller that can pass the blob through instead. Until the blob is stored or the result is disposed, later calls
+   * leave room for it, so that they are refused before their first byte. Nothing else does: anyone may ask, and must not fail a push that way.
+   * A size from the open network is only checked.
+   */
+  expect(sizeBytes: number, blob: Arrival & { digest: Digest; network?: string | undefined }): Disposable | undefined {
+    const { digest } = blob
+    const entry = this.#expected.get(digest) ?? { sizeBytes: 0, writtenBytes: 0, callers: 0 }
+    if (sizeBytes > entry.sizeBytes) {
+      const coming = [...this.#expected].map(([key, one]) => [key, one.sizeBytes - one.writtenBytes] as const)
+      this.checkRoom(sizeBytes, blob, new Map([...coming, ...this.#promised]))
+    }
+    if (blob.network === OPEN_NETWORK_ID) return undefined
+    entry.sizeBytes = Math.max(entry.sizeBytes, sizeBytes)
+    entry.callers++
+    this.#expected.set(digest, entry)
+    return {
+      [Symbol.dispose]: () => {
+        if (--entry.callers === 0 && this.#expected.get(digest) === entry) this.#expected.delete(digest)
+      },
+    }
   }
 
   /**

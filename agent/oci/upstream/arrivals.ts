@@ -66,7 +66,7 @@ export type ArrivalScope = Pick<Streams, 'openStream' | 'handle' | 'unhandle'>
 
 export type ArrivalsInit = {
   self: string
-  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'hold' | 'checkRoom' | 'makeDiskRoom'>
+  blobs: Pick<BlobStore, 'write' | 'open'> & Pick<Blobs, 'hold' | 'expect' | 'makeDiskRoom'>
   holdings: Pick<BlobHolder, 'open' | 'networksOf'>
   shared: {
     claim(digest: Digest, sizeBytes: number, network: string, signal: AbortSignal): Promise<Claim>
@@ -210,7 +210,7 @@ export class Arrivals implements AsyncDisposable {
     using claim = isAlone ? undefined : await shared.claim(digest, wanted.sizeBytes, network, arrival.signal)
     if (claim?.isHere) return claim.peerId
     // Check for space before reading anything, so that callers can still fall back to streaming without storing.
-    blobs.checkRoom(wanted.sizeBytes, { digest, sparesReaders })
+    using _room = blobs.expect(wanted.sizeBytes, { digest, sparesReaders })
     try {
       const options = { ...(network !== undefined && { network }), onFile: (path: string) => arrival.opens(path) }
       await blobs.write(digest, this.#withDiskRoom(this.#bytes(arrival, wanted, claim)), arrival.signal, options)

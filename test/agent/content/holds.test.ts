@@ -3,6 +3,7 @@ import { once } from 'node:events'
 import { get, type IncomingMessage } from 'node:http'
 import { buffer } from 'node:stream/consumers'
 import { expect, onTestFinished, test } from 'vitest'
+import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { PieceServer } from '../../../agent/content/serve/server.ts'
@@ -79,6 +80,23 @@ test('the reader of a fetch from peers is cut off too', async () => {
   node.store.blobs.takeRoom(1, 1)
   expect(signal.aborted).toBe(true)
   await source.close?.()
+})
+
+test('a fetch from members is refused at once if it does not fit beside one that has just begun', async () => {
+  await using node = await ContentNode.start(new Map())
+  node.store.blobs.setQuota(150)
+  const options = { network: 'a'.repeat(64), sources: [], sizeBytes: 100, signal: never }
+  const codeOf = (digit: string) => node.fetcher.open(digit.repeat(64), options).catch(({ code }) => code)
+  expect(await Promise.all([codeOf('1'), codeOf('2')])).toEqual(['not-found', 'limit'])
+  expect(await codeOf('2')).toBe('not-found')
+})
+
+test('readers without rights cannot take every slot for pass-through', async () => {
+  using store = new Store()
+  await using passThrough = new PassThrough({ streams: {} as never, log: store.log })
+  const pass = (reader: AbortSignal) => passThrough.openFrom({ digest: '', sizeBytes: 1 }, () => ({}) as never, reader)
+  for (let nth = 0; nth < 9; nth++) void pass(withoutRights())
+  await expect(pass(never)).resolves.toBeDefined()
 })
 
 test('the registry cuts off a user without rights, but not one with them', async () => {

@@ -1,5 +1,6 @@
 /** A publisher and a receiver of store paths, wired as the composition root does, with peers in memory between them. */
 import { type FastifyInstance, fastify } from 'fastify'
+import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { Holdings } from '../../../agent/content/holdings.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
 import { sideOf } from '../../../agent/content/sides.ts'
@@ -156,7 +157,10 @@ export class Receiver implements AsyncDisposable {
       blobs: this.blobs,
       held: this.held,
       fetcher: this.peers,
-      passThrough: this.passThrough,
+      passThrough: {
+        open: (...asked) => this.passThrough.open(...asked),
+        openFrom: (...asked) => new PassThrough({ streams: {} as never, log: memoryLog() }).openFrom(...asked),
+      },
       candidates: (hashPart, side, isMeant) =>
         this.candidates
           .filter(({ body, network }) => sideOf(network) === side && hasPrefix(body.paths, hashPart))

@@ -27,6 +27,8 @@ export function memoryLog(): Log & { events: { event: string; fields: Record<str
 
 export class MemoryBlobs implements BlobStore {
   readonly blobs = new Map<Digest, Buffer>()
+  readonly expect = () => undefined
+  readonly hold = () => () => undefined
   readonly pins: string[] = []
   /** Where each blob was fetched. */
   readonly networks = new Map<Digest, string[]>()

@@ -478,7 +478,7 @@ it('drops a blob that rotted on disk instead of handing it out whole, and fetche
   here.blobs.blobs.set(digest, rotten)
   // What has just come is not looked at again.
   here.aheadMs = 10 * 60_000
-  await expect(here.server.inject(url)).rejects.toThrow('no longer matches its digest')
+  await expect(here.server.inject(url)).rejects.toThrow('does not match its digest')
   expect(sha256((await here.server.inject(url)).rawPayload)).toBe(digest)
 })
 

@@ -3,6 +3,7 @@ import { randomBytes } from 'node:crypto'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { untilAborted } from '../../../agent/abort.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { AgentError } from '../../../agent/error.ts'
 import { Netrc, parseNetrc } from '../../../agent/nix/netrc.ts'
 import { isSignedBy } from '../../../agent/nix/signing.ts'
 import { SOON_MS_MAX, stopwatch } from '../../waiting.ts'
@@ -61,6 +62,22 @@ describe('a cache upstream', () => {
       expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
     },
   )
+
+  it('is passed through when there is no room, except for a push', async () => {
+    const root = await path('root')
+    const { narHash } = await upstream.add(nix.store, root, 'zstd')
+    const here = receiver({ limits: patient })
+    const refuse = () => {
+      throw new AgentError('limit', 'no room')
+    }
+    vi.spyOn(here.blobs, 'expect').mockImplementation(refuse)
+    const write = vi.spyOn(here.blobs, 'write').mockImplementation(refuse)
+    const { body } = await here.server.inject(narinfoUrl(root))
+    expect(write).not.toHaveBeenCalled()
+    expect(sha256((await narOf(here, body)).rawPayload)).toBe(narHash)
+    const pusher = { mayPush: true, signal: new AbortController().signal }
+    await expect(here.substituter.fetch({ path: root, narHash }, pusher)).rejects.toMatchObject({ code: 'limit' })
+  })
 
   it('is fetched from once, however many ask at the same time', async () => {
     const root = await path('root')

@@ -165,6 +165,22 @@ describe('a blob from outside', () => {
     await source.close?.()
   })
 
+  it('is refused at once if it does not fit beside a running one, which takes no room from a push', async () => {
+    crowd = await Crowd.of(1)
+    const { blobs } = crowd.at(0).store
+    blobs.setQuota(bytes.byteLength + CHUNK)
+    crowd.outside.limitBytes = 10 * CHUNK
+    const source = await crowd.want(0)
+    await Array.fromAsync(source.read(0, CHUNK, never))
+    const other = { digest: 'b'.repeat(64), sizeBytes: CHUNK + 1 }
+    await expect(crowd.want(0, other)).rejects.toMatchObject({ code: 'limit' })
+    using _fits = blobs.expect(CHUNK, other)
+    blobs.checkRoom(10 * CHUNK, other)
+    await blobs.write(undefined, [Buffer.alloc(10 * CHUNK)], never)
+    crowd.outside.limitBytes = Number.POSITIVE_INFINITY
+    expect((await all(source)).equals(bytes)).toBe(true)
+  })
+
   it('is read while it arrives, by several at once, and kept for the network', async () => {
     crowd = await Crowd.of(1)
     crowd.outside.limitBytes = 10 * CHUNK
