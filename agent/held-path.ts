@@ -3,6 +3,7 @@
  * share or overwrite files of their choice. Root trusts whoever ran sudo. Other users follow all links.
  */
 import {
+  accessSync,
   closeSync,
   constants,
   fstatSync,
@@ -16,6 +17,7 @@ import {
   statSync,
   symlinkSync,
 } from 'node:fs'
+import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AgentError } from './error.ts'
 
@@ -25,6 +27,8 @@ export const O_PATH = 0o10000000
 const LINKS_MAX = 40
 /** In a sticky directory such as /tmp, users cannot replace each other's entries. */
 const STICKY = 0o1000
+/** Any user can add links there, and root owns them. */
+const NIX_STORE = '/nix/store/'
 /** Reserved, so no account has it. */
 const NO_UID = 65_535
 /** What the shell has opened, as for `<(command)`. */
@@ -44,6 +48,11 @@ export function holdPath(given: string): Held {
 export function holdNewPath(given: string): Held {
   const parent = holdPath(dirname(given))
   return { ...parent, alias: `${parent.alias}/${basename(given)}` }
+}
+
+export async function openHeld(given: string): Promise<FileHandle> {
+  using file = holdPath(given)
+  return await open(file.alias)
 }
 
 export function readHeld(given: string): string {
@@ -96,6 +105,10 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
   let fd = openSync('/', O_PATH)
   let isExposed = false
   let links = 0
+  let storeLink: string | undefined
+  const expectInStore = () => {
+    if (storeLink !== undefined && !readlinkSync(aliasOf(fd)).startsWith(NIX_STORE)) throw untrustedLink(storeLink)
+  }
   const enter = (entry: string, isDirectory: boolean) => {
     // Only O_DIRECTORY triggers an automount.
     const inner = openSync(entry, O_PATH | constants.O_NOFOLLOW | (isDirectory ? constants.O_DIRECTORY : 0))
@@ -109,14 +122,19 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     for (let name = names.shift(); name !== undefined; name = names.shift()) {
       const entry = `${aliasOf(fd)}/${name || '.'}`
       const stats = lstatSync(entry, { throwIfNoEntry: false })
-      if (stats === undefined) onMissing?.(entry)
+      if (stats === undefined) {
+        expectInStore()
+        onMissing?.(entry)
+      }
       if (!stats?.isSymbolicLink()) {
         enter(entry, onMissing !== undefined || stats?.isDirectory() === true)
         continue
       }
       const parent = readlinkSync(aliasOf(fd))
       // A process's links in /proc do not lead where their text says.
-      if (isExposed || isForeign(stats) || parent.startsWith('/proc/')) throw untrustedLink(join(parent, name))
+      if (isExposed || isForeign(stats) || isLikeTmp(fd) || parent.startsWith('/proc/'))
+        throw untrustedLink(join(parent, name))
+      if (isRoot() && `${parent}/`.startsWith(NIX_STORE)) storeLink = join(parent, name)
       if (++links > LINKS_MAX) throw new AgentError('usage', `${given} has too many levels of symbolic links`)
       const target = readlinkSync(entry)
       if (onMissing && statSync(entry, { throwIfNoEntry: false }) === undefined)
@@ -126,6 +144,7 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
       if (isAbsolute(target)) enter('/', true)
       names.unshift(...target.split('/'))
     }
+    expectInStore()
     return { alias: aliasOf(fd), isExposed, [Symbol.dispose]: () => closeSync(fd) }
   } catch (error) {
     closeSync(fd)
@@ -154,9 +173,20 @@ function isForeign({ uid }: Stats): boolean {
 
 /** Whether users other than its owner can replace a directory's entries. */
 function isShared({ uid, gid, mode }: Stats): boolean {
-  // A user's private group, with a umask of 002.
-  const writers = gid === uid ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
+  // A user's private group, with a umask of 002. On root's directories, the same bit usually stands for an ACL.
+  const writers = gid === uid && uid !== 0 ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
   return isRoot() && (mode & writers) !== 0 && (mode & STICKY) === 0
+}
+
+/** Whether any user can move a link of root's into this directory. Kubernetes gives its secrets the same mode, but mounts them read-only. */
+function isLikeTmp(fd: number): boolean {
+  if (!isRoot() || (fstatSync(fd).mode & constants.S_IWOTH) === 0) return false
+  try {
+    accessSync(aliasOf(fd), constants.W_OK)
+    return true
+  } catch (error) {
+    return (error as NodeJS.ErrnoException).code !== 'EROFS'
+  }
 }
 
 function untrustedLink(path: string): AgentError {

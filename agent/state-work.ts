@@ -2,14 +2,15 @@
  * The operations that commands perform on a stopped agent's state directory.
  *
  * If another user owns the directory, root runs them in a helper process that drops to that user. The user's other processes can signal the
- * helper and could hijack any program it started, so it starts none and inherits nothing from root: no terminal, working directory, open files or environment.
+ * helper and could hijack any program it started, so it starts none and inherits nothing from root: no terminal, working directory, open files or environment
+ * (except SUDO_UID, for held-path.ts).
  * Linux protects its memory because it began as root, and Node's signal-activated debugger is disabled.
  */
 import { spawn } from 'node:child_process'
-import { open } from 'node:fs/promises'
 import { fileURLToPath } from 'node:url'
 import type { Explained } from './cli/explained.ts'
 import { AgentError } from './error.ts'
+import { openHeld } from './held-path.ts'
 import { printable } from './printable.ts'
 
 /** A response holds only findings about a few databases, or some paths. */
@@ -32,7 +33,7 @@ const WORK = {
   },
   restore: async (options: import('./backup/restore.ts').RestoreOptions & { trustedOwners: number[] }) => {
     const [{ restoreBackup }, { becomeOwner }] = await Promise.all([import('./backup/restore.ts'), owners()])
-    await using backup = await open(options.file)
+    await using backup = await openHeld(options.file)
     becomeOwner(options.directory, options.trustedOwners)
     return await restoreBackup(options, backup)
   },
@@ -73,7 +74,7 @@ async function askProcess(request: string, msMax: number | undefined): Promise<A
   const child = spawn(process.execPath, ['--disable-sigusr1', fileURLToPath(PROCESS)], {
     // A new session has no controlling terminal.
     detached: true,
-    env: {},
+    env: { SUDO_UID: process.env.SUDO_UID },
     timeout: msMax,
     killSignal: 'SIGKILL',
     stdio: ['pipe', 'pipe', 'ignore'],

@@ -1,14 +1,12 @@
 /** Text that a command takes from a file or from standard input: a token, a policy, a key. */
-import { open } from 'node:fs/promises'
 import { AgentError } from '../error.ts'
-import { holdPath } from '../held-path.ts'
+import { openHeld } from '../held-path.ts'
 import type { Terminal } from './terminal.ts'
 
 /** Reads a whole file, or standard input for `-`. @throws {AgentError} `usage` above `bytesMax`; file system errors pass through */
 export async function readText(path: string, terminal: Pick<Terminal, 'input'>, bytesMax: number): Promise<string> {
   if (path === '-') return await gather(terminal.input, 'standard input', bytesMax)
-  using held = holdPath(path)
-  await using file = await open(held.alias, 'r')
+  await using file = await openHeld(path)
   return await gather(file.createReadStream({ autoClose: false }), path, bytesMax)
 }
 

@@ -1,4 +1,6 @@
 /** Root follows only those links that nobody else could have placed. */
+import { spawn } from 'node:child_process'
+import { once } from 'node:events'
 import {
   chmodSync,
   chownSync,
@@ -19,6 +21,7 @@ import { confine } from '../../agent/build/containerfile.ts'
 import { packContext } from '../../agent/build/context.ts'
 import { readText } from '../../agent/cli/text-input.ts'
 import { readLocalFile } from '../../agent/compose/local-file.ts'
+import { Directory } from '../../agent/folders/commands/directory.ts'
 import { createDestination, createReceivedLink, holdNewPath, readHeld } from '../../agent/held-path.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
@@ -47,6 +50,8 @@ describe('a path that root names', needs('root'), () => {
 
   test.each([
     ['belongs to another user', () => chownSync(at('outer'), OTHER_UID, 0)],
+    ['is like /tmp', () => chmodSync(at('outer/inner'), 0o1777)],
+    ['may have an ACL', () => chmodSync(at('outer'), 0o775)],
     ['anyone may change', () => chmodSync(at('outer'), 0o777)],
     ['another user has added it to', () => lchownSync(at('outer/inner/link'), OTHER_UID, 0)],
   ])('is refused at a link in a directory that %s', (_, expose) => {
@@ -96,6 +101,14 @@ describe('a path that root names', needs('root'), () => {
     expect(() => createDestination(at('dangling/photos'))).toThrow('which does not exist')
     expect(() => createDestination(at('real/B\uFFFDro'))).toThrow('not valid UTF-8')
     expect(readdirSync(at('real'))).toEqual([])
+  })
+
+  test('is not confused with the same path in another mount namespace', async () => {
+    const script = 'mount -t tmpfs none "$0" && mkdir -p "$0/swapped/inner" && echo && exec cat'
+    using other = spawn('unshare', ['--mount', 'sh', '-c', script, top])
+    await once(other.stdout, 'data')
+    symlinkSync(`/proc/${other.pid}/root${at('swapped')}`, at('swapped'))
+    expect(() => new Directory(at('swapped/inner'))).toThrow('ENOTDIR')
   })
 
   test('is refused at a loop of links', () => {

@@ -31,7 +31,8 @@ export async function sourceOf(
   env = process.env,
 ): Promise<Source> {
   if (path === '-') return { kind: 'file', name: 'stdin', sizeBytes: undefined, bytes: process.stdin }
-  const real = await realpath(path)
+  // Every user can read a store path, so any link may lead there. A pipe has no real path.
+  const real = await realpath(path).catch(() => '/')
   if (isStorePath(real, env.NIX_STORE_DIR || '/nix/store')) return { kind: 'store path', path: real }
   const name = chosenName ?? artifactNameOf(resolve(path))
   using held = holdPath(path)

@@ -22,7 +22,6 @@ import {
 import { join } from 'node:path'
 import { promisify } from 'node:util'
 import { type Block, blockBytesOf, pathText } from '../../../protocols/artifact/tree.ts'
-import { AgentError } from '../../error.ts'
 import { errorAt, O_PATH } from '../../held-path.ts'
 
 /** Without O_NONBLOCK, opening a named pipe would hang. */
@@ -41,11 +40,19 @@ export class Directory implements Disposable {
   /** `path` is absolute and contains no links. */
   constructor(path: string) {
     this.path = path
-    // With O_PATH, it need not be readable.
-    this.#fd = openSync(path, ENTERING | O_PATH)
-    if (readlinkSync(`/proc/self/fd/${this.#fd}`) === path) return
-    closeSync(this.#fd)
-    throw new AgentError('failed', `${path} now leads to another directory`)
+    // Step by step: through /proc/PID/root, a link can lead to another directory with the same path. With O_PATH, none need be readable.
+    let fd = openSync('/', ENTERING | O_PATH)
+    for (const name of path.split('/').filter(Boolean)) {
+      const outer = fd
+      try {
+        fd = openSync(`/proc/self/fd/${outer}/${name}`, ENTERING | O_PATH)
+      } catch (error) {
+        throw errorAt(path, error)
+      } finally {
+        closeSync(outer)
+      }
+    }
+    this.#fd = fd
   }
 
   [Symbol.dispose](): void {
