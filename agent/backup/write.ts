@@ -1,5 +1,5 @@
 /** Encrypts the agent's archive into a backup file. The agent may be compromised and the caller may be root, so size and time are limited. */
-import { link, open, rm, statfs } from 'node:fs/promises'
+import { constants, link, open, rm, statfs } from 'node:fs/promises'
 import { dirname } from 'node:path'
 import { AgentError } from '../error.ts'
 import { errorAt, holdNewPath } from '../held-path.ts'
@@ -46,7 +46,9 @@ export async function writeBackup(options: WriteOptions): Promise<Written> {
       }
       await out.sync()
     }
-    const { peerId, files } = await readBackup(file, passphrase, undefined, undefined, await open(partial))
+    // The directory's owner may have replaced it with a link or a pipe.
+    const written = await open(partial, constants.O_RDONLY | constants.O_NOFOLLOW | constants.O_NONBLOCK)
+    const { peerId, files } = await readBackup(file, passphrase, undefined, undefined, written)
     // Never overwrite: the existing file may be an older backup.
     await link(partial, held.alias).catch((cause: NodeJS.ErrnoException) => {
       throw cause.code === 'EEXIST' ? existsError(file) : cause

@@ -37,6 +37,8 @@ export class NameContests {
   /** Call when a member announces or presents a certificate, or an invitation for the name is made or cancelled. */
   note(member: Pick<Named, 'name'> | undefined): void {
     if (member !== undefined && this.#claims.has(member.name)) this.#due.add(member.name)
+    // A key that was let through while nobody claimed the name may be the one that claims it now.
+    if (member !== undefined && this.#isClaimed.get(member.name) === false) this.#judge(member.name)
   }
 
   /** Returns whether an earlier answer has changed since the last call. */
