@@ -51,8 +51,8 @@ const DECIDED_MS_MAX = 1_000
 /** A signing authority: the root key, or this node's key with a delegation. */
 export type Issuing = { readonly signer: StatementSigner; readonly delegation: Delegation | undefined }
 
-/** The attributes of a member that the policy evaluates. */
-export type Judged = Pick<Member, 'key' | 'name' | 'labels'>
+/** The attributes of a member, or of one of this node's VPN guests, that the policy evaluates. */
+export type Judged = Pick<Member, 'key' | 'name' | 'labels'> & { readonly isGuest?: boolean }
 
 /** See networks/name-contests.ts. */
 type Contests = { has(member: Judged): boolean; note(member: Pick<Judged, 'name'>): void; refresh(): boolean }

@@ -3,7 +3,7 @@
  * A key that is new under a name is judged at once, and the others by the next `refresh`. Only names that a policy has spelled out are stored.
  */
 import { hexOf } from '../../protocols/hex.ts'
-import type { Named } from '../identity/given-names.ts'
+import type { Judged } from '../identity/membership.ts'
 import type { KnownMembers } from './known-members.ts'
 
 export class NameContests {
@@ -12,7 +12,7 @@ export class NameContests {
   readonly #claims = new Map<string, Map<string, boolean>>()
   /** Names to judge again. Contested ones stay, since a rival can expire without notice. */
   readonly #due = new Set<string>()
-  /** Whether a name has a claim, if a key without one has asked for it. Such keys are not kept, so this shows when their answer changes. */
+  /** Whether a member claims the name of a VPN guest, which has no certificate and yields to any claim. */
   readonly #isClaimed = new Map<string, boolean>()
   #hasChanged = false
 
@@ -20,25 +20,22 @@ export class NameContests {
     this.#known = known
   }
 
-  has({ key, name }: Named): boolean {
+  has({ key, name, isGuest }: Omit<Judged, 'labels'>): boolean {
+    if (isGuest) return this.#isClaimed.get(name) ?? this.#watch(name)
     const hex = hexOf(key)
     const known = this.#claims.get(name)?.get(hex)
     if (known !== undefined) return known
-    // A VPN guest has no certificate, and a member may have stopped using its own. Either yields to any claim.
+    // A request can outlast the certificate that it came with. A claim that is no longer made cannot be checked, so it does not count.
     const claims = this.#judge(name)
-    if (!claims.has(hex)) {
-      this.#isClaimed.set(name, claims.size > 0)
-      claims.set(hex, claims.size > 0)
-    }
-    if (claims.get(hex) === true) this.#due.add(name)
-    return claims.get(hex) === true
+    const isContested = claims.get(hex) ?? true
+    claims.set(hex, isContested)
+    if (isContested) this.#due.add(name)
+    return isContested
   }
 
   /** Call when a member announces or presents a certificate, or an invitation for the name is made or cancelled. */
-  note(member: Pick<Named, 'name'> | undefined): void {
+  note(member: Pick<Judged, 'name'> | undefined): void {
     if (member !== undefined && this.#claims.has(member.name)) this.#due.add(member.name)
-    // A key that was let through while nobody claimed the name may be the one that claims it now.
-    if (member !== undefined && this.#isClaimed.get(member.name) === false) this.#judge(member.name)
   }
 
   /** Returns whether an earlier answer has changed since the last call. */
@@ -49,10 +46,16 @@ export class NameContests {
     return hasChanged
   }
 
+  #watch(name: string): boolean {
+    const isClaimed = this.#judge(name).size > 0
+    this.#isClaimed.set(name, isClaimed)
+    this.#due.add(name)
+    return isClaimed
+  }
+
   #judge(name: string): Map<string, boolean> {
     const claims = new Map(this.#known.claimsTo(name).map(({ key, isContested }) => [hexOf(key), isContested]))
-    for (const [hex, was] of this.#claims.get(name) ?? [])
-      this.#hasChanged ||= was !== (claims.get(hex) ?? claims.size > 0)
+    for (const [hex, was] of this.#claims.get(name) ?? []) this.#hasChanged ||= was !== (claims.get(hex) ?? true)
     this.#claims.set(name, claims)
     if (this.#isClaimed.has(name)) {
       this.#hasChanged ||= this.#isClaimed.get(name) !== claims.size > 0

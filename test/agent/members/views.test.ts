@@ -159,6 +159,20 @@ it.each([true, false])('revoking a member leaves nothing to a delegate’s names
   expect([net.allows(decoy, 'api:admin'), contestedWarnings(network)]).toEqual([true, []])
 })
 
+it('withholds the grants for a name from a member that switches certificates during a request', () => {
+  const connected: Member[] = []
+  const { net, issuer, network } = makeViews({}, connected)
+  using _heeded = net.heed(new NameContests(network.known))
+  issuer.setPolicy(net, [{ from: 'name:db', to: '*', allow: ['api:admin'] }])
+  const asker = { ...net.self, name: 'db', key: publicKey }
+  connected.push({ ...asker, name: 'gate' })
+  expect(net.allows(asker, 'api:admin')).toBe(false)
+
+  connected[0] = { ...asker, chain: chainAs(net.chain, 'db') }
+  net.checkExpiry()
+  expect(net.allows(asker, 'api:admin')).toBe(true)
+})
+
 it('warns of a member without a record that has a guest’s name, and withholds the grants for it', () => {
   const member = { ...makeFounder().net.self, key: publicKey, name: 'phone' }
   const { network } = makeViews({}, [member])
@@ -174,7 +188,7 @@ it('warns of a member without a record that has a guest’s name, and withholds 
 it('reports each time that a guest loses or regains its name', () => {
   const claims: { key: Uint8Array; isContested: boolean }[] = []
   const contests = new NameContests({ claimsTo: () => claims })
-  const guest = { key: makeKey().publicKey, name: 'phone' }
+  const guest = { key: makeKey().publicKey, name: 'phone', isGuest: true }
   expect(contests.has(guest)).toBe(false)
   contests.note(guest)
   expect(contests.refresh()).toBe(false)
