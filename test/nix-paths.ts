@@ -70,7 +70,13 @@ export class NixClosure implements AsyncDisposable {
 }
 
 /** `maxJobs` is how many NARs Nix takes at a time, 1 if it is not told; `namespace` is the network namespace that it runs in. */
-type Substituters = { substituters: string[]; keys: string[]; maxJobs?: number; namespace?: string | undefined }
+type Substituters = {
+  substituters: string[]
+  keys: string[]
+  maxJobs?: number
+  attempts?: number
+  namespace?: string | undefined
+}
 export type Realised = { ok: boolean; stderr: string; ms: number }
 
 /** A store of its own, with a cache of answers of its own, as on another machine. */
@@ -86,12 +92,16 @@ export class SecondStore implements AsyncDisposable {
   }
 
   /** Runs `nix-store --realise` in this store, with nothing to take from but `substituters`, trusting `keys` alone. */
-  async realise(path: string, { substituters, keys, maxJobs = 1, namespace }: Substituters): Promise<Realised> {
+  async realise(
+    path: string,
+    { substituters, keys, maxJobs = 1, attempts = 5, namespace }: Substituters,
+  ): Promise<Realised> {
     const elapsedMs = stopwatch()
     const options = {
       substituters: substituters.join(' '),
       'trusted-public-keys': keys.join(' '),
       'max-jobs': `${maxJobs}`,
+      'download-attempts': `${attempts}`,
       sandbox: 'false',
     }
     const flags = Object.entries(options).flatMap(([key, value]) => ['--option', key, value])

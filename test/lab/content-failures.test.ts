@@ -57,7 +57,8 @@ describe('while a store path is on its way to Nix', needs('nix'), () => {
     await arePublishing(here, name, publishers.length + (prepare ? 1 : 0))
     const store = stack.use(await SecondStore.make())
     const before = (await content(here)).fetchedBytes
-    const realised = store.realise(closure.root, await takeFrom(here))
+    // Nix's default of five gives a restart only four seconds. For the service, systemd holds the port meanwhile.
+    const realised = store.realise(closure.root, { ...(await takeFrom(here)), attempts: 8 })
     const fetched = async () => (await content(here)).fetchedBytes - before
     const isUnderWay = async (bytes = ROOT_BYTES / 4) => {
       await until(async () => (await fetched()) > bytes, { what: 'a part of it is here', everyMs: 10 })

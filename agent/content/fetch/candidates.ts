@@ -118,6 +118,11 @@ export class Candidates implements Disposable {
     this.#dissenters.clear()
   }
 
+  /** Call when `isSilent` may answer differently. */
+  recheckSilent(): void {
+    for (const peerId of this.#silent.splice(0)) (this.#init.isSilent(peerId) ? this.#silent : this.#found).push(peerId)
+  }
+
   /** Backs off from a peer that had nothing yet or is unreachable. */
   rests(peerId: string, pauses: number): void {
     const rivals = [...this.#backoffs.keys()].filter(

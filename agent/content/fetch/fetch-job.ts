@@ -83,8 +83,8 @@ export type FetchJobInit = {
   /** Whether a suggested peer may be asked in this network. */
   mayAsk: (peerId: string) => boolean
   /** Whether the peer timed out or was of no use recently, in which case it is asked last. */
-  isSilent: (peerId: string) => boolean
-  onSilence: (peerId: string) => void
+  isSilent: (peerId: string, blobs: 'any' | 'large') => boolean
+  onSilence: (peerId: string, isLarge: boolean) => void
   onAnswer: (peerId: string) => void
   onFault: (peerId: string, reason: string) => void
   /** Called with each signed list that proved false. */
@@ -168,7 +168,7 @@ export class FetchJob {
       turnMs: init.limits.hasteMs / 2,
       isTrusted: (peerId) => this.#isTrusted(peerId),
       // A reader fails when the list changes, and its next attempt must not begin with the same peer.
-      onTooSlow: (peerId) => this.#isTrusted(peerId) || init.onSilence(peerId),
+      onTooSlow: (peerId) => this.#isTrusted(peerId) || init.onSilence(peerId, this.#isLarge),
       onSupply: (supply) => this.#begin(supply),
       onFault: (peerId, reason) => this.#outcomes.blame(peerId, reason),
       onLie: init.onLie,
@@ -178,7 +178,8 @@ export class FetchJob {
       hasteMs: init.terms.hasteMs ?? init.limits.hasteMs,
       patienceMs: init.limits.pieceMs,
       isShunned: (peerId) => peerId === init.self || this.#isShunned(peerId),
-      isSilent: init.isSilent,
+      // A further source keeps nobody waiting, so how it did with small blobs does not matter.
+      isSilent: (peerId) => init.isSilent(peerId, this.#isShared ? 'large' : 'any'),
       isTrusted: (peerId) => this.#isTrusted(peerId),
       onChange: () => this.#notifyChanged(),
       signal: this.#stopping.signal,
@@ -327,6 +328,7 @@ export class FetchJob {
 
   #begin({ partial, list }: Supply): void {
     this.#started.resolve(partial)
+    if (this.#isShared) this.#candidates.recheckSilent()
     this.#tellProgress(partial.doneBytes, list.sizeBytes)
     this.#notifyChanged()
   }
@@ -337,7 +339,7 @@ export class FetchJob {
       const runs = [...this.#runs.values()]
       const busy = runs.filter(({ isPatient }) => !isPatient).length
       const heard = runs.filter(({ source, isUnreachable }) => source.isHeard && isUnreachable).length
-      const usual = this.#filling.supply && this.#isLarge ? SOURCES_MAX : 1
+      const usual = this.#isShared ? SOURCES_MAX : 1
       const isWanted = busy < usual + this.#extraSources && this.#runs.size < 2 * SOURCES_MAX
       const next = isWanted ? this.#candidates.next(busy === 0, heard < HEARD_MAX) : undefined
       if (next === 'none') return this.#runs.size > 0 || this.#mayComeBack
@@ -416,6 +418,11 @@ export class FetchJob {
     return (this.#filling.supply?.list.sizeBytes ?? this.sizeBytes ?? 0) >= SHARED_BYTES_MIN
   }
 
+  /** Whether several sources can deliver at once. */
+  get #isShared(): boolean {
+    return this.#filling.supply !== undefined && this.#isLarge
+  }
+
   #isShunned(peerId: string): boolean {
     const reason = this.#init.shunned(peerId)
     if (reason !== undefined) this.#outcomes.note(peerId, { reason, lied: true })
@@ -448,7 +455,7 @@ export class FetchJob {
     const graceMs = this.#init.deliveries.graceMs({ peerId, network: this.network })
     if (graceMs > 0) {
       run.isPatient = true
-      this.#init.onSilence(peerId)
+      this.#init.onSilence(peerId, this.#isLarge)
       this.#notifyChanged()
     }
     return graceMs
@@ -596,7 +603,7 @@ export class FetchJob {
     const isGone = code === 'closed' && isUnreachable && this.network === OPEN_NETWORK_ID
     // A stranger can be slow to say no, for each of a folder's files.
     const isUseless = !this.#isLarge && code !== 'busy' && !this.#isTrusted(peerId)
-    if (code === 'timeout' || isGone || isUseless) this.#init.onSilence(peerId)
+    if (code === 'timeout' || isGone || isUseless) this.#init.onSilence(peerId, this.#isLarge)
     if (gaveBytes > 0) this.#candidates.failedOnTheWay(peerId)
     else if (code === 'timeout') this.#candidates.keptSilent(source)
     else if ((isUnreachable && hasGiven) || isNo || code === 'busy') this.#candidates.rests(peerId, pauses)

@@ -82,8 +82,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
   /** `peerId digest` -> the reason and end of the ban. */
   readonly #shunned = new Sides(() => new Map<string, { reason: string; untilMs: number }>())
-  /** Peer id -> when its last timeout is forgotten. */
-  readonly #silent = new Sides(() => new Map<string, number>())
+  /** Peer id -> when its last timeout is forgotten, and its last one with a large blob. */
+  readonly #silent = new Sides(() => new Map<string, { any: number; large: number }>())
   readonly #now: () => number
   readonly #startedMs = performance.now()
   readonly #deliveries: Deliveries
@@ -281,8 +281,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
       shunned: (peerId) => this.#shunnedFor(peerId, digest),
-      isSilent: (peerId) => (silent.get(peerId) ?? 0) > this.#now(),
-      onSilence: (peerId) => this.#noteSilence(peerId, network),
+      isSilent: (peerId, blobs) => (silent.get(peerId)?.[blobs] ?? 0) > this.#now(),
+      onSilence: (peerId, isLarge) => this.#noteSilence(peerId, network, isLarge),
       onAnswer: (peerId) => void silent.delete(peerId),
       onFault: (peerId, reason) => this.#blame({ peerId, digest, reason }, network),
       onLie: (proof) => this.#init.onLie?.({ ...proof, digest, network }),
@@ -314,10 +314,11 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     this.#init.onFault?.(fault)
   }
 
-  #noteSilence(peerId: string, network: string): void {
+  #noteSilence(peerId: string, network: string, isLarge: boolean): void {
     const silent = this.#silent.of(network)
     if (silent.size >= SILENT_MAX) silent.clear()
-    silent.set(peerId, this.#now() + SILENT_MS)
+    const untilMs = this.#now() + SILENT_MS
+    silent.set(peerId, { any: untilMs, large: isLarge ? untilMs : (silent.get(peerId)?.large ?? 0) })
   }
 
   /** A ban applies in every network, wherever the peer lied. */

@@ -42,6 +42,24 @@ test('who says nothing gives way to the next soon, and is not asked first again'
   expect(node.faults).toEqual([])
 })
 
+test('a peer that lacked a small blob still helps with a large one', async () => {
+  const { node, honest, peer } = await network({ ...LIMITS, hasteMs: LIMITS.pieceMs })
+  const terms = { network: OPEN_NETWORK_ID, signal: never }
+  const lacking = node.fetcher.fetch(digestOf(pattern(100, 4)).digest, { ...terms, sources: [honest.peerId] })
+  await expect(lacking).rejects.toMatchObject({ code: 'not-found' })
+
+  const large = pattern(20 * PIECE_BYTES, 5)
+  await honest.store.publish(large)
+  const holder = liar(large)
+  await serve(peer, {
+    ...holder,
+    get: (...asked) => (asked[1] === 0 ? holder.get(...asked) : new Promise(() => undefined)),
+  })
+  const elapsedMs = stopwatch()
+  await node.fetcher.fetch(digestOf(large).digest, { ...terms, sources: [honest.peerId, peer.peerId] })
+  expect(elapsedMs()).toBeLessThan(LIMITS.pieceMs / 2)
+})
+
 test('who is slow, and the only one, is waited for', async () => {
   const { node, peer } = await network()
   const [bytes = new Uint8Array(), digest = ''] = [BLOBS[0], DIGESTS[0]]

@@ -110,7 +110,7 @@ test('a stranger’s list does not replace that of a slow trusted source', async
 
 test('a peer that could not be reached is not tried first for the next blob', async () => {
   const { node, fetch } = await fetching(600_000)
-  for (const bytes of [SMALL, LARGE]) await fetch(bytes, ['ghost', await peer(liar(bytes))])
+  for (const bytes of [LARGE, SMALL]) await fetch(bytes, ['ghost', await peer(liar(bytes))])
   expect(node.store.entries.filter(({ peerId }) => peerId === 'ghost')).toHaveLength(1)
 })
 
