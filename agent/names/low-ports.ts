@@ -97,15 +97,28 @@ function isAllowed(request: Buffer): boolean {
 }
 
 function bound(libc: Libc, request: Buffer): { fd?: number; errno: number } {
+  const address = Buffer.concat([family(AF_INET), request.subarray(1), Buffer.alloc(8)])
+  if (!isUnicast(libc, address)) return { errno: EACCES }
   const fd: number = libc.socket(AF_INET, SOCK_STREAM, 0)
   if (fd < 0) return { errno: libc.errno() }
   // This only ignores closed connections.
   libc.setsockopt(fd, SOL_SOCKET, SO_REUSEADDR, Int32Array.of(1), 4)
-  const address = Buffer.concat([family(AF_INET), request.subarray(1), Buffer.alloc(8)])
   if (libc.bind(fd, address, address.byteLength) === 0) return { fd, errno: 0 }
   const errno = libc.errno()
   closeSync(fd)
   return { errno }
+}
+
+/**
+ * A TCP socket that is bound to a broadcast address has no source address, so connecting it would move it to any of the machine's.
+ * Which addresses those are depends on the routes, so ask the kernel: it refuses to connect a UDP socket to one.
+ */
+function isUnicast(libc: Libc, address: Buffer): boolean {
+  const probe: number = libc.socket(AF_INET, SOCK_DGRAM, 0)
+  if (probe < 0) return false
+  const isConnected = libc.connect(probe, address, address.byteLength) === 0
+  closeSync(probe)
+  return isConnected
 }
 
 function rightsTo(fd: number): Buffer {
