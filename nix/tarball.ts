@@ -4,9 +4,15 @@ import { copyFileSync, mkdirSync, mkdtempDisposableSync, renameSync, writeFileSy
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 
-const LAUNCHER = `#!/bin/sh
-lib=$(dirname "$(readlink -f "$0")")/lib
-exec "$lib/node" "$lib/main.js" "$@"
+/** tar keeps the files that were in the directory before, and Node would load them. */
+export const LAUNCHER = `#!/bin/sh
+here=$(dirname "$(readlink -f "$0")")
+foreign=$(find "$here" ! -user "$(stat -c %u "$here/agent")" -print -quit) || exit
+if [ -n "$foreign" ]; then
+  echo "agent: $here has files of another user. Unpack the tarball again, in a directory that only you can write to." >&2
+  exit 1
+fi
+exec "$here/lib/node" "$here/lib/main.js" "$@"
 `
 
 /** Repacks a Debian package reproducibly, and returns the new file, which is next to it. */
