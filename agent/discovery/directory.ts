@@ -2,7 +2,9 @@
  * The services that discovery publishes: each usable instance, with the loopback address at which this machine reaches it. Unhealthy and draining
  * instances are filtered out here, so no client ever sees them.
  */
+import type { Socket } from 'node:net'
 import { AgentError } from '../error.ts'
+import { takeTurn } from '../http/user-turns.ts'
 import type { Listed } from '../names/name-listeners.ts'
 import { serviceName } from '../routing/internal-names.ts'
 import { type Instance, isUsable, type Resolved, type ServiceNames } from '../routing/services.ts'
@@ -32,11 +34,20 @@ type Init = {
   zoneIn: (network: string) => string | undefined
 }
 
+type Client = { socket: Socket; isWaiting: () => boolean }
+
 export class Directory {
   readonly #init: Init
+  readonly #client: Client | undefined
 
-  constructor(init: Init) {
+  constructor(init: Init, client?: Client) {
     this.#init = init
+    this.#client = client
+  }
+
+  /** The same directory, working in the turns of the user behind a connection: one request can cover thousands of names and instances. */
+  for(socket: Socket, isWaiting = () => !socket.destroyed): Directory {
+    return new Directory(this.#init, { socket, isWaiting })
   }
 
   /** Sorted by name. UDP services are omitted, because Envoy and similar clients connect over TCP. */
@@ -46,7 +57,8 @@ export class Directory {
   }
 
   /** Accepts any form of the name. Undefined if no member offers the service. */
-  find(name: string): Service | undefined {
+  async find(name: string): Promise<Service | undefined> {
+    if (!(await this.#isWantedNextTurn())) return undefined
     try {
       const lasting = this.#init.lastingName(name)
       const resolved = lasting === undefined ? undefined : this.#init.services.resolve(lasting)
@@ -61,6 +73,7 @@ export class Directory {
   async endpointsOf({ instances }: Service): Promise<Endpoint[]> {
     const endpoints: Endpoint[] = []
     for (const instance of instances.slice(0, ENDPOINTS_MAX)) {
+      if (!(await this.#isWantedNextTurn())) break
       const held = await this.#init.hold(serviceName(instance))
       if (held !== undefined) endpoints.push({ instance, ...held })
     }
@@ -73,6 +86,13 @@ export class Directory {
 
   onChange(listener: () => void): () => void {
     return this.#init.services.onChange(listener)
+  }
+
+  /** False once the client has gone, or it could pile up work by asking and hanging up. */
+  async #isWantedNextTurn(): Promise<boolean> {
+    const client = this.#client
+    if (client?.isWaiting()) await takeTurn(client.socket)
+    return client?.isWaiting() ?? true
   }
 
   #serviceOf({ network, service, node, instances }: Resolved): Service | undefined {

@@ -17,6 +17,8 @@ const REST_CLUSTER = 'localhost'
 const CONNECT_TIMEOUT = '15s'
 /** Envoy's REST polling interval. Changes should propagate within a second. */
 const REFRESH_DELAY = '0.5s'
+/** Forms of one service's name in a request. Each gets a copy of its endpoints, and changing the case gives thousands. */
+const SPELLINGS_MAX = 8
 
 /** `ads` for streaming clients. */
 export type Way = 'ads' | 'rest'
@@ -49,12 +51,17 @@ async function namedOf(
   directory: Directory,
 ): Promise<Resource[]> {
   const found: Resource[] = []
-  for (const name of names) {
+  const spellings = new Map<string, number>()
+  for (const name of new Set(names)) {
     if (name === ENVOY_LISTENER.name && kind === 'listeners') found.push(envoyListener(way))
     else if (name === ENVOY_LISTENER.name && kind === 'routes') found.push(envoyRoutes(directory.list()))
     else {
-      const service = directory.find(name)
-      if (service !== undefined) found.push(await resourceOf(kind, name, service, way, directory))
+      const service = await directory.find(name)
+      if (service !== undefined) {
+        const count = spellings.get(service.name) ?? 0
+        spellings.set(service.name, count + 1)
+        if (count < SPELLINGS_MAX) found.push(await resourceOf(kind, name, service, way, directory))
+      }
       // Send an empty list for a missing service. Otherwise the client would keep its old endpoints.
       else if (kind === 'endpoints') found.push({ '@type': TYPE_URLS.endpoints, cluster_name: name, endpoints: [] })
     }

@@ -16,18 +16,23 @@ const NAMES_MAX = 2_048
 /** Prometheus uses labels with this prefix only for relabelling. */
 const META = '__meta_undernet'
 
-export function registerDiscoveryRoutes(app: FastifyInstance, directory: Directory): void {
+export function registerDiscoveryRoutes(app: FastifyInstance, shared: Directory): void {
   for (const kind of RESOURCE_KINDS) {
-    app.post(`/v3/discovery::${kind}`, { bodyLimit: REQUEST_BYTES_MAX }, async ({ body }, reply) =>
-      answerXds(kind, body, reply, directory),
+    app.post(`/v3/discovery::${kind}`, { bodyLimit: REQUEST_BYTES_MAX }, async ({ body, socket }, reply) =>
+      answerXds(kind, body, reply, shared.for(socket)),
     )
   }
-  app.get<{ Params: { service: string } }>('/v1/registration/:service', async ({ params: { service } }, reply) => {
-    const found = isName(service) ? directory.find(service) : undefined
-    return reply.send({ hosts: found === undefined ? [] : hostsOf(await directory.endpointsOf(found)) })
-  })
-  app.get<{ Querystring: { service?: unknown } }>('/v1/http_sd', async ({ query: { service } }, reply) => {
-    const named = isName(service) ? directory.find(service) : undefined
+  app.get<{ Params: { service: string } }>(
+    '/v1/registration/:service',
+    async ({ params: { service }, socket }, reply) => {
+      const directory = shared.for(socket)
+      const found = isName(service) ? await directory.find(service) : undefined
+      return reply.send({ hosts: found === undefined ? [] : hostsOf(await directory.endpointsOf(found)) })
+    },
+  )
+  app.get<{ Querystring: { service?: unknown } }>('/v1/http_sd', async ({ query: { service }, socket }, reply) => {
+    const directory = shared.for(socket)
+    const named = isName(service) ? await directory.find(service) : undefined
     const wanted = service === undefined ? directory.list() : named === undefined ? [] : [named]
     const targets: Json[] = []
     for (const found of wanted) targets.push(...targetsOf(found, await directory.endpointsOf(found)))

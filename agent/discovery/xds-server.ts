@@ -13,7 +13,6 @@ import {
   type ServerHttp2Stream,
 } from 'node:http2'
 import type { Socket } from 'node:net'
-import { setImmediate as nextTurn } from 'node:timers/promises'
 import { mergeIn } from '../chunks.ts'
 import { reasonOf } from '../error.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
@@ -162,9 +161,9 @@ export class XdsServer implements AsyncDisposable {
   async #serve(stream: ServerHttp2Stream, socket: Socket, only: ResourceKind | undefined): Promise<void> {
     begin(stream)
     const session = new XdsSession(
-      this.#directory,
+      this.#directory.for(socket, () => isOpen(stream)),
       (response) => {
-        if (!stream.destroyed && stream.writable)
+        if (isOpen(stream) && stream.writable)
           stream.write(frame(encodeMessage(discoveryResponse, response, ANY_TYPES)))
       },
       this.#log,
@@ -181,9 +180,8 @@ export class XdsServer implements AsyncDisposable {
       for await (const bytes of messages(stream.iterator({ destroyOnReturn: false }))) {
         await takeTurn(socket)
         if (stream.destroyed) return
-        session.request(decodeMessage(discoveryRequest, bytes) as XdsRequest, only)
-        // Once the response is written, take no more requests until the client reads it.
-        await nextTurn()
+        await session.request(decodeMessage(discoveryRequest, bytes) as XdsRequest, only)
+        // Take no more requests until the client reads the response.
         if (stream.writableNeedDrain) await once(stream, 'drain', { signal: closed.signal })
       }
       end(stream, STATUS.ok)

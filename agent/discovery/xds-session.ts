@@ -47,6 +47,7 @@ export class XdsSession {
   readonly #log: Log
   #node = ''
   #sent = 0
+  #isChangeQueued = false
   /** Responses are built one at a time, each from the current state. */
   #work: Promise<void> = Promise.resolve()
 
@@ -57,7 +58,7 @@ export class XdsSession {
   }
 
   /** Handles a request and responds if necessary. `only` is the resource kind of a non-aggregated stream. */
-  request(request: XdsRequest, only?: ResourceKind): void {
+  async request(request: XdsRequest, only?: ResourceKind): Promise<void> {
     const kind = only ?? RESOURCE_KINDS.find((one) => TYPE_URLS[one] === request.type_url)
     // Ignore other kinds, such as secrets and runtimes: an empty response would delete those that the client has.
     if (kind === undefined) return
@@ -75,19 +76,22 @@ export class XdsSession {
     // Unsubscribing needs no response.
     const isLess = watch !== undefined && names !== 'all' && isPart(names, watch.names)
     this.#watches.set(kind, { names, version: isLess ? watch.version : undefined, nonce: watch?.nonce ?? '' })
-    if (!isLess) this.#begin(() => this.#update(kind))
+    if (!isLess) await this.#enqueue(() => this.#update(kind))
   }
 
   /** Sends any resources that have changed, and resolves when done. */
   async changed(): Promise<void> {
-    this.#begin(async () => {
+    if (this.#isChangeQueued) return await this.#work
+    this.#isChangeQueued = true
+    await this.#enqueue(async () => {
+      this.#isChangeQueued = false
       for (const kind of RESOURCE_KINDS) await this.#update(kind)
     })
-    await this.#work
   }
 
-  #begin(work: () => Promise<void>): void {
+  #enqueue(work: () => Promise<void>): Promise<void> {
     this.#work = this.#work.then(work).catch((error: unknown) => this.#log.error({ err: error }, 'xds.failed'))
+    return this.#work
   }
 
   async #update(kind: ResourceKind): Promise<void> {

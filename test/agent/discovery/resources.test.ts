@@ -5,6 +5,7 @@ import { fileURLToPath } from 'node:url'
 import fc from 'fast-check'
 import protobuf from 'protobufjs'
 import { describe, expect, it } from 'vitest'
+import { Directory } from '../../../agent/discovery/directory.ts'
 import { decodeMessage, encodeMessage, type Json, ProtobufFault } from '../../../agent/discovery/protobuf.ts'
 import { snapshotOf } from '../../../agent/discovery/resources.ts'
 import {
@@ -130,6 +131,17 @@ describe('resources', () => {
     ])
     const [taken] = (await snapshotOf('endpoints', ['taken'], 'ads', directory)).resources
     expect(taken, 'an address where a stranger would answer').toMatchObject({ endpoints: [] })
+  })
+
+  it('are not repeated for hundreds of spellings of one name', async () => {
+    const same = new Directory({
+      services,
+      lastingName: () => 'web',
+      hold: async () => undefined,
+      zoneIn: () => undefined,
+    })
+    const spellings = Array.from({ length: 500 }, (_, nth) => `spelling-${nth}`)
+    expect((await snapshotOf('endpoints', spellings, 'rest', same)).resources).toHaveLength(8)
   })
 
   it('take addresses only for endpoints', async () => {
