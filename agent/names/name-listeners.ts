@@ -18,6 +18,7 @@
 import { createSocket, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
+import { OFFERS_PER_NODE_MAX } from '../../protocols/service/service.ts'
 import { withTimeout } from '../abort.ts'
 import { type BoundSocket, boundSockets, isListenedOn } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -42,8 +43,12 @@ const SWEEP_MS = 60_000
 const OWN_APPS_MS = 1_000
 /** The time of last use is written to disk at this interval, not for every query. */
 const NOTE_EVERY_MS = 5 * 60_000
-/** Bounds file descriptors. Further names remain reachable through the proxy. */
-const LISTENERS_MAX = 1_024
+/** Bounds file descriptors. Further names remain reachable through the proxy. See #payerOf for how they are shared. */
+const NAMES_MAX = 2_048
+/** Two names for each of its services, and as many again for withdrawn ones, which are held too. */
+const NAMES_PER_MEMBER_MAX = 4 * OFFERS_PER_NODE_MAX
+/** How long `agent status` warns of a name for which there was no room. */
+const CROWDED_MS = 5 * 60_000
 /** Distinct ports per name and member within HOLD_MS. Allows for an application that picks a new port at each start. */
 const MOVES_MAX = 8
 /** Across all names. */
@@ -66,6 +71,8 @@ type Fault = { port: number; code: 'used' | 'privileged' | 'moved' | 'failed'; r
 type Entry = {
   readonly name: string
   readonly target: Target
+  /** The member whose share it counts towards. */
+  readonly payer: string
   readonly address: string
   listeners: Map<string, Listener>
   /** The keys of the listeners that only refuse, and when each was last needed. */
@@ -87,6 +94,8 @@ export type Held = { address: string; webAddress?: string } | { fault: string }
 export type Listed = { address: string; port: number }
 
 type Init = {
+  /** This node's peer id. */
+  self: string
   addresses: NameAddresses
   services: ServiceNames
   webHosts: () => readonly string[]
@@ -110,6 +119,8 @@ export class NameListeners implements AsyncDisposable {
   readonly #unsubscribe: () => void
   readonly #timers: NodeJS.Timeout[]
   #isFollowing = false
+  /** The latest name for which there was no room. */
+  #crowded: { fault: Fault & { name: string }; atMs: number } | undefined
   /** Serializes changes to the listeners. */
   #work: Promise<unknown> = Promise.resolve()
 
@@ -154,8 +165,11 @@ export class NameListeners implements AsyncDisposable {
   async #hold(name: string, resolved: Resolved): Promise<Held> {
     const known = this.#entries.get(name)
     const entry = known ?? (await this.#enqueue(() => this.#add(name, resolved, this.#now())))
-    if (entry === undefined)
-      return { fault: `more than ${LISTENERS_MAX} names are in use; use the proxy to reach this one` }
+    if (entry === undefined) {
+      const reason = `${serviceName(resolved)} has no address: too many names of its member or network were used in the last hour`
+      this.#crowded = { fault: { name, port: 0, code: 'failed', reason }, atMs: this.#now() }
+      return { fault: reason }
+    }
     this.#use(entry)
     // The conflict may have been resolved since.
     if (known !== undefined && entry.faults.length > 0) {
@@ -171,9 +185,11 @@ export class NameListeners implements AsyncDisposable {
 
   /** Names in use whose ports could not be bound, for warnings. */
   faults(): { name: string; port: number; code: Fault['code']; reason: string }[] {
-    return [...this.#entries.values()].flatMap(({ name, faults }) =>
+    const unbound = [...this.#entries.values()].flatMap(({ name, faults }) =>
       [...faults, ...this.#shadowed(name)].map((fault) => ({ name, ...fault })),
     )
+    const crowded = this.#crowded
+    return crowded && this.#now() - crowded.atMs < CROWDED_MS ? [...unbound, crowded.fault] : unbound
   }
 
   /** Clients try a local web app's own address first, where another server may have port 80. */
@@ -223,8 +239,8 @@ export class NameListeners implements AsyncDisposable {
   }
 
   #ownPlace({ network, service, instances }: Resolved): Listed | undefined {
-    for (const { port } of instances) {
-      const host = this.#init.ownHost(network, service, port)
+    for (const { port, peerId } of instances) {
+      const host = peerId === this.#init.self ? this.#init.ownHost(network, service, port) : undefined
       if (host !== undefined) return { address: host, port }
     }
     return undefined
@@ -238,16 +254,40 @@ export class NameListeners implements AsyncDisposable {
   async #add(name: string, resolved: Resolved, usedMs: number): Promise<Entry | undefined> {
     const known = this.#entries.get(name)
     if (known !== undefined) return known
-    const count = [...this.#entries.values()].reduce((sum, { listeners }) => sum + listeners.size, 0)
-    if (count >= LISTENERS_MAX) return undefined
+    const payer = this.#payerOf(name, resolved)
+    if (payer === undefined) return undefined
     const { network, service, node } = resolved
     const target = { network, service, ...(node !== undefined && { node }) }
     const address = this.#init.addresses.use(name, usedMs)
     const [listeners, refusing] = [new Map<string, Listener>(), new Map<string, number>()]
-    const entry: Entry = { name, target, address, listeners, refusing, faults: [], usedMs, notedMs: usedMs, open: 0 }
+    const entry: Entry = {
+      name,
+      target,
+      payer,
+      address,
+      listeners,
+      refusing,
+      faults: [],
+      usedMs,
+      notedMs: usedMs,
+      open: 0,
+    }
     await this.#listen(entry, resolved)
     this.#entries.set(name, entry)
     return entry
+  }
+
+  /**
+   * A member that offers the name and has room for it. A network's listed names, like those that were looked up, may take only as much room as they
+   * leave free, so that neither shuts out the other, or another network.
+   */
+  #payerOf(name: string, { network, instances }: Resolved): string | undefined {
+    const alike = [...this.#entries.values()].filter(
+      (one) => one.target.network === network && isListed(one.name) === isListed(name),
+    )
+    if (alike.length >= NAMES_MAX - this.#entries.size) return undefined
+    const held = Map.groupBy(alike, ({ payer }) => payer)
+    return instances.find(({ peerId }) => (held.get(peerId)?.length ?? 0) < NAMES_PER_MEMBER_MAX)?.peerId
   }
 
   /** Schedules an update. Changes that arrive before it runs are coalesced. */
@@ -324,7 +364,9 @@ export class NameListeners implements AsyncDisposable {
     for (const { port, proto, peerId, node } of instances) {
       const isUdp = proto === 'udp'
       const key = `${isUdp ? 'udp' : 'tcp'} ${port}`
-      if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
+      if (!entry.listeners.has(key) && this.#mayBlockOwnApp(entry, port, isUdp))
+        faults.push(ownAppFault(entry.name, port))
+      else if (this.#admitPort(entry.name, peerId, key)) wanted.set(key, { port, isUdp, isExtra: false })
       else faults.push(movedFault(entry.name, port, node))
     }
     if (resolved && isWeb(resolved) && own?.port !== HTTP_PORT && !wanted.has(HTTP_KEY))
@@ -333,6 +375,12 @@ export class NameListeners implements AsyncDisposable {
     if (entry.app?.isListening)
       wanted.set(`tcp ${entry.app.port}`, { port: entry.app.port, isUdp: false, isExtra: false })
     return wanted
+  }
+
+  /** Whether this node offers the same service on that port, with an app that may need it on all addresses. A listener would take it while the app restarts. */
+  #mayBlockOwnApp({ target }: Entry, port: number, isUdp: boolean): boolean {
+    const host = this.#init.ownHost(target.network, target.service, port)
+    return host !== undefined && !isListenedOn({ host, port }, boundSockets(isUdp ? 'udp' : 'tcp'))
   }
 
   /** `resolved` is undefined if no member offers the name any longer. */
@@ -497,6 +545,11 @@ function isGivenOut({ wasRemote, listeners }: Entry): boolean {
 
 function isListed(name: string): boolean {
   return name.startsWith(LISTED_PREFIX)
+}
+
+function ownAppFault(name: string, port: number): Fault {
+  const reason = `port ${port} of ${name} is left to the program that offers the same service on this machine, which may listen on all addresses`
+  return { port, code: 'used', reason }
 }
 
 function movedFault(name: string, port: number, node: string): Fault {

@@ -126,6 +126,7 @@ export class LoopbackNames implements AsyncDisposable {
       range,
       addresses,
       listeners: NameListeners.start({
+        self,
         addresses,
         services,
         dialer,

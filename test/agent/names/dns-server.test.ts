@@ -34,6 +34,7 @@ beforeAll(async () => {
       addresses,
       services,
       dialer,
+      self: instance().peerId,
       ownHost,
       webHosts: () => [],
       bindLowPort: async () => undefined,

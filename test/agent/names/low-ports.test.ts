@@ -64,6 +64,12 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
     expect(await bindLowPort(`${path}.missing`, good)).toBeUndefined()
   })
 
+  it('binds no broadcast address, from which a socket could move to any other', async () => {
+    await expect(bindLowPort(path, { address: '127.255.255.255', port: PORT })).rejects.toMatchObject({
+      code: 'EACCES',
+    })
+  })
+
   it('hands out no UDP socket, which could send as the resolver', () => {
     const { stdout } = spawnSync('python3', ['-c', ASKS_FOR_UDP, path], { encoding: 'utf8', timeout: 30_000 })
     expect(stdout).toBe(`${constants.errno.EACCES} []\n`)
@@ -81,6 +87,7 @@ describe('the helper for low ports', needs('root', 'python3'), () => {
       addresses: new NameAddresses(db, range),
       services,
       dialer: new FakeDialer(services, { web: echo.port, time: echo.port }),
+      self: instance().peerId,
       ownHost: () => undefined,
       webHosts: () => [],
       bindLowPort: (wanted) => bindLowPort(helper, wanted),

@@ -46,6 +46,7 @@ function start(host?: string): NameListeners {
     addresses,
     services,
     dialer,
+    self: instance().peerId,
     ownHost: () => ownHost,
     webHosts: () => [],
     bindLowPort: async () => undefined,
@@ -178,6 +179,34 @@ describe('a name', () => {
     await first[Symbol.asyncDispose]()
     await until(() => listeners.list()[0]?.ports.length === 0, { what: 'it gives way' })
     stack.use(await application('0.0.0.0'))
+  })
+
+  it('of another member never leads to this machine’s replica, nor takes its port while it restarts', async () => {
+    services.set(instance({ port }), instance({ port, node: 'pi', peerId: '12D3KooWpi' }))
+    const listeners = start('127.0.0.1')
+    const listed = await listeners.holdListed('web.pi.home.internal')
+    expect(await knock(listed?.address ?? '', listed?.port)).toBe('echo')
+    expect(await listeners.hold('web.pi.home.internal')).toEqual({ fault: expect.stringContaining('same service') })
+    await (await application('0.0.0.0'))[Symbol.asyncDispose]()
+
+    await using _app = await application('127.0.0.1')
+    expect(await knock(await addressOf(listeners, 'web.pi.home.internal'))).toBe('echo')
+    expect(await knock(await addressOf(listeners, 'web.nas.home.internal'))).toBe('app')
+  })
+
+  it('finds room however many services other members or networks have had listed', async () => {
+    const listeners = start()
+    const listedOf = async (network: string, peerId: string, count: number) => {
+      const all = Array.from({ length: count }, (_, nth) => instance({ network, peerId, service: `${peerId}${nth}` }))
+      services.set(...all, instance({ port, network: 'club' }))
+      const held = await Promise.all(all.map(({ service }) => listeners.holdListed(`${service}.${network}.internal`)))
+      return held.filter((one) => one !== undefined).length
+    }
+    for (const member of 'abcd') expect(await listedOf('club', member, 260)).toBe(256)
+    expect(await listedOf('club', 'e', 1)).toBe(0)
+    expect(listeners.faults()).toMatchObject([{ reason: expect.stringContaining('e0.club.internal has no address') }])
+    expect(await listedOf('home', 'a', 1)).toBe(1)
+    expect(await knock(await addressOf(listeners, 'web.club.internal'))).toBe('echo')
   })
 
   it('takes a few ports at most for a member that moves its instance from one to the next', async () => {
