@@ -20,13 +20,12 @@ import {
 import { type FileHandle, open } from 'node:fs/promises'
 import { basename, dirname, isAbsolute, join, resolve } from 'node:path'
 import { AgentError } from './error.ts'
+import { isShared } from './shared-directory.ts'
 
 /** See open(2). Node does not define it. */
 export const O_PATH = 0o10000000
 /** As many as Linux follows. */
 const LINKS_MAX = 40
-/** In a sticky directory such as /tmp, users cannot replace each other's entries. */
-const STICKY = 0o1000
 /** Any user can add links there, and root owns them. */
 const NIX_STORE = '/nix/store/'
 /** Reserved, so no account has it. */
@@ -116,7 +115,8 @@ function walk(given: string, onMissing?: (entry: string) => void): Held & { isEx
     fd = inner
     const stats = fstatSync(fd)
     if (stats.isSymbolicLink()) throw untrustedLink(given)
-    isExposed ||= isForeign(stats) || isShared(stats)
+    // A user's private group has the same number as the user.
+    isExposed ||= isForeign(stats) || (isRoot() && isShared(stats, stats.uid))
   }
   try {
     for (let name = names.shift(); name !== undefined; name = names.shift()) {
@@ -169,13 +169,6 @@ function isRoot(): boolean {
 
 function isForeign({ uid }: Stats): boolean {
   return isRoot() && uid !== 0 && uid !== Number(process.env.SUDO_UID)
-}
-
-/** Whether users other than its owner can replace a directory's entries. */
-function isShared({ uid, gid, mode }: Stats): boolean {
-  // A user's private group, with a umask of 002. On root's directories, the same bit usually stands for an ACL.
-  const writers = gid === uid && uid !== 0 ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
-  return isRoot() && (mode & writers) !== 0 && (mode & STICKY) === 0
 }
 
 /** Whether any user can move a link of root's into this directory. Kubernetes gives its secrets the same mode, but mounts them read-only. */

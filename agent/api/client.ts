@@ -15,11 +15,10 @@ import { hasService, SERVICE_SOCKET, startService } from '../config/paths.ts'
 import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
 import { O_PATH } from '../held-path.ts'
 import { parseJson } from '../parse-json.ts'
+import { isShared } from '../shared-directory.ts'
 import type { GroupConnector } from './group-connector.ts'
 import type { ErrorBody, ErrorLine } from './schemas.ts'
 
-/** In such a directory, users can replace only their own entries. */
-const STICKY = 0o1000
 /** The prefix of every endpoint. A breaking change gets a new one. */
 export const API_PREFIX = '/v1'
 /** An ordinary request that takes longer means the agent is hung, and the user should know. */
@@ -252,10 +251,8 @@ function isOutOfOthersReach(directory: string): boolean {
   const above = dirname(directory)
   if (above !== directory && !isOutOfOthersReach(above)) return false
   const stats = lstatSync(directory)
-  // A group is often the user's own, with a umask of 002.
-  const writers = stats.gid === process.getgid?.() ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
-  const isShared = stats.isDirectory() && (stats.mode & writers) !== 0 && (stats.mode & STICKY) === 0
-  return !isShared && [0, process.getuid?.()].includes(stats.uid)
+  if (stats.isDirectory() && isShared(stats, process.getgid?.())) return false
+  return [0, process.getuid?.()].includes(stats.uid)
 }
 
 /** Resolves to undefined if nothing listens on the path. */

@@ -9,12 +9,10 @@ import { dirname, join, resolve } from 'node:path'
 import { SERVICE_STATE } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { shellWord } from '../printable.ts'
+import { isShared } from '../shared-directory.ts'
 
 /** As many as Linux follows. */
 const LINKS_MAX = 40
-const WRITABLE_BY_OTHERS = 0o022
-/** In a sticky directory such as /tmp, users cannot move or remove each other's files. */
-const STICKY = 0o1000
 const NO_GROUP = 65_534
 
 type Owner = { uid: number; gid: number }
@@ -94,10 +92,9 @@ export function ownerOf(path: string, { mustExist = false } = {}): Owner | undef
       names.unshift(...target.split('/'))
       continue
     }
-    const isOpen = (stats.mode & WRITABLE_BY_OTHERS) !== 0 && (stats.mode & STICKY) === 0
     // Container volumes start out empty and world-writable; the mode is restricted before anything is stored.
     const isNew = () => names.length === 0 && readdirSync(next).length === 0
-    if (stats.isDirectory() && isOpen && !isNew())
+    if (stats.isDirectory() && isShared(stats) && !isNew())
       throw new AgentError('not-allowed', `other users can write to ${next}, so root cannot trust what is in it`, {
         next: `Close it: chmod go-w ${next}`,
       })

@@ -75,6 +75,9 @@ describe('lines for other programs', needs('root'), () => {
     expect(await isOwn()).toBe(true)
     chmodSync(foreign, 0o777)
     expect(await isOwn()).toBe(false)
+    // An ACL that lets another user write shows as this mode.
+    chmodSync(foreign, 0o775)
+    expect(await isOwn()).toBe(false)
     chmodSync(foreign, 0o755)
     chownSync(foreign, NOBODY, NOBODY)
     expect(await isOwn()).toBe(false)

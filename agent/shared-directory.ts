@@ -1,0 +1,17 @@
+/**
+ * Whether users other than a directory's owner can replace its entries. Which owners to trust is up to the caller: held-path.ts trusts
+ * whoever ran sudo, api/client.ts the current user, and state/owner.ts only root.
+ */
+import { constants, type Stats } from 'node:fs'
+
+/** In a sticky directory such as /tmp, users cannot replace each other's entries. */
+const STICKY = 0o1000
+
+/**
+ * `ownGid` is a trusted user's private group, which a umask of 002 lets write. Root's group never counts as one: on its directories, the
+ * same bit usually stands for an ACL.
+ */
+export function isShared({ gid, mode }: Pick<Stats, 'gid' | 'mode'>, ownGid?: number): boolean {
+  const writers = gid === ownGid && gid !== 0 ? constants.S_IWOTH : constants.S_IWOTH | constants.S_IWGRP
+  return (mode & writers) !== 0 && (mode & STICKY) === 0
+}
