@@ -1,5 +1,5 @@
 /** Root follows only those links that nobody else could have placed. */
-import { spawn } from 'node:child_process'
+import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import {
   chmodSync,
@@ -26,6 +26,7 @@ import { createDestination, createReceivedLink, holdNewPath, readHeld } from '..
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
 
+const MODULE = new URL('../../agent/held-path.ts', import.meta.url).href
 const OTHER_UID = 41_991
 const UNTRUSTED = 'someone else could have placed'
 
@@ -109,6 +110,28 @@ describe('a path that root names', needs('root'), () => {
     await once(other.stdout, 'data')
     symlinkSync(`/proc/${other.pid}/root${at('swapped')}`, at('swapped'))
     expect(() => new Directory(at('swapped/inner'))).toThrow('ENOTDIR')
+  })
+
+  test('follows a link in the Nix store only if it stays there', () => {
+    for (const path of ['nix/store/package', 'proc']) mkdirSync(at(path), { recursive: true })
+    for (const path of ['nix/store/package/key', 'real/key']) writeFileSync(at(path), path)
+    for (const [name, target] of Object.entries({
+      inside: 'package',
+      absolute: '/real',
+      'package/up': '../../../real',
+    }))
+      symlinkSync(target, at(`nix/store/${name}`))
+    // Changing the root after Node has loaded leaves the real store alone, even if Node comes from there.
+    const script = `import { createDestination, readHeld } from '${MODULE}'
+      import koffi from 'koffi'
+      if (koffi.load(null).func('int chroot(const char *)')('${top}') !== 0) throw new Error('chroot failed')
+      for (const link of ['inside', 'absolute', 'package/up'])
+        for (const [use, name] of [[readHeld, '/key'], [createDestination, '/new']])
+          try { use('/nix/store/' + link + name); console.log('followed') } catch (error) { console.log(error.code) }`
+    const shell = 'mount --rbind /proc "$0" && exec "$1" --input-type=module -e "$2"'
+    const output = execFileSync('unshare', ['--mount', 'sh', '-c', shell, at('proc'), process.execPath, script])
+    expect(String(output)).toBe('followed\n'.repeat(2) + 'not-allowed\n'.repeat(4))
+    expect(readdirSync(at('real'))).toEqual(['key'])
   })
 
   test('is refused at a loop of links', () => {

@@ -476,6 +476,27 @@ describe('a token', () => {
   })
 })
 
+it('repeats the hello with every peer in turn, although the first ones always refuse', async () => {
+  vi.useFakeTimers({ toFake: ['setInterval', 'clearInterval'] })
+  onTestFinished(() => void vi.useRealTimers())
+  const member = await start(Object.assign(home.member(), { open: true }))
+  const gate = member.gate as Gate
+  // One more than a check takes.
+  const count = 9
+  for (let nth = 0; nth < count; nth++)
+    await dial(member, await start(Object.assign(home.member(), { open: true, credentials: [] })))
+  using refresh = vi.spyOn(gate, 'refresh').mockRejectedValue(new Error('refused'))
+  // An undone revocation makes a hello due with every stranger.
+  using _undone = vi.spyOn(Revocations.prototype, 'reprieves', 'get').mockReturnValue(1)
+  const askedAfter = (ms: number) => {
+    const laterMs = performance.now() + ms
+    using _clock = vi.spyOn(performance, 'now').mockReturnValue(laterMs)
+    vi.advanceTimersByTime(1_000)
+    return new Set(refresh.mock.calls.map(([peerId]) => peerId)).size
+  }
+  expect([askedAfter(0), askedAfter(HOUR)]).toEqual([count - 1, count])
+})
+
 describe('a peer that has not said hello', () => {
   /** A secure channel on which nothing is said. */
   async function raw(member: Node): Promise<MessageStream> {

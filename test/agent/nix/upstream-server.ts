@@ -62,15 +62,20 @@ export class UpstreamServer implements AsyncDisposable {
     return this.asked.filter((one) => one.includes('/nar/'))
   }
 
-  /** Serves a path of the store, with the references that the store knows. */
-  async add(store: NixStore, path: string, compressing: Compressing = 'zstd'): Promise<PathInfo> {
+  /** Serves a path of the store, with the references that the store knows. `declared` is the compression that its narinfo names. */
+  async add(
+    store: NixStore,
+    path: string,
+    compressing: Compressing = 'zstd',
+    declared: string = compressing,
+  ): Promise<PathInfo> {
     const info = store.info(path) as PathInfo
     const layout = await layoutNar(path)
     const nar = await readAll({ sizeBytes: layout.sizeBytes, read: (...range) => layout.read(...range) })
     const file = COMPRESS[compressing](nar)
     const name = `${nix32Of(file)}.nar${compressing === 'zstd' ? '.zst' : compressing === 'gzip' ? '.gz' : ''}`
     const signed = { ...info, signatures: [this.key.sign(info)] }
-    const text = narinfoOf(signed, name).replace(/^Compression: .*$/m, `Compression: ${compressing}`)
+    const text = narinfoOf(signed, name).replace(/^Compression: .*$/m, `Compression: ${declared}`)
     const hashPart = path.slice(path.lastIndexOf('/') + 1).slice(0, 32)
     this.#files.set(`/cache/${hashPart}.narinfo`, Buffer.from(text))
     this.#files.set(`/cache/nar/${name}`, file)

@@ -148,6 +148,16 @@ async function all(source: BlobSource): Promise<Buffer> {
 let crowd: Crowd
 afterEach(async () => await crowd[Symbol.asyncDispose]())
 
+it('keeps no chunks in memory for a reader that outlasts the download', async () => {
+  crowd = await Crowd.of(1)
+  crowd.outside.content = Buffer.from(bytes)
+  const stalled = await crowd.want(0)
+  await all(await crowd.want(0))
+  // The chunks are views of this buffer, so any that were kept now differ from the file.
+  crowd.outside.content.fill(0)
+  expect((await all(stalled)).equals(bytes)).toBe(true)
+})
+
 describe('a blob from outside', () => {
   it('is not evicted behind its first reader, who is cut off only for someone with rights', async () => {
     crowd = await Crowd.of(1)

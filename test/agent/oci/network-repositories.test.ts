@@ -129,6 +129,32 @@ it.each([1, 99_999])('serves a layer although another manifest gives its size as
   expect(await read(repositories.blob(anyone(name), digest, never))).toEqual(layer)
 })
 
+it('closes a blob when its client hangs up while its SHA-512 is checked', async () => {
+  const layer = Buffer.from('long digest')
+  const digest = `sha512:${createHash('sha512').update(layer).digest('hex')}` as OciDigest
+  await stranger.store.publish(layer, HOME)
+  const name = await publish('long', layer)
+  parts.note(name, digestOf(manifestOf(layer)), [{ digest, blob: digestOf(layer).slice(7), sizeBytes: layer.length }])
+  const held = await repositories.blob(name, digest, never)
+  const client = new AbortController()
+  const { blobs } = here.store
+  const open = blobs.open.bind(blobs)
+  const close = vi.fn()
+  using _open = vi.spyOn(blobs, 'open').mockImplementation(async (...asked) => {
+    const source = await open(...asked)
+    client.abort(new Error('hung up'))
+    return (
+      source && {
+        sizeBytes: source.sizeBytes,
+        read: source.read.bind(source),
+        close: close.mockImplementation(() => source.close?.()),
+      }
+    )
+  })
+  await expect(held?.open(client.signal)).rejects.toThrow('hung up')
+  expect(close).toHaveBeenCalledOnce()
+})
+
 it('keeps the parts of a manifest when another network has many, and restores dropped ones', async () => {
   const layer = Buffer.from('flushed')
   const digest = digestOf(layer)
