@@ -15,7 +15,7 @@ import { markWithoutRights } from '../content/store/holds.ts'
 import { reasonOf } from '../error.ts'
 import { rangeOf } from '../http/ranges.ts'
 import { hangUpOf, refuseNavigation } from '../http/server.ts'
-import { queueLongTask, takeTurn } from '../http/user-turns.ts'
+import { accountBehind, queueLongTask, takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { giveBack } from '../memory.ts'
 import { hashPartOf } from './closures.ts'
@@ -84,7 +84,7 @@ async function callerOf(
   signal: AbortSignal,
 ): Promise<Caller> {
   const mayPush = (await refusal(request.raw.socket)) === undefined
-  if (!mayPush) markWithoutRights(signal, () => raw.destroy())
+  if (!mayPush) markWithoutRights(signal, () => raw.destroy(), await accountBehind(request.raw.socket))
   return { mayPush, signal }
 }
 

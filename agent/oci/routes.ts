@@ -11,6 +11,7 @@ import { markWithoutRights } from '../content/store/holds.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { hangUpOf, refuseNavigation } from '../http/server.ts'
+import { accountBehind } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
 import { answerOf, OciError } from './errors.ts'
 import type { RepositoryPath } from './names.ts'
@@ -80,7 +81,7 @@ async function answer(request: FastifyRequest, reply: FastifyReply, deps: OciDep
     if (!isRead && passed === undefined) await requireRights(request, deps)
     const located = passed ?? locate(endpoint.path, query, reply, deps)
     const name = isRead && passed === undefined ? await readable(located, request, deps) : located
-    if (name.isForAnyone) markWithoutRights(hangUp, () => reply.raw.destroy())
+    if (name.isForAnyone) markWithoutRights(hangUp, () => reply.raw.destroy(), await accountBehind(request.raw.socket))
     const fault = isRead ? undefined : deps.places.writeFault(name)
     if (fault !== undefined) throw new OciError('DENIED', fault)
     return await act({ request, reply, name, query, hangUp })

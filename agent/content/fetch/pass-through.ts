@@ -23,17 +23,19 @@ import { AgentError, reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
-import { Sides } from '../sides.ts'
-import { isWithoutRights } from '../store/holds.ts'
+import { type Side, Sides, sideOf } from '../sides.ts'
+import { accountWithoutRights } from '../store/holds.ts'
 import { Deadline, type Grace } from './deadline.ts'
 import { Deliveries } from './deliveries.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
-import { Slots } from './slots.ts'
+import { Slots, SlotsByPeer } from './slots.ts'
 
 /** Held in memory until it is read. */
 const WHOLE_BYTES_MAX = 8 * 1024 * 1024
 /** Concurrent transfers, for the open network and again for all others; each holds a blob or a window of pieces in memory. */
 const AT_ONCE_MAX = 8
+/** For each user without rights: as many layers as Docker pulls at once. */
+const AT_ONCE_PER_USER_MAX = 3
 /** Pieces per request; two requests are in flight. */
 const GET_PIECES = 4
 /** Idle timeout before trying the next peer. A member gets longer while its streams together deliver a piece in this time. */
@@ -61,7 +63,7 @@ export class PassThrough implements AsyncDisposable {
   readonly #deliveries = new Deliveries(QUIET_MS_MAX)
   readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
   /** Separate, because a stalled read keeps its slot. */
-  readonly #slotsWithoutRights = new Sides(() => new Slots(AT_ONCE_MAX))
+  readonly #slotsWithoutRights = new Sides(() => new SlotsByPeer(AT_ONCE_PER_USER_MAX, AT_ONCE_MAX))
   #count = 0
   #lastBytes = 0
   #lastMs: number | undefined
@@ -89,7 +91,7 @@ export class PassThrough implements AsyncDisposable {
     const peers = new Peers(digest, options, this.#sessions, { ...this.#init, deliveries: this.#deliveries })
     try {
       await part?.untilResumed()
-      held.defer(await this.#slotsFor(asked.signal).of(options.network).take(options.signal))
+      held.defer(await this.#takeSlot(asked.signal, sideOf(options.network), options.signal))
       for (;;) {
         const listed = await peers.next()
         if (listed === undefined) throw peers.failure()
@@ -118,7 +120,7 @@ export class PassThrough implements AsyncDisposable {
     read: (from: number, signal: AbortSignal) => AsyncIterable<Uint8Array>,
     signal: AbortSignal,
   ): Promise<BlobSource> {
-    const free = await this.#slotsFor(signal).closed.take(signal)
+    const free = await this.#takeSlot(signal, 'closed', signal)
     this.#note(digest, sizeBytes)
     return {
       sizeBytes,
@@ -127,8 +129,10 @@ export class PassThrough implements AsyncDisposable {
     }
   }
 
-  #slotsFor(reader: AbortSignal): Sides<Slots> {
-    return isWithoutRights(reader) ? this.#slotsWithoutRights : this.#slots
+  #takeSlot(reader: AbortSignal, side: Side, signal: AbortSignal): Promise<() => void> {
+    const account = accountWithoutRights(reader)
+    if (account === undefined) return this.#slots[side].take(signal)
+    return this.#slotsWithoutRights[side].take(String(account), signal)
   }
 
   #note(digest: Digest, sizeBytes: number): void {

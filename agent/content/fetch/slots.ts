@@ -46,7 +46,7 @@ export class Slots {
   }
 }
 
-/** A limit per peer combined with a global one. */
+/** A limit per peer or user combined with a global one. */
 export class SlotsByPeer {
   readonly #each: number
   readonly #all: Slots
@@ -69,8 +69,10 @@ export class SlotsByPeer {
       freeOne = await entry.slots.take(signal)
       const freeAll = await this.#all.take(signal)
       return () => {
+        if (freeOne === undefined) return
         freeAll()
-        freeOne?.()
+        freeOne()
+        freeOne = undefined
         leave()
       }
     } catch (error) {

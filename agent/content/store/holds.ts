@@ -14,18 +14,23 @@ export type FdOf = () => number | undefined
 
 type Hold = { digest: Digest; cut: (() => void) | undefined; fdOf: FdOf | undefined; deletedInode?: bigint }
 
-const cuts = new WeakMap<AbortSignal, () => void>()
+const marks = new WeakMap<AbortSignal, { cut: () => void; account: number }>()
 
 /**
  * Marks the signal of a request from someone without rights. `cut` must end the request, so that it closes what it has opened.
- * Signals derived from this one are not marked.
+ * Signals derived from this one are not marked. `account` is the local user, if there is one.
  */
-export function markWithoutRights(reader: AbortSignal, cut: () => void): void {
-  cuts.set(reader, cut)
+export function markWithoutRights(reader: AbortSignal, cut: () => void, account = -1): void {
+  marks.set(reader, { cut, account })
 }
 
 export function isWithoutRights(reader: AbortSignal): boolean {
-  return cuts.has(reader)
+  return marks.has(reader)
+}
+
+/** Undefined for a reader with rights. */
+export function accountWithoutRights(reader: AbortSignal): number | undefined {
+  return marks.get(reader)?.account
 }
 
 export class Holds {
@@ -41,7 +46,7 @@ export class Holds {
 
   /** Returns an idempotent release function. */
   add(digest: Digest, reader?: AbortSignal, fdOf?: FdOf): () => void {
-    const hold = { digest, cut: reader && cuts.get(reader), fdOf }
+    const hold = { digest, cut: reader && marks.get(reader)?.cut, fdOf }
     this.#byDigest.set(digest, (this.#byDigest.get(digest) ?? new Set<Hold>()).add(hold))
     this.#countIfDeleted(hold)
     return () => this.#release(hold)

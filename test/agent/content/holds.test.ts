@@ -24,9 +24,9 @@ import { ContentNode, never, Peer, Store } from './peers.ts'
 const LARGE = Buffer.alloc(24 * 1024 * 1024, '\r\0\0\0\0\0\0\0nix-archive-1')
 const network = OPEN_NETWORK_ID
 
-function withoutRights(): AbortSignal {
+function withoutRights(account?: number): AbortSignal {
   const reader = new AbortController()
-  markWithoutRights(reader.signal, () => reader.abort())
+  markWithoutRights(reader.signal, () => reader.abort(), account)
   return reader.signal
 }
 
@@ -93,11 +93,19 @@ test('a fetch from members is refused at once if it does not fit beside one that
   expect(await codeOf('2')).toBe('not-found')
 })
 
-test('readers without rights cannot take every slot for pass-through', async () => {
+test('a user without rights cannot take every slot for pass-through', async () => {
   using store = new Store()
   await using passThrough = new PassThrough({ streams: {} as never, log: store.log })
   const pass = (reader: AbortSignal) => passThrough.openFrom({ digest: '', sizeBytes: 1 }, () => ({}) as never, reader)
-  for (let nth = 0; nth < 9; nth++) void pass(withoutRights())
+  for (let nth = 0; nth < 9; nth++) {
+    void pass(withoutRights(1000))
+    // Closing twice must not reset the user's count.
+    void pass(withoutRights(1000)).then((source) => Promise.all([source.close?.(), source.close?.()]))
+    await nextTurn()
+  }
+  await expect(Promise.race([pass(withoutRights(1001)), nextTurn()])).resolves.toBeDefined()
+  for (let nth = 0; nth < 9; nth++) void pass(withoutRights(nth))
+  await nextTurn()
   await expect(pass(never)).resolves.toBeDefined()
 })
 
