@@ -4,6 +4,7 @@
  */
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { PIECE_BYTES } from '../../protocols/pieces/tree.ts'
+import { markWithoutRights } from '../content/store/holds.ts'
 import { type Kind, RealiseOrder, type WantedNar } from './realise-order.ts'
 
 /** More would take bandwidth from the NAR that Nix is waiting for. Many small NARs fit in one round trip. */
@@ -81,6 +82,8 @@ export class Prefetch implements AsyncDisposable {
   #start(digest: Digest, sizeBytes: number): void {
     if (this.#running.has(digest)) return
     const ahead = { sizeBytes, since: this.#now(), stop: new AbortController(), isHere: false }
+    // Any user can cause a prefetch.
+    markWithoutRights(ahead.stop.signal, () => ahead.stop.abort())
     this.#ahead.set(digest, ahead)
     this.#aheadBytes += sizeBytes
     const kind = kindOf(sizeBytes)

@@ -161,7 +161,10 @@ export class FetchJob {
     if (init.isResumed) this.#gaveMs = performance.now()
     this.#outcomes = new Outcomes(init.digest, init.onFault)
     this.#filling = new Filling({
-      fetching: this.#fetching,
+      fetching: {
+        ...this.#fetching,
+        stop: () => this.cancel(new AgentError('limit', 'no room: other content needed it')),
+      },
       self: init.self,
       blobs: init.blobs,
       // Shorter than the interval of #relieve, so that a list that brings nothing goes at the first check.

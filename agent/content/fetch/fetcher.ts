@@ -158,6 +158,8 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     const arrival = { digest, network: options.network, sparesReaders: isWithoutRights(options.signal) }
     // By the time this returns, the blob is stored or its partial file has a promise.
     using _room = this.#jobs.has(digest) ? undefined : blobs.expect(options.sizeBytes ?? 0, arrival)
+    // Only now do the caller's rights count, since pass-through is also better than stopping another user's fetch.
+    using _held = { [Symbol.dispose]: blobs.hold(digest, options.signal) }
     const blob = this.#init.downloads?.enter(digest, options)
     try {
       const source = await this.#open(digest, options, blob)

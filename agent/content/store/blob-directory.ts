@@ -24,6 +24,8 @@ export type Fetching = {
   repository?: string
   isUnrequested?: boolean
   isSizeKnown?: boolean
+  /** Ends the fetch, because its room is needed. */
+  stop?: () => void
 }
 
 export function blobPath(directory: string, digest: Digest): string {

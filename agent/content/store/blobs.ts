@@ -7,7 +7,7 @@
  *
  * A blob is written, synced and renamed before it gets its row. Blobs that can be fetched again are marked and synced
  * later (late-sync.ts). Eviction removes the least recently used blobs, starting with those from the open network, except
- * those that are pinned, open or being fetched. If that is not enough, readers without rights lose theirs (holds.ts).
+ * those that are pinned, open or being fetched. If that is not enough, readers without rights lose theirs (holds.ts), and then their fetches.
  * The quota counts content bytes, not file system blocks.
  *
  * Only bytes that have arrived take room or evict anything. A size is just a claim until then, so it is only checked (`checkRoom`, `expect`).
@@ -58,6 +58,7 @@ export type BlobsInit = {
 
 /** The blob that room is made for. */
 type Arrival = Pick<WriteOptions, 'isUnrequested'> & {
+  digest?: Digest
   /** It must fit without cutting off a reader. */
   sparesReaders?: boolean
 }
@@ -73,8 +74,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
   readonly #now: () => number
   readonly #freeBytes: () => number | undefined
   readonly #holds = new Holds()
-  /** Digests whose partial file a fetch is working on. */
-  readonly #fetching = new Set<Digest>()
+  /** Digests whose partial file a fetch is working on, and how to stop it. */
+  readonly #fetching = new Map<Digest, Fetching['stop']>()
   readonly #partials = new Map<Digest, PartialRoom>()
   /** The sizes of running fetches that later ones must leave room for, so that those are refused at once and not half-way. */
   readonly #promised = new Map<Digest, number>()
@@ -293,9 +294,9 @@ export class Blobs implements BlobStore, AsyncDisposable {
     this.#bytes += sizeBytes
   }
 
-  /** A fetch works on the partial file: it is not evictable until `endPartial`. */
-  beginPartial(digest: Digest): void {
-    this.#fetching.add(digest)
+  /** A fetch works on the partial file: it is not evictable until `endPartial`, unless only users without rights want it. */
+  beginPartial(digest: Digest, stop?: () => void): void {
+    this.#fetching.set(digest, stop)
   }
 
   /**
@@ -354,7 +355,8 @@ export class Blobs implements BlobStore, AsyncDisposable {
     const missingBytes = this.#missingBytes(blob.digest, sizeBytes)
     if (missingBytes === 0) return
     let promisedBytes = 0
-    for (const [digest, bytes] of others) if (digest !== blob.digest) promisedBytes += this.#missingBytes(digest, bytes)
+    for (const [digest, bytes] of others)
+      if (digest !== blob.digest && !this.#givesWay(digest, blob)) promisedBytes += this.#missingBytes(digest, bytes)
     this.#toFitQuota(missingBytes + promisedBytes, sizeBytes, blob)
     this.#toFitDisk(missingBytes, blob)
   }
@@ -489,8 +491,9 @@ export class Blobs implements BlobStore, AsyncDisposable {
     return undefined
   }
 
-  /** The least recently used blobs, those from the open network first, and then what readers without rights keep. */
-  *#freeable({ isUnrequested, sparesReaders }: Arrival): Iterable<Room> {
+  /** The least recently used blobs, those from the open network first, and then what readers without rights keep or fetch. */
+  *#freeable(arrival: Arrival): Iterable<Room> {
+    const { isUnrequested, sparesReaders } = arrival
     const seen = new Set<string>()
     const spared: Room[] = []
     let spareBytes = this.#quotaBytes * READERS_SHARE
@@ -513,6 +516,23 @@ export class Blobs implements BlobStore, AsyncDisposable {
       }
     }
     yield* spared
+    for (const digest of this.#fetching.keys()) {
+      const sizeBytes = this.#partials.get(digest)?.heldBytes ?? 0
+      if (sizeBytes > 0 && this.#givesWay(digest, arrival)) yield { sizeBytes, free: () => this.#stopFetch(digest) }
+    }
+  }
+
+  /** A fetch that only users without rights want leaves its room to a write, or to a blob that someone with rights holds. */
+  #givesWay(fetched: Digest, { digest, isUnrequested, sparesReaders }: Arrival): boolean {
+    if (isUnrequested || sparesReaders || (digest !== undefined && this.#holds.mayCut(digest))) return false
+    return this.#fetching.get(fetched) !== undefined && this.#holds.mayCut(fetched)
+  }
+
+  #stopFetch(digest: Digest): void {
+    this.#log.info({ digest }, 'blob.readers_cut')
+    this.#fetching.get(digest)?.()
+    const partial = this.index.partial(digest)
+    if (partial) this.dropPartial(partial)
   }
 
   #takeFromReaders(one: Evictable): void {

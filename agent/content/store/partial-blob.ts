@@ -63,7 +63,7 @@ export class PartialBlob implements PartSource {
 
   /** Checks for room, opens or creates the file, and checks what an earlier run left in it. */
   static async open(blobs: Blobs, fetching: Fetching, list: PieceList, signal: AbortSignal): Promise<PartialBlob> {
-    blobs.beginPartial(fetching.digest)
+    blobs.beginPartial(fetching.digest, fetching.stop)
     let file: FileHandle | undefined
     try {
       blobs.keepPartial(fetching, list.sizeBytes)

@@ -3,6 +3,7 @@ import { describe, expect, onTestFinished, test } from 'vitest'
 import type { FetchOptions } from '../../../agent/content/content.ts'
 import { PassThrough } from '../../../agent/content/fetch/pass-through.ts'
 import { OPEN_NETWORK_ID } from '../../../agent/content/publication-key.ts'
+import { markWithoutRights } from '../../../agent/content/store/holds.ts'
 import type { PieceHolder } from '../../../protocols/pieces/exchange.ts'
 import { PIECE_BYTES } from '../../../protocols/pieces/tree.ts'
 import { pattern } from '../../protocols/pieces/pattern.ts'
@@ -145,6 +146,27 @@ describe('a size that a peer only states', () => {
     expect(() => blobs.checkRoom(1, { digest: decoy(1) })).toThrow(/no room/)
     blobs.endPartial(WANTED)
     blobs.checkRoom(1, { digest: decoy(1) })
+  })
+
+  test.each([0, 1])('for a user without rights gives way only to one with them, after %i responses', async (gets) => {
+    const [here, member] = await Promise.all([node({ quotaBytes: QUOTA_BYTES, ...PATIENT }), node()])
+    const { digest } = await member.store.publish(pattern(QUOTA_BYTES), HOME)
+    const from = (peer: { peerId: string }, hasRights: boolean) => {
+      const options = { ...fromStranger(peer), network: HOME, sizeBytes: QUOTA_BYTES }
+      if (!hasRights) markWithoutRights(options.signal, () => undefined)
+      return options
+    }
+    const slow = await stating(QUOTA_BYTES, hanging, gets)
+    const stalled = here.fetcher.fetch(WANTED, from(slow, false)).catch(({ code }) => code)
+    {
+      await using _joined = await opened(here, from(slow, true))
+      await until(() => here.fetcher.fetchedBytes >= gets)
+      await expect(here.fetcher.fetch(digest, from(member, true))).rejects.toThrow('no room')
+    }
+    await expect(here.fetcher.fetch(digest, from(member, false))).rejects.toThrow('no room')
+    await here.fetcher.fetch(digest, from(member, true))
+    if (gets > 0) expect(await stalled).toBe('limit')
+    expect(here.store.blobs.excessBytes).toBe(0)
   })
 
   /** Resolves once the source's list is in use. */
