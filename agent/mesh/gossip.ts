@@ -20,8 +20,11 @@ import {
 } from '@libp2p/gossipsub'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
+import { siteOf } from './addresses.ts'
+import { groupOf } from './connections.ts'
 import { guardIntake, type PeerTurn, type SenderCheck, Turns } from './limits/gossip-intake.ts'
 import { dropOverflow, keepStreams, QUEUED_BYTES_MAX } from './limits/gossip-output.ts'
+import { inTurns } from './limits/yielding.ts'
 
 type TopicScoreParams = NonNullable<GossipsubOpts['scoreParams']['topics']>[string]
 
@@ -101,7 +104,25 @@ export function makeGossip(components: GossipSubComponents, turn?: PeerTurn): Go
   guardIntake(pubsub, RPC_BYTES_MAX, turn)
   dropOverflow(pubsub, RPC_BYTES_MAX)
   keepStreams(pubsub, (peer) => components.connectionManager.getConnections(peer))
+  if (turn) advertiseByRange(pubsub, components.connectionManager)
   return pubsub
+}
+
+/**
+ * One stranger's keys can fill the mesh. Other peers then depend on the message ids that gossipsub advertises to a few peers outside it, so address
+ * ranges take turns for those. Advertising to all would add much to an idle node's traffic.
+ */
+function advertiseByRange(pubsub: GossipSub, connections: GossipSubComponents['connectionManager']): void {
+  const insides = pubsub as unknown as Internals
+  const emit = insides.doEmitGossip.bind(pubsub)
+  insides.doEmitGossip = (topic, shuffledPeerIds, messageIds) => {
+    if (messageIds.length === 0) return
+    const { Dlazy, gossipFactor } = insides.opts
+    const sites = new Map(connections.getConnections().map((one) => [one.remotePeer.toString(), siteOf(groupOf(one))]))
+    const ranked = inTurns([...shuffledPeerIds], (peerId) => sites.get(peerId) ?? '')
+    for (const { one } of ranked.slice(0, Math.max(Dlazy, gossipFactor * ranked.length)))
+      emit(topic, new Set([one]), messageIds)
+  }
 }
 
 /**
@@ -211,7 +232,8 @@ const RESULTS: Record<Verdict, TopicValidatorResult> = {
 /** Not in gossipsub's interface; in its class, 17.x. */
 type Internals = {
   /** Read whenever a peer is scored, so that topics may be added while it runs. */
-  opts: { scoreParams: { topics: Record<string, TopicScoreParams> } }
+  opts: { scoreParams: { topics: Record<string, TopicScoreParams> }; Dlazy: number; gossipFactor: number }
+  doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
   mcache: { getGossipIDs(topics: Set<string>): Map<string, Uint8Array[]> }
   /** Goes out with the next message to the peer, or at the next heartbeat. */
   gossip: Map<string, { topicID: string; messageIDs: Uint8Array[] }[]>

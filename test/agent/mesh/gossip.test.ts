@@ -34,9 +34,23 @@ async function gossiping() {
 type Internals = {
   streamsOutbound: Map<string, { rawStream: Stream }>
   sendRpc(peerId: string, rpc: object): boolean
+  doEmitGossip(topic: string, peerIds: Set<string>, messageIds: Uint8Array[]): void
+  gossip: Map<string, unknown>
 }
 const insidesOf = (host: Host) => pubsubOf(host) as unknown as Internals
 const streamOf = (from: Host, to: Host) => insidesOf(from).streamsOutbound.get(to.peerId)?.rawStream
+
+test('the open network advertises a message to a peer although another range has many keys', async () => {
+  const { a, b } = await gossiping()
+  const insides = insidesOf(a)
+  // Peers without a connection count as one range.
+  const peerIds = new Set(Array.from({ length: 60 }, (_, nth) => `peer ${nth}`)).add(b.peerId)
+  for (let nth = 0; nth < 10; nth++) {
+    insides.doEmitGossip('/test/topic', peerIds, [randomBytes(32)])
+    expect([insides.gossip.has(b.peerId), insides.gossip.size]).toEqual([true, 15])
+    insides.gossip.clear()
+  }
+})
 
 describe('gossip to a connected peer', () => {
   test('drops messages while the peer is behind, and keeps its stream', async () => {
