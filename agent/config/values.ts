@@ -273,12 +273,24 @@ export function list(kind: Kind<string>): Kind<string[]> {
 
 /** A refused value, for an error message. It may be a secret in the wrong place: a URL's login or path, a token, or a Nix secret key. */
 export function quoted(raw: unknown): string {
-  return (JSON.stringify(raw) ?? String(raw))
-    .replace(
-      /:\/\/[^"]*/g,
-      (rest) => `://${rest.slice(Math.max(3, rest.lastIndexOf('@') + 1)).replace(/([/?]).+/, '$1…')}`,
-    )
-    .replace(/\bun1[a-z2-7]{20,}|[\w+/]{86}==/g, '…')
+  const shown = (text: string) =>
+    JSON.stringify(withoutLoginAndPath(text.replace(/\bun1[a-z2-7]{20,}|[\w+/]{86}==/g, '…')))
+  return (JSON.stringify(raw) ?? String(raw)).replace(/"(?:[^"\\]|\\.)*"/g, (text) => shown(JSON.parse(text)))
+}
+
+/** A mistyped URL may lack its scheme. Absolute paths, multiaddrs and prefix lengths stay. */
+function withoutLoginAndPath(text: string): string {
+  if (/^\/[^/][^@?]*$/.test(text) && !text.includes('://')) return text
+  const [scheme = ''] = /^[\w+.=-]*:\/\//.exec(text) ?? []
+  // The slash may be part of a password, or the @ part of a path.
+  if (/[/?&#]/.test(text.slice(scheme.length, text.lastIndexOf('@') + 1))) return `${scheme}…`
+  const rest = text.slice(Math.max(scheme.length, text.lastIndexOf('@') + 1))
+  return scheme + (scheme === '' && text.includes('@') ? '…@' : '') + rest.replace(/([/?&#])(?!\d{1,3}$).+/s, '$1…')
+}
+
+/** An unknown key of a URL's query, for an error message. Unless it is a short word, it may be a token. */
+export function quotedOption(key: string): string {
+  return quoted(/^[a-z_-]{1,15}$/.test(key) ? key : '…')
 }
 
 function showSize(bytes: number): string {

@@ -7,6 +7,7 @@ import {
   list,
   optionalPath,
   quoted,
+  quotedOption,
   URL_PATTERN,
   type ValuesOf,
 } from '../config/values.ts'
@@ -73,7 +74,7 @@ const upstream: Kind<string> = {
     if (url.username !== '' || url.password !== '')
       throw new Error('must not have a password in its URL; use netrc_file')
     const other = [...url.searchParams.keys()].find((name) => name !== 'network')
-    if (other !== undefined) throw new Error(`accepts only ?network=NAME, not ${quoted(other)}`)
+    if (other !== undefined) throw new Error(`accepts only ?network=NAME, not ${quotedOption(other)}`)
     return raw as string
   },
   show: (value) => value,

@@ -8,6 +8,7 @@ import {
   optionalPath,
   path,
   quoted,
+  quotedOption,
   text,
   URL_PATTERN,
   type ValuesOf,
@@ -26,7 +27,7 @@ export const registry: Kind<string> = {
     if (url.username !== '' || url.password !== '')
       throw new Error('must not have a password in its URL: log in with `podman login`')
     const other = [...url.searchParams.keys()].find((name) => name !== 'network' && name !== 'prefix')
-    if (other !== undefined) throw new Error(`accepts only ?prefix=NAME and ?network=NAME, not ${quoted(other)}`)
+    if (other !== undefined) throw new Error(`accepts only ?prefix=NAME and ?network=NAME, not ${quotedOption(other)}`)
     if (!/^[a-z0-9]+(?:[._-]+[a-z0-9]+)*$/.test(registryPrefix(url)))
       throw new Error(`must have a prefix like docker.io, not ${quoted(registryPrefix(url))}`)
     return raw as string

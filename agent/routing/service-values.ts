@@ -3,7 +3,7 @@
  * single line without spaces, so it also fits in a flag or an environment variable.
  */
 import { isGoodName, LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN } from '../../protocols/membership/words.ts'
-import { type Kind, quoted } from '../config/values.ts'
+import { type Kind, quoted, quotedOption } from '../config/values.ts'
 import { parseServiceName } from './internal-names.ts'
 
 export const PROTOS = ['tcp', 'udp', 'http'] as const
@@ -106,7 +106,7 @@ export function endpointIn(text: string): { host: string; port: number } {
 
 function parts(text: string, known: readonly string[]) {
   const [, name = '', where = '', search = ''] = WRITTEN_PATTERN.exec(text) ?? []
-  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text.replace(/\?.+/s, '?…'))}`)
+  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text)}`)
   const query = new URLSearchParams(search)
   const keys = [...query.keys()]
   const other = keys.find((key) => !known.includes(key))
@@ -115,7 +115,7 @@ function parts(text: string, known: readonly string[]) {
     const isSecret = keys.slice(0, keys.indexOf(other)).includes('check')
     const which = isSecret
       ? 'an unknown option after its check (write & in a check as %26)'
-      : `the unknown option ${quoted(other)}`
+      : `the unknown option ${quotedOption(other)}`
     throw new Error(`has ${which}; valid options are ${known.join(', ')}`)
   }
   return { name, query, ...endpointIn(where) }
