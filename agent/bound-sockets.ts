@@ -45,8 +45,8 @@ export function isBoundTo({ address, port }: BoundSocket, place: { host: string;
   return port === place.port && address === addressInTable(place.host)
 }
 
-/** Whether a program accepts TCP connections on exactly this loopback address and port. */
-export function isListenedOn(place: { host: string; port: number }, sockets = boundSockets('tcp')): boolean {
+/** Whether one of the sockets listens on exactly this loopback address and port. */
+export function isListenedOn(place: { host: string; port: number }, sockets: readonly BoundSocket[]): boolean {
   return sockets.some((socket) => isBoundTo({ ...socket, address: socket.address.replace(MAPPED_PATTERN, '') }, place))
 }
 

@@ -4,13 +4,15 @@
  */
 import { readSync, writeSync } from 'node:fs'
 import { isIPv4, type Socket } from 'node:net'
-import { addressInTable } from '../bound-sockets.ts'
+import { addressInTable, boundSockets, isListenedOn, type Protocol } from '../bound-sockets.ts'
 
 const AF = { inet: 2, inet6: 10, netlink: 16 }
 const SOCK = { datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
 const NETLINK_SOCK_DIAG = 4
 const SOCK_DIAG_BY_FAMILY = 20
 const NLM_F_REQUEST = 1
+const NLM_F_DUMP = 0x300
+const NLMSG_DONE = 3
 const IPPROTO = { tcp: 6, udp: 17 }
 const TCP_LISTEN = 10
 const LOOPBACK_DEVICE = 1
@@ -18,12 +20,16 @@ const LOOPBACK_DEVICE = 1
 const REQUEST = { type: 4, flags: 6, family: 16, protocol: 17, ports: 24, from: 28, to: 44, device: 60, cookie: 64 }
 const REQUEST_BYTES = 72
 /** Offsets in nlmsghdr and the inet_diag_msg after it. */
-const REPLY = { type: 4, state: 17, uid: 80, inode: 84 }
+const REPLY = { type: 4, error: 16, family: 16, state: 17, address: 24, uid: 80, inode: 84 }
 
 type End = { address: string; port: number }
 
+const NOWHERE: End = { address: '0.0.0.0', port: 0 }
+
 const reply = Buffer.alloc(1_024)
 let opening: Promise<number> | undefined
+/** The connection once it is open, for each protocol that the kernel answers for. */
+const opened = new Map<Protocol, number>()
 
 /** The user who holds the other end of an accepted connection open. Undefined if nobody on this machine does, or the kernel cannot tell. */
 export async function ownerOfClient(socket: Socket): Promise<number | undefined> {
@@ -43,14 +49,32 @@ export async function sendersAt(receiver: End): Promise<((sender: End) => number
   return ownerOfSender(receiver) === undefined ? undefined : ownerOfSender
 }
 
-function ownerOf(fd: number, protocol: number, first: End, second: End): number | undefined {
+/** Whether a program listens on exactly this IPv4 address and port. It reads the whole table, which any user can inflate, only if it cannot ask. */
+export function hasListener(place: { host: string; port: number }, protocol: Protocol = 'tcp'): boolean {
+  void connection()
+  const fd = opened.get(protocol)
+  const end = { address: place.host, port: place.port }
+  const request = protocol === 'tcp' ? requestFor(IPPROTO.tcp, end, NOWHERE) : requestFor(IPPROTO.udp, NOWHERE, end)
+  if (fd === undefined || !ask(fd, request)) return isListenedOn(place, boundSockets(protocol))
+  // An IPv6 socket has an IPv4 address in its last four bytes.
+  const at = REPLY.address + (reply[REPLY.family] === AF.inet6 ? 12 : 0)
+  return reply.readUInt16LE(REPLY.type) === SOCK_DIAG_BY_FAMILY && reply.subarray(at, at + 4).join('.') === place.host
+}
+
+/** Whether `reply` has the answer. */
+function ask(fd: number, request: Buffer): boolean {
   try {
     // The kernel has answered by the time that the write returns.
-    writeSync(fd, requestFor(protocol, first, second))
+    writeSync(fd, request)
     readSync(fd, reply)
+    return true
   } catch {
-    return undefined
+    return false
   }
+}
+
+function ownerOf(fd: number, protocol: number, first: End, second: End): number | undefined {
+  if (!ask(fd, requestFor(protocol, first, second))) return undefined
   // If the client is gone, the kernel reports a server that listens on its port.
   const isFound = reply.readUInt16LE(REPLY.type) === SOCK_DIAG_BY_FAMILY && reply[REPLY.state] !== TCP_LISTEN
   return isFound && reply.readUInt32LE(REPLY.inode) !== 0 ? reply.readUInt32LE(REPLY.uid) : undefined
@@ -65,7 +89,15 @@ function connection(): Promise<number> {
 async function open(): Promise<number> {
   const { default: koffi } = await import('koffi')
   const socket = koffi.load(null).func('int socket(int domain, int type, int protocol)')
-  return socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK_SOCK_DIAG) as number
+  const fd: number = socket(AF.netlink, SOCK.datagram | SOCK.nonBlocking | SOCK.closeOnExec, NETLINK_SOCK_DIAG)
+  for (const protocol of ['tcp', 'udp'] as const) {
+    // A lookup fails alike for a missing socket and a missing kernel module. A listing of no states has one reply, which tells.
+    const request = requestFor(IPPROTO[protocol], NOWHERE, NOWHERE)
+    request.writeUInt16LE(NLM_F_REQUEST | NLM_F_DUMP, REQUEST.flags)
+    if (ask(fd, request) && reply.readUInt16LE(REPLY.type) === NLMSG_DONE && reply.readInt32LE(REPLY.error) === 0)
+      opened.set(protocol, fd)
+  }
+  return fd
 }
 
 function requestFor(protocol: number, first: End, second: End): Buffer {

@@ -1,7 +1,7 @@
 /** Whether a browser on this machine reaches a web app at `http://NAME/`. */
 import { lookup } from 'node:dns/promises'
 import { untilAborted, withTimeout } from '../abort.ts'
-import { isListenedOn } from '../bound-sockets.ts'
+import { hasListener } from '../http/socket-owner.ts'
 import type { NameList } from './api.ts'
 
 /** The agent answers in milliseconds; a slower resolver is asking somebody else. */
@@ -14,6 +14,6 @@ export async function answersByName(name: string, list: () => NameList | Promise
   const addresses = found.map(({ address }) => address)
   const { names } = await list()
   const own = names.find((one) => one.name === name && one.ports.includes(HTTP_PORT))?.address
-  const isSafe = (host: string) => host.startsWith('127.') && (host === own || !isListenedOn({ host, port: HTTP_PORT }))
+  const isSafe = (host: string) => host.startsWith('127.') && (host === own || !hasListener({ host, port: HTTP_PORT }))
   return own !== undefined && addresses.includes(own) && addresses.every(isSafe)
 }

@@ -20,10 +20,10 @@ import { once } from 'node:events'
 import { createServer, type Socket } from 'node:net'
 import { OFFERS_PER_NODE_MAX } from '../../protocols/service/service.ts'
 import { withTimeout } from '../abort.ts'
-import { type BoundSocket, boundSockets, isListenedOn } from '../bound-sockets.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
+import { hasListener } from '../http/socket-owner.ts'
 import type { Log } from '../log.ts'
 import { readChecked } from '../routing/checked-reader.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
@@ -67,6 +67,7 @@ const LISTED_PREFIX = '_listed.'
 
 type Listener = AsyncDisposable & { readonly port: number; readonly isUdp: boolean }
 type Fault = { port: number; code: 'used' | 'privileged' | 'moved' | 'failed'; reason: string }
+type Cause = 'lookup' | 'change'
 /** A name that is in use. */
 type Entry = {
   readonly name: string
@@ -114,6 +115,8 @@ export class NameListeners implements AsyncDisposable {
   readonly #entries = new Map<string, Entry>()
   /** The ports that each member has used for each name, and when each was last needed. */
   readonly #recentPorts = new Map<string, Map<string, number>>()
+  /** By name and port, those that another program had. For an hour only a lookup tries them again, or a member could keep announcing until that program restarts. */
+  readonly #taken = new Map<string, { error: unknown; atMs: number }>()
   readonly #stopping = new AbortController()
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   readonly #unsubscribe: () => void
@@ -164,7 +167,7 @@ export class NameListeners implements AsyncDisposable {
 
   async #hold(name: string, resolved: Resolved): Promise<Held> {
     const known = this.#entries.get(name)
-    const entry = known ?? (await this.#enqueue(() => this.#add(name, resolved, this.#now())))
+    const entry = known ?? (await this.#enqueue(() => this.#add(name, resolved, this.#now(), 'lookup')))
     if (entry === undefined) {
       const reason = `${serviceName(resolved)} has no address: too many names of its member or network were used in the last hour`
       this.#crowded = { fault: { name, port: 0, code: 'failed', reason }, atMs: this.#now() }
@@ -173,7 +176,7 @@ export class NameListeners implements AsyncDisposable {
     this.#use(entry)
     // The conflict may have been resolved since.
     if (known !== undefined && entry.faults.length > 0) {
-      entry.retry ??= this.#enqueue(() => this.#listen(entry, resolved)).finally(() => {
+      entry.retry ??= this.#enqueue(() => this.#listen(entry, resolved, 'lookup')).finally(() => {
         entry.retry = undefined
       })
       await entry.retry
@@ -196,7 +199,7 @@ export class NameListeners implements AsyncDisposable {
   #shadowed(name: string): Fault[] {
     const resolved = this.#resolve(name)
     const host = resolved && this.#ownPlace(resolved)?.address
-    if (host === undefined || !isListenedOn({ host, port: HTTP_PORT })) return []
+    if (host === undefined || !hasListener({ host, port: HTTP_PORT })) return []
     const reason = `http://${name}/ leads to another program, which listens on ${host}:${HTTP_PORT}`
     return [{ port: HTTP_PORT, code: 'failed', reason }]
   }
@@ -251,7 +254,7 @@ export class NameListeners implements AsyncDisposable {
     return own === undefined || (isWeb(resolved) && own.port !== HTTP_PORT && !isListed(name))
   }
 
-  async #add(name: string, resolved: Resolved, usedMs: number): Promise<Entry | undefined> {
+  async #add(name: string, resolved: Resolved, usedMs: number, cause: Cause): Promise<Entry | undefined> {
     const known = this.#entries.get(name)
     if (known !== undefined) return known
     const payer = this.#payerOf(name, resolved)
@@ -272,7 +275,7 @@ export class NameListeners implements AsyncDisposable {
       notedMs: usedMs,
       open: 0,
     }
-    await this.#listen(entry, resolved)
+    await this.#listen(entry, resolved, cause)
     this.#entries.set(name, entry)
     return entry
   }
@@ -301,14 +304,12 @@ export class NameListeners implements AsyncDisposable {
   }
 
   #watchOwnApps(): void {
-    let sockets: BoundSocket[] | undefined
     for (const entry of this.#entries.values()) {
       const { name, app } = entry
       if (app === undefined || !isGivenOut(entry)) continue
-      sockets ??= boundSockets('tcp')
-      if (isListenedOn({ host: app.address, port: app.port }, sockets) === app.isListening) continue
+      if (hasListener({ host: app.address, port: app.port }) === app.isListening) continue
       void this.#enqueue(async () => {
-        if (this.#entries.get(name) === entry) await this.#listen(entry, this.#resolve(name))
+        if (this.#entries.get(name) === entry) await this.#listen(entry, this.#resolve(name), 'change')
       })
     }
   }
@@ -319,11 +320,11 @@ export class NameListeners implements AsyncDisposable {
       const resolved = this.#resolve(isListed(name) ? name.slice(LISTED_PREFIX.length) : name)
       const entry = this.#entries.get(name)
       if (entry !== undefined) {
-        await this.#listen(entry, resolved)
+        await this.#listen(entry, resolved, 'change')
         if (resolved === undefined && entry.listeners.size === 0) this.#entries.delete(name)
       } else if (resolved !== undefined && this.#needsListeners(name, resolved)) {
         // Keep the old timestamp: an agent restart does not count as a use.
-        await this.#add(name, resolved, usedMs)
+        await this.#add(name, resolved, usedMs, 'change')
       }
     }
   }
@@ -340,6 +341,7 @@ export class NameListeners implements AsyncDisposable {
   }
 
   async #sweep(): Promise<void> {
+    for (const [key, { atMs }] of this.#taken) if (atMs < this.#now() - HOLD_MS) this.#taken.delete(key)
     for (const [key, ports] of this.#recentPorts)
       if ([...ports.values()].every((wantedMs) => wantedMs < this.#now() - HOLD_MS)) this.#recentPorts.delete(key)
     for (const entry of this.#entries.values()) {
@@ -359,7 +361,7 @@ export class NameListeners implements AsyncDisposable {
     // An application that is no longer offered may still move to all addresses.
     const own = resolved ? this.#ownPlace(resolved) : entry.app
     entry.wasRemote ||= own === undefined
-    entry.app = own && { ...own, isListening: isListenedOn({ host: own.address, port: own.port }) }
+    entry.app = own && { ...own, isListening: hasListener({ host: own.address, port: own.port }) }
     const instances = own === undefined && resolved ? resolved.instances : []
     for (const { port, proto, peerId, node } of instances) {
       const isUdp = proto === 'udp'
@@ -380,11 +382,11 @@ export class NameListeners implements AsyncDisposable {
   /** Whether this node offers the same service on that port, with an app that may need it on all addresses. A listener would take it while the app restarts. */
   #mayBlockOwnApp({ target }: Entry, port: number, isUdp: boolean): boolean {
     const host = this.#init.ownHost(target.network, target.service, port)
-    return host !== undefined && !isListenedOn({ host, port }, boundSockets(isUdp ? 'udp' : 'tcp'))
+    return host !== undefined && !hasListener({ host, port }, isUdp ? 'udp' : 'tcp')
   }
 
   /** `resolved` is undefined if no member offers the name any longer. */
-  async #listen(entry: Entry, resolved: Resolved | undefined): Promise<void> {
+  async #listen(entry: Entry, resolved: Resolved | undefined, cause: Cause): Promise<void> {
     // The old faults stay until the end, or a lookup meanwhile would get an address at which another program listens.
     const faults: Fault[] = []
     const wanted = this.#wanted(entry, resolved, faults)
@@ -397,7 +399,7 @@ export class NameListeners implements AsyncDisposable {
       if (entry.listeners.has(key)) continue
       if (port === entry.app?.port && !isGivenOut(entry)) continue
       try {
-        entry.listeners.set(key, isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port))
+        entry.listeners.set(key, await this.#open(entry, { port, isUdp }, cause))
       } catch (error) {
         if (!isExtra) faults.push(faultOf(entry.name, port, isUdp, error))
         // Many machines run a web server, so the name keeps its address; but port 80 leads to that server, and the owner should know.
@@ -408,6 +410,19 @@ export class NameListeners implements AsyncDisposable {
       }
     }
     entry.faults = faults
+  }
+
+  async #open(entry: Entry, { port, isUdp }: Pick<Listener, 'port' | 'isUdp'>, cause: Cause): Promise<Listener> {
+    const key = `${entry.name} ${isUdp ? 'udp' : 'tcp'} ${port}`
+    const taken = this.#taken.get(key)
+    if (taken !== undefined && cause === 'change' && port !== entry.app?.port) throw taken.error
+    this.#taken.delete(key)
+    try {
+      return isUdp ? await this.#listenUdp(entry, port) : await this.#listenTcp(entry, port)
+    } catch (error) {
+      if ((error as NodeJS.ErrnoException).code === 'EADDRINUSE') this.#taken.set(key, { error, atMs: this.#now() })
+      throw error
+    }
   }
 
   async #close({ listeners, refusing }: Entry, key: string): Promise<void> {

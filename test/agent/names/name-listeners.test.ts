@@ -209,6 +209,18 @@ describe('a name', () => {
     expect(await knock(await addressOf(listeners, 'web.club.internal'))).toBe('echo')
   })
 
+  it('does not take the port of a restarting server just because a member announces it again', async () => {
+    const listeners = start()
+    const server = await application('0.0.0.0')
+    expect(await listeners.hold('web.home.internal')).toHaveProperty('fault')
+    await server[Symbol.asyncDispose]()
+    const other = await freePort()
+    services.set(instance({ port }), instance({ port: other, node: 'board' }))
+    await until(() => listeners.list()[0]?.ports.includes(other), { what: 'the change is applied' })
+    expect(listeners.list()[0]?.ports).toEqual([other])
+    expect(await knock(await addressOf(listeners))).toBe('echo')
+  })
+
   it('takes a few ports at most for a member that moves its instance from one to the next', async () => {
     const listeners = start()
     const address = await addressOf(listeners)
