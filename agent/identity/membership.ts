@@ -229,6 +229,12 @@ export class Membership {
     return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
   }
 
+  /** For checks that get looser when a member lacks a grant. A delegate can suspend the grants for a name and restore them, so here they count. */
+  couldAllow(from: Judged, to: Judged, verb: string): boolean {
+    const uncontested = (member: Judged) => ({ ...this.subjectOf(member), isContested: () => false })
+    return decide(this.policy?.statement, uncontested(from), uncontested(to), verb).allowed
+  }
+
   /** Whether a member may use the verb on this node. Listings ask once per record, so each of the policy's verbs is decided only once per member. */
   allows(member: Judged, verb: string): boolean {
     const cover = this.policy && narrowestCover(this.policy.statement.grants, verb)
@@ -259,7 +265,9 @@ export class Membership {
     return {
       name: member.name,
       labels: this.labelsOf(member),
-      isContested: () => this.#contests?.has(member) ?? false,
+      // While the network does not run, no other member's claim can be checked.
+      isContested: () =>
+        this.#contests?.has(member) ?? !(this.isDraft || sameBytes(member.key, this.#chain.statement.subject)),
       get peerId() {
         peerId ??= peerIdOf(member.key)
         return peerId

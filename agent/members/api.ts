@@ -412,7 +412,7 @@ const labelResult = changedMember.extend({
 export type LabelResult = z.infer<typeof labelResult>
 
 const renameResult = changedMember.extend({
-  /** The policy mentioned the old name, and now has the new one instead. */
+  /** The policy mentioned the old name, and now has the member's peer id instead. */
   policyChanged: z.boolean(),
 })
 export type RenameResult = z.infer<typeof renameResult>

@@ -394,12 +394,7 @@ export class MemberRequests {
     const before = this.#policyOf(membership).grants
     const isShared = this.#views.roll(membership).some((one) => one.name === old && !sameBytes(one.key, key))
     const isItsOwn = !isShared && !issuer.naming.isDoubtful(membership, member, member.chain)
-    const grants = renamedGrants(before, old, name, isItsOwn)
-    checkFormerNames(
-      before,
-      grants ?? before,
-      this.#formerNames(membership).filter((one) => !sameBytes(one.key, key)),
-    )
+    const grants = renamedGrants(before, { name: old, peerId: peerIdOf(key) }, name, isItsOwn)
     if (grants !== undefined && membership.policy?.delegation !== undefined)
       throw new AgentError(
         'usage',

@@ -1,5 +1,5 @@
-/** Keeps a rename from changing who may do what. Denials need no care, since they name keys. */
-import { type Grant, namesIn } from '../../protocols/membership/policy.ts'
+/** Keeps a rename from changing who may do what. */
+import { type Grant, isException, namesIn, rulesOf } from '../../protocols/membership/policy.ts'
 import { fitsName } from '../../protocols/membership/statement.ts'
 import { AgentError } from '../error.ts'
 
@@ -7,14 +7,14 @@ import { AgentError } from '../error.ts'
 type Former = { readonly name: string; readonly current: string; readonly untilMs: number }
 
 /**
- * The grants with the old name replaced; undefined if they do not mention it. They follow the member only if the old name `isItsOwn`: no other
- * member has it, and no delegate chose it.
+ * The grants with the old name replaced by the member's key, which holds whichever certificate it uses; undefined if they do not mention it.
+ * They follow the member only if the old name `isItsOwn`: no other member has it, and no delegate chose it.
  *
  * @throws {AgentError} `usage` if the new name would gain or lose a grant
  */
 export function renamedGrants(
   grants: readonly Grant[],
-  old: string,
+  { name: old, peerId }: { name: string; peerId: string },
   name: string,
   isItsOwn: boolean,
 ): Grant[] | undefined {
@@ -32,8 +32,24 @@ export function renamedGrants(
       },
     )
   if (differing.length === 0) return undefined
-  const moved = (selector: string) => (selector === `name:${old}` ? `name:${name}` : selector)
-  return grants.map(({ from, to, allow }) => ({ from: moved(from), to: moved(to), allow }))
+  const moved = (selector: string) => (selector === `name:${old}` ? `peer:${peerId}` : selector)
+  const after = grants.map(({ from, to, allow }) => ({ from: moved(from), to: moved(to), allow }))
+  if (exceptionsIn(after) === exceptionsIn(grants)) return after
+  throw new AgentError(
+    'usage',
+    `a rename moves the grants for name:${old} to its key, where one would override a denial`,
+    {
+      next: `That grant has no effect now. Take it out of the policy first: see \`agent policy show\`.`,
+    },
+  )
+}
+
+/** Counts the pairs of a grant and a denial that yields to it. */
+function exceptionsIn(grants: readonly Grant[]): number {
+  const all = (kind: 'allow' | 'deny') =>
+    rulesOf(grants).flatMap(({ from, to, ...verbs }) => verbs[kind].map((verb) => ({ from, to, verb })))
+  const granted = all('allow')
+  return all('deny').reduce((sum, denial) => sum + granted.filter((one) => isException(one, denial)).length, 0)
 }
 
 /** @throws {AgentError} `usage` if a newly used name would also select a renamed member, through its old certificate */

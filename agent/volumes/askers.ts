@@ -44,7 +44,9 @@ export function refusalOf(deps: Deps, askedBy: string, key: string, op: VolumeRe
 export function expectSource({ network, catalog }: Deps, asker: Judged, key: string, peerId: string): void {
   const { membership, self } = network
   const name = nameOf(key)
-  const mayRead = ['use', 'hold'].some((verb) => membership.allows(asker, `volume:${verb} ${name}`))
+  const mayRead = [asker, memberOf(network, peerIdOf(asker.key)) ?? asker].some((one) =>
+    ['use', 'hold'].some((verb) => membership.couldAllow(one, membership.self, `volume:${verb} ${name}`)),
+  )
   if (!mayRead || membership.revocations.isRevoked(asker.key) || peerId === peerIdOf(asker.key)) return
   const writer = writerIn(new Map(catalog.told(key)).get(peerId))
   // This node may be the writer only because the asker has made it that.
@@ -68,7 +70,7 @@ function lackedAt(network: ClosedNetwork, asker: Judged | undefined, place: Plac
   const has = (from: Judged | undefined, to: Judged | undefined, verb: string) =>
     from !== undefined && to !== undefined && [use, verb].some((one) => membership.decide(from, to, one).allowed)
   const [node, writer] = [memberOf(network, place.peerId), memberOf(network, place.writer)]
-  const verb = [use, hold].find((one) => has(membership.self, node, one))
+  const verb = [use, hold].find((one) => node !== undefined && membership.couldAllow(membership.self, node, one))
   if (verb === undefined || has(asker, node, verb)) return undefined
   // Whoever may use the volume at its writer controls the copies anyway.
   return has(asker, writer, use) && has(writer, node, use) ? undefined : verb

@@ -299,7 +299,7 @@ export function isPartOf(inner: Access, outer: Access): boolean {
 }
 
 /** A denial yields only to a grant that is strictly narrower. */
-function isException(granted: Access, denial: Access): boolean {
+export function isException(granted: Access, denial: Access): boolean {
   return isPartOf(granted, denial) && !isPartOf(denial, granted)
 }
 

@@ -107,7 +107,7 @@ describe('a household', () => {
     )
     expect(await type(nas, 'member rename pi web', 1)).toContain('web is the name of a service')
     expect(await type(pi, 'member rename pi mine', 4)).toContain('only the root key')
-    expect(await type(nas, 'member rename laptop kids')).toContain('The policy now uses the new name')
+    expect(await type(nas, 'member rename laptop kids')).toContain('The policy now uses its peer id')
     await type(nas, 'member rename nas attic')
     await allSee([nas, laptop, pi], ['attic', 'kids', 'pi'])
     await type(nas, 'policy explain kids attic image:private app')

@@ -128,7 +128,7 @@ function addRename(line: CommandLine, parent: Command): void {
     const result = await client.post<RenameResult>(`${memberPath(ref)}/name`, { name, network })
     if (isJson) return terminal.json(result)
     terminal.print(`${printable(ref)} is now called ${name}${await inNetworkText(client, network)}.`)
-    if (result.policyChanged) terminal.print('  The policy now uses the new name.')
+    if (result.policyChanged) terminal.print('  The policy now uses its peer id instead of the old name.')
     if (!result.delivered) terminal.print('  It will take the name when it next connects to this machine.')
   })
 }

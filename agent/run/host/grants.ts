@@ -3,6 +3,7 @@
  * any because another member starts it. See protocols/run/spec.md.
  */
 import type { Member } from '../../../protocols/membership/certificate.ts'
+import { sameBytes } from '../../../protocols/membership/statement.ts'
 import type { App, Image } from '../../../protocols/run/app.ts'
 import { WHY_LENGTH_MAX } from '../../../protocols/run/instance.ts'
 import { AgentError } from '../../error.ts'
@@ -102,18 +103,17 @@ export class Grants {
    */
   missingService(member: Member, { app: { uses = [] }, askedBy }: Omit<Asked, 'name'>): Lack | undefined {
     const { network } = this.#deps
+    const { membership } = network
     const asker = this.memberOf(askedBy)
     for (const service of uses) {
       const verb = `service:connect ${service}`
-      const refusalOf = (from: Member, to: Member) => {
-        const decision = network.membership.decide(from, to, verb)
-        return decision.allowed || Buffer.compare(from.key, to.key) === 0 ? undefined : decision.missing
-      }
       for (const to of network.members.list()) {
-        if (to.peerId !== network.self && !network.membership.allows(to, `service:offer ${service}`)) continue
-        const missing = refusalOf(member, to)
-        if (missing !== undefined && (asker === undefined || refusalOf(asker, to) === undefined))
-          return { verb, missing }
+        if (to.peerId !== network.self && !membership.couldAllow(to, membership.self, `service:offer ${service}`))
+          continue
+        const decision = membership.decide(member, to, verb)
+        if (decision.allowed || sameBytes(member.key, to.key)) continue
+        if (asker === undefined || sameBytes(asker.key, to.key) || membership.couldAllow(asker, to, verb))
+          return { verb, missing: decision.missing }
       }
     }
     return undefined

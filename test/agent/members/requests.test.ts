@@ -363,7 +363,7 @@ describe('a preview', () => {
     }
     expect([[...before.difference(inside())], [...inside().difference(before)]]).toEqual([out, back])
     expect(plan.policyEffects?.includes('stolen gains api:admin') ?? false).toBe(
-      net.decide(stolen, net.self, 'api:admin').allowed,
+      net.couldAllow(stolen, net.self, 'api:admin'),
     )
   })
 

@@ -8,6 +8,7 @@ import { describe, expect, it } from 'vitest'
 import { Issuer } from '../../../agent/identity/issuing.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { effectsOf } from '../../../agent/members/policy-preview.ts'
+import { renamedGrants } from '../../../agent/members/renaming.ts'
 import { MembershipViews, type ViewsDeps } from '../../../agent/members/views.ts'
 import { contestedWarnings } from '../../../agent/members/warnings.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
@@ -17,8 +18,10 @@ import { NameContests } from '../../../agent/networks/name-contests.ts'
 import { type FindPeerDeps, findPeer } from '../../../agent/peers/find-peer.ts'
 import { findTarget } from '../../../agent/remote/carrier.ts'
 import { takesName } from '../../../agent/routing/member-names.ts'
+import { Grants } from '../../../agent/run/host/grants.ts'
 import { guestWarnings } from '../../../agent/vpn/guest-names.ts'
 import { issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
+import { grantsOf, type Rule } from '../../../protocols/membership/policy.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { isGoodName, looksLikeId } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -171,6 +174,31 @@ it('withholds the grants for a name from a member that switches certificates dur
   connected[0] = { ...asker, chain: chainAs(net.chain, 'db') }
   net.checkExpiry()
   expect(net.allows(asker, 'api:admin')).toBe(true)
+})
+
+it('gives no grants for another member’s name while the network does not run', () => {
+  const { net, issuer } = makeViews({})
+  issuer.setPolicy(net, [{ from: 'name:db', to: '*', allow: ['content:fetch'] }])
+  expect(net.allows({ name: 'db', key: publicKey, labels: {} }, 'content:fetch')).toBe(false)
+})
+
+it('does not open an app to a member who suspends the grants of the app’s asker', () => {
+  const { net, issuer } = makeViews({})
+  using _heeded = net.heed({ has: () => true, note: () => undefined, refresh: () => false })
+  issuer.setPolicy(net, [{ from: 'name:dev', to: '*', allow: ['service:connect vault'] }])
+  const named = (name: string) => ({ ...net.self, name, key: makeKey().publicKey })
+  const members = { list: () => [{ ...net.self, peerId: 'self' }] }
+  const grants = new Grants({ network: { self: 'self', membership: net, members, memberOf: named } } as never)
+  const app = { app: { uses: ['vault'] }, askedBy: 'dev' } as never
+  expect(grants.missingService(named('gate'), app)?.verb).toBe('service:connect vault')
+})
+
+it('moves a renamed member’s grants to its key, unless one would then override a denial', () => {
+  const grant = { from: 'name:db', to: '*', allow: ['service:connect web'], deny: [] }
+  const denial = { from: `peer:${peerId}`, to: '*', allow: [], deny: ['service:connect *'] }
+  const renamed = (...rules: Rule[]) => renamedGrants(grantsOf(rules), { name: 'db', peerId }, 'postgres', true)
+  expect(renamed(grant)).toMatchObject([{ from: `peer:${peerId}` }])
+  expect(() => renamed(grant, denial)).toThrow('override a denial')
 })
 
 it('warns of a member without a record that has a guest’s name, and withholds the grants for it', () => {

@@ -272,7 +272,7 @@ describe('a member that asks this node to act on a volume', () => {
       allowed: from !== liar.peerId || at.some(({ peerId }) => peerId === to),
     })
     const network = Object.assign(networkWith({}), { memberOf: get, nameOf: String })
-    Object.assign(network.membership, { self: self.peerId, decide, allows: () => true })
+    Object.assign(network.membership, { self: self.peerId, decide, allows: () => true, couldAllow: () => true })
     const catalog = new VolumeCatalog(network, new Inventory(openDatabase(':memory:')), self)
     const copy = { ...EMPTY, writers: [writerOn(nas)], holds: [nth(1)] }
     catalog.hear(nas.peerId, KEY, { seq: 1, body: bodyOf({ ...copy, writing: REAL }) })
@@ -321,6 +321,7 @@ describe('a member with volume:use only on this node, which asks early', () => {
       self: get(self.peerId),
       decide,
       allows: (from: Judged) => decide(from, network.membership.self).allowed,
+      couldAllow: (from: Judged, to: Judged) => decide(from, to).allowed,
       revocations: { isRevoked: () => liarIs.revoked },
     })
     const directory = mkdtempSync(join(tmpdir(), 'volume-'))
