@@ -1,5 +1,5 @@
 /** The root helper for volumes, with real images, mounts and btrfs. */
-import { execFileSync } from 'node:child_process'
+import { execFileSync, spawnSync } from 'node:child_process'
 import { randomBytes } from 'node:crypto'
 import * as fs from 'node:fs'
 import { open } from 'node:fs/promises'
@@ -171,8 +171,23 @@ describe('the helper for volumes', needs('btrfs'), () => {
         expect(() => execFileSync('ls', [place], { uid: NOBODY, gid: NOBODY, stdio: 'pipe' })).toThrow(
           'Permission denied',
         )
+      // Podman has a mount namespace of its own.
+      const seeing = () => String(spawnSync('grep', ['-ls', path, ...fs.globSync('/proc/[0-9]*/mountinfo')]).stdout)
+      expect(seeing()).not.toBe('')
+      await disks.hide(id)
+      await expect.poll(seeing).toBe('')
     },
   )
+
+  it("keeps a mount inside one user's view of a volume out of the others", async () => {
+    const id = await image()
+    fs.mkdirSync(join(await attach(id), 'inner'))
+    const inner = join(await disks.expose(id, PODMAN_UID), 'inner')
+    execFileSync('mount', ['-t', 'tmpfs', id, inner])
+    const mounts = fs.readFileSync('/proc/self/mounts', 'utf8').split('\n')
+    execFileSync('umount', [inner])
+    expect(mounts.filter((line) => line.startsWith(id))).toEqual([expect.stringContaining(inner)])
+  })
 
   it('reads files, and follows no link', async () => {
     const id = await image()

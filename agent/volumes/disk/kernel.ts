@@ -27,7 +27,7 @@ const [ROOT_TREE, TOP_INODE, INODE_REF, ROOT_REF] = [1n, 256n, 12, 156]
 const LOOP = { setCapacity: 0x4c07, setDirectIo: 0x4c08 }
 const FILE_FLAGS = { get: 0x80086601, set: 0x40086602, noCopyOnWrite: 0x800000 }
 const SYSCALL = { openTree: 428, moveMount: 429, mountSetattr: 442 }
-const MOUNT = { noExec: 0x8n, idMap: 0x100000n, noSymlinks: 0x200000n }
+const MOUNT = { noExec: 0x8n, idMap: 0x100000n, noSymlinks: 0x200000n, private: 0x40000n }
 const [AT_FDCWD, AT_EMPTY_PATH, O_CLOEXEC] = [-100, 0x1000, 0o2000000]
 const [OPEN_TREE_CLONE, MOVE_MOUNT_F_EMPTY_PATH, RENAME_EXCHANGE] = [1, 4, 2]
 const UMOUNT = { detach: 2, noFollow: 8 }
@@ -151,7 +151,8 @@ export async function bindMount(from: string, to: string, userNamespace: number 
   const tree = await openTree(SYSCALL.openTree, AT_FDCWD, from, OPEN_TREE_CLONE | O_CLOEXEC)
   try {
     const set = userNamespace === undefined ? 0n : MOUNT.idMap
-    const change = BigUint64Array.of(set, MOUNT.noExec | MOUNT.noSymlinks, 0n, BigInt(userNamespace ?? 0))
+    // As a peer of `from`, it would share the mounts inside it with the other users. The mount above `to` is what carries it to Podman.
+    const change = BigUint64Array.of(set, MOUNT.noExec | MOUNT.noSymlinks, MOUNT.private, BigInt(userNamespace ?? 0))
     await mountSetattr(SYSCALL.mountSetattr, tree, '', AT_EMPTY_PATH, change, change.byteLength)
     await moveMount(SYSCALL.moveMount, tree, '', AT_FDCWD, to, MOVE_MOUNT_F_EMPTY_PATH)
   } finally {
