@@ -14,6 +14,7 @@ import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
 import { onTableDeleted } from './firewalls.ts'
 import { Machine } from './machine.ts'
+import { withSignal } from './programs.ts'
 import { attachment, endpoints, WANTED_BYTES_MAX, wanted } from './wanted.ts'
 
 const { createServer } = process.getBuiltinModule('node:http')
@@ -22,6 +23,8 @@ const { createServer } = process.getBuiltinModule('node:http')
 const CHECK_MS = 10_000
 /** The agent makes a few calls at a time. This also bounds the queue, since a call keeps its connection's place. */
 const CALLS_MAX = 8
+/** How long a boot waits for the saved state, whose rules can take longer than systemd allows for a start. */
+const READY_MS_MAX = 5_000
 const SYSTEMD_FIRST_FD = 3
 
 /** Resolves with the exit status, if the helper cannot start or was only asked to clean up. */
@@ -39,15 +42,24 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
       () => 0,
     )
     const machine = await Machine.open({ state, scratch, allowFile }, uid)
-    const turns = new Turns()
+    // The first check reports a failure.
+    await machine.blockLeaks().catch(() => undefined)
+    const changes = new Changes()
+    // systemd ends only this process. An nft that stayed would hold the kernel's lock on all rules.
+    process.once('SIGTERM', () => {
+      changes.interrupt()
+      process.kill(process.pid, 'SIGTERM')
+    })
     if (!isPassed) await rm(socket, { force: true })
-    await once(serverFor(machine, turns).listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
+    await once(serverFor(machine, changes).listen(isPassed ? { fd: SYSTEMD_FIRST_FD } : socket), 'listening')
     const notifier = await Notifier.fromEnvironment()
-    onTableDeleted(() => turns.take(() => machine.restoreRules()))
+    onTableDeleted(() => changes.take(() => machine.restoreRules()))
+    const late = setTimeout(() => notifier?.ready('still setting up the VPN'), READY_MS_MAX)
     for (let told = ''; ; await delay(CHECK_MS)) {
-      const fault = await turns.take(() => machine.check()).then(() => '', reasonOf)
+      const fault = await changes.take(() => machine.check()).then(() => '', reasonOf)
       if (fault !== '' && fault !== told) process.stderr.write(`The VPN cannot be set up: ${fault}\n`)
       told = fault
+      clearTimeout(late)
       // While the machine boots, its network waits for the first of these.
       notifier?.ready(fault)
     }
@@ -57,19 +69,46 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
   }
 }
 
-function serverFor(machine: Machine, turns: Turns) {
+/** Changes to the machine, one at a time. The agent can make them slow, so they can be interrupted. */
+class Changes {
+  readonly #turns = new Turns()
+  #current = new AbortController()
+
+  take(change: () => Promise<void>): Promise<void> {
+    const { signal } = this.#current
+    return this.#turns.take(() => {
+      signal.throwIfAborted()
+      return withSignal(signal, change)
+    })
+  }
+
+  /** Interrupts the others, and cannot be interrupted itself. */
+  takeOver(change: () => Promise<void>): Promise<void> {
+    this.interrupt()
+    return this.#turns.take(change)
+  }
+
+  /** Fails the change that is running, and those that wait. */
+  interrupt(): void {
+    this.#current.abort(new AgentError('failed', 'the VPN was taken down meanwhile'))
+    this.#current = new AbortController()
+  }
+}
+
+function serverFor(machine: Machine, changes: Changes) {
   const perform = async (request: IncomingMessage): Promise<void> => {
     const body = await bodyOf(request)
-    if (request.url === '/want') await turns.take(() => machine.want(wanted.parse(body)))
-    else if (request.url === '/endpoints') await turns.take(() => machine.setEndpoints(endpoints.parse(body)))
-    else if (request.url === '/attach') await turns.take(() => machine.attach(attachment.parse(body)))
-    else if (request.url === '/close') await turns.take(() => machine.close())
-    else if (request.url === '/clear') await turns.take(() => machine.clear())
+    if (request.url === '/want') await changes.take(() => machine.want(wanted.parse(body)))
+    else if (request.url === '/endpoints') await changes.take(() => machine.setEndpoints(endpoints.parse(body)))
+    else if (request.url === '/attach') await changes.take(() => machine.attach(attachment.parse(body)))
+    else if (request.url === '/close') await changes.take(() => machine.close())
+    else if (request.url === '/clear') await changes.takeOver(() => machine.clear())
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')
   }
   let calls = 0
   const server = createServer((request, response) => {
-    if (calls >= CALLS_MAX) return void response.destroy()
+    // Slow calls that an intruder has left behind must not keep out the one that ends them.
+    if (calls >= CALLS_MAX + (request.url === '/clear' ? 1 : 0)) return void response.destroy()
     calls++
     void perform(request)
       .then(() => machine.status())

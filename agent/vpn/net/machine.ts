@@ -61,6 +61,10 @@ export class Machine {
     this.#toldMs = Date.now()
     try {
       await this.#apply({ isChecking: false })
+    } catch (error) {
+      // Otherwise every check and every start would try the same rules again.
+      this.#wanted = closed(wanted)
+      throw error
     } finally {
       await this.#save()
     }
@@ -68,8 +72,7 @@ export class Machine {
 
   /** For when the agent cannot say what it wants: the earlier state may allow what has been revoked. An exit keeps blocking. */
   async close(): Promise<void> {
-    if (this.#wanted !== undefined)
-      await this.want({ ...this.#wanted, peers: [], input: [], forward: [], guests: [], circuits: [] })
+    if (this.#wanted !== undefined) await this.want(closed(this.#wanted))
   }
 
   /** Leaves the machine as it was. The device goes before its firewall. */
@@ -91,6 +94,16 @@ export class Machine {
     return this.#apply({ isChecking: false })
   }
 
+  /** An exit blocks the internet even if the rest fails, or takes long. */
+  async blockLeaks(): Promise<void> {
+    if (this.#wanted !== undefined && this.#seen.engine === undefined && (await wireguard.engine()) === undefined)
+      await setRoutes(await this.#permitted(this.#wanted), this.#uid, { hasDevice: false })
+  }
+
+  async #permitted(wanted: Wanted): Promise<Wanted> {
+    return permitted(wanted, await readAllowed(this.#places.allowFile), Date.now(), this.#toldMs)
+  }
+
   /** Repairs whatever differs. */
   check(): Promise<void> {
     return this.#apply({ isChecking: true })
@@ -99,10 +112,8 @@ export class Machine {
   /** The firewall comes before the peers that it holds back. Addresses and routes take most of the time, and rarely change. */
   async #apply({ isChecking }: { isChecking: boolean }): Promise<void> {
     if (this.#wanted === undefined) return
-    const wanted = permitted(this.#wanted, await readAllowed(this.#places.allowFile), Date.now(), this.#toldMs)
-    // An exit blocks the internet even if the rest fails.
-    if (this.#seen.engine === undefined && (await wireguard.engine()) === undefined)
-      await setRoutes(wanted, this.#uid, { hasDevice: false })
+    const wanted = await this.#permitted(this.#wanted)
+    await this.blockLeaks()
     const forwarding = await this.#forwardingFor(wanted)
     await this.#stopForwarding(this.#forwarding.filter((device) => !forwarding.includes(device)))
     await this.#setRules(wanted, forwarding, isChecking)
@@ -234,6 +245,10 @@ export class Machine {
       await rm(this.#file, { force: true })
     }
   }
+}
+
+function closed(wanted: Wanted): Wanted {
+  return { ...wanted, peers: [], input: [], forward: [], denied: [], guests: [], circuits: [] }
 }
 
 function nothingSeen(): Pick<NetStatus, 'engine' | 'firewalls' | 'diversions' | 'isExitCutOff'> {

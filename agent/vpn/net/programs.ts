@@ -1,6 +1,8 @@
 /** Runs `ip`, `nft`, `wg` and `wireguard-go` for the helper. */
+import { AsyncLocalStorage } from 'node:async_hooks'
 import { spawn } from 'node:child_process'
 import { once } from 'node:events'
+import { onAbort } from '../../abort.ts'
 import { AgentError } from '../../error.ts'
 
 const RUN_MS_MAX = 60_000
@@ -9,10 +11,20 @@ const PACKAGES: Record<string, string> = { ip: 'iproute2', nft: 'nftables', wg: 
 
 export type Result = { output: string; complaint: string | undefined }
 
+const signals = new AsyncLocalStorage<AbortSignal | undefined>()
+
+/** When the signal fires, the program that `work` is running is killed, and it can start no other. */
+export function withSignal<T>(signal: AbortSignal | undefined, work: () => T): T {
+  return signals.run(signal, work)
+}
+
 /** `complaint` is set if the program fails. @throws {AgentError} `not-found` if it is not installed */
 export async function attempt(program: string, words: readonly string[], input = ''): Promise<Result> {
+  const signal = signals.getStore()
+  signal?.throwIfAborted()
   const env = { PATH: process.env.PATH, LC_ALL: 'C' }
   const child = spawn(program, words, { env, cwd: '/', timeout: RUN_MS_MAX, killSignal: 'SIGKILL' })
+  using _killing = onAbort(signal, () => child.kill('SIGKILL'))
   child.stdin.on('error', () => {}).end(input)
   const texts = Promise.all([child.stdout, child.stderr].map(async (one) => Buffer.concat(await one.toArray())))
   const [[status], [output, errors]] = await Promise.all([once(child, 'close'), texts]).catch((cause: unknown) => {
@@ -20,6 +32,7 @@ export async function attempt(program: string, words: readonly string[], input =
     const next = `Install the package ${PACKAGES[program] ?? program}.`
     throw new AgentError('not-found', `the VPN needs the program ${program}`, { cause, next })
   })
+  signal?.throwIfAborted()
   const complaint = String(errors).trim().split('\n')[0]?.slice(0, COMPLAINT_LENGTH_MAX) || 'it was stopped'
   return { output: String(output), complaint: status === 0 ? undefined : complaint }
 }

@@ -8,7 +8,7 @@ import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { MARK } from './names.ts'
-import { attempt, listed, run } from './programs.ts'
+import { attempt, listed, run, withSignal } from './programs.ts'
 import { type Endpoints, type NetStatus, type PeerStatus, placeText, type Wanted } from './wanted.ts'
 
 /** For wireguard-go to open its control socket. */
@@ -25,7 +25,8 @@ export async function engine(): Promise<NetStatus['engine']> {
 
 export async function createDevice(): Promise<void> {
   if ((await attempt('ip', ['link', 'add', VPN_DEVICE, 'type', 'wireguard'])).complaint === undefined) return
-  for (let starts = 0; starts < STARTS_MAX; starts++) if (await startUserspace()) return
+  // If this were interrupted, the device could appear after the VPN has been removed.
+  for (let starts = 0; starts < STARTS_MAX; starts++) if (await withSignal(undefined, startUserspace)) return
   throw new AgentError('failed', 'this kernel has no WireGuard, and wireguard-go could not start', {
     next: '`journalctl -u undernet-net` shows why. It needs /dev/net/tun, which a container may lack.',
   })
