@@ -1,6 +1,8 @@
 /** Makes the commands that a message advises work as typed on a machine in several networks, where they would fail or mean the default one. */
 import { printable, shellWord } from './printable.ts'
 
+/** More than any name or id. Another machine's reply may choose both the network and how often it is inserted. */
+const NETWORK_LENGTH_MAX = 128
 /** The commands that take --network. A test compares this with their declarations, which are too slow to load for one message. */
 const IN_ANY_NETWORK = 'publish|unpublish|search|show|get|history|pin(?! ls)|content'
 const IN_CLOSED_NETWORK = [
@@ -11,7 +13,7 @@ const IN_CLOSED_NETWORK = [
 
 /** Adds --network to each command in backticks that takes it and lacks it. */
 export function adviceIn(network: string | undefined, text: string): string {
-  if (network === undefined) return text
+  if (network === undefined || network.length > NETWORK_LENGTH_MAX) return text
   const commands = network === 'open' ? IN_ANY_NETWORK : `${IN_ANY_NETWORK}|${IN_CLOSED_NETWORK}`
   // Up to a redirection, or to the words for a container.
   const advised = new RegExp(`\`agent (?:${commands})(?=[ \`])[^\`]*?(?= > | -- |\`)`, 'g')

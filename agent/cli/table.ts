@@ -15,18 +15,21 @@ export type Column = {
 const GAP = '  '
 /** A narrower column would be unreadable. */
 const CUT_WIDTH_MIN = 8
+/** A wider cell sticks out of its column. Otherwise one cell of a peer's choosing would add its width to every row. */
+const PADDED_WIDTH_MAX = 256
 
 /** `width` is the terminal's width; for a pipe or file it is undefined, and nothing is truncated. */
 export function table(columns: readonly Column[], rows: readonly (readonly string[])[], width?: number): string[] {
   const cells = rows.map((row) => row.map(printable))
-  const widths = columns.map(({ title }, at) =>
-    Math.max(...[title, ...cells.map((row) => row[at] ?? '')].map(textWidth)),
-  )
+  // A terminal limits the padding by itself.
+  const widthMax = width === undefined ? PADDED_WIDTH_MAX : Number.POSITIVE_INFINITY
+  const widths = columns.map(({ title }, at) => columnWidth([title, ...cells.map((row) => row[at] ?? '')], widthMax))
   if (width !== undefined && !shrink(columns, widths, width)) return blocks(columns, cells, width)
   const line = (row: readonly string[], styled?: number) =>
     columns
       .map(({ align, cut, style }, at) => {
-        const text = shorten(row[at] ?? '', widths[at] as number, cut)
+        const cell = row[at] ?? ''
+        const text = width === undefined ? cell : shorten(cell, widths[at] as number, cut)
         const padding = ' '.repeat(Math.max(0, (widths[at] as number) - textWidth(text)))
         const shown = style && styled !== undefined ? style(text, styled) : text
         if (align === 'right') return padding + shown
@@ -37,9 +40,14 @@ export function table(columns: readonly Column[], rows: readonly (readonly strin
   return [line(columns.map(({ title }) => title)), ...cells.map((row, at) => line(row, at))]
 }
 
+/** The width to pad these texts to: that of the widest within `widthMax`. */
+export function columnWidth(texts: readonly string[], widthMax = PADDED_WIDTH_MAX): number {
+  return texts.map(textWidth).reduce((widest, one) => (one > widthMax ? widest : Math.max(widest, one)), 0)
+}
+
 /** `Label  value` lines, with all values and their continuation lines aligned. */
 export function fields(entries: readonly (readonly [string, string | readonly string[]])[]): string[] {
-  const width = Math.max(...entries.map(([label]) => textWidth(label)))
+  const width = columnWidth(entries.map(([label]) => label))
   return entries.flatMap(([label, value]) =>
     [value].flat().map((text, at) => `${(at === 0 ? label : '').padEnd(width)}${GAP}${text}`.trimEnd()),
   )
@@ -48,9 +56,16 @@ export function fields(entries: readonly (readonly [string, string | readonly st
 /** Breaks a line between words. A command, in backticks or after a colon, stays whole so that it can be copied. */
 export function wrap(text: string, width: number): string[] {
   const lines = ['']
-  for (const word of text.match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? []) {
+  let used = 0
+  // The pattern would scan trailing spaces again from each of them.
+  for (const word of text.trimEnd().match(/(?<=:) +(?:sudo|agent) .*| *(?:`[^`]*`|[^ ])+/g) ?? []) {
     const last = lines.pop() ?? ''
-    lines.push(...(last === '' || textWidth(last + word) <= width ? [last + word] : [last, word.trimStart()]))
+    used += textWidth(word)
+    if (last === '' || used <= width) lines.push(last + word)
+    else {
+      lines.push(last, word.trimStart())
+      used = textWidth(word.trimStart())
+    }
   }
   return lines
 }

@@ -1,6 +1,7 @@
 /** `agent logs`: the output of an app, or of all apps of a compose project. */
 import { type CommandLine, IN_NETWORK, type Session } from '../../cli/command-line.ts'
 import { readCount } from '../../cli/measures.ts'
+import { columnWidth } from '../../cli/table.ts'
 import { AgentError } from '../../error.ts'
 import { defaultNetwork } from '../../members/commands/network-named.ts'
 import { printable } from '../../printable.ts'
@@ -58,7 +59,7 @@ async function showProject(session: Session, project: string, all: readonly Inst
       next: `Follow one, as in \`agent logs -f ${names[0]}\`.`,
     })
   const serviceOf = (one: InstanceView) => labelOf(one, all).slice(project.length + 1)
-  const width = Math.max(...all.map((one) => serviceOf(one).length))
+  const width = columnWidth(all.map(serviceOf))
   const signal = session.interrupted()
   const failures: AgentError[] = []
   const show = async (name: string) => {

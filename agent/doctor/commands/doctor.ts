@@ -3,7 +3,7 @@
 import type { Check } from '../../api/schemas.ts'
 import type { CommandLine, Session } from '../../cli/command-line.ts'
 import { count } from '../../cli/measures.ts'
-import { textWidth, wrap } from '../../cli/table.ts'
+import { columnWidth, wrap } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
 import { checkInstallation } from '../../install/outdated.ts'
@@ -62,7 +62,7 @@ export function doctorScreen(
   checks: readonly Check[],
   terminal: Pick<Terminal, 'style'> & { columns?: number | undefined },
 ): string[] {
-  const width = Math.max(...checks.map(({ name }) => textWidth(name)))
+  const width = columnWidth(checks.map(({ name }) => name))
   const lines = checks.flatMap(({ name, state, message, next }) => {
     const [style, mark] = MARKS[state]
     const said = state === 'ok' || !next ? [message] : [message, next]
