@@ -4,27 +4,29 @@
  */
 
 /** Closed list. */
-export type AgentErrorCode =
+export const AGENT_ERROR_CODES = [
   /** Anything that went wrong and has no narrower code. Exit 1. */
-  | 'failed'
+  'failed',
   /** An invalid flag, configuration or name. Exit 2. */
-  | 'usage'
+  'usage',
   /** No agent answers on the socket. Exit 3. */
-  | 'not-running'
+  'not-running',
   /** Denied by a rule or a permission. Exit 4. */
-  | 'not-allowed'
+  'not-allowed',
   /** What was named does not exist, here or on any peer asked. Exit 5. */
-  | 'not-found'
+  'not-found',
   /** Another process holds it: a port, a state directory. Exit 1. */
-  | 'taken'
+  'taken',
   /** Data on disk or from a peer failed verification. Exit 1. */
-  | 'corrupt'
+  'corrupt',
   /** A limit was reached: quota, count, size. Exit 1. */
-  | 'limit'
+  'limit',
   /** Another machine's agent cannot be reached or is stopping, so a later attempt may succeed. Exit 1. */
-  | 'unavailable'
+  'unavailable',
   /** The client disconnected, or the agent is stopping. Exit 1. */
-  | 'cancelled'
+  'cancelled',
+] as const
+export type AgentErrorCode = (typeof AGENT_ERROR_CODES)[number]
 
 export class AgentError extends Error {
   override readonly name = 'AgentError'

@@ -12,12 +12,12 @@ import { resolve as absolute, dirname } from 'node:path'
 import type { Duplex } from 'node:stream'
 import { onAbort } from '../abort.ts'
 import { hasService, SERVICE_SOCKET, startService } from '../config/paths.ts'
-import { AgentError, type AgentErrorCode, reasonOf } from '../error.ts'
+import { AGENT_ERROR_CODES, AgentError, reasonOf } from '../error.ts'
 import { O_PATH } from '../held-path.ts'
 import { parseJson } from '../parse-json.ts'
 import { isShared } from '../shared-directory.ts'
 import type { GroupConnector } from './group-connector.ts'
-import type { ErrorBody, ErrorLine } from './schemas.ts'
+import type { ErrorLine } from './schemas.ts'
 
 /** The prefix of every endpoint. A breaking change gets a new one. */
 export const API_PREFIX = '/v1'
@@ -31,6 +31,8 @@ const LINE_BYTES_MAX = 16 * 1024 * 1024
 const REPLY_BYTES_MAX = 128 * 1024 * 1024
 /** In a reply or a line, at up to 100 bytes of memory each. Another machine's agent gets less: enough to list some 20,000 things. */
 const VALUES_MAX = { local: 4_000_000, remote: 400_000, error: 1_000 }
+/** Of each text in an error: some hundred lines. */
+const ERROR_LENGTH_MAX = 32 * 1024
 const NEWLINE = 0x0a
 
 export type Query = Readonly<Record<string, string | number | undefined>>
@@ -182,7 +184,7 @@ export class Client {
       webSocket.once('open', resolve)
       webSocket.once('error', (cause) => reject(signal.aborted ? signal.reason : interrupted(cause)))
       webSocket.once('unexpected-response', (_request, response) => {
-        readJson<ErrorBody>(response, VALUES_MAX.error).then(errorOf).then(reject, reject)
+        readJson(response, VALUES_MAX.error).then(errorOf).then(reject, reject)
       })
     }).catch((error) => {
       hangUp()
@@ -197,7 +199,7 @@ export class Client {
       [Symbol.dispose]: hangUp,
       async *[Symbol.asyncIterator]() {
         for await (const message of channel) {
-          if ('type' in message && message.type === 'error') throw errorOf(message as ErrorLine)
+          if ('type' in message && message.type === 'error') throw errorOf(message)
           yield message as Received | Uint8Array
         }
         signal.throwIfAborted()
@@ -209,7 +211,7 @@ export class Client {
   async #request(method: Method, path: string, details: Exchange): Promise<IncomingMessage> {
     const response = await exchange(await this.#open(), method, path, details, this.#remote)
     if ((response.statusCode ?? 500) < 400) return response
-    throw errorOf(await readJson<ErrorBody>(response, VALUES_MAX.error))
+    throw errorOf(await readJson(response, VALUES_MAX.error))
   }
 
   async #open(): Promise<Duplex> {
@@ -338,7 +340,9 @@ function exchange(
       socket.once('error', (cause) => response.complete || response.destroy(cause))
       resolve(response)
     })
-    outgoing.once('error', (cause) => reject(signal?.aborted ? signal.reason : interrupted(cause)))
+    const fail = (cause?: unknown) => reject(signal?.aborted ? signal.reason : interrupted(cause))
+    // After a 101, Node closes the request with neither a response nor an error.
+    outgoing.on('error', fail).once('close', fail)
     if (bytes === undefined) {
       outgoing.end(body)
       return
@@ -419,7 +423,7 @@ async function* parsedLines<Line extends object>(
   try {
     for await (const line of linesOf(response)) {
       const item = checked(parseJson(line, valuesMax)) as Line | ErrorLine
-      if ('type' in item && item.type === 'error') throw errorOf(item as ErrorLine)
+      if ('type' in item && item.type === 'error') throw errorOf(item)
       yield item as Line
     }
   } catch (cause) {
@@ -442,7 +446,18 @@ function interrupted(cause?: unknown): AgentError {
   })
 }
 
-function errorOf({ error }: ErrorBody): AgentError {
-  const { code, message, ...advice } = error
-  return new AgentError(code as AgentErrorCode, message, advice)
+/** Takes only what has the form of an `ErrorBody`. An unknown code, which a newer agent may send, becomes `failed`. */
+function errorOf(body: unknown): AgentError {
+  const { code, message, next, elsewhere } = (body as { error?: Record<string, unknown> } | null)?.error ?? {}
+  const isText = (value: unknown) => typeof value === 'string'
+  return new AgentError(
+    AGENT_ERROR_CODES.find((known) => known === code) ?? 'failed',
+    isText(message) ? message.slice(0, ERROR_LENGTH_MAX) : 'the agent reported an error without a reason',
+    {
+      ...(isText(next) && { next: next.slice(0, ERROR_LENGTH_MAX) }),
+      ...(Array.isArray(elsewhere) &&
+        elsewhere.every(isText) &&
+        elsewhere.join().length <= ERROR_LENGTH_MAX && { elsewhere }),
+    },
+  )
 }

@@ -155,6 +155,8 @@ function probeHttp(host: string, port: number, path: string, signal: AbortSignal
       },
     )
     probe.once('error', reject)
+    // After a 101, Node closes the request with neither a response nor an error.
+    probe.once('close', () => reject(new Error('the health check got no valid response')))
     probe.end()
   })
 }

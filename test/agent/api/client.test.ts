@@ -8,7 +8,7 @@ import { soon } from '../../waiting.ts'
 
 async function answering(status: number, chunks: readonly (string | Uint8Array)[]): Promise<Client> {
   const server = createServer((_request, response) => {
-    response.writeHead(status)
+    response.writeHead(status, status === 101 ? { connection: 'upgrade', upgrade: 'x' } : {})
     for (const chunk of chunks) response.write(chunk)
     response.end()
   }).listen(0, '127.0.0.1')
@@ -39,4 +39,18 @@ test('lines are read however they are split, also within a character', async () 
     const client = await answering(200, chunks)
     expect(await Array.fromAsync(client.lines('audit', {}, soon()))).toEqual([{ a: 'é' }, { a: 2 }])
   }
+})
+
+test('a switch of protocols that nobody asked for fails the request', async () => {
+  await expect((await answering(101, [])).get('status')).rejects.toThrow('interrupted')
+})
+
+test('an error keeps only its well-formed parts', async () => {
+  const thrown = async (body: unknown) => (await answering(500, [JSON.stringify(body)])).get('status')
+  const honest = { code: 'not-found', message: 'x', next: 'y', elsewhere: ['home'] }
+  await expect(thrown({ error: honest })).rejects.toMatchObject(honest)
+  const odd = { code: 'constructor', message: { toString: 1 }, next: {}, elsewhere: [1] }
+  for (const body of [null, {}, { error: odd }])
+    await expect(thrown(body)).rejects.toMatchObject({ code: 'failed', next: undefined, elsewhere: undefined })
+  await expect(thrown({ error: { message: '\n'.repeat(200_000) } })).rejects.toHaveProperty('message.length', 32_768)
 })

@@ -56,6 +56,13 @@ describe('a health check', () => {
     expect([await health.probe(), asked]).toEqual([undefined, 2])
   })
 
+  it('fails an application that switches protocols', async () => {
+    const headers = { connection: 'upgrade', upgrade: 'x' }
+    const server = createHttpServer((_request, response) => response.writeHead(101, headers).end())
+    const { health } = watch(await listening(server), { kind: 'http', path: '/' })
+    expect(await health.probe()).toMatch('no valid response')
+  })
+
   it('asks by HTTP where it is to', async () => {
     let status = 200
     const asked: string[] = []
