@@ -1,6 +1,6 @@
 /** Checks the form of untrusted JSON. */
 import { z } from 'zod'
-import { FIRST_FAULT } from '../protocols/cbor.ts'
+import { safeParseAs } from '../protocols/schema.ts'
 import { parseJson } from './parse-json.ts'
 
 /** In place of `z.record`, which builds an error for every wrong value, at 5 µs each. */
@@ -11,7 +11,7 @@ export const textMap = z.custom<Record<string, string>>(
 /** Undefined unless `parseJson` accepts the bytes, and they fit the schema. */
 export function jsonIn<T>(bytes: Uint8Array, schema: z.ZodType<T>, valuesMax: number): T | undefined {
   try {
-    return schema.safeParse(parseJson(bytes, valuesMax), FIRST_FAULT).data
+    return safeParseAs(schema, parseJson(bytes, valuesMax)).data
   } catch {
     return undefined
   }

@@ -14,7 +14,7 @@ export function parseJson(bytes: Uint8Array, valuesMax: number): unknown {
 }
 
 /** Each value but the outermost follows a comma, or what opens a list or map. */
-function hasMoreValues(bytes: Uint8Array, max: number): boolean {
+export function hasMoreValues(bytes: Uint8Array, max: number): boolean {
   let count = 1
   let isText = false
   for (let at = 0; at < bytes.byteLength; at++) {

@@ -8,6 +8,7 @@
 import * as dagCbor from '@ipld/dag-cbor'
 import type { ZodType } from 'zod'
 import { WireError } from './error.ts'
+import { safeParseAs } from './schema.ts'
 
 /** Readers differ in how deep they can recurse; nothing here needs more than a few levels. */
 const DEPTH_MAX = 32
@@ -16,10 +17,6 @@ const DEPTH_MAX = 32
  * could block this node for half a second. Long lists are packed into byte strings, and the few larger messages set their own limit.
  */
 export const VALUES_MAX = 1_024
-/** zod words every fault once it is asked for one, at several microseconds each. */
-const EXPLAINED_VALUES_MAX = 8 * VALUES_MAX
-/** Stops at the first value of a wrong type. zod has this option for its own `validate`. */
-export const FIRST_FAULT = { abortEarly: true } as Parameters<ZodType['safeParse']>[1]
 /** Major types. */
 const [BYTES, TEXT, LIST, MAP, TAG] = [2, 3, 4, 5, 6]
 
@@ -48,9 +45,8 @@ export function decodeCbor<T>(bytes: Uint8Array, schema: ZodType<T>, valuesMax =
     throw new WireError('malformed', 'not DAG-CBOR', { cause })
   }
   if (Buffer.compare(bytes, canonical) !== 0) throw new WireError('malformed', 'not canonical DAG-CBOR')
-  const parsed = schema.safeParse(value, FIRST_FAULT)
+  const parsed = safeParseAs(schema, value)
   if (parsed.success) return parsed.data
-  if (count > EXPLAINED_VALUES_MAX) throw new WireError('malformed', 'message: does not fit')
   const issue = parsed.error.issues[0]
   throw new WireError('malformed', `${issue?.path.join('.') || 'message'}: ${issue?.message ?? 'does not fit'}`)
 }

@@ -16,6 +16,7 @@ import {
 } from '../../protocols/artifact/artifact.ts'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import { Chore, STEP_BYTES } from '../catalog/chore.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
@@ -156,7 +157,7 @@ export class Artifacts implements Disposable {
       throw new AgentError('usage', `"${name}" is the CID of other content`, {
         next: 'Choose another name with --name.',
       })
-    const { error } = artifactBody.safeParse(body)
+    const { error } = safeParseAs(artifactBody, body)
     if (error) throw new AgentError('usage', `${error.issues[0]?.path.join('.')}: ${error.issues[0]?.message}`)
     return this.#view(this.#records.put({ kind: ARTIFACT_KIND, name, body, leaseMs: ARTIFACT_LEASE_MS }), body)
   }
@@ -448,7 +449,7 @@ function summaryOf({ type, root, signer, cid, signatures }: NixArtifactBody): Ni
 
 function bodyOf(record: SignedRecord): ArtifactBody | undefined {
   if (record.deleted || !NAME_PATTERN.test(record.name)) return undefined
-  const body = artifactBody.safeParse(record.body).data
+  const body = safeParseAs(artifactBody, record.body).data
   return body && !isMisnamed(record.name, body) ? body : undefined
 }
 

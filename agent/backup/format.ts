@@ -6,12 +6,16 @@
  * `config/agent.toml`.
  */
 import { z } from 'zod'
+import { parseAs } from '../../protocols/schema.ts'
+import { parseJson } from '../parse-json.ts'
 
 export const MANIFEST = 'backup.json'
 export const CONFIG_FILE = 'config/agent.toml'
 /** Holds the networks' root keys and databases. All other directories hold content. */
 export const KEY_DIRECTORY = 'networks'
 export const MANIFEST_BYTES_MAX = 4 * 1024 * 1024
+/** Four for each file, and room for the rest. */
+const MANIFEST_VALUES_MAX = 50_000
 /** For all files together, against decompression bombs. Allows a 256 MiB database for each of many networks. */
 export const BACKUP_BYTES_MAX = 64 * 1024 * 1024 * 1024
 
@@ -42,7 +46,7 @@ export type BackupManifest = z.infer<typeof manifestSchema>
 
 /** @throws if the text is not a valid manifest */
 export function readManifest(text: string): BackupManifest {
-  const manifest = manifestSchema.parse(JSON.parse(text))
+  const manifest = parseAs(manifestSchema, parseJson(Buffer.from(text), MANIFEST_VALUES_MAX))
   const names = new Set(manifest.files.map(({ name }) => name))
   if (names.size !== manifest.files.length) throw new Error('it names a file twice')
   if (!names.has('node.key')) throw new Error('it contains no node key')

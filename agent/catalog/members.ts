@@ -22,6 +22,7 @@ import {
   memberIn,
 } from '../../protocols/records/member.ts'
 import { ISSUED_AHEAD_MS_MAX, LEASE_MS_MAX, type SignedRecord } from '../../protocols/records/record.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import { reasonOf } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
@@ -348,7 +349,7 @@ function compareCertificates(a: MemberView, b: MemberView): number {
 }
 
 function isSaid({ body }: SignedRecord, { chain, issues, left }: MemberBody): boolean {
-  const said = memberBody.safeParse(body).data
+  const said = safeParseAs(memberBody, body).data
   return said !== undefined && said.issues === issues && said.left === left && sameBytes(said.chain, chain)
 }
 

@@ -11,6 +11,7 @@ import {
   presenceBody,
   relaysIn,
 } from '../../protocols/records/presence.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
 import { dialable } from '../mesh/addresses.ts'
 import { gradually } from './chore.ts'
@@ -91,7 +92,7 @@ export class Nodes implements Names, Disposable {
     if (kind !== PRESENCE_KIND || name !== PRESENCE_NAME) return
     const peerId = peerIdOf(publisher)
     const before = this.#nodes.get(peerId)
-    const body = record && !record.deleted ? presenceBody.safeParse(record.body) : undefined
+    const body = record && !record.deleted ? safeParseAs(presenceBody, record.body) : undefined
     if (record && body?.success) {
       const addresses = dialable(addressesIn(body.data), peerId).map(String)
       const relays = relaysIn(body.data).map(peerIdOf)

@@ -11,6 +11,7 @@ import {
   presenceBody,
   RELAYS_MAX,
 } from '../../protocols/records/presence.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import type { Records } from './records.ts'
@@ -47,7 +48,7 @@ export class Presence implements Disposable {
 
   /** @throws {AgentError} `usage` if the body is invalid, for example because the name is too long. */
   static start(options: PresenceOptions): Presence {
-    const { error } = presenceBody.safeParse(options.body)
+    const { error } = safeParseAs(presenceBody, options.body)
     if (error)
       throw new AgentError('usage', `the node's ${error.issues[0]?.path.join('.')}: ${error.issues[0]?.message}`)
     const presence = new Presence(options)

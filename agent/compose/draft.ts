@@ -1,6 +1,7 @@
 /** An app while it is being translated. The manifest's own schema checks each value, so what a node would refuse is refused by key and line. */
 import type { z } from 'zod'
 import { type AppFields, appFields } from '../../protocols/run/app.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import type { Field } from './field.ts'
 
 /** The node resolves the image, so it travels as text. */
@@ -42,7 +43,7 @@ export class Draft {
 }
 
 function isValid(from: Field, key: keyof Fields, value: unknown): boolean {
-  const [issue] = appFields.shape[key].safeParse(value).error?.issues ?? []
+  const [issue] = safeParseAs(appFields.shape[key], value).error?.issues ?? []
   if (issue !== undefined) from.refuse(messageOf(issue, key))
   return issue === undefined
 }

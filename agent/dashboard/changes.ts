@@ -6,6 +6,7 @@
  * have a share of their own.
  */
 import { setTimeout as delay } from 'node:timers/promises'
+import { parseAs } from '../../protocols/schema.ts'
 import type { Caller } from '../api/caller.ts'
 import { API_PREFIX } from '../api/client.ts'
 import type { Route } from '../api/route.ts'
@@ -95,7 +96,7 @@ function watchOf(routes: readonly Route[], path: string, caller: Caller, signal:
     throw new AgentError('usage', `${name} cannot be watched`, {
       next: `These can: ${watchable.map((one) => one.path.slice(API_PREFIX.length + 1)).join(', ')}.`,
     })
-  const input = route.input.parse(Object.fromEntries(new URLSearchParams(query)))
+  const input = parseAs(route.input, Object.fromEntries(new URLSearchParams(query)))
   const read = () => {
     checkConfinement(route, caller)
     return route.handle({ input, caller, signal, upload: nothing() })

@@ -6,6 +6,7 @@
  * the agent's log and never fails the operation.
  */
 import { join } from 'node:path'
+import { safeParseAs } from '../../protocols/schema.ts'
 import { onAbort } from '../abort.ts'
 import type { Log } from '../log.ts'
 import { printableJson } from '../printable.ts'
@@ -77,7 +78,7 @@ export class Audit implements Disposable {
       if (line === undefined && !follow) return
       if (line === undefined) await this.#more(signal)
       else {
-        const entry = entryFields.safeParse(line.fields).data
+        const entry = safeParseAs(entryFields, line.fields).data
         if (entry !== undefined && (after === undefined || Date.parse(entry.at) > after.getTime())) yield entry
       }
     }

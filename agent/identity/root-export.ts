@@ -4,6 +4,7 @@ import type { KeyObject } from 'node:crypto'
 import { z } from 'zod'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { memberName } from '../../protocols/membership/statement.ts'
+import { parseAs } from '../../protocols/schema.ts'
 import { AgentError } from '../error.ts'
 import { formatKey, parseKey } from './key-file.ts'
 
@@ -37,7 +38,7 @@ export function formatRoot({ id, name, secret, rootKey }: ExportedRoot): string 
 /** @throws {AgentError} `corrupt` */
 export function parseRoot(text: string): ExportedRoot {
   try {
-    const { network, name, secret, rootKey } = payload.parse(JSON.parse(text))
+    const { network, name, secret, rootKey } = parseAs(payload, JSON.parse(text))
     return { id: network, name, secret: Uint8Array.from(fromHex(secret)), rootKey: parseKey(rootKey) }
   } catch {
     // Omit the cause, which might quote the secret payload.

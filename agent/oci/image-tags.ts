@@ -21,6 +21,7 @@ import {
   ociTagName,
 } from '../../protocols/oci-tag/oci-tag.ts'
 import type { SignedRecord } from '../../protocols/records/record.ts'
+import { parseAs, safeParseAs } from '../../protocols/schema.ts'
 import { gradually, readInTurns } from '../catalog/chore.ts'
 import type { Names } from '../catalog/nodes.ts'
 import type { Change, Records } from '../catalog/records.ts'
@@ -448,7 +449,7 @@ export class ImageTags implements Disposable {
 
   #publish(body: OciTagBody, { isOptional = false } = {}): void {
     const name = ociTagName(body)
-    const put = { kind: OCI_TAG_KIND, name, body: ociTagBody.parse(body), leaseMs: OCI_TAG_LEASE_MS }
+    const put = { kind: OCI_TAG_KIND, name, body: parseAs(ociTagBody, body), leaseMs: OCI_TAG_LEASE_MS }
     // Any local user can have a tag mirrored, and other members can look it up for themselves.
     if (isOptional || (body.gone !== true && body.upstream)) this.#records.putOptional(put)
     else this.#records.put(put)
@@ -525,7 +526,7 @@ export function ownerName(publisher: Uint8Array): string {
 }
 
 function bodyOf(record: SignedRecord): OciTagBody | undefined {
-  const body = record.deleted ? undefined : ociTagBody.safeParse(record.body).data
+  const body = record.deleted ? undefined : safeParseAs(ociTagBody, record.body).data
   if (body === undefined) return undefined
   return record.name === ociTagName(body) ? body : undefined
 }

@@ -5,7 +5,7 @@
  * It is as lenient as Docker's registry, whose images a mirror has to pass on: Go programs write empty values as null or omit them.
  */
 import { z } from 'zod'
-import { FIRST_FAULT } from '../../protocols/cbor.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import { reasonOf } from '../error.ts'
 import { isMap } from '../json.ts'
 import { parseJson } from '../parse-json.ts'
@@ -144,7 +144,7 @@ function typeOf(json: unknown, contentType: string | undefined): string {
 }
 
 function checked<T>(schema: z.ZodType<T>, json: unknown): T {
-  const { success, data, error } = schema.safeParse(json, FIRST_FAULT)
+  const { success, data, error } = safeParseAs(schema, json)
   if (success) return data
   const [issue] = error.issues
   throw invalid(`${issue?.path.join('.') || 'it'}: ${issue?.message}`)

@@ -1,4 +1,6 @@
 /** Asks another member for its status, for clients such as browsers that cannot carry an HTTP connection themselves. */
+
+import { parseAs } from '../../protocols/schema.ts'
 import { withTimeout } from '../abort.ts'
 import { Client } from '../api/client.ts'
 import { AgentError } from '../error.ts'
@@ -23,7 +25,7 @@ export async function memberStatus(
   connection.on('data', () => connection.receivedBytes > REPLY_BYTES_MAX && connection.destroy())
   try {
     const chunks = await Array.fromAsync(new Client({ connect: async () => connection }).download('status', late))
-    return confinedStatus.parse(parseJson(Buffer.concat(chunks), REPLY_VALUES_MAX))
+    return parseAs(confinedStatus, parseJson(Buffer.concat(chunks), REPLY_VALUES_MAX))
   } catch (cause) {
     signal.throwIfAborted()
     if (cause instanceof AgentError && cause.code === 'not-allowed')

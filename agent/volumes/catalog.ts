@@ -5,6 +5,7 @@
 import { isDeepStrictEqual } from 'node:util'
 import type { StatementSigner } from '../../protocols/membership/statement.ts'
 import { LEASE_MS_MAX } from '../../protocols/records/record.ts'
+import { safeParseAs } from '../../protocols/schema.ts'
 import type { News } from '../../protocols/volume/exchange.ts'
 import { History } from '../../protocols/volume/history.ts'
 import { type Claim, type Claims, Evidence, isProven, proofOf, type Signers } from '../../protocols/volume/proof.ts'
@@ -166,7 +167,7 @@ export class VolumeCatalog implements Disposable {
   hear(peerId: string, key: string, news: News): void {
     const known = this.#said.get(key)?.get(peerId)
     if (news !== undefined && known !== undefined && news.seq < known.seq) return
-    const entry = news && volumeKey.safeParse(key).success ? entryIn(news.body) : undefined
+    const entry = news && safeParseAs(volumeKey, key).success ? entryIn(news.body) : undefined
     const isFull = (this.#keysOf.get(peerId)?.size ?? 0) >= VOLUMES_PER_NODE_MAX
     if (known === undefined && (entry === undefined || isFull)) return
     if (news !== undefined && known !== undefined && isDeepStrictEqual(entry, known.entry)) known.seq = news.seq

@@ -13,6 +13,7 @@ import type { IncomingMessage, ServerResponse } from 'node:http'
 import { json } from 'node:stream/consumers'
 import { z } from 'zod'
 import { name as volumeName } from '../../protocols/run/app.ts'
+import { parseAs } from '../../protocols/schema.ts'
 import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from '../../protocols/volume/limits.ts'
 import { SocketPlace } from '../api/socket-place.ts'
 import { readCount, showSize } from '../cli/measures.ts'
@@ -113,7 +114,7 @@ export class Driver {
   }
 
   async answer(path: string, body: unknown, uid: number, signal: AbortSignal): Promise<object> {
-    const find = () => this.#find(named.parse(body).Name)
+    const find = () => this.#find(parseAs(named, body).Name)
     switch (path) {
       case '/Plugin.Activate':
         return { Implements: ['VolumeDriver'] }
@@ -126,13 +127,13 @@ export class Driver {
         return { Volume: { Name: name, Status: { attached: writer?.node ?? 'nowhere', copies: summary } } }
       }
       case '/VolumeDriver.Create':
-        await this.#create(creation.parse(body))
+        await this.#create(parseAs(creation, body))
         return {}
       case '/VolumeDriver.Mount':
         return { Mountpoint: await this.#mount(find(), uid, signal) }
       case '/VolumeDriver.Unmount':
       case '/VolumeDriver.Remove':
-        this.#release(named.parse(body).Name, uid)
+        this.#release(parseAs(named, body).Name, uid)
         return {}
       // Podman remembers what `Mount` has said.
       case '/VolumeDriver.Path':

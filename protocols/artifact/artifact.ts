@@ -12,6 +12,7 @@ import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import { fromHex, hexOf } from '../hex.ts'
+import { parseAs } from '../schema.ts'
 
 /** Multicodec numbers, https://github.com/multiformats/multicodec. */
 const RAW = 0x55
@@ -164,7 +165,7 @@ const signatures = z.strictObject({
 })
 
 export function encodeManifest(value: Manifest): Uint8Array {
-  return encodeCbor(manifest.parse(value))
+  return encodeCbor(parseAs(manifest, value))
 }
 
 /**
@@ -180,7 +181,7 @@ export function decodeManifest(bytes: Uint8Array): Manifest {
 }
 
 export function encodeSignatures(list: string[][]): Uint8Array {
-  return encodeCbor(signatures.parse({ v: 1, type: 'signatures', signatures: list }))
+  return encodeCbor(parseAs(signatures, { v: 1, type: 'signatures', signatures: list }))
 }
 
 /** @throws {WireError} `malformed`, `too-large` */

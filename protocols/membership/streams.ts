@@ -1,6 +1,7 @@
 /** `/undernet/network/1` wraps any protocol between members without revealing to outsiders which networks exist. See spec.md. */
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
+import { safeParseAs } from '../schema.ts'
 import { bytes32 } from './statement.ts'
 
 /** One name for all networks and protocols: it is what identify shows to strangers. */
@@ -18,7 +19,7 @@ export type StreamHeader = z.infer<typeof header>
 
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
 export function encodeHeader(fields: StreamHeader): Uint8Array {
-  const parsed = header.safeParse(fields)
+  const parsed = safeParseAs(header, fields)
   if (!parsed.success) throw new RangeError(`not a header: ${parsed.error.message}`)
   return encodeCbor(parsed.data)
 }

@@ -7,6 +7,7 @@ import { SIGNATURE_LENGTH_MAX, SIGNATURES_MAX, storePath } from '../artifact/art
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { WireError } from '../error.ts'
 import type { Frames } from '../frame.ts'
+import { safeParseAs } from '../schema.ts'
 
 export const PATHS_PROTOCOL = '/undernet/paths/1'
 /** Paths of one request: Nix asks for 25 at a time. */
@@ -75,7 +76,7 @@ export function factsBytes({ path, references, signatures, ca = '', deriver = ''
 
 /** Whether the facts of a path fit an answer at all. */
 export function factsFit(some: PathFacts): boolean {
-  return facts.safeParse(some).success && factsBytes(some) <= FACTS_BYTES_MAX
+  return safeParseAs(facts, some).success && factsBytes(some) <= FACTS_BYTES_MAX
 }
 
 /**

@@ -6,6 +6,7 @@ import { z } from 'zod'
 import { WireError } from '../error.ts'
 import { type Delegation, verifyDelegation } from '../membership/certificate.ts'
 import { STATEMENT_BYTES_MAX } from '../membership/statement.ts'
+import { safeParseAs } from '../schema.ts'
 
 export const DELEGATION_KIND = 'delegation'
 
@@ -21,7 +22,7 @@ export type DelegationBody = z.infer<typeof delegationBody>
 
 /** The delegation in a body; undefined when there is none, or it is not by the root of this network. */
 export function delegationIn(body: unknown, network: Uint8Array): Delegation | undefined {
-  const read = delegationBody.safeParse(body).data
+  const read = safeParseAs(delegationBody, body).data
   if (read === undefined) return undefined
   try {
     return verifyDelegation(Uint8Array.from(read.delegation), network)

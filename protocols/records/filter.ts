@@ -7,6 +7,7 @@
  */
 import { z } from 'zod'
 import { WireError } from '../error.ts'
+import { safeParseAs } from '../schema.ts'
 
 export const FILTER_KIND = 'filter'
 /** The record that lists changes since the parts were published. */
@@ -174,7 +175,7 @@ export class FilterPart {
 
 /** Reads a part, in its one encoding. @throws {WireError} `malformed` */
 export function readPart(body: unknown): FilterPart {
-  const { success, data } = partBody.safeParse(body)
+  const { success, data } = safeParseAs(partBody, body)
   if (!success) throw new WireError('malformed', 'not a part of a filter')
   const { part, parts, paths, counts, rests } = data
   const isPart = (parts & (parts - 1)) === 0 && part < parts
@@ -191,7 +192,7 @@ export function encodeChanges(signer: string, added: Iterable<number>, gone: Ite
 
 /** @throws {WireError} `malformed` */
 export function readChanges(body: unknown): { signer: string; added: Prefixes; gone: Prefixes } {
-  const { success, data } = changesBody.safeParse(body)
+  const { success, data } = safeParseAs(changesBody, body)
   if (!success) throw new WireError('malformed', 'not the changes of a filter')
   const { signer, added, gone } = data
   const areFew = added.byteLength + gone.byteLength <= PREFIX_BYTES * CHANGES_MAX

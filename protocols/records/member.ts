@@ -5,6 +5,7 @@
 import { z } from 'zod'
 import { WireError } from '../error.ts'
 import { CHAIN_BYTES_MAX, decodeChain, type JudgedBy, judgeChain, type Member } from '../membership/certificate.ts'
+import { safeParseAs } from '../schema.ts'
 import type { SignedRecord } from './record.ts'
 
 export const MEMBER_KIND = 'member'
@@ -35,7 +36,7 @@ export function memberIn(
   record: SignedRecord,
   by: Omit<JudgedBy, 'subject'>,
 ): { member: Member; issues: boolean; hasLeft: boolean } | undefined {
-  const body = record.deleted || !isMemberKey(record) ? undefined : memberBody.safeParse(record.body).data
+  const body = record.deleted || !isMemberKey(record) ? undefined : safeParseAs(memberBody, record.body).data
   if (body === undefined) return undefined
   try {
     const verdict = judgeChain(decodeChain(body.chain), { ...by, subject: record.publisher })

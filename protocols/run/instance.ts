@@ -3,6 +3,7 @@ import { z } from 'zod'
 import { manifestCid, TIME_MS_MAX } from '../artifact/artifact.ts'
 import { encodeCbor } from '../cbor.ts'
 import { ordinal } from '../ordinal.ts'
+import { safeParseAs } from '../schema.ts'
 import { appName, ID_PATTERN, ITEMS_MAX, name } from './app.ts'
 
 export const INSTANCE_KIND = 'instance'
@@ -84,7 +85,7 @@ export function slotName({ name, slot }: Slot): string {
 
 /** Parses a record; undefined unless the body matches the record's name. */
 export function instanceIn(record: { name: string; body: unknown }): InstanceBody | undefined {
-  const body = instanceBody.safeParse(record.body).data
+  const body = safeParseAs(instanceBody, record.body).data
   return body !== undefined && slotName(body) === record.name ? body : undefined
 }
 

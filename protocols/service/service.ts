@@ -9,6 +9,7 @@ import * as Digest from 'multiformats/hashes/digest'
 import { z } from 'zod'
 import { encodeCbor } from '../cbor.ts'
 import { LABEL_KEY_PATTERN, LABEL_VALUE_PATTERN, LABELS_MAX, NAME_PATTERN } from '../membership/words.ts'
+import { safeParseAs } from '../schema.ts'
 
 export const SERVICE_KIND = 'service'
 /** Relative to other instances; a thousand steps are more than enough. */
@@ -58,14 +59,14 @@ export type ServiceBody = z.infer<typeof serviceBody>
 
 /** Parses a record; undefined unless the offer matches the record's publisher and name. */
 export function serviceIn(record: { name: string; publisher: Uint8Array; body: unknown }): ServiceBody | undefined {
-  const body = serviceBody.safeParse(record.body).data
+  const body = safeParseAs(serviceBody, record.body).data
   const isOwn = body !== undefined && Buffer.compare(body.offer.node, record.publisher) === 0
   return isOwn && body.offer.service === record.name ? body : undefined
 }
 
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
 export function makeServiceBody(offered: ServiceOffer, state: ServiceBody['state']): ServiceBody {
-  const parsed = serviceBody.safeParse({ v: 1, offer: offered, state })
+  const parsed = safeParseAs(serviceBody, { v: 1, offer: offered, state })
   if (!parsed.success) throw new RangeError(`not an offer: ${parsed.error.message}`)
   return parsed.data
 }

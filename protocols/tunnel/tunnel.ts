@@ -5,6 +5,7 @@
 import { z } from 'zod'
 import { decodeCbor, encodeCbor } from '../cbor.ts'
 import { NAME_PATTERN } from '../membership/words.ts'
+import { safeParseAs } from '../schema.ts'
 
 export const TUNNEL_PROTOCOL = '/undernet/tunnel/1'
 /** A name, and room for fields of later versions. */
@@ -42,7 +43,7 @@ export type TunnelAnswer = { error?: undefined; credit?: boolean } | { error: Tu
 
 /** @throws {RangeError} if the result would be invalid, which is a bug in the caller. */
 export function encodeTunnelRequest(request: TunnelRequest): Uint8Array {
-  const parsed = requestSchema.safeParse(request)
+  const parsed = safeParseAs(requestSchema, request)
   if (!parsed.success) throw new RangeError(`not a request: ${parsed.error.message}`)
   return encodeCbor(parsed.data)
 }

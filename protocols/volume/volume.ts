@@ -4,6 +4,7 @@ import { TIME_MS_MAX } from '../artifact/artifact.ts'
 import { NAME_PATTERN } from '../membership/words.ts'
 import { ordinal } from '../ordinal.ts'
 import { peerId } from '../run/instance.ts'
+import { safeParseAs } from '../schema.ts'
 import { COPIES_MAX, SIZE_BYTES_MAX, SIZE_BYTES_MIN } from './limits.ts'
 
 export const VOLUME_KIND = 'volume'
@@ -68,7 +69,7 @@ export type Entry = Omit<Body, 'writers' | 'holds' | 'proofs' | 'dropped'> & {
 
 /** Undefined for an invalid body. */
 export function entryIn(value: unknown): Entry | undefined {
-  const { data } = body.safeParse(value)
+  const { data } = safeParseAs(body, value)
   if (data === undefined) return undefined
   const { proofs = [], writers, holds, dropped, ...rest } = data
   const proofAt = (at: number) => (proofs[at] ? { proof: proofs[at] } : {})

@@ -4,6 +4,7 @@ import { decodeCbor } from '../cbor.ts'
 import { ordinal } from '../ordinal.ts'
 import { ITEMS_MAX, name } from '../run/app.ts'
 import { INSTANCES_PER_NODE_MAX, slot } from '../run/instance.ts'
+import { safeParseAs } from '../schema.ts'
 import { rangeFault } from './range.ts'
 
 export const VPC_KIND = 'vpc'
@@ -56,7 +57,7 @@ export type PortRequest = z.infer<typeof portRequest>
 
 /** Undefined for an invalid record. */
 export function vpcIn(record: { name: string; body: unknown }): VpcBody | undefined {
-  return name.safeParse(record.name).success ? vpcBody.safeParse(record.body).data : undefined
+  return safeParseAs(name, record.name).success ? safeParseAs(vpcBody, record.body).data : undefined
 }
 
 /** @throws {WireError} `malformed` */

@@ -1,6 +1,7 @@
 /** The bodies of the `device` and `links` records. See spec.md. */
 import { z } from 'zod'
 import { bytes32 } from '../membership/statement.ts'
+import { safeParseAs } from '../schema.ts'
 import { subnetFault } from './addresses.ts'
 
 export const DEVICE_KIND = 'device'
@@ -42,10 +43,10 @@ type Said = { name: string; body: unknown }
 
 /** Undefined for an invalid record. */
 export function deviceIn({ name, body }: Said): DeviceBody | undefined {
-  return name === RECORD_NAME ? deviceBody.safeParse(body).data : undefined
+  return name === RECORD_NAME ? safeParseAs(deviceBody, body).data : undefined
 }
 
 /** Undefined for an invalid record. */
 export function linksIn({ name, body }: Said): LinksBody | undefined {
-  return name === RECORD_NAME ? linksBody.safeParse(body).data : undefined
+  return name === RECORD_NAME ? safeParseAs(linksBody, body).data : undefined
 }

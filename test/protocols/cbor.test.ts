@@ -157,7 +157,7 @@ describe('canonical DAG-CBOR', () => {
   it('refuses a long list of wrong values about as quickly as it takes a right one', () => {
     const schema = z.array(z.int())
     const [right, wrong] = [encodeCbor(Array(50_000).fill(1)), encodeCbor(Array(50_000).fill(null))]
-    const refused = quickest(() => expect(() => decodeCbor(wrong, schema, 60_000)).toThrow('does not fit'))
+    const refused = quickest(() => expect(() => decodeCbor(wrong, schema, 60_000)).toThrow('expected number'))
     expect(refused).toBeLessThan(3 * quickest(() => decodeCbor(right, schema, 60_000)))
   })
 

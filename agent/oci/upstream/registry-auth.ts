@@ -8,6 +8,7 @@ import { readFile, stat } from 'node:fs/promises'
 import { homedir } from 'node:os'
 import { join } from 'node:path'
 import { z } from 'zod'
+import { parseAs } from '../../../protocols/schema.ts'
 import { reasonOf } from '../../error.ts'
 import type { Log } from '../../log.ts'
 import { canonicalRegistry } from '../names.ts'
@@ -64,7 +65,7 @@ export class RegistryAuth {
   async #read(file: string): Promise<Map<string, string> | undefined> {
     try {
       if ((await stat(file)).size > FILE_BYTES_MAX) throw new Error('it is too large')
-      const { auths = {} } = authFile.parse(JSON.parse(await readFile(file, 'utf8')))
+      const { auths = {} } = parseAs(authFile, JSON.parse(await readFile(file, 'utf8')))
       return new Map(
         Object.entries(auths).flatMap(([key, { auth }]) => (auth === undefined ? [] : [[registryNameOf(key), auth]])),
       )

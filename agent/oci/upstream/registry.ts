@@ -8,6 +8,7 @@
 
 import { setTimeout as delay } from 'node:timers/promises'
 import { z } from 'zod'
+import { safeParseAs } from '../../../protocols/schema.ts'
 import { withTimeout } from '../../abort.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { textMap } from '../../json.ts'
@@ -453,7 +454,7 @@ export function referrersIn(bytes: Uint8Array | undefined): ReferrerList {
   // Go encodes an empty list as null.
   if (!Array.isArray(all)) return { descriptors: [], isComplete: all === null }
   const descriptors = all.slice(0, DESCRIPTORS_MAX).flatMap((one): Descriptor[] => {
-    const { data } = descriptor.safeParse(one)
+    const { data } = safeParseAs(descriptor, one)
     if (data === undefined) return []
     const { mediaType, digest, size, artifactType, annotations } = data
     return [

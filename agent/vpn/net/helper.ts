@@ -9,6 +9,7 @@ import { rm, stat } from 'node:fs/promises'
 import type { IncomingMessage } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'
 import { ZodError } from 'zod'
+import { parseAs } from '../../../protocols/schema.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
@@ -60,9 +61,9 @@ export async function serveVpn([state, scratch, allowFile, socket]: readonly str
 function serverFor(machine: Machine, turns: Turns) {
   const perform = async (request: IncomingMessage): Promise<void> => {
     const body = await bodyOf(request)
-    if (request.url === '/want') await turns.take(() => machine.want(wanted.parse(body)))
-    else if (request.url === '/endpoints') await turns.take(() => machine.setEndpoints(endpoints.parse(body)))
-    else if (request.url === '/attach') await turns.take(() => machine.attach(attachment.parse(body)))
+    if (request.url === '/want') await turns.take(() => machine.want(parseAs(wanted, body)))
+    else if (request.url === '/endpoints') await turns.take(() => machine.setEndpoints(parseAs(endpoints, body)))
+    else if (request.url === '/attach') await turns.take(() => machine.attach(parseAs(attachment, body)))
     else if (request.url === '/close') await turns.take(() => machine.close())
     else if (request.url === '/clear') await turns.take(() => machine.clear())
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')

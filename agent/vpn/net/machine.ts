@@ -4,6 +4,7 @@
  */
 import { readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { parseAs } from '../../../protocols/schema.ts'
 import { VPN_PORT } from '../../../protocols/vpn/addresses.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
@@ -49,7 +50,7 @@ export class Machine {
       const saved = JSON.parse(await readFile(machine.#file, 'utf8')) as { wanted: unknown; forwarding: string[] }
       machine.#forwarding = saved.forwarding
       machine.#toldMs = (await stat(machine.#file)).mtimeMs
-      machine.#wanted = wantedSchema.parse(saved.wanted)
+      machine.#wanted = parseAs(wantedSchema, saved.wanted)
     } catch {
       // Nothing was wanted, or the agent will say it again.
     }

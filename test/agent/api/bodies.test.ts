@@ -1,0 +1,32 @@
+/** What a large JSON body can make the API do. */
+import { expect, test } from 'vitest'
+import { z } from 'zod'
+import { Client } from '../../../agent/api/client.ts'
+import { route } from '../../../agent/api/route.ts'
+import { serveRoutes } from './serve.ts'
+
+const labels = (length: number, value: unknown) => ({
+  labels: Object.fromEntries(Array.from({ length }, (_, at) => [at, value])),
+})
+
+test('a body may be as large as an app, but its values and faults are limited', async () => {
+  const input = z.strictObject({ labels: z.record(z.string(), z.string()) })
+  await using served = await serveRoutes([
+    route({
+      method: 'POST',
+      path: 'x',
+      summary: 'x',
+      bodyBytesMax: 2 ** 21,
+      input,
+      reply: z.object({}),
+      handle: () => ({}),
+    }),
+  ])
+  const post = (body: unknown) => new Client(async () => [served.socket]).post('x', body)
+  expect(await post(labels(8_192, ','.repeat(200)))).toEqual({})
+  await expect(post(labels(20_000, ''))).rejects.toThrow('at most 16384 values')
+  await expect(post(labels(100, 0))).rejects.toThrow(/^(labels.*\n){7}labels.*$/)
+  await expect(post({ labels: { ['k'.repeat(9_999)]: 0 } })).rejects.toHaveProperty('message.length', 1_024)
+  await expect(post('text')).rejects.toThrow('must be an object')
+  await expect(post({ labels: { ['__proto__']: '' } })).rejects.toThrow('not valid JSON')
+})
