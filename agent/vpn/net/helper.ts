@@ -9,6 +9,7 @@ import { rm, stat } from 'node:fs/promises'
 import type { IncomingMessage } from 'node:http'
 import { setTimeout as delay } from 'node:timers/promises'
 import { ZodError } from 'zod'
+import { parseAs } from '../../../protocols/schema.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
@@ -98,9 +99,9 @@ class Changes {
 function serverFor(machine: Machine, changes: Changes) {
   const perform = async (request: IncomingMessage): Promise<void> => {
     const body = await bodyOf(request)
-    if (request.url === '/want') await changes.take(() => machine.want(wanted.parse(body)))
-    else if (request.url === '/endpoints') await changes.take(() => machine.setEndpoints(endpoints.parse(body)))
-    else if (request.url === '/attach') await changes.take(() => machine.attach(attachment.parse(body)))
+    if (request.url === '/want') await changes.take(() => machine.want(parseAs(wanted, body)))
+    else if (request.url === '/endpoints') await changes.take(() => machine.setEndpoints(parseAs(endpoints, body)))
+    else if (request.url === '/attach') await changes.take(() => machine.attach(parseAs(attachment, body)))
     else if (request.url === '/close') await changes.take(() => machine.close())
     else if (request.url === '/clear') await changes.takeOver(() => machine.clear())
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')
