@@ -1,4 +1,7 @@
-/** Names that a closed network cannot have, because `SERVICE.NETWORK.internal` would clash with existing names. The open network's name is reserved too. */
+/**
+ * Names that a closed network cannot have, because `SERVICE.NETWORK.internal` would clash with existing names. The open network's name is reserved too.
+ * Containers cannot take those names either.
+ */
 
 /** Clouds use `.internal` for machines and credential endpoints: metadata.google.internal. */
 const CLOUDS = 'google ec2 compute aws azure metadata railway'
@@ -7,3 +10,19 @@ const ENGINES = 'docker containers kubernetes minikube k3d lima orb rancher-desk
 /** Docker asks its mirror for `library/nginx`, which would be an image of a network called that. */
 const IMAGES = 'library'
 export const RESERVED_NETWORK_NAMES: ReadonlySet<string> = new Set(`open ${CLOUDS} ${ENGINES} ${IMAGES}`.split(' '))
+
+/** Metadata services outside `.internal`. A bare `metadata` is an ordinary name for an app. */
+const METADATA_HOSTS = [
+  'metadata.goog',
+  'metadata.tencentyun.com',
+  'metadata.platformequinix.com',
+  'api.metadata.cloud.ibm.com',
+]
+
+/** Whether a container in a VPC of `network` must not answer to this name. The agent gives out the names under `NETWORK.internal` and `ipv6.internal`. */
+export function isReservedHost(host: string, network: string): boolean {
+  const name = `.${host.toLowerCase().replace(/\.+$/, '')}`
+  const [, domain] = /\.([^.]+)\.internal$/.exec(name) ?? []
+  if (domain === undefined) return METADATA_HOSTS.some((one) => name.endsWith(`.${one}`))
+  return RESERVED_NETWORK_NAMES.has(domain) || domain === network || domain === 'ipv6'
+}

@@ -77,6 +77,11 @@ describe('VPCs', needs('rootless podman'), () => {
     expect(await gatewaysOn('nas')).toEqual([])
     const bad = start('bad', 'nas', { vpcs: [{ name: 'lab', aliases: ['a,b'] }] })
     await expect(bad).rejects.toThrow('cannot be the host name')
+    for (const fields of [
+      { vpcs: [{ name: 'lab', aliases: ['metadata.goog'] }] },
+      { vpcs: [{ name: 'lab' }], hostname: 'Metadata.Google.Internal.' },
+    ])
+      await expect(start('bad', 'nas', fields)).rejects.toThrow('is reserved')
   })
 
   test('keeps out other VPCs, and gives an internal one no way to the machine', async () => {

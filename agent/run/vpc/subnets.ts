@@ -10,6 +10,7 @@ import { ALIAS_PATTERN, type VpcBody } from '../../../protocols/vpc/vpc.ts'
 import type { Warning } from '../../api/schemas.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { inspect, listContainers, removeContainer } from '../../podman/containers.ts'
+import { isReservedHost } from '../../reserved-names.ts'
 import { serviceName } from '../../routing/internal-names.ts'
 import type { Directory } from '../directory.ts'
 import { OWNER_LABEL } from '../host/container-spec.ts'
@@ -87,11 +88,16 @@ export class Subnets implements Supply, AsyncDisposable {
     await Promise.allSettled(this.#inside.values().map(async (one) => (await one).close()))
   }
 
-  check: NonNullable<Supply['check']> = ({ app: { vpcs = [] } }) => {
+  check: NonNullable<Supply['check']> = ({ app: { vpcs = [], hostname = '' } }) => {
     const invalid = vpcs.flatMap(({ aliases = [] }) => aliases).find((one) => !ALIAS_PATTERN.test(one.toLowerCase()))
     if (invalid !== undefined)
       throw new AgentError('usage', `${JSON.stringify(invalid)} cannot be the host name of a container`, {
         next: 'Use letters, digits, dashes, underscores and dots.',
+      })
+    const reserved = vpcs.flatMap(({ aliases = [] }) => [...aliases, hostname]).find((one) => this.#isReserved(one))
+    if (reserved !== undefined)
+      throw new AgentError('usage', `the name ${reserved} is reserved, so an app in a VPC cannot have it`, {
+        next: 'Choose another alias or hostname.',
       })
   }
 
@@ -103,6 +109,8 @@ export class Subnets implements Supply, AsyncDisposable {
     await this.#writeHosts(instance)
     spec.netns = { nsmode: 'bridge' }
     spec.networks = Object.fromEntries(seats.map(({ subnet, aliases }) => [subnet, { aliases }]))
+    // Newer versions of Podman make the hostname an alias.
+    if (this.#isReserved(instance.app.hostname ?? '')) spec.hostname = instance.name
     spec.use_image_hosts = true
     spec.hostadd = undefined
     const source = this.#deps.files.pathOf(instance.container, 'hosts')
@@ -162,9 +170,15 @@ export class Subnets implements Supply, AsyncDisposable {
   #seatsOf({ name, container, app: { vpcs = [], uses = [] } }: Supplied): Seat[] {
     const seats = [...Map.groupBy(vpcs, (one) => one.name)].map(([vpc, all]) => {
       const aliases = all.flatMap((one) => one.aliases ?? []).map((one) => one.toLowerCase())
-      return { subnet: this.#nameOf(vpc), vpc, aliases: [...new Set([name, ...aliases])] }
+      // An app that an earlier version stored has not passed `check`.
+      const free = aliases.filter((one) => !this.#isReserved(one))
+      return { subnet: this.#nameOf(vpc), vpc, aliases: [...new Set([name, ...free])] }
     })
     return uses.length === 0 ? seats : [...seats, { subnet: `${container}_uses`, vpc: undefined, aliases: [name] }]
+  }
+
+  #isReserved(host: string): boolean {
+    return isReservedHost(host, this.#deps.network.name)
   }
 
   #nameOf(vpc: string): string {

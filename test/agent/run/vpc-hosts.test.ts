@@ -1,4 +1,4 @@
-/** Members whose keys derive the same /112. Real keys like these would take hours to find, so the network is made up. */
+/** What a node accepts of members' VPC records. Real keys that derive the same /112 would take hours to find, so the network is made up. */
 import { expect, it } from 'vitest'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
@@ -9,16 +9,17 @@ const KEYS = { victim: '09c09856fada', thief: '9781036f5bdb', other: '01' }
 type Name = keyof typeof KEYS
 const keyOf = (name: Name) => fromHex(KEYS[name].padEnd(64, '0'))
 
-/** Each member has an app of its own name with an address. Returns those that `self` accepts. */
-function hostsSeenBy(self: Name, granted: Name[]): string[] {
+/** Each member has an app of its own name with an address. Returns the names that `self` accepts. */
+function hostsSeenBy(self: Name, granted: Name[], aliases: string[] = []): string[] {
   const records = (Object.keys(KEYS) as Name[]).map((name) => ({
     publisher: keyOf(name),
     name: 'lab',
-    body: { apps: [{ name, aliases: [], addresses: [{ slot: 0, number: 1 }] }] },
+    body: { apps: [{ name, aliases, addresses: [{ slot: 0, number: 1 }] }] },
   }))
   const onChange = () => () => undefined
   using catalog = new VpcCatalog({
     id: '09'.repeat(32),
+    name: 'home',
     self: peerIdOf(keyOf(self)),
     records: { list: () => records, onChange },
     membership: { self: { key: keyOf(self) }, onChange },
@@ -26,7 +27,7 @@ function hostsSeenBy(self: Name, granted: Name[]): string[] {
     renew: () => new DisposableStack(),
     allows: (key: Uint8Array) => granted.some((name) => Buffer.compare(keyOf(name), key) === 0),
   } as unknown as ClosedNetwork)
-  return catalog.hostsOf('lab').flatMap(({ containers }) => containers.map(({ name }) => name))
+  return catalog.hostsOf('lab').flatMap(({ containers }) => containers.flatMap((one) => [one.name, ...one.aliases]))
 }
 
 it('accepts a /112 from neither of two members that derive it', () => {
@@ -39,4 +40,10 @@ it('accepts its own /112 from nobody', () => {
 
 it('lets no member outside the VPC contest a /112', () => {
   expect(hostsSeenBy('other', ['victim'])).toEqual(['other', 'victim'])
+})
+
+it('ignores reserved aliases, and keeps the rest of the record', () => {
+  const reserved = ['metadata.google.internal', 'metadata.goog', 'db.home.internal', 'db.ipv6.internal']
+  const free = ['metadata', 'db.internal', 'api.shop.internal']
+  expect(hostsSeenBy('other', ['victim'], [...reserved, ...free])).toEqual(['other', ...free, 'victim', ...free])
 })
