@@ -9,6 +9,7 @@ import { randomUUID } from 'node:crypto'
 import type { IncomingHttpHeaders, IncomingMessage } from 'node:http'
 import type { Socket } from 'node:net'
 import { onAbort } from './abort.ts'
+import { isMetadata } from './cloud-metadata.ts'
 import { decompressed } from './compression.ts'
 import { reasonOf } from './error.ts'
 import { isLoopbackName } from './loopback-names.ts'
@@ -289,7 +290,8 @@ function wireBytesOf(socket: Socket): number {
 function mayReach(address: string, url: URL, { hostname, origin }: URL): boolean {
   // Without a certificate to check, the server could point its own name here and then redirect to any port.
   const isSameServer = url.origin === origin || (url.hostname === hostname && url.protocol === 'https:')
-  return isSameServer || isLoopbackName(hostname) || LOCAL_ADDRESS.test(hostname) || !LOCAL_ADDRESS.test(address)
+  const isLocal = LOCAL_ADDRESS.test(address) || isMetadata(address)
+  return isSameServer || isLoopbackName(hostname) || LOCAL_ADDRESS.test(hostname) || !isLocal
 }
 
 function isWebPort({ port }: URL, first: URL): boolean {

@@ -1,4 +1,7 @@
 /** Carries out what the local API is asked about the VPN. */
+import { fromHex } from '../../protocols/hex.ts'
+import { prefixOf } from '../../protocols/vpn/addresses.ts'
+import { coversMetadata, isMetadata } from '../cloud-metadata.ts'
 import { AgentError } from '../error.ts'
 import type { Changed, GuestRequest, GuestView, Removed, VpnStatus } from './api.ts'
 import type { Offer } from './settings.ts'
@@ -22,6 +25,11 @@ export class VpnRequests {
 
   async up(network: Network, ipv4: boolean): Promise<Changed> {
     const site = this.#vpn.siteOf(network, { isUp: false })
+    // Its creator can search for a key that derives a chosen prefix.
+    if (coversMetadata(prefixOf(fromHex(site.network.id))))
+      throw new AgentError('not-allowed', `the addresses of ${site.network.name} include a cloud’s metadata service`, {
+        next: 'That is unlikely to be chance. Do not trust this network.',
+      })
     await this.#vpn.up(site, ipv4)
     return changedIn(site)
   }
@@ -37,6 +45,9 @@ export class VpnRequests {
 
   async addRoute(network: Network, offer: Offer): Promise<Changed> {
     const site = this.#siteOf(network)
+    const metadata = [offer.subnet, offer.as].find((one) => one && isMetadata(one.replace('/32', '')))
+    if (metadata !== undefined)
+      throw new AgentError('usage', `${metadata} is a cloud’s metadata service, which the VPN never carries`)
     await this.#vpn.addRoute(site, offer)
     return changedIn(site)
   }

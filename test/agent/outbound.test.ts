@@ -1,5 +1,6 @@
 /** The client for external servers: whatever they do costs one request, and credentials stay with their origin. */
 import { randomBytes } from 'node:crypto'
+import { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { gzipSync, zstdDecompressSync } from 'node:zlib'
 import { expect, it, vi } from 'vitest'
@@ -176,4 +177,17 @@ it('sends nothing to this machine for a remote server, on a new connection or a 
   await expect(get(rebound, { namedBy: new URL('https://0.0.0.0') })).rejects.toThrow('local address')
   await get(server.url)
   expect(requests).toBe(2)
+})
+
+it('lets no server point it at a cloud’s metadata', async () => {
+  using server = await rawServer((socket) => socket.write(OK))
+  // Private in Node: the source of `remoteAddress`, which cannot be replaced itself.
+  using peer = vi.spyOn(Socket.prototype as unknown as { _getpeername(): object }, '_getpeername')
+  const namedBy = new URL('https://registry.example')
+  for (const one of ['fd00:ec2::254', '100.100.100.200', '168.63.129.16', '::ffff:168.63.129.16']) {
+    peer.mockReturnValue({ address: one })
+    await expect(get(server.url, { namedBy })).rejects.toThrow('local address')
+  }
+  peer.mockReturnValue({ address: '168.63.129.17' })
+  expect(await get(server.url, { namedBy })).toBe('ok')
 })

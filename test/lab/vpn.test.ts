@@ -241,6 +241,16 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await reaches('laptop', '192.168.1.1')
     expect(await net.pings('laptop', '192.168.2.1')).toBe(false)
 
+    const keepsMetadata = async () => {
+      for (const address of ['169.254.169.254', '100.100.100.200', '168.63.129.16'])
+        expect((await net.shell('laptop', `ip route get ${address}`)).stdout).toContain('via 192.168.1.1')
+    }
+    await keepsMetadata()
+    await net.shell('laptop', 'ip route add 168.63.129.16 dev undernet0')
+    expect((await net.shell('laptop', 'ping -c 1 -W 2 168.63.129.16')).stdout).toContain('Packet filtered')
+    await net.shell('laptop', 'ip route del 168.63.129.16')
+    expect(await fails('nas', 'route add 168.63.129.16/32')).toContain('metadata service')
+
     await on('nas', 'exit off')
     expect(await net.greeting('laptop', WEB, 80)).not.toContain('web')
     await expect.poll(async () => (await net.status('laptop')).warnings[0]?.code).toBe('vpn.exit_down')
@@ -248,6 +258,7 @@ describe('a VPN of two members behind routers and one in public', NEEDS, () => {
     await once(net.helpers.laptop, 'exit')
     await net.shell('laptop', 'ip link del undernet0')
     expect(await net.greeting('laptop', WEB, 80)).not.toContain('web')
+    await keepsMetadata()
     await net.startHelper('laptop')
     await reaches('laptop', nas.address)
     await on('laptop', 'exit off')

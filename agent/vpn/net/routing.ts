@@ -1,6 +1,7 @@
 /** The tunnel's addresses, our route table, and the rules that lead to it. Each function compares with the kernel, and changes only what differs. */
 import { isIPv4 } from 'node:net'
 import { IPV4_RANGE, ipv4Of } from '../../../protocols/vpn/addresses.ts'
+import { isMetadata, METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { MARK, ROUTE_TABLE } from './names.ts'
 import { attempt, listed, run } from './programs.ts'
@@ -46,20 +47,23 @@ export async function setAddresses(wanted: Wanted): Promise<void> {
 /**
  * Specific routes of the main table win over ours, so the LAN is never diverted. Neither is the traffic of WireGuard itself, nor that of `uid`,
  * the agent's user: it finds the paths that the tunnel depends on. An exit carries only IPv4, and blocks IPv6.
+ * A cloud's metadata is neither diverted nor blocked: a `throw` route hands it back to the machine's other tables.
  */
 export async function setRoutes(wanted: Wanted | undefined, uid: number, { hasDevice = true } = {}): Promise<void> {
   const uses = wanted?.uses ?? []
   const source = wanted && ipv4Of(Buffer.from(wanted.node, 'hex'))
   const targets = wanted ? [IPV4_RANGE, ...uses.map((to) => (to === 'exit' ? 'default' : to.replace('/32', '')))] : []
   const blocked = uses.includes('exit') ? ['unreachable default'] : []
+  const spared = (all: readonly string[]) => all.map((to) => `throw ${to}`)
+  const diverted = hasDevice ? targets.filter((to) => !isMetadata(to)) : []
   for (const [family, routes] of [
-    ['-4', [...blocked, ...(hasDevice ? targets : [])]],
-    ['-6', blocked],
+    ['-4', [...(uses.length > 0 ? spared(METADATA.ipv4) : []), ...blocked, ...diverted]],
+    ['-6', blocked.length > 0 ? [...spared(METADATA.ipv6), ...blocked] : []],
   ] as const) {
     const present = await listed<Route>(family, 'route', 'show', 'table', String(ROUTE_TABLE))
-    const texts = present.map(({ type, dst }) => (type === 'unreachable' ? `unreachable ${dst}` : dst))
+    const texts = present.map(({ type, dst }) => (type === 'unreachable' || type === 'throw' ? `${type} ${dst}` : dst))
     const command = (verb: string, route: string) => {
-      const way = route.startsWith('unreachable')
+      const way = /^(?:unreachable|throw) /.test(route)
         ? `metric ${UNREACHABLE_METRIC} protocol ${PROTOCOL}`
         : `dev ${VPN_DEVICE}`
       const from = verb === 'add' && way.startsWith('dev') ? ` src ${source}` : ''

@@ -1,6 +1,7 @@
 /** The nftables rules of the VPN, as text that replaces our two tables in one transaction. They drop only what concerns the tunnel. */
 import { isIPv4 } from 'node:net'
 import { IPV4_RANGE, ipv4Of, ipv6Of, prefixOf, VPN_PORT } from '../../../protocols/vpn/addresses.ts'
+import { METADATA } from '../../cloud-metadata.ts'
 import { VPN_DEVICE } from '../../loopback-names.ts'
 import { CONTAINER_DEVICES, MARK, TABLE } from './names.ts'
 import type { Ports, Wanted } from './wanted.ts'
@@ -95,6 +96,8 @@ function firewall(wanted: Wanted): string[] {
       `ip6 saddr ${prefixes} ${elsewhere} drop`,
       `ip daddr ${ipv4} ${elsewhere} drop`,
       `ip saddr ${set([ipv4, ...peers])} ${elsewhere} drop`,
+      // An exit may send from any address. ICMP passes, since some routers report errors from a link-local one.
+      `iifname ${TUNNEL} ip saddr ${set(METADATA.ipv4)} meta l4proto != icmp drop`,
       // Packets of VPCs pass from device to device (container-links.ts), so none that comes here is for this machine.
       `iifname "${CONTAINER_DEVICES}*" drop`,
       `ip6 saddr ${vpcs} drop`,
@@ -172,6 +175,7 @@ function router({ offers, forward, denied = [], guests }: Wanted, forwarding: re
       REPLIES,
       ERRORS,
       `iifname != ${TUNNEL} drop`,
+      `ip daddr ${set(METADATA.ipv4)} ${REFUSE}`,
       ...refused,
       ...granted,
       ...visiting,

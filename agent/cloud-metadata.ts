@@ -1,0 +1,48 @@
+/**
+ * The addresses at which clouds give a machine its credentials and configuration, without authentication. No member may answer at them, and no member
+ * or remote server may reach them through this machine. Their names are in reserved-names.ts.
+ */
+import { BlockList, isIPv4 } from 'node:net'
+
+/** Written as `ip route` prints them. */
+export const METADATA = {
+  ipv4: [
+    '169.254.0.0/16', // Most clouds, at various link-local addresses
+    '100.100.100.200', // Alibaba
+    '168.63.129.16', // Azure
+    '192.0.0.192', // Oracle Classic
+  ],
+  ipv6: [
+    'fd00:ec2::/64', // AWS
+    'fd20:ce::254', // Google
+    'fd00:c1::a9fe:a9fe', // Oracle
+    'fd00:42::42', // Scaleway
+    'fd00:a9fe:a9fe::1', // Akamai
+  ],
+} as const
+
+const ALL = [...METADATA.ipv4, ...METADATA.ipv6]
+const LIST = listOf(ALL)
+
+/** Also true for an IPv4 address that is mapped into IPv6. */
+export function isMetadata(address: string): boolean {
+  return LIST.check(address, familyOf(address))
+}
+
+/** Whether a range includes one of the entries. */
+export function coversMetadata(range: string): boolean {
+  const list = listOf([range])
+  return ALL.map((one) => one.replace(/\/.*/, '')).some((first) => list.check(first, familyOf(first)))
+}
+
+function listOf(ranges: readonly string[]): BlockList {
+  const list = new BlockList()
+  for (const [first = '', prefix] of ranges.map((one) => one.split('/')))
+    if (prefix === undefined) list.addAddress(first, familyOf(first))
+    else list.addSubnet(first, Number(prefix), familyOf(first))
+  return list
+}
+
+function familyOf(address: string): 'ipv4' | 'ipv6' {
+  return isIPv4(address) ? 'ipv4' : 'ipv6'
+}
