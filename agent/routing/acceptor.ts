@@ -5,10 +5,10 @@
  * A caller without a grant for a name gets the same response whether or not the service exists. When the policy, certificates or offers change,
  * tunnels that are no longer allowed are reset.
  */
-import { createSocket, type Socket as DatagramSocket } from 'node:dgram'
+import type { Socket as DatagramSocket } from 'node:dgram'
 import { lookup } from 'node:dns/promises'
 import { once } from 'node:events'
-import { connect, isIPv6, type Socket } from 'node:net'
+import { connect, type Socket } from 'node:net'
 import type { Stream } from '@libp2p/interface'
 import type { Member } from '../../protocols/membership/certificate.ts'
 import type { Decision, Subject } from '../../protocols/membership/policy.ts'
@@ -26,6 +26,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { AuditFields } from '../identity/audit-events.ts'
 import type { Log } from '../log.ts'
 import type { Streams } from '../mesh/streams.ts'
+import { connectUdp } from '../udp.ts'
 import { CreditStream } from './credit-stream.ts'
 import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flow, Flows } from './flows.ts'
@@ -242,7 +243,8 @@ export class Acceptor implements AsyncDisposable {
   }
 
   async #connectDatagrams(offer: Offer): Promise<DatagramSocket> {
-    const socket = await connectDatagrams(placeOf(offer))
+    const place = placeOf(offer)
+    const socket = await connectUdp((await lookup(place.host)).address, place.port)
     const { address: host, port } = socket.remoteAddress()
     this.#expectApplication({ host, port, proto: 'udp' }, socket)
     return socket
@@ -298,16 +300,4 @@ export function refuse(tunnel: TunnelStream, refusal: Refusal): void {
 async function connected(socket: Socket, signal: AbortSignal): Promise<void> {
   using _aborting = onAbort(signal, () => socket.destroy(signal.reason as Error))
   await once(socket, 'connect')
-}
-
-async function connectDatagrams({ host, port }: Place): Promise<DatagramSocket> {
-  const { address } = await lookup(host)
-  const socket = createSocket(isIPv6(address) ? 'udp6' : 'udp4')
-  return await new Promise((resolve, reject) => {
-    socket.once('error', reject)
-    socket.connect(port, address, () => {
-      socket.removeListener('error', reject)
-      resolve(socket)
-    })
-  })
 }

@@ -1,6 +1,6 @@
 /** Finds the default IPv4 gateway in /proc/net/route. On systems other than Linux, callers proceed without one. */
-import { createSocket } from 'node:dgram'
 import { readFileSync } from 'node:fs'
+import { connectUdp } from '../../udp.ts'
 
 const ROUTES = '/proc/net/route'
 /** RTF_UP and RTF_GATEWAY, of linux/route.h. */
@@ -47,17 +47,11 @@ export function gatewayIn(routes: string): string | undefined {
 
 /** The source address that the kernel picks for this destination. */
 async function localAddressTo(address: string): Promise<string | undefined> {
-  const socket = createSocket('udp4')
   try {
-    await new Promise<void>((resolve, reject) => {
-      socket.once('error', reject)
-      socket.connect(ANY_PORT, address, resolve)
-    })
+    await using socket = await connectUdp(address, ANY_PORT)
     return socket.address().address
   } catch {
     return undefined
-  } finally {
-    socket.close()
   }
 }
 

@@ -3,9 +3,10 @@
  * authenticated, so port-mapping.ts limits how far replies are trusted.
  */
 
-import { createSocket, type Socket } from 'node:dgram'
+import type { Socket } from 'node:dgram'
 import { WireError } from '../../../protocols/error.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
+import { connectUdp } from '../../udp.ts'
 
 const PORT = 5351
 /** RFC 6886, section 3.1, begins with 250 ms and doubles nine times; a router of today answers the first. */
@@ -41,13 +42,7 @@ export class NatPmp implements Disposable {
 
   /** Sends nothing yet. The socket is connected, so the kernel drops datagrams from other sources. */
   static async to(gateway: string, port = PORT): Promise<NatPmp> {
-    const socket = createSocket('udp4')
-    await new Promise<void>((resolve, reject) => {
-      socket.once('error', reject)
-      socket.connect(port, gateway, resolve)
-    })
-    socket.removeAllListeners('error')
-    return new NatPmp(socket)
+    return new NatPmp(await connectUdp(gateway, port))
   }
 
   /** The router's external address. @throws {WireError} `timeout`, `refused`, `malformed` */

@@ -1,5 +1,5 @@
 /** Tunnels between members, opened and taken: grants, moving on, datagrams, and what ends them. */
-import { createSocket } from 'node:dgram'
+import { createSocket, Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { type AddressInfo, createServer, type Socket } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -394,4 +394,11 @@ describe('datagrams', () => {
     }
     await wait('the other side has ended it', () => pear.flows.list().length === 0)
   })
+})
+
+it('closes a UDP socket that cannot connect, and says why', async () => {
+  const pear = await new FakeMesh().member('pear', { web: { proto: 'udp', host: '255.255.255.255' } })
+  using close = vi.spyOn(UdpSocket.prototype, 'close')
+  await expect(pear.acceptor.connectLocalDatagrams('web')).rejects.toThrow(/EACCES|ENETUNREACH/)
+  expect(close).toHaveBeenCalledOnce()
 })
