@@ -8,6 +8,8 @@ import type { Readable } from 'node:stream'
 const SMALL_BYTES = 4 * 1024
 /** Lists this short are left alone, so data that is only passing through is not copied. */
 export const LOOSE_CHUNKS_MAX = 8
+/** Parsing this many chunks takes a fraction of a millisecond. */
+const CHUNKS_PER_TURN = 256
 
 /** Call this after each push. A chunk waits until its successor is half as long, so each byte is copied only a few times. */
 export function mergeTail(chunks: unknown[]): void {
@@ -39,6 +41,30 @@ export function mergeIn(readable: Readable): void {
     const hasRoom = push(chunk)
     mergeTail((readable as Readable & { readableBuffer: unknown[] }).readableBuffer)
     return hasRoom
+  }
+}
+
+/**
+ * Makes a stream that Node's HTTP parser fills pass on the small chunks of one read as a single chunk, even while it flows. After a read with many
+ * of them, the parser's input waits for `turn`, which must not reject.
+ */
+export function gatherIn(readable: Readable, turn: () => Promise<void>): void {
+  mergeIn(readable)
+  const push = readable.push.bind(readable)
+  const gathered: Uint8Array[] = []
+  let gatheredBytes = 0
+  const flush = () => {
+    gatheredBytes = 0
+    if (gathered.length > 0) push(unpinned(Buffer.concat(gathered.splice(0))))
+  }
+  const afterRead = () => (gathered.length < CHUNKS_PER_TURN ? flush() : void turn().then(flush))
+  readable.push = (chunk: Uint8Array | null) => {
+    if (chunk === null) flush()
+    if (chunk === null || (gathered.length === 0 && chunk.byteLength >= SMALL_BYTES)) return push(chunk)
+    if (gathered.push(chunk) === 1) process.nextTick(afterRead)
+    gatheredBytes += chunk.byteLength
+    // After `false`, Node stops reading until the chunks have been pushed.
+    return gathered.length < CHUNKS_PER_TURN && readable.readableLength + gatheredBytes < readable.readableHighWaterMark
   }
 }
 

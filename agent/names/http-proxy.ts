@@ -16,6 +16,7 @@ import type {
 import type { Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { onAbort, withTimeout } from '../abort.ts'
+import { gatherIn } from '../chunks.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { hasWaitingRequests, serializeRequests } from '../http/pipelining.ts'
 import { takeTurn } from '../http/user-turns.ts'
@@ -274,7 +275,7 @@ function framingOf({ headers }: IncomingMessage): Fields {
 }
 
 function requestOn(tunnel: Tunnel, incoming: IncomingMessage, place: Place, hop: Fields): ClientRequest {
-  return request({
+  const forwarded = request({
     createConnection: () => tunnel as unknown as Socket,
     method: incoming.method,
     path: place.path,
@@ -282,6 +283,9 @@ function requestOn(tunnel: Tunnel, incoming: IncomingMessage, place: Place, hop:
     headers: { ...endToEnd(incoming), ...hop, host: hostOf(place), via: VIA },
     maxHeaderSize: HEADER_BYTES_MAX,
   })
+  const { socket } = incoming
+  // The service chooses the size of its chunks, and each would cost a write.
+  return forwarded.once('response', (reply) => gatherIn(reply, () => takeTurn(socket)))
 }
 
 /** Waits for the head of the response. After a 101, the tunnel is left at the first byte of the new protocol. @throws {BadReply} */

@@ -471,6 +471,16 @@ describe('a plain request', () => {
     expect(String(await talk(head('/raw').replace('1.1', '1.0')))).toMatch(/^HTTP\/1.1 200 .*\r\n\r\nx$/s)
   })
 
+  it('gets the tiny chunks of a response merged, in order and before the trailers', async () => {
+    const body = `${'ghijklmnop'.repeat(5_000)}${'z'.repeat(5_000)}`
+    const chunks = body.replace(/z+|./g, (part) => `${part.length.toString(16)}\r\n${part}\r\n`)
+    onRaw = (socket) =>
+      socket.write(`HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n${chunks}0\r\nsum: 1\r\n\r\n`)
+    const { stdout } = await curl('--raw', '-x', `http://${proxy.address}`, 'http://web.home.internal/raw')
+    expect(stdout.length).toBeLessThan(body.length + 1_000)
+    expect(stdout.replace(/[^g-z]/g, '')).toBe(`${body}sum`)
+  })
+
   it('leaves the answer to Expect to the application', async () => {
     const expecting = (path: string) => head(path, 1).replace('Host:', 'Expect: 100-continue\r\nHost:')
     expect(String(await talk(expecting('/refused')))).toMatch(/^HTTP\/1.1 413 /)
