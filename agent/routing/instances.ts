@@ -21,12 +21,12 @@ import {
 import type { Members } from '../catalog/members.ts'
 import type { Change, Records } from '../catalog/records.ts'
 import { peerIdOf } from '../identity/peer-id.ts'
-import { OfflineInstances } from './offline.ts'
+import { keyToForget, OfflineInstances } from './offline.ts'
 import { AWAY_MS_MAX, type Instance, isUsable } from './services.ts'
 
 /** Listeners may learn of an expired lease this late. Lookups are always exact. */
 const SWEEP_MS = 1_000
-/** Nobody waits for further instances. */
+/** Beyond this, the publisher with the most loses its oldest. */
 const AWAY_MAX = 1_000
 
 export type InstancesOptions = {
@@ -159,19 +159,26 @@ export class Instances implements Disposable {
     })
   }
 
-  /** Calls the listener soon after any change except a renewal, once per batch. Returns a function that unsubscribes. */
+  /** Calls the listener soon after any visible change except a renewal, once per batch. Returns a function that unsubscribes. */
   onChange(listener: () => void): () => void {
     this.#listeners.add(listener)
     return () => void this.#listeners.delete(listener)
   }
 
+  /** Returns whether listeners need to know. */
+  #apply(change: Change): boolean {
+    const { kind, name, publisher } = change
+    if (kind !== SERVICE_KIND || !isGoodName(name)) return false
+    const isVisible = this.#isVisible(publisher, name)
+    if (isVisible) this.#wake(name)
+    return this.#store(change) && isVisible
+  }
+
   /** Returns whether the instance or its state changed. */
-  #apply({ kind, name, publisher, record, cause }: Change): boolean {
-    if (kind !== SERVICE_KIND) return false
+  #store({ name, publisher, record, cause }: Change): boolean {
     const key = hexOf(publisher)
     const before = this.#known.get(name)?.get(key)
-    const body = record === undefined || record.deleted || !isGoodName(name) ? undefined : serviceIn(record)
-    this.#wake(name)
+    const body = record === undefined || record.deleted ? undefined : serviceIn(record)
     if (record === undefined) return this.#drop(name, key, { isAway: cause === 'expired' })
     this.#offline.delete(`${key} ${name}`)
     const wasAway = this.#away.delete(`${key} ${name}`)
@@ -210,12 +217,33 @@ export class Instances implements Disposable {
       this.#count(key, -1)
       const seenMs = isWithdrawn ? this.#steadyMs() : instance.receivedMs
       this.#offline.add(`${key} ${service}`, { instance, seenMs, isWithdrawn })
-      if (isAway && this.#away.size < AWAY_MAX) this.#away.set(`${key} ${service}`, instance)
+      if (isAway) this.#away.set(`${key} ${service}`, instance)
+      if (this.#away.size > AWAY_MAX) this.#forgetAway(keyToForget(this.#away, ({ peerId }) => peerId))
     }
     const wasThere = all?.delete(key) === true
     if (all?.size === 0) this.#known.delete(service)
     this.#allowed.delete(`${key} ${service}`)
     return wasThere
+  }
+
+  #forgetAway(key: string): void {
+    const known = this.#away.get(key)
+    if (known === undefined) return
+    const { service } = known.body.offer
+    const isVisible = this.#isVisible(known.publisher, service)
+    this.#away.delete(key)
+    this.#allowed.delete(key)
+    if (!isVisible) return
+    this.#wake(service)
+    this.#notify()
+  }
+
+  /** Whether lookups show such an instance, or last did. Ask before dropping it. */
+  #isVisible(publisher: Uint8Array, service: string): boolean {
+    const cached = this.#allowed.get(`${hexOf(publisher)} ${service}`)
+    if (cached !== undefined) return cached
+    const member = this.#options.members.of(publisher)
+    return member !== undefined && this.mayOffer(member, service)
   }
 
   /** The publisher, if it is a member that may offer this service to this node. */
@@ -258,19 +286,15 @@ export class Instances implements Disposable {
   #sweep(): void {
     const now = this.#options.records.now()
     const steadyMs = this.#steadyMs()
-    const over = [...this.#known].flatMap(([service, all]) =>
-      [...all]
-        .filter(([, known]) => isExpired(known, now, steadyMs))
-        .map(([key]) => this.#drop(service, key, { isAway: true })),
-    )
-    const late = [...this.#away].filter(([, known]) => !mayReturn(known, steadyMs))
-    for (const [key, { body }] of late) {
-      this.#away.delete(key)
-      this.#allowed.delete(key)
-      this.#wake(body.offer.service)
+    for (const [service, all] of this.#known) {
+      for (const [key, known] of all) {
+        if (!isExpired(known, now, steadyMs)) continue
+        if (this.#isVisible(known.publisher, service)) this.#notify()
+        this.#drop(service, key, { isAway: true })
+      }
     }
+    for (const [key, known] of this.#away) if (!mayReturn(known, steadyMs)) this.#forgetAway(key)
     this.#offline.sweep(steadyMs)
-    if (over.length + late.length > 0) this.#notify()
   }
 
   #wake(only?: string): void {

@@ -37,6 +37,7 @@ function makeNode() {
     all.add(listener)
     return () => void all.delete(listener)
   }
+  using subscribing = vi.spyOn(store.records, 'onChange')
   const instances = new Instances({
     records: store.records,
     members: {
@@ -60,6 +61,8 @@ function makeNode() {
     steadyMs: () => state.steadyMs,
   })
   instances.onChange(() => void state.told++)
+  /** Bypasses the store and its signatures. */
+  const apply = subscribing.mock.lastCall?.[0]
   const start = () =>
     new Offers({ db: store.db, records: store.records, instanceCount: () => instances.count, log: store.log })
   const change = (which: keyof typeof listeners) => {
@@ -80,7 +83,7 @@ function makeNode() {
     return store.records.accept(recordBy(alice, fields).bytes)
   }
   const nodes = () => instances.of('web').map(({ node, state: health }) => `${node} ${health}`)
-  return { ...store, state, instances, start, change, hear, nodes }
+  return { ...store, state, instances, start, change, hear, apply, nodes }
 }
 
 describe('an offer', () => {
@@ -255,4 +258,37 @@ it('ignores the offers of a member beyond the limit', () => {
     node.records.accept(recordBy(alice, { kind: SERVICE_KIND, name: `s${seq}`, seq, body, leaseMs: LEASE_MS }).bytes)
   }
   expect(instances.count).toBe(OFFERS_PER_NODE_MAX)
+})
+
+it('tells nobody when an offer that the policy hides comes, changes or goes', async () => {
+  using node = makeNode()
+  using instances = node.instances
+  using _watching = instances.watch('web', () => void node.state.told++)
+  node.state.grants = []
+  node.hear()
+  node.hear({ port: 81 }, 2)
+  node.state.steadyMs += 2 * LEASE_MS
+  instances.offline()
+  await Promise.resolve()
+  expect(node.state.told).toBe(0)
+})
+
+it('remembers an outage however many offers another member lets expire', () => {
+  using node = makeNode()
+  using instances = node.instances
+  const flooder = ephemeralNodeKey()
+  const offer = { proto: 'tcp' as const, port: 80, weight: 1, labels: {}, since: 1 }
+  const expire = (publisher: Uint8Array, service: string) => {
+    const body = makeServiceBody({ ...offer, node: publisher, service }, 'healthy')
+    const fields = { kind: SERVICE_KIND, name: service, publisher }
+    node.apply?.([
+      { ...fields, record: { ...fields, body, issued: 0, expires: 1 } as never, cause: 'accepted' },
+      { ...fields, record: undefined, cause: 'expired' },
+    ])
+  }
+  expire(alice.publicKey, 'web')
+  for (let nth = 1; nth <= 1_000; nth++) expire(flooder.publicKey, `s${nth}`)
+  expire(alice.publicKey, 'db')
+  const offline = instances.offline().map(({ service }) => service)
+  expect([offline.length, offline.includes('web'), instances.away('db').length]).toEqual([1_000, true, 1])
 })
