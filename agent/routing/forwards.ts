@@ -36,7 +36,7 @@ export type ForwardOptions = {
   host: string
   /** 0 picks a free port. */
   port: number
-  /** Used if the service is not known yet. */
+  /** By default that of the service, or TCP if it is not known yet. */
   proto?: Proto
   /** All connections go to the same instance for as long as it is available. */
   isSticky: boolean
@@ -84,7 +84,7 @@ export class Forward implements AsyncDisposable {
   /** @throws {AgentError} `taken`, `usage` or `not-allowed` if the port cannot be bound */
   static async start(options: ForwardOptions): Promise<Forward> {
     const forward = new Forward(options)
-    const proto = options.services.resolve(options.name)?.instances[0]?.proto ?? options.proto ?? 'tcp'
+    const proto = options.proto ?? options.services.resolve(options.name)?.instances[0]?.proto ?? 'tcp'
     try {
       await (proto === 'udp' ? forward.#listenDatagrams() : forward.#listen())
     } catch (error) {

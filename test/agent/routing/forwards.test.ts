@@ -62,6 +62,15 @@ describe('a forward', () => {
     await expect(once(connect({ host, port }), 'connect')).rejects.toMatchObject({ code: 'ECONNREFUSED' })
   })
 
+  it.each([
+    ['tcp', 'udp'],
+    ['udp', 'tcp'],
+  ] as const)('stays on %s as configured when a member offers %s', async (proto, offered) => {
+    const resolve = () => ({ network: 'home', service: 'web', instances: [instanceOf({ proto: offered })] })
+    expect((await start({ proto, services: { resolve } })).forward.address.proto).toBe(proto)
+    expect((await start({ services: { resolve } })).forward.address.proto).toBe(offered)
+  })
+
   it('answers on a borrowed server, and leaves it open', async () => {
     await using server = createServer({ allowHalfOpen: true, pauseOnConnect: true })
     const port = await freePort()
