@@ -124,7 +124,7 @@ function isEmptyNonTerminal(qname: string, network: string, { services }: Zones)
   const zone = domainOf(network)
   const own = services.list().filter((one) => one.network === network)
   if (qname === `_tcp.${zone}` || qname === `_udp.${zone}`) return own.length > 0
-  return own.some(({ instances }) => instances.some(({ node }) => qname === `${node}.${zone}`))
+  return own.some(({ instances }) => instances.some(({ node }) => qname === `${node.toLowerCase()}.${zone}`))
 }
 
 function answerReverse(name: string, qname: string, type: QuestionType, zone: string, zones: Zones): Reply {

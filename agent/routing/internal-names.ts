@@ -18,7 +18,7 @@ export function domainOf(network: string): string {
 }
 
 export function serviceName({ service, node, network }: NameParts & { network: string }): string {
-  return [service, ...(node === undefined ? [] : [node]), domainOf(network)].join('.')
+  return [service, ...(node === undefined ? [] : [node.toLowerCase()]), domainOf(network)].join('.')
 }
 
 /** Parses `web`, `web.home` or `web.nas.home`, in lowercase, with or without `.internal`. Undefined for anything else. */

@@ -269,14 +269,14 @@ export class ServiceRequests {
   /** The error for a name that does not resolve. `typed` says what to type for a full name. */
   #missing(name: string, only?: string, typed = (full: string) => full): AgentError {
     const { router, networks } = this.#deps
-    const { service, node, network: named = only } = parseServiceName(name) ?? {}
+    const { service, node, network: named = only } = parseServiceName(name.toLowerCase()) ?? {}
     const meant = named === undefined ? networks.byDefault() : networks.joined().find((one) => one.name === named)
     if (service === undefined || meant === undefined) return notFound(name)
     const absence = networks.absenceFrom(meant)
     const offline = router
       .get(meant.name)
       ?.instances.offline()
-      .find((one) => one.service === service && (node === undefined || one.node === node))
+      .find((one) => one.service === service && (node === undefined || one.node.toLowerCase() === node))
     if (offline !== undefined && absence === undefined)
       return new AgentError('not-found', `${service} runs on ${offline.node}, which is offline`, {
         next: `Check that ${offline.node} is switched on and its agent is running.`,

@@ -16,7 +16,7 @@ export type Instance = {
   readonly network: string
   readonly service: string
   readonly peerId: string
-  /** Name of the member. */
+  /** Name of the member, or its peer id if the name is contested. */
   readonly node: string
   readonly proto: Proto
   /** Where the application listens on its node. */
@@ -36,7 +36,7 @@ export type InstanceState = 'healthy' | 'ill' | 'draining' | 'unknown'
 export type Resolved = {
   readonly network: string
   readonly service: string
-  /** Set if the name selects a single node. */
+  /** Set if the name selects a single node. Spelled as in its instances. */
   readonly node?: string
   /** Unordered. Includes unhealthy and draining instances. */
   readonly instances: readonly Instance[]
@@ -103,8 +103,11 @@ export class Services implements ServiceNames {
     return () => void this.#listeners.delete(listener)
   }
 
-  #resolved(network: string, service: string, node?: string): Resolved | undefined {
+  #resolved(network: string, service: string, label?: string): Resolved | undefined {
     const all = this.#sources.get(network)?.source.instances.of(service) ?? []
+    // Host names lose the case of a peer id. It goes before a member whose name imitates it.
+    const node =
+      label && (all.find((one) => one.node === one.peerId && one.node.toLowerCase() === label)?.node ?? label)
     const instances = node === undefined ? all : all.filter((one) => one.node === node)
     if (instances.length === 0) return undefined
     return { network, service, ...(node !== undefined && { node }), instances }

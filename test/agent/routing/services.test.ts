@@ -1,6 +1,7 @@
 /** Names of services, over several networks. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { serviceName } from '../../../agent/routing/internal-names.ts'
 import { type Instance, Services } from '../../../agent/routing/services.ts'
 import { instanceOf } from './instance.ts'
 
@@ -76,4 +77,12 @@ it('tells of changes, of networks that come, and of those that go', () => {
   remove()
   home.change()
   expect([told, services.list()]).toEqual([3, []])
+})
+
+it('resolves the instance of a member that goes by its peer id, and not a name that imitates it', () => {
+  const contested = instanceOf({ peerId: '12D3KooWAb' })
+  const services = new Services(fromHome)
+  services.add(source('home', [instanceOf({ peerId: 'other', node: '12d3koowab' }), contested]))
+  expect(services.resolve(serviceName(contested))).toMatchObject({ node: contested.node, instances: [contested] })
+  expect(serviceName(contested)).toBe('web.12d3koowab.home.internal')
 })
