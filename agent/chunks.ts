@@ -8,7 +8,7 @@ import type { Readable } from 'node:stream'
 const SMALL_BYTES = 4 * 1024
 /** Lists this short are left alone, so data that is only passing through is not copied. */
 export const LOOSE_CHUNKS_MAX = 8
-/** Parsing this many chunks takes a fraction of a millisecond. */
+/** Parsing this many chunks takes about a millisecond. */
 const CHUNKS_PER_TURN = 256
 
 /** Call this after each push. A chunk waits until its successor is half as long, so each byte is copied only a few times. */
@@ -53,18 +53,22 @@ export function gatherIn(readable: Readable, turn: () => Promise<void>): void {
   const push = readable.push.bind(readable)
   const gathered: Uint8Array[] = []
   let gatheredBytes = 0
+  let count = 0
   const flush = () => {
     gatheredBytes = 0
+    count = 0
     if (gathered.length > 0) push(unpinned(Buffer.concat(gathered.splice(0))))
   }
-  const afterRead = () => (gathered.length < CHUNKS_PER_TURN ? flush() : void turn().then(flush))
+  const afterRead = () => (count < CHUNKS_PER_TURN ? flush() : void turn().then(flush))
   readable.push = (chunk: Uint8Array | null) => {
     if (chunk === null) flush()
     if (chunk === null || (gathered.length === 0 && chunk.byteLength >= SMALL_BYTES)) return push(chunk)
     if (gathered.push(chunk) === 1) process.nextTick(afterRead)
     gatheredBytes += chunk.byteLength
+    // Chunks that live until the turn would be freed only by a full garbage collection.
+    if (++count % CHUNKS_PER_TURN === 0) gathered.push(Buffer.concat(gathered.splice(-CHUNKS_PER_TURN)))
     // After `false`, Node stops reading until the chunks have been pushed.
-    return gathered.length < CHUNKS_PER_TURN && readable.readableLength + gatheredBytes < readable.readableHighWaterMark
+    return count < CHUNKS_PER_TURN && readable.readableLength + gatheredBytes < readable.readableHighWaterMark
   }
 }
 
