@@ -269,7 +269,7 @@ describe('a household', () => {
 
   test('is told what a replacement machine lacks, with commands that carry it over', async () => {
     const old = await nas.json<{ peerId: string }>('member', 'show', 'kids')
-    for (const line of ['deny kids *', 'allow kids printer', 'allow name:kids scanner'])
+    for (const line of ['deny kids *', 'allow kids printer', 'allow name:kids api:read'])
       await type(nas, `${line} --yes`)
     await type(nas, 'member label kids room=den')
     await type(nas, 'network delegate home kids --may issue,revoke --names ci-* --labels role=* --days 30 --yes')
