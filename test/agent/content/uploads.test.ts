@@ -347,7 +347,8 @@ describe('over real streams', () => {
       served: served().servedBytes,
       at: performance.now(),
     }
-    await until(() => one.counts.bytes - before.one >= 4 * MIB)
+    // Long enough that a few turns missed on a busy machine do not decide the ratio.
+    await until(() => one.counts.bytes - before.one >= 12 * MIB)
     const seconds = (performance.now() - before.at) / 1_000
     const ratio = (many.counts.bytes - before.many) / (one.counts.bytes - before.one)
     expect(ratio).toBeGreaterThan(0.7)
