@@ -1,5 +1,6 @@
 /** Resources of xDS against the .proto files of Envoy's data-plane API, as an independent library reads them; and what is in them. */
 import { existsSync } from 'node:fs'
+import { Socket } from 'node:net'
 import { dirname, join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import fc from 'fast-check'
@@ -142,6 +143,13 @@ describe('resources', () => {
     })
     const spellings = Array.from({ length: 500 }, (_, nth) => `spelling-${nth}`)
     expect((await snapshotOf('endpoints', spellings, 'rest', same)).resources).toHaveLength(8)
+  })
+
+  it('are no longer built once the client has gone', async () => {
+    held.clear()
+    const untilFirst = directory.for(new Socket(), () => held.size === 0)
+    await snapshotOf('endpoints', ['web', 'taken'], 'rest', untilFirst)
+    expect(held.size).toBe(1)
   })
 
   it('take addresses only for endpoints', async () => {
