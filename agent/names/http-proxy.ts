@@ -45,6 +45,8 @@ const PORT_MAX = 65_535
 const HOP_BY_HOP = /^(connection|keep-alive|proxy-.*|te|trailer|transfer-encoding|upgrade)$/
 const PROXY_NAME = 'undernet'
 const VIA = `1.1 ${PROXY_NAME}`
+/** For one request: hours of `102 Processing` at the usual one in twenty seconds. */
+const INTERIM_MAX = 1_000
 const CONTINUE = 100
 /** Statuses that never have a body. */
 const BODILESS = [204, 304]
@@ -292,6 +294,10 @@ function requestOn(tunnel: Tunnel, incoming: IncomingMessage, place: Place, hop:
 function replyTo(forwarded: ClientRequest): Promise<IncomingMessage> {
   return new Promise((resolve, reject) => {
     forwarded.on('error', (error) => reject(new BadReply(reasonOf(error))))
+    let interim = 0
+    forwarded.on('information', () => {
+      if (++interim === INTERIM_MAX) forwarded.destroy(new Error('it sends too many interim responses'))
+    })
     forwarded.once('upgrade', (reply, tunnel, rest) => {
       tunnel.on('error', () => undefined)
       if (rest.byteLength > 0) tunnel.unshift(rest)

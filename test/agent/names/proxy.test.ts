@@ -471,6 +471,11 @@ describe('a plain request', () => {
     expect(String(await talk(head('/raw').replace('1.1', '1.0')))).toMatch(/^HTTP\/1.1 200 .*\r\n\r\nx$/s)
   })
 
+  it('fails if the application sends interim responses without end', async () => {
+    onRaw = (socket) => socket.write('HTTP/1.1 102 Processing\r\n\r\n'.repeat(2_000))
+    await open(head('/raw')).receives('too many interim responses')
+  })
+
   it('gets the tiny chunks of a response merged, in order and before the trailers', async () => {
     const body = `${'ghijklmnop'.repeat(5_000)}${'z'.repeat(5_000)}`
     const chunks = body.replace(/z+|./g, (part) => `${part.length.toString(16)}\r\n${part}\r\n`)
