@@ -3,6 +3,8 @@
  * tiny records and key updates cost far more than their size suggests and may never yield any data.
  */
 
+import type { Socket } from 'node:net'
+import type { TLSSocket } from 'node:tls'
 import { WireError } from '../../../protocols/error.ts'
 import { GatedSocket } from '../../gated-socket.ts'
 
@@ -12,6 +14,9 @@ const SLICE_BYTES = 4 * 1024
 const HELLO_BYTES_MAX = 4 * 1024
 /** Charged for each read from the socket, however small. */
 const READ_MS = 0.05
+const CHECK_MS = 250
+/** What TLS may add to a member's requests between two checks, beyond doubling them. A handshake fits several times. */
+const OVERHEAD_BYTES_MAX = 8 * 1024
 
 /** Its socket must not read ahead, since that would not be charged. */
 export class MeteredSocket extends GatedSocket {
@@ -30,4 +35,21 @@ export class MeteredSocket extends GatedSocket {
       }
     }
   }
+}
+
+/** For a member's connection, which is not metered because that slows uploads. Reports input that is mostly overhead, at the latest when it closes. */
+export function onOverhead(raw: Socket, tls: TLSSocket, report: () => void): void {
+  let allowedBytes = 0
+  const check = () => {
+    if (raw.bytesRead > allowedBytes + OVERHEAD_BYTES_MAX) report()
+    allowedBytes = raw.bytesRead
+  }
+  const checking = setInterval(check, CHECK_MS)
+  tls.on('data', ({ byteLength }: Buffer) => {
+    allowedBytes += 2 * byteLength
+  })
+  tls.once('close', () => {
+    clearInterval(checking)
+    check()
+  })
 }

@@ -37,7 +37,7 @@ import { Deadline } from '../fetch/deadline.ts'
 import { OPEN_NETWORK_ID } from '../publication-key.ts'
 import type { PieceServer, PieceServerInit } from '../serve/server.ts'
 import { BulkFrames } from './frames.ts'
-import { MeteredSocket } from './metered-socket.ts'
+import { MeteredSocket, onOverhead } from './metered-socket.ts'
 
 /** Offers plus connections per peer: two in use, and two opening while those close. */
 const CONNECTIONS_PER_PEER_MAX = 4
@@ -54,6 +54,8 @@ const QUIET_MS_MAX = 60_000
 const CONTROL_STREAMS_PER_PEER_MAX = 2
 /** A port may be free on one address and taken on the next. */
 const PORT_TRIES_MAX = 5
+/** Members remembered for their TLS overhead. With more, all members are metered. */
+const WASTEFUL_MAX = 64
 
 export type BulkServerInit = {
   streams: PieceServerInit['streams']
@@ -97,6 +99,7 @@ export class BulkServer implements AsyncDisposable {
   readonly #used = new WeakMap<TLSSocket, ControlStream>()
   readonly #controlStreams = new Set<ControlStream>()
   readonly #handshakes = new Map<Socket, Holder & { socket: Socket; isExpected: boolean }>()
+  readonly #wasteful = new Set<string>()
   readonly #stopping = new AbortController()
   readonly #serving = new Set<Promise<void>>()
   #tls: TlsServer | undefined
@@ -203,7 +206,7 @@ export class BulkServer implements AsyncDisposable {
   }
 
   async #offer(control: ControlStream, { digest, network, count }: LaneRequest): Promise<LaneOffers | LaneRefusal> {
-    const { pieces, isMember, hostOf, offerMs = OFFER_MS_MAX } = this.#init
+    const { pieces, hostOf, offerMs = OFFER_MS_MAX } = this.#init
     const { peerId } = control
     const inNetwork = network === undefined ? OPEN_NETWORK_ID : hexOf(network)
     if (!pieces.mayGive(peerId, hexOf(digest), inNetwork)) return { error: 'absent' }
@@ -211,7 +214,7 @@ export class BulkServer implements AsyncDisposable {
     if (control.isOver) throw new WireError('closed', 'the stream was closed')
     const room = this.#makeRoom(peerId, count)
     if (room <= 0) return { error: 'busy' }
-    const expected = isMember(peerId) ? rangeOf(hostOf?.(peerId) ?? '') : undefined
+    const expected = this.#isUnmetered(peerId) ? rangeOf(hostOf?.(peerId) ?? '') : undefined
     const lanes = Array.from({ length: room }, () => {
       const [id, key] = [randomBytes(16), randomBytes(32)]
       const identity = identityOf(id)
@@ -259,6 +262,10 @@ export class BulkServer implements AsyncDisposable {
     for (const [identity, { control, madeMs }] of this.#offers)
       add(control.peerId, madeMs, () => this.#offers.delete(identity))
     return slots
+  }
+
+  #isUnmetered(peerId: string): boolean {
+    return this.#init.isMember(peerId) && !this.#wasteful.has(peerId) && this.#wasteful.size < WASTEFUL_MAX
   }
 
   #wasOfUse(peerId: string): boolean {
@@ -334,7 +341,7 @@ export class BulkServer implements AsyncDisposable {
     const metered = MeteredSocket.below(socket)
     if (metered !== undefined) metered.turn = (costMs) => this.#init.turn?.(peerId, costMs)
     // A stranger has taken the place of a member in its address range.
-    else if (!this.#init.isMember(peerId)) return null
+    else if (!this.#isUnmetered(peerId)) return null
     this.#used.set(socket, offer.control)
     // The handshake takes the offer's place in the quotas.
     offer.control.sockets.set(socket, performance.now())
@@ -343,15 +350,22 @@ export class BulkServer implements AsyncDisposable {
   }
 
   #secured(socket: TLSSocket): void {
-    const { remoteAddress, remotePort } = MeteredSocket.below(socket)?.socket ?? socket
-    for (const raw of this.#handshakes.keys())
-      if (raw.remotePort === remotePort && raw.remoteAddress === remoteAddress) this.#handshakes.delete(raw)
+    const metered = MeteredSocket.below(socket)
+    // Private in Node. Addresses would not do, since a socket that was reset has none.
+    const raw = metered?.socket ?? (socket as unknown as { _parent: Socket })._parent
+    this.#handshakes.delete(raw)
     const control = this.#used.get(socket)
     // Defence in depth: an offered key must remain the only way in.
     if (control === undefined || control.isOver || !socket.isSessionReused()) {
       socket.destroy()
       return
     }
+    if (metered === undefined)
+      onOverhead(raw, socket, () => {
+        this.#init.log.warn({ peerId: control.peerId }, 'bulk.excessive_overhead')
+        this.#wasteful.add(control.peerId)
+        socket.destroy()
+      })
     const serving = this.#serve(socket, control).finally(() => this.#serving.delete(serving))
     this.#serving.add(serving)
   }

@@ -364,19 +364,29 @@ describe("a stranger's input", () => {
     return { offerTo, received }
   }
 
-  test.each(['stranger', 'member'])("takes turns below TLS, unlike a member's: %s", async (peerId) => {
-    let fees = 0
-    const { offerTo, received } = await started({ turn: async (_peerId, costMs) => void (costMs && fees++) })
-    const socket = await connection(await offerTo(peerId))
-    const payloads = [1, 2].map((nth) => Buffer.alloc(1_000, nth))
-    // One record of 23 bytes for each.
-    for (const byte of Buffer.concat(payloads.map(encodeFrame)))
-      await new Promise((resolve) => socket.write(Uint8Array.of(byte), resolve))
-    await until(() => received.length === 2)
-    expect(received).toEqual(payloads)
-    if (peerId === 'member') expect(fees).toBe(0)
-    else expect(fees).toBeGreaterThan((2_000 * 23) / 4_096)
-  })
+  test.each(['stranger', 'member'])(
+    "takes turns below TLS, as does a member's after it has sent tiny records: %s",
+    async (peerId) => {
+      let fees = 0
+      const { offerTo, received } = await started({ turn: async (_peerId, costMs) => void (costMs && fees++) })
+      if (peerId === 'member') {
+        const first = (await connection(await offerTo(peerId))).on('error', () => undefined).resume()
+        while (!first.destroyed)
+          for (const byte of encodeFrame(Buffer.alloc(1_000)))
+            await new Promise((resolve) => first.write(Uint8Array.of(byte), () => setImmediate(resolve)))
+        expect(fees).toBe(0)
+        received.length = 0
+      }
+      const socket = await connection(await offerTo(peerId))
+      const payloads = [1, 2].map((nth) => Buffer.alloc(1_000, nth))
+      // One record of 23 bytes for each.
+      for (const byte of Buffer.concat(payloads.map(encodeFrame)))
+        await new Promise((resolve) => socket.write(Uint8Array.of(byte), resolve))
+      await until(() => received.length === 2)
+      expect(received).toEqual(payloads)
+      expect(fees).toBeGreaterThan((2_000 * 23) / 4_096)
+    },
+  )
 
   test("is refused in a member's place, which is not metered", async () => {
     const { offerTo } = await started()
