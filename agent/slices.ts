@@ -1,4 +1,4 @@
-/** Cuts a request's long loops into slices, so that a list whose length a peer decides cannot block the event loop. */
+/** Cuts work into slices, so that whoever decides how much there is cannot block the event loop. */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 
 /** No step begins after this much time. Short, because another request needs several turns. */
@@ -17,5 +17,48 @@ export async function eachInSlices<T>(
       endMs = performance.now() + SLICE_MS
     }
     step(item)
+  }
+}
+
+/**
+ * One party's slice of each turn of the event loop. Its work starts at once while the slice lasts, and otherwise waits in order for a later turn.
+ * Nothing rests, so a party that is alone gets all the time there is. Callers bound the queue: each stream or connection waits for one thing at a time.
+ */
+export class TimeSlice {
+  readonly #waiting: (() => void)[] = []
+  #endMs: number | undefined
+  #isServing = false
+
+  /** Whether work must wait. The first call in a turn starts the slice. */
+  isSpent(): boolean {
+    if (this.#endMs === undefined) void this.#serve()
+    return performance.now() >= (this.#endMs ?? 0) || (this.#waiting.length > 0 && !this.#isServing)
+  }
+
+  /** Queues work, which must not throw. */
+  later(work: () => void): void {
+    if (this.#endMs === undefined) void this.#serve()
+    this.#waiting.push(work)
+  }
+
+  /** Resolves when work may start; undefined if it may start now. */
+  turn(): Promise<void> | undefined {
+    return this.isSpent() ? new Promise((resolve) => this.later(resolve)) : undefined
+  }
+
+  async #serve(): Promise<void> {
+    this.#endMs = performance.now() + SLICE_MS
+    do {
+      await nextTurn()
+      this.#endMs = performance.now() + SLICE_MS
+      this.#isServing = true
+      for (let left = this.#waiting.length; left > 0 && performance.now() < this.#endMs; left--) {
+        this.#waiting.shift()?.()
+        // A tick comes after all pending promises, so the clock then shows what the work has cost.
+        await new Promise((resolve) => process.nextTick(resolve))
+      }
+      this.#isServing = false
+    } while (this.#waiting.length > 0)
+    this.#endMs = undefined
   }
 }

@@ -272,7 +272,7 @@ export class Replicator implements AsyncDisposable {
     let frames: Frames | undefined
     try {
       const stream = await this.#peers.openStream(peerId, RECORDS_PROTOCOL, signal)
-      paceFrames(stream, () => this.#peers.chargedTurn?.(peerId, signal))
+      if (!this.#records.isClosed) paceFrames(stream, () => this.#peers.chargedTurn?.(peerId, signal))
       frames = new Frames(stream)
       const result = await syncWith(new RecordsAsker(frames), this.#records, {
         refused: this.#refused,

@@ -1,5 +1,6 @@
-/** Charges a stranger for what its connection costs below the streams, and makes it wait for its turn (strangers-time.ts). */
+/** Charges a peer for what its connection costs below the streams, and makes it wait for its turn (strangers-time.ts). */
 import type { MultiaddrConnection, Stream } from '@libp2p/interface'
+import type { TimeSlice } from '../../slices.ts'
 import type { QuicMuxer } from '../transports/quic-muxer.ts'
 import { cpuMs } from './cpu-budget.ts'
 
@@ -13,11 +14,17 @@ const QUIC_READ_MS = 0.1
 const REQUESTED_BYTES_PER_MS = 64 * 1024
 /** A read this small never waits, since it may be the last before the connection closes. */
 const SMALL_READ_BYTES = 512
+/** A member's frames are still handled up to this many after its slice has ended, for the same reason. */
+const LATE_FRAMES_MAX = 32
+/** After a read of this size, Node may go on reading in the same turn of the event loop. */
+const LARGE_READ_BYTES = 32 * 1024
 const NOTHING = new Uint8Array()
 
 /** A connection's access to the strangers' time. */
 export type Account = {
   isMember(): boolean
+  /** Used instead of the rest while the peer is a member. */
+  own: TimeSlice
   /** Whether strangers have used up their share, or their slice of this turn of the event loop. */
   isSpent(): boolean
   /** Charges `costMs` for work that has just taken `workedMs`. */
@@ -44,6 +51,7 @@ type Frame = { header: { streamID: number }; data?: { byteLength: number } }
 /** Yamux: charges for every read, and pauses the connection until its turn once it has used up its slice, or strangers their time. */
 export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
   let isHeld = false
+  let lateFrames = 0
   /** The read that is under way. */
   let slice: { startedMs: number; feesMs: number; freeMs: number } | undefined
   const metered = (work: () => void) => {
@@ -63,17 +71,24 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
     if (raw.readStatus === 'readable') raw.pause()
     if (isHeld) return
     isHeld = true
-    account.inTurn(goOn)
+    if (account.isMember()) account.own.later(goOn)
+    else account.inTurn(goOn)
+  }
+  const isSliceOver = () => {
+    if (slice !== undefined) return cpuMs() - slice.startedMs + slice.feesMs >= SLICE_MS_MAX
+    lateFrames = account.own.isSpent() ? lateFrames + 1 : 0
+    return lateFrames >= LATE_FRAMES_MAX
   }
   const take = (data: Uint8Array) => {
     for (const frame of muxer.decoder.emitFrames(data)) {
       if (slice !== undefined) slice.freeMs += requestedBytes(muxer, frame) / REQUESTED_BYTES_PER_MS
       muxer.handleFrame(frame)
-      if (slice !== undefined && cpuMs() - slice.startedMs + slice.feesMs >= SLICE_MS_MAX) return hold()
+      if (isSliceOver()) return hold()
     }
   }
   const goOn = () => {
     isHeld = false
+    lateFrames = 0
     if (raw.status !== 'open') return
     try {
       metered(() => {
@@ -95,7 +110,13 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
   // One read may hold thousands of Noise messages, so it waits before it is decrypted.
   const read = raw.onData.bind(raw)
   raw.onData = (data) => {
-    const mustWait = account.isSpent() && !account.isMember()
+    if (account.isMember()) {
+      const isLate = data.byteLength >= LARGE_READ_BYTES && account.own.isSpent()
+      read(data)
+      if (isLate) hold()
+      return
+    }
+    const mustWait = account.isSpent()
     if (mustWait && data.byteLength > SMALL_READ_BYTES) hold()
     metered(() => read(data))
     if (mustWait) hold()
@@ -105,13 +126,13 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
 /** QUIC: takes one new stream per turn, and charges for every read. What waits stays in the native code, whose limits stop the peer. */
 export function holdQuic(muxer: QuicMuxer, account: Account): void {
   muxer.afterRead = (sizeBytes, isRequested) => {
-    if (account.isMember()) return undefined
+    if (account.isMember()) return account.own.turn()
     const bytesMs = sizeBytes / REQUESTED_BYTES_PER_MS
     account.spend(isRequested ? Math.max(0, QUIC_READ_MS - bytesMs) : QUIC_READ_MS + bytesMs / 2, 0)
     return account.isSpent() ? new Promise((resolve) => account.inTurn(resolve)) : undefined
   }
   muxer.turn = () => {
-    if (account.isMember()) return undefined
+    if (account.isMember()) return account.own.turn()
     return new Promise((resolve) =>
       account.inTurn(() => {
         account.spend(STREAM_MS, 0)

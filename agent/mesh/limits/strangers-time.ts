@@ -2,17 +2,19 @@
  * Limits strangers to half of the event loop's time, in short slices, round-robin by address range. Expensive input therefore slows only its sender: the
  * rest stays unread, and flow control stops the peer.
  *
- * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read. Members wait only in `chargedTurn`.
+ * This covers every protocol, because it hooks in below them, where connections, muxer frames and inbound streams are read.
  * Each request and response is processed in a charged turn, which ends when its handler first waits: a handler that goes on must take another. Only the
  * bytes of responses are free, so that downloads stay fast.
+ *
+ * Members are outside that half, except in `chargedTurn`. Each of their connections has its own slice of every turn of the event loop instead.
  *
  * A stranger's request stops waiting when its stream closes. Work that cannot stop there must be limited by its owner: see leftovers.ts and served-streams.ts.
  */
 
-import { setImmediate as nextTurn } from 'node:timers/promises'
 import { type Connection, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { WireError } from '../../../protocols/error.ts'
 import { paceFrames } from '../../../protocols/frame.ts'
+import { TimeSlice } from '../../slices.ts'
 import type { Gate } from '../admission/gate.ts'
 import { groupOf } from '../connections.ts'
 import { QuicMuxer } from '../transports/quic-muxer.ts'
@@ -41,6 +43,7 @@ export class StrangersTime {
   readonly #gate: Pick<Gate, 'isMember'>
   /** Queued work by address range; the first range is next. */
   readonly #waiting = new Map<string, Set<Work>>()
+  readonly #slices = new WeakMap<Connection, TimeSlice>()
   #isRunning = false
   /** When strangers will have rested for as long as they worked. */
   #restedMs = 0
@@ -60,7 +63,8 @@ export class StrangersTime {
    * @throws {WireError} `refused` if too much is waiting; the signal's reason
    */
   async turn(connection: Connection | undefined, laterMs = 0, signal?: AbortSignal): Promise<void> {
-    if (connection !== undefined && this.#isMember(connection)) return await nextTurn()
+    if (connection !== undefined && this.#isMember(connection))
+      return await new Promise((resolve) => this.#sliceOf(connection).later(resolve))
     await this.#wait(connection === undefined ? GONE : groupOf(connection), signal)
     this.#spend(laterMs, 0)
   }
@@ -93,11 +97,13 @@ export class StrangersTime {
     return promise
   }
 
-  /** For a stream that is read with `Frames`: each frame of a stranger waits for its turn, even if it was buffered while the reader was busy. */
+  /** For a stream that is read with `Frames`: each frame waits for its turn, even if it was buffered while the reader was busy. */
   pace(stream: Stream, connection: Connection): void {
     // Responses are still wanted after a close, and so are a member's last frames, although the gate has forgotten it by then.
     const signal = stream.direction === 'inbound' && !this.#isMember(connection) ? closedSignal(stream) : undefined
-    paceFrames(stream, () => (this.#isMember(connection) ? undefined : this.turn(connection, 0, signal)))
+    paceFrames(stream, () =>
+      this.#isMember(connection) ? this.#sliceOf(connection).turn() : this.turn(connection, 0, signal),
+    )
   }
 
   /** Holds all of a stranger's input on the stream until its turn. */
@@ -111,19 +117,26 @@ export class StrangersTime {
     )
   }
 
-  /** Throttles unsolicited input on the connection for as long as the peer is a stranger. */
+  /** Throttles the connection's input. */
   watch(connection: Connection): void {
     const { muxer, maConn } = connection as unknown as Internals
     const range = groupOf(connection)
     muxer?.addEventListener('stream', ({ detail }) => this.hold(detail, connection))
     const account: Account = {
       isMember: () => this.#isMember(connection),
+      own: this.#sliceOf(connection),
       inTurn: (work) => this.#add(range, work),
       isSpent: () => this.#restMs > 0 || (this.#unqueuedMs ?? 0) >= SLICE_MS_MAX,
       spend: (costMs, workedMs) => this.#spend(costMs, workedMs),
     }
     if (muxer instanceof QuicMuxer) holdQuic(muxer, account)
     else if (muxer !== undefined) holdFrames(muxer, maConn, account)
+  }
+
+  #sliceOf(connection: Connection): TimeSlice {
+    const slice = this.#slices.get(connection) ?? new TimeSlice()
+    this.#slices.set(connection, slice)
+    return slice
   }
 
   #isMember({ remotePeer }: Connection): boolean {

@@ -14,6 +14,7 @@ import { LEFT_HANDLERS_MIN } from '../../../agent/mesh/limits/served-streams.ts'
 import { StrangersTime, WAITING_MAX } from '../../../agent/mesh/limits/strangers-time.ts'
 import { KAD_PROTOCOL } from '../../../agent/mesh/limits/stream-input.ts'
 import type { QuicMuxer } from '../../../agent/mesh/transports/quic-muxer.ts'
+import { TimeSlice } from '../../../agent/slices.ts'
 import { encodeFrame, Frames } from '../../../protocols/frame.ts'
 import { openGate } from '../../open-gate.ts'
 import { join, pubsubOf, startHost, until } from './nodes.ts'
@@ -264,7 +265,13 @@ describe('responses to this node', () => {
   })
 })
 
-describe('the event loop goes on turning', () => {
+describe.each(['stranger', 'member'])('the event loop goes on turning while a %s', (who) => {
+  function startBoth() {
+    const key = ephemeralNodeKey()
+    const gate = Object.assign(openGate(key), { isMember: () => who === 'member' })
+    return Promise.all([startHost({ key, gate }), startHost()])
+  }
+
   /** Of all that the event loop did until `isDone`, how much of the time its longest turn took. Turns are in CPU time, which other programs do not stretch. */
   async function longestShare(isDone: () => boolean): Promise<number> {
     const startedMs = performance.now()
@@ -278,8 +285,8 @@ describe('the event loop goes on turning', () => {
     return longestMs / (performance.now() - startedMs)
   }
 
-  it('while a stranger has sent many requests that are slow to answer', async () => {
-    const [host, stranger] = await Promise.all([startHost(), startHost()])
+  it('has sent many requests that are slow to answer', async () => {
+    const [host, peer] = await startBoth()
     let answered = 0
     const answer = async (stream: Stream) => {
       const frames = new Frames(stream)
@@ -289,18 +296,18 @@ describe('the event loop goes on turning', () => {
       }
     }
     await host.handle('/test/slow/1', answer, { maxInboundStreams: 1 })
-    await join(stranger, host)
-    const stream = await stranger.openStream(host.peerId, '/test/slow/1', never)
+    await join(peer, host)
+    const stream = await peer.openStream(host.peerId, '/test/slow/1', never)
     const request = encodeFrame(new Uint8Array(4_000))
     stream.send(Buffer.concat(Array.from({ length: 40 }, () => request)))
     expect(await longestShare(() => answered === 40)).toBeLessThan(0.25)
   })
 
-  it('while a stranger opens and resets streams as fast as it can', async () => {
-    const [host, stranger] = await Promise.all([startHost(), startHost()])
-    await join(stranger, host)
-    await until('both know of the connection', () => host.isConnected(stranger.peerId))
-    const muxer = muxerOf(stranger)
+  it('opens and resets streams as fast as it can', async () => {
+    const [host, peer] = await startBoth()
+    await join(peer, host)
+    await until('both know of the connection', () => host.isConnected(peer.peerId))
+    const muxer = muxerOf(peer)
     let received = 0
     const receiving = muxerOf(host)
     const take = receiving.handleFrame.bind(receiving)
@@ -311,7 +318,7 @@ describe('the event loop goes on turning', () => {
     const count = 1_000
     muxer.maConn.send(Buffer.concat(Array.from({ length: count }, (_, nth) => [opened(nth), reset(nth)]).flat()))
     // On a busy machine its pings wait so long behind them that the connection is given up.
-    const isOver = () => received >= 2 * count || !host.isConnected(stranger.peerId)
+    const isOver = () => received >= 2 * count || !host.isConnected(peer.peerId)
     expect(await longestShare(isOver)).toBeLessThan(0.25)
   })
 })
@@ -357,6 +364,7 @@ describe('new streams', () => {
   ])('of %s over QUIC are charged for each read, or not', async (_who, isMember) => {
     const { ours, theirs } = await counted('/ip4/127.0.0.1/udp/0/quic-v1', isMember)
     const muxer = ours as unknown as QuicMuxer
+    using _unspent = vi.spyOn(TimeSlice.prototype, 'isSpent').mockReturnValue(false)
     const waits = Array.from({ length: 100 }, () => muxer.afterRead(1, false))
     expect(waits.at(-1) !== undefined).toBe(!isMember)
     const afterRead = vi.spyOn(muxer, 'afterRead')
