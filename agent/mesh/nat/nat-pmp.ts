@@ -7,6 +7,7 @@ import type { Socket } from 'node:dgram'
 import { WireError } from '../../../protocols/error.ts'
 import { untilAborted, withTimeout } from '../../abort.ts'
 import { connectUdp } from '../../udp.ts'
+import { limitDatagrams } from '../limits/datagram-limit.ts'
 
 const PORT = 5351
 /** RFC 6886, section 3.1, begins with 250 ms and doubles nine times; a router of today answers the first. */
@@ -35,6 +36,7 @@ export class NatPmp implements Disposable {
 
   private constructor(socket: Socket) {
     this.#socket = socket
+    limitDatagrams(socket)
     socket.on('message', (bytes) => this.#waiting?.(bytes))
     // For example a refused port: the request then times out.
     socket.on('error', () => undefined)
