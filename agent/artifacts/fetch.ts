@@ -3,7 +3,7 @@
  * lists. Content that is already in the blob store or the Nix store is skipped, so an interrupted `get` resumes.
  */
 
-import { randomUUID } from 'node:crypto'
+import { hash, randomUUID } from 'node:crypto'
 import { CID } from 'multiformats/cid'
 import {
   blobOf,
@@ -399,7 +399,10 @@ export async function readWhole(
   if (source === undefined) throw new AgentError('not-found', `the manifest ${digest} is not on this node`)
   try {
     if (source.sizeBytes > MANIFEST_BYTES_MAX) throw new RangeError(`it has ${source.sizeBytes} bytes`)
-    return Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))
+    const bytes = Buffer.concat(await Array.fromAsync(source.read(0, source.sizeBytes, signal)))
+    if (hash('sha256', bytes) === digest) return bytes
+    source.reportCorrupt?.()
+    throw new Error('the stored copy did not match its hash; try again to fetch a new one')
   } catch (cause) {
     signal.throwIfAborted()
     throw unusable(digest, cause)

@@ -48,8 +48,6 @@ export type PartSource = {
   readonly signed?: Uint8Array | undefined
   readonly generation: number
   has(index: number): boolean
-  /** Whether the piece is present and matches the current list. Verifies it if necessary. */
-  check(index: number): Promise<boolean>
   bitmap(): Uint8Array
   read(offset: number, length: number): Promise<Uint8Array>
   /** A piece that has stayed in memory since it was verified against the current list. */

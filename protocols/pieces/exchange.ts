@@ -87,7 +87,15 @@ const hashesAnswer = z.object({
   /** Set by a peer with only these pieces. It uses the hash list but does not vouch for it. */
   pieces: bitmap.exactOptional(),
   /** Peers that recently requested the blob from the responder. */
-  askers: z.array(z.string().min(1).max(PEER_ID_CHARS_MAX)).max(ASKERS_MAX).exactOptional(),
+  askers: z
+    .array(
+      z
+        .string()
+        .max(PEER_ID_CHARS_MAX)
+        .regex(/^[\w-]+$/),
+    )
+    .max(ASKERS_MAX)
+    .exactOptional(),
   /** The signed list (list-statement.ts). Not verified here. */
   signed: bytesUpTo(LIST_STATEMENT_BYTES_MAX).exactOptional(),
 })

@@ -19,8 +19,8 @@ import { isPiece, PIECE_BYTES, pieceBytes } from '../../../protocols/pieces/tree
 
 /** Where a run of pieces goes. */
 export type Place =
-  /** A file that stays open until the run or the connection ends. Without `hashes`, only the final blob digest is checked. */
-  | { fd: number; hashes: Uint8Array | undefined }
+  /** A file that stays open until the run or the connection ends. */
+  | { fd: number; hashes: Uint8Array }
   /** A new file for the entire blob with this digest. */
   | { path: string; digest: string }
 /** A run of pieces. `request` and `answer` are frame payloads; `answer` is the response expected before the pieces. */
@@ -285,9 +285,6 @@ class Connection {
     connections.delete(this.#connection)
     this.#socket.destroy()
     this.#leaveWhole()
-    const [run] = this.#asked
-    if (run !== undefined && isUnchecked(run) && this.#index !== undefined && this.#index > run.from)
-      tell({ type: 'pieces', connection: this.#connection, from: run.from, count: this.#index - run.from })
     tell({ type: 'closed', connection: this.#connection, ...end })
   }
 
@@ -414,7 +411,7 @@ class Connection {
   #endPiece(run: Get, index: number, length: number): void {
     const piece = this.#piece.subarray(0, length)
     const { place } = run
-    if ('hashes' in place && place.hashes !== undefined && !isPiece(piece, place.hashes, index - run.from)) {
+    if ('hashes' in place && !isPiece(piece, place.hashes, index - run.from)) {
       this.close({ why: 'wrong', reason: `piece ${index} does not match its advertised hash` })
       return
     }
@@ -432,8 +429,7 @@ class Connection {
     if (isLast) this.#asked.shift()
     this.#index = isLast ? undefined : index + 1
     // Verified pieces are reported one by one, without delay.
-    if ('hashes' in place && place.hashes !== undefined)
-      tell({ type: 'pieces', connection: this.#connection, from: index, count: 1 })
+    if ('hashes' in place) tell({ type: 'pieces', connection: this.#connection, from: index, count: 1 })
     else if (isLast) tell({ type: 'pieces', connection: this.#connection, from: run.from, count: run.count })
   }
 
@@ -460,9 +456,4 @@ class Connection {
     const { code, message } = error as NodeJS.ErrnoException
     this.close({ why: 'disk', reason: message, code })
   }
-}
-
-/** Unverified pieces are reported together when their run ends. */
-function isUnchecked({ place }: Get): boolean {
-  return 'fd' in place && place.hashes === undefined
 }

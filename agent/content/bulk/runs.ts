@@ -29,7 +29,7 @@ export type BulkRunsInit = {
   isLeecher: () => boolean
   /** Bulk connections have become available. */
   onOpen: () => void
-  onPiece: (index: number, bytes: number, isChecked: boolean) => void
+  onPiece: (index: number, bytes: number) => void
   /** These pieces will not arrive. */
   onMissing: (runs: Run[]) => void
   /** A local failure. */
@@ -73,12 +73,12 @@ export class BulkRuns {
   }
 
   /** Requests the pieces. A connection must be open. */
-  get(run: Run, isChecked: boolean): void {
+  get(run: Run): void {
     const { list, partial } = this.#init
     const [first, ...others] = this.#connections
     if (first === undefined) throw new Error('no bulk connection is open')
     const [connection, user] = others.reduce((least, one) => (one[0].load < least[0].load ? one : least), first)
-    connection.get(user, this.#request({ op: 'get', ...run }), { run, list, fd: partial.fd, isChecked })
+    connection.get(user, this.#request({ op: 'get', ...run }), { run, list, fd: partial.fd })
     if (!connection.isSpent) return
     // Its outstanding pieces still arrive; new requests use another connection.
     this.#connections.delete(connection)

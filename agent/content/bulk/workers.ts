@@ -40,13 +40,13 @@ export type BulkAddress = { host: string; port: number; identity: string; key: U
 
 /** Callbacks of a connection's user. */
 export type BulkUser = {
-  onPiece(index: number, bytes: number, isChecked: boolean): void
+  onPiece(index: number, bytes: number): void
   /** `missing` are the requested pieces that never arrived. */
   onEnd(end: BulkEnd, missing: Run[]): void
 }
 
-/** With `isChecked`, each piece is verified against the list before it is written. */
-type BulkGet = { run: Run; list: PieceList; fd: number; isChecked: boolean }
+/** Each piece is verified against the list before it is written. */
+type BulkGet = { run: Run; list: PieceList; fd: number }
 type WholeGet = { path: string; digest: Digest; sizeBytes: number }
 type HashMessage = Extract<FromBulkWorker, { hash: number }>
 type BulkMessage = Exclude<FromBulkWorker, { hash: number }>
@@ -55,7 +55,6 @@ type Pending = { resolve: (payload: Uint8Array) => void; reject: (error: Error) 
 type Asked = Run & {
   next: number
   sizeBytes: number
-  isChecked: boolean
   user: BulkUser
   onNo?: (error: WireError) => void
 }
@@ -135,11 +134,11 @@ export class BulkConnection {
   }
 
   /** Asks for pieces, which go into the file. */
-  get(user: BulkUser, request: Uint8Array, { run, list, fd, isChecked }: BulkGet): void {
+  get(user: BulkUser, request: Uint8Array, { run, list, fd }: BulkGet): void {
     const { from, count } = run
     const { sizeBytes, hashes } = list
-    const place = { fd, hashes: isChecked ? hashes.slice(from * HASH_BYTES, (from + count) * HASH_BYTES) : undefined }
-    this.#get(request, { ...run, next: from, sizeBytes, isChecked, user }, place)
+    const place = { fd, hashes: hashes.slice(from * HASH_BYTES, (from + count) * HASH_BYTES) }
+    this.#get(request, { ...run, next: from, sizeBytes, user }, place)
   }
 
   /**
@@ -158,7 +157,7 @@ export class BulkConnection {
         taken.reject(why === 'disk' ? Object.assign(new Error(reason), { code }) : new WireError('closed', reason)),
     }
     this.join(user)
-    const asked = { from: 0, count, next: 0, sizeBytes, isChecked: false, user, onNo: taken.reject }
+    const asked = { from: 0, count, next: 0, sizeBytes, user, onNo: taken.reject }
     this.#get(request, asked, { path, digest })
     await taken.promise.finally(() => this.leave(user))
   }
@@ -232,9 +231,9 @@ export class BulkConnection {
     run.next = from + count
     if (run.next === run.from + run.count) this.#asked.shift()
     if (this.#asked.length === 0) this.#drained?.resolve()
-    const { user, sizeBytes, isChecked } = run
+    const { user, sizeBytes } = run
     for (let index = from; index < from + count && this.#users.has(user); index++)
-      user.onPiece(index, rangeBytes(sizeBytes, index, 1), isChecked)
+      user.onPiece(index, rangeBytes(sizeBytes, index, 1))
   }
 
   /** Handles the response to `ask`, or an unexpected response to a run: a refusal, or one with unknown fields. */

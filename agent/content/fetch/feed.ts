@@ -69,6 +69,7 @@ export class Feed {
    * @throws {AgentError} on a local failure.
    */
   static async run(init: FeedInit): Promise<boolean> {
+    if (init.supply.over.aborted) return true
     const feed = new Feed(init)
     try {
       return await feed.#run()
@@ -141,8 +142,7 @@ export class Feed {
       const run = supply.pick(peerId, BULK_RUN_PIECES)
       if (!run) return
       this.#pace.asked(run.count)
-      // With one source and no readers, verifying pieces can wait until the blob digest turns out wrong.
-      bulk.get(run, !(supply.isAlone && supply.partial.isTrusting))
+      bulk.get(run)
     }
   }
 
@@ -162,14 +162,14 @@ export class Feed {
         this.#pace.widen(true)
         this.#askOverBulk()
       },
-      onPiece: (index, bytes, isChecked) => {
+      onPiece: (index, bytes) => {
         onAnswer()
         deadline.wind()
         this.#usefulMs = performance.now()
         this.#pace.answered()
         this.#pace.arrived(bytes)
         try {
-          partial.arrived(index, supply.list, isChecked)
+          partial.arrived(index, supply.list)
         } catch (error) {
           return this.#writes.fail(partial.faultOf(error))
         }

@@ -262,7 +262,7 @@ export class FetchJob {
       const changed = this.#changed.promise
       const { partial } = this.#filling
       const isLast = partial && index === partial.pieceCount - 1
-      if (!isLast && (await partial?.check(index))) return
+      if (!isLast && partial?.has(index)) return
       await untilAborted(changed, signal, cancelled)
     }
   }

@@ -47,6 +47,8 @@ export class Filling {
   readonly #claims = new Claims()
   #partial: PartialBlob | undefined
   #supply: Supply | undefined
+  /** Its sources may still be writing. */
+  #refuted: Supply | undefined
   /** How many turns each peer has used up. Being replaced early does not count, since other keys can arrange that for free. */
   readonly #turns = new Map<string, number>()
   /** `keptBytes` were there when it began. */
@@ -119,6 +121,7 @@ export class Filling {
     if (verdict === 'wrong') {
       this.#blame(this.#claims.refute(supply.list), 'its pieces do not match the blob digest')
       supply.end()
+      this.#refuted = supply
       this.#supply = undefined
     }
     return verdict
@@ -160,6 +163,9 @@ export class Filling {
     const endsMs = performance.now() + turnMs * 2 ** (this.#turns.get(peerId) ?? 0)
     this.#turn = { peerId, endsMs, keptBytes: this.#partial.doneBytes }
     onSupply(this.#supply)
+    // A late piece of the old list would overwrite one that has already been hashed.
+    await (before ?? this.#refuted)?.drained()
+    this.#refuted = undefined
     return this.#supply
   }
 }

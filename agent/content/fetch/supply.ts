@@ -84,7 +84,7 @@ export class Supply {
   }
 
   /** Whether there is a single source and no other leecher. */
-  get isAlone(): boolean {
+  get #isAlone(): boolean {
     return this.#suppliers.size === 1 && !this.#picker.hasLeechers
   }
 
@@ -94,7 +94,7 @@ export class Supply {
     if (!supplier || this.partial.isFull) return undefined
     const { room } = supplier.pace
     // A request costs both sides about as much as a piece, so use small ones only when sharing.
-    const most = countMax ?? (this.isAlone ? GET_PIECES_MAX : SHARE_PIECES)
+    const most = countMax ?? (this.#isAlone ? GET_PIECES_MAX : SHARE_PIECES)
     return this.#picker.pick(peerId, Math.min(most, room), { alsoOthers: this.#areLeechersSlow(supplier) })
   }
 
@@ -138,6 +138,11 @@ export class Supply {
   end(): void {
     this.#over.abort(new Error('no longer needed'))
     this.tellChanged()
+  }
+
+  /** Resolves when no source is left. After `end`, nothing more is then written under this list. */
+  async drained(): Promise<void> {
+    while (this.#suppliers.size > 0) await this.#changed.promise
   }
 
   tellChanged(): void {

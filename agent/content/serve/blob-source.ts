@@ -131,7 +131,7 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
     const held = 'part' in found ? { part: found.part, list: found.part.list } : found
     const range = getRange(('part' in held ? held.list : held.whole).sizeBytes, from, count)
     if (!range) return { error: 'range' }
-    if ('part' in held && !(await this.#mayGive(held.part, held.list, keyOf(digest, network), { from, count })))
+    if ('part' in held && !this.#mayGive(held.part, held.list, keyOf(digest, network), { from, count }))
       return { error: 'absent' }
     if (this.#init.isBusy()) return { error: 'busy' }
     const isSound: IsSound = this.#init.isUnchecked ? () => true : isPiece
@@ -157,10 +157,9 @@ export class StreamBlobSource implements PieceHolder, AsyncDisposable {
   }
 
   /** Whether these pieces are present and match the advertised list. */
-  async #mayGive(part: PartSource, list: Pieces, key: string, { from, count }: Run): Promise<boolean> {
-    for (let index = from; index < from + count; index++)
-      if (this.#stated.get(key) !== list || part.list !== list || !(await part.check(index))) return false
-    return this.#stated.get(key) === list
+  #mayGive(part: PartSource, list: Pieces, key: string, { from, count }: Run): boolean {
+    for (let index = from; index < from + count; index++) if (!part.has(index)) return false
+    return this.#stated.get(key) === list && part.list === list
   }
 
   #state(key: string, list: PieceList): void {

@@ -5,6 +5,9 @@
  * resuming. Saved progress is trusted unless the blob digest mismatches, in which case every piece is verified. The
  * list itself is only a peer's claim: the file becomes a blob once the digest matches. Otherwise the pieces shared with
  * the next list are kept.
+ *
+ * The digest is computed while pieces arrive, and a slow source may write a piece again after that. So every write must have been verified against the
+ * current list, and writes under one list must end before those under the next begin (fetch/filling.ts).
  */
 
 import { hash } from 'node:crypto'
@@ -26,9 +29,6 @@ const SAVE_MS = 5_000
 const SAVE_BYTES = 64 * 1024 * 1024
 /** The most disk space cleared for pieces that are still being written. Never more than has arrived. */
 const DISK_AHEAD_BYTES_MAX = 16 * 1024 * 1024
-/** States of a stored piece: verified against the list, or left to the final digest check. */
-const CHECKED = 1
-const UNCHECKED = 2
 const ZEROS = Buffer.alloc(PIECE_BYTES)
 const ZEROS_HASH = hash('sha256', ZEROS, 'buffer')
 
@@ -44,7 +44,7 @@ export class PartialBlob implements PartSource {
   readonly #file: FileHandle
   readonly #name: string
   #list: PieceList
-  /** One byte a piece: CHECKED, UNCHECKED or 0. */
+  /** One byte a piece: 1 if it is present. */
   #have: Uint8Array
   #doneBytes = 0
   readonly #whole: WholeHash
@@ -54,8 +54,6 @@ export class PartialBlob implements PartSource {
   #users = 1
   /** Leechers are requesting pieces. */
   #isShared = false
-  /** The blob digest mismatched, so every piece is now verified. */
-  #isStrict = false
   #saving: Promise<void> | undefined
   #savedMs = performance.now()
   #savedBytes = 0
@@ -121,25 +119,6 @@ export class PartialBlob implements PartSource {
     return (this.#have[index] ?? 0) !== 0
   }
 
-  /**
-   * Whether pieces may be stored unverified: there are no readers and the digest has not mismatched. The digest check
-   * is just as strong, and if it fails every piece is verified.
-   */
-  get isTrusting(): boolean {
-    return this.#users === 1 && !this.#isShared && !this.#isStrict
-  }
-
-  /** Whether the piece is present and matches the list. Call before handing it out. */
-  async check(index: number): Promise<boolean> {
-    if (this.#have[index] !== UNCHECKED) return this.has(index)
-    const list = this.#list
-    const isSound = await this.#isSound(index)
-    if (this.#list !== list) return false
-    if (isSound) this.#have[index] = CHECKED
-    else this.#lose(index)
-    return isSound
-  }
-
   get isFull(): boolean {
     return this.#missing === 0
   }
@@ -150,10 +129,10 @@ export class PartialBlob implements PartSource {
   }
 
   /** The pieces present, in wire format: bit 0x80 of byte 0 is piece 0. */
-  bitmap(isThere = (state: number) => state !== 0): Uint8Array {
+  bitmap(): Uint8Array {
     const bitmap = new Uint8Array(Math.ceil(this.#have.length / 8))
     for (const [at, state] of this.#have.entries())
-      if (isThere(state)) bitmap[at >> 3] = (bitmap[at >> 3] ?? 0) | (0x80 >> (at & 7))
+      if (state !== 0) bitmap[at >> 3] = (bitmap[at >> 3] ?? 0) | (0x80 >> (at & 7))
     return bitmap
   }
 
@@ -174,7 +153,7 @@ export class PartialBlob implements PartSource {
     if (!this.#isOfUse(index, list)) return bytes
     // Cache only pieces that will be needed soon: a hot buffer is faster to reuse.
     const free = isInTurn && !this.#isShared ? bytes : this.#blobs.fresh.put(this.#name, index, bytes)
-    this.#take(index, CHECKED)
+    this.#take(index)
     return free
   }
 
@@ -193,16 +172,16 @@ export class PartialBlob implements PartSource {
     this.#whole.useThread(make)
   }
 
-  /** Records that a piece of `list` was written to the file. @throws {AgentError} `limit` if there is no room for it. */
-  arrived(index: number, list: PieceList, isChecked: boolean): void {
+  /** Records that a verified piece of `list` was written to the file. @throws {AgentError} `limit` if there is no room for it. */
+  arrived(index: number, list: PieceList): void {
     if (!this.has(index)) this.#takeRoom(pieceBytes(list.sizeBytes, index))
-    if (this.#isOfUse(index, list)) this.#take(index, isChecked ? CHECKED : UNCHECKED)
+    if (this.#isOfUse(index, list)) this.#take(index)
   }
 
   /** For leechers: a copy of a cached piece, verified against the current list. */
   fresh(index: number): Uint8Array | undefined {
     this.#isShared = true
-    const fresh = this.#have[index] === CHECKED ? this.#blobs.fresh.peek(this.#name, index) : undefined
+    const fresh = this.has(index) ? this.#blobs.fresh.peek(this.#name, index) : undefined
     if (fresh === undefined) return undefined
     const copy = Buffer.allocUnsafeSlow(fresh.byteLength)
     copy.set(fresh)
@@ -236,9 +215,8 @@ export class PartialBlob implements PartSource {
     this.#doneBytes = 0
     this.#savedBytes = 0
     for (const index of had.keys()) {
-      const state = had[index] ?? 0
-      if (state === 0) continue
-      if (isSame(index, before, list)) this.#mark(index, pieceBytes(list.sizeBytes, index), state)
+      if (had[index] === 0) continue
+      if (isSame(index, before, list)) this.#mark(index, pieceBytes(list.sizeBytes, index))
       else this.#generation++
     }
     this.#whole.restart()
@@ -308,7 +286,7 @@ export class PartialBlob implements PartSource {
       const length = pieceBytes(this.#list.sizeBytes, index)
       const isThere = index * PIECE_BYTES + length <= size
       if (isThere && ((isOurs && offers(saved.pieces, index)) || (await this.#isSound(index))))
-        this.#mark(index, length, CHECKED)
+        this.#mark(index, length)
     }
     this.#whole.catchUp()
   }
@@ -335,8 +313,8 @@ export class PartialBlob implements PartSource {
   }
 
   /** A piece is in the file. */
-  #take(index: number, state: number): void {
-    this.#mark(index, pieceBytes(this.#list.sizeBytes, index), state)
+  #take(index: number): void {
+    this.#mark(index, pieceBytes(this.#list.sizeBytes, index))
     this.#whole.catchUp()
     const isDue = this.#doneBytes - this.#savedBytes >= SAVE_BYTES || performance.now() - this.#savedMs > SAVE_MS
     if (isDue) this.#saving ??= this.#save()
@@ -352,18 +330,16 @@ export class PartialBlob implements PartSource {
 
   /** Verifies every piece and marks bad ones as missing. Returns whether there were any. */
   async #findHoles(signal: AbortSignal): Promise<boolean> {
-    this.#isStrict = true
     for (let index = 0; index < this.#have.length; index++) {
       signal.throwIfAborted()
-      if (await this.#isSound(index)) this.#have[index] = CHECKED
-      else this.#lose(index)
+      if (!(await this.#isSound(index))) this.#lose(index)
     }
     return !this.isFull
   }
 
   /** Syncs the file, then saves which pieces are present. */
   async #save(): Promise<void> {
-    const [pieces, { root }] = [this.bitmap((state) => state === CHECKED), this.#list]
+    const [pieces, { root }] = [this.bitmap(), this.#list]
     this.#savedMs = performance.now()
     this.#savedBytes = this.#doneBytes
     try {
@@ -376,9 +352,9 @@ export class PartialBlob implements PartSource {
     }
   }
 
-  #mark(index: number, length: number, state: number): void {
+  #mark(index: number, length: number): void {
     if (this.has(index)) return
-    this.#have[index] = state
+    this.#have[index] = 1
     this.#missing--
     this.#doneBytes += length
   }

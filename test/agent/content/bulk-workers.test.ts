@@ -15,12 +15,11 @@ function made() {
   const connection = new BulkConnection(1, (message) => told.push(message))
   const heard: unknown[] = []
   const user: BulkUser = {
-    onPiece: (index, bytes, isChecked) => heard.push([index, bytes, isChecked]),
+    onPiece: (index, bytes) => heard.push([index, bytes]),
     onEnd: ({ why }, missing) => heard.push({ why, missing }),
   }
   connection.join(user)
-  const get = (run: Run, isChecked = true, of = list) =>
-    connection.get(user, request, { run, list: of, fd: 3, isChecked })
+  const get = (run: Run, of = list) => connection.get(user, request, { run, list: of, fd: 3 })
   return { connection, told, heard, user, get, types: () => told.map(({ type }) => type) }
 }
 
@@ -30,19 +29,19 @@ const request = Uint8Array.of(1)
 describe('a bulk connection', () => {
   test('tells its user of pieces, and at its end of those that did not come', async () => {
     const { connection, heard, told, get } = made()
-    get({ from: 7, count: 3 }, false)
+    get({ from: 7, count: 3 })
     get({ from: 0, count: 2 })
     expect(connection.load).toBe(5)
-    expect(told).toMatchObject([{ place: { hashes: undefined } }, { place: { hashes: new Uint8Array(64) } }])
+    expect(told).toMatchObject([{ place: { hashes: new Uint8Array(96) } }, { place: { hashes: new Uint8Array(64) } }])
     connection.hear({ type: 'pieces', connection: 1, from: 7, count: 3 })
     connection.hear({ type: 'pieces', connection: 1, from: 0, count: 1 })
     expect(connection.load).toBe(1)
     connection.hear({ type: 'closed', connection: 1, why: 'lost', reason: 'gone' })
     expect(heard).toEqual([
-      [7, PIECE_BYTES, false],
-      [8, PIECE_BYTES, false],
-      [9, PIECE_BYTES - 5, false],
-      [0, PIECE_BYTES, true],
+      [7, PIECE_BYTES],
+      [8, PIECE_BYTES],
+      [9, PIECE_BYTES - 5],
+      [0, PIECE_BYTES],
       { why: 'lost', missing: [{ from: 1, count: 1 }] },
     ])
     expect(connection.isOpen).toBe(false)
@@ -102,9 +101,9 @@ describe('a bulk connection', () => {
     const { connection, get } = made()
     const large = { sizeBytes: BLOB_BYTES_MAX, hashes: new Uint8Array(0), root: new Uint8Array(32) }
     const count = (LANE_BYTES_MAX / PIECE_BYTES) * 0.75
-    get({ from: 0, count }, true, large)
+    get({ from: 0, count }, large)
     expect(connection.isSpent).toBe(false)
-    get({ from: count, count: count / 3 }, true, large)
+    get({ from: count, count: count / 3 }, large)
     expect(connection.isSpent).toBe(true)
     let isDrained = false
     const drained = connection.drained.then(() => {

@@ -92,6 +92,14 @@ describe('bulk connections', () => {
     expect(source.server.servedBytes).toBeLessThan(1.7 * BLOB.byteLength)
   })
 
+  test('end at the first wrong piece, even of the only source, since it could overwrite a good one', async () => {
+    await using peer = await bulkPeer(known, liar(BLOB), liar(new Uint8Array(BLOB.byteLength)))
+    const getter = await node()
+    await fetchedBy(getter, peer.peerId)
+    expect(JSON.stringify(getter.store.entries)).toContain('does not match its advertised hash')
+    expect(getter.fetcher.bulkBytes).toBe(0)
+  })
+
   test('keep to the upload rate', async () => {
     const rateBytes = 16 * 2 ** 20
     const [source, getter] = [await seed({ uploads: new Uploads({ rateBytes }) }), await node()]

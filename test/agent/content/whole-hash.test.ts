@@ -1,4 +1,4 @@
-/** The hash of a whole blob whose pieces come by a thread: left to that, made here when it is gone, and what it says of pieces that nobody looked at. */
+/** The hash of a whole blob whose pieces come by a thread: left to that, made here when it is gone, and what it says of corrupt pieces. */
 import { createHash, type Hash } from 'node:crypto'
 import { readSync, writeSync } from 'node:fs'
 import { expect, onTestFinished, test } from 'vitest'
@@ -47,12 +47,12 @@ function hashing(updates = Number.POSITIVE_INFINITY) {
 }
 
 /** The pieces come to the file past the main thread, in any order. */
-function arrive(partial: PartialBlob, bytes: Uint8Array, isChecked: boolean): void {
+function arrive(partial: PartialBlob, bytes: Uint8Array): void {
   const order = Array.from({ length: COUNT }, (_, at) => (at * 7) % COUNT)
   for (const index of order) {
     const piece = bytes.subarray(index * PIECE_BYTES, (index + 1) * PIECE_BYTES)
     writeSync(partial.fd, piece, 0, piece.byteLength, index * PIECE_BYTES)
-    partial.arrived(index, list, isChecked)
+    partial.arrived(index, list)
   }
 }
 
@@ -61,7 +61,7 @@ test('is made by the thread, whatever order the pieces come in', async () => {
   const { make, seen } = hashing()
   await partial.write(0, BLOB.slice(0, PIECE_BYTES))
   partial.hashBy(() => make(partial.fd))
-  arrive(partial, BLOB, true)
+  arrive(partial, BLOB)
   expect(await partial.finish(never)).toBe('whole')
   expect(seen).toMatchObject({ made: 1, ended: 1 })
 })
@@ -70,40 +70,16 @@ test('is made here when the thread ends in the middle, or there is none', async 
   for (const make of [hashing(1).make, () => undefined]) {
     const { partial } = await opened()
     partial.hashBy(() => make(partial.fd))
-    arrive(partial, BLOB, true)
+    arrive(partial, BLOB)
     expect(await partial.finish(never)).toBe('whole')
   }
 })
 
-test('tells of a wrong piece that nobody looked at, which is asked for again, and then each is looked at', async () => {
+test('finds a piece that the disk has corrupted, which is then fetched again', async () => {
   const { partial } = await opened()
-  expect(partial.isTrusting).toBe(true)
-  arrive(partial, altered(BLOB, 11), false)
+  arrive(partial, altered(BLOB, 11))
   expect(await partial.finish(never)).toBe('hole')
-  expect([partial.missing, partial.has(11), partial.isTrusting]).toEqual([1, false, false])
+  expect([partial.missing, partial.has(11)]).toEqual([1, false])
   await partial.write(11, BLOB.slice(11 * PIECE_BYTES, 12 * PIECE_BYTES))
   expect(await partial.finish(never)).toBe('whole')
-})
-
-test('is not waited for where somebody else wants a piece: it is looked at first', async () => {
-  const { partial } = await opened()
-  arrive(partial, altered(BLOB, 11), false)
-  expect(await partial.check(10)).toBe(true)
-  expect(partial.has(11)).toBe(true)
-  expect(await partial.check(11)).toBe(false)
-  expect(partial.has(11)).toBe(false)
-})
-
-test('is no reason to believe after a restart what nobody looked at', async () => {
-  const { partial, store } = await opened()
-  const sound = PIECE_BYTES * 3
-  await partial.write(0, BLOB.slice(0, PIECE_BYTES))
-  writeSync(partial.fd, altered(BLOB, 2), 0, sound, 0)
-  for (const index of [1, 2]) partial.arrived(index, list, false)
-  partial.retain()
-  expect(partial.isTrusting).toBe(false)
-  await partial.leave()
-  const again = await PartialBlob.open(store.blobs, { digest, network: OPEN_NETWORK_ID }, list, never)
-  expect([0, 1, 2].map((index) => again.has(index))).toEqual([true, true, false])
-  await again.leave()
 })
