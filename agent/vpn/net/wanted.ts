@@ -8,6 +8,8 @@ import { port, subnet } from '../../../protocols/vpn/records.ts'
 import { AGENT_PORTS } from './names.ts'
 
 export const WANTED_BYTES_MAX = 4 * 1024 * 1024
+/** A large request consists mostly of addresses, which take at least 12 bytes each, so it reaches the limit on bytes first. */
+export const WANTED_VALUES_MAX = WANTED_BYTES_MAX / 8
 const PEERS_MAX = 2_048
 export const HOLES_MAX = 256
 export const CIRCUITS_MAX = 256
@@ -17,10 +19,10 @@ export const ITEMS_MAX = 4_096
 const hex32 = z.string().regex(/^[0-9a-f]{64}$/)
 const key = z.string().regex(/^[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=$/)
 const address = z.union([z.ipv4(), z.ipv6()])
-const addresses = z.array(address).max(4 * PEERS_MAX)
+const addresses = list(address).max(4 * PEERS_MAX)
 const place = z.strictObject({ address, port })
 const place4 = z.strictObject({ address: z.ipv4(), port })
-const ranges = z.array(z.tuple([port, port]).refine(([first, last]) => first <= last)).max(ITEMS_MAX)
+const ranges = list(z.tuple([port, port]).refine(([first, last]) => first <= last)).max(ITEMS_MAX)
 const ports = z.strictObject({ ping: z.boolean(), tcp: ranges, udp: ranges })
 /** `exit` stands for the internet. */
 const destination = z.union([subnet, z.literal('exit')])
@@ -33,48 +35,45 @@ export const wanted = z.strictObject({
   probePort: agentPort,
   /** This node's key, and the ids of its networks. */
   node: hex32,
-  networks: z.array(hex32).min(1).max(64),
-  peers: z
-    .array(
-      z.strictObject({
-        key,
-        addresses,
-        routes: z.array(destination).max(ITEMS_MAX),
-        /** The first address of its /112 in each VPC that it shares with this machine. */
-        vpcs: z.array(z.ipv6()).max(ITEMS_MAX).exactOptional(),
-        /** On loopback. Its first endpoint, since a handshake without one is repeated only after five seconds. */
-        meshPort: port.optional(),
-        /** The end of its certificate, in milliseconds since 1970. */
-        untilMs: z.number(),
-      }),
-    )
-    .max(PEERS_MAX),
+  networks: list(hex32).min(1).max(64),
+  peers: list(
+    z.strictObject({
+      key,
+      addresses,
+      routes: list(destination).max(ITEMS_MAX),
+      /** The first address of its /112 in each VPC that it shares with this machine. */
+      vpcs: list(z.ipv6()).max(ITEMS_MAX).exactOptional(),
+      /** On loopback. Its first endpoint, since a handshake without one is repeated only after five seconds. */
+      meshPort: port.optional(),
+      /** The end of its certificate, in milliseconds since 1970. */
+      untilMs: z.number(),
+    }),
+  ).max(PEERS_MAX),
   /** What is sent into the tunnel, whether or not a peer takes it. */
-  uses: z.array(destination).max(ITEMS_MAX),
+  uses: list(destination).max(ITEMS_MAX),
   /** What this machine routes for others. Members know a subnet as `as`. */
-  offers: z.array(z.strictObject({ to: destination, as: subnet.exactOptional() })).max(ITEMS_MAX),
+  offers: list(z.strictObject({ to: destination, as: subnet.exactOptional() })).max(ITEMS_MAX),
   /** Who may reach this machine. */
-  input: z.array(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
+  input: list(z.strictObject({ from: addresses, ports })).max(ITEMS_MAX),
   /** Who may go through it: to what it offers, as members know it, or as a guest to the IPv4 addresses of members. No `ports` means everything. */
-  forward: z.array(z.strictObject({ from: addresses, to: destination, ports: ports.exactOptional() })).max(ITEMS_MAX),
+  forward: list(z.strictObject({ from: addresses, to: destination, ports: ports.exactOptional() })).max(ITEMS_MAX),
   /** What `forward` does not open after all. `to` is a subnet as members know it. No `ports` means everything. */
-  denied: z
-    .array(z.strictObject({ from: z.array(z.ipv4()).min(1).max(PEERS_MAX), to: subnet, ports: ports.exactOptional() }))
+  denied: list(z.strictObject({ from: list(z.ipv4()).min(1).max(PEERS_MAX), to: subnet, ports: ports.exactOptional() }))
     .max(ITEMS_MAX)
     .exactOptional(),
-  guests: z.array(z.strictObject({ from: z.ipv4(), to: z.array(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
+  guests: list(z.strictObject({ from: z.ipv4(), to: list(z.ipv4()).max(PEERS_MAX), ports })).max(ITEMS_MAX),
   /** Datagrams between WireGuard's port and this place use `localPort`. */
-  holes: z.array(place4.extend({ localPort: agentPort })).max(HOLES_MAX),
+  holes: list(place4.extend({ localPort: agentPort })).max(HOLES_MAX),
   /** What arrives from one side at its port goes to the other side. */
-  circuits: z.array(z.tuple([side, side])).max(CIRCUITS_MAX),
+  circuits: list(z.tuple([side, side])).max(CIRCUITS_MAX),
   /** The addresses of this machine's containers in VPCs. */
-  containers: z.array(z.ipv6()).max(ITEMS_MAX).exactOptional(),
+  containers: list(z.ipv6()).max(ITEMS_MAX).exactOptional(),
 })
 
 /** One of `containers`, and a process in that container's network namespace. */
 export const attachment = z.strictObject({ address: z.ipv6(), pid: z.int32().min(1) })
 
-export const endpoints = z.array(z.strictObject({ key, place })).max(PEERS_MAX)
+export const endpoints = list(z.strictObject({ key, place })).max(PEERS_MAX)
 
 export type Wanted = z.infer<typeof wanted>
 export type Attachment = z.infer<typeof attachment>
@@ -116,4 +115,9 @@ export type Diversion = { to: string; table: string }
 /** `192.0.2.1:7480` or `[2001:db8::1]:7480`. */
 export function placeText({ address, port }: Place): string {
   return address.includes(':') ? `[${address}]:${port}` : `${address}:${port}`
+}
+
+/** Stops at the first bad item. zod goes on after a wrong format or range, and keeps every fault, unless a transform follows. */
+function list<Item extends z.ZodType>(item: Item) {
+  return z.array(item.transform((value) => value))
 }
