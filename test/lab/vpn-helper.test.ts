@@ -2,11 +2,12 @@
 import { execFileSync, spawn } from 'node:child_process'
 import { once } from 'node:events'
 import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs'
+import { connect } from 'node:net'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { describe, expect, onTestFinished, test } from 'vitest'
 import { connectNet } from '../../agent/vpn/net/client.ts'
-import type { Wanted } from '../../agent/vpn/net/wanted.ts'
+import { WANTED_VALUES_MAX, type Wanted } from '../../agent/vpn/net/wanted.ts'
 import { needs } from '../needs.ts'
 import { soon } from '../waiting.ts'
 
@@ -58,12 +59,37 @@ async function start(saved?: Wanted) {
   return { child, net, path, read, routes }
 }
 
+/** Sends a call without its last byte, a space. */
+async function park(path: string, call: string, body: unknown) {
+  const [socket, text] = [connect(path).on('error', () => {}), JSON.stringify(body)]
+  const head = `POST ${call} HTTP/1.1\r\nHost: h\r\nContent-Length: ${text.length + 1}\r\n\r\n`
+  onTestFinished(() => void socket.destroy())
+  await new Promise((resolve) => socket.write(head + text, resolve))
+  return socket
+}
+
 describe('the helper for the VPN', needs('namespaces', 'wireguard'), () => {
   test('clears a saved state that it cannot finish, and blocks the internet until then', async () => {
     const { net, path, routes } = await start(granting(ENDLESS))
     expect(routes()).toContain('unreachable default')
     await net.clear()
     expect([routes(), existsSync(path('wanted.json'))]).toEqual(['', false])
+  })
+
+  test('clears although calls are parked, and does not act on them afterwards', async () => {
+    const { net, path, routes } = await start()
+    for (let count = 0; count < 40; count++) await park(path('socket'), '/clear', null)
+    const late = await park(path('socket'), '/want', granting(REFUSED))
+    await net.clear()
+    late.write(' ')
+    expect(String(await once(late, 'data'))).toContain('a later call')
+    expect(routes()).toBe('')
+  })
+
+  test('counts the values of a request before it checks them', async () => {
+    const { net } = await start()
+    const uses = Array<string>(WANTED_VALUES_MAX).fill('')
+    await expect(net.want({ ...granting(REFUSED), uses })).rejects.toMatchObject({ code: 'limit' })
   })
 
   test('leaves no nft behind when it is stopped', async () => {

@@ -10,6 +10,7 @@ import type { IncomingMessage, Server, ServerResponse } from 'node:http'
 import { join } from 'node:path'
 import { driverSocket, SERVICE_SOCKET } from '../../config/paths.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { createHelperServer } from '../../helper-server.ts'
 import { DRIVER_UNIT, VOLUMES_UNIT } from '../../systemd/volumes-unit.ts'
 import { CALL_BYTES_MAX, type Call, type Failure, parseCall } from './calls.ts'
 import { createDriverRelay } from './driver-relay.ts'
@@ -19,8 +20,6 @@ import { ImageFiles } from './image-files.ts'
 import { codeOf } from './kernel.ts'
 import { KnownVolumes } from './known-volumes.ts'
 import { requireRootOnly } from './root-directory.ts'
-
-const { createServer } = process.getBuiltinModule('node:http')
 
 /**
  * Calls at once, by kind, so that no kind can crowd out another. A call counts until its work ends, even if the agent has left. Each send and
@@ -42,10 +41,11 @@ export async function serveVolumes([images, mounts, socket, driver, agent]: read
     for (const directory of [images, mounts]) requireRootOnly(directory)
     await mkdir(join(await realpath(mounts), 'images'), { recursive: true })
     const helper = new Helper(await ImageFiles.open(await realpath(images)), await realpath(mounts))
-    const server = createServer({ maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }, (request, response) => {
-      void helper.answer(request, response)
+    const limits = { connectionsMax: CONNECTIONS_MAX, maxHeaderSize: CALL_BYTES_MAX, requestTimeout: 0 }
+    const server = createHelperServer(limits, (request, response, caller) => {
+      caller.keep()
+      return helper.answer(request, response)
     })
-    server.maxConnections = CONNECTIONS_MAX
     server.timeout = STALL_MS_MAX
     const known = new KnownVolumes(await realpath(images))
     const relay = createDriverRelay(agent ?? driverSocket(SERVICE_SOCKET), await realpath(mounts), known)

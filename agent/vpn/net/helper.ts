@@ -11,19 +11,23 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { ZodError } from 'zod'
 import { parseAs } from '../../../protocols/schema.ts'
 import { AgentError, reasonOf } from '../../error.ts'
+import { type Caller, createHelperServer } from '../../helper-server.ts'
+import { hasMoreValues } from '../../parse-json.ts'
 import { Notifier } from '../../systemd/notify.ts'
 import { Turns } from '../../turns.ts'
 import { onTableDeleted } from './firewalls.ts'
 import { Machine } from './machine.ts'
 import { withSignal } from './programs.ts'
-import { attachment, endpoints, WANTED_BYTES_MAX, wanted } from './wanted.ts'
-
-const { createServer } = process.getBuiltinModule('node:http')
+import { attachment, endpoints, WANTED_BYTES_MAX, WANTED_VALUES_MAX, wanted } from './wanted.ts'
 
 /** How long a deleted device or an expired peer can go unnoticed. */
 const CHECK_MS = 10_000
-/** The agent makes a few calls at a time. This also bounds the queue, since a call keeps its connection's place. */
+/** The agent makes a few calls at a time. This also bounds the queue, since a call counts until its work ends. */
 const CALLS_MAX = 8
+/** Leaves room for calls that are still arriving. Each may hold WANTED_BYTES_MAX. */
+const CONNECTIONS_MAX = 24
+/** The agent makes these one after another. */
+const ORDERED_CALLS = ['/want', '/endpoints', '/close', '/clear']
 /** How long a boot waits for the saved state, whose rules can take longer than systemd allows for a start. */
 const READY_MS_MAX = 5_000
 const SYSTEMD_FIRST_FD = 3
@@ -97,8 +101,13 @@ class Changes {
 }
 
 function serverFor(machine: Machine, changes: Changes) {
-  const perform = async (request: IncomingMessage): Promise<void> => {
-    const body = await bodyOf(request)
+  let newest = 0
+  const perform = async (request: IncomingMessage, body: unknown, caller: Caller): Promise<void> => {
+    if (ORDERED_CALLS.includes(request.url ?? '')) {
+      // An intruder's call that is slow to read must not undo what an honest agent has said since.
+      if (caller.number < newest) throw new AgentError('failed', 'a later call has changed the VPN meanwhile')
+      newest = caller.number
+    }
     if (request.url === '/want') await changes.take(() => machine.want(parseAs(wanted, body)))
     else if (request.url === '/endpoints') await changes.take(() => machine.setEndpoints(parseAs(endpoints, body)))
     else if (request.url === '/attach') await changes.take(() => machine.attach(parseAs(attachment, body)))
@@ -107,26 +116,32 @@ function serverFor(machine: Machine, changes: Changes) {
     else if (request.url !== '/status') throw new AgentError('usage', 'the helper for the VPN has no such call')
   }
   let calls = 0
-  const server = createServer((request, response) => {
-    // Slow calls that an intruder has left behind must not keep out the one that ends them.
-    if (calls >= CALLS_MAX + (request.url === '/clear' ? 1 : 0)) return void response.destroy()
-    calls++
-    void perform(request)
-      .then(() => machine.status())
-      .then(
-        (status) => response.end(JSON.stringify(status)),
-        (error: unknown) => response.writeHead(500).end(JSON.stringify(failureOf(error))),
-      )
-      .finally(() => calls--)
+  return createHelperServer({ connectionsMax: CONNECTIONS_MAX }, async (request, response, caller) => {
+    try {
+      // A call that never arrives in full must not count.
+      const bytes = await bytesOf(request)
+      // Slow calls that an intruder has left behind must not keep out the one that ends them.
+      if (calls >= CALLS_MAX + (request.url === '/clear' ? 1 : 0)) return void response.destroy()
+      if (hasMoreValues(bytes, WANTED_VALUES_MAX)) throw tooLarge()
+      using counted = new DisposableStack()
+      calls++
+      counted.defer(() => void calls--)
+      caller.keep()
+      await perform(request, JSON.parse(bytes.toString()), caller)
+      response.end(JSON.stringify(await machine.status()))
+    } catch (error) {
+      response.writeHead(500).end(JSON.stringify(failureOf(error)))
+    }
   })
-  server.maxConnections = CALLS_MAX
-  return server
 }
 
-async function bodyOf(request: IncomingMessage): Promise<unknown> {
-  if (!(Number(request.headers['content-length']) <= WANTED_BYTES_MAX))
-    throw new AgentError('limit', 'the VPN has too many members and grants')
-  return JSON.parse(Buffer.concat(await request.toArray()).toString())
+async function bytesOf(request: IncomingMessage): Promise<Buffer> {
+  if (!(Number(request.headers['content-length']) <= WANTED_BYTES_MAX)) throw tooLarge()
+  return Buffer.concat(await request.toArray())
+}
+
+function tooLarge(): AgentError {
+  return new AgentError('limit', 'the VPN has too many members and grants')
 }
 
 function failureOf(error: unknown): Pick<AgentError, 'code' | 'message' | 'next'> {
