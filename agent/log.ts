@@ -9,6 +9,8 @@ import { printable } from './printable.ts'
 
 /** Longer than any host name and most paths. */
 const URL_LENGTH_MAX = 300
+/** Others choose some values, such as host names and reasons. A stack needs more room. */
+const LENGTH_MAX = { field: 1_000, stack: 4_000 }
 /** Others can cause these events at will, so each is logged only so often. Metrics count all of them. */
 const LIMITED_EVENT =
   /(refused|failed)$|^(peer\.(connected|gone)|link\.dead|hole\.punched|tcp\.stalling|quic\.range_blocked|addresses\.changed|blob\.(fault|lie))$/
@@ -30,7 +32,7 @@ type Told = {
 export function makeLog(level: LogLevel, { journal, terminal = process.stderr.isTTY, onEntry }: Told = {}): Logger {
   const options: LoggerOptions = {
     level,
-    hooks: { logMethod: counting(onEntry) },
+    hooks: { logMethod: counting(onEntry), streamWrite: withShortFields },
     base: null,
     timestamp: pino.stdTimeFunctions.isoTime,
     formatters: { level: (label: string) => ({ level: label }) },
@@ -38,6 +40,16 @@ export function makeLog(level: LogLevel, { journal, terminal = process.stderr.is
   }
   if (journal) return pino(options, journal)
   return terminal ? pino(options, readable()) : pino(options, destination({ fd: 2, sync: true }))
+}
+
+/** Works on the finished line, so that it covers errors and nested values, and `shownUrl` sees a whole URL. */
+function withShortFields(line: string): string {
+  if (line.length <= LENGTH_MAX.field) return line
+  const shortened = (key: string, value: unknown) => {
+    const max = key === 'stack' ? LENGTH_MAX.stack : LENGTH_MAX.field
+    return typeof value === 'string' && value.length > max ? `${value.slice(0, max).toWellFormed()}…` : value
+  }
+  return `${JSON.stringify(JSON.parse(line), shortened)}\n`
 }
 
 /** Reduces a `url` field to host and port, or to the path of a local request. Credentials, queries and remote paths may contain secrets. */

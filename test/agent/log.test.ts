@@ -55,3 +55,12 @@ it.each(['proxy.refused', 'peer.connected'])('logs only the start of a flood of 
   expect([lines.length, counted]).toEqual([102, 1_001])
   expect(lines[100]).toContain('log.rate_limited')
 })
+
+it('shortens long values, wherever they are', () => {
+  const lines: string[] = []
+  const host = 'z'.repeat(16_000)
+  const log = makeLog('info', { journal: { write: (one) => lines.push(one) } })
+  log.info({ host, hosts: [host], err: new Error(host), port: 1 }, 'test.asked')
+  expect(lines.join().length).toBeLessThan(8_000)
+  expect(JSON.parse(lines.join())).toMatchObject({ host: `${'z'.repeat(1_000)}…`, port: 1 })
+})

@@ -18,7 +18,7 @@ import type { Status } from '../../status/api.ts'
 import { writeTar } from '../../tar.ts'
 import { VERSION } from '../../version.ts'
 import { allChecks } from './doctor.ts'
-import { thisMachine } from './machine.ts'
+import { type Machine, thisMachine } from './machine.ts'
 import { type Named, Redaction } from './redaction.ts'
 
 /** A few hours' worth on a quiet node. */
@@ -61,7 +61,11 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
   const config = await client.get<ConfigView>('config').catch(localConfig)
   const metrics = await client.get<{ text: string }>('metrics').catch(saying)
   const names = await namesIn(client, status)
-  const [machine, log, doctor] = [await aboutMachine(), await logText(), await allChecks({ client }).catch(saying)]
+  const [machine, log, doctor] = [
+    await aboutMachine(),
+    await logText(thisMachine),
+    await allChecks({ client }).catch(saying),
+  ]
   const redaction = new Redaction({ names, withNames, home: homedir() })
   const json = (name: string, value: unknown): Part => ({
     name,
@@ -73,7 +77,7 @@ async function gather(client: Client, withNames: boolean): Promise<Part[]> {
     json('doctor.json', doctor),
     json('config.json', config),
     { name: 'metrics.txt', text: redaction.text('text' in metrics ? metrics.text : `${metrics.error}\n`) },
-    { name: 'log.txt', text: redaction.text(log) },
+    { name: 'log.txt', text: redaction.log(log) },
   ]
 }
 
@@ -145,10 +149,11 @@ function firstLine(text: string | null | undefined): string | null {
   return text?.split('\n', 1)[0] ?? null
 }
 
-async function logText(): Promise<string> {
+export async function logText(machine: Pick<Machine, 'run'>): Promise<string> {
   const args = ['--unit', UNIT, '--lines', String(LOG_LINES_MAX), '--no-pager', '--output', 'short-iso']
-  const text = await thisMachine.run('journalctl', args)
-  if (text !== undefined && text !== null && !text.startsWith('-- No entries')) return text
+  const text = await machine.run('journalctl', args)
+  if (text === null) return `The journal could not be read. Try \`sudo journalctl --unit ${UNIT}\`.\n`
+  if (text !== undefined && !text.startsWith('-- No entries')) return text
   return 'The journal has no entries for the service. An agent started by hand logs to its own output.\n'
 }
 

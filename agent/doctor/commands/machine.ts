@@ -5,7 +5,8 @@ import { userInfo } from 'node:os'
 
 /** These programs only read a few files; one that takes longer is stuck for unrelated reasons. */
 const ANSWER_MS_MAX = 10_000
-const OUTPUT_BYTES_MAX = 4 * 1024 * 1024
+/** Fits the log of a bug report, even if every entry has several fields of the greatest length (log.ts). */
+const OUTPUT_BYTES_MAX = 32 * 1024 * 1024
 /**
  * The user who started the command. After root drops to a state directory's owner (state/owner.ts), it must not start programs: the owner's
  * other processes could hijack them and type into root's terminal.

@@ -4,7 +4,7 @@
  *
  * Attackers can write to the log that is read here, so every pattern must run in linear time on any input.
  */
-import { isIPv6 } from 'node:net'
+import { isIP, isIPv6 } from 'node:net'
 
 /** Starts a placeholder that protects a pseudonym from later replacements. `text` removes it from the input. */
 const MARK = '\u0000'
@@ -44,6 +44,16 @@ const IDS: readonly (readonly [kind: string, RegExp])[] = [
 const WORDS = /^(?:libp2p|[a-z]+)(?:[_-][a-z]+)+$/
 const PATH = /^(?=[^/]*\/)[a-z0-9_/-]+$/
 
+/** Fields of the log that hold names. The agent cannot list those that are gone, or any while it is down. */
+const NAME_KEYS =
+  'networks?|service|forward|node|member|holder|name|host|url|app|instance|container|volume|image|ref|registry|pin'
+/** `key=value` up to the next field, or `"key":"value"` in an entry that went to stderr. */
+const NAME_FIELD = new RegExp(
+  String.raw`(?<= (${NAME_KEYS})=)(?:(?! \w+=).)+|(?<="(${NAME_KEYS})":(?:"|(?=\[)))(?:(?!"?,"\w+":|"?\}).)+`,
+  'g',
+)
+const NAME_FIELD_OR_WORD = new RegExp(String.raw`${NAME_FIELD.source}|[\w-]+(?:\.[\w-]+)*`, 'g')
+
 export type Named = { kind: 'node' | 'network' | 'service'; name: string }
 
 export class Redaction {
@@ -67,15 +77,26 @@ export class Redaction {
   }
 
   text(text: string): string {
+    return this.#redact(text, { hidesFields: false })
+  }
+
+  /** Redacts what journalctl prints. Each entry stands alone, so that what an attacker has put into one cannot hide another. */
+  log(text: string): string {
+    const entries = text.split(/\n(?! )/)
+    return entries.map((entry) => this.#redact(entry, { hidesFields: !this.#withNames })).join('\n')
+  }
+
+  #redact(text: string, { hidesFields }: { hidesFields: boolean }): string {
     let rest = text.replaceAll(MARK, '')
     const kept: string[] = []
     const keep = (shown: string) => `${MARK}${kept.push(shown) - 1}${MARK}`
     for (const [pattern, shown] of SECRETS) rest = rest.replace(pattern, shown)
+    if (hidesFields) rest = this.#withoutNamedFields(rest, keep)
     for (const [kind, pattern] of IDS)
       rest = rest.replace(pattern, (id) => {
         if (WORDS.test(id) || PATH.test(id)) return id
-        const isName = kind === 'peer' || kind === 'cid'
-        return keep(isName && this.#withNames ? id : this.#pseudonym(kind, id))
+        const isPublic = kind === 'peer' || kind === 'cid'
+        return keep(isPublic && this.#withNames ? id : this.#pseudonym(kind, id))
       })
     rest = shortAddresses(rest)
     if (this.#namesPattern !== undefined)
@@ -94,6 +115,19 @@ export class Redaction {
     return Object.fromEntries(
       Object.entries(value).map(([key, item]) => [key, this.json(item, key === 'value' ? setting : key)]),
     )
+  }
+
+  /** Replaces the names in an entry's fields, also where the entry repeats them, and all names under `.internal`. */
+  #withoutNamedFields(entry: string, keep: (shown: string) => string): string {
+    const kinds = new Map<string, string>()
+    for (const [value, key, jsonKey = ''] of entry.matchAll(NAME_FIELD))
+      if (isName(withoutPort(value))) kinds.set(withoutPort(value), key ?? jsonKey)
+    return entry.replace(NAME_FIELD_OR_WORD, (value, key?: string, jsonKey?: string) => {
+      const name = withoutPort(value)
+      const kind = kinds.get(name) ?? (name.endsWith('.internal') ? 'host' : undefined)
+      if (kind === undefined || ((key ?? jsonKey) === undefined && name.length < NAME_LENGTH_MIN)) return value
+      return keep(this.#names.get(name) ?? this.#pseudonym(kind, name)) + value.slice(name.length)
+    })
   }
 
   #pseudonym(kind: string, id: string): string {
@@ -127,14 +161,25 @@ function originOf(url: string): string {
   return href === `${origin}/` ? origin : `${origin}/[path]`
 }
 
+function withoutPort(value: string): string {
+  return isIPv6(value) ? value : value.replace(/:\d{1,5}$/, '')
+}
+
+/** Addresses and peer ids have their own rules, and the rest identify nobody. */
+function isName(value: string): boolean {
+  return isIP(value) === 0 && !/^(?:12D3KooW\w+|open|localhost|undernet|\[\])$/.test(value)
+}
+
 /** Loopback addresses identify nobody and are kept. */
 function shortAddresses(text: string): string {
   return text
-    .replace(/(?<![\d.])(\d{1,3})\.(\d{1,3})\.\d{1,3}\.\d{1,3}(?![\d.])/g, (address, a: string, b: string) =>
+    .replace(/(?<![\d.])(\d{1,3})\.(\d{1,3})\.\d{1,3}\.\d{1,3}(?!\.?\d)/g, (address, a: string, b: string) =>
       a === '127' || address === '0.0.0.0' ? address : `${a}.${b}.x.x`,
     )
     .replace(/(?<![\w.])[0-9a-f]*:[0-9a-f:.]*:[0-9a-f.]*/gi, (candidate) => {
-      if (!isIPv6(candidate) || candidate === '::1' || candidate === '::') return candidate
-      return `${candidate.split(':').slice(0, 2).join(':').replace(/:$/, '')}::x`
+      // A port or punctuation may follow.
+      const address = [candidate, withoutPort(candidate.replace(/(?::|\.{1,3})$/, ''))].find((one) => isIPv6(one))
+      if (address === undefined || address === '::1' || address === '::') return candidate
+      return `${address.split(':').slice(0, 2).join(':').replace(/:$/, '')}::x${candidate.slice(address.length)}`
     })
 }

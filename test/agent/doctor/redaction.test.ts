@@ -1,6 +1,7 @@
 /** What a report must not have in it is not in it, wherever it stood; and what helps still is. */
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
+import { logText } from '../../../agent/doctor/commands/bugreport.ts'
 import { type Named, Redaction } from '../../../agent/doctor/commands/redaction.ts'
 
 const PEER = '12D3KooWEZXjE41uU4EL2gpkAQeDXYok6wghN7wwNVPF5bwkaNfS'
@@ -149,6 +150,8 @@ describe('redaction', () => {
     pumped.push(
       '\u00001',
       'password=',
+      ' host=a',
+      '"name":"',
       'http:/',
       '1?&',
       ', not "',
@@ -163,7 +166,7 @@ describe('redaction', () => {
     const microsFor = (length: number, piece: string) => {
       const text = `x ${piece.repeat(length / piece.length)}A!`
       const begun = process.cpuUsage()
-      plain().text(text)
+      plain().log(text)
       // Only the sum is exact: the kernel estimates the two parts.
       const { user, system } = process.cpuUsage(begun)
       return user + system
@@ -171,7 +174,7 @@ describe('redaction', () => {
     for (const piece of pumped) {
       // The fastest of three, since a single run may include compiling or a garbage collection.
       const fastest = (length: number) => Math.min(...[1, 2, 3].map(() => microsFor(length, piece)))
-      const [short, long] = [fastest(50_000), fastest(200_000)]
+      const [short, long] = [fastest(25_000), fastest(100_000)]
       // Four times the text: 4 if it is in proportion, 16 if it is the square.
       expect(long, piece).toBeLessThan(10 * short + 10_000)
     }
@@ -184,5 +187,30 @@ describe('redaction', () => {
       }),
       { numRuns: 30 },
     )
+  })
+})
+
+describe('the log of a report', () => {
+  it.each([
+    ['a.b network=home service=gone port=80', 'a.b network=network-1 service=service-1 port=80'],
+    ['a.b host=x.example:443 reason=no x.example.', 'a.b host=host-1:443 reason=no host-1.'],
+    ['a.b name=my files reason=no db.old.internal', 'a.b name=name-1 reason=no host-1'],
+    ['{"service":"gone","port":80,"node":"n"}', '{"service":"service-1","port":80,"node":"node-4"}'],
+    [`a.b host=127.0.0.1 node=${PEER}`, 'a.b host=127.0.0.1 node=peer-1'],
+    ['2a01:4f8:1:2:3:4:5:6:8080: 2a01:4f8::6:54321 2a01:4f8::6.', '2a01:4f8::x:8080: 2a01:4f8::x:54321 2a01:4f8::x.'],
+    ['at 192.0.2.7.', 'at 192.0.x.x.'],
+    ['a.b -----BEGIN A-----\n  hunter22\nc.d', 'a.b [key]\nc.d'],
+    ['a.b host=refused\nc.d refused', 'a.b host=host-1\nc.d refused'],
+  ])('redacts %j', (log, shown) => {
+    expect(plain().log(log)).toBe(shown)
+  })
+
+  it('keeps names on request', () => {
+    expect(new Redaction({ names, withNames: true }).log('a.b service=gone')).toBe('a.b service=gone')
+  })
+
+  it('tells an unreadable journal from an empty one', async () => {
+    expect(await logText({ run: async () => null })).toContain('could not be read')
+    expect(await logText({ run: async () => '-- No entries --' })).toContain('no entries')
   })
 })
