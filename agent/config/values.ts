@@ -85,6 +85,19 @@ const RATE_PATTERN = /^(off|\s*\d+(\.\d+)?\s*[a-zA-Z]*\s*(\/[sS]\s*)?)$/
 const DURATION_PATTERN = /^\s*\d+\s*[smhdSMHD]\s*$/
 const LOOPBACK_PATTERN = /^(off|(localhost|\[::1\]|127\.\d+\.\d+\.\d+):\d+)$/
 export const URL_PATTERN = /^[hH][tT][tT][pP][sS]?:\S+$/
+/** What an error may repeat of a refused value. Anything else could be a secret, or a piece of one. */
+const HARMLESS_SHAPES = [
+  // A short word or two.
+  /^(?=.{0,20}$)(?:[A-Z]{1,5}|[A-Z]?[a-z]{0,15}\d?(?:[ _-][A-Z]?[a-z]{1,15}\d?)?)$/,
+  // A number, with its unit.
+  /^[-:]?\d{1,12}(?:[.,]\d{1,6})? ?[A-Za-z%]{0,7}(?:\/s)?$/,
+  // A host name or an IPv4 address, with a port or a prefix length.
+  /^(?:localhost|[a-z\d*_-]{1,24}(?:\.[a-z\d_-]{1,24}){1,7})(?::\d{1,6}|\/\d{1,3})?$/,
+  // The same for IPv6.
+  /^\[?(?:[\da-f]{0,4}:){2,7}[\da-f]{0,4}\]?(?::\d{1,6}|\/\d{1,3})?$/,
+  // A peer id.
+  /^12D3KooW\w{0,44}$/,
+]
 
 export const boolean: Kind<boolean> = {
   form: { is: 'boolean' },
@@ -271,21 +284,30 @@ export function list(kind: Kind<string>): Kind<string[]> {
   }
 }
 
-/** A refused value, for an error message. It may be a secret in the wrong place: a URL's login or path, a token, or a Nix secret key. */
+/** A refused value, for an error message. It may be a secret in the wrong place, so only parts of a harmless shape are shown. */
 export function quoted(raw: unknown): string {
-  const shown = (text: string) =>
-    JSON.stringify(withoutLoginAndPath(text.replace(/\bun1[a-z2-7]{20,}|[\w+/]{86}==/g, '…')))
-  return (JSON.stringify(raw) ?? String(raw)).replace(/"(?:[^"\\]|\\.)*"/g, (text) => shown(JSON.parse(text)))
+  if (typeof raw === 'string') return JSON.stringify(harmlessPartOf(raw))
+  if (Array.isArray(raw)) return 'a list'
+  if (raw instanceof Date) return 'a date'
+  return typeof raw === 'object' ? 'a table' : String(raw)
 }
 
-/** A mistyped URL may lack its scheme. Absolute paths, multiaddrs and prefix lengths stay. */
-function withoutLoginAndPath(text: string): string {
-  if (/^\/[^/][^@?]*$/.test(text) && !text.includes('://')) return text
-  const [scheme = ''] = /^[\w+.=-]*:\/\//.exec(text) ?? []
-  // The slash may be part of a password, or the @ part of a path.
-  if (/[/?&#]/.test(text.slice(scheme.length, text.lastIndexOf('@') + 1))) return `${scheme}…`
-  const rest = text.slice(Math.max(scheme.length, text.lastIndexOf('@') + 1))
-  return scheme + (scheme === '' && text.includes('@') ? '…@' : '') + rest.replace(/([/?&#])(?!\d{1,3}$).+/s, '$1…')
+export function isHarmless(text: string): boolean {
+  return HARMLESS_SHAPES.some((shape) => shape.test(text))
+}
+
+/** Of a URL, which may lack its scheme, at most the origin stays. */
+function harmlessPartOf(text: string): string {
+  const shown = (part: string) => (isHarmless(part) ? part : '…')
+  if (isHarmless(text)) return text
+  const [, scheme = '', host = '', next] = /^([a-z\d+]{1,12}:\/\/)?([^/?&#]*)(.)?/.exec(text) ?? []
+  // A password may contain any separator, and a path may contain an @.
+  if (text.includes('@')) return `${scheme}…@…`
+  const isMultiaddr = /^\/?(?:ip|dns|p2p)\w{0,4}\//.test(text) && !text.includes('://')
+  if (isMultiaddr) return text.split('/').map(shown).join('/')
+  // Base64 has slashes too.
+  if (!isHarmless(host) || (scheme === '' && !/[.:]/.test(host))) return `${scheme}…`
+  return scheme + host + (next === undefined ? '' : `${next}…`)
 }
 
 /** An unknown key of a URL's query, for an error message. Unless it is a short word, it may be a token. */

@@ -4,6 +4,7 @@ import { isIP } from 'node:net'
 import {
   boolean,
   integer,
+  isHarmless,
   type KeyTable,
   type Kind,
   list,
@@ -118,7 +119,7 @@ function isHost(family: string | undefined, host: string | undefined): boolean {
 /** Suggests the equivalent multiaddr for `host:port`. */
 function multiaddrHint(raw: unknown): string {
   const [, host, port] = /^\[?([^/\s]+?)\]?:(\d+)$/.exec(String(raw)) ?? []
-  if (host === undefined) return ''
+  if (host === undefined || !isHarmless(host)) return ''
   const family = { 0: 'dns', 4: 'ip4', 6: 'ip6' }[isIP(host) as 0 | 4 | 6]
   return `; write /${family}/${host}/tcp/${port}`
 }

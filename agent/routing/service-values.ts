@@ -106,7 +106,10 @@ export function endpointIn(text: string): { host: string; port: number } {
 
 function parts(text: string, known: readonly string[]) {
   const [, name = '', where = '', search = ''] = WRITTEN_PATTERN.exec(text) ?? []
-  if (name === '') throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text)}`)
+  // The = may be part of a URL's password.
+  if (name === '' || /[:@]/.test(name)) throw new Error(`must be like web=127.0.0.1:8080, not ${quoted(text)}`)
+  // First, since what follows a ? in a URL's password is no option.
+  const endpoint = endpointIn(where)
   const query = new URLSearchParams(search)
   const keys = [...query.keys()]
   const other = keys.find((key) => !known.includes(key))
@@ -118,7 +121,7 @@ function parts(text: string, known: readonly string[]) {
       : `the unknown option ${quotedOption(other)}`
     throw new Error(`has ${which}; valid options are ${known.join(', ')}`)
   }
-  return { name, query, ...endpointIn(where) }
+  return { name, query, ...endpoint }
 }
 
 function protoIn(text: string): (typeof PROTOS)[number] {
