@@ -22,9 +22,11 @@ export const METADATA = {
 } as const
 
 const ALL = [...METADATA.ipv4, ...METADATA.ipv6]
-const LIST = listOf(ALL)
+/** RFC 6052 forbids translating most of these, but a translator need not check. */
+const BY_NAT64 = METADATA.ipv4.map((one) => `64:ff9b::${one.replace(/(?<=\/)\d+/, (bits) => `${96 + Number(bits)}`)}`)
+const LIST = listOf([...ALL, ...BY_NAT64])
 
-/** Also true for an IPv4 address that is mapped into IPv6. */
+/** Also true for an IPv4 address that is mapped into IPv6, or into NAT64's well-known prefix. */
 export function isMetadata(address: string): boolean {
   return LIST.check(address, familyOf(address))
 }

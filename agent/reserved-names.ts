@@ -18,11 +18,13 @@ const METADATA_HOSTS = [
   'metadata.platformequinix.com',
   'api.metadata.cloud.ibm.com',
 ]
+const RESERVED_DOMAINS = [...METADATA_HOSTS, ...[...RESERVED_NETWORK_NAMES, 'ipv6'].map((one) => `${one}.internal`)]
 
-/** Whether a container in a VPC of `network` must not answer to this name. The agent gives out the names under `NETWORK.internal` and `ipv6.internal`. */
+/**
+ * Whether a container in a VPC of `network` must not answer to this name. The agent gives out the names under `NETWORK.internal` and `ipv6.internal`.
+ * Further labels do not free a name, since resolvers append search domains such as `dns.podman`.
+ */
 export function isReservedHost(host: string, network: string): boolean {
-  const name = `.${host.toLowerCase().replace(/\.+$/, '')}`
-  const [, domain] = /\.([^.]+)\.internal$/.exec(name) ?? []
-  if (domain === undefined) return METADATA_HOSTS.some((one) => name.endsWith(`.${one}`))
-  return RESERVED_NETWORK_NAMES.has(domain) || domain === network || domain === 'ipv6'
+  const name = `.${host.toLowerCase()}.`
+  return name.includes(`.${network}.internal.`) || RESERVED_DOMAINS.some((one) => name.includes(`.${one}.`))
 }

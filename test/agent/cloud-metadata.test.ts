@@ -1,6 +1,9 @@
 /** The ranges from which members and containers get addresses have no cloud's metadata. */
-import { expect, it } from 'vitest'
-import { coversMetadata, METADATA } from '../../agent/cloud-metadata.ts'
+import { Hash } from 'node:crypto'
+import { expect, it, vi } from 'vitest'
+import { coversMetadata, isMetadata, METADATA } from '../../agent/cloud-metadata.ts'
+import { VpnRequests } from '../../agent/vpn/requests.ts'
+import type { Vpn } from '../../agent/vpn/vpn.ts'
 import { rangeFault } from '../../protocols/vpc/range.ts'
 import { IPV4_RANGE } from '../../protocols/vpn/addresses.ts'
 
@@ -11,4 +14,19 @@ it('lies outside the IPv4 addresses of members and VPCs', () => {
 
 it('is found in the prefix of a network', () => {
   expect(['fd00:ec2::/48', 'fd20:ce::/48', 'fd20:ce:1::/48'].map(coversMetadata)).toEqual([true, true, false])
+})
+
+it('is found behind NAT64', () => {
+  expect(['64:ff9b::a9fe:a9fe', '64:ff9b::a83f:8110', '64:ff9b::808:808'].map(isMetadata)).toEqual([true, true, false])
+})
+
+it('keeps the VPN down in a network whose prefix covers it', async () => {
+  const [up, site] = [vi.fn(), { network: { id: '09'.repeat(32), name: 'home' }, nameOf: () => 'nas' }]
+  const requests = new VpnRequests({ siteOf: () => site, up } as unknown as Vpn)
+  await requests.up('home', true)
+  // A real id with the prefix fd00:ec2::/48 takes 2^40 hashes to find.
+  using digest = vi.spyOn(Hash.prototype, 'digest')
+  digest.mockReturnValueOnce(Buffer.from('000ec20000', 'hex') as never)
+  await expect(requests.up('home', true)).rejects.toThrow('metadata service')
+  expect(up).toHaveBeenCalledOnce()
 })

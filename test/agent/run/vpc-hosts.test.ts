@@ -1,8 +1,9 @@
 /** What a node accepts of members' VPC records. Real keys that derive the same /112 would take hours to find, so the network is made up. */
-import { expect, it } from 'vitest'
+import { expect, it, vi } from 'vitest'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
 import { VpcCatalog } from '../../../agent/run/vpc/catalog.ts'
+import { Subnets, type SubnetsDeps } from '../../../agent/run/vpc/subnets.ts'
 import { fromHex } from '../../../protocols/hex.ts'
 
 const KEYS = { victim: '09c09856fada', thief: '9781036f5bdb', other: '01' }
@@ -44,6 +45,23 @@ it('lets no member outside the VPC contest a /112', () => {
 
 it('ignores reserved aliases, and keeps the rest of the record', () => {
   const reserved = ['metadata.google.internal', 'metadata.goog', 'db.home.internal', 'db.ipv6.internal']
-  const free = ['metadata', 'db.internal', 'api.shop.internal']
+  reserved.push(...reserved.map((one) => `${one}.dns.podman`))
+  const free = ['metadata', 'metadata.google.com', 'db.myhome.internal', 'db.internal', 'api.shop.internal']
   expect(hostsSeenBy('other', ['victim'], [...reserved, ...free])).toEqual(['other', ...free, 'victim', ...free])
+})
+
+it('takes a reserved alias from an app that an earlier version stored', async () => {
+  const app = { vpcs: [{ name: 'lab', aliases: ['Metadata.Google.Internal', 'db'] }] }
+  const [announce, onChange] = [vi.fn(), () => () => undefined]
+  await using subnets = new Subnets({
+    network: { name: 'home' },
+    instances: () => [{ name: 'old', container: 'old', app, hasEnded: true }],
+    catalog: { announce, onChange },
+    directory: { onChange },
+    files: { pathOf: () => '', keep: vi.fn() },
+    vpn: { isUp: () => false, want: vi.fn(), forget: vi.fn() },
+    podman: { call: async () => [] },
+  } as unknown as SubnetsDeps)
+  await subnets.sweep()
+  expect(announce).toHaveBeenCalledWith(new Map([['lab', [{ name: 'old', aliases: ['db'] }]]]))
 })
