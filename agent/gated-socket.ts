@@ -1,10 +1,10 @@
-/** A TCP socket to put below TLS, so that a subclass decides when its input is decrypted. Output passes unchanged. */
+/** A socket to put below TLS or an HTTP parser, so that a subclass decides when its input is processed. Output passes unchanged. */
 import type { Socket } from 'node:net'
 import { Duplex } from 'node:stream'
 import type { TLSSocket } from 'node:tls'
 
-export abstract class GatedSocket extends Duplex {
-  readonly socket: Socket
+export abstract class GatedSocket<Below extends Duplex = Socket> extends Duplex {
+  readonly socket: Below
   readonly #slices: AsyncIterator<Buffer, void>
 
   /** The socket of this class below a TLS socket, if there is one. */
@@ -14,14 +14,14 @@ export abstract class GatedSocket extends Duplex {
     return stream instanceof this ? stream : undefined
   }
 
-  constructor(socket: Socket) {
+  constructor(socket: Below) {
     super({ allowHalfOpen: false, readableHighWaterMark: 1 })
     this.socket = socket
     this.#slices = this.slices()
     socket.once('close', () => this.destroy())
   }
 
-  /** The socket's input, as TLS may have it. Throwing closes the connection. */
+  /** The socket's input, as it may be processed. Throwing closes the connection. */
   protected abstract slices(): AsyncGenerator<Buffer, void>
 
   override _read(): void {

@@ -23,7 +23,7 @@ const WRITE_BYTES = 65_507
 /** The stream is paused once this much is buffered. It keeps the reader supplied while it processes a piece. */
 const READ_AHEAD_BYTES = 512 * 1024
 /** What yamux may let a peer send after the pause, when it has grown the window to its largest: libp2p resets the stream above this. */
-const PAUSED_BYTES_MAX = 17 * 1024 * 1024
+export const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 
 /** Smaller chunks are coalesced; otherwise a peer sending single bytes could make us hold half a million objects. */
 const SMALL_BYTES = 4 * 1024

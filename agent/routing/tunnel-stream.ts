@@ -11,7 +11,7 @@ import type { Stream, StreamMessageEvent } from '@libp2p/interface'
 import { varint } from 'multiformats'
 import { onDrained } from '../../protocols/drained.ts'
 import { WireError } from '../../protocols/error.ts'
-import { encodeFrame } from '../../protocols/frame.ts'
+import { encodeFrame, PAUSED_BYTES_MAX } from '../../protocols/frame.ts'
 import { untilAborted } from '../abort.ts'
 import { pushMerged } from '../chunks.ts'
 import { countBuffer, leaveToFlows } from '../mesh/limits/buffer-totals.ts'
@@ -23,8 +23,6 @@ import { UnreadBytes } from '../unread-bytes.ts'
 const READ_AHEAD_BYTES = 256 * 1024
 /** Buffered for the underlying stream before backpressure reaches the writer. */
 const WRITE_AHEAD_BYTES = 256 * 1024
-/** What a peer may still send after a pause with the largest yamux window. Above this limit, the library resets the stream. */
-const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 /** Enough for the varint of any length below 2^14. No handshake frame is longer. */
 const PREFIX_BYTES_MAX = 2
 /**

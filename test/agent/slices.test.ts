@@ -1,3 +1,4 @@
+/** Sharing a turn of the event loop among parties. */
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import { expect, it, vi } from 'vitest'
 import { TimeSlice } from '../../agent/slices.ts'

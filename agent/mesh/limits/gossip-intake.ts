@@ -6,10 +6,12 @@
  * in which a stranger's work is charged. A long one yields to the event loop (`Turns`) and waits for another. A stream that violates the protocol is reset.
  * The peer may open another. What a closed stream leaves behind is limited by leftovers.ts.
  */
+
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { GossipSub } from '@libp2p/gossipsub'
 import { type PeerId, type Stream, StreamMessageEvent } from '@libp2p/interface'
 import { varint } from 'multiformats'
+import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import { untilAborted } from '../../abort.ts'
 import { countBuffer } from './buffer-totals.ts'
 import { checkRpc } from './gossip-fields.ts'
@@ -18,8 +20,6 @@ import { checkInput } from './stream-input.ts'
 
 /** Processing time before yielding to the event loop. */
 const TURN_MS_MAX = 10
-/** What yamux may let a peer send after the pause: libp2p resets the stream above this. */
-const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 
 /** Public in the class, though not in its interface (17.x). */
 type Internals = {

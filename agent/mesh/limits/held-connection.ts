@@ -1,8 +1,10 @@
 /** Charges a peer for what its connection costs below the streams, and makes it wait for its turn (strangers-time.ts). */
-import type { MultiaddrConnection, Stream } from '@libp2p/interface'
+import { type MultiaddrConnection, type Stream, StreamMessageEvent } from '@libp2p/interface'
+import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import type { TimeSlice } from '../../slices.ts'
 import type { QuicMuxer } from '../transports/quic-muxer.ts'
 import { cpuMs } from './cpu-budget.ts'
+import { PIECE_BYTES } from './yamux-buffers.ts'
 
 /** Time spent on reading before yielding: for one connection in its turn, and for all strangers together outside theirs. */
 export const SLICE_MS_MAX = 5
@@ -14,7 +16,7 @@ const QUIC_READ_MS = 0.1
 const REQUESTED_BYTES_PER_MS = 64 * 1024
 /** A read this small never waits, since it may be the last before the connection closes. */
 const SMALL_READ_BYTES = 512
-/** A member's frames are still handled up to this many after its slice has ended, for the same reason. */
+/** A member's frames are still handled up to this many after its slice has ended, for the same reason. Each KiB counts as a frame. */
 const LATE_FRAMES_MAX = 32
 /** After a read of this size, Node may go on reading in the same turn of the event loop. */
 const LARGE_READ_BYTES = 32 * 1024
@@ -34,7 +36,13 @@ export type Account = {
 
 /** Private in libp2p's types, but present in 3.x. */
 export type Raw = MultiaddrConnection &
-  Pick<Stream, 'readStatus'> & { onData(data: Uint8Array): void; sendPause(): void }
+  Pick<Stream, 'readStatus'> & {
+    readBuffer: { sublist(from: number, to: number): Uint8Array; consume(bytes: number): void }
+    onData(data: Uint8Array): void
+    onTransportClosed(error?: Error): void
+    sendData(data: { byteLength: number }): { sentBytes: number; canSendMore: boolean }
+    sendPause(): void
+  }
 /** Yamux. */
 export type Framed = {
   readonly client: boolean
@@ -52,6 +60,8 @@ type Frame = { header: { streamID: number }; data?: { byteLength: number } }
 export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
   let isHeld = false
   let lateFrames = 0
+  const endIfDue = deferEnd(raw, () => isHeld && account.isMember())
+  raw.maxReadBufferLength = PAUSED_BYTES_MAX
   /** The read that is under way. */
   let slice: { startedMs: number; feesMs: number; freeMs: number } | undefined
   const metered = (work: () => void) => {
@@ -74,16 +84,16 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
     if (account.isMember()) account.own.later(goOn)
     else account.inTurn(goOn)
   }
-  const isSliceOver = () => {
+  const isSliceOver = ({ data }: Frame) => {
     if (slice !== undefined) return cpuMs() - slice.startedMs + slice.feesMs >= SLICE_MS_MAX
-    lateFrames = account.own.isSpent() ? lateFrames + 1 : 0
+    lateFrames = account.own.isSpent() ? lateFrames + 1 + (data?.byteLength ?? 0) / 1024 : 0
     return lateFrames >= LATE_FRAMES_MAX
   }
   const take = (data: Uint8Array) => {
     for (const frame of muxer.decoder.emitFrames(data)) {
       if (slice !== undefined) slice.freeMs += requestedBytes(muxer, frame) / REQUESTED_BYTES_PER_MS
       muxer.handleFrame(frame)
-      if (isSliceOver()) return hold()
+      if (isSliceOver(frame)) return hold()
     }
   }
   const goOn = () => {
@@ -94,10 +104,15 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
       metered(() => {
         take(NOTHING)
         if (isHeld || raw.readStatus !== 'paused') return
+        if (raw.readBufferLength > PIECE_BYTES) {
+          decryptPiece(raw)
+          return hold()
+        }
         raw.resume()
         // A pause from inside resume() is undone by its second half.
         if (isHeld) raw.sendPause()
       })
+      endIfDue()
     } catch (error) {
       muxer.abort(error as Error)
       raw.abort(error as Error)
@@ -110,6 +125,8 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
   // One read may hold thousands of Noise messages, so it waits before it is decrypted.
   const read = raw.onData.bind(raw)
   raw.onData = (data) => {
+    // Through a relay, it may be a whole window.
+    if (data.byteLength > PIECE_BYTES) hold()
     if (account.isMember()) {
       const isLate = data.byteLength >= LARGE_READ_BYTES && account.own.isSpent()
       read(data)
@@ -125,8 +142,9 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
 
 /** QUIC: takes one new stream per turn, and charges for every read. What waits stays in the native code, whose limits stop the peer. */
 export function holdQuic(muxer: QuicMuxer, account: Account): void {
+  muxer.beforeDelivery = () => (account.isMember() ? account.own.turn() : undefined)
   muxer.afterRead = (sizeBytes, isRequested) => {
-    if (account.isMember()) return account.own.turn()
+    if (account.isMember()) return undefined
     const bytesMs = sizeBytes / REQUESTED_BYTES_PER_MS
     account.spend(isRequested ? Math.max(0, QUIC_READ_MS - bytesMs) : QUIC_READ_MS + bytesMs / 2, 0)
     return account.isSpent() ? new Promise((resolve) => account.inTurn(resolve)) : undefined
@@ -140,6 +158,25 @@ export function holdQuic(muxer: QuicMuxer, account: Account): void {
       }),
     )
   }
+}
+
+function decryptPiece(raw: Raw): void {
+  const piece = raw.readBuffer.sublist(0, PIECE_BYTES)
+  raw.readBuffer.consume(PIECE_BYTES)
+  raw.dispatchEvent(new StreamMessageEvent(piece))
+}
+
+/** A paused socket still reports its end, which would discard held input. Returns a function to call when some of that has been handled. */
+function deferEnd(raw: Raw, mustWait: () => boolean): () => void {
+  const end = raw.onTransportClosed.bind(raw)
+  let isEnding = false
+  raw.onTransportClosed = (error) => {
+    if (error !== undefined || raw.status !== 'open' || !mustWait()) return end(error)
+    isEnding = true
+    // A write would fail, and abort the connection.
+    raw.sendData = ({ byteLength }) => ({ sentBytes: byteLength, canSendMore: true })
+  }
+  return () => void (isEnding && raw.onTransportClosed())
 }
 
 function requestedBytes({ client, streams }: Framed, { header: { streamID }, data }: Frame): number {

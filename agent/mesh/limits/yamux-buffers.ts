@@ -6,6 +6,11 @@ import { type ChunkList, mergeInListsLike } from './chunk-lists.ts'
 
 const HEADER_BYTES = 12
 const LENGTH_OFFSET = 8
+const FLAGS_OFFSET = 2
+/** SYN and ACK apply before a frame's data, FIN and RST after it. */
+const OPENING_FLAGS = 0b11
+/** The most input that is handled in one step: as much as one read from a socket. */
+export const PIECE_BYTES = 64 * 1024
 /** Frames without data (3 MiB) queued on a congested connection. With every tunnel active, window updates take a minute to reach this. */
 export const UNSENT_HEADERS_MAX = 256 * 1024
 
@@ -13,7 +18,15 @@ type MakeYamux = ReturnType<typeof yamux>
 /** Private to yamux. */
 type Internals = {
   decoder: {
-    buffer: ChunkList & { byteLength: number; getUint32(offset: number): number }
+    buffer: ChunkList & {
+      byteLength: number
+      getUint8(offset: number): number
+      getUint32(offset: number): number
+      subarray(from: number, to: number): Uint8Array
+      sublist(from: number, to: number): ChunkList
+      consume(bytes: number): void
+      prepend(...chunks: (Uint8Array | ChunkList)[]): void
+    }
     /** Returns undefined while the next frame is incomplete. */
     readFrame(): { data?: ChunkList } | undefined
   }
@@ -43,12 +56,30 @@ function limitInput({ decoder }: Internals, bytesMax: number): void {
   mergeInListsLike(buffer)
   const read = decoder.readFrame.bind(decoder)
   decoder.readFrame = () => {
+    splitFrame(buffer)
     const frame = read()
     if (frame === undefined && buffer.byteLength >= HEADER_BYTES && buffer.getUint32(LENGTH_OFFSET) > bytesMax)
       throw new RangeError(`a yamux frame of more than ${bytesMax} bytes`)
     if (frame?.data) frame.data.bufs = frame.data.bufs.map((chunk) => unpinned(chunk))
     return frame
   }
+}
+
+/** Cuts a piece off a large data frame that has arrived in full, so that the connection can wait for its turn in between (held-connection.ts). */
+function splitFrame(buffer: Internals['decoder']['buffer']): void {
+  if (buffer.byteLength <= HEADER_BYTES + PIECE_BYTES) return
+  const [isData, length] = [buffer.getUint8(1) === 0, buffer.getUint32(LENGTH_OFFSET)]
+  if (!isData || length <= PIECE_BYTES || buffer.byteLength < HEADER_BYTES + length) return
+  const headerWith = (flags: number, bytes: number) => {
+    const header = Buffer.from(buffer.subarray(0, HEADER_BYTES))
+    header.writeUInt16BE(header.readUInt16BE(FLAGS_OFFSET) & flags, FLAGS_OFFSET)
+    header.writeUInt32BE(bytes, LENGTH_OFFSET)
+    return header
+  }
+  const piece = buffer.sublist(HEADER_BYTES, HEADER_BYTES + PIECE_BYTES)
+  const parts = [headerWith(OPENING_FLAGS, PIECE_BYTES), piece, headerWith(~OPENING_FLAGS, length - PIECE_BYTES)]
+  buffer.consume(HEADER_BYTES + PIECE_BYTES)
+  buffer.prepend(...parts)
 }
 
 /**

@@ -2,6 +2,7 @@
  * A libp2p transport for `/p2p/<relay>/p2p-circuit/p2p/<peer>`: a connection over a relayed stream, with end-to-end Noise, hello and yamux as usual. It
  * has no listener; relays.ts hands it inbound streams.
  */
+
 import {
   type AbortOptions,
   type ComponentLogger,
@@ -18,6 +19,7 @@ import {
 import { AbstractMultiaddrConnection } from '@libp2p/utils'
 import { type Multiaddr, multiaddr } from '@multiformats/multiaddr'
 import { onDrained } from '../../../protocols/drained.ts'
+import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import { peerIdIn } from '../addresses.ts'
 
 /** Multiaddr protocol codes: https://github.com/multiformats/multiaddr/blob/master/protocols.csv */
@@ -138,6 +140,7 @@ class CarriedConnection extends AbstractMultiaddrConnection {
   constructor(stream: Stream, init: ConstructorParameters<typeof AbstractMultiaddrConnection>[0]) {
     super(init)
     this.#stream = stream
+    stream.maxReadBufferLength = PAUSED_BYTES_MAX
     stream.addEventListener('message', ({ data }) => this.onData(data))
     onDrained(stream, () => this.safeDispatchEvent('drain'))
     // A half-closed connection is useless, so close our side too.

@@ -1,11 +1,10 @@
 /** Joins two streams, forwarding data, half-closes and resets with back-pressure. Yamux's window bounds the data in flight after a pause. */
+
 import type { Stream } from '@libp2p/interface'
 import { onDrained } from '../../../protocols/drained.ts'
+import { PAUSED_BYTES_MAX } from '../../../protocols/frame.ts'
 import { countBuffer } from '../limits/buffer-totals.ts'
 import { limitWindow } from '../transports/quick-channel.ts'
-
-/** What yamux may let a peer send after a pause, with its largest window: libp2p resets the stream above this. */
-const PAUSED_BYTES_MAX = 17 * 1024 * 1024
 
 type Side = Pick<
   Stream,

@@ -49,6 +49,8 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
   turn = (): Promise<void> | undefined => undefined
   /** Resolves when a stream that has just read may read again; undefined if it need not wait. `isRequested`: this node opened it. */
   afterRead = (_sizeBytes: number, _isRequested: boolean): Promise<void> | undefined => undefined
+  /** Resolves when a stream may hand on what it has just read; undefined if it need not wait. */
+  beforeDelivery = (): Promise<void> | undefined => undefined
   readonly #raw: QuicConnection
   readonly #over = new AbortController()
   readonly #isMember: () => boolean
@@ -181,7 +183,8 @@ export class QuicMuxer extends TypedEventEmitter<StreamMuxerEvents> implements S
     const writing = (sizeBytes: number) => {
       this.#unwrittenBytes += sizeBytes
     }
-    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard, emptied, writing })
+    const beforeDelivery = () => this.beforeDelivery()
+    const stream = new QuicStream({ native, direction, log: this.#raw.log, heard, beforeDelivery, emptied, writing })
     this.streams.push(stream)
     const forget = () => {
       this.streams = this.streams.filter((one) => one !== stream)

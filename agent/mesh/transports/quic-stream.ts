@@ -35,6 +35,8 @@ export type QuicStreamInit = {
   log: MultiaddrConnection['log']
   /** Called when bytes have come. The next read waits for the promise, if there is one. */
   heard: (sizeBytes: number) => Promise<void> | undefined
+  /** Those bytes themselves wait for this promise, if there is one. */
+  beforeDelivery: () => Promise<void> | undefined
   /** Called once the native code holds no more input for the stream. After a reset, that waits for the pending read, which the peer can withhold. */
   emptied: () => void
   /** Called with the size of a write, and with its negative once the native code is done. A reset waits for that, which the peer can withhold too. */
@@ -44,13 +46,15 @@ export type QuicStreamInit = {
 export class QuicStream extends AbstractStream {
   readonly #native: NativeStream
   readonly #heard: QuicStreamInit['heard']
+  readonly #beforeDelivery: QuicStreamInit['beforeDelivery']
   readonly #writing: QuicStreamInit['writing']
   #hasRoom: (() => void) | undefined
 
-  constructor({ native, direction, log, heard, emptied, writing }: QuicStreamInit) {
+  constructor({ native, direction, log, heard, beforeDelivery, emptied, writing }: QuicStreamInit) {
     super({ id: native.id, direction, log: log.newScope(`stream:${native.id}`) })
     this.#native = native
     this.#heard = heard
+    this.#beforeDelivery = beforeDelivery
     this.#writing = writing
     const closed = () => {
       this.#hasRoom?.()
@@ -117,6 +121,8 @@ export class QuicStream extends AbstractStream {
         if (chunk.byteLength === wanted) wanted = READ_LARGE_BYTES
         else if (chunk.byteLength < READ_SMALL_BYTES) wanted = READ_SMALL_BYTES
         const turn = this.#heard(chunk.byteLength)
+        const delivery = this.#beforeDelivery()
+        if (delivery !== undefined) await delivery
         this.onData(chunk)
         if (turn !== undefined) await turn
       }

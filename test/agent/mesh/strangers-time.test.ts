@@ -5,7 +5,7 @@ import type { Socket } from 'node:net'
 import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { Connection, Stream, StreamMuxer } from '@libp2p/interface'
 import { multiaddr } from '@multiformats/multiaddr'
-import { describe, expect, it, vi } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
 import type { Host } from '../../../agent/mesh/host.ts'
 import { cpuMs } from '../../../agent/mesh/limits/cpu-budget.ts'
@@ -323,6 +323,45 @@ describe.each(['stranger', 'member'])('the event loop goes on turning while a %s
   })
 })
 
+describe('a member that has used up its slice', () => {
+  async function sending() {
+    const key = ephemeralNodeKey()
+    const gate = Object.assign(openGate(key), { isMember: () => true })
+    const [host, peer] = await Promise.all([startHost({ key, gate }), startHost()])
+    const chunks: Uint8Array[] = []
+    const note = (stream: Stream) => stream.addEventListener('message', ({ data }) => chunks.push(data.slice()))
+    await host.handle('/test/chunks/1', note, { maxInboundStreams: 1 })
+    await join(peer, host)
+    const stream = await peer.openStream(host.peerId, '/test/chunks/1', never)
+    const spent = vi.spyOn(TimeSlice.prototype, 'isSpent').mockReturnValue(true)
+    onTestFinished(() => spent.mockRestore())
+    return { host, peer, stream, chunks }
+  }
+
+  it('loses nothing that it sent before it closed the connection', async () => {
+    const { host, peer, stream, chunks } = await sending()
+    for (let nth = 0; nth < 300; nth++) stream.send(Uint8Array.of(1))
+    await nextTurn()
+    muxerOf(peer).maConn.stream.socket.pause().end()
+    await until('it is gone', () => !host.isConnected(peer.peerId))
+    expect(Buffer.concat(chunks)).toHaveLength(300)
+  })
+
+  it('has a large frame in a large read, as from a relay, decrypted and handed on in pieces', async () => {
+    const { host, peer, stream, chunks } = await sending()
+    const [ours, theirs] = [muxerOf(host), muxerOf(peer)]
+    await until('it reads', () => hasReadAll(theirs, ours))
+    const sent = randomBytes(200_000)
+    const header = Buffer.alloc(12)
+    header.writeUInt32BE(Number(stream.id), 4)
+    header.writeUInt32BE(sent.byteLength, 8)
+    deliver(theirs, ours, [header, sent])
+    expect(ours.maConn.stream.readBufferLength).toBeGreaterThan(sent.byteLength)
+    await until('all has arrived', () => sent.equals(Buffer.concat(chunks)))
+    expect(Math.max(...chunks.map((chunk) => chunk.byteLength))).toBe(65_536)
+  })
+})
+
 describe('new streams', () => {
   /** Counts the streams that a stranger opens from now on. */
   async function counted(listen: string, isMember = false) {
@@ -364,7 +403,6 @@ describe('new streams', () => {
   ])('of %s over QUIC are charged for each read, or not', async (_who, isMember) => {
     const { ours, theirs } = await counted('/ip4/127.0.0.1/udp/0/quic-v1', isMember)
     const muxer = ours as unknown as QuicMuxer
-    using _unspent = vi.spyOn(TimeSlice.prototype, 'isSpent').mockReturnValue(false)
     const waits = Array.from({ length: 100 }, () => muxer.afterRead(1, false))
     expect(waits.at(-1) !== undefined).toBe(!isMember)
     const afterRead = vi.spyOn(muxer, 'afterRead')
@@ -407,7 +445,7 @@ function hasReadAll({ maConn: { stream: from } }: Muxer, { maConn: { stream: to 
 function deliver(from: Muxer, to: Muxer, frames: Uint8Array[]): void {
   using send = vi.spyOn(from.maConn.stream, 'send').mockReturnValue(true)
   from.maConn.send(Buffer.concat(frames))
-  for (const [sealed] of send.mock.calls) to.maConn.stream.onData(sealed.subarray())
+  to.maConn.stream.onData(Buffer.concat(send.mock.calls.map(([sealed]) => sealed.subarray())))
 }
 
 const [SYN, RST] = [1, 8]
