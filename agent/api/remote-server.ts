@@ -58,7 +58,8 @@ export class RemoteServer implements AsyncDisposable {
   static async start(options: Omit<ApiServerOptions, 'socket' | 'mode'>): Promise<RemoteServer> {
     const remote = new RemoteServer(options)
     await remote.#app.ready()
-    serializeRequests(remote.#app.server)
+    // No deep pipelines: dropping thousands of requests takes a third of a second, and needs no grant.
+    serializeRequests(remote.#app.server, undefined, 0)
     // Node starts to enforce its timeout for headers on this event.
     remote.#app.server.emit('listening')
     return remote

@@ -19,7 +19,11 @@ export function hasWaitingRequests(socket: Socket): boolean {
 }
 
 /** Call after the server's request listeners are attached. Each request waits for `turn`, if given. */
-export function serializeRequests(server: Server, turn?: (socket: Socket) => Promise<void>): void {
+export function serializeRequests(
+  server: Server,
+  turn?: (socket: Socket) => Promise<void>,
+  serverWaitingMax = SERVER_WAITING_MAX,
+): void {
   const listeners = server.listeners('request') as RequestListener[]
   let total = 0
   const setWaiting = (socket: Socket, count: number) => {
@@ -39,7 +43,7 @@ export function serializeRequests(server: Server, turn?: (socket: Socket) => Pro
     // Node gives a response its socket once all earlier responses are complete.
     if (response.socket !== null) return start()
     const count = (waiting.get(socket) ?? 0) + 1
-    if (socket.destroyed || (count > WAITING_MAX && total >= SERVER_WAITING_MAX)) return void socket.destroy()
+    if (socket.destroyed || (count > WAITING_MAX && total >= serverWaitingMax)) return void socket.destroy()
     if (!waiting.has(socket)) socket.once('close', () => setWaiting(socket, 0))
     setWaiting(socket, count)
     response.once('socket', () => {
