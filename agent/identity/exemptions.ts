@@ -7,6 +7,7 @@
  * come first, in order of arrival: a thief cannot crowd out what the delegate did before the theft.
  */
 
+import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
@@ -217,4 +218,15 @@ export function keptBefore<T extends { readonly chain: Chain }>(
   return letIn.filter(({ chain: { statement } }) =>
     before.some((one) => isKept(one, scope === 'member' ? statement.id : statement.subject)),
   )
+}
+
+/** Voiding a policy would end its denials, and signing it again would adopt its grants, so the user must decide. */
+export function checkPolicySigner(membership: Membership, delegate: Uint8Array): void {
+  const { name, policy } = membership
+  if (policy === undefined || !sameBytes(policy.statement.issuer, delegate)) return
+  const roots = membership.policies().find(({ delegation }) => delegation === undefined)
+  if (isDeepStrictEqual(roots?.statement.grants, policy.statement.grants)) return
+  throw new AgentError('usage', 'this member set the current policy, which a narrower delegation would end', {
+    next: `Adopt or replace it first: run \`agent policy show --network ${name} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${name}\`. Or add --end-policy to return to the previous one.`,
+  })
 }

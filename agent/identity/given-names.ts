@@ -4,7 +4,7 @@
  */
 
 import { fromHex, hexOf } from '../../protocols/hex.ts'
-import type { Chain } from '../../protocols/membership/certificate.ts'
+import { type Chain, isNamedByRoot } from '../../protocols/membership/certificate.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 
@@ -56,7 +56,7 @@ export class GivenNames {
       network,
       name,
       hexOf(key),
-      chain && isByRootAlone(name, chain) ? 1 : 0,
+      chain && isNamedByRoot(name, chain) ? 1 : 0,
     ]
     const known = this.#db.prepare(
       'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root >= ?',
@@ -102,13 +102,13 @@ export class GivenNames {
     return row && (row.name as string)
   }
 
-  /** Whether the key has had the name from the root key alone. Its present certificate does not tell, since a delegate can replace that. */
+  /** Whether the key has had the name from the root key. Its present certificate does not tell, since a delegate can replace that. */
   wasByRoot(network: string, { key, name }: Named): boolean {
     const row = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root')
     return row.get(network, name, hexOf(key)) !== undefined
   }
 
-  /** Whether any key has had the name from the root key alone, since this node last assigned it. */
+  /** Whether any key has had the name from the root key, since this node last assigned it. */
   wasGivenByRoot(network: string, name: string): boolean {
     const row = this.#db.prepare('SELECT 1 FROM given_names WHERE network = ? AND name = ? AND by_root')
     return row.get(network, name) !== undefined
@@ -152,9 +152,4 @@ export class GivenNames {
       .get(network, name)
     return row && (row as { key: string }).key
   }
-}
-
-export function isByRootAlone(name: string, { delegation, statement }: Chain): boolean {
-  // A member can use certificates with different names, and each vouches only for its own.
-  return statement.name === name && delegation === undefined && statement.renews === undefined
 }

@@ -24,6 +24,8 @@ const SCHEMA = [
      PRIMARY KEY (network, subject)
    ) STRICT;
    CREATE INDEX issued_certificates_by_name ON issued_certificates (network, name);`,
+  // The last certificate without `renews`, if `chain` has that field.
+  'ALTER TABLE issued_certificates ADD COLUMN independent BLOB;',
 ]
 
 type Row = { lifetime_ms: number | null; is_owed: number; chain: Uint8Array }
@@ -62,13 +64,34 @@ export class IssuedCertificates {
     return (name ?? given.name) === given.name && hasLabels(given.labels, labels)
   }
 
+  /** The latest certificate that relies on no other issuer, unless it has expired. */
+  independent(id: string, key: Uint8Array): Chain | undefined {
+    const row = this.#db
+      .prepare(
+        'SELECT coalesce(independent, chain) AS bytes FROM issued_certificates WHERE network = ? AND subject = ?',
+      )
+      .get(id, hexOf(key))
+    const chain = row && readable(row.bytes as Uint8Array)
+    return chain && chain.statement.renews === undefined && chain.statement.notAfter > this.#now() ? chain : undefined
+  }
+
   put(id: string, chain: Chain, { lifetimeMs, isOwed }: Pick<Issued, 'lifetimeMs' | 'isOwed'>): void {
-    const { subject, name, notAfter } = chain.statement
+    const { subject, name, notAfter, renews } = chain.statement
+    const independent = renews && this.independent(id, subject)
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM issued_certificates WHERE not_after_ms < ?').run(this.#now() - KEPT_MS)
       this.#db
-        .prepare('INSERT OR REPLACE INTO issued_certificates VALUES (?, ?, ?, ?, ?, ?, ?)')
-        .run(id, hexOf(subject), name, notAfter, lifetimeMs ?? null, isOwed ? 1 : 0, chain.bytes)
+        .prepare('INSERT OR REPLACE INTO issued_certificates VALUES (?, ?, ?, ?, ?, ?, ?, ?)')
+        .run(
+          id,
+          hexOf(subject),
+          name,
+          notAfter,
+          lifetimeMs ?? null,
+          isOwed ? 1 : 0,
+          chain.bytes,
+          independent?.bytes ?? null,
+        )
     })
   }
 

@@ -4,7 +4,6 @@
  * The latest certificate issued to each member is stored. This keeps names unique as far as this node knows, delivers new labels to members
  * that were offline, and stops an older certificate from reverting them.
  */
-import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
 import {
   type Chain,
@@ -19,6 +18,7 @@ import {
   RENEWED_MAX,
   type Refusal,
   type Right,
+  ROOT_NAMED_MS,
 } from '../../protocols/membership/certificate.ts'
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
@@ -28,13 +28,13 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
-import { type Ended, exemptionsFor, keptByDelegate, labelsDespite } from './exemptions.ts'
+import { checkPolicySigner, type Ended, exemptionsFor, keptByDelegate, labelsDespite } from './exemptions.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
-import { mayOnlyAddLabels, missingRight } from './missing-right.ts'
+import { assignable, mayOnlyAddLabels, missingRight } from './missing-right.ts'
 import { type NameRefusal, Naming } from './naming.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
@@ -90,6 +90,8 @@ export type RevocationWish = {
 
 /** A revocation without its issuer and time. */
 type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
+
+type Claims = Wanted & { readonly isRename?: boolean }
 
 type Stated = { readonly changes: LabelChanges; readonly by: Issuing }
 
@@ -209,10 +211,10 @@ export class Issuer {
     return later
   }
 
-  /** The certificate to push to a connected member whose labels changed while it was offline. */
+  /** The certificate to push to a connected member whose labels changed while it was offline, or whose rename was undone. */
   owed(membership: Membership, shown: Chain): Chain | undefined {
-    if (!this.#certificates.seen(membership.id, shown)?.isOwed || membership.can('issue') === undefined)
-      return undefined
+    const isOwed = this.#certificates.seen(membership.id, shown)?.isOwed || this.naming.isReverted(membership.id, shown)
+    if (!isOwed || membership.can('issue') === undefined) return undefined
     const chain = this.renew(membership, shown.statement.subject, shown)
     return 'fault' in chain ? undefined : chain
   }
@@ -279,7 +281,7 @@ export class Issuer {
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
     const labels = copied(membership, key, held)
-    const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs }, held)
+    const chain = this.#certify(membership, { subject: key, name, labels, lifetimeMs, isRename: true }, held)
     if ('fault' in chain) throw new AgentError('not-allowed', chain.why)
     const untilMs = Math.max(...held.map((one) => one.chain.statement.notAfter))
     for (const former of new Set(held.map((one) => one.chain.statement.name)))
@@ -335,6 +337,12 @@ export class Issuer {
     const chain = this.#certificates.get(id, key)?.chain
     if (chain === undefined || chain.statement.notAfter <= this.#now()) return undefined
     return revocations.faultOf({ key, chain }) === undefined ? { ...chain.statement, key, chain } : undefined
+  }
+
+  /** The valid certificate from this node alone that a member returns to when a delegate ends. Later ones may depend on that delegate. */
+  fallback({ id, revocations }: Membership, key: Uint8Array): Chain | undefined {
+    const chain = this.#certificates.independent(id, key)
+    return chain && revocations.faultOf({ key, chain }) === undefined ? chain : undefined
   }
 
   /** Whether this node assigned the name and labels itself, so that they depend on no other issuer. */
@@ -552,9 +560,11 @@ export class Issuer {
    * Signs with the first authority that permits it. The result stays dependent on the delegates behind the certificates that its claims come
    * from, unless this node had already assigned them all.
    */
-  #certify(membership: Membership, wanted: Wanted, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
-    const { subject, name, labels, lifetimeMs = LIFETIME_MS } = wanted
-    const vouchers = this.gave(membership, subject, { name, labels }) ? [] : vouchersFor(membership, wanted, held)
+  #certify(membership: Membership, wanted: Claims, held: readonly Held[] = []): Chain | Refusal | NameRefusal {
+    const { subject, name, labels, lifetimeMs = LIFETIME_MS, isRename = false } = wanted
+    const isGiven = this.gave(membership, subject, isRename ? { labels } : { name, labels })
+    const vouchers = isGiven ? [] : vouchersFor(membership, wanted, held)
+    const isChosen = isRename || this.names.assignedTo(membership.id, subject) === name
     checkLabels(labels)
     if (membership.revocations.isRevoked(subject)) return { fault: 'revoked', why: `the key of "${name}" was revoked` }
     const taken = this.naming.refusal(membership, wanted, held, (key) => this.#sources(membership, key).length > 0)
@@ -573,7 +583,7 @@ export class Issuer {
       )
       if (notAfter <= issued) continue
       if (delegation !== undefined && excessIn(wanted, delegation) !== undefined) {
-        refusal = { fault: 'exceeds', why: `this machine may only assign ${assignable(wanted, delegation)}` }
+        refusal = { fault: 'exceeds', why: `this machine may only assign ${assignable(name, delegation)}` }
         continue
       }
       const renews = vouchers.filter(({ issuer }) => !sameBytes(issuer, signer.publicKey))
@@ -585,7 +595,8 @@ export class Issuer {
         continue
       }
       const claims = { subject, name, labels: { ...labels }, ...(renews.length > 0 && { renews }) }
-      const fields = { network: membership.network, ...claims, issued, notBefore: issued, notAfter }
+      const notBefore = isChosen && delegation === undefined && renews.length > 0 ? issued + ROOT_NAMED_MS : issued
+      const fields = { network: membership.network, ...claims, issued, notBefore, notAfter }
       if (held.length > 0 && !fitsInCertificate(fields)) {
         refusal = { fault: 'exceeds', why: `the labels of "${name}" are too long for a certificate: remove some` }
         continue
@@ -659,25 +670,6 @@ export class Issuer {
       },
     )
   }
-}
-
-/** The limit of the delegation that the wanted name or labels exceed. */
-function assignable({ name }: Wanted, delegation: Delegation): string {
-  const { names = [], labels = {} } = delegation
-  if (excessIn({ name, labels: {} }, delegation) !== undefined) return `the names ${names.join(', ')}`
-  const pairs = Object.entries(labels).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
-  return pairs.join(', ') || 'names, not labels'
-}
-
-/** Voiding a policy would end its denials, and signing it again would adopt its grants, so the user must decide. */
-function checkPolicySigner(membership: Membership, delegate: Uint8Array): void {
-  const { name, policy } = membership
-  if (policy === undefined || !sameBytes(policy.statement.issuer, delegate)) return
-  const roots = membership.policies().find(({ delegation }) => delegation === undefined)
-  if (isDeepStrictEqual(roots?.statement.grants, policy.statement.grants)) return
-  throw new AgentError('usage', 'this member set the current policy, which a narrower delegation would end', {
-    next: `Adopt or replace it first: run \`agent policy show --network ${name} > policy.toml\`, review the file, then run \`agent policy set policy.toml --network ${name}\`. Or add --end-policy to return to the previous one.`,
-  })
 }
 
 function way(membership: Membership, right: Right): Issuing {

@@ -1,5 +1,5 @@
 /** The error for a change that this node may not sign. It is separate so that commands can refuse before they show a preview. */
-import type { Right } from '../../protocols/membership/certificate.ts'
+import { type Delegation, excessIn, type Right } from '../../protocols/membership/certificate.ts'
 import { AgentError } from '../error.ts'
 
 const WORDS = { issue: 'invite or label members', revoke: 'revoke members', policy: 'set the policy' }
@@ -21,4 +21,12 @@ export function mayOnlyAddLabels(network: string, self: string): AgentError {
   return new AgentError('not-allowed', `this node is not allowed to change or remove labels in "${network}"`, {
     next: `Do it on a machine that has the root key, or run this there: agent network delegate ${network} ${self} --may issue,revoke`,
   })
+}
+
+/** The limit of the delegation that the wanted name or labels exceed. */
+export function assignable(name: string, delegation: Delegation): string {
+  const { names = [], labels = {} } = delegation
+  if (excessIn({ name, labels: {} }, delegation) !== undefined) return `the names ${names.join(', ')}`
+  const pairs = Object.entries(labels).flatMap(([key, values]) => values.map((value) => `${key}=${value}`))
+  return pairs.join(', ') || 'names, not labels'
 }

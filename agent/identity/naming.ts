@@ -23,7 +23,7 @@ type NamingDeps = {
   readonly names: GivenNames
   readonly formerNames: Pick<FormerNames, 'has'>
   readonly history: Pick<PolicyHistory, 'changes'>
-  readonly certificates: Pick<IssuedCertificates, 'holdersOf'>
+  readonly certificates: Pick<IssuedCertificates, 'get' | 'holdersOf'>
   /** The key of the member that announces the name in the network with this id. */
   readonly holderOf: (id: string, name: string) => Uint8Array | undefined
 }
@@ -107,6 +107,12 @@ export class Naming {
   /** The name itself, unless this node took it from the key: then the one that it gave instead, if that is still the key's. */
   current(network: string, named: Named): string | undefined {
     return this.#deps.formerNames.has(network, named) ? this.#deps.names.assignedTo(network, named.key) : named.name
+  }
+
+  /** Whether the certificate has a name that this node took from the key, and that the root key has not given back on another machine. */
+  isReverted(network: string, { statement: { subject: key, name, issued }, delegation }: Chain): boolean {
+    if (this.current(network, { key, name }) === name) return false
+    return delegation !== undefined || issued < (this.#deps.certificates.get(network, key)?.chain.statement.issued ?? 0)
   }
 
   /** Whether the key has the name only on another delegate's word, as far as this certificate and this node's own records show. */

@@ -44,7 +44,7 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified' | 'gave'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified' | 'fallback' | 'gave'>
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }
@@ -123,7 +123,10 @@ export class MembershipViews {
 
   /** A member that this node admitted never is: it returns to this node's certificate. */
   isOutWithIssuer(membership: Membership, member: Known): boolean {
-    return membership.revocations.faultOf(member) === 'issuer-revoked' && !this.isOwn(membership, member.key)
+    return (
+      membership.revocations.faultOf(member) === 'issuer-revoked' &&
+      !this.#parts.issuer.fallback(membership, member.key)
+    )
   }
 
   /** Tests whether a member's name means it and nobody else. Each name is resolved once, among its own bearers, so testing all members is linear. */
@@ -213,7 +216,8 @@ export class MembershipViews {
 
   /** The labels of each certificate that `judge` accepts. A member whose certificate ends returns to the one from this node. */
   #labelsIn(judge: Membership, { key, chain: used }: Known): Known['labels'][] {
-    return [used, this.#parts.issuer.certified(judge, key)?.chain ?? []]
+    const { issuer } = this.#parts
+    return [used, issuer.certified(judge, key)?.chain ?? issuer.fallback(judge, key) ?? []]
       .flat()
       .filter((chain) => judge.revocations.faultOf({ key, chain }) === undefined)
       .map(({ statement: { labels } }) => judge.labelsOf({ key, labels }))

@@ -8,13 +8,12 @@
  * Revoking a member that the root key named does not pass its grants to a key that a delegate gives the name, before or afterwards (`#isStandIn`).
  */
 import { hexOf } from '../../protocols/hex.ts'
-import type { Member } from '../../protocols/membership/certificate.ts'
+import { isNamedByRoot, type Member } from '../../protocols/membership/certificate.ts'
 import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import type { Members } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
-import { isByRootAlone } from '../identity/given-names.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
 import type { Membership } from '../identity/membership.ts'
@@ -159,7 +158,7 @@ export class KnownMembers {
 
   /**
    * The keys that have the name in a certificate. All are contested but the one with the best claim, if there is just one: this node, then the member
-   * that it gave the name to, then one that has had it from the root key alone. Dates do not count, since issuers choose them.
+   * that it gave the name to, then one that has had it from the root key. Dates do not count, since issuers choose them.
    */
   claimsTo(name: string): { key: Uint8Array; isContested: boolean }[] {
     const { id, chain } = this.#membership
@@ -171,7 +170,7 @@ export class KnownMembers {
       [
         current.filter(({ key }) => sameBytes(key, chain.statement.subject)),
         current.filter(({ key }) => assignee !== undefined && sameBytes(key, assignee)),
-        current.filter((one) => isByRootAlone(name, one.chain) || names.wasByRoot(id, one)),
+        current.filter((one) => isNamedByRoot(name, one.chain) || names.wasByRoot(id, one)),
         current,
       ].find((some) => some.length > 0) ?? all
     return all.map((one) => ({
@@ -234,7 +233,7 @@ export class KnownMembers {
     const { id, rootKey } = this.#membership
     const { names } = this.#witnesses.issuer
     const { name, chain } = member
-    if (isByRootAlone(name, chain) || names.wasByRoot(id, member) || this.#isNamedHere(member)) return false
+    if (isNamedByRoot(name, chain) || names.wasByRoot(id, member) || this.#isNamedHere(member)) return false
     return names.wasGivenByRoot(id, name) || (rootKey !== 'absent' && names.assigneeOf(id, name) !== undefined)
   }
 
@@ -280,7 +279,7 @@ export class KnownMembers {
    */
   #isSuccessor({ key, name, chain }: Member, bearers: readonly Uint8Array[]): boolean {
     const earlier = bearers.slice(0, -1)
-    if (earlier.some((one) => sameBytes(one, key)) || !isByRootAlone(name, chain)) return false
+    if (earlier.some((one) => sameBytes(one, key)) || !isNamedByRoot(name, chain)) return false
     const isRenamed = (member: Known | undefined) => member !== undefined && member.name !== name
     const keepsMembers = ({ statement, delegation }: Revocation) =>
       delegation === undefined &&

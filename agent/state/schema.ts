@@ -26,7 +26,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'image-names': 1,
   images: 3,
   invitations: 2,
-  issuing: 1,
+  issuing: 2,
   'name-addresses': 1,
   networks: 1,
   nix: 2,

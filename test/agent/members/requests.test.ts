@@ -3,7 +3,13 @@ import { describe, expect, it, vi } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { peerIdOf, publisherOf } from '../../../agent/identity/peer-id.ts'
 import { MemberRequests, type MembershipParts } from '../../../agent/members/members.ts'
-import { type CertificateFields, issueCertificate, type Member } from '../../../protocols/membership/certificate.ts'
+import {
+  type CertificateFields,
+  type Chain,
+  isNamedByRoot,
+  issueCertificate,
+  type Member,
+} from '../../../protocols/membership/certificate.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
@@ -495,4 +501,48 @@ it('ending a delegation ends the labels that the delegate gave itself, and lists
   admit('plain')
   expect(requests.delegate('lab', { member: 'gate', may: [], days: 9 }).beyond).toMatchObject([{ name: 'friend' }])
   expect(founder.net.revocations.faultOf(own)).toBe('issuer-revoked')
+})
+
+describe('a name that the root key gives by a rename', () => {
+  /** The delegate has certified pi with these labels, and the root key renames it. */
+  function renamed(labels: Record<string, string>, { isInvited = true } = {}) {
+    const network = makeNetwork()
+    const { net, issuer } = network.founder
+    const key = makeKey().publicKey
+    const first = isInvited ? issuer.issue(net, { subject: key, name: 'pi', labels: {} }) : undefined
+    network.clock.at++
+    const chain = issuer.rename(net, network.admit('pi', labels, key), 'db')
+    network.connected.pop()
+    network.connect(chain)
+    expect(issuer.owed(net, chain)).toBeUndefined()
+    return { ...network, net, issuer, key, first: first as Chain, chain }
+  }
+
+  it('does not depend on a delegate that only renewed the member', () => {
+    expect(renamed({}).chain.statement.renews).toBeUndefined()
+  })
+
+  it('is the root key’s, also when renewed, yet the member goes out with the delegate that admitted it', async () => {
+    const { net, issuer, requests, key, chain } = renamed({}, { isInvited: false })
+    const chains = [chain, issuer.renew(net, key, chain) as Chain]
+    expect(chains.map((one) => isNamedByRoot('db', one))).toEqual([true, true])
+    expect((await requests.revoke('gate', {})).alsoOut).toMatchObject([{ name: 'db' }])
+    for (const one of chains) expect(net.revocations.faultOf({ key, chain: one })).toBe('issuer-revoked')
+  })
+
+  it('cannot be imitated by a delegate, even through a renewal by the root key', () => {
+    const { founder, admit, clock } = makeNetwork()
+    const { key, chain } = admit('db', {}, undefined, { notBefore: clock.at + 1 })
+    const chains = [chain, founder.issuer.renew(founder.net, key, chain) as Chain]
+    expect(chains.map((one) => isNamedByRoot('db', one))).toEqual([false, false])
+  })
+
+  it('outlasts a delegate that only labelled the member', async () => {
+    const { net, issuer, requests, first, chain } = renamed({ room: 'attic' })
+    expect(isNamedByRoot('db', chain)).toBe(true)
+    expect(requests.revocationPlan('gate', {})).toMatchObject({ outWith: [], lostLabels: [{ name: 'db' }] })
+    expect((await requests.revoke('gate', {})).alsoOut).toEqual([])
+    const { name, labels, renews } = (issuer.owed(net, first) as Chain).statement
+    expect([name, labels, renews]).toEqual(['db', {}, undefined])
+  })
 })
