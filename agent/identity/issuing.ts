@@ -29,6 +29,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
 import { checkPolicySigner, type Ended, exemptionsFor, keptByDelegate, labelsDespite } from './exemptions.ts'
+import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
@@ -105,6 +106,7 @@ export type IssuerOptions = {
 export class Issuer {
   readonly names: GivenNames
   readonly formerNames: FormerNames
+  readonly formerLabels: FormerLabels
   readonly removals: Removals
   readonly history: PolicyHistory
   readonly naming: Naming
@@ -116,6 +118,7 @@ export class Issuer {
     this.#certificates = new IssuedCertificates(db, now)
     this.names = new GivenNames(db)
     this.formerNames = new FormerNames(db, now)
+    this.formerLabels = new FormerLabels(db)
     this.removals = new Removals(db, now)
     this.history = new PolicyHistory(db)
     const { names, formerNames, history } = this

@@ -52,7 +52,8 @@ const DECIDED_MS_MAX = 1_000
 export type Issuing = { readonly signer: StatementSigner; readonly delegation: Delegation | undefined }
 
 /** The attributes of a member, or of one of this node's VPN guests, that the policy evaluates. */
-export type Judged = Pick<Member, 'key' | 'name' | 'labels'> & { readonly isGuest?: boolean }
+export type Judged = Pick<Member, 'key' | 'name' | 'labels'> &
+  Pick<Subject, 'hadLabel'> & { readonly isGuest?: boolean }
 
 /** See networks/name-contests.ts. */
 type Contests = { has(member: Judged): boolean; note(member: Pick<Judged, 'name'>): void; refresh(): boolean }
@@ -229,7 +230,10 @@ export class Membership {
     return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
   }
 
-  /** For checks that get looser when a member lacks a grant. A delegate can suspend the grants for a name and restore them, so here they count. */
+  /**
+   * For checks that get looser when a member lacks a grant. A delegate can suspend the grants for a name and restore them, so here they count.
+   * It can do the same with labels: pass members through `KnownMembers.restored`.
+   */
   couldAllow(from: Judged, to: Judged, verb: string): boolean {
     const uncontested = (member: Judged) => ({ ...this.subjectOf(member), isContested: () => false })
     return decide(this.policy?.statement, uncontested(from), uncontested(to), verb).allowed
@@ -265,6 +269,7 @@ export class Membership {
     return {
       name: member.name,
       labels: this.labelsOf(member),
+      hadLabel: member.hadLabel,
       // While the network does not run, no other member's claim can be checked.
       isContested: () =>
         this.#contests?.has(member) ?? !(this.isDraft || sameBytes(member.key, this.#chain.statement.subject)),

@@ -44,7 +44,10 @@ export type ViewsDeps = {
   invitations: Pick<Invitations, 'list' | 'isPromisedAway'>
   host: Pick<Host, 'isConnected'>
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified' | 'fallback' | 'gave'>
+  issuer: Pick<
+    Issuer,
+    'names' | 'naming' | 'formerNames' | 'formerLabels' | 'subjects' | 'certified' | 'fallback' | 'gave'
+  >
   /** What this node shares in a network. */
   shareOf?: (id: string) => ShareMode
 }

@@ -187,6 +187,7 @@ export class AdmissionControl implements Disposable {
   #noteNames(id: string, members: readonly Seen[], log: Log): void {
     try {
       this.issuer.names.note(id, members)
+      this.issuer.formerLabels.note(id, members)
     } catch (error) {
       // The disk is full: they are saved when they are next seen.
       log.warn({ reason: reasonOf(error) }, 'member_names.save_failed')

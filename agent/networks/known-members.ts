@@ -16,7 +16,7 @@ import type { Members } from '../catalog/members.ts'
 import { AgentError } from '../error.ts'
 import type { Invitations } from '../identity/invitations.ts'
 import type { Issuer } from '../identity/issuing.ts'
-import type { Membership } from '../identity/membership.ts'
+import type { Judged, Membership } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Gate } from '../mesh/admission/gate.ts'
 
@@ -35,7 +35,7 @@ type Announced = Pick<Members, 'list' | 'of' | 'nameOf'>
 export type Witnesses = {
   gate: Pick<Gate, 'memberOf' | 'membersOf'>
   invitations: Pick<Invitations, 'isPromisedAway'>
-  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'subjects' | 'certified'>
+  issuer: Pick<Issuer, 'names' | 'naming' | 'formerNames' | 'formerLabels' | 'subjects' | 'certified'>
 }
 
 export class KnownMembers {
@@ -85,6 +85,16 @@ export class KnownMembers {
     const name = isRenamed ? certified.name : newest.name
     const alsoCalled = used.find((one) => one.name !== name && !isFormer(one.name))?.name
     return { ...newest, name, alsoCalled, labels, issues: announced?.issues ?? false }
+  }
+
+  /** The member as the policy would see it if delegates gave back the labels that they took. Never use it to give that member anything. */
+  restored({ key, name, labels }: Judged): Judged {
+    let pairs: Set<string> | undefined
+    const hadLabel = (pair: string) => {
+      pairs ??= this.#witnesses.issuer.formerLabels.of(this.#membership, { key, labels })
+      return pairs.has(pair)
+    }
+    return { key, name, labels, hadLabel }
   }
 
   /** Resolves a peer id or a name. @throws {AgentError} `usage` if it could mean more than one member */

@@ -21,6 +21,7 @@ export const SCHEMA_VERSIONS: Readonly<Record<string, number>> = {
   'earlier-blobs': 1,
   failover: 1,
   folders: 1,
+  'former-labels': 1,
   'former-names': 1,
   'given-names': 4,
   'image-names': 1,

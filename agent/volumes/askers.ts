@@ -42,15 +42,18 @@ export function refusalOf(deps: Deps, askedBy: string, key: string, op: VolumeRe
 
 /** @throws {AgentError} `not-allowed` if this node's copy was made for a member that can read it here, but could not fetch from that node itself */
 export function expectSource({ network, catalog }: Deps, asker: Judged, key: string, peerId: string): void {
-  const { membership, self } = network
+  const { membership, known, self } = network
   const name = nameOf(key)
-  const mayRead = [asker, memberOf(network, peerIdOf(asker.key)) ?? asker].some((one) =>
-    ['use', 'hold'].some((verb) => membership.couldAllow(one, membership.self, `volume:${verb} ${name}`)),
+  // The certificate that it asked with may be void by now, so its name and labels then only count against it.
+  const present = memberOf(network, peerIdOf(asker.key)) ?? { key: asker.key, name: '', labels: {} }
+  const here = known.restored(membership.self)
+  const mayRead = [known.restored(asker), known.restored(present)].some((one) =>
+    ['use', 'hold'].some((verb) => membership.couldAllow(one, here, `volume:${verb} ${name}`)),
   )
   if (!mayRead || membership.revocations.isRevoked(asker.key) || peerId === peerIdOf(asker.key)) return
   const writer = writerIn(new Map(catalog.told(key)).get(peerId))
   // This node may be the writer only because the asker has made it that.
-  const verb = lackedAt(network, asker, { key, peerId, writer: writer === self ? undefined : writer })
+  const verb = lackedAt(network, present, { key, peerId, writer: writer === self ? undefined : writer })
   if (verb === undefined) return
   throw new AgentError(
     'not-allowed',
@@ -65,15 +68,19 @@ export function memberOf(network: ClosedNetwork, peerId = ''): Judged | undefine
 
 /** The grant that this node has at that place, if the asker lacks it. */
 function lackedAt(network: ClosedNetwork, asker: Judged | undefined, place: Place): string | undefined {
-  const { membership } = network
+  const { membership, known } = network
   const [use, hold] = [`volume:use ${nameOf(place.key)}`, `volume:hold ${nameOf(place.key)}`]
   const has = (from: Judged | undefined, to: Judged | undefined, verb: string) =>
     from !== undefined && to !== undefined && [use, verb].some((one) => membership.decide(from, to, one).allowed)
   const [node, writer] = [memberOf(network, place.peerId), memberOf(network, place.writer)]
-  const verb = [use, hold].find((one) => node !== undefined && membership.couldAllow(membership.self, node, one))
-  if (verb === undefined || has(asker, node, verb)) return undefined
-  // Whoever may use the volume at its writer controls the copies anyway.
-  return has(asker, writer, use) && has(writer, node, use) ? undefined : verb
+  if (node === undefined) return undefined
+  const self = known.restored(membership.self)
+  for (const to of [node, known.restored(node)]) {
+    const verb = [use, hold].find((one) => membership.couldAllow(self, to, one))
+    // Whoever may use the volume at its writer controls the copies anyway.
+    if (verb !== undefined && !has(asker, to, verb) && !(has(asker, writer, use) && has(writer, to, use))) return verb
+  }
+  return undefined
 }
 
 function writerIn(entry: Entry | undefined): string | undefined {

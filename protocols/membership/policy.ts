@@ -131,6 +131,8 @@ export type Subject = Pick<Member, 'name' | 'labels'> & {
   readonly peerId?: string
   /** Whether another key has at least as good a claim to the name. */
   readonly isContested?: () => boolean
+  /** Further labels that count, as `KEY=VALUE`, to find out what a member could regain. */
+  readonly hadLabel?: ((pair: string) => boolean) | undefined
 }
 
 export type Decision =
@@ -404,7 +406,8 @@ export function selects(selector: string, subject: Subject): boolean {
   if (selector.startsWith('name:')) return fitsName(selector.slice(5), subject.name)
   if (!selector.startsWith('label:')) return false
   const [key, value] = labelIn(selector.slice(6))
-  return Object.hasOwn(subject.labels, key) && subject.labels[key] === value
+  if (Object.hasOwn(subject.labels, key) && subject.labels[key] === value) return true
+  return subject.hadLabel?.(selector.slice(6)) ?? false
 }
 
 function labelIn(text: string): [key: string, value: string] {

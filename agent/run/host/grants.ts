@@ -99,17 +99,21 @@ export class Grants {
    * The app connects to services with its asker's grants. Returns what `member` lacks of those, if anything.
    *
    * What is offered now counts for nothing: members can change that, and a process can wait. For the same reason, an asker that is not known
-   * now may have any grant.
+   * now may have any grant, and labels that a delegate removed may return.
    */
   missingService(member: Member, { app: { uses = [] }, askedBy }: Omit<Asked, 'name'>): Lack | undefined {
     const { network } = this.#deps
-    const { membership } = network
-    const asker = this.memberOf(askedBy)
+    if (uses.length === 0) return undefined
+    const { membership, known } = network
+    const present = this.memberOf(askedBy)
+    const asker = present && (sameBytes(present.key, member.key) ? present : known.restored(present))
+    const self = known.restored(membership.self)
+    // The member and the asker are compared at the same labels, so a grant that both would regain is no obstacle.
+    const offerers = network.members.list().flatMap((one) => [one, known.restored(one)])
     for (const service of uses) {
       const verb = `service:connect ${service}`
-      for (const to of network.members.list()) {
-        if (to.peerId !== network.self && !membership.couldAllow(to, membership.self, `service:offer ${service}`))
-          continue
+      for (const to of offerers) {
+        if (!sameBytes(to.key, self.key) && !membership.couldAllow(to, self, `service:offer ${service}`)) continue
         const decision = membership.decide(member, to, verb)
         if (decision.allowed || sameBytes(member.key, to.key)) continue
         if (asker === undefined || sameBytes(asker.key, to.key) || membership.couldAllow(asker, to, verb))

@@ -183,14 +183,40 @@ it('gives no grants for another member’s name while the network does not run',
 })
 
 it('does not open an app to a member who suspends the grants of the app’s asker', () => {
-  const { net, issuer } = makeViews({})
+  const { net, issuer, network } = makeViews({})
   using _heeded = net.heed({ has: () => true, note: () => undefined, refresh: () => false })
   issuer.setPolicy(net, [{ from: 'name:dev', to: '*', allow: ['service:connect vault'] }])
   const named = (name: string) => ({ ...net.self, name, key: makeKey().publicKey })
   const members = { list: () => [{ ...net.self, peerId: 'self' }] }
-  const grants = new Grants({ network: { self: 'self', membership: net, members, memberOf: named } } as never)
+  const grants = new Grants({ network: { ...network, self: 'self', members, memberOf: named } } as never)
   const app = { app: { uses: ['vault'] }, askedBy: 'dev' } as never
   expect(grants.missingService(named('gate'), app)?.verb).toBe('service:connect vault')
+})
+
+it.each(['db', 'dev'])('does not open an app while a delegate has taken a label from %s', (victim) => {
+  const { net, issuer, network, clock } = makeViews({})
+  issuer.setPolicy(net, [
+    { from: 'label:role=db', to: '*', allow: ['service:offer vault'] },
+    { from: 'label:role=dev', to: 'label:role=db', allow: ['service:connect vault'] },
+  ])
+  const named = (name: string, role = name): Member =>
+    name === victim
+      ? { ...net.self, name, key: publicKey }
+      : { ...net.self, name, key: makeKey().publicKey, labels: { role } }
+  const signer = makeKey()
+  const delegation = issuer.delegate(net, signer.publicKey, { may: ['issue', 'revoke'], notAfter: NOW + DAY })
+  const chain = issuer.issue(net, { subject: publicKey, name: victim, labels: { role: victim } })
+  issuer.formerLabels.note(net.id, [{ ...named(victim), chain }])
+  const removal = { network: net.network, key: publicKey, labels: {}, ends: { role: null }, issued: ++clock.at }
+  net.takeRevocation(issueRevocation({ ...removal, scope: 'labels' }, signer, delegation).bytes)
+  const members = { list: () => [named('db')] }
+  const grants = new Grants({ network: { ...network, members, memberOf: named } } as never)
+  const lackOf = (member: Member) =>
+    grants.missingService(member, { app: { uses: ['vault'] }, askedBy: 'dev' } as never)
+  expect(lackOf(named('gate'))?.verb).toBe('service:connect vault')
+  expect([named('dev'), named('colleague', 'dev')].map(lackOf)).toEqual([undefined, undefined])
+  issuer.removeLabels(net, publicKey, ['role'])
+  expect(lackOf(named('gate'))).toBeUndefined()
 })
 
 it('moves a renamed member’s grants to its key, unless one would then override a denial', () => {

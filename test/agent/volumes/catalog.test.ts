@@ -6,8 +6,9 @@ import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import type { Judged } from '../../../agent/identity/membership.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import type { ClosedNetwork } from '../../../agent/networks/closed-network.ts'
+import { KnownMembers } from '../../../agent/networks/known-members.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
-import { refusalOf } from '../../../agent/volumes/askers.ts'
+import { expectSource, refusalOf } from '../../../agent/volumes/askers.ts'
 import { VolumeCatalog } from '../../../agent/volumes/catalog.ts'
 import type { Disks } from '../../../agent/volumes/disk/disks.ts'
 import { Inventory } from '../../../agent/volumes/inventory.ts'
@@ -17,8 +18,11 @@ import { Image } from '../../../agent/volumes/store.ts'
 import { Stores } from '../../../agent/volumes/stores.ts'
 import { viewOf } from '../../../agent/volumes/views.ts'
 import { Volumes } from '../../../agent/volumes/volumes.ts'
+import { issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { sameBytes } from '../../../protocols/membership/statement.ts'
 import { type Claim, proofOf } from '../../../protocols/volume/proof.ts'
 import { bodyOf, type Entry, emptyEntry, type Snapshot } from '../../../protocols/volume/volume.ts'
+import { DAY, makeFounder, NOW } from '../identity/homes.ts'
 
 const [self, nas, pi, liar] = [ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey(), ephemeralNodeKey()]
 const KEY = 'db.0123456789abcdef'
@@ -58,6 +62,7 @@ function networkWith(grants: Grants, put = () => ({ seq: 1 })): ClosedNetwork {
   return {
     id: 'home',
     self: self.peerId,
+    known: { restored: (member: Judged) => member },
     records: { own: () => [], list: () => [], put, onChange },
     membership: {
       allows: (grant: string, verb: string) => verb === grant,
@@ -307,7 +312,7 @@ describe('a member with volume:use only on this node, which asks early', () => {
       return one && { key: one.publicKey, name: one === liar ? 'liar' : peerId, labels: {} }
     }
     const decide = (from: Judged, to: Judged) => ({
-      allowed: from.name !== 'liar' || (to.name === self.peerId && liarIs.allowedHere),
+      allowed: !sameBytes(from.key, liar.publicKey) || (to.name === self.peerId && liarIs.allowedHere),
     })
     const network = Object.assign(networkWith({}), {
       memberOf: get,
@@ -377,6 +382,59 @@ describe('a member with volume:use only on this node, which asks early', () => {
     await holdForLiar(volumes)
     Object.assign(liarIs, change)
     await expect(fetchFromNas(volumes)).rejects.toThrow(PULLING)
+  })
+})
+
+describe('a copy that was made for eve', () => {
+  const EVE: Judged = { key: liar.publicKey, name: 'eve', labels: { team: 'db' } }
+  const LACK = 'was made for eve, which lacks the grant'
+
+  /** `here` and `atNas` select who may use the volume on this node and at its source. */
+  function copyFor(here: string, atNas = 'name:nobody') {
+    const { net, issuer } = makeFounder()
+    const allow = ['volume:use db']
+    issuer.setPolicy(net, [
+      { from: 'name:founder', to: '*', allow },
+      { from: here, to: 'name:founder', allow },
+      { from: atNas, to: 'name:nas', allow },
+    ])
+    const contested = new Set<string>()
+    net.heed({ has: ({ name }) => contested.has(name), note: () => undefined, refresh: () => false })
+    const known = new KnownMembers(net, undefined, { issuer } as never)
+    const fetchWhile = (eve: Judged | undefined) => () => {
+      const get = (peerId: string) =>
+        ({ [liar.peerId]: eve, [nas.peerId]: { key: nas.publicKey, name: 'nas', labels: {} } })[peerId]
+      const network = { name: 'home', membership: net, known, memberOf: get, members: { get }, nameOf: String }
+      expectSource({ network, catalog: { told: () => [] } } as never, EVE, KEY, nas.peerId)
+    }
+    return { net, issuer, contested, fetchWhile }
+  }
+
+  it.each(['eve', 'founder', 'nas'])('is not filled while the name %s is contested', (name) => {
+    const { contested, fetchWhile } = copyFor('name:eve')
+    contested.add(name)
+    expect(fetchWhile(EVE)).toThrow(LACK)
+  })
+
+  it.each(['name:eve', 'name:other'])('is not filled after a change of name, if %s can read it', (here) => {
+    expect(copyFor(here).fetchWhile({ ...EVE, name: 'other' })).toThrow(LACK)
+  })
+
+  it.each(['label:team=db', 'name:ev*'])('is filled only while its present certificate fits %s', (atNas) => {
+    const { fetchWhile } = copyFor('*', atNas)
+    expect(fetchWhile(EVE)).not.toThrow()
+    for (const eve of [{ ...EVE, name: 'other', labels: {} }, undefined]) expect(fetchWhile(eve)).toThrow(LACK)
+  })
+
+  it('is not filled when a delegate removes the label that lets eve read it, but when the root key does', () => {
+    const { net, issuer, fetchWhile } = copyFor('label:team=db')
+    const delegation = issuer.delegate(net, EVE.key, { may: ['issue', 'revoke'], notAfter: NOW + DAY })
+    const removal = { network: net.network, key: EVE.key, labels: {}, ends: { team: null }, issued: NOW }
+    net.takeRevocation(issueRevocation({ ...removal, scope: 'labels' }, liar, delegation).bytes)
+    const fetch = fetchWhile({ ...EVE, labels: {} })
+    expect(fetch).toThrow(LACK)
+    issuer.removeLabels(net, EVE.key, ['team'])
+    expect(fetch).not.toThrow()
   })
 })
 
