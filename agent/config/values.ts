@@ -289,7 +289,7 @@ export function quoted(raw: unknown): string {
   if (typeof raw === 'string') return JSON.stringify(harmlessPartOf(raw))
   if (Array.isArray(raw)) return 'a list'
   if (raw instanceof Date) return 'a date'
-  return typeof raw === 'object' ? 'a table' : String(raw)
+  return typeof raw === 'object' ? 'a table' : String(raw as number | boolean)
 }
 
 export function isHarmless(text: string): boolean {

@@ -188,7 +188,7 @@ it('does not open an app to a member who suspends the grants of the app’s aske
   issuer.setPolicy(net, [{ from: 'name:dev', to: '*', allow: ['service:connect vault'] }])
   const named = (name: string) => ({ ...net.self, name, key: makeKey().publicKey })
   const members = { list: () => [{ ...net.self, peerId: 'self' }] }
-  const grants = new Grants({ network: { ...network, self: 'self', members, memberOf: named } } as never)
+  const grants = new Grants({ network: { ...(network as object), self: 'self', members, memberOf: named } } as never)
   const app = { app: { uses: ['vault'] }, askedBy: 'dev' } as never
   expect(grants.missingService(named('gate'), app)?.verb).toBe('service:connect vault')
 })
@@ -210,7 +210,7 @@ it.each(['db', 'dev'])('does not open an app while a delegate has taken a label 
   const removal = { network: net.network, key: publicKey, labels: {}, ends: { role: null }, issued: ++clock.at }
   net.takeRevocation(issueRevocation({ ...removal, scope: 'labels' }, signer, delegation).bytes)
   const members = { list: () => [named('db')] }
-  const grants = new Grants({ network: { ...network, members, memberOf: named } } as never)
+  const grants = new Grants({ network: { ...(network as object), members, memberOf: named } } as never)
   const lackOf = (member: Member) =>
     grants.missingService(member, { app: { uses: ['vault'] }, askedBy: 'dev' } as never)
   expect(lackOf(named('gate'))?.verb).toBe('service:connect vault')
