@@ -6,6 +6,7 @@
 import { createHash } from 'node:crypto'
 import { setImmediate } from 'node:timers/promises'
 import { PIECE_BYTES, pieceCount, rangeBytes } from '../../../protocols/pieces/tree.ts'
+import { untilAborted } from '../../abort.ts'
 import type { PieceList } from '../content.ts'
 
 /** Pieces per read, into a reused buffer. */
@@ -85,18 +86,14 @@ export class WholeHash {
     this.end()
     this.#hash = createHash('sha256')
     this.#count = 0
-    this.#epoch++
   }
 
   /** The digest, once all pieces are present; undefined if one is unreadable, which is then marked as missing. */
   async digest(signal: AbortSignal): Promise<string | undefined> {
     for (;;) {
-      await this.#running
-      while (this.#count < pieceCount(this.#file.shape().sizeBytes)) {
-        signal.throwIfAborted()
-        const index = this.#count
-        if (!(await this.#next()) && !this.#file.has(index)) return undefined
-      }
+      // A second loop beside that of `catchUp` would hash pieces twice or skip them.
+      for (this.catchUp(); this.#running !== undefined; this.catchUp()) await untilAborted(this.#running, signal)
+      if (this.#count < pieceCount(this.#file.shape().sizeBytes)) return undefined
       const hasher = this.#thread()
       const digest = hasher === undefined ? this.#hash.digest('hex') : await hasher.digest()
       if (digest === undefined) this.#leaveThread()
@@ -106,6 +103,7 @@ export class WholeHash {
   }
 
   end(): void {
+    this.#epoch++
     this.#hasher?.end()
     this.#hasher = undefined
   }

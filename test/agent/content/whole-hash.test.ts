@@ -83,3 +83,12 @@ test('finds a piece that the disk has corrupted, which is then fetched again', a
   await partial.write(11, BLOB.slice(11 * PIECE_BYTES, 12 * PIECE_BYTES))
   expect(await partial.finish(never)).toBe('whole')
 })
+
+test('is not disturbed by duplicate pieces that arrive while it is completed', async () => {
+  const { partial } = await opened()
+  arrive(partial, BLOB)
+  partial.useList(list)
+  const repeating = setInterval(() => partial.arrived(0, list), 0)
+  onTestFinished(() => clearInterval(repeating))
+  expect(await partial.finish(never)).toBe('whole')
+})
