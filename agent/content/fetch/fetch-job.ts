@@ -137,6 +137,8 @@ export class FetchJob {
   /** There was no room for the size that a source stated. This is the job's failure only if no other source succeeds. */
   #noRoom: AgentError | undefined
   #isWhole = false
+  /** Requests for the whole blob that have not failed. Their success would prove nothing about the partial file, so readers do not get that. */
+  #askedWhole = 0
   #isDone = false
   #hasReader = false
   /** Sources beyond the usual number, added because strangers were slow. */
@@ -293,7 +295,9 @@ export class FetchJob {
     this.#isDone = true
     this.#notifyChanged()
     try {
-      await this.#filling.partial?.leave()
+      const { partial } = this.#filling
+      await partial?.leave()
+      if (partial && this.#isWhole && this.#askedWhole > 0) this.#init.blobs.dropPartial(partial)
     } catch (error) {
       this.#init.log.warn({ digest: this.digest, reason: reasonOf(error) }, 'blob.save_progress_failed')
     }
@@ -308,7 +312,7 @@ export class FetchJob {
       const { supply } = this.#filling
       if (supply?.partial.isFull) {
         const verdict = await this.#filling.conclude(supply)
-        this.#isWhole = verdict === 'whole'
+        this.#isWhole ||= verdict === 'whole'
         if (verdict === 'wrong') this.#candidates.hearDissenters()
         continue
       }
@@ -330,7 +334,7 @@ export class FetchJob {
   }
 
   #begin({ partial, list }: Supply): void {
-    this.#started.resolve(partial)
+    if (this.#askedWhole === 0) this.#started.resolve(partial)
     if (this.#isShared) this.#candidates.recheckSilent()
     this.#tellProgress(partial.doneBytes, list.sizeBytes)
     this.#notifyChanged()
@@ -484,11 +488,15 @@ export class FetchJob {
 
   /** @returns false if the blob must be fetched piece by piece. */
   async #fetchOverBulk({ peerId }: Source): Promise<boolean> {
+    if (this.#filling.partial !== undefined) return false
     const { sizeBytes = 0 } = this
     const { whole, terms } = this.#init
     const { moreBytes = 0 } = terms
-    if (!(await whole.fetchOverBulk({ ...this.#fetching, peerId, sizeBytes, moreBytes }, this.#stopping.signal)))
+    this.#askedWhole++
+    if (!(await whole.fetchOverBulk({ ...this.#fetching, peerId, sizeBytes, moreBytes }, this.#stopping.signal))) {
+      this.#askedWhole--
       return false
+    }
     this.#cameWhole(peerId, sizeBytes, true)
     return true
   }

@@ -11,8 +11,8 @@ import { pattern } from '../../protocols/pieces/pattern.ts'
 import { stopwatch } from '../../waiting.ts'
 import { bulkNode, bulkPeer, NEVER_OPEN } from './bulk-peer.ts'
 import { BulkProxy, ELSEWHERE } from './bulk-proxy.ts'
-import { altered, liar } from './hostile.ts'
-import { type ContentNode, digestOf, type NodeOptions, never, type Store, until } from './peers.ts'
+import { altered, liar, serve } from './hostile.ts'
+import { type ContentNode, digestOf, type NodeOptions, never, Peer, type Store, until } from './peers.ts'
 
 /** Enough for bulk connections to be opened. */
 const LARGE = pattern(72 * PIECE_BYTES, 3)
@@ -207,6 +207,30 @@ describe('a blob of a few pieces', () => {
     )
     expect(getter.faults).toEqual([])
     await until(() => incoming(getter.store).length === 0)
+  })
+
+  test('is not read from the pieces of a second peer while the first may still deliver it whole', async () => {
+    const lied = Promise.withResolvers<void>()
+    const get: PieceHolder['get'] = async (...request) => {
+      if (!isLarge(request[0])) await lied.promise
+      return await both(BLOB).get(...request)
+    }
+    await using first = await bulkPeer(known, both(BLOB), { ...both(BLOB), get })
+    await using second = await Peer.start(known)
+    const forged = liar(altered(BLOB, 0))
+    await serve(second, {
+      ...forged,
+      get: (digest, index, ...rest) => {
+        if (index === 0) return forged.get(digest, index, ...rest)
+        lied.resolve()
+        return new Promise(() => undefined)
+      },
+    })
+    const getter = await withBulk(first)
+    const source = await getter.fetcher.open(DIGEST, { ...from(first), sources: [first.peerId, second.peerId] })
+    const read = Buffer.concat(await Array.fromAsync(source.read(0, BLOB.byteLength, never)))
+    await source.close?.()
+    expect(read.equals(BLOB)).toBe(true)
   })
 
   test('that nobody waits for any more leaves nothing behind', async () => {
