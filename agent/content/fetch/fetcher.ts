@@ -26,6 +26,7 @@ import { Sides } from '../sides.ts'
 import type { Blobs } from '../store/blobs.ts'
 import { isWithoutRights } from '../store/holds.ts'
 import type { PartialBlob } from '../store/partial-blob.ts'
+import { Bans } from './bans.ts'
 import { Deliveries } from './deliveries.ts'
 import type { JobLimits } from './fetch-job.ts'
 import { FetchJob } from './fetch-job.ts'
@@ -47,9 +48,6 @@ const LIST_MS_PER_GIB = 10_000
 const OPEN_MS_MAX = 10_000
 /** A restarted agent reconnects to its peers within this time, even on a busy machine. */
 const MEETING_MS = 30_000
-/** A peer that repaired its disk is worth asking again. */
-const SHUNNED_MS = 10 * 60_000
-const SHUNNED_MAX = 10_000
 /** A peer that timed out, or was unreachable or of no use in the open network, is asked last for this long, unless it responds in the meantime. */
 const SILENT_MS = 60_000
 const SILENT_MAX = 1_000
@@ -80,8 +78,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   readonly #limits: JobLimits
   readonly #jobs = new Map<Digest, FetchJob>()
   readonly #slots = new Sides(() => new SlotsByPeer(DOWNLOADS_PER_PEER_MAX, DOWNLOADS_MAX))
-  /** `peerId digest` -> the reason and end of the ban. */
-  readonly #shunned = new Sides(() => new Map<string, { reason: string; untilMs: number }>())
+  readonly #bans: Bans
   /** Peer id -> when its last timeout is forgotten, and its last one with a large blob. */
   readonly #silent = new Sides(() => new Map<string, { any: number; large: number }>())
   readonly #now: () => number
@@ -103,6 +100,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       ...init.limits,
     }
     this.#now = init.now ?? Date.now
+    this.#bans = new Bans(init.now)
     this.#deliveries = new Deliveries(this.#limits.pieceMs)
     this.#sessions = new PieceSessions(init.streams, init.bulk, this.#deliveries)
     const { blobs, bulk } = init
@@ -282,7 +280,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
       slots: this.#slots.of(network),
       limits: this.#limits,
       mayAsk: (peerId) => mayAsk?.(peerId, network) ?? false,
-      shunned: (peerId) => this.#shunnedFor(peerId, digest),
+      shunned: (peerId) => this.#bans.reasonFor(peerId, digest),
       isSilent: (peerId, blobs) => (silent.get(peerId)?.[blobs] ?? 0) > this.#now(),
       onSilence: (peerId, isLarge) => this.#noteSilence(peerId, network, isLarge),
       onAnswer: (peerId) => void silent.delete(peerId),
@@ -303,15 +301,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   }
 
   #blame(fault: Fault, network: string): void {
-    const shunned = this.#shunned.of(network)
-    shunned.set(`${fault.peerId} ${fault.digest}`, {
-      reason: fault.reason,
-      untilMs: this.#now() + SHUNNED_MS,
-    })
-    for (const key of shunned.keys()) {
-      if (shunned.size <= SHUNNED_MAX) break
-      shunned.delete(key)
-    }
+    this.#bans.add(fault, network)
     this.#init.log.warn({ ...fault }, 'blob.fault')
     this.#init.onFault?.(fault)
   }
@@ -321,17 +311,6 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
     if (silent.size >= SILENT_MAX) silent.clear()
     const untilMs = this.#now() + SILENT_MS
     silent.set(peerId, { any: untilMs, large: isLarge ? untilMs : (silent.get(peerId)?.large ?? 0) })
-  }
-
-  /** A ban applies in every network, wherever the peer lied. */
-  #shunnedFor(peerId: string, digest: Digest): string | undefined {
-    const key = `${peerId} ${digest}`
-    for (const shunned of this.#shunned.both) {
-      const entry = shunned.get(key)
-      if (entry && entry.untilMs > this.#now()) return entry.reason
-      shunned.delete(key)
-    }
-    return undefined
   }
 }
 

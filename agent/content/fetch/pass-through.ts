@@ -25,10 +25,12 @@ import type { BlobSource, Fault, FetchOptions, PieceList } from '../content.ts'
 import type { BlobDownload, Downloads } from '../downloads.ts'
 import { type Side, Sides, sideOf } from '../sides.ts'
 import { accountWithoutRights } from '../store/holds.ts'
+import { Bans } from './bans.ts'
 import { Deadline, type Grace } from './deadline.ts'
 import { Deliveries } from './deliveries.ts'
 import { type OpenStreams, type PieceSession, PieceSessions } from './piece-sessions.ts'
 import { Slots, SlotsByPeer } from './slots.ts'
+import { checkEmpty } from './statements.ts'
 
 /** Held in memory until it is read. */
 const WHOLE_BYTES_MAX = 8 * 1024 * 1024
@@ -55,12 +57,13 @@ export type PassThroughInit = {
 
 /** A seeder and its piece list. */
 type Listed = { session: PieceSession; list: PieceList; grace: Grace }
-type PeersInit = PassThroughInit & { deliveries: Deliveries }
+type PeersInit = PassThroughInit & { deliveries: Deliveries; bans: Bans }
 
 export class PassThrough implements AsyncDisposable {
   readonly #init: PassThroughInit
   readonly #sessions: PieceSessions
   readonly #deliveries = new Deliveries(QUIET_MS_MAX)
+  readonly #bans = new Bans()
   readonly #slots = new Sides(() => new Slots(AT_ONCE_MAX))
   /** Separate, because a stalled read keeps its slot. */
   readonly #slotsWithoutRights = new Sides(() => new SlotsByPeer(AT_ONCE_PER_USER_MAX, AT_ONCE_MAX))
@@ -88,7 +91,11 @@ export class PassThrough implements AsyncDisposable {
     const free = () => held.dispose()
     const part = held.use(this.#init.downloads?.enter(digest, asked))
     const options = part?.options ?? asked
-    const peers = new Peers(digest, options, this.#sessions, { ...this.#init, deliveries: this.#deliveries })
+    const peers = new Peers(digest, options, this.#sessions, {
+      ...this.#init,
+      deliveries: this.#deliveries,
+      bans: this.#bans,
+    })
     try {
       await part?.untilResumed()
       held.defer(await this.#takeSlot(asked.signal, sideOf(options.network), options.signal))
@@ -223,6 +230,11 @@ class Peers {
       const peerId: string | undefined = this.#putBack ?? (await this.#iterator.next()).value
       this.#putBack = undefined
       if (peerId === undefined) return undefined
+      const reason = this.#init.bans.reasonFor(peerId, this.#digest)
+      if (reason !== undefined) {
+        this.#reasons.push({ peerId, reason, lied: true })
+        continue
+      }
       try {
         const listed = await this.#ask(peerId)
         if (list === undefined || Buffer.compare(listed.list.root, list.root) === 0) return listed
@@ -246,6 +258,7 @@ class Peers {
         throw new WireError('refused', `it has ${list.sizeBytes} bytes instead of ${sizeBytes}`)
       // A leecher cannot vouch for its list and may lack the next piece.
       if (list.pieces !== undefined) throw new WireError('absent', 'the peer has only part of the blob')
+      checkEmpty(list, fromHex(this.#digest))
       return { session, list, grace }
     } catch (error) {
       const code = error instanceof WireError ? error.code : undefined
@@ -264,8 +277,10 @@ class Peers {
     this.#reasons.push({ peerId, reason, lied })
     if (error instanceof WireError && error.code === 'timeout') this.#timeout = error
     if (!lied) return
-    this.#init.log.warn({ peerId, digest: this.#digest, reason }, 'blob.fault')
-    this.#init.onFault?.({ peerId, digest: this.#digest, reason })
+    const fault = { peerId, digest: this.#digest, reason }
+    this.#init.bans.add(fault, this.#options.network)
+    this.#init.log.warn(fault, 'blob.fault')
+    this.#init.onFault?.(fault)
   }
 
   failure(): AgentError {

@@ -1,5 +1,6 @@
 /** Requests and validates what a peer advertises about a blob: its size, its piece list and the pieces it has. */
 
+import { hash } from 'node:crypto'
 import { publicKeyFromRaw } from '@libp2p/crypto/keys'
 import { peerIdFromPublicKey } from '@libp2p/peer-id'
 import { WireError } from '../../../protocols/error.ts'
@@ -66,12 +67,19 @@ export async function stateList(
       : { stated: await requester.hashes(digest, { ...bound, known: known?.root }, deadline.signal) }
   if (sizeBytes !== undefined && stated.sizeBytes !== sizeBytes)
     throw new WireError('refused', `it has ${stated.sizeBytes} bytes instead of ${sizeBytes}`)
+  checkEmpty(stated, digest)
   const { pieces, askers } = stated
   const isKnown = known && stated.sizeBytes === known.sizeBytes && Buffer.compare(known.root, stated.root) === 0
   if (!isKnown && stated.hashes.byteLength === 0 && stated.sizeBytes > 0)
     throw new WireError('mismatch', 'it advertised the same root for two sizes')
   const signed = stated.signed && signedBy(stated.signed, { ...stated, digest }, asked)
   return { list: isKnown ? known : stated, pieces, askers, signed, first }
+}
+
+/** An empty list has no last piece to withhold from readers, so it must be verified at once. @throws {WireError} `mismatch` */
+export function checkEmpty({ sizeBytes }: PieceList, digest: Uint8Array): void {
+  if (sizeBytes === 0 && !hash('sha256', '', 'buffer').equals(digest))
+    throw new WireError('mismatch', 'it claims that the blob is empty')
 }
 
 /** @throws {WireError} `mismatch` if the signed list is invalid: the sender forged it or relayed it unchecked. */

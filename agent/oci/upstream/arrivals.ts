@@ -470,7 +470,8 @@ class Arrival {
   /** Opens the file being written, so that reading can begin. */
   opens(path: string): void {
     this.#file = openSync(path, 'r')
-    this.#begun.resolve(undefined)
+    // An empty blob has no last byte to withhold.
+    if (this.sizeBytes > 0) this.#begun.resolve(undefined)
   }
 
   /** Reports a written chunk, which must not be modified afterwards. `bytes` is the new file size. */

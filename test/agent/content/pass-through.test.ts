@@ -102,6 +102,20 @@ describe('a blob that is passed on', () => {
     expect(faults).toEqual([])
   })
 
+  test('is not requested again from a peer whose list proved false', async () => {
+    const { open } = await passing()
+    const sources = [await lying(altered(LARGE, 1)), honest.peerId]
+    await expect(readAll(await open(ID.large, sources))).rejects.toMatchObject({ code: 'corrupt' })
+    expect(Buffer.compare(await readAll(await open(ID.large, sources)), LARGE)).toBe(0)
+  })
+
+  test('is not opened if a peer falsely claims that it is empty, and neither is a stored one', async () => {
+    const sources = [await lying(new Uint8Array())]
+    await expect((await passing()).open(ID.small, sources, 0)).rejects.toThrow('claims that the blob is empty')
+    const options = { network: OPEN_NETWORK_ID, sources, sizeBytes: 0, evenIfHere: true, signal: never }
+    await expect(honest.fetcher.open(ID.small, options)).rejects.toThrow('claims that the blob is empty')
+  })
+
   test('comes from the next peer where one breaks off', async () => {
     const peer = await Peer.start(known)
     onTestFinished(() => peer[Symbol.asyncDispose]())
