@@ -137,7 +137,8 @@ class PacedSocket extends GatedSocket<Duplex> {
   protected async *slices(): AsyncGenerator<Buffer, void> {
     for await (const chunk of this.socket.iterator({ destroyOnReturn: false }) as AsyncIterable<Buffer>) {
       for (let at = 0; at < chunk.byteLength; at += PIECE_BYTES) {
-        await new Promise<void>((resolve) => this.#slice.later(resolve))
+        // One read can wake many streams, which would all find the slice unspent.
+        await (at === 0 ? new Promise<void>((resolve) => this.#slice.later(resolve)) : this.#slice.turn())
         if (this.destroyed) return
         yield chunk.subarray(at, at + PIECE_BYTES)
       }

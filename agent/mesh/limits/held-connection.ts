@@ -104,9 +104,9 @@ export function holdFrames(muxer: Framed, raw: Raw, account: Account): void {
       metered(() => {
         take(NOTHING)
         if (isHeld || raw.readStatus !== 'paused') return
-        if (raw.readBufferLength > PIECE_BYTES) {
+        while (raw.readBufferLength > PIECE_BYTES) {
           decryptPiece(raw)
-          return hold()
+          if (isHeld || !account.isMember() || account.own.isSpent()) return hold()
         }
         raw.resume()
         // A pause from inside resume() is undone by its second half.
