@@ -150,7 +150,10 @@ function readToml(file: string, mustExist: boolean): Record<string, unknown> | u
   } catch (cause) {
     const where = cause instanceof TomlError ? `${file}:${cause.line}:${cause.column}` : file
     const reason = reasonOf(cause).split('\n')[0]
-    throw new AgentError('usage', `${where}: ${reason}`, { cause, next: 'Correct the line and try again.' })
+    throw new AgentError('usage', `${where}: ${reason}`, {
+      cause,
+      next: 'Correct the line. Text, sizes and times need quotes, like quota = "20GiB".',
+    })
   }
 }
 

@@ -278,7 +278,16 @@ export function list(kind: Kind<string>): Kind<string[]> {
     form: { is: 'list', of: kind.form },
     read(raw, base) {
       const values = Array.isArray(raw) ? raw : String(raw).split(/[\s,]+/)
-      return [...new Set(values.filter((one) => one !== '').map((one) => kind.read(one, base)))]
+      const read = (one: unknown, index: number) => {
+        try {
+          return one === '' ? [] : kind.read(one, base)
+        } catch (error) {
+          // The message may hide the value.
+          if (error instanceof Error && values.length > 1) error.message += ` (entry ${index + 1})`
+          throw error
+        }
+      }
+      return [...new Set(values.flatMap(read))]
     },
     show: (value) => value,
   }

@@ -20,6 +20,8 @@ import { printable, shellWord } from '../../printable.ts'
 import { trustedOwners } from '../../state/owner.ts'
 import { workOnState } from '../../state-work.ts'
 
+const FORGOTTEN = 'This node has forgotten later revocations and policy changes, until it meets a member that has them.'
+
 type Options = { state?: string; replace?: boolean; beforeUpgrade?: boolean; passphraseFile?: string }
 
 export function addRestore(line: CommandLine): void {
@@ -89,6 +91,7 @@ export function addRestore(line: CommandLine): void {
         `The agent reads ${configPlace} instead. To see what differs: ${isRoot ? 'sudo ' : ''}diff -N ${configPlace} ${config}`,
       )
     terminal.note(
+      FORGOTTEN,
       'A backup has no content, and no settings for Nix, containers or names. Once the agent runs, `agent doctor` lists what is missing.',
       isService || directory === SERVICE_STATE
         ? `Start it: ${startService()}. Never start the old one again: two nodes with one key conflict.`
@@ -104,6 +107,7 @@ async function undo(directory: string, terminal: Terminal, isJson: boolean): Pro
     `Rolled ${printable(databases.join(', '))} back to before the upgrade; the newer versions were moved to ${replaced}.`,
   )
   terminal.note(
+    FORGOTTEN,
     directory === SERVICE_STATE
       ? `Install the older agent, then start it: ${startService()}`
       : 'Start the older agent now.',

@@ -180,7 +180,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     if (!terminal.canAsk && options.yes !== true && options.keep === undefined && others.length > 0)
       throw new AgentError(
         'usage',
-        `${printable(plan.name ?? ref)} let in ${others.join(', ')}, and they would be removed too`,
+        `revoking ${printable(plan.name ?? ref)} would also remove ${others.join(', ')}, which it invited`,
         {
           next: [
             keepable(plan).length === 0

@@ -1,6 +1,7 @@
 /** Errors about settings go to the journal and into bug reports, so they must not repeat secrets. */
+
 import { expect, it } from 'vitest'
-import { quoted, quotedOption } from '../../../agent/config/values.ts'
+import { list, quoted, quotedOption, text } from '../../../agent/config/values.ts'
 import { loadConfig } from '../../../agent/keys.ts'
 
 it.each([
@@ -37,4 +38,8 @@ it.each([
 
 it('shows nothing of a table', () => {
   expect(quoted({ password: 'hunter' })).toBe('a table')
+})
+
+it('says which entry of a list is wrong, since its value may be hidden', () => {
+  expect(() => list(text(/^a$/, 'an a')).read(['a', 'b;c'], '/')).toThrow('(entry 2)')
 })
