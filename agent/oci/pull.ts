@@ -172,6 +172,13 @@ async function send(
   hangUp: AbortSignal,
 ): Promise<FastifyReply> {
   const source = await found.open(hangUp)
+  // The response would end before the byte that is withheld until the blob is verified.
+  if (source.sizeBytes !== found.sizeBytes) {
+    await source.close?.()
+    throw new OciError('SIZE_INVALID', `the blob has ${source.sizeBytes} bytes instead of ${found.sizeBytes}`, {
+      status: 502,
+    })
+  }
   if (length <= PIECE_BYTES) return await reply.send(await wholeOf(source, hangUp, { offset, length }))
   if (source.readInto === undefined) {
     onAbort(hangUp, () => void source.close?.().catch(() => {}))

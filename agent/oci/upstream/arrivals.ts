@@ -154,7 +154,7 @@ export class Arrivals implements AsyncDisposable {
       if (whole) return whole
       const key = `${network ?? ''} ${digest}`
       const arrival = this.#arrivals.get(key) ?? this.#begin(key, wanted, isWithoutRights(signal))
-      if (arrival.audience !== wanted.audience || arrival.isAbandoned) {
+      if (arrival.audience !== wanted.audience || arrival.sizeBytes !== wanted.sizeBytes || arrival.isAbandoned) {
         await untilAborted(arrival.ended, signal)
         continue
       }

@@ -242,6 +242,21 @@ describe('a blob from outside', () => {
     expect(stored).toEqual(['hub'])
   })
 
+  it('is not read from a download that claims another size', async () => {
+    crowd = await Crowd.of(1)
+    const junk = new Outside()
+    junk.content = Buffer.alloc(bytes.byteLength + 1)
+    junk.limitBytes = CHUNK
+    const evil = await crowd.want(0, {
+      sizeBytes: bytes.byteLength + 1,
+      fromOutside: (from, signal) => junk.from(from, signal),
+    })
+    const honest = crowd.want(0, { mayUseCopy: () => false }).then(all)
+    junk.limitBytes = Number.POSITIVE_INFINITY
+    await expect(all(evil)).rejects.toMatchObject({ code: 'corrupt' })
+    expect((await honest).equals(bytes)).toBe(true)
+  })
+
   it('that is another one is not read to its end, and not kept', async () => {
     crowd = await Crowd.of(1)
     crowd.outside.content = Buffer.concat([bytes.subarray(0, -1), Buffer.from([(bytes.at(-1) ?? 0) ^ 1])])
