@@ -57,6 +57,10 @@ type ContentDeps = {
 
 /** What a feature knows about its own blobs. */
 type BlobKind = {
+  /** Whether it knows the blob from anywhere, in a network or not. */
+  knows?: (digest: Digest) => boolean
+  /** Held while the blob is fetched as a file or a NAR. */
+  guardFile?: (digest: Digest, network: string) => Disposable
   /**
    * The verbs that each entitle a peer to the blob, in place of `content:fetch`. With none, nobody may fetch it. Undefined if it is not of this kind.
    * Without `use`, the peer only asks whether the blob is here.
@@ -73,7 +77,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const { quotaBytes, lanePort: port } = config
   const [streams, self, { isMember }] = [host, host.peerId, access.gate]
   const { onFault, onLie, verbsOf, ...rules } = contentRules(context, access)
-  const { mayFetch } = rules
+  const { mayFetch, guardFile } = rules
 
   const lists = new PieceLists(db)
   const index = new BlobIndex(db)
@@ -89,7 +93,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
   const mayAsk = access.mayAsk.bind(access)
   const downloads = new Downloads()
   const fetching = { streams, downloads, log, onFault }
-  const fetcher = stack.use(new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, onLie }))
+  const fetcher = stack.use(new Fetcher({ ...fetching, blobs, self, ...(bulk && { bulk }), mayAsk, onLie, guardFile }))
 
   const sign: PieceServerInit['sign'] = (digest, network, { sizeBytes, root }) => {
     // The digest of a single piece is its own list.
@@ -176,6 +180,12 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
     describe,
     noteFault,
     verbsOf,
+    isOfImage: (digest: Digest) => kinds.some((kind) => kind.knows?.(digest)),
+    guardFile: (digest: Digest, network: string): Disposable => {
+      const guards = new DisposableStack()
+      for (const kind of kinds) guards.use(kind.guardFile?.(digest, network))
+      return guards
+    },
     register: (kind: BlobKind) => void kinds.push(kind),
     /** Call once all kinds are registered: before that, a private blob would pass for an ordinary one. */
     open: () => {

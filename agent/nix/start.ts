@@ -150,7 +150,20 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
       ?.connected() ?? []),
   ]
   const upstreams = stack.use(
-    new Upstreams({ urls, netrc, blobs, held, trust, storeDirectory, networkOf, membersOf, paths, shared, log }),
+    new Upstreams({
+      urls,
+      netrc,
+      blobs,
+      guardFile: content.guardFile,
+      held,
+      trust,
+      storeDirectory,
+      networkOf,
+      membersOf,
+      paths,
+      shared,
+      log,
+    }),
   )
   const mayAsk = askingRule(deps, trust)
   const substituter = stack.use(

@@ -58,6 +58,8 @@ export type UpstreamsInit = {
   urls: readonly string[]
   netrc?: UpstreamOptions['netrc']
   blobs: Pick<BlobStore, 'write' | 'has'>
+  /** Held while a NAR is downloaded for a network. */
+  guardFile?: (digest: Digest, network: string) => Disposable
   held: Pick<HeldPaths, 'putCached' | 'accessTo'>
   trust: Pick<TrustedKeys, 'judge'>
   storeDirectory: string
@@ -289,6 +291,7 @@ export class Upstreams implements AsyncDisposable {
       throw new AgentError('failed', `${upstream.host} is down, and no member supplied the NAR`)
     const bytes = decompressed(upstream.nar(narinfo, signal, isPrivate), narinfo.compression, signal)
     const options = network === undefined ? { isLate: true } : { isLate: true, network }
+    using _guard = network === undefined ? undefined : this.#init.guardFile?.(info.narHash, network)
     await blobs.write(info.narHash, this.#counted(bytes, info.narSize), signal, options)
     log.info({ url: upstream.url, path: info.path, sizeBytes: info.narSize }, 'upstream.fetched')
   }

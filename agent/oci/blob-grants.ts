@@ -40,6 +40,8 @@ export class BlobGrants {
   readonly #sql
   /** Running fetches, by blob and network. */
   readonly #running = new Map<string, number>()
+  /** The same for files and NARs. */
+  readonly #files = new Map<string, number>()
 
   /** Construct after LocalRepositories, whose tables this reads. */
   constructor(init: BlobGrantsInit) {
@@ -65,7 +67,7 @@ export class BlobGrants {
     const isStored = () => this.#init.index.fetchedIn(blob).includes(network)
     // Otherwise a repository could take over the pieces that arrive for another.
     const isContested = this.#running.has(key) && this.#sql.find.get(blob, network)?.repository !== (repository ?? null)
-    if (!isStored()) this.#sql.add.run(blob, network, isContested ? '' : (repository ?? null))
+    if (!isStored()) this.#sql.add.run(blob, network, isContested || this.#files.has(key) ? '' : (repository ?? null))
     this.#running.set(key, (this.#running.get(key) ?? 0) + 1)
     return {
       [Symbol.dispose]: () => {
@@ -77,6 +79,21 @@ export class BlobGrants {
         } catch {
           // A full disk must not mask the fetch's own error. The next start drops the row.
         }
+      },
+    }
+  }
+
+  /** Hold this while fetching anything else. An image whose download stalls meanwhile would otherwise acquire those bytes. */
+  guardFile(blob: Digest, network: string): Disposable {
+    const key = `${blob} ${network}`
+    if (this.#running.has(key) && !this.#init.index.fetchedIn(blob).includes(network))
+      this.#sql.add.run(blob, network, '')
+    this.#files.set(key, (this.#files.get(key) ?? 0) + 1)
+    return {
+      [Symbol.dispose]: () => {
+        const others = (this.#files.get(key) ?? 1) - 1
+        if (others > 0) this.#files.set(key, others)
+        else this.#files.delete(key)
       },
     }
   }

@@ -40,7 +40,11 @@ export function startOci(
   const signed = new SignedImages(registry.repositories, signatures, enforced, registry)
   const repositories = requireSignedTags(registry.repositories, signed)
   const passes = new Passes()
-  content.register({ verbs: (...asked) => registry.grants.verbsFor(...asked) })
+  content.register({
+    verbs: (...asked) => registry.grants.verbsFor(...asked),
+    knows: (blob) => registry.parts.placesOf(blob).length > 0,
+    guardFile: (...asked) => registry.grants.guardFile(...asked),
+  })
   const images = new Images({
     registry,
     holders,

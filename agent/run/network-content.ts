@@ -15,7 +15,7 @@ import type { Network } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 
 export type NetworkContentDeps = {
-  content: Pick<Content, 'blobs' | 'holdings' | 'fetcher'>
+  content: Pick<Content, 'blobs' | 'holdings' | 'fetcher' | 'isFileIn'>
   catalog: Pick<Catalog, 'artifacts' | 'sources' | 'publications'>
   networks: RunningNetworks
 }
@@ -55,7 +55,7 @@ export class NetworkContent {
   async #fetch({ digest, ...terms }: Wanted, { cid, what, publisher }: Origin, signal: AbortSignal): Promise<void> {
     const { content, catalog, networks } = this.#deps
     const { id: network } = this.network
-    if (new Set(content.holdings.networksOf(digest)).has(network) && (await isHere(content.holdings, digest))) return
+    if (content.isFileIn(digest, network) && (await isHere(content.holdings, digest))) return
     try {
       const sources = catalog.sources(cid, network, signal, publisher)
       await content.fetcher.fetch(digest, { ...terms, network, sources, signal, evenIfHere: true })

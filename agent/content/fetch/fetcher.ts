@@ -66,6 +66,8 @@ export type FetcherInit = {
   log: Log
   /** Whether a suggested peer may be asked in a network. Defaults to false. */
   mayAsk?: (peerId: string, network: string) => boolean
+  /** Held during each fetch that has no `guard` of its own. */
+  guardFile?: (digest: Digest, network: string) => Disposable
   onFault?: (fault: Fault) => void
   /** Called with each signed list that proved false. */
   onLie?: (lie: Lie) => void
@@ -266,7 +268,7 @@ export class Fetcher implements BlobFetcher, AsyncDisposable {
   #begin(digest: Digest, terms: FetchOptions): FetchJob {
     const { network } = terms
     const { blobs, self, mayAsk, log } = this.#init
-    const guard = terms.guard?.()
+    const guard = terms.guard?.() ?? this.#init.guardFile?.(digest, network)
     const silent = this.#silent.of(network)
     const job = new FetchJob({
       digest,

@@ -218,7 +218,14 @@ export class SharedFetches implements AsyncDisposable {
         state = await this.#ask(peerId, scope, { ask: 'await', digest: fromHex(digest) }, limited)
       // The member gave up, so the next claim wins.
       if (state === 'free') return false
-      await this.#init.fetcher.fetch(digest, { network, sources: [peerId], signal: limited, sizeBytes })
+      // A private copy may have arrived meanwhile.
+      await this.#init.fetcher.fetch(digest, {
+        network,
+        sources: [peerId],
+        signal: limited,
+        sizeBytes,
+        evenIfHere: true,
+      })
       return true
     } catch (error) {
       signal.throwIfAborted()

@@ -97,6 +97,17 @@ it('leaves a file alone that arrives after an image failed to fetch it', async (
   expect(grants.verbsFor(blob, HOME, { repository: '' })).toBeUndefined()
 })
 
+it.each(['before', 'after'])('gives a stalled image nothing of a file that is requested %s it', async (when) => {
+  const grants = start()
+  registry.repositories.expectBlob(junk, blob)
+  const begin = [() => grants.guardFile(blob, HOME), () => grants.guard(blob, HOME, 'junk')]
+  const guards = (when === 'before' ? begin : begin.toReversed()).map((one) => one())
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
+  await registry.blobs.write(blob, [bytes], never, { network: HOME })
+  for (const guard of guards) guard[Symbol.dispose]()
+  expect(grants.verbsFor(blob, HOME, { repository: 'junk' })).toEqual([])
+})
+
 it('serves nothing private in the open network', async () => {
   const name = { ...app, space: OPEN_NETWORK_ID }
   await fetchAsImage(OPEN_NETWORK_ID)

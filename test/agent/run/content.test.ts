@@ -20,7 +20,8 @@ it('uses a local blob only in a network that has it', async () => {
   const deps = {
     content: {
       blobs: { pin() {}, unpin() {} },
-      holdings: { networksOf: () => ['work'], open: async () => ({ sizeBytes: 1 }) },
+      isFileIn: (_: string, network: string) => network === 'work',
+      holdings: { open: async () => ({ sizeBytes: 1 }) },
       fetcher: {
         async fetch(_: string, { evenIfHere }: { evenIfHere?: boolean }) {
           if (evenIfHere) throw new AgentError('not-found', 'no peer has it')
