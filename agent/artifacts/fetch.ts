@@ -171,8 +171,11 @@ export async function fetchByRef(
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
   // Anyone can publish a record for a CID, so its size binds only when the user chose the record.
   const size = cid === undefined && { sizeBytes: body.sizeBytes }
-  const isTrusted = entry.isOwn || (cid === undefined && body.type === 'nix')
-  const reuse = !isTrusted && { isReusable: reusableIn(content, network, cid && blobOf(cid).digest) }
+  const isOfNetwork = reusableIn(content, network, cid && blobOf(cid).digest)
+  // The Nix store is world-readable, but a cached NAR may be private, and anyone can name it as a content-addressed path.
+  const mayUseStore = cid === undefined && body.type === 'nix'
+  const isReusable = (digest: Digest) => isOfNetwork(digest) || (mayUseStore && !content.blobs.has(digest))
+  const reuse = !entry.isOwn && { isReusable }
   const fetched = await fetchArtifact(
     body.cid,
     { ...deps, ...size, ...reuse, sources: withPublisher, network, name, type: body.type, also },

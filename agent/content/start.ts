@@ -57,8 +57,6 @@ type ContentDeps = {
 
 /** What a feature knows about its own blobs. */
 type BlobKind = {
-  /** Whether it knows the blob from anywhere, in a network or not. */
-  knows?: (digest: Digest) => boolean
   /** Held while the blob is fetched as a file or a NAR. */
   guardFile?: (digest: Digest, network: string) => Disposable
   /**
@@ -180,7 +178,6 @@ function contentRules({ db, log }: Context, access: ContentDeps['access']) {
     describe,
     noteFault,
     verbsOf,
-    isOfImage: (digest: Digest) => kinds.some((kind) => kind.knows?.(digest)),
     guardFile: (digest: Digest, network: string): Disposable => {
       const guards = new DisposableStack()
       for (const kind of kinds) guards.use(kind.guardFile?.(digest, network))

@@ -29,7 +29,8 @@ async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: Abor
   const network = networks.idOf(request.network) ?? OPEN_NETWORK_ID
   const moreBytes = request.moreBytes + totalBytesOf(blobs)
   const purpose = download && { key: download.id, name, totalBytes: download.totalBytes }
-  const root = cidIn(cid)
+  // A publisher's record chose the CID, not the user.
+  const root = publisher === undefined ? cidIn(cid) : undefined
   const isReusable = reusableIn(content, network, root && blobOf(root).digest)
   const read = async ({ digest, sizeBytes }: SizedBlob) => {
     const evenIfHere = !isReusable(digest)

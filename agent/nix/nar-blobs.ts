@@ -30,6 +30,37 @@ export async function openNarBlob(
   return isNar ? source : undefined
 }
 
+/** For a blob that is still arriving, and may allow only one read. Every read starts at the beginning, to see that it is a NAR. */
+export function onlyNar(source: BlobSource): BlobSource {
+  const { sizeBytes } = source
+  return {
+    sizeBytes,
+    async *read(offset, length, signal) {
+      const end = offset + length
+      let at = 0
+      for await (const chunk of narChunks(
+        source.read(0, Math.min(sizeBytes, Math.max(end, NAR_START.byteLength)), signal),
+      )) {
+        const wanted = chunk.subarray(Math.max(0, offset - at), Math.max(0, end - at))
+        at += chunk.byteLength
+        if (wanted.byteLength > 0) yield wanted
+      }
+    },
+    close: async () => source.close?.(),
+  }
+}
+
+/** @throws {AgentError} `corrupt`, in place of the first chunk that differs from the start of a NAR */
+export async function* narChunks(chunks: AsyncIterable<Uint8Array>): AsyncGenerator<Uint8Array> {
+  let expected = NAR_START
+  for await (const chunk of chunks) {
+    const count = Math.min(expected.byteLength, chunk.byteLength)
+    if (expected.compare(chunk, 0, count, 0, count) !== 0) throw new AgentError('corrupt', 'it is not a NAR')
+    expected = expected.subarray(count)
+    yield chunk
+  }
+}
+
 /**
  * Verifies a blob whenever it is read in full. The last chunk is withheld until the hash matches, so a blob that was
  * corrupted on disk is never delivered completely.

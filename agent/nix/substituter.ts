@@ -21,7 +21,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import { type Answered, AnsweredNars } from './answered-nars.ts'
 import { hashPartOf, type PublishedPath } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
-import { checkedSource, openNarBlob } from './nar-blobs.ts'
+import { checkedSource, onlyNar, openNarBlob } from './nar-blobs.ts'
 import type { Narinfo } from './narinfo.ts'
 import { PeerOffers, type PeerOffersDeps, type Place } from './peer-offers.ts'
 import { Prefetch } from './prefetch.ts'
@@ -171,6 +171,8 @@ export class Substituter implements AsyncDisposable {
     const { held, blobs } = this.#deps
     const access = mayPush ? 'public' : held.accessTo(digest)
     if (access === 'public' && !isUnsigned) return false
+    // This node may have shared it in that network itself.
+    if (access === 'private' && isUnsigned) return true
     // The NAR of a peer's signed offer may have come from another network than the narinfo.
     const isAnyEnough = access === 'unknown' && !isUnsigned && network !== undefined
     return !Array.from(blobs.networksOf(digest)).some((one) => isAnyEnough || one === network)
@@ -186,7 +188,7 @@ export class Substituter implements AsyncDisposable {
     const stored = () => this.#openStored(digest, wanted.hashPart, caller)
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(wanted, signal, {
-        peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }),
+        peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }).then(onlyNar),
         upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush).then(stored),
       })
     }
@@ -206,7 +208,7 @@ export class Substituter implements AsyncDisposable {
     const isFull = error instanceof AgentError && error.code === 'limit'
     if (passThrough === undefined || !isFull) throw error
     return await this.#fromAnywhere(wanted, signal, {
-      peers: (options) => passThrough.open(digest, options),
+      peers: (options) => passThrough.open(digest, options).then(onlyNar),
       upstreams: async () => {
         const stream = await upstreams.streamOf(digest, wanted.hashPart, signal, mayPush)
         return await passThrough.openFrom({ digest, sizeBytes: wanted.sizeBytes }, (_, until) => stream(until), signal)

@@ -19,7 +19,7 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { hashPartOf } from './closures.ts'
 import type { HeldPaths } from './held-paths.ts'
-import { checkedSource } from './nar-blobs.ts'
+import { checkedSource, narChunks } from './nar-blobs.ts'
 import { type ForeignNarinfo, parseNarinfo } from './narinfo.ts'
 import type { PathInfo } from './store/nix-store.ts'
 import type { StorePaths } from './store/store-paths.ts'
@@ -292,7 +292,7 @@ export class Upstreams implements AsyncDisposable {
     const bytes = decompressed(upstream.nar(narinfo, signal, isPrivate), narinfo.compression, signal)
     const options = network === undefined ? { isLate: true } : { isLate: true, network }
     using _guard = network === undefined ? undefined : this.#init.guardFile?.(info.narHash, network)
-    await blobs.write(info.narHash, this.#counted(bytes, info.narSize), signal, options)
+    await blobs.write(info.narHash, narChunks(this.#counted(bytes, info.narSize)), signal, options)
     log.info({ url: upstream.url, path: info.path, sizeBytes: info.narSize }, 'upstream.fetched')
   }
 

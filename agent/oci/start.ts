@@ -42,7 +42,6 @@ export function startOci(
   const passes = new Passes()
   content.register({
     verbs: (...asked) => registry.grants.verbsFor(...asked),
-    knows: (blob) => registry.parts.placesOf(blob).length > 0,
     guardFile: (...asked) => registry.grants.guardFile(...asked),
   })
   const images = new Images({

@@ -7,10 +7,10 @@ it.each([[['home']], [[]]])(
   (networks) => {
     const unlocks = (isLayer: boolean) => {
       const content = {
-        blobs: { has: () => true },
+        blobs: { index: { pins: () => ['some'] } },
         holdings: { networksOf: () => networks },
         isFileIn: (digest: string, network: string) => network === 'home' && (digest === 'file' || !isLayer),
-        isOfImage: () => isLayer,
+        pins: { pinnedFor: () => (isLayer ? undefined : {}) },
       }
       return reusableIn(content as unknown as LocalCopies, 'open', 'manifest')('file')
     }
