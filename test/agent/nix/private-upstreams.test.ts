@@ -63,6 +63,18 @@ it('is not unlocked by a peer that repeats its narinfo, until the peer supplies 
   expect(await statuses(false)).toEqual([200])
 })
 
+it('is not unlocked by an unsigned offer in a network where this node shares it', async () => {
+  const { nix, root, info, nar, here, statuses } = await privatePath('?network=home')
+  await statuses(true)
+  here.blobs.networks.set(info.narHash, ['home'])
+  const member = await publisher('member', nix.store, root, undefined, 'home')
+  here.meet(member, { lies: (digest) => digest === info.narHash })
+  vi.spyOn(here.trust, 'judge').mockReturnValue({ ok: true, by: 'content', ca: '' })
+  here.mayPush = false
+  expect((await here.server.inject(`/nix/${hashPartOf(root)}.narinfo`)).statusCode).toBe(200)
+  expect((await here.server.inject(`/nix/${nar}`)).statusCode).toBe(404)
+})
+
 it('must come from a public cache again if nothing says how the copy here was fetched', async () => {
   const { nix, root, open, here, statuses } = await privatePath()
   await statuses(true)

@@ -2,7 +2,7 @@
 import { createPrivateKey, sign } from 'node:crypto'
 import { readFileSync } from 'node:fs'
 import { describe, expect, it } from 'vitest'
-import { decodeChain, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
+import { decodeChain, isNamedByRoot, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { deriveKey, meetingKeys, networkOf, opaqueName } from '../../../protocols/membership/network.ts'
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
@@ -20,6 +20,7 @@ type Vectors = {
     meetings: { now: number; keys: string[] }[]
   }
   chains: { name: string; chain: string; network: string; subject: string; now: number; expect: string }[]
+  namedByRoot: { by: string; chain: string; named: boolean }[]
   refusedChains: { why: string; chain: string; code: string }[]
   revocations: { name: string; revocation: string; code: string | null }[]
   policies: { name: string; policy: string; code: string | null }[]
@@ -71,6 +72,11 @@ describe('vectors of membership', () => {
     })
     expect('member' in verdict ? 'member' : verdict.fault).toBe(expected)
     if ('member' in verdict) expect(verdict.member).toMatchObject({ key: subject, network: bytes(by.network) })
+  })
+
+  it.each(vectors.namedByRoot)('takes a certificate by $by as named by the root: $named', ({ chain, named }) => {
+    const decoded = decodeChain(bytes(chain))
+    expect(isNamedByRoot(decoded.statement.name, decoded)).toBe(named)
   })
 
   it('writes the same certificate', () => {
