@@ -116,7 +116,7 @@ export type FetchOptions = {
   network: string
   /** The image repository that the blob is for, by its name in the network. Peers withhold the blobs of other repositories. */
   repository?: string
-  /** This node treats the repository as private, and the caller may have its content. Peers withhold private images otherwise. */
+  /** This node treats the repository or the NAR as private, and the caller may have it. Peers withhold private content otherwise. */
   isPrivate?: boolean
   /** Called with each peer that withholds the blob for that reason. */
   onPrivate?: (peerId: string) => void

@@ -137,7 +137,7 @@ export async function startContent(context: Context<ContentKeys>, { host, access
     /** Whether the blob is served in the network under `content:fetch`, rather than as part of an image or not at all. */
     isFileIn: (digest: Digest, network: string) =>
       new Set(holdings.networksOf(digest)).has(network) &&
-      (verbsOf(digest, network)?.includes('content:fetch') ?? true),
+      (verbsOf(digest, network, { repository: '' })?.includes('content:fetch') ?? true),
     holders: stack.use(new Holders(host, log)),
     pins,
     fetcher,

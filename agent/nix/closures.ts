@@ -96,6 +96,8 @@ type Pending = { peerId: string; loading: Promise<PublishedClosure>; since: numb
 type Deps = {
   blobs: Pick<BlobHolder, 'open'>
   fetcher: Pick<BlobFetcher, 'fetch'>
+  /** Any other local copy is fetched again: otherwise a publisher could probe for private blobs by naming them as its manifest. */
+  isFileIn: (digest: Digest, network: string) => boolean
   /** Used when there is no space to store a blob. */
   passThrough?: Pick<BlobFetcher, 'open'>
   now?: () => number
@@ -188,13 +190,14 @@ export class Closures implements AsyncDisposable {
   }
 
   async #blob(digest: Digest, { network, sources }: Wanted, signal: AbortSignal): Promise<Uint8Array> {
-    const { fetcher, blobs, passThrough } = this.#deps
+    const { fetcher, blobs, passThrough, isFileIn } = this.#deps
     const options = () => ({
       network,
       sources: sources(signal),
       signal,
       sizeBytesMax: MANIFEST_BYTES_MAX,
       hasteMs: HASTE_MS,
+      evenIfHere: !isFileIn(digest, network),
       isUnrequested: network === OPEN_NETWORK_ID,
     })
     const source = await fetcher.fetch(digest, options()).then(

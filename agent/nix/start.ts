@@ -1,14 +1,14 @@
 /** The Nix binary cache: trusted keys, the substituter that answers the local Nix, upstream caches, pushes, and sharing the local store. */
 
 import type { FastifyInstance } from 'fastify'
-import type { NixArtifactBody } from '../../protocols/artifact/artifact.ts'
+import type { Digest, NixArtifactBody } from '../../protocols/artifact/artifact.ts'
 import { FILTER_KIND } from '../../protocols/records/filter.ts'
 import type { Route } from '../api/route.ts'
 import type { PublishRequest } from '../artifacts/api.ts'
 import type { Artifact } from '../artifacts/artifacts.ts'
 import type { Catalog } from '../artifacts/catalog.ts'
 import { networkToPush } from '../artifacts/destination.ts'
-import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
+import { networkOfPin, OPEN_NETWORK_ID, PUBLICATION_PIN } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
 import { AgentError, reasonOf } from '../error.ts'
@@ -77,7 +77,12 @@ export function startNix(context: Context<NixConfig>, deps: NixDeps) {
   const { trust, filters, misses, upstreams, substituter } = cache
   const pushes = startPushes(context, deps, cache)
   let upstreamUrls = context.config.upstreams
-  content.register({ describe: (digest) => substituter.pathOf(digest) })
+  content.register({
+    describe: (digest) => substituter.pathOf(digest),
+    // A node that does not know of the login would serve the NAR to all its users.
+    verbs: (digest, network, use) =>
+      use && !use.private && upstreams.isPrivate(digest) && !isSharedOnPurpose(digest, network, deps) ? [] : undefined,
+  })
   const part: Part = {
     routes: routesOf(context, deps, trust),
     http: (app) => registerHttp(app, context, { ...deps, substituter, pushes }),
@@ -170,7 +175,7 @@ function startCache({ config, db, log, stack }: Context<NixConfig>, deps: NixDep
     new Substituter({
       store,
       published,
-      closures: stack.use(new Closures({ blobs, fetcher, passThrough })),
+      closures: stack.use(new Closures({ blobs, fetcher, passThrough, isFileIn: content.isFileIn })),
       key: cacheKey,
       trust,
       blobs,
@@ -212,6 +217,13 @@ function askingRule({ networks, nixStore }: NixDeps, trust: TrustedKeys) {
     networks.closed().length === 0 ||
     trust.isChosen(signer) ||
     nixStore.shares.modeOf(OPEN_NETWORK_ID) === 'store'
+}
+
+/** Whether the user has also published a NAR in a network, or shares the store there, or shares its cache with everybody. */
+function isSharedOnPurpose(digest: Digest, network: string, { content, nixStore }: NixDeps): boolean {
+  const publications = content.blobs.index.pins(digest).filter((pin) => pin.startsWith(PUBLICATION_PIN))
+  const fromStore = [...nixStore.published.networksOf(digest), ...nixStore.source.networksOf(digest)]
+  return [OPEN_NETWORK_ID, ...publications.map(networkOfPin), ...fromStore].includes(network)
 }
 
 /** Whether a store path has arrived by any means: Nix may build what the agent could not fetch. */

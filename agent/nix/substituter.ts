@@ -171,10 +171,12 @@ export class Substituter implements AsyncDisposable {
     const { held, blobs } = this.#deps
     const access = mayPush ? 'public' : held.accessTo(digest)
     if (access === 'public' && !isUnsigned) return false
+    // An upstream cache that has delivered it has also recorded that.
+    if (network === undefined) return held.accessTo(digest) !== 'public'
     // This node may have shared it in that network itself.
     if (access === 'private' && isUnsigned) return true
     // The NAR of a peer's signed offer may have come from another network than the narinfo.
-    const isAnyEnough = access === 'unknown' && !isUnsigned && network !== undefined
+    const isAnyEnough = access === 'unknown' && !isUnsigned
     return !Array.from(blobs.networksOf(digest)).some((one) => isAnyEnough || one === network)
   }
 
@@ -189,7 +191,7 @@ export class Substituter implements AsyncDisposable {
     if (wanted.sizeBytes > this.#wholeBytesMax && wanted.network !== undefined) {
       return await this.#fromAnywhere(wanted, signal, {
         peers: (options) => fetcher.open(digest, { ...options, evenIfHere: true }).then(onlyNar),
-        upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush).then(stored),
+        upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush, wanted.isUnsigned).then(stored),
       })
     }
     const fetching = this.#fetchHere(digest, wanted, caller)
@@ -258,13 +260,13 @@ export class Substituter implements AsyncDisposable {
     const lookup = offers.begin(msMax)
     const ofMembers = await offers.find('closed', hashPart, lookup, signal)
     if (ofMembers) return this.#accept(ofMembers, hashPart)
-    const { info, isPrivate = false, refusals } = await this.#deps.upstreams.find(hashPart, signal, mayPush)
+    const { info, refusals, ...ofUpstream } = await this.#deps.upstreams.find(hashPart, signal, mayPush)
     const late = info ? undefined : await offers.awaitMembers(hashPart, lookup, signal)
     if (late) return this.#accept(late, hashPart)
     const ofStrangers = info ? undefined : await offers.find('open', hashPart, lookup, signal)
     if (ofStrangers) return this.#accept(ofStrangers, hashPart)
     offers.giveUp(lookup)
-    if (info) return this.#accept({ entry: info, network: undefined, isPrivate }, hashPart)
+    if (info) return this.#accept({ ...ofUpstream, entry: info, network: undefined }, hashPart)
     if (lookup.unsigned) return this.#accept({ ...lookup.unsigned, isUnsigned: true }, hashPart)
     return { refusals: [...lookup.refusals, ...refusals] }
   }
@@ -323,7 +325,7 @@ export class Substituter implements AsyncDisposable {
           ...options,
           evenIfHere: wanted.isUnsigned || this.#needsProof(digest, wanted, caller),
         }),
-      upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush),
+      upstreams: () => upstreams.fetch(digest, wanted.hashPart, signal, mayPush, wanted.isUnsigned),
     })
     this.#answered.markFresh(digest)
   }

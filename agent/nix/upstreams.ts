@@ -7,13 +7,16 @@
  * which of them downloads it (see shared-fetches.ts), and ask each other for narinfos while the cache is down.
  *
  * A cache with a login is private. It is asked only for callers who may push, its NARs are shared only in a network that its URL names, and
- * its narinfos in none.
+ * its narinfos in none. Members hand such a NAR only to a node that will keep it private too: see `isPrivate`.
+ *
+ * Anyone who knows a hash can write an unsigned narinfo for it, so its NAR must come from the cache that has the narinfo.
  */
 
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { untilAborted } from '../abort.ts'
 import { decompressed, hasXzProgram } from '../compression.ts'
 import type { BlobStore } from '../content/content.ts'
+import type { SharedFetches } from '../content/fetch/shared-fetches.ts'
 import { UnattendedDownloads } from '../content/unattended-downloads.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
@@ -39,21 +42,6 @@ const SPOILT_MAX = 1_000
 /** Members asked for a path while its cache is down. Every miss costs that many queries. */
 const MEMBERS_ASKED_MAX = 16
 
-/** Coordinates downloads among the members of a network. */
-type SharedFetch = {
-  /**
-   * Runs `fetch` if this node is chosen to download the NAR; otherwise gets it from a member.
-   * @throws anything that `fetch` throws
-   */
-  once(
-    digest: Digest,
-    sizeBytes: number,
-    network: string,
-    fetch: () => Promise<void>,
-    signal: AbortSignal,
-  ): Promise<void>
-}
-
 export type UpstreamsInit = {
   urls: readonly string[]
   netrc?: UpstreamOptions['netrc']
@@ -68,18 +56,18 @@ export type UpstreamsInit = {
   /** The connected members of a network; none in the open one. */
   membersOf: (network: string) => readonly string[]
   paths: Pick<StorePaths, 'ask' | 'isShunned'>
-  shared: SharedFetch
+  shared: Pick<SharedFetches, 'once'>
   log: Log
   now?: () => number
   limits?: Omit<UpstreamOptions, 'now' | 'netrc'>
 }
 
 /** `narinfo` is missing if a member answered in place of the cache. */
-type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream; isPrivate: boolean }
+type Found = { narinfo?: ForeignNarinfo; info: PathInfo; upstream: Upstream; isPrivate: boolean; isUnsigned: boolean }
 type Miss = 'absent' | 'refused' | 'down'
 type Job = { promise: Promise<void>; stop: AbortController; waiting: number; withLogins: boolean }
 type Query = { hashPart: string; withLogins: boolean; signal: AbortSignal }
-export type UpstreamAnswer = { info?: PathInfo; isPrivate?: boolean; refusals: readonly string[] }
+export type UpstreamAnswer = { info?: PathInfo; isPrivate?: boolean; isUnsigned?: boolean; refusals: readonly string[] }
 
 export class Upstreams implements AsyncDisposable {
   readonly #init: UpstreamsInit
@@ -92,6 +80,8 @@ export class Upstreams implements AsyncDisposable {
   /** `url digest` -> why the NAR is avoided, and until when. */
   readonly #spoilt = new Map<string, { reason: string; untilMs: number }>()
   readonly #jobs = new Map<Digest, Job>()
+  /** NARs that are being fetched with a login. They are served while they arrive, before `held` knows them. */
+  readonly #arrivingPrivately = new Set<Digest>()
   readonly #unattended = new UnattendedDownloads()
   #fetchedBytes = 0
 
@@ -123,7 +113,15 @@ export class Upstreams implements AsyncDisposable {
   async find(hashPart: string, signal: AbortSignal, mayPush = false): Promise<UpstreamAnswer> {
     const refusals: string[] = []
     const found = await this.#find({ hashPart, withLogins: this.#usesLogins(mayPush), signal }, refusals)
-    return found ? { info: found.info, isPrivate: found.isPrivate, refusals: [] } : { refusals }
+    if (!found) return { refusals }
+    const { info, isPrivate, isUnsigned } = found
+    return { info, isPrivate, isUnsigned, refusals: [] }
+  }
+
+  /** Whether it took a login to get this NAR. */
+  isPrivate(digest: Digest): boolean {
+    const access = this.#init.held.accessTo(digest)
+    return access === 'private' || (access === 'unknown' && this.#arrivingPrivately.has(digest))
   }
 
   /** Without a netrc file, all callers share their misses and downloads. */
@@ -156,12 +154,19 @@ export class Upstreams implements AsyncDisposable {
 
   /**
    * Downloads a NAR located by `find` into the blob store. The download outlasts the signal for a while, for the next caller.
+   * A copy that is here already counts only if it is public, or the caller may push and the narinfo is signed.
    * @throws {AgentError} `not-found`, `corrupt`, `failed`, `limit`; `cancelled` when the signal fires
    */
-  async fetch(digest: Digest, hashPart: string, signal: AbortSignal, mayPush = false): Promise<void> {
+  async fetch(
+    digest: Digest,
+    hashPart: string,
+    signal: AbortSignal,
+    mayPush = false,
+    isUnsigned = false,
+  ): Promise<void> {
     const { blobs, held } = this.#init
     const withLogins = this.#usesLogins(mayPush)
-    while (!blobs.has(digest) || (!mayPush && held.accessTo(digest) !== 'public')) {
+    while (!blobs.has(digest) || ((!mayPush || isUnsigned) && held.accessTo(digest) !== 'public')) {
       signal.throwIfAborted()
       const running = this.#jobs.get(digest)
       const job = running && !running.stop.signal.aborted ? running : this.#begin(digest, hashPart, withLogins)
@@ -271,14 +276,20 @@ export class Upstreams implements AsyncDisposable {
   }
 
   async #fetchFrom(found: Found, signal: AbortSignal): Promise<void> {
-    const { info, upstream, isPrivate } = found
+    const { info, upstream, isPrivate, isUnsigned } = found
+    const { narHash, narSize: sizeBytes } = info
     const { networkOf, blobs, shared, held } = this.#init
     const network = isPrivate && upstream.network === undefined ? undefined : networkOf(upstream.network)
     const fetch = () => this.#download(found, network, signal)
-    // A copy that is here already may be private, and a member's claim to have one too must not end that.
-    if (network === undefined || blobs.has(info.narHash)) await fetch()
-    else await shared.once(info.narHash, info.narSize, network, fetch, signal)
-    held.putCached(info, network, isPrivate)
+    if (isPrivate) this.#arrivingPrivately.add(narHash)
+    try {
+      // A copy that is here already may be private, and a member's claim to have one too must not end that.
+      if (network === undefined || isUnsigned || blobs.has(narHash)) await fetch()
+      else await shared.once(narHash, { network, sizeBytes, isPrivate, signal }, fetch)
+      held.putCached(info, network, isPrivate)
+    } finally {
+      if (isPrivate) this.#arrivingPrivately.delete(narHash)
+    }
   }
 
   async #download(
@@ -331,6 +342,7 @@ export class Upstreams implements AsyncDisposable {
         narinfo,
         upstream,
         isPrivate,
+        isUnsigned: verdict.by === 'content',
         info: { path, narHash, narSize, ...lists, deriver, ca: verdict.ca, ultimate: false },
       }
     } catch (error) {
@@ -358,6 +370,7 @@ export class Upstreams implements AsyncDisposable {
       return {
         upstream,
         isPrivate: false,
+        isUnsigned: false,
         info: { ...entry, ...lists, deriver: undefined, ca: verdict.ca, ultimate: false },
       }
     }

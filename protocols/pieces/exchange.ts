@@ -38,7 +38,7 @@ const sizeBytes = z.int().min(0).max(BLOB_BYTES_MAX)
 export const blobUse = z.object({
   /** The image repository that it is for; empty for other content. */
   repository: z.string().max(512).exactOptional(),
-  /** The requester treats that repository as private. */
+  /** The requester treats that repository as private or, without one, the blob. */
   private: z.literal(true).exactOptional(),
 })
 /** The network is the open one by default. */
@@ -67,7 +67,7 @@ const anyRequest = z.looseObject({ op: z.string().max(32) })
 const REFUSALS = {
   absent: 'it does not have it',
   range: 'it says that the blob ends before the pieces asked for',
-  private: 'it has it only as a private image',
+  private: 'its copy is private',
   busy: 'it is busy',
   unknown: 'it does not support the request',
 } as const

@@ -22,7 +22,7 @@ import { AgentError, reasonOf } from '../../error.ts'
 import { publisherOf } from '../../identity/peer-id.ts'
 import type { Log } from '../../log.ts'
 import type { Streams } from '../../mesh/streams.ts'
-import type { BlobFetcher } from '../content.ts'
+import type { BlobFetcher, FetchOptions } from '../content.ts'
 
 /** Members asked per blob; more make a hit more likely. */
 const ASKED_MAX = 16
@@ -64,6 +64,8 @@ export type SharedFetchesInit = {
 /** The peer to fetch from, and whether it has the whole blob. Without a peer, this node holds the claim until disposal. */
 export type Claim = { readonly peerId: string | undefined; readonly isHere: boolean } & Disposable
 
+type Terms = Pick<FetchOptions, 'network' | 'signal' | 'isPrivate'> & { sizeBytes: number }
+
 type Claimant = { peerId: string; isHere: boolean }
 
 /** A fetch by this node; `free` holds the peers that agreed to its claim. */
@@ -102,13 +104,8 @@ export class SharedFetches implements AsyncDisposable {
    *
    * @throws what `fetch` throws
    */
-  async once(
-    digest: Digest,
-    sizeBytes: number,
-    network: string,
-    fetch: () => Promise<void>,
-    signal: AbortSignal,
-  ): Promise<void> {
+  async once(digest: Digest, terms: Terms, fetch: () => Promise<void>): Promise<void> {
+    const { network, signal } = terms
     const scope = this.#scopes.get(network)
     if (scope === undefined) return await fetch()
     const key = `${network} ${digest}`
@@ -123,7 +120,7 @@ export class SharedFetches implements AsyncDisposable {
           return await fetch()
         }
         this.#own.delete(key)
-        if (await this.#take(digest, sizeBytes, network, scope, other.peerId, signal)) return
+        if (await this.#take(digest, terms, scope, other.peerId)) return
       } finally {
         this.#own.delete(key)
         own.end()
@@ -200,14 +197,8 @@ export class SharedFetches implements AsyncDisposable {
   }
 
   /** Waits until the member has the blob, then fetches it from there. False on failure. */
-  async #take(
-    digest: Digest,
-    sizeBytes: number,
-    network: string,
-    scope: Streams,
-    peerId: string,
-    signal: AbortSignal,
-  ): Promise<boolean> {
+  async #take(digest: Digest, terms: Terms, scope: Streams, peerId: string): Promise<boolean> {
+    const { sizeBytes, signal } = terms
     const patience = AbortSignal.timeout(
       Math.min(PATIENCE_MS_MAX, PATIENCE_MS + Math.ceil(sizeBytes / PATIENCE_BYTES_PER_MS)),
     )
@@ -219,13 +210,7 @@ export class SharedFetches implements AsyncDisposable {
       // The member gave up, so the next claim wins.
       if (state === 'free') return false
       // A private copy may have arrived meanwhile.
-      await this.#init.fetcher.fetch(digest, {
-        network,
-        sources: [peerId],
-        signal: limited,
-        sizeBytes,
-        evenIfHere: true,
-      })
+      await this.#init.fetcher.fetch(digest, { ...terms, sources: [peerId], signal: limited, evenIfHere: true })
       return true
     } catch (error) {
       signal.throwIfAborted()

@@ -78,7 +78,7 @@ class Member {
       if (this.fails) throw new AgentError('failed', 'upstream is down')
       this.has.add(digest)
     }
-    return this.shared.once(digest, 1_000, HOME, fetch, signal)
+    return this.shared.once(digest, { sizeBytes: 1_000, network: HOME, signal }, fetch)
   }
 
   scope(): Streams {
@@ -171,16 +171,16 @@ describe('a blob from upstream', () => {
   it('ends with who wanted it', async () => {
     const [a, b] = (await town.join(2)) as [Member, Member]
     const stop = new AbortController()
-    const slow = b.shared.once(
-      digestOf(1),
-      1,
-      HOME,
-      () => delay(5_000, undefined, { signal: stop.signal }),
-      stop.signal,
+    const slow = b.shared.once(digestOf(1), { sizeBytes: 1, network: HOME, signal: stop.signal }, () =>
+      delay(5_000, undefined, { signal: stop.signal }),
     )
     await delay(50)
     const leave = new AbortController()
-    const waiting = a.shared.once(digestOf(1), 1, HOME, async () => undefined, leave.signal)
+    const waiting = a.shared.once(
+      digestOf(1),
+      { sizeBytes: 1, network: HOME, signal: leave.signal },
+      async () => undefined,
+    )
     await delay(50)
     leave.abort(new AgentError('cancelled', 'gone'))
     await expect(waiting).rejects.toThrow('gone')

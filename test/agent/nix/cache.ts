@@ -119,7 +119,8 @@ export class Receiver implements AsyncDisposable {
     this.store = store
     this.passThrough = new MemoryPeers(new MemoryBlobs(), this.peers.peers)
     if (isFull !== undefined) this.peers.fetch = isFull
-    this.closures = new Closures({ blobs: this.blobs, fetcher: this.peers, passThrough: this.passThrough })
+    const isFileIn = (digest: string, network: string) => this.blobs.networksOf(digest).includes(network)
+    this.closures = new Closures({ blobs: this.blobs, fetcher: this.peers, passThrough: this.passThrough, isFileIn })
     const { db } = this
     this.published = new NarSource({ db, store, log: this.log })
     this.held = new HeldPaths(db, store.directory)
@@ -135,7 +136,7 @@ export class Receiver implements AsyncDisposable {
       networkOf,
       membersOf: () => (options.paths ? ['member'] : []),
       paths: options.paths ?? { ask: async () => undefined, isShunned: () => false },
-      shared: options.shared ?? { once: (_digest, _sizeBytes, _network, fetch) => fetch() },
+      shared: options.shared ?? { once: (_digest, _terms, fetch) => fetch() },
       log: this.log,
       ...(limits && { limits }),
       ...(now && { now }),

@@ -20,7 +20,8 @@ function network(now?: () => number) {
   const blobs = new MemoryBlobs()
   const peers = new MemoryPeers(blobs)
   peers.peers.set('peer', { holds: theirs })
-  const closures = new Closures({ blobs, fetcher: peers, ...(now && { now }) })
+  const isFileIn = (digest: string, network: string) => blobs.networksOf(digest).includes(network)
+  const closures = new Closures({ blobs, fetcher: peers, isFileIn, ...(now && { now }) })
   const publish = async (nth: number, count = 1): Promise<Body> => {
     const paths = Array.from({ length: count }, (_, at) => ({
       path: `/nix/store/${`${nth}x${at.toString().padStart(6, '0')}`.padStart(32, '0')}-p`,
@@ -53,6 +54,14 @@ it('are fetched once for all who ask, and answered from memory after', async () 
   expect(peers.asked).toHaveLength(2)
   expect(closures.peek(body)).toBe(all[0])
   expect(closures.delayMs({ body, network: OPEN_NETWORK_ID })).toBe(0)
+})
+
+it('are not taken from a local copy that their network has not supplied', async () => {
+  const { closures, blobs, theirs, publish } = network()
+  const body = await publish(1)
+  for (const [digest, bytes] of theirs.blobs) blobs.blobs.set(digest, bytes)
+  theirs.blobs.clear()
+  await expect(closures.load(from(body, 'peer'), never)).rejects.toMatchObject({ code: 'not-found' })
 })
 
 it('that failed are not asked for again at once, but later', async () => {

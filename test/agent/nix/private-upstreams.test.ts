@@ -2,8 +2,10 @@
 import { expect, it, onTestFinished, vi } from 'vitest'
 import { HeldPaths } from '../../../agent/nix/held-paths.ts'
 import { formatNarinfo } from '../../../agent/nix/narinfo.ts'
+import { layoutNar } from '../../../protocols/nar/write.ts'
 import { publisher, Receiver } from './cache.ts'
 import { FakeNix, hashPartOf } from './nix-database.ts'
+import { readAll } from './peers.ts'
 import { UpstreamServer } from './upstream-server.ts'
 
 /** A path in a private cache, beside an empty public cache. */
@@ -109,3 +111,30 @@ it.each([true, false])('keeps an older agent’s path as private (%s) over resta
   for (const verdict of [isPrivate, !isPrivate]) new HeldPaths(here.db, nix.directory).classifyOld(() => verdict)
   expect(here.held.byHashPart(hashPart) === undefined).toBe(isPrivate)
 })
+
+it.each([true, false])(
+  'gives a cache’s unsigned narinfo no signature and no other copy (may push: %s)',
+  async (mayPush) => {
+    using nix = new FakeNix()
+    const root = await nix.add('bait', 'a private folder')
+    await using open = await UpstreamServer.start()
+    const info = await open.add(nix.store, root)
+    const once = vi.fn(async () => undefined)
+    await using here = new Receiver(nix.store, { urls: [open.url], networkOf: () => 'home', shared: { once } })
+    here.mayPush = mayPush
+    vi.spyOn(here.trust, 'judge').mockReturnValue({ ok: true, by: 'content', ca: '' })
+    here.blobs.blobs.set(info.narHash, await readAll(await layoutNar(root)))
+    here.blobs.networks.set(info.narHash, ['home'])
+    open.misbehaves = 'loses'
+    const { body } = await here.server.inject(`/nix/${hashPartOf(root)}.narinfo`)
+    expect(body).not.toContain(here.key.publicKey.name)
+    const nar = `/nix/${/^URL: (.*)$/m.exec(body)?.[1]}`
+    expect((await here.server.inject(nar)).statusCode).toBe(404)
+    // Nor does a member stand in for the cache.
+    here.blobs.blobs.clear()
+    open.misbehaves = undefined
+    here.upstreams.configure([open.url.replace('127.0.0.1', 'localhost')])
+    expect((await here.server.inject(nar)).statusCode).toBe(200)
+    expect(once).not.toHaveBeenCalled()
+  },
+)

@@ -389,7 +389,7 @@ describe('a download whose client hangs up', () => {
       limits: patient,
       networkOf: () => 'home',
       shared: {
-        once(_digest, _sizeBytes, _network, fetch, signal) {
+        once(_digest, { signal }, fetch) {
           jobs.push(signal)
           client.abort()
           return untilAborted(gate.promise, signal).then(fetch)

@@ -255,7 +255,7 @@ describe('a layer that its holder calls private', () => {
     await stranger.store.publish(layer, HOME)
     const name = await publish('slandered', layer)
     withheld.add(name.path)
-    await expect(read(repositories.blob(name, digestOf(layer), never))).rejects.toThrow('only as a private image')
+    await expect(read(repositories.blob(name, digestOf(layer), never))).rejects.toThrow('its copy is private')
     expect(parts.isPrivate(name)).toBe(false)
   })
 })
