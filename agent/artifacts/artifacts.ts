@@ -33,6 +33,7 @@ import {
   type PathRow,
   type PublisherFilter,
 } from './artifact-index.ts'
+import { cidOf } from './cid-text.ts'
 
 export const ARTIFACT_KIND = 'artifact'
 /** Renewer renews a record halfway through its lease. A publisher that never returns is forgotten when it expires. */
@@ -422,15 +423,6 @@ export function unknownArtifact(ref: string, similar: readonly string[] = []): A
         ? `Did you mean ${similar.slice(0, SUGGESTED_MAX).join(' or ')}?`
         : 'Look for it with `agent search`, or `agent service ls` if it is a service. If it should be there, check `agent status`.',
   })
-}
-
-/** The canonical form of a CID; undefined if `ref` is not one. */
-export function cidOf(ref: string): string | undefined {
-  try {
-    return CID.parse(ref).toV1().toString()
-  } catch {
-    return undefined
-  }
 }
 
 /** The first row of each publisher, then the second of each, and so on. */

@@ -17,11 +17,11 @@ import {
   type Artifacts,
   type Candidate,
   type Claim,
-  cidOf,
   type Meaning,
   theOne,
   unknownArtifact,
 } from './artifacts.ts'
+import { cidOf } from './cid-text.ts'
 
 /** Search results examined when no artifact has exactly the requested name. */
 const SIMILAR_MAX = 50

@@ -61,7 +61,7 @@ export async function copiesOf(
   })
 }
 
-/** Blocks of a tree, or else the largest blobs, which arrive last; none without the manifest. Merely looking at a stranger's artifact fetches nothing. */
+/** Blocks of a tree, or else the largest blobs, which arrive last; none without the manifest. Nothing is fetched from strangers for this. */
 async function sampleOf(
   { body: { cid, type }, name, network }: Artifact,
   { catalog, content }: CopiesDeps,
@@ -70,8 +70,12 @@ async function sampleOf(
   const { digest, isManifest } = blobOf(cid)
   if (!isManifest || type === 'app') return [digest]
   const limited = withTimeout(MANIFEST_MS_MAX, signal)
+  // Otherwise a record could name another network's manifest, and have its hashes sent to this network's peers.
+  const files = {
+    open: async (one: Digest) => (content.isFileIn(one, network) ? await content.holdings.open(one) : undefined),
+  }
   const obtain = async ({ digest: wanted, ...size }: { digest: Digest; sizeBytes?: number }) => {
-    if (network === OPEN_NETWORK_ID || (await isHere(content.holdings, wanted))) return
+    if (network === OPEN_NETWORK_ID || (await isHere(files, wanted))) return
     const sources = catalog.sources(cid, network, limited)
     await content.fetcher.fetch(wanted, {
       ...size,
@@ -79,18 +83,19 @@ async function sampleOf(
       network,
       sources,
       signal: limited,
+      evenIfHere: true,
     })
   }
   const obtainPage = async (page: SizedBlob) => {
     await obtain(page)
-    if (content.blobs.has(page.digest)) content.blobs.index.notes.name(page.digest, name + FOLDER_MARK)
+    if (content.isFileIn(page.digest, network)) content.blobs.index.notes.name(page.digest, name + FOLDER_MARK)
   }
   try {
     await obtain({ digest })
-    const manifest = await readManifest(content.holdings, digest, signal)
+    const manifest = await readManifest(files, digest, signal)
     const parts =
       manifest.type === 'tree'
-        ? spreadOf(await readEntries(content.holdings, manifest, signal, (pages) => eachBySize(pages, obtainPage)))
+        ? spreadOf(await readEntries(files, manifest, signal, (pages) => eachBySize(pages, obtainPage)))
         : partsOf(manifest).toSorted((a, b) => b.sizeBytes - a.sizeBytes)
     return parts.length === 0 ? [digest] : [...new Set(parts.map((part) => part.digest))].slice(0, BLOBS_MAX)
   } catch (error) {

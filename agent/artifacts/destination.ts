@@ -4,7 +4,7 @@ import { AgentError } from '../error.ts'
 import { OPEN_NETWORK_NAME } from '../networks/admission-control.ts'
 import type { Network } from '../networks/network.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
-import { cidOf } from './artifacts.ts'
+import { cidOf } from './cid-text.ts'
 
 export type Destinations = Pick<RunningNetworks, 'joined' | 'onlyClosed' | 'find' | 'list' | 'expectDefault'>
 

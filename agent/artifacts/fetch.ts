@@ -1,10 +1,10 @@
 /**
  * Fetches an artifact of any type from one network's peers: first its manifest, if any, then every blob that the manifest
- * lists. Content that is already in the blob store or the Nix store is skipped, so an interrupted `get` resumes.
+ * lists. What this node already has in that network is skipped, so an interrupted `get` resumes.
  */
 
 import { hash, randomUUID } from 'node:crypto'
-import { CID } from 'multiformats/cid'
+import type { CID } from 'multiformats/cid'
 import {
   blobOf,
   type Digest,
@@ -46,7 +46,8 @@ import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices } from '../slices.ts'
 import type { Artifact } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
-import { type LocalCopies, reusableIn } from './local-copies.ts'
+import { parseCid } from './cid-text.ts'
+import { type LocalCopies, networkOfCopy, reusableIn } from './local-copies.ts'
 import { checkSize } from './stated-size.ts'
 import { resolveVersion } from './versions.ts'
 
@@ -155,8 +156,8 @@ export async function fetchByRef(
       .find(cid.toString(), wanted)
       .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
     const known = kept && { name: kept.name, type: kept.type }
-    const network = wanted ?? kept?.network ?? OPEN_NETWORK_ID
-    const isReusable = reusableIn(content, network, blobOf(cid).digest)
+    const network = wanted ?? kept?.network ?? networkOfCopy(content, cid)
+    const isReusable = reusableIn(content, network, cid)
     const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal)
     return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
   }
@@ -171,11 +172,7 @@ export async function fetchByRef(
   const withPublisher: FetchArtifactDeps['sources'] = (...asked) => sources(...asked, entry.peerId)
   // Anyone can publish a record for a CID, so its size binds only when the user chose the record.
   const size = cid === undefined && { sizeBytes: body.sizeBytes }
-  const isOfNetwork = reusableIn(content, network, cid && blobOf(cid).digest)
-  // The Nix store is world-readable, but a cached NAR may be private, and anyone can name it as a content-addressed path.
-  const mayUseStore = cid === undefined && body.type === 'nix'
-  const isReusable = (digest: Digest) => isOfNetwork(digest) || (mayUseStore && !content.blobs.has(digest))
-  const reuse = !entry.isOwn && { isReusable }
+  const reuse = !entry.isOwn && { isReusable: reusableIn(content, network, cid) }
   const fetched = await fetchArtifact(
     body.cid,
     { ...deps, ...size, ...reuse, sources: withPublisher, network, name, type: body.type, also },
@@ -420,12 +417,8 @@ function unusable(digest: Digest, cause: unknown): AgentError {
 
 /** Parses a reference as a CID; undefined for names. @throws {AgentError} `usage` if the CID cannot be an artifact's. */
 export function cidIn(ref: string): CID | undefined {
-  let cid: CID
-  try {
-    cid = CID.parse(ref)
-  } catch {
-    return undefined
-  }
+  const cid = parseCid(ref)
+  if (cid === undefined) return undefined
   try {
     blobOf(cid)
     return cid

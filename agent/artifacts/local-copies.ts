@@ -1,21 +1,26 @@
 /**
- * Decides which local copies may stand in for the parts of an artifact. Its publisher can list any hash, and would otherwise get a private image's
- * layer, or a file from another network, written among its own files.
+ * Decides which local copies may stand in for the parts of an artifact. Its publisher can list any hash. It would otherwise get a private image's
+ * layer, or a file from another network, written among its own files, and learn which of its guesses are here by not being asked for them.
  */
-import type { Digest } from '../../protocols/artifact/artifact.ts'
+import type { CID } from 'multiformats/cid'
+import { blobOf, type Digest } from '../../protocols/artifact/artifact.ts'
+import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 
 export type LocalCopies = Pick<Content, 'blobs' | 'holdings' | 'isFileIn' | 'pins'>
 
-/**
- * Files of the network count. If the user has `chosen` the artifact by a hash that is here, so do those of the networks that it came from, or any
- * if only a pin is left of it. Being here is not enough: any local user can bring a stranger's manifest in through a mirror.
- */
-export function reusableIn(content: LocalCopies, network: string, chosen?: Digest): (digest: Digest) => boolean {
+/** Files of the network count. If the user has `chosen` the artifact by its hash, so do that blob and what is pinned under that very CID. */
+export function reusableIn(content: LocalCopies, network: string, chosen?: CID): (digest: Digest) => boolean {
   if (chosen === undefined) return (digest) => content.isFileIn(digest, network)
-  const networks = [...content.holdings.networksOf(chosen)]
-  if (networks.length === 0 && content.blobs.index.pins(chosen).some((pin) => content.pins.pinnedFor(pin)))
-    return () => true
-  const homes = networks.filter((one) => content.isFileIn(chosen, one))
-  return (digest) => digest === chosen || [network, ...homes].some((one) => content.isFileIn(digest, one))
+  const [root, cid] = [blobOf(chosen).digest, chosen.toString()]
+  const pins = new Set(content.blobs.index.pins(root).filter((pin) => content.pins.pinnedFor(pin)?.cid === cid))
+  const isPinned = (digest: Digest) => pins.size > 0 && content.blobs.index.pins(digest).some((pin) => pins.has(pin))
+  return (digest) => digest === root || isPinned(digest) || content.isFileIn(digest, network)
+}
+
+/** Where to fetch a CID that no member's record has, such as an earlier version: in the closed network that it came from, or else the open one. */
+export function networkOfCopy(content: LocalCopies, chosen: CID): string {
+  const { digest } = blobOf(chosen)
+  const networks = [...content.holdings.networksOf(digest)].filter((one) => content.isFileIn(digest, one))
+  return networks.includes(OPEN_NETWORK_ID) ? OPEN_NETWORK_ID : (networks[0] ?? OPEN_NETWORK_ID)
 }

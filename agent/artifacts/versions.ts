@@ -10,6 +10,7 @@ import type { BlobIndex } from '../content/store/blob-index.ts'
 import { AgentError } from '../error.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 import type { Artifact } from './artifacts.ts'
+import { cidOf } from './cid-text.ts'
 
 const SCHEMA = [
   `CREATE TABLE earlier_blobs (
@@ -33,10 +34,15 @@ export function versionsOf(artifact: Artifact): Artifact[] {
   return [artifact, ...earlier]
 }
 
-/** Resolves a reference that may end in `@version`. @throws {AgentError} `not-found` */
+/** Resolves a reference that may end in `@version`. @throws {AgentError} `not-found`, `usage` */
 export function resolveVersion(ref: string, resolve: (ref: string) => Artifact): Artifact {
   const [, name, version] = /^(.+)@(\d+)$/.exec(ref) ?? []
   if (name === undefined) return resolve(ref)
+  // Whoever publishes a record for that CID would choose the content.
+  if (cidOf(name) !== undefined)
+    throw new AgentError('usage', 'a CID has no versions', {
+      next: `Leave out @${version}, or use the artifact's name.`,
+    })
   const found = versionsOf(resolve(name)).find(({ body }) => versionOf(body) === Number(version))
   if (found) return found
   throw new AgentError('not-found', `${name} has no version ${version}`, {

@@ -1,5 +1,4 @@
 /** Folders: publishing them from a client that reads the files, and fetching their blocks for a client that writes them. */
-import { blobOf } from '../../protocols/artifact/artifact.ts'
 import { type SizedBlob, totalBytesOf } from '../../protocols/artifact/tree.ts'
 import { cidIn } from '../artifacts/fetch.ts'
 import { reusableIn } from '../artifacts/local-copies.ts'
@@ -30,8 +29,7 @@ async function fetchBatch(request: BatchRequest, deps: FoldersDeps, signal: Abor
   const moreBytes = request.moreBytes + totalBytesOf(blobs)
   const purpose = download && { key: download.id, name, totalBytes: download.totalBytes }
   // A publisher's record chose the CID, not the user.
-  const root = publisher === undefined ? cidIn(cid) : undefined
-  const isReusable = reusableIn(content, network, root && blobOf(root).digest)
+  const isReusable = reusableIn(content, network, publisher === undefined ? cidIn(cid) : undefined)
   const read = async ({ digest, sizeBytes }: SizedBlob) => {
     const evenIfHere = !isReusable(digest)
     const sources = () => catalog.sources(cid, network, signal, publisher)

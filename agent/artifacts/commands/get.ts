@@ -142,13 +142,8 @@ function explainDenial(cause: NodeJS.ErrnoException): never {
 
 /** CID_PATTERN also matches long names. */
 async function isCid(ref: string): Promise<boolean> {
-  const { CID } = await import('multiformats/cid')
-  try {
-    CID.parse(ref)
-    return true
-  } catch {
-    return false
-  }
+  const { parseCid } = await import('../cid-text.ts')
+  return parseCid(ref) !== undefined
 }
 
 async function versionDigests({ client }: Session, { ref, network }: Wanted): Promise<string[]> {

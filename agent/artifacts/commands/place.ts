@@ -9,6 +9,7 @@ import { createWriteStream, existsSync, linkSync, openSync, type Stats, statfsSy
 import { basename, dirname, join, parse, resolve } from 'node:path'
 import { pipeline } from 'node:stream/promises'
 import { pipe } from 'it-pipe'
+import { WireError } from '../../../protocols/error.ts'
 import { layoutNar } from '../../../protocols/nar/write.ts'
 import { showSize } from '../../cli/measures.ts'
 import { AgentError } from '../../error.ts'
@@ -76,7 +77,11 @@ export async function place(
     else move(parent, temporary, entry, part.kind)
   } catch (error) {
     parent.remove(temporary)
-    throw error
+    if (!(error instanceof WireError)) throw error
+    throw new AgentError('corrupt', `${part.path ?? name} is not a valid Nix archive: ${error.message}`, {
+      cause: error,
+      next: 'It was not written. Ask its publisher to publish it again.',
+    })
   }
   return { path, isNew: true }
 }

@@ -92,7 +92,7 @@ export class PieceServer implements AsyncDisposable {
     await Promise.all(this.#serving)
   }
 
-  /** Whether any of the blob can be served to the peer. Takes the same time for absent blobs. */
+  /** Whether any of the blob can be served to the peer. */
   mayGive(peerId: string, digest: Digest, network: string): boolean {
     const mayGet = this.#mayGet(peerId, digest, network)
     return mayGet === 'whole' || (mayGet === 'part' && this.#init.arriving?.(digest, network) !== undefined)
@@ -121,7 +121,7 @@ export class PieceServer implements AsyncDisposable {
     await serving
   }
 
-  /** Takes the same time for absent blobs. */
+  /** Only asks the index, so a blob of another network takes just microseconds longer than an absent one. */
   #mayGet(peerId: string, digest: Digest, network: string, use?: BlobUse): 'whole' | 'part' | undefined {
     if (!this.#init.mayFetch(peerId, network, digest, use)) return undefined
     return new Set(this.#init.holdings.networksOf(digest)).has(network) ? 'whole' : 'part'

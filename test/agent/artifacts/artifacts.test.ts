@@ -90,7 +90,8 @@ describe('this node’s artifacts', () => {
     using view = makeView()
     const cid = fileBody('1').cid.toString()
     expect(() => view.artifacts.announce(cid, fileBody('2'))).toThrow('is the CID of other content')
-    view.hear(alice, cid, fileBody('2'))
+    const inHex = `f${Buffer.from(fileBody('1').cid.bytes).toString('hex')}`
+    for (const spelling of [cid, cid.toUpperCase(), inHex]) view.hear(alice, spelling, fileBody('2'))
     expect(view.names('')).toEqual([])
     view.artifacts.announce(cid, fileBody('1'))
     expect(view.names('')).toEqual([cid])
