@@ -26,7 +26,7 @@ import { costOf, ROW_COST } from './cost.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
 
 /** Limits for the whole store. */
-const PUBLISHERS_MAX = 10_000
+export const PUBLISHERS_MAX = 10_000
 const TOTAL_COST_MAX = { general: 256 * 1024 * 1024, listings: 4 * 1024 * 1024 * 1024 }
 /** More than one publisher's records can cost in the open network, so that only the protocol's limits apply. */
 const SHARE_MAX = 128 * 1024 * 1024

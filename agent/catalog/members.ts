@@ -26,6 +26,7 @@ import { safeParseAs } from '../../protocols/schema.ts'
 import { reasonOf } from '../error.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
+import { PUBLISHERS_MAX } from './bounds.ts'
 import type { Names } from './nodes.ts'
 import type { Change, Records } from './records.ts'
 
@@ -138,7 +139,9 @@ export class Members implements Names, Disposable {
 
   /** For Records: whether a record is by a member, or makes its publisher one. */
   admits(record: SignedRecord): boolean {
-    return isMemberKey(record) ? this.#judge(record) !== undefined : this.isMember(record.publisher)
+    if (!isMemberKey(record)) return this.isMember(record.publisher)
+    const member = this.#judge(record)
+    return member !== undefined && (this.isMember(record.publisher) || this.#hasRoomFor(member))
   }
 
   /** Whether records of this key count. */
@@ -212,6 +215,13 @@ export class Members implements Names, Disposable {
       .values()
       .reduce((least, { notAfter }) => Math.min(least, notAfter), now + SWEEP_MS_MAX)
     this.#timer = setTimeout(() => this.sweep(), Math.max(nextEnd - now, SWEEP_MS_MIN)).unref()
+  }
+
+  /** A delegate's members may take half of the room that the others leave, so that it cannot keep out those of the root key or another delegate. */
+  #hasRoomFor({ chain, issuer }: MemberView): boolean {
+    const free = PUBLISHERS_MAX - this.#members.size
+    if (chain.delegation === undefined || this.#members.size < free) return true
+    return this.#members.values().reduce((count, one) => count + Number(sameBytes(one.issuer, issuer)), 0) < free
   }
 
   #revoked(): void {

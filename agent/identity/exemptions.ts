@@ -101,8 +101,13 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   ]
   const kept = wanted.slice(0, EXEMPTED_MAX)
   const removals: Removal[] = []
-  // A member can hide from this node, so unknown keys get their share.
-  for (const all of [...labelled.members, ...labelled.unknown.slice(0, EXEMPTED_MAX)]) {
+  // The delegate can invent any number of its own members. One that stays can also hide from this node, so each sort gets its share.
+  const { staying = [], doubtful = [] } = Object.groupBy(labelled.members, ([{ statement }]) =>
+    known.chainsOf(statement.key).some((one) => !isLetInBy(one, ended.key) || kept.includes(one))
+      ? 'staying'
+      : 'doubtful',
+  )
+  for (const all of [...staying, ...[doubtful, labelled.unknown].flatMap((some) => some.slice(0, EXEMPTED_MAX))]) {
     const { key } = all[0].statement
     const chains = [chain, ...known.chainsOf(key)]
     const lasting = lastingLabels(membership, { ...ended, certificates }, key, chains, known.now)
@@ -146,9 +151,11 @@ export function labelsDespite(
 
 /** This node stays a member even if the revoked key admitted it. */
 export function ownIfLetIn({ chain }: Membership, key: Uint8Array): Chain[] {
-  return [chain.statement, ...(chain.statement.renews ?? [])].some(({ issuer }) => sameBytes(issuer, key))
-    ? [chain]
-    : []
+  return isLetInBy(chain, key) ? [chain] : []
+}
+
+function isLetInBy({ statement }: Chain, key: Uint8Array): boolean {
+  return [statement, ...(statement.renews ?? [])].some(({ issuer }) => sameBytes(issuer, key))
 }
 
 /**

@@ -388,12 +388,14 @@ export class Issuer {
       throw new AgentError('not-allowed', 'the key was revoked permanently')
     if (!others.every((one) => isWithin(one, delegation))) {
       if (!wish.endsPolicy) checkPolicySigner(membership, subject)
-      this.#endHidden(membership, subject, keeps)
-      this.#end(
-        membership,
-        { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },
-        { certificates: keeps, limits: delegation },
-      )
+      membership.together(() => {
+        this.#endHidden(membership, subject, keeps)
+        this.#end(
+          membership,
+          { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },
+          { certificates: keeps, limits: delegation },
+        )
+      })
     }
     membership.takeDelegation(delegation.bytes)
     return delegation
@@ -415,12 +417,14 @@ export class Issuer {
       })
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
     const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
-    this.#endHidden(membership, key, keeps, shown)
-    const ended = { certificates: keeps, ...(isRoots && { undoneAfter: issuedAfter ?? -1 }) }
-    if (by.delegation === undefined) return this.#end(membership, { key, scope, reason }, ended)
-    // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
-    this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
-    return this.#revoke(membership, { key, scope, reason }, by)
+    return membership.together(() => {
+      this.#endHidden(membership, key, keeps, shown)
+      const ended = { certificates: keeps, ...(isRoots && { undoneAfter: issuedAfter ?? -1 }) }
+      if (by.delegation === undefined) return this.#end(membership, { key, scope, reason }, ended)
+      // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
+      this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
+      return this.#revoke(membership, { key, scope, reason }, by)
+    })
   }
 
   /**

@@ -68,7 +68,7 @@ export type MembershipOptions = {
   /** This node's key. */
   readonly key: StatementSigner
   readonly root: { signer(): StatementSigner | undefined; isExported(): boolean }
-  readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement'>
+  readonly rows: Pick<NetworkRows, 'setChain' | 'statements' | 'putStatement' | 'dropStatement' | 'together'>
   readonly now: () => number
   readonly log: Log
 }
@@ -93,6 +93,8 @@ export class Membership {
   /** When delegations end under which labels were stated. */
   readonly #labelEndsMs = new Set<number>()
   #contests: Contests | undefined
+  /** See `together`. */
+  #deferred: Set<MembershipChange> | undefined
   #chain: Chain
   #policy: Policy | undefined
 
@@ -107,8 +109,8 @@ export class Membership {
     this.isDraft = drafted !== undefined
     this.revocations = drafted ?? new Revocations(this.network)
     this.#load('revocation', (bytes) => {
-      this.revocations.add(bytes)
       const revocation = decodeRevocation(bytes, this.network)
+      this.revocations.addVerified(revocation)
       this.#stored.set(hexOf(revocation.statement.id), delegatedAt(revocation))
       this.#noteEnd(revocation)
     })
@@ -124,7 +126,7 @@ export class Membership {
       const other = this.#policies.get(slot)
       if (other === undefined || comparePolicies(policy, other) > 0) this.#policies.set(slot, policy)
     })
-    this.#policy = this.#newestPolicy()
+    this.#policy = this.succession()[0]
     this.#fallBack()
   }
 
@@ -136,6 +138,7 @@ export class Membership {
       setChain: ignore,
       putStatement: ignore,
       dropStatement: ignore,
+      together: (work) => work(),
     }
     return new Membership({ ...this.#options, chain: this.#chain, rows }, this.revocations.copy())
   }
@@ -171,6 +174,13 @@ export class Membership {
   /** The policy in force, and the stored ones that have not ended for good. */
   policies(): Policy[] {
     return [...this.#policies.values()].filter((policy) => this.#isInTime(policy) && !this.revocations.isVoid(policy))
+  }
+
+  /** The policy in force, then those that would take over from it in turn. */
+  succession(): Policy[] {
+    return [...this.#policies.values()]
+      .filter((policy) => this.#isInTime(policy) && !isPolicyVoid(policy, this.revocations))
+      .sort((a, b) => comparePolicies(b, a))
   }
 
   /** `here` means that this node has the only known copy. */
@@ -286,13 +296,13 @@ export class Membership {
    * @throws {WireError} `too-large`, `malformed`, `bad-signature`, `refused`
    */
   takeRevocation(received: Uint8Array, { isOwn = false } = {}): boolean {
-    const revocation = decodeRevocation(received, this.network)
-    const key = hexOf(revocation.statement.id)
-    if ((this.#stored.get(key) ?? -1) >= delegatedAt(revocation)) return false
     // Copy it: the received bytes may be a view of a much larger buffer.
     const bytes = Uint8Array.from(received)
+    const revocation = decodeRevocation(bytes, this.network)
+    const key = hexOf(revocation.statement.id)
+    if ((this.#stored.get(key) ?? -1) >= delegatedAt(revocation)) return false
     // Enforce it even if storing fails; the sender will then retry.
-    this.revocations.add(bytes)
+    this.revocations.addVerified(revocation)
     this.#decided = undefined
     this.#noteEnd(revocation)
     this.#options.rows.putStatement(this.id, { kind: 'revocation', key, bytes }, isOwn)
@@ -301,6 +311,22 @@ export class Membership {
     this.#notify('revocations')
     this.#settlePolicy()
     return true
+  }
+
+  /** Stores what `work` takes in one transaction, and tells the listeners afterwards, since each looks at every member. */
+  together<T>(work: () => T): T {
+    const changes = new Set<MembershipChange>()
+    this.#deferred = changes
+    try {
+      return this.#options.rows.together(work)
+    } catch (error) {
+      // They are enforced, but must be stored when they arrive again.
+      this.#stored.clear()
+      throw error
+    } finally {
+      this.#deferred = undefined
+      for (const what of changes) this.#notify(what)
+    }
   }
 
   /**
@@ -426,17 +452,10 @@ export class Membership {
 
   /** Re-evaluates which policy is in force. */
   #settlePolicy(): void {
-    const policy = this.#newestPolicy()
+    const [policy] = this.succession()
     if (policy === this.#policy) return
     this.#policy = policy
     this.#notify('policy')
-  }
-
-  #newestPolicy(): Policy | undefined {
-    return [...this.#policies.values()]
-      .filter((policy) => this.#isInTime(policy) && !isPolicyVoid(policy, this.revocations))
-      .sort(comparePolicies)
-      .at(-1)
   }
 
   /** A delegate's policy expires with the delegation, because backdating cannot be detected. */
@@ -473,7 +492,8 @@ export class Membership {
 
   #notify(what: MembershipChange): void {
     this.#decided = undefined
-    for (const listener of this.#listeners) listener(what)
+    if (this.#deferred !== undefined) this.#deferred.add(what)
+    else for (const listener of this.#listeners) listener(what)
   }
 }
 

@@ -125,6 +125,10 @@ export class NetworkRows {
     else put()
   }
 
+  together<T>(work: () => T): T {
+    return durably(this.#db, work)
+  }
+
   dropStatement(id: string, kind: StatementKind, key: string): void {
     durably(this.#db, () =>
       this.#db.prepare('DELETE FROM network_statements WHERE network = ? AND kind = ? AND key = ?').run(id, kind, key),

@@ -14,8 +14,8 @@ import { intended } from '../config/nearest.ts'
 
 /** Members named in one line. */
 const NAMED_MAX = 5
-/** Comparisons of two verbs for one preview: a few seconds' work at most. */
-const EVALUATIONS_MAX = 5_000_000
+/** For one preview. A revocation waits for it, and the delegate may have written the policy and invented the members. */
+const PREVIEW_MS_MAX = 2_000
 /** Ports of a range that are compared. */
 const SAMPLES_MAX = 16
 /** Stands in for `*` in a verb, since only a definite service, repository or subnet can be decided. */
@@ -32,20 +32,35 @@ type When = 'before' | 'after'
 
 /** Sentences such as `laptop, pi lose content:fetch on nas`, losses first. */
 export function effectsOf(before: Grant[], after: Grant[], members: readonly Listed[]): string[] {
+  const [deadline, late] = [performance.now() + PREVIEW_MS_MAX, new Error('the preview takes too long')]
+  try {
+    return listEffects(before, after, members, (result) => {
+      if (performance.now() > deadline) throw late
+      return result
+    })
+  } catch (error) {
+    if (error !== late) throw error
+    return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
+  }
+}
+
+/** The result of each step goes through `inTime`, which throws to end the work. */
+function listEffects(
+  before: Grant[],
+  after: Grant[],
+  members: readonly Listed[],
+  inTime: <T>(result: T) => T,
+): string[] {
   const rules = [...rulesOf(before), ...rulesOf(after)]
   const verbs = verbsIn(rules)
   const selectors = selectorsIn(rules)
   // Members that the same selectors match fare alike, which keeps a large fleet cheap.
   const groups = [
     ...Map.groupBy(members, (member) =>
-      [member.isReturning, ...selectors.filter((one) => selects(one, judged(member)))].join(' '),
+      inTime([member.isReturning, ...selectors.filter((one) => selects(one, judged(member)))].join(' ')),
     ).values(),
   ]
-  const entries = rules.reduce((sum, { allow, deny }) => sum + allow.length + deny.length, 0)
-  // Each verb's samples are compared with all verbs, and then it is decided for each pair of groups.
-  if (verbs.length * (SAMPLES_MAX * verbs.length + groups.length ** 2 * entries) > EVALUATIONS_MAX)
-    return ['This policy is too large to list who gains and loses what; check with `agent policy explain`.']
-  const samples = new Map(verbs.map((verb) => [verb, sampleOf(verb, verbs)]))
+  const samples = new Map(verbs.map((verb) => [verb, inTime(sampleOf(verb, verbs))]))
   const may = (when: When, [from]: Listed[], [to]: Listed[], verb: string) =>
     from !== undefined &&
     to !== undefined &&
@@ -55,10 +70,10 @@ export function effectsOf(before: Grant[], after: Grant[], members: readonly Lis
     const affected = new Map<string, Subject[]>()
     for (const from of groups) {
       const targets = (verb: string) =>
-        groups.filter((to) => may(allowing, from, to, verb) && !may(refusing, from, to, verb)).flat()
+        groups.filter((to) => inTime(may(allowing, from, to, verb) && !may(refusing, from, to, verb))).flat()
       const changes = verbs.map((verb) => ({ verb, to: targets(verb) })).filter(({ to }) => to.length > 0)
       for (const [where, same] of Map.groupBy(changes, ({ to }) =>
-        to.length === members.length ? '' : ` on ${namesText(to)}`,
+        to.length === members.length ? '' : ` on ${inTime(namesText(to))}`,
       )) {
         const what = same.map(({ verb }) => verb).join(', ') + where
         affected.set(what, [...(affected.get(what) ?? []), ...from])

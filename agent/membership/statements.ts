@@ -63,6 +63,7 @@ const REQUESTS_MAX = 4_096
 export type StatementStore = {
   readonly revocations: { since(count: number): Revocation[]; voidable(): Revocation[] }
   readonly policy: Policy | undefined
+  succession(): Policy[]
   /** False when it was known. @throws {WireError} */
   takeRevocation(bytes: Uint8Array): boolean
   /** False when it is not newer. @throws {WireError} */
@@ -80,7 +81,7 @@ export type StatementsOptions = {
   now?: () => number
 }
 
-type News = Stated & { readonly issuer: string }
+type News = Stated & { readonly issuer: string; readonly isLabels: boolean }
 
 type Peer = {
   readonly direction: Direction
@@ -92,7 +93,8 @@ type Peer = {
   offering: Promise<boolean> | undefined
   /** To be offered next. */
   news: News[]
-  isPolicyNews: boolean
+  /** By id. */
+  policies: Set<string>
   failures: number
   timer: NodeJS.Timeout | undefined
 }
@@ -117,7 +119,8 @@ export class Statements implements AsyncDisposable {
   readonly #unlisten: (() => void)[] = []
   /** The sender of each statement that has not been forwarded yet. */
   readonly #sources = new Map<Uint8Array, string>()
-  #policy: Policy | undefined
+  /** The policies when news was last forwarded, newest first. */
+  #succession: Policy[]
   readonly #driven = new Set<Peer>()
   /** The member behind each inbound stream. */
   readonly #answering = new Map<Stream, string>()
@@ -132,7 +135,7 @@ export class Statements implements AsyncDisposable {
     this.#log = log
     this.outOfSync = new OutOfSyncMembers(log, now)
     this.#indexNew()
-    this.#policy = membership.policy
+    this.#succession = membership.succession()
   }
 
   static async start(options: StatementsOptions): Promise<Statements> {
@@ -199,7 +202,7 @@ export class Statements implements AsyncDisposable {
       isComparing: false,
       offering: undefined,
       news: [],
-      isPolicyNews: false,
+      policies: new Set(),
       failures: 0,
       timer: undefined,
     }
@@ -229,25 +232,30 @@ export class Statements implements AsyncDisposable {
     const arrived = this.#membership.revocations.since(this.#indexed)
     this.#indexed += arrived.length
     this.#index.update(held(arrived))
-    return arrived.map(({ statement, bytes }) => ({ kind: kindOf(statement), bytes, issuer: hexOf(statement.issuer) }))
+    return arrived.map(({ statement, bytes }) => ({
+      kind: kindOf(statement),
+      bytes,
+      issuer: hexOf(statement.issuer),
+      isLabels: statement.scope === 'labels',
+    }))
   }
 
   /** Forwards new statements. */
   #spread(): void {
     const fresh = this.#indexNew()
-    const { policy } = this.#membership
-    const isPolicyNews = idOf(policy) !== idOf(this.#policy)
+    const [before, after] = [this.#succession, this.#membership.succession()]
+    const policies = after.filter((one, at) => (at === 0 ? one !== before[0] : !before.includes(one))).map(idOf)
     // The policy has ended with its delegation, but a member may hold it under another one.
-    if ((policy?.statement.issued ?? 0) < (this.#policy?.statement.issued ?? 0))
+    if ((after[0]?.statement.issued ?? 0) < (before[0]?.statement.issued ?? 0))
       for (const peerId of this.#peers.keys()) this.#enqueue(peerId)
-    this.#policy = policy
+    this.#succession = after
     if (fresh.length > 0) this.#recheck()
-    if (fresh.length > 0 || isPolicyNews) {
+    if (fresh.length > 0 || policies.length > 0) {
       for (const peerId of this.#scope.connected()) {
         const peer = this.#peers.get(peerId)
         if (peer === undefined) continue
         peer.news.push(...fresh.filter(({ bytes }) => this.#sources.get(bytes) !== peerId))
-        peer.isPolicyNews ||= isPolicyNews
+        for (const id of policies) peer.policies.add(id)
         this.#offer(peerId, peer)
       }
     }
@@ -309,15 +317,20 @@ export class Statements implements AsyncDisposable {
     const byIssuer = [...Map.groupBy(peer.news, ({ issuer }) => issuer).values()].sort((a, b) => a.length - b.length)
     peer.news = []
     for (const all of byIssuer) {
-      if (peer.news.length + all.length <= NEWS_MAX) peer.news.push(...all)
-      else this.#enqueue(peerId)
+      const room = NEWS_MAX - peer.news.length
+      // Ending a delegate can take as many statements of labels as the delegate likes.
+      const urgent = all.length <= room ? all : all.filter(({ isLabels }) => !isLabels)
+      if (urgent.length <= room) peer.news.push(...urgent)
+      if (all.length > room) this.#enqueue(peerId)
     }
-    if (peer.offering !== undefined || (peer.news.length === 0 && !peer.isPolicyNews)) return
+    const due = this.#succession.filter((one) => peer.policies.has(idOf(one)))
+    peer.policies = new Set(due.map(idOf))
+    if (peer.offering !== undefined || peer.news.length + due.length === 0) return
     const [statements = []] = statementPages(peer.news.map(({ kind, bytes }) => ({ kind, bytes })))
-    const policy = peer.isPolicyNews ? this.#membership.policy?.bytes : undefined
+    const [policy] = due
     peer.news.splice(0, statements.length)
-    peer.isPolicyNews = false
-    peer.offering = this.#send(peerId, peer, { statements, policy }).finally(() => {
+    if (policy !== undefined) peer.policies.delete(idOf(policy))
+    peer.offering = this.#send(peerId, peer, { statements, policy: policy?.bytes }).finally(() => {
       peer.offering = undefined
       if (this.#peers.get(peerId) === peer) this.#offer(peerId, peer)
     })
@@ -410,7 +423,7 @@ export class Statements implements AsyncDisposable {
     }
     if (policy !== undefined && this.#takePolicy(peerId, Uint8Array.from(policy))) taken++
     // Disconnect revoked peers and forward the statements before replying to the sender.
-    if (taken > 0) this.#spread()
+    if (taken > 0 || policy !== undefined) this.#spread()
     return { taken, refused }
   }
 
@@ -437,6 +450,9 @@ export class Statements implements AsyncDisposable {
     clearTimeout(peer.timer)
     peer.isCompared = true
     this.#begin(this.#offerVoidable(peerId, peer))
+    // Without the policies that would take over, a member would store any older one that it is sent in their place.
+    for (const policy of this.#succession.slice(1)) peer.policies.add(idOf(policy))
+    this.#offer(peerId, peer)
     for (const listener of this.#listeners) listener(peerId, peer.direction)
   }
 
@@ -484,8 +500,8 @@ function held(revocations: readonly Revocation[]): Held[] {
   return revocations.map(({ statement, bytes }) => ({ kind: kindOf(statement), id: statement.id, bytes }))
 }
 
-function idOf(policy: Policy | undefined): string {
-  return policy === undefined ? '' : hexOf(policy.statement.id)
+function idOf({ statement }: Policy): string {
+  return hexOf(statement.id)
 }
 
 function positioned(policy: Policy | undefined): { position: PolicyPosition; bytes: Uint8Array } | undefined {

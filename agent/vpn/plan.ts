@@ -86,9 +86,8 @@ export function deniedAt(
   offered: readonly string[],
   askers: readonly { subject: Subject; address: string }[],
 ): Denied {
-  const rules = rulesOf(grants)
   const subnetOf = (verb: string) => /^route:use (\S+)/.exec(verb)?.[1] ?? ''
-  const subnets = new Set(rules.flatMap(({ deny }) => deny.map(subnetOf)))
+  const subnets = new Set(rulesOf(grants).flatMap(({ deny }) => deny.map(subnetOf)))
   return [...subnets].flatMap((subnet) => {
     if (subnetFault(subnet) !== undefined) return []
     const shared = offered.some((one) => contains(one, subnet))
@@ -97,7 +96,7 @@ export function deniedAt(
     if (shared.length === 0) return []
     const portsFor = portsAt([...verbsOf(grants)], `route:use ${subnet}`)
     const isDenied = (subject: Subject, verb: string) =>
-      denialsOf(rules, subject, router, verb).some((one) => subnetOf(one.verb) === subnet) &&
+      denialsOf(grants, subject, router, verb).some((one) => subnetOf(one.verb) === subnet) &&
       !decide({ grants }, subject, router, verb).allowed
     const alike = Map.groupBy(askers, ({ subject }) => JSON.stringify(portsFor((verb) => isDenied(subject, verb))))
     return [...alike].flatMap(([text, group]) => {

@@ -34,6 +34,10 @@ export const GRANTS_MAX = 512
 export const VERBS_PER_GRANT_MAX = 32
 /** Seven for each grant, and its verbs: more than fit the bytes, if all are verbs that exist. */
 const POLICY_VALUES_MAX = 16 * GRANTS_MAX
+/** With more denials of one request than this, no grant is an exception: each would have to be compared with each. */
+const YIELDING_DENIALS_MAX = 8
+/** In a delegate's policy. The VPN's rules take a decision for each member and range of ports, so these verbs cost their square. */
+export const DELEGATED_VPN_VERBS_MAX = 128
 
 /** Verbs that stand alone, those that name a service, app, volume or VPC, and those that name a repository of images, or several by how they begin. */
 const VERBS = [
@@ -147,6 +151,7 @@ export function issuePolicy(
   issuer: StatementSigner,
   delegation?: Delegation,
 ): Policy {
+  if (delegation !== undefined && isTooCostly(fields.grants)) throw new RangeError(TOO_COSTLY)
   return endorse(encodeStatement(POLICY, { v: 1, ...fields, issuer: issuer.publicKey }, issuer), delegation)
 }
 
@@ -163,7 +168,19 @@ export function decodePolicy(bytes: Uint8Array, network: Uint8Array, revocations
   if (fault !== undefined)
     throw new WireError(fault.fault === 'bad-signature' ? 'bad-signature' : 'refused', `a policy: ${fault.why}`)
   if (isPolicyVoid(policy, revocations)) throw new WireError('refused', 'a policy: its issuer was revoked')
+  if (policy.delegation !== undefined && isTooCostly(policy.statement.grants))
+    throw new WireError('refused', TOO_COSTLY)
   return policy
+}
+
+const TOO_COSTLY = `only the root key can sign more than ${DELEGATED_VPN_VERBS_MAX} grants and denials of ports and routes`
+
+function isTooCostly(grants: readonly Grant[]): boolean {
+  const counts = ['net:connect', 'route:use'].map((word) => {
+    const { allow, deny } = entriesFor(grants, word)
+    return allow.length + deny.length
+  })
+  return counts.reduce((sum, count) => sum + count) > DELEGATED_VPN_VERBS_MAX
 }
 
 /** Whether a delegate's policy is void because its issuer was revoked, regardless of when it was signed or who revoked it. */
@@ -199,34 +216,57 @@ export function decide(
       allowed: false,
       missing: fault ?? `${verb} names no ${nounOf(verb)}`,
     }
-  const rules = rulesOf(policy.grants)
-  const decisions = samplesOf(verb, verbsOf(policy.grants)).map((one) => decideOne(rules, from, to, one))
+  const decisions = samplesOf(verb, verbsOf(policy.grants)).map((one) => decideOne(policy.grants, from, to, one))
   return decisions.find(({ allowed }) => !allowed) ?? (decisions[0] as Decision)
 }
 
 /** The denials that cover a request. A narrower grant may still allow it. */
-export function denialsOf(rules: readonly Rule[], from: Subject, to: Subject, verb: string): Access[] {
-  return rules
-    .filter(({ deny }) => deny.length > 0)
-    .flatMap((rule) => covering(rule, rule.deny, verb))
-    .filter((one) => !isSpared(one.from, from) && !isSpared(one.to, to))
+export function denialsOf(grants: readonly Grant[], from: Subject, to: Subject, verb: string): Access[] {
+  const { deny } = entriesFor(grants, verb)
+  return deny.filter((one) => covers(one.verb, verb) && !isSpared(one.from, from) && !isSpared(one.to, to))
 }
 
-function covering({ from, to }: Rule, verbs: readonly string[], verb: string): Access[] {
-  return verbs.filter((one) => covers(one, verb)).map((one) => ({ from, to, verb: one }))
-}
-
-function decideOne(rules: readonly Rule[], from: Subject, to: Subject, verb: string): Decision {
-  const denials = denialsOf(rules, from, to, verb)
-  const index = rules.findIndex((rule) =>
-    covering(rule, rule.allow, verb).some(
-      (one) => selects(one.from, from) && selects(one.to, to) && denials.every((denial) => isException(one, denial)),
-    ),
-  )
-  const found = rules[index]
-  if (found !== undefined) return { allowed: true, rule: { index, text: ruleText(found) } }
+function decideOne(grants: readonly Grant[], from: Subject, to: Subject, verb: string): Decision {
+  const denials = denialsOf(grants, from, to, verb)
+  const relevant = entriesFor(grants, verb).allow.filter((one) => covers(one.verb, verb))
+  const applies = (one: Access) =>
+    selects(one.from, from) && selects(one.to, to) && denials.every((denial) => isException(one, denial))
+  const found = denials.length > YIELDING_DENIALS_MAX ? undefined : relevant.find(applies)
+  if (found !== undefined) return { allowed: true, rule: { index: found.index, text: ruleText(found.rule) } }
   if (denials.length > 0) return { allowed: false, missing: `the policy denies ${verb} to ${from.name}` }
-  return { allowed: false, missing: missingText(rules, from, to, verb) }
+  return { allowed: false, missing: missingText(grants, relevant, from, to, verb) }
+}
+
+type Entry = Access & { readonly rule: Rule; readonly index: number }
+type Entries = { readonly allow: Entry[]; readonly deny: Entry[] }
+
+const indexed = new WeakMap<readonly Grant[], ReadonlyMap<string, Entries>>()
+
+/** The grants and denials whose verb begins with the same word, in order and without repeats. No others can cover it. */
+function entriesFor(grants: readonly Grant[], verb: string): Entries {
+  const byWord = indexed.get(grants) ?? indexOf(grants)
+  indexed.set(grants, byWord)
+  return byWord.get(wordOf(verb)) ?? { allow: [], deny: [] }
+}
+
+function indexOf(grants: readonly Grant[]): Map<string, Entries> {
+  const [byWord, seen] = [new Map<string, Entries>(), new Set<string>()]
+  for (const [index, rule] of rulesOf(grants).entries())
+    for (const kind of ['allow', 'deny'] as const)
+      for (const verb of rule[kind]) {
+        const [entries, text] = [
+          byWord.get(wordOf(verb)) ?? { allow: [], deny: [] },
+          [kind, rule.from, rule.to, verb].join(' '),
+        ]
+        if (!seen.has(text)) entries[kind].push({ from: rule.from, to: rule.to, verb, rule, index })
+        seen.add(text)
+        byWord.set(wordOf(verb), entries)
+      }
+  return byWord
+}
+
+function wordOf(verb: string): string {
+  return verb.split(' ', 1)[0] as string
 }
 
 /** Every request is decided from the same few documents. */
@@ -415,9 +455,15 @@ function labelIn(text: string): [key: string, value: string] {
   return at < 0 ? [text, ''] : [text.slice(0, at), text.slice(at + 1)]
 }
 
-function missingText(grants: readonly Rule[], from: Subject, to: Subject, verb: string): string {
+/** `relevant` has the grants of the verb, to whomever. */
+function missingText(
+  grants: readonly Grant[],
+  relevant: readonly Entry[],
+  from: Subject,
+  to: Subject,
+  verb: string,
+): string {
   const wanted = `no grant gives ${verb} from ${subjectText(from)} to ${subjectText(to)}`
-  const relevant = grants.filter(({ allow }) => allow.some((one) => covers(one, verb)))
   for (const [side, { name, isContested }] of [
     ['from', from],
     ['to', to],
@@ -427,9 +473,9 @@ function missingText(grants: readonly Rule[], from: Subject, to: Subject, verb: 
   const [near] = relevant
   if (near !== undefined) {
     const who = selects(near.from, from) ? 'to' : 'from'
-    return `${wanted}; the nearest, "${ruleText(near)}", is ${who === 'to' ? `to ${near.to}` : `from ${near.from}`}`
+    return `${wanted}; the nearest, "${ruleText(near.rule)}", is ${who === 'to' ? `to ${near.to}` : `from ${near.from}`}`
   }
-  const pair = grants.find((one) => one.allow.length > 0 && selects(one.from, from) && selects(one.to, to))
+  const pair = rulesOf(grants).find((one) => one.allow.length > 0 && selects(one.from, from) && selects(one.to, to))
   return pair === undefined ? wanted : `${wanted}; "${ruleText(pair)}" does not name it`
 }
 

@@ -183,17 +183,18 @@ export class Revocations {
    * @throws {WireError} `too-large`, `malformed`, `bad-signature`, `refused`
    */
   add(bytes: Uint8Array): boolean {
-    return this.#add(decodeRevocation(bytes, this.network))
+    return this.addVerified(decodeRevocation(bytes, this.network))
   }
 
   /** An independent set with the same revocations, made without verifying them again. */
   copy(): Revocations {
     const copy = new Revocations(this.network)
-    for (const one of this.#all.values()) copy.#add(one)
+    for (const one of this.#all.values()) copy.addVerified(one)
     return copy
   }
 
-  #add(revocation: Revocation): boolean {
+  /** As `add`, for the result of `decodeRevocation`. */
+  addVerified(revocation: Revocation): boolean {
     const { statement, delegation } = revocation
     const id = hexOf(statement.id)
     const known = this.#all.get(id)

@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import fc from 'fast-check'
 import { afterEach, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { Artifacts } from '../../../agent/artifacts/artifacts.ts'
+import { PUBLISHERS_MAX } from '../../../agent/catalog/bounds.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { ownerName } from '../../../agent/oci/image-tags.ts'
@@ -44,6 +45,18 @@ describe('records in a closed network', () => {
       'refused:stranger',
     ])
     expect(store.records.counts().publishers).toBe(2)
+  })
+
+  it('leave room for the members of the root key and of other delegates, however many a delegate invents', () => {
+    using store = makeClosedStore(network)
+    const inviter =
+      (issuer = makeKey(), delegation = network.delegate(issuer.publicKey)) =>
+      (key = ephemeralNodeKey()) =>
+        memberRecord(network, key, network.certify(key.publicKey, {}, issuer, delegation))
+    const invent = inviter()
+    const outcomes = take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 + 1 }, () => invent()))
+    expect(outcomes.slice(-2)).toEqual(['new', 'refused:stranger'])
+    expect(take(store, memberRecord(network, alice), inviter()(bob))).toEqual(['new', 'new'])
   })
 
   it('are kept of nobody whose certificate is not good', () => {

@@ -60,6 +60,7 @@ function makeRows(): MembershipOptions['rows'] {
   const rows = new Map<string, Uint8Array>()
   return {
     setChain: () => undefined,
+    together: (work) => work(),
     statements: (_id, kind) => [...rows].filter(([name]) => name.startsWith(kind)).map(([, bytes]) => bytes),
     putStatement: (_id, { kind, key, bytes }) => void rows.set(`${kind} ${key}`, bytes),
     dropStatement: (_id, kind, key) => void rows.delete(`${kind} ${key}`),

@@ -44,6 +44,16 @@ describe.each(['revoked', 'narrowed'] as const)('a delegate that is %s', (how) =
     expect(net.labelsOf({ key, labels: {} })).toEqual({})
   })
 
+  it('has the listeners told once, however many labels the root must end', () => {
+    const { net, join, gate, ends } = makeNetwork()
+    for (const name of ['a', 'b', 'c']) gate.say({ key: join(name), scope: 'labels', labels: ADMIN, issued: NOW })
+    const before = net.revocations.since(0).length
+    const told: number[] = []
+    net.onChange((what) => what === 'revocations' && told.push(net.revocations.since(before).length))
+    ends[how]()
+    expect(told).toEqual([4])
+  })
+
   it('does not have the root sign a label whose certificate has expired', () => {
     const { issuer, net, clock, gate, ends } = makeNetwork()
     const key = makeKey().publicKey

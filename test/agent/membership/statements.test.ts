@@ -94,6 +94,23 @@ describe('members that meet', () => {
     },
   )
 
+  it('have the root’s newest policy to fall back on, also while a delegate’s is in force', async () => {
+    const [a, b, c] = await startNetwork('b', 'c')
+    const root = a.net.can('policy')?.signer
+    if (b === undefined || c === undefined || root === undefined) throw new Error('three')
+    const [{ network }, delegate, now] = [a.net, makeKey(), Date.now()]
+    const times = { issued: now, notBefore: now, notAfter: now + HOUR, lifetimeMsMax: HOUR }
+    const delegation = issueDelegation({ network, subject: delegate.publicKey, may: ['policy'], ...times }, root)
+    setPolicy(a, 2)
+    const delegated = issuePolicy({ network, version: 3, grants: [], issued: now + HOUR / 2 }, delegate, delegation)
+    for (const { net } of [a, b, c]) net.takePolicy(delegated.bytes)
+    const [, ofB] = await Promise.all([a, b, c].map((node) => startStatements(node)))
+    await meet(c, b)
+    await until('b and c compared', () => ofB?.compared.length === 1)
+    await meet(b, a)
+    await expect.poll(() => c.net.succession().map(({ statement }) => statement.version)).toEqual([3, 2])
+  })
+
   it('compare also when one of them is not ready when they meet', async () => {
     const [a, b] = await startNetwork('b')
     if (b === undefined) throw new Error('two')
@@ -310,6 +327,22 @@ describe('what is new', () => {
     setPolicy(a, 2)
     await until('the policy is there', () => c.net.policy?.statement.version === 2)
     expect(out.net.policy?.statement.version).toBe(1)
+  })
+
+  it('is confirmed only once the revocation is there, even behind hundreds of statements of labels', async () => {
+    const [a, b] = await startNetwork('b')
+    const root = a.net.can('revoke')?.signer
+    if (b === undefined || root === undefined) throw new Error('two')
+    const [ofA] = await Promise.all([startStatements(a), startStatements(b)])
+    await meet(b, a)
+    await until('they compared', () => ofA.compared.length === 1)
+    const fields = { network: a.net.network, scope: 'labels', labels: {}, issued: Date.now() } as const
+    for (let nth = 0; nth < 300; nth++)
+      a.net.takeRevocation(issueRevocation({ ...fields, key: randomBytes(32) }, root).bytes)
+    const key = randomBytes(32)
+    a.net.takeRevocation(revocationOf(a, key))
+    expect(await ofA.statements.unconfirmed(SOON_MS_MAX)).toEqual([])
+    expect(b.net.revocations.isRevoked(key)).toBe(true)
   })
 
   it('passes in hundreds, whoever makes it', async () => {

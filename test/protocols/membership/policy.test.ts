@@ -3,9 +3,11 @@ import { readFileSync } from 'node:fs'
 import fc from 'fast-check'
 import { describe, expect, it } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
+import { endorse } from '../../../protocols/membership/certificate.ts'
 import {
   comparePolicies,
   DEFAULT_GRANTS,
+  DELEGATED_VPN_VERBS_MAX,
   decide,
   decodePolicy,
   type Grant,
@@ -48,6 +50,31 @@ describe('decisions', () => {
   ])('%s', (verb, from, to, index) => {
     const decision = decide({ grants }, from, to, verb)
     expect(decision.allowed ? decision.rule.index : undefined).toBe(index)
+  })
+
+  it('make an exception from at most eight denials, not counting repeats', () => {
+    const isAllowed = (lasts: number[]) => {
+      const allow = ['net:connect tcp/22', ...lasts.map((last) => `denynet:connect tcp/1-${last}`)]
+      return decide({ grants: [{ from: '*', to: '*', allow }] }, web, db, 'net:connect tcp/22').allowed
+    }
+    const eight = Array.from({ length: 8 }, (_, nth) => 100 + nth)
+    expect([eight, [...eight, ...eight], [...eight, 200]].map(isAllowed)).toEqual([true, true, false])
+  })
+
+  it('are not made by a delegate’s policy with too many ports, which the root may sign', () => {
+    const [network, key] = [new TestNetwork(), makeKey()]
+    const delegation = network.delegate(key.publicKey, { may: ['policy'] })
+    const grants = Array.from({ length: DELEGATED_VPN_VERBS_MAX + 1 }, (_, nth) => ({
+      from: '*',
+      to: '*',
+      allow: [`net:connect tcp/${nth + 1}`],
+    }))
+    const fields = { network: network.id, version: 1, grants, issued: NOW }
+    const read = ({ bytes }: { bytes: Uint8Array }) => decodePolicy(bytes, network.id, network.revocations)
+    expect(() => issuePolicy(fields, key, delegation)).toThrow('only the root key')
+    expect(() => read(endorse(issuePolicy(fields, key).statement, delegation))).toThrow('only the root key')
+    read(issuePolicy(fields, network.root))
+    read(issuePolicy({ ...fields, grants: grants.slice(1) }, key, delegation))
   })
 
   it('name the rule as people write it', () => {
