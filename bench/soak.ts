@@ -4,7 +4,7 @@
  * agents of two versions live in one network (soak-versions.ts), `-- machines` boots three machines with the package on them
  * (soak-machines.ts), and `-- install` two for `agent install` and its unit (soak-install.ts). `-- upstreams` has an agent mirror a hostile
  * cache and registry for an hour (soak-upstreams.ts), and `-- nix` runs the Nix tests with a newer Nix (soak-nix.ts).
- * `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
+ * `-- tests` runs the test files that are too long for CI. `-- sandboxes` runs the README's three sandboxes (soak-sandboxes.ts).
  * `-- typed` follows the README and --help on Debian 12 and 13 (soak-typed.ts), and `-- run` runs containers on machines that boot (soak-machines.ts).
  * `-- failover` pulls plugs and cuts links under an app (soak-failover.ts). `-- full` runs the tests of many agents and many kills at full size.
  * `-- vpn` tries the VPN behind every pair of routers, and `-- wireguard` does so with the kernel's WireGuard (soak-vpn.ts).
@@ -37,6 +37,10 @@ if (process.argv[2] === 'upstreams') await import('./soak-upstreams.ts')
 if (process.argv[2] === 'typed') await import('./soak-typed.ts')
 if (process.argv[2] === 'sandboxes') await import('./soak-sandboxes.ts')
 if (process.argv[2] === 'failover') await import('./soak-failover.ts')
+if (process.argv[2] === 'tests') {
+  const words = ['run', 'test:all', '--', '--mode', 'long', ...process.argv.slice(3)]
+  process.exit(spawnSync('npm', words, { stdio: 'inherit' }).status ?? 1)
+}
 if (process.argv[2] === 'full') {
   const files = ['many-agents', 'fleet', 'kill', 'content-kill', 'networks-kill'].map((one) => `cluster/${one}.test`)
   const words = ['run', 'test:all', '--', '--no-file-parallelism', ...files]
