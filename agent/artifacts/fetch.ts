@@ -100,7 +100,10 @@ export type FetchArtifactDeps = {
 export type FetchByRefDeps = {
   catalog: Pick<Catalog, 'catalogs' | 'sources'>
   content: LocalCopies & Pick<Content, 'fetcher' | 'downloads' | 'pins'>
-  networks: Pick<RunningNetworks, 'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom' | 'localName'>
+  networks: Pick<
+    RunningNetworks,
+    'find' | 'get' | 'closed' | 'nameOf' | 'withNames' | 'absenceFrom' | 'localName' | 'byDefault'
+  >
   /** `vouch` rejects unless a trusted key signed the closure. */
   nix: { vouch(body: NixArtifactBody, network: string, signal: AbortSignal): Promise<unknown> }
 }
@@ -151,14 +154,22 @@ export async function fetchByRef(
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
   // Content requested by hash verifies itself, so it needs no record. A stranger's is ignored: it could give the content any name or type.
-  if (cid !== undefined && (catalogs.holders(cid.toString(), wanted).length === 0 || !isKnown(resolve()))) {
+  const isListed = cid !== undefined && catalogs.holders(cid.toString(), wanted).length > 0
+  if (cid !== undefined && !(isListed && isKnown(resolve()))) {
     const kept = content.pins
       .find(cid.toString(), wanted)
       .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
     const known = kept && { name: kept.name, type: kept.type }
-    const network = wanted ?? kept?.network ?? networkOfCopy(content, cid)
+    // An unlisted CID may be an earlier version of something private, about which strangers must not be asked.
+    const byDefault = isListed ? undefined : networks.byDefault()?.id
+    const network = wanted ?? kept?.network ?? networkOfCopy(content, cid) ?? byDefault ?? OPEN_NETWORK_ID
     const isReusable = reusableIn(content, network, cid)
-    const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal)
+    const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal).catch((error) => {
+      if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+      const message = networks.withNames(error.message).replace(blobOf(cid).digest, cid.toString())
+      const next = `It was looked for in ${networks.localName(network)}. For another network, add --network NAME, such as --network open.`
+      throw new AgentError('not-found', message, { cause: error, ...(network !== OPEN_NETWORK_ID && { next }) })
+    })
     return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
   }
   const entry = resolve()
@@ -209,6 +220,9 @@ function explainFailure(
       cause,
       ...(absence.next && { next: absence.next }),
     })
+  const refusal = code === 'not-found' && !isOwn ? networks.find(network).refusal('content:fetch') : undefined
+  if (refusal !== undefined)
+    return new AgentError(code, `cannot fetch ${name}: ${refusal.why}`, { cause, next: refusal.next })
   if (code === 'not-found' && !isOwn && !networks.find(network).connected().includes(peerId)) {
     const publisher = networks.nameOf(peerId, network) ?? 'its publisher'
     const id = network === OPEN_NETWORK_ID ? ` (${peerId})` : ''

@@ -18,9 +18,9 @@ export function reusableIn(content: LocalCopies, network: string, chosen?: CID):
   return (digest) => digest === root || isPinned(digest) || content.isFileIn(digest, network)
 }
 
-/** Where to fetch a CID that no member's record has, such as an earlier version: in the closed network that it came from, or else the open one. */
-export function networkOfCopy(content: LocalCopies, chosen: CID): string {
+/** The network that this node has the CID from, if any. The open one comes first: a stranger's manifest may have been passed on in a closed one. */
+export function networkOfCopy(content: LocalCopies, chosen: CID): string | undefined {
   const { digest } = blobOf(chosen)
   const networks = [...content.holdings.networksOf(digest)].filter((one) => content.isFileIn(digest, one))
-  return networks.includes(OPEN_NETWORK_ID) ? OPEN_NETWORK_ID : (networks[0] ?? OPEN_NETWORK_ID)
+  return networks.includes(OPEN_NETWORK_ID) ? OPEN_NETWORK_ID : networks[0]
 }

@@ -181,6 +181,14 @@ export class Invitations implements TokenDesk {
     return rows.filter((row) => network === undefined || row.network === network).map((row) => this.#read(row))
   }
 
+  /** The ids of the invitations that the key has used, and that another key can still use. */
+  stillOpenAfter(network: string, key: Uint8Array): string[] {
+    const use = this.#db.prepare('SELECT 1 FROM invitation_uses WHERE invitation = ? AND key = ?')
+    return this.list(network)
+      .filter(({ id, state }) => state === 'open' && use.get(id, hexOf(key)) !== undefined)
+      .map(({ id }) => id)
+  }
+
   /**
    * Deletes an invitation. Members that already used it stay.
    *

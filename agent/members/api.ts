@@ -389,6 +389,8 @@ const revokeResult = z.object({
   /** Members it revoked, which stay revoked. */
   stillOut: z.array(z.object({ peerId, name: z.string().nullable() })),
   returning: returning.optional(),
+  /** This node's invitations that it joined with, and whose tokens still work. */
+  openInvitations: z.array(z.string()).optional(),
   /** It had signed the current policy, so the previous one applies again. */
   policyEnded: z.boolean(),
   /** Connected members that have acknowledged it. */

@@ -351,6 +351,7 @@ export class MemberRequests {
         .map(({ named }) => named),
       stillOut,
       ...returning,
+      openInvitations: this.#parts.invitations.stillOpenAfter(membership.id, key),
       policyEnded: policy !== undefined && isPolicyVoid(policy, revocations),
       announcedTo: Math.max(0, (running?.connected().length ?? 0) - unconfirmed.length),
       unconfirmed,

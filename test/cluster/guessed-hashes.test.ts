@@ -128,3 +128,25 @@ it('gives a CID no versions, which the publisher of any record would choose', as
   await announce('honest', { type: 'file', cid, sizeBytes: 6, description: '', version: 2, earlier })
   expect((await user.run('get', `${cid}@1`, '--to', user.state)).stderr).toContain('a CID has no versions')
 })
+
+it('looks for a CID that nobody lists in the closed network, and says so', async () => {
+  const { stderr } = await user.run('get', fileCid(sha256('unlisted')).toString(), '--to', user.state)
+  expect(stderr).toMatch(/looked for in home.*--network open/)
+})
+
+it('fetches an earlier version by its CID from a member, and names the policy once that is denied', async () => {
+  const { entry, env } = bundle
+  await using pi = await RealAgent.start({ name: 'pi', bootstrap: [await user.address()], entry, env })
+  await pi.json('join', (await user.json<{ token: string }>('invite')).token)
+  const publish = (text: string) =>
+    user.json<{ artifact: { cid: string } }>('publish', join(folder('tax', text), 'file'))
+  const [{ artifact }] = [await publish('first'), await publish('second')]
+  await until(async () => (await pi.run('get', artifact.cid, '--to', pi.state)).code === 0, {
+    what: 'the first version',
+  })
+  await user.json('deny', 'pi', 'content:fetch', '--yes')
+  await publish('third')
+  await expect
+    .poll(async () => (await pi.run('pin', 'file@3')).stderr)
+    .toContain('the policy denies content:fetch to pi')
+})

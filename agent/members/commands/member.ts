@@ -234,6 +234,10 @@ function consequences(result: RevokeResult): string[] {
   const shown = printable(network)
   const who = printable(result.name ?? peerId)
   return [
+    ...(result.openInvitations ?? []).map(
+      (id) =>
+        `  The token that ${who} joined with still works, so it can return with a new key. To prevent that: agent invite rm ${printable(id)}`,
+    ),
     `  Images and artifacts that only ${who} published are no longer listed.`,
     '  Apps that it deployed run on, but cannot resume or fail over: `agent status` on their machines shows what to do.',
     ...(alsoOut.length === 0

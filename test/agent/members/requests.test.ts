@@ -546,3 +546,10 @@ describe('a name that the root key gives by a rename', () => {
     expect([name, labels, renews]).toEqual(['db', {}, undefined])
   })
 })
+
+it('a revocation names the invitation with which the member could return under a new key', async () => {
+  const { requests, invite } = makeNetwork()
+  const [once, reusable] = [invite('tv'), invite('ci-*', 5)]
+  const openAfter = async ({ peerId }: { peerId: string }) => (await requests.revoke(peerId, {})).openInvitations
+  expect([await openAfter(once.redeem()), await openAfter(reusable.redeem())]).toEqual([[], [reusable.id]])
+})
