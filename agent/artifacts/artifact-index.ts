@@ -6,7 +6,7 @@ import type { StatementSync } from 'node:sqlite'
 import { type ArtifactBody, type NixArtifactBody, PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import type { Key, Total } from '../catalog/record-tables.ts'
-import { RANKED_MAX, Vocabulary } from '../catalog/search-query.ts'
+import { RANKED_MAX, scoreIn, Vocabulary } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Publishers examined per name or CID. */
@@ -52,7 +52,8 @@ export type ArtifactRow = ArtifactKey & { cid: string; issued: number; expires: 
 /** `key` is `<publisher in hex>/<name>`. */
 export type PathRow = { key: string; cid: string; signer: string }
 
-export type SearchOptions = { limit: number; now: number; preferred: Uint8Array }
+/** `isFirst` puts the artifacts of `preferred` before all others, of which there can be any number. */
+export type SearchOptions = { limit: number; now: number; preferred: Uint8Array; isFirst: boolean }
 
 /** Whether a publisher's content is visible. */
 export type PublisherFilter = (publisher: Uint8Array) => boolean
@@ -208,7 +209,7 @@ export class ArtifactIndex {
    * Best match first; an empty query lists everything, newest first. Artifacts with the same name and content appear
    * once, attributed to `preferred` if it is one of their publishers.
    */
-  search(typed: string, { limit, now, preferred }: SearchOptions): ArtifactRow[] {
+  search(typed: string, { limit, now, preferred, isFirst }: SearchOptions): ArtifactRow[] {
     this.#verdicts.clear()
     const isEmpty = typed.trim() === ''
     const query = this.#vocabulary.query(typed)
@@ -216,19 +217,26 @@ export class ArtifactIndex {
     const columns = 'publisher, name, cid, issued, expires'
     const newest = (where: string) =>
       `SELECT * FROM (SELECT ${columns}, 0 AS rank FROM artifacts WHERE ${where} AND ${this.#isFound} ORDER BY issued DESC LIMIT $limit + ${RANKED_MAX})`
-    const matches = (match: string) => `SELECT * FROM (
+    const matches = (match: string, score: string, where: string) => `SELECT * FROM (
       SELECT ${columns}, score AS rank
-        FROM (SELECT rowid AS hit, bm25(artifact_words, ${WEIGHTS}) AS score FROM artifact_words WHERE artifact_words MATCH ${match})
-        CROSS JOIN artifacts ON artifact = hit WHERE ${this.#isFound} ORDER BY hit DESC LIMIT $limit + ${RANKED_MAX})`
+        FROM (SELECT rowid AS hit, ${score} AS score FROM artifact_words WHERE artifact_words MATCH ${match})
+        CROSS JOIN artifacts ON artifact = hit WHERE ${where} AND ${this.#isFound} ORDER BY hit DESC LIMIT $limit + ${RANKED_MAX})`
     // Names are searched separately, so that a word that is common in descriptions does not hide them.
-    const found = isEmpty
-      ? newest("$query = ''")
-      : [newest('name = $typed'), matches("'name : (' || $query || ')'"), matches('$query')].join(' UNION ALL ')
+    const partsOf = (whose: string) =>
+      isEmpty
+        ? [newest(`$query = '' AND ${whose}`)]
+        : [
+            newest(`name = $typed AND ${whose}`),
+            matches("'name : (' || $query || ')'", `bm25(artifact_words, ${WEIGHTS})`, whose),
+            matches('$query', scoreIn('artifact_words', WEIGHTS, 'description'), whose),
+          ]
+    const hasFirst = isFirst && this.has(preferred)
+    const found = ['TRUE', ...(hasFirst ? ['publisher = $preferred'] : [])].flatMap(partsOf).join(' UNION ALL ')
     const sql = `
       SELECT ${columns} FROM (
         SELECT *, row_number() OVER (PARTITION BY name, cid ORDER BY publisher = $preferred DESC, rank, issued DESC) AS nth
           FROM (${found})
-      ) WHERE nth = 1 ORDER BY name = $typed DESC, rank, issued DESC, name LIMIT $limit`
+      ) WHERE nth = 1 ORDER BY ${hasFirst ? 'publisher = $preferred DESC,' : ''} name = $typed DESC, rank, issued DESC, name LIMIT $limit`
     return this.#statement(sql).all({ query, limit, now, preferred, typed: typed.trim() }) as ArtifactRow[]
   }
 

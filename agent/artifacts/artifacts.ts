@@ -81,6 +81,9 @@ export type Meaning = Pick<Artifact, 'cid' | 'name' | 'nodeName' | 'isOwn' | 'is
   publisher: Uint8Array
 }
 
+/** What several matches must have in common. Anyone can copy a record's CID, and then choose its earlier and later versions. */
+export type SettledBy = 'content' | 'publisher'
+
 export type ArtifactsOptions = {
   db: Database
   records: Pick<
@@ -207,7 +210,12 @@ export class Artifacts implements Disposable {
     this.#updateNames()
     const wanted = Math.min(limit, SEARCH_LIMIT_MAX)
     const { publisher: preferred } = this.#records
-    const rows = this.#index.search(words, { limit: wanted + 1, now: this.#records.now(), preferred })
+    const rows = this.#index.search(words, {
+      limit: wanted + 1,
+      now: this.#records.now(),
+      preferred,
+      isFirst: !this.#records.isClosed,
+    })
     return { artifacts: rows.slice(0, wanted).map((row) => this.#meaningOf(row)), truncated: rows.length > wanted }
   }
 
@@ -216,8 +224,8 @@ export class Artifacts implements Disposable {
    * same content, prefers this node's, then the newest.
    * @throws {AgentError} `not-found`; `usage` if the name is ambiguous.
    */
-  resolve(ref: string): Artifact {
-    const meant = theOne(ref, this.meanings(ref))
+  resolve(ref: string, by: SettledBy = 'content'): Artifact {
+    const meant = theOne(ref, this.meanings(ref), by)
     const artifact = meant && this.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)
@@ -386,16 +394,20 @@ export class Artifacts implements Disposable {
 
 /**
  * Picks this node's match for a reference, or else the first, if any. `networkOf` names a match's network, where they differ.
- * @throws {AgentError} `usage` if the matches differ in content.
+ * @throws {AgentError} `usage` if the matches differ in what they are settled by.
  */
 export function theOne(
   ref: string,
   meanings: readonly Meaning[],
+  by: SettledBy,
   networkOf?: (meaning: Meaning) => string | undefined,
 ): Meaning | undefined {
   const [first] = meanings
-  if (first === undefined || meanings.every(({ cid }) => cid === first.cid))
-    return meanings.find(({ isOwn }) => isOwn) ?? first
+  if (first === undefined) return undefined
+  const own = meanings.find(({ isOwn }) => isOwn)
+  const isRival = ({ cid, publisher }: Meaning) =>
+    cid !== first.cid || (by === 'publisher' && own === undefined && Buffer.compare(publisher, first.publisher) !== 0)
+  if (!meanings.some(isRival)) return own ?? first
   const fullName = (one: Meaning) => {
     const isShared = meanings.some(
       (other) => other !== one && other.network === one.network && other.nodeName === one.nodeName,
@@ -414,6 +426,11 @@ export function theOne(
   throw new AgentError('usage', `${ref} is ambiguous: ${listed.join(', ')}${more}`, {
     next: `Say which one you mean, for example \`${example}\`.`,
   })
+}
+
+/** Whether using an artifact counts in its publisher's favour. Copying another's record must earn nothing. */
+export function isCredited(ref: string, { peerId }: Artifact, holders: readonly string[]): boolean {
+  return ref.startsWith(`${peerId}/`) || holders.every((one) => one === peerId)
 }
 
 export function unknownArtifact(ref: string, similar: readonly string[] = []): AgentError {

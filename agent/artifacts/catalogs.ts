@@ -18,6 +18,7 @@ import {
   type Candidate,
   type Claim,
   type Meaning,
+  type SettledBy,
   theOne,
   unknownArtifact,
 } from './artifacts.ts'
@@ -76,7 +77,7 @@ export class Catalogs {
    *
    * @throws {AgentError} `not-found`, also when only strangers use the name and the open network was not specified; `usage` when it is ambiguous.
    */
-  resolve(ref: string, network?: string): Artifact {
+  resolve(ref: string, network?: string, by: SettledBy = 'content'): Artifact {
     const byDefault = this.#joined.byDefault()
     const isExact = network !== undefined || byDefault === undefined || cidOf(ref) !== undefined
     const at = ref.lastIndexOf('/') + 1
@@ -110,7 +111,7 @@ export class Catalogs {
       one.network !== OPEN_NETWORK_ID ? 0 : closed.some(({ members }) => members.isMember(one.publisher)) ? 1 : 2
     meanings.sort((a, b) => rankOf(a) - rankOf(b) || b.issued - a.issued)
     const areSeveral = new Set(meanings.map((one) => one.network)).size > 1
-    const meant = theOne(ref, meanings, areSeveral ? (one) => this.#networks.get(one.network)?.name : undefined)
+    const meant = theOne(ref, meanings, by, areSeveral ? (one) => this.#networks.get(one.network)?.name : undefined)
     const artifact = meant && this.open(meant)
     if (artifact) return artifact
     throw unknownArtifact(ref)
@@ -173,8 +174,8 @@ export class Catalogs {
 }
 
 /**
- * Ranks are not comparable across networks (a word is rare in one and common in another), so the lists are interleaved. Exact name matches come
- * first, or the newest when there is no query; strangers' artifacts lose ties.
+ * Ranks are not comparable across networks (a word is rare in one and common in another), so the lists are interleaved. Strangers' artifacts
+ * come last. Otherwise exact name matches come first, or the newest when there is no query.
  */
 function mergedBestFirst(words: string, lists: readonly Meaning[][]): Meaning[] {
   const typed = words.trim()
@@ -183,8 +184,8 @@ function mergedBestFirst(words: string, lists: readonly Meaning[][]): Meaning[] 
     artifact.name === typed ? -1 : typed === '' ? 0 : place
   ranked.sort(
     (a, b) =>
-      order(a) - order(b) ||
       Number(isFromStranger(a.artifact)) - Number(isFromStranger(b.artifact)) ||
+      order(a) - order(b) ||
       b.artifact.issued - a.artifact.issued,
   )
   return ranked.map(({ artifact }) => artifact)

@@ -44,7 +44,7 @@ import type { PinnedArtifact } from '../content/store/pins.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices } from '../slices.ts'
-import type { Artifact } from './artifacts.ts'
+import { type Artifact, isCredited } from './artifacts.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
 import { type LocalCopies, networkOfCopy, reusableIn } from './local-copies.ts'
@@ -145,7 +145,7 @@ export async function fetchByRef(
   const cid = cidIn(ref)
   const resolve = () => {
     try {
-      return resolveVersion(ref, (named) => catalogs.resolve(named, wanted))
+      return resolveVersion(ref, (named, by) => catalogs.resolve(named, wanted, by))
     } catch (error) {
       if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
       throw offeringPin(error, content.pins.find(ref, wanted, catalogs).at(-1), networks)
@@ -189,7 +189,7 @@ export async function fetchByRef(
     { ...deps, ...size, ...reuse, sources: withPublisher, network, name, type: body.type, also },
     signal,
   ).catch(fail)
-  networks.get(network)?.records.noteUse(entry.peerId)
+  if (isCredited(ref, entry, catalogs.holders(entry.cid, network))) networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
 }

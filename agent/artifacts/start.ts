@@ -86,7 +86,9 @@ export function startArtifacts({ log }: Context, deps: ArtifactsDeps): Part {
       }
     },
     history: (ref, network) => ({
-      versions: versionsOf(catalogs.resolve(ref, networks.idOf(network))).map((one) => viewOf(one, networks)),
+      versions: versionsOf(catalogs.resolve(ref, networks.idOf(network), 'publisher')).map((one) =>
+        viewOf(one, networks),
+      ),
     }),
     async fetch(ref, onProgress, signal, network, isLazy = false) {
       try {

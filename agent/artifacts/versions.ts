@@ -9,7 +9,7 @@ import { PUBLICATION_PIN, publicationKey } from '../content/publication-key.ts'
 import type { BlobIndex } from '../content/store/blob-index.ts'
 import { AgentError } from '../error.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
-import type { Artifact } from './artifacts.ts'
+import type { Artifact, SettledBy } from './artifacts.ts'
 import { cidOf } from './cid-text.ts'
 
 const SCHEMA = [
@@ -35,15 +35,15 @@ export function versionsOf(artifact: Artifact): Artifact[] {
 }
 
 /** Resolves a reference that may end in `@version`. @throws {AgentError} `not-found`, `usage` */
-export function resolveVersion(ref: string, resolve: (ref: string) => Artifact): Artifact {
+export function resolveVersion(ref: string, resolve: (ref: string, by: SettledBy) => Artifact): Artifact {
   const [, name, version] = /^(.+)@(\d+)$/.exec(ref) ?? []
-  if (name === undefined) return resolve(ref)
+  if (name === undefined) return resolve(ref, 'content')
   // Whoever publishes a record for that CID would choose the content.
   if (cidOf(name) !== undefined)
     throw new AgentError('usage', 'a CID has no versions', {
       next: `Leave out @${version}, or use the artifact's name.`,
     })
-  const found = versionsOf(resolve(name)).find(({ body }) => versionOf(body) === Number(version))
+  const found = versionsOf(resolve(name, 'publisher')).find(({ body }) => versionOf(body) === Number(version))
   if (found) return found
   throw new AgentError('not-found', `${name} has no version ${version}`, {
     next: `\`agent history ${name}\` lists its versions.`,

@@ -12,6 +12,8 @@ const WORDS_MAX = 16
 const QUERY_LENGTH_MAX = 500
 /** A common word matches much of a large catalog, and ranking is slow, so only the newest matches are ranked: this many more than requested. */
 export const RANKED_MAX = 250
+/** Ranking visits every occurrence of a word once for each term of the query, and publishers choose the text. Entries with more come last. */
+const RANKED_BYTES_MAX = 1_024
 /** A word with this many matches fills the screen without being widened. */
 const ENOUGH_MATCHES = 50
 /** Shorter words are part of too many others, and longer ones are ids. */
@@ -51,6 +53,11 @@ export function queryOf(typed: string, widen: (word: string) => string[] = () =>
     ])
     .map((terms) => `(${terms.join(' OR ')})`)
     .join(' AND ')
+}
+
+/** SQL for a match's score, lowest first. `column` is the one with free text. */
+export function scoreIn(table: string, weights: string, column: string): string {
+  return `iif(octet_length(${table}.${column}) > ${RANKED_BYTES_MAX}, 0, bm25(${table}, ${weights}))`
 }
 
 /** A folder's record has the words of its file names in no useful order, so `IMG_12.jpg` cannot match as a phrase. */
@@ -122,7 +129,10 @@ export class Vocabulary {
 /** The distinct matches of a pattern, each preceded by its second group: the start of the word, which a lookbehind finds fastest. */
 function wordsIn(text: string, pattern: string): string[] {
   const matches = text.matchAll(new RegExp(pattern, 'g')).take(OCCURRENCES_MAX)
-  return [...new Set(matches.map(([match, , start = '']) => start + match))].slice(0, ALTERNATIVES_MAX)
+  // FTS5 ignores accents, and would count each occurrence once for every spelling.
+  const plain = (word: string) => word.normalize('NFKD').replace(/\p{M}/gu, '').toUpperCase()
+  const words = new Set(matches.map(([match, , start = '']) => start + match))
+  return [...new Map(words.values().map((word) => [plain(word), word])).values()].slice(0, ALTERNATIVES_MAX)
 }
 
 /** Patterns for the word with one letter wrong, extra, missing, or swapped with the next. */

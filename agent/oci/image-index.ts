@@ -13,7 +13,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
 import type { Key } from '../catalog/record-tables.ts'
-import { RANKED_MAX, Vocabulary } from '../catalog/search-query.ts'
+import { RANKED_MAX, scoreIn, Vocabulary } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Records examined per publisher and subject, or per digest. */
@@ -292,9 +292,9 @@ export class ImageIndex {
       AND NOT EXISTS (SELECT 1 FROM image_tags later INDEXED BY image_tags_by_tag
         WHERE later.repository = image_tags.repository AND later.tag = image_tags.tag AND ${counts('later')}
           AND (later.moved, later.publisher) > (image_tags.moved, image_tags.publisher) AND may_push(later.publisher, later.repository))`
-    const matches = (match: string) => `SELECT * FROM (
+    const matches = (match: string, score: string) => `SELECT * FROM (
       SELECT image AS hit, score
-        FROM (SELECT rowid AS word, bm25(image_words, ${WEIGHTS}) AS score FROM image_words WHERE image_words MATCH ${match})
+        FROM (SELECT rowid AS word, ${score} AS score FROM image_words WHERE image_words MATCH ${match})
         CROSS JOIN image_tags ON image = word WHERE ${isFound}
         ORDER BY word DESC LIMIT $wanted + ${RANKED_MAX})`
     // Each part reads an index in order, whereas sorting by publisher would read every tag.
@@ -302,10 +302,14 @@ export class ImageIndex {
       (whose) =>
         `SELECT * FROM (SELECT ${COLUMNS} FROM image_tags WHERE ${isFound} ${whose} ORDER BY moved DESC, repository, tag LIMIT -1)`,
     )
+    // Strangers choose the text, and pages cover too many rows to rank it.
+    const isRanked = first === undefined || wanted <= RANKED_MAX
+    const byRepository = matches("'repository : (' || $query || ')'", isRanked ? `bm25(image_words, ${WEIGHTS})` : '-1')
+    const byAny = matches('$query', isRanked ? scoreIn('image_words', WEIGHTS, 'labels') : '0')
     // Repositories are searched separately, so that a word that is common in labels does not hide them.
     const sql = isEmpty
       ? `${newest.join(' UNION ALL ')} LIMIT -1 OFFSET $after`
-      : `SELECT ${COLUMNS} FROM (${matches("'repository : (' || $query || ')'")} UNION ALL ${matches('$query')})
+      : `SELECT ${COLUMNS} FROM (${byRepository} UNION ALL ${byAny})
            CROSS JOIN image_tags ON image = hit GROUP BY hit ORDER BY min(score), moved DESC, repository, tag LIMIT -1 OFFSET $after`
     const values = isEmpty ? first && { first } : { query, wanted }
     return this.#statement(sql).iterate({ ...values, now, after }) as IteratorObject<ImageRow>

@@ -90,7 +90,7 @@ export function startPeers({ config, log }: Context<MeshConfig>, deps: PeersDeps
       }),
     checks() {
       const byPeer = new Map(
-        networks.list().flatMap(({ nodes }) => nodes.list().map((node) => [node.peerId, node.version])),
+        networks.closed().flatMap(({ nodes }) => nodes.list().map((node) => [node.peerId, node.version])),
       )
       byPeer.delete(host.peerId)
       return peerChecks({

@@ -125,7 +125,7 @@ async function write(
     const { sizeBytes, changes, ...placed } = await receiveFolder(session, artifact, parts[0], { ...how, statedBytes })
     return { artifact: { ...artifact, sizeBytes }, files: [placed], changes }
   }
-  const update = how.update ? { earlier: await versionDigests(session, how), onKept: how.onKept } : undefined
+  const update = how.update ? { earlier: await versionDigests(session, artifact, how), onKept: how.onKept } : undefined
   const destination = { name: artifact.name, directory: how.to, update }
   const sizeBytes = parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   return { artifact: { ...artifact, sizeBytes }, files: await placeParts(session, parts, destination, how.signal) }
@@ -146,9 +146,15 @@ async function isCid(ref: string): Promise<boolean> {
   return parseCid(ref) !== undefined
 }
 
-async function versionDigests({ client }: Session, { ref, network }: Wanted): Promise<string[]> {
+async function versionDigests(
+  { client }: Session,
+  { publisher }: FetchedArtifact,
+  { ref, network }: Wanted,
+): Promise<string[]> {
   const { CID } = await import('multiformats/cid')
-  const { versions } = await client.get<History>('history', { ref: ref.replace(VERSION_SUFFIX, ''), network })
+  // Several machines may publish the same content under this name.
+  const named = publisher ? `${publisher.peerId}/${nameIn(ref)}` : ref.replace(VERSION_SUFFIX, '')
+  const { versions } = await client.get<History>('history', { ref: named, network })
   return versions.map(({ cid }) => Buffer.from(CID.parse(cid).multihash.digest).toString('hex'))
 }
 

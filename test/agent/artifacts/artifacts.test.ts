@@ -3,7 +3,8 @@
 import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { ArtifactIndex } from '../../../agent/artifacts/artifact-index.ts'
-import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts } from '../../../agent/artifacts/artifacts.ts'
+import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts, isCredited } from '../../../agent/artifacts/artifacts.ts'
+import { resolveVersion } from '../../../agent/artifacts/versions.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
 import { queryOf, RANKED_MAX, Vocabulary } from '../../../agent/catalog/search-query.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
@@ -95,6 +96,35 @@ describe('this node’s artifacts', () => {
     expect(view.names('')).toEqual([])
     view.artifacts.announce(cid, fileBody('1'))
     expect(view.names('')).toEqual([cid])
+  })
+
+  it('has no versions or followers by a name whose record another publisher has copied', () => {
+    using view = makeView()
+    for (const key of [alice, bob]) view.hear(key, 'tool', fileBody('1'))
+    const resolve = (ref: string) => resolveVersion(ref, (named, by) => view.artifacts.resolve(named, by))
+    const copied = resolve('tool')
+    expect(isCredited('tool', copied, view.artifacts.holders(copied.cid))).toBe(false)
+    expect(() => resolve('tool@1')).toThrow('is ambiguous')
+    expect(resolve(`${alice.peerId}/tool@1`).peerId).toBe(alice.peerId)
+  })
+
+  it('is found first, however many strangers publish under the word', () => {
+    using view = makeView()
+    view.artifacts.announce('backup-2026.tar', fileBody('1'))
+    view.hear(bob, 'backup', fileBody('2'))
+    for (let nth = 0; nth < RANKED_MAX + 50; nth++) view.hear(alice, `backup.${nth}`, fileBody('2'), nth + 1)
+    expect([view.names('backup', 2), view.names('', 1)]).toEqual([['backup-2026.tar', 'backup'], ['backup-2026.tar']])
+  })
+
+  it('is found quickly among repetitions and spellings that only FTS5 takes for one word', () => {
+    using view = makeView()
+    const folder = { type: 'folder', cid: manifestCid(Buffer.from('f')), sizeBytes: 1, description: '' }
+    for (let nth = 0; nth < 100; nth++)
+      view.hear(alice, `f${nth}`, { ...folder, fileWords: 'anix\u0483'.repeat(6_500) }, nth + 1)
+    view.hear(bob, 'z', fileBody('1', [...'àáâãäåāăąǎǟǻȁȃȧḁạảấầẩẫậắ'].map((letter) => `${letter}nix`).join(' ')))
+    const before = process.threadCpuUsage()
+    expect(view.names('nix', 200)).toHaveLength(101)
+    expect(process.threadCpuUsage(before).user).toBeLessThan(500_000)
   })
 
   it('cannot be described at too great length', () => {
