@@ -14,7 +14,11 @@ const NLM_F_REQUEST = 1
 const NLM_F_DUMP = 0x300
 const NLMSG_DONE = 3
 const IPPROTO = { tcp: 6, udp: 17 }
-const TCP_LISTEN = 10
+/**
+ * ESTABLISHED, FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT, LAST_ACK and CLOSING. Once a client is gone, the kernel reports another user's socket on its port
+ * instead: one that listens, or one that is still connecting.
+ */
+const CONNECTED_STATES = [1, 4, 5, 8, 9, 11]
 const LOOPBACK_DEVICE = 1
 /** Offsets in nlmsghdr and the inet_diag_req_v2 after it. */
 const REQUEST = { type: 4, flags: 6, family: 16, protocol: 17, ports: 24, from: 28, to: 44, device: 60, cookie: 64 }
@@ -75,8 +79,8 @@ function ask(fd: number, request: Buffer): boolean {
 
 function ownerOf(fd: number, protocol: number, first: End, second: End): number | undefined {
   if (!ask(fd, requestFor(protocol, first, second))) return undefined
-  // If the client is gone, the kernel reports a server that listens on its port.
-  const isFound = reply.readUInt16LE(REPLY.type) === SOCK_DIAG_BY_FAMILY && reply[REPLY.state] !== TCP_LISTEN
+  const isConnected = protocol === IPPROTO.udp || CONNECTED_STATES.includes(reply.readUInt8(REPLY.state))
+  const isFound = reply.readUInt16LE(REPLY.type) === SOCK_DIAG_BY_FAMILY && isConnected
   return isFound && reply.readUInt32LE(REPLY.inode) !== 0 ? reply.readUInt32LE(REPLY.uid) : undefined
 }
 

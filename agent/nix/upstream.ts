@@ -8,6 +8,7 @@
  */
 import { performance } from 'node:perf_hooks'
 import { setTimeout as delay } from 'node:timers/promises'
+import { seemsToHaveToken } from '../config/url-token.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { type OutboundRequest, type OutboundResponse, PROGRESS_BYTES_MIN, send } from '../outbound.ts'
 import { type ForeignNarinfo, NARINFO_BYTES_MAX } from './narinfo.ts'
@@ -89,9 +90,9 @@ export class Upstream implements Disposable {
     return this.state === 'resting' || isRefused ? this.#reason : undefined
   }
 
-  /** Whether there are credentials for it. Requests carry them only if their `withLogin` says so. */
+  /** Whether there are credentials for it. Requests carry those from netrc only if their `withLogin` says so. */
   async hasLogin(): Promise<boolean> {
-    return (await this.#netrc?.authorization(new URL(this.url).hostname)) !== undefined
+    return seemsToHaveToken(this.url) || (await this.#netrc?.authorization(new URL(this.url).hostname)) !== undefined
   }
 
   /**

@@ -15,6 +15,7 @@
 import type { Digest } from '../../protocols/artifact/artifact.ts'
 import { untilAborted } from '../abort.ts'
 import { decompressed, hasXzProgram } from '../compression.ts'
+import { seemsToHaveToken } from '../config/url-token.ts'
 import type { BlobStore } from '../content/content.ts'
 import type { SharedFetches } from '../content/fetch/shared-fetches.ts'
 import { UnattendedDownloads } from '../content/unattended-downloads.ts'
@@ -124,9 +125,9 @@ export class Upstreams implements AsyncDisposable {
     return access === 'private' || (access === 'unknown' && this.#arrivingPrivately.has(digest))
   }
 
-  /** Without a netrc file, all callers share their misses and downloads. */
+  /** Without any login, all callers share their misses and downloads. */
   #usesLogins(mayPush: boolean): boolean {
-    return mayPush && this.#init.netrc !== undefined
+    return mayPush && (this.#init.netrc !== undefined || this.#all.some(({ url }) => seemsToHaveToken(url)))
   }
 
   async #find(query: Query, refusals: string[]): Promise<Found | undefined> {
@@ -347,8 +348,11 @@ export class Upstreams implements AsyncDisposable {
       }
     } catch (error) {
       if (!signal.aborted) {
-        refusals.push(`${upstream.host}: ${reasonOf(error)}`)
-        log.debug({ url: upstream.url, hashPart, reason: reasonOf(error) }, 'upstream.refused')
+        // What is quoted from the response may repeat the URL's path.
+        const reason =
+          new URL(upstream.url).pathname === '/' ? reasonOf(error) : reasonOf(error).replace(/".*"/s, '"..."')
+        refusals.push(`${upstream.host}: ${reason}`)
+        log.debug({ url: upstream.url, hashPart, reason }, 'upstream.refused')
       }
       const isOutage = !signal.aborted && error instanceof AgentError && error.code === 'failed'
       return isOutage && !isPrivate ? 'down' : 'refused'

@@ -23,17 +23,21 @@ export function isOwnPort({ host, port }: Place, ports: readonly (number | undef
 
 /** Whether a connection to `place` reaches a listener that is bound to `bound`. */
 export function reaches(place: Place, bound: Place): boolean {
-  if (bound.host === '0.0.0.0' || bound.host === '::') return isOwnPort(place, [bound.port])
+  if (['0.0.0.0', '::'].includes(plainOf(bound.host))) return isOwnPort(place, [bound.port])
   return place.port === bound.port && addressOf(place.host) === addressOf(bound.host)
 }
 
 /** The address that a connection to the host arrives at, in its shortest form and without a zone (`%eth0`). */
 export function addressOf(host: string): string {
-  const bare = host.toLowerCase().replace(/%.*/, '')
-  const shortest = isIP(bare) === 6 ? new SocketAddress({ address: bare, family: 'ipv6' }).address : bare
-  const plain = shortest.replace(/^::ffff:/, '')
+  const plain = plainOf(host)
   if (plain === '::') return '::1'
   return plain === 'localhost' || plain === '0.0.0.0' ? '127.0.0.1' : plain
+}
+
+function plainOf(host: string): string {
+  const bare = host.toLowerCase().replace(/%.*/, '')
+  const shortest = isIP(bare) === 6 ? new SocketAddress({ address: bare, family: 'ipv6' }).address : bare
+  return shortest.replace(/^::ffff:/, '')
 }
 
 export function ownPortReason({ host, port }: Place): string {

@@ -5,15 +5,13 @@ import type { Check } from '../../api/schemas.ts'
 import { holderOf } from '../../bound-sockets.ts'
 import type { LoadedConfig } from '../../config/config.ts'
 import { filesEnvironment, SERVICE_CONFIG } from '../../config/paths.ts'
+import { seemsToHaveToken } from '../../config/url-token.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import type { Config } from '../../keys.ts'
 import { loadConfig } from '../../keys.ts'
 import { workOnState } from '../../state-work.ts'
 import { listsAddress, SOCKET_UNITS } from '../../systemd/socket-unit.ts'
 import { thisMachine } from './machine.ts'
-
-/** A part of a URL's path that looks like a token: long, with both letters and digits. */
-const TOKEN_PATTERN = /(?=\w*\d)(?=\w*[a-z])\w{16}/i
 
 export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> } {
   const name = 'configuration'
@@ -30,9 +28,9 @@ export function checkConfig(): { checks: Check[]; config?: LoadedConfig<Config> 
 
 /** The configuration refuses passwords and queries in URLs, but some servers take a token in the path. */
 function checkTokens({ file, values: { upstreams, registries } }: LoadedConfig<Config>): Check[] {
-  const url = [...upstreams, ...registries].map((one) => new URL(one)).find((one) => TOKEN_PATTERN.test(one.pathname))
+  const url = [...upstreams, ...registries].find(seemsToHaveToken)
   if (!file || url === undefined || (statSync(file).mode & 0o004) === 0) return []
-  const message = `the URL for ${url.host} seems to contain a token, and every user can read ${file}`
+  const message = `the URL for ${new URL(url).host} seems to contain a token, and every user can read ${file}`
   const next =
     file === SERVICE_CONFIG
       ? `Logins belong in /etc/credstore/undernet.netrc (Nix caches) or undernet.registry-auth. If the token must be in the URL, run \`sudo chgrp undernet ${file} && sudo chmod 640 ${file}\`.`

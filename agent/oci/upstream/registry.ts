@@ -10,6 +10,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { z } from 'zod'
 import { safeParseAs } from '../../../protocols/schema.ts'
 import { withTimeout } from '../../abort.ts'
+import { seemsToHaveToken } from '../../config/url-token.ts'
 import { AgentError, reasonOf } from '../../error.ts'
 import { textMap } from '../../json.ts'
 import type { Log } from '../../log.ts'
@@ -51,6 +52,7 @@ const ACCEPT = [
 const PAGES_MAX = 100
 /** Referrers of one manifest. */
 const DESCRIPTORS_MAX = 1_000
+const FOR_PUSHERS = 'The agent uses its credentials only for root and for users with access to its socket.'
 
 const descriptor = z.object({
   mediaType: z.string().max(255),
@@ -228,6 +230,9 @@ export class UpstreamRegistry {
       throw new OciError('UNAVAILABLE', `${this.prefix} is temporarily skipped because ${this.#reason}`, {
         retryAfterMs: this.#restsUntil - this.#now(),
       })
+    const hasToken = seemsToHaveToken(this.url)
+    if (hasToken && this.#auth === undefined)
+      throw new AgentError('not-allowed', `the URL of ${this.prefix} seems to contain a token`, { next: FOR_PUSHERS })
     const signal = withTimeout(ANSWER_MS_MAX, request.signal)
     try {
       let token = this.#tokenFor(repository)
@@ -242,8 +247,9 @@ export class UpstreamRegistry {
         token = fresh
         response = await this.#send(repository, request, token, signal)
       }
-      if (response.ok && token?.isPrivate) this.#onPrivate?.(repository)
-      return this.#judge(response, token?.isPrivate ?? false)
+      const isPrivate = hasToken || (token?.isPrivate ?? false)
+      if (response.ok && isPrivate) this.#onPrivate?.(repository)
+      return this.#judge(response, isPrivate)
     } catch (error) {
       request.signal.throwIfAborted()
       if (error instanceof AgentError) throw error
@@ -269,10 +275,7 @@ export class UpstreamRegistry {
     }
     if (status === 401 || status === 403) {
       throw new AgentError('not-allowed', `${this.prefix} denied access (HTTP ${status})`, {
-        next:
-          this.#auth === undefined
-            ? 'The agent uses its credentials only for root and for users with access to its socket.'
-            : `Log in: podman login ${this.prefix}`,
+        next: this.#auth === undefined ? FOR_PUSHERS : `Log in: podman login ${this.prefix}`,
       })
     }
     throw this.#errorFor(response)

@@ -1,5 +1,7 @@
 /** Who is at the other end of a loopback connection, by the kernel's word. */
+import { spawn } from 'node:child_process'
 import { once } from 'node:events'
+import { readFileSync } from 'node:fs'
 import { createConnection, createServer, type Socket, type TcpNetConnectOpts } from 'node:net'
 import { setImmediate } from 'node:timers/promises'
 import { afterEach, describe, expect, it } from 'vitest'
@@ -41,6 +43,28 @@ it('shares one read of the socket table among callers, but never a read that beg
   const later = connectedUsers()
   expect(new Set(await Promise.all(together)).size).toBe(1)
   expect(await later).not.toBe(await together[0])
+})
+
+it('takes no socket for the caller that is still connecting: it may have the port of a caller that vanished', async () => {
+  const neverAccepts = `const server = net.createServer().listen({ host: '127.0.0.1', backlog: 1, port: 0 }, () => {
+    fs.writeSync(1, String(server.address().port))
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 60_000)
+  })`
+  using server = spawn(process.execPath, ['-e', neverAccepts])
+  const port = Number(String(await once(server.stdout, 'data')))
+  const dial = (localAddress: string) => {
+    const client = createConnection({ host: '127.0.0.1', port, localAddress, localPort: port })
+    stack.push(() => client.destroy())
+    return client.on('error', () => undefined)
+  }
+  const ownerAt = (remoteAddress: string) =>
+    ownerOfClient({ remoteAddress, remotePort: port, localAddress: '127.0.0.1', localPort: port } as Socket)
+  // These two fill the queue.
+  for (const address of ['127.0.0.2', '127.0.0.3']) await once(dial(address), 'connect')
+  dial('127.0.0.4')
+  const synSent = new RegExp(`0400007F:${port.toString(16).padStart(4, '0')} \\S+ 02 `, 'i')
+  await expect.poll(() => readFileSync('/proc/self/net/tcp', 'latin1')).toMatch(synSent)
+  expect([await ownerAt('127.0.0.3'), await ownerAt('127.0.0.4')]).toEqual([process.getuid?.(), undefined])
 })
 
 describe('a caller', () => {

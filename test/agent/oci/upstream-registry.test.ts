@@ -72,6 +72,18 @@ function withTokens({ isPrivate }: { isPrivate: boolean }) {
 }
 
 describe('tokens', () => {
+  it('in the URL are a login: not for everybody, and what they fetch is private', async () => {
+    answer = (_, response) => response.writeHead(200, { 'docker-content-digest': digest, 'content-length': '2' }).end()
+    const marked: string[] = []
+    const init = { url: `${url}/tok9SECRETa1b2c3d4`, prefix: 'corp', log, onPrivate: (one: string) => marked.push(one) }
+    await expect(new UpstreamRegistry({ ...init, auth: undefined }).head(path, { tag }, never)).rejects.toThrow('token')
+    expect(asked).toEqual([])
+    await new UpstreamRegistry({ ...init, auth: { find: async () => undefined } }).head(path, { tag }, never)
+    expect(marked).toEqual([path])
+    using cache = new Upstream(init.url)
+    expect(await cache.hasLogin()).toBe(true)
+  })
+
   it('are asked for in nobody’s name, and that is enough for what everybody may have', async () => {
     answer = withTokens({ isPrivate: false })
     expect(await registry.head(path, { tag }, never)).toEqual({

@@ -47,5 +47,5 @@ it('of a forward are own only at its address', () => {
   const hosts = ['127.0.0.1', 'localhost', '0.0.0.0', '::ffff:127.0.0.1', '127.0.0.2', '192.0.2.7']
   const reaching = (bound: string) => hosts.filter((host) => reaches({ host, port: 80 }, { host: bound, port: 80 }))
   expect(reaching('127.0.0.1')).toEqual(hosts.slice(0, 4))
-  expect(reaching('::')).toEqual(hosts.slice(0, 5))
+  for (const any of ['::', '0::0', '::ffff:0.0.0.0']) expect(reaching(any)).toEqual(hosts.slice(0, 5))
 })
