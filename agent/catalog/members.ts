@@ -10,7 +10,7 @@
  */
 
 import { hexOf } from '../../protocols/hex.ts'
-import type { Chain, Member, RevocationCheck } from '../../protocols/membership/certificate.ts'
+import { type Chain, isLetInBy, type Member, type RevocationCheck } from '../../protocols/membership/certificate.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
 import { looksLikeId } from '../../protocols/membership/words.ts'
 import {
@@ -217,11 +217,15 @@ export class Members implements Names, Disposable {
     this.#timer = setTimeout(() => this.sweep(), Math.max(nextEnd - now, SWEEP_MS_MIN)).unref()
   }
 
-  /** A delegate's members may take half of the room that the others leave, so that it cannot keep out those of the root key or another delegate. */
-  #hasRoomFor({ chain, issuer }: MemberView): boolean {
+  /** A delegate's members may take half of the room that the others leave, whoever has renewed them, so that it cannot keep out those of the root key. */
+  #hasRoomFor({ chain }: MemberView): boolean {
     const free = PUBLISHERS_MAX - this.#members.size
-    if (chain.delegation === undefined || this.#members.size < free) return true
-    return this.#members.values().reduce((count, one) => count + Number(sameBytes(one.issuer, issuer)), 0) < free
+    if (this.#members.size < free) return true
+    const countFor = (delegate: Uint8Array) =>
+      this.#members.values().reduce((count, one) => count + Number(isLetInBy(one.chain, delegate)), 0)
+    const { issuer, renews = [] } = chain.statement
+    const delegates = [...(chain.delegation ? [issuer] : []), ...renews.map((one) => one.issuer)]
+    return delegates.every((delegate) => countFor(delegate) < free)
   }
 
   #revoked(): void {

@@ -9,7 +9,7 @@
 
 import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
-import { type Chain, type Delegation, excessIn } from '../../protocols/membership/certificate.ts'
+import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
 import { isKept, isSelfRevocation, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
@@ -152,10 +152,6 @@ export function labelsDespite(
 /** This node stays a member even if the revoked key admitted it. */
 export function ownIfLetIn({ chain }: Membership, key: Uint8Array): Chain[] {
   return isLetInBy(chain, key) ? [chain] : []
-}
-
-function isLetInBy({ statement }: Chain, key: Uint8Array): boolean {
-  return [statement, ...(statement.renews ?? [])].some(({ issuer }) => sameBytes(issuer, key))
 }
 
 /**

@@ -37,8 +37,8 @@ import type { NetworkRows, StatementKind } from './network-rows.ts'
 import { peerIdOf } from './peer-id.ts'
 
 /**
- * The newest policy from the root and from each delegation is kept as a fallback in case an issuer is revoked. Few members may set
- * policies; beyond this limit the oldest are dropped.
+ * The newest policy from the root and from each delegation is kept as a fallback in case an issuer is revoked. Beyond this limit, an
+ * issuer's oldest are dropped. It is per issuer, or one could push out another's.
  */
 const POLICIES_KEPT_MAX = 16
 /** How far ahead a delegate may date a policy. Its successors must be dated later still, which shuts out delegations that end sooner. */
@@ -339,12 +339,14 @@ export class Membership {
     const policy = decodePolicy(Uint8Array.from(bytes), this.network, NOTHING_VOID)
     if (policy.delegation !== undefined && policy.statement.issued > this.#options.now() + POLICY_AHEAD_MS_MAX)
       throw new WireError('refused', "a delegate's policy is dated more than a day ahead")
+    // What the root key has voided never returns.
+    if (this.revocations.isVoid(policy)) return false
     const key = slotOf(policy)
     const before = this.#policies.get(key)
     if (before !== undefined && comparePolicies(policy, before) <= 0) return false
     this.#options.rows.putStatement(this.id, { kind: 'policy', key, bytes: policy.bytes }, true)
     this.#policies.set(key, policy)
-    this.#boundPolicies()
+    this.#boundPolicies(policy.statement.issuer)
     this.#settlePolicy()
     return this.#policy === policy
   }
@@ -463,9 +465,9 @@ export class Membership {
     return delegation === undefined || this.#options.now() < delegation.notAfter
   }
 
-  #boundPolicies(): void {
-    const delegates = [...this.#policies.values()].filter(({ delegation }) => delegation !== undefined)
-    for (const policy of delegates.sort(comparePolicies).slice(0, -POLICIES_KEPT_MAX)) {
+  #boundPolicies(issuer: Uint8Array): void {
+    const signed = [...this.#policies.values()].filter(({ statement }) => sameBytes(statement.issuer, issuer))
+    for (const policy of signed.sort(comparePolicies).slice(0, -POLICIES_KEPT_MAX)) {
       this.#options.rows.dropStatement(this.id, 'policy', slotOf(policy))
       this.#policies.delete(slotOf(policy))
     }

@@ -367,3 +367,8 @@ function hasLifetime({
 }): boolean {
   return issued <= notBefore && notBefore < notAfter && notAfter - issued <= LIFETIME_MS_MAX
 }
+
+/** Whether the key signed the certificate, or one that it renews. */
+export function isLetInBy({ statement: { issuer, renews = [] } }: Chain, key: Uint8Array): boolean {
+  return sameBytes(issuer, key) || renews.some((one) => sameBytes(one.issuer, key))
+}

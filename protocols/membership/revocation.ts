@@ -35,6 +35,8 @@ import { reasonFault } from './words.ts'
 
 /** Limits a delegate to about 10 MB of each member's memory: see `weightOf`. The root is fully trusted and unlimited. */
 export const REVOCATIONS_PER_DELEGATE_MAX = 16_384
+/** Of one key by one delegate, for each scope but `labels`. Every certificate that names the key is compared with them all. */
+export const REPEATS_MAX = 16
 /** Statements that one revocation exempts. With them it is no larger than a policy. */
 export const KEPT_MAX = 1_024
 const ID_BYTES = 32
@@ -157,7 +159,7 @@ export class Revocations {
   readonly #all = new Map<string, Revocation>()
   /** By the key that is revoked; with the scope `member` or `certificates`. */
   readonly #ofMembers = new Map<string, Revocation[]>()
-  /** Caches those in force until the next addition: every connection checks, and a delegate can leave thousands of void ones. */
+  /** Caches those in force until an addition may change them: every connection checks, and a delegate can leave thousands of void ones. */
   readonly #standing = new Map<string, Standing>()
   /** Newest first. */
   readonly #ofLabels = new Map<string, Revocation[]>()
@@ -204,9 +206,14 @@ export class Revocations {
     const count = (this.#perDelegate.get(issuer) ?? 0) + weight
     if (delegation !== undefined && count > REVOCATIONS_PER_DELEGATE_MAX)
       throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
+    const { scope, key } = statement
+    const isRepeat = ({ statement: other }: Revocation) =>
+      other.scope === scope && sameBytes(other.issuer, statement.issuer)
+    const repeats = known === undefined ? (this.#ofMembers.get(hexOf(key))?.filter(isRepeat).length ?? 0) : 0
+    if (delegation !== undefined && repeats >= REPEATS_MAX)
+      throw new WireError('too-large', `more than ${REPEATS_MAX} revocations of one key by one issuer`)
     this.#perDelegate.set(issuer, count)
     this.#all.set(id, revocation)
-    const { scope, key } = statement
     if (known !== undefined) {
       const list = listOf(scope === 'labels' ? this.#ofLabels : this.#ofMembers, key)
       list.splice(list.indexOf(known), 1)
@@ -219,7 +226,10 @@ export class Revocations {
       endings.sort((a, b) => a.kept.size - b.kept.size)
     }
     if (scope === 'labels') this.#labels.delete(hexOf(key))
-    else for (const cache of [this.#labels, this.#standing]) cache.clear()
+    else this.#standing.delete(hexOf(key))
+    // Ending an issuer changes what its statements about other keys do.
+    if (scope !== 'labels' && this.#perDelegate.has(hexOf(key)))
+      for (const cache of [this.#labels, this.#standing]) cache.clear()
     this.#arrived.push(revocation)
     if (delegation === undefined && scope !== 'labels' && this.#perDelegate.has(hexOf(key))) this.#reprieves++
     return true

@@ -53,9 +53,15 @@ describe('records in a closed network', () => {
       (issuer = makeKey(), delegation = network.delegate(issuer.publicKey)) =>
       (key = ephemeralNodeKey()) =>
         memberRecord(network, key, network.certify(key.publicKey, {}, issuer, delegation))
-    const invent = inviter()
+    const thief = makeKey()
+    const invent = inviter(thief)
     const outcomes = take(store, ...Array.from({ length: PUBLISHERS_MAX / 2 + 1 }, () => invent()))
     expect(outcomes.slice(-2)).toEqual(['new', 'refused:stranger'])
+    const late = ephemeralNodeKey()
+    const renews = [{ issuer: Uint8Array.from(thief.publicKey), issued: START_MS, delegated: START_MS }]
+    expect(take(store, memberRecord(network, late, network.certify(late.publicKey, { renews })))).toEqual([
+      'refused:stranger',
+    ])
     expect(take(store, memberRecord(network, alice), inviter()(bob))).toEqual(['new', 'new'])
   })
 

@@ -2,7 +2,8 @@
 import { describe, expect, it } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
 import { ENDS_MAX } from '../../../protocols/membership/labels.ts'
-import { issueRevocation, type RevocationFields } from '../../../protocols/membership/revocation.ts'
+import { issuePolicy } from '../../../protocols/membership/policy.ts'
+import { issueRevocation, REPEATS_MAX, type RevocationFields } from '../../../protocols/membership/revocation.ts'
 import { LABELS_MAX } from '../../../protocols/membership/words.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, makeFounder, NOW } from './homes.ts'
@@ -138,3 +139,30 @@ describe('a label that a delegate stated', () => {
     expect(net.labelsOf({ key, labels: {} })).toEqual({})
   })
 })
+
+it('a delegate can revoke one key only so often', () => {
+  const { gate } = makeNetwork()
+  const key = makeKey().publicKey
+  for (let nth = 0; nth < REPEATS_MAX; nth++) gate.say({ key, scope: 'certificates', issued: NOW + nth })
+  expect(() => gate.say({ key, scope: 'certificates', issued: NOW + REPEATS_MAX })).toThrow('of one key')
+  expect(gate.say({ key, scope: 'member', issued: NOW })).toBe(true)
+})
+
+it.each(['before', 'after'])(
+  'a delegate cannot push out another’s policy with many of its own, %s it is revoked',
+  (when) => {
+    const { issuer, net } = makeNetwork()
+    const signerOf = (signer = makeKey()) => {
+      const delegation = issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + DAY })
+      return (issued: number) =>
+        issuePolicy({ network: net.network, version: 2, grants: [], issued }, signer, delegation)
+    }
+    const [honest, thief] = [signerOf()(NOW + 1), makeKey()]
+    const many = Array.from({ length: 20 }, (_, nth) => signerOf(thief)(NOW + 100 + nth))
+    const revoke = () => issuer.revoke(net, { key: thief.publicKey, scope: 'member' })
+    if (when === 'after') revoke()
+    for (const { bytes } of [honest, ...many]) net.takePolicy(bytes)
+    if (when === 'before') revoke()
+    expect(net.policy?.statement.issued).toBe(NOW + 1)
+  },
+)

@@ -105,10 +105,10 @@ describe('revocations', () => {
   })
 
   it('by a delegate count by their size', () => {
-    const large = (nth: number) =>
-      revocation({ scope: 'certificates', keeps: new Uint8Array(31 * 1_024), issued: NOW - nth }, issuer)
-    const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 32 }, (_, nth) => large(nth)))
-    expect(() => known.add(revocation({}, issuer))).toThrow('more than')
+    const large = () =>
+      revocation({ key: makeKey().publicKey, scope: 'certificates', keeps: new Uint8Array(31 * 1_024) }, issuer)
+    const known = knowing(...Array.from({ length: REVOCATIONS_PER_DELEGATE_MAX / 32 }, large))
+    expect(() => known.add(revocation({}, issuer))).toThrow('revocations by one issuer')
   })
 
   it('by a delegate count by their labels, which are merged again only for the key that changes', () => {
