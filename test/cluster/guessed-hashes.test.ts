@@ -126,7 +126,7 @@ it('gives a CID no versions, which the publisher of any record would choose', as
   const [cid, other] = [fileCid(sha256('honest')), fileCid(stranger.hold(Buffer.from('forged')))]
   const earlier = [{ cid: other, sizeBytes: 6, issued: 1 }]
   await announce('honest', { type: 'file', cid, sizeBytes: 6, description: '', version: 2, earlier })
-  expect((await user.run('get', `${cid}@1`, '--to', user.state)).stderr).toContain('a CID has no versions')
+  expect((await user.run('get', `${cid.toString()}@1`, '--to', user.state)).stderr).toContain('a CID has no versions')
 })
 
 it('looks for a CID that nobody lists in the closed network, and says so', async () => {

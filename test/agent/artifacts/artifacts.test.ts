@@ -121,7 +121,7 @@ describe('this node’s artifacts', () => {
     const folder = { type: 'folder', cid: manifestCid(Buffer.from('f')), sizeBytes: 1, description: '' }
     for (let nth = 0; nth < 100; nth++)
       view.hear(alice, `f${nth}`, { ...folder, fileWords: 'anix\u0483'.repeat(6_500) }, nth + 1)
-    view.hear(bob, 'z', fileBody('1', [...'àáâãäåāăąǎǟǻȁȃȧḁạảấầẩẫậắ'].map((letter) => `${letter}nix`).join(' ')))
+    view.hear(bob, 'z', fileBody('1', 'àáâãäåāăąǎǟǻȁȃȧḁạảấầẩẫậắ'.replace(/./g, '$&nix ')))
     const before = process.threadCpuUsage()
     expect(view.names('nix', 200)).toHaveLength(101)
     expect(process.threadCpuUsage(before).user).toBeLessThan(500_000)
