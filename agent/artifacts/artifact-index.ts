@@ -6,11 +6,11 @@ import type { StatementSync } from 'node:sqlite'
 import { type ArtifactBody, type NixArtifactBody, PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import type { Key, Total } from '../catalog/record-tables.ts'
-import { RANKED_MAX, scoreIn, Vocabulary } from '../catalog/search-query.ts'
+import { RANKED_MAX, scoreIn, Vocabulary, withFewRepeats } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Publishers examined per name or CID. */
-const ROWS_MAX = 1_000
+export const ROWS_MAX = 1_000
 /** Artifacts examined per store path: more than one stranger can publish. */
 const PATH_ROWS_MAX = 2_048
 /** Signing keys reported per publisher, who may name another in each artifact. Only the first few are trusted. */
@@ -95,10 +95,11 @@ export class ArtifactIndex {
     const { lastInsertRowid } = this.#statement(
       'INSERT INTO artifacts (publisher, name, cid, type, issued, expires) VALUES (?, ?, ?, ?, ?, ?)',
     ).run(publisher, name, body.cid.toString(), body.type, issued, expires)
+    const text = this.#mayPublish === undefined ? withFewRepeats(searchTextOf(body)) : searchTextOf(body)
     this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',
-    ).run(lastInsertRowid, name, searchTextOf(body), body.type, publisherWords)
+    ).run(lastInsertRowid, name, text, body.type, publisherWords)
     if (body.type === 'nix') this.#addPaths(Number(lastInsertRowid), body)
   }
 
@@ -189,6 +190,15 @@ export class ArtifactIndex {
 
   namedBy(publisher: Uint8Array, name: string, now: number): ArtifactRow[] {
     return this.#found('publisher = $publisher AND name = $name', { publisher, name, now })
+  }
+
+  /** Each once, however many names it has for the content. */
+  publishersOf(cid: string, now: number): Uint8Array[] {
+    this.#verdicts.clear()
+    const sql = `SELECT publisher FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY +publisher ORDER BY max(issued) DESC, publisher LIMIT ${ROWS_MAX}`
+    return this.#statement(sql)
+      .all({ cid, now })
+      .map(({ publisher }) => publisher as Uint8Array)
   }
 
   withCid(cid: string, now: number): ArtifactRow[] {

@@ -32,6 +32,7 @@ import {
   type ArtifactRow,
   type PathRow,
   type PublisherFilter,
+  ROWS_MAX,
 } from './artifact-index.ts'
 import { cidOf } from './cid-text.ts'
 
@@ -250,7 +251,7 @@ export class Artifacts implements Disposable {
 
   /** Ids of the peers that announce this content. */
   holders(cid: string): string[] {
-    return [...new Set(this.#index.withCid(cid, this.#records.now()).map(({ publisher }) => peerIdOf(publisher)))]
+    return this.#index.publishersOf(cid, this.#records.now()).map(peerIdOf)
   }
 
   /** Nix artifacts that may have the path with this hash part (the 32 characters before its name). */
@@ -298,13 +299,23 @@ export class Artifacts implements Disposable {
     if (cid) return this.#index.withCid(cid, now)
     const slash = ref.lastIndexOf('/')
     const name = ref.slice(slash + 1)
-    if (slash < 0) return this.#index.named(name, now)
+    if (slash < 0) {
+      // There may be too many newer ones for this node's own to be among them.
+      const others = this.#index.named(name, now).filter((row) => !this.#isOwn(row.publisher))
+      return [...others, ...this.#index.namedBy(this.#records.publisher, name, now)].sort((a, b) => b.issued - a.issued)
+    }
     const publisher = ref.slice(0, slash)
     const key = this.#keyOf(publisher)
     if (key !== undefined) return this.#index.namedBy(key, name, now)
     // A member's record can show a name that it does not go by.
     if (this.network !== OPEN_NETWORK_ID) return []
-    return this.#index.named(name, now).filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
+    const rows = this.#index.named(name, now)
+    // Another publisher with that node name may be among those that were left out.
+    if (rows.length >= ROWS_MAX)
+      throw new AgentError('usage', `${ref} is ambiguous: too many nodes publish ${name}`, {
+        next: `Say which one you mean, for example \`PEER-ID/${name}\`.`,
+      })
+    return rows.filter((row) => publisher === this.#nodes.nameOf(peerIdOf(row.publisher)))
   }
 
   #meaningOf({ publisher, name, cid, issued }: ArtifactRow): Meaning {

@@ -167,8 +167,8 @@ export async function fetchByRef(
     const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal).catch((error) => {
       if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
       const message = networks.withNames(error.message).replace(blobOf(cid).digest, cid.toString())
-      const next = `It was looked for in ${networks.localName(network)}. For another network, add --network NAME, such as --network open.`
-      throw new AgentError('not-found', message, { cause: error, ...(network !== OPEN_NETWORK_ID && { next }) })
+      const next = `It was looked for in the network ${networks.localName(network)}. For another, add --network NAME.`
+      throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
     })
     return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
   }

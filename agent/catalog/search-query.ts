@@ -5,6 +5,7 @@
  * instead: a scan finds the indexed words that contain it or, if there are none, that are one typo away.
  */
 import type { StatementSync } from 'node:sqlite'
+import { folded } from '../folded.ts'
 import type { Database } from '../state/database.ts'
 
 /** Input beyond these limits is ignored. */
@@ -21,6 +22,9 @@ const WIDENED_LENGTH = { min: 3, max: 32 }
 /** Words widened per query, at one scan each, and the alternatives that each may get. */
 const WIDENED_MAX = 3
 const ALTERNATIVES_MAX = 24
+const ALTERNATIVE_LENGTH_MAX = 128
+/** Occurrences of one word in an entry that are indexed. Matching a phrase visits each. */
+const REPEATS_MAX = 8
 /** A scan reads this many names, and all the text of this many of the newest entries. */
 const SCANNED_NAMES_MAX = 200_000
 const SCANNED_ENTRIES_MAX = 1_000
@@ -53,6 +57,23 @@ export function queryOf(typed: string, widen: (word: string) => string[] = () =>
     ])
     .map((terms) => `(${terms.join(' OR ')})`)
     .join(' AND ')
+}
+
+/** A stranger's text for the index, without what FTS5 would take for further repetitions of a word. */
+export function withFewRepeats(text: string): string {
+  const counts = new Map<string, number>()
+  const isFew = (token: string) => {
+    const count = (counts.get(token) ?? 0) + 1
+    counts.set(token, count)
+    return token === '' || count <= REPEATS_MAX
+  }
+  // FTS5 splits a word at most marks, but reads on over an accent. Both readings count.
+  const readingsOf = (word: string) => new Set([word, word.replace(/[\u0300-\u036f]/g, '')])
+  const isKept = (word: string) =>
+    readingsOf(word)
+      .values()
+      .every((one) => one.split(SEPARATORS).map(folded).every(isFew))
+  return (text.match(/[\p{L}\p{M}\p{N}]+/gu) ?? []).filter(isKept).join(' ')
 }
 
 /** SQL for a match's score, lowest first. `column` is the one with free text. */
@@ -130,9 +151,10 @@ export class Vocabulary {
 function wordsIn(text: string, pattern: string): string[] {
   const matches = text.matchAll(new RegExp(pattern, 'g')).take(OCCURRENCES_MAX)
   // FTS5 ignores accents, and would count each occurrence once for every spelling.
-  const plain = (word: string) => word.normalize('NFKD').replace(/\p{M}/gu, '').toUpperCase()
-  const words = new Set(matches.map(([match, , start = '']) => start + match))
-  return [...new Map(words.values().map((word) => [plain(word), word])).values()].slice(0, ALTERNATIVES_MAX)
+  const words = new Set(
+    matches.map(([match, , start = '']) => start + match).filter(({ length }) => length <= ALTERNATIVE_LENGTH_MAX),
+  )
+  return [...new Map(words.values().map((word) => [folded(word), word])).values()].slice(0, ALTERNATIVES_MAX)
 }
 
 /** Patterns for the word with one letter wrong, extra, missing, or swapped with the next. */

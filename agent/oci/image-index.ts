@@ -13,7 +13,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import { deletedBy, type OciTagBody } from '../../protocols/oci-tag/oci-tag.ts'
 import { ISSUED_AHEAD_MS_MAX } from '../../protocols/records/record.ts'
 import type { Key } from '../catalog/record-tables.ts'
-import { RANKED_MAX, scoreIn, Vocabulary } from '../catalog/search-query.ts'
+import { RANKED_MAX, scoreIn, Vocabulary, withFewRepeats } from '../catalog/search-query.ts'
 import { type Database, migrate, transaction } from '../state/database.ts'
 
 /** Records examined per publisher and subject, or per digest. */
@@ -153,7 +153,7 @@ export class ImageIndex {
     )
     if (tag !== null) this.#remember({ repository, tag, publisher, moved, digest })
     if (isGone) return
-    const labels = Object.entries(body.labels).flat().join(' ')
+    const labels = withFewRepeats(Object.entries(body.labels).flat().join(' '))
     this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO image_words (rowid, repository, tag, labels, platforms, publisher) VALUES (?, ?, ?, ?, ?, ?)',

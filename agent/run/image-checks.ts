@@ -1,6 +1,7 @@
 /** Refuses images that would make Podman do more than run their files: act on their metadata, or hand over a layer of another image. */
 import { z } from 'zod'
 import { AgentError } from '../error.ts'
+import { folded } from '../folded.ts'
 import { jsonIn } from '../json.ts'
 import { isIndex, readManifest, VALUES_MAX } from '../oci/manifests.ts'
 import { type OciDigest, parseDigest } from '../oci/names.ts'
@@ -14,8 +15,8 @@ const RESERVED_LABEL = /^(?:undernet\.|podman_|io\.podman\.|io\.containers\.(?!(
 const FIELDS = ['mediaType', 'manifests', 'platform', 'architecture', 'os', 'config', 'layers', 'digest', 'annotations']
 /** Of one index, for one architecture. */
 const VARIANTS_MAX = 16
-/** A JSON string. If it is a key, also the colon, and the start of a list that is not empty. */
-const STRING = /("[^"\\]*(?:\\.[^"\\]*)*")(\s*:(\s*\[(?!\s*\]))?)?/g
+/** A JSON string. If it is a key, also the colon, and the start of a list that is not empty. An unclosed one matches too, or each quote in it would start a scan. */
+const STRING = /("[^"\\]*(?:\\.[^"\\]*)*"?)(\s*:(\s*\[(?!\s*\]))?)?/g
 
 const word = z.string().nullish()
 const index = z.object({
@@ -46,8 +47,10 @@ export function partsOf(
   architecture: string,
 ): { manifests: OciDigest[]; blobs: OciDigest[] } {
   const { blobs, annotations } = readManifest(bytes, mediaType)
+  // Go matches keys in any case, also outside ASCII.
+  const fields = new Map(FIELDS.map((field) => [folded(field), field]))
   for (const { key } of keysOf(bytes))
-    if (FIELDS.some((field) => field !== key && folded(field) === folded(key)))
+    if ((fields.get(folded(key)) ?? key) !== key)
       throw refusal(image, `its manifest has the ambiguous field ${quoted(key)}`)
   if (!isIndex(mediaType)) {
     expectPlain(image, { Annotations: annotations })
@@ -79,11 +82,6 @@ export function refusal(image: string, reason: string): AgentError {
 function* keysOf(json: Uint8Array): Generator<{ key: string; hasItems: boolean }> {
   for (const [, text = '', colon, list] of new TextDecoder().decode(json).matchAll(STRING))
     if (colon !== undefined) yield { key: JSON.parse(text) as string, hasItems: list !== undefined }
-}
-
-/** Go matches keys in any case, also outside ASCII. */
-function folded(key: string): string {
-  return key.normalize('NFKD').replace(/\p{M}/gu, '').toUpperCase()
 }
 
 function quoted(text: string): string {

@@ -131,7 +131,7 @@ it('gives a CID no versions, which the publisher of any record would choose', as
 
 it('looks for a CID that nobody lists in the closed network, and says so', async () => {
   const { stderr } = await user.run('get', fileCid(sha256('unlisted')).toString(), '--to', user.state)
-  expect(stderr).toMatch(/looked for in home.*--network open/)
+  expect(stderr).toMatch(/looked for in the network home.*--network/)
 })
 
 it('fetches an earlier version by its CID from a member, and names the policy once that is denied', async () => {

@@ -7,7 +7,7 @@ import { matching, validated } from '../../cli/reply-form.ts'
 import { fields, table } from '../../cli/table.ts'
 import type { Terminal } from '../../cli/terminal.ts'
 import { AgentError } from '../../error.ts'
-import { printable } from '../../printable.ts'
+import { printable, shellWord } from '../../printable.ts'
 import type { InvitationList, InvitationView, InviteRequest, InviteResult } from '../api.ts'
 import { collect, labelsText, readLabels, readNamePattern } from './labels.ts'
 import { endingOf, minuteText } from './lifetime.ts'
@@ -115,7 +115,7 @@ async function invite({ client, terminal, isJson }: Session, options: Options): 
     '',
     `On ${uses === 1 ? 'the' : 'each'} other machine run \`agent join\` and paste this token. Keep it secret: anyone who has it can join.`,
     `It lets ${count(uses, 'machine')} into ${printable(network)} and expires ${endingOf(result.invitation, Date.now()).text} (${minuteText(expires)}).`,
-    `To cancel it: agent invite rm ${printable(id)}`,
+    `To cancel it: agent invite rm ${printable(shellWord(id))}`,
   )
 }
 

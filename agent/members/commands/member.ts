@@ -236,7 +236,7 @@ function consequences(result: RevokeResult): string[] {
   return [
     ...(result.openInvitations ?? []).map(
       (id) =>
-        `  The token that ${who} joined with still works, so it can return with a new key. To prevent that: agent invite rm ${printable(id)}`,
+        `  The token that ${who} joined with still works, so it can return with a new key. To prevent that: agent invite rm ${printable(shellWord(id))}`,
     ),
     `  Images and artifacts that only ${who} published are no longer listed.`,
     '  Apps that it deployed run on, but cannot resume or fail over: `agent status` on their machines shows what to do.',

@@ -2,11 +2,11 @@
 
 import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
-import { ArtifactIndex } from '../../../agent/artifacts/artifact-index.ts'
+import { ArtifactIndex, ROWS_MAX } from '../../../agent/artifacts/artifact-index.ts'
 import { ARTIFACT_KIND, ARTIFACT_LEASE_MS, Artifacts, isCredited } from '../../../agent/artifacts/artifacts.ts'
 import { resolveVersion } from '../../../agent/artifacts/versions.ts'
 import { Nodes } from '../../../agent/catalog/nodes.ts'
-import { queryOf, RANKED_MAX, Vocabulary } from '../../../agent/catalog/search-query.ts'
+import { queryOf, RANKED_MAX, Vocabulary, withFewRepeats } from '../../../agent/catalog/search-query.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { peerIdOf } from '../../../agent/identity/peer-id.ts'
 import { type ArtifactBody, fileCid, manifestCid, pathPrefix } from '../../../protocols/artifact/artifact.ts'
@@ -108,6 +108,38 @@ describe('this node’s artifacts', () => {
     expect(resolve(`${alice.peerId}/tool@1`).peerId).toBe(alice.peerId)
   })
 
+  it('is not hidden by a thousand newer records', () => {
+    using view = makeView()
+    view.artifacts.announce('mine', fileBody('3'))
+    view.hear(alice, 'tool', fileBody('1'))
+    view.clock.at += MINUTE_MS
+    const issued = view.clock.at
+    const hear = (key: NodeKey, name: string, body: ArtifactBody, seq = 1) =>
+      view.records.accept(recordBy(key, { kind: ARTIFACT_KIND, name, body, seq, issued }).bytes)
+    view.call(bob, 'honest')
+    for (let nth = 1; nth <= ROWS_MAX; nth++) {
+      hear(bob, `copy-${nth}`, fileBody('1'), nth)
+      hear(ephemeralNodeKey(), 'mine', fileBody('2'))
+    }
+    expect(view.artifacts.holders(fileBody('1').cid.toString())).toEqual([bob.peerId, alice.peerId])
+    expect(view.artifacts.meanings('mine').some(({ isOwn }) => isOwn)).toBe(true)
+    expect(() => view.artifacts.meanings('honest/mine')).toThrow('is ambiguous')
+  })
+
+  it('is indexed and searched in linear time, whatever marks and repetitions it has', () => {
+    using view = makeView()
+    const folder = { type: 'folder', cid: manifestCid(Buffer.from('f')), sizeBytes: 1, description: '' }
+    const before = process.threadCpuUsage()
+    const fileWords = `hello${'\u0301'.repeat(10_000)}${'\u0323'.repeat(10_000)}`
+    for (let nth = 1; nth <= 10; nth++) view.hear(alice, `f${nth}`, { ...folder, fileWords: nth + fileWords }, nth)
+    expect(view.names('')).toHaveLength(10)
+    view.names('hello')
+    expect(process.threadCpuUsage(before).user).toBeLessThan(1_000_000)
+    expect(
+      withFewRepeats(`${'2\u0483'.repeat(9)} re\u0301sume\u0301 ${'\u00e0b ab '.repeat(9)}`).split(' '),
+    ).toHaveLength(9)
+  })
+
   it('is found first, however many strangers publish under the word', () => {
     using view = makeView()
     view.artifacts.announce('backup-2026.tar', fileBody('1'))
@@ -123,7 +155,7 @@ describe('this node’s artifacts', () => {
       view.hear(alice, `f${nth}`, { ...folder, fileWords: 'anix\u0483'.repeat(6_500) }, nth + 1)
     view.hear(bob, 'z', fileBody('1', 'àáâãäåāăąǎǟǻȁȃȧḁạảấầẩẫậắ'.replace(/./g, '$&nix ')))
     const before = process.threadCpuUsage()
-    expect(view.names('nix', 200)).toHaveLength(101)
+    expect(view.names('nix', 200)).toContain('z')
     expect(process.threadCpuUsage(before).user).toBeLessThan(500_000)
   })
 

@@ -110,3 +110,10 @@ it('reads the architecture of a closure from its first program', async () => {
   expect(await architectureOf([scripts, directory])).toBeUndefined()
   expect(await architectureOf([scripts, programs])).toBe('arm64')
 })
+
+it('checks an image’s keys in linear time, whatever marks or unclosed strings it has', () => {
+  const before = process.threadCpuUsage()
+  expectNoTriggers('x', Buffer.from(JSON.stringify({ [`a${'\u0301'.repeat(50_000)}${'\u0323'.repeat(50_000)}`]: [1] })))
+  expectNoTriggers('x', Buffer.from(`"${'\\"'.repeat(40_000)}`))
+  expect(process.threadCpuUsage(before).user).toBeLessThan(1_000_000)
+})
