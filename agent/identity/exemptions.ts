@@ -38,6 +38,8 @@ export type Ended = {
 type Known = {
   isMember(key: Uint8Array): boolean
   chainsOf(key: Uint8Array): Chain[]
+  /** Whether it has a certificate from this node to return to. */
+  hasFallback(key: Uint8Array): boolean
   readonly now: number
 }
 
@@ -103,6 +105,7 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const removals: Removal[] = []
   // The delegate can invent any number of its own members. One that stays can also hide from this node, so each sort gets its share.
   const { staying = [], doubtful = [] } = Object.groupBy(labelled.members, ([{ statement }]) =>
+    known.hasFallback(statement.key) ||
     known.chainsOf(statement.key).some((one) => !isLetInBy(one, ended.key) || kept.includes(one))
       ? 'staying'
       : 'doubtful',

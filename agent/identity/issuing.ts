@@ -438,7 +438,7 @@ export class Issuer {
     // The previous signer may have used the highest possible version.
     const version = last < Number.MAX_SAFE_INTEGER ? last + 1 : 1
     const issued = this.#dateAfter(
-      before,
+      Math.max(before, membership.revocations.narrowedAt(signer.publicKey)),
       delegation && Math.min(delegation.notAfter, this.#now() + POLICY_AHEAD_MS_MAX),
     )
     const fields = { network: membership.network, version, grants: [...grants], issued }
@@ -454,7 +454,8 @@ export class Issuer {
     const named = this.names.byKey(membership.id)
     const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
     const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
-    const known = { isMember, chainsOf, now: this.#now() }
+    const hasFallback = (key: Uint8Array) => this.fallback(membership, key) !== undefined
+    const known = { isMember, chainsOf, hasFallback, now: this.#now() }
     const { keeps, removals } = exemptionsFor(membership, { ...ended, key: ending.key }, known)
     // These go first, so that nothing returns in between.
     for (const one of removals) this.#revoke(membership, { ...one, scope: 'labels' }, by)

@@ -80,10 +80,10 @@ export function rightsWarnings(membership: Membership, members: readonly MemberV
       next: `Bring back the machine that has the root key, or import your copy of it: \`agent network import-root ${name} FILE\`. If the key is lost, create a new network.`,
     })
   const own = membership.subjectOf(self)
+  const subjects = members.map((one) => membership.subjectOf(one))
   const isInvolved = rulesOf(policy.statement.grants).some(
     ({ from, to, allow }) =>
-      allow.length > 0 &&
-      (selects(from, own) || (selects(to, own) && members.some((one) => selects(from, membership.subjectOf(one))))),
+      allow.length > 0 && (selects(from, own) || (selects(to, own) && subjects.some((one) => selects(from, one)))),
   )
   if (!isInvolved)
     warnings.push({

@@ -249,8 +249,8 @@ export class Renewal implements AsyncDisposable {
     const near = issuers.filter((peerId) => connected.has(peerId))
     const others = this.#shuffled([...connected].filter((peerId) => !issuers.includes(peerId)))
     const far = issuers.filter((peerId) => !connected.has(peerId))
-    // Any member can claim to be an issuer, so after a failure the connected ones must not take every attempt.
-    return [...(this.#failures > 0 ? issuers : [...near, ...far]), ...others]
+    // Any member can claim to be an issuer, so neither sort may take every attempt.
+    return [...near.splice(0, ASKED_MAX - 1), ...far.splice(0, 1), ...near, ...far, ...others]
   }
 
   #shuffled(peerIds: readonly string[]): string[] {

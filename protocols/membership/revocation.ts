@@ -322,6 +322,14 @@ export class Revocations {
     return this.#voidedBy(signed) !== undefined
   }
 
+  /** When the root last narrowed the key's delegation; 0 if it never did. */
+  narrowedAt(key: Uint8Array): number {
+    const endings = (this.#ofSigned.get(hexOf(key)) ?? []).filter(
+      ({ delegatedBefore }) => delegatedBefore !== undefined,
+    )
+    return Math.max(0, ...endings.map(({ by }) => by.statement.issued))
+  }
+
   /** Whether whatever the delegate signs at that time by this delegation is void. */
   endsDelegation(delegation: Delegation, issued: number): boolean {
     return this.isVoid({ statement: { id: delegation.id, issuer: delegation.subject, issued }, delegation })

@@ -50,7 +50,7 @@ const all = [
   revocation(phone, { scope: 'labels', labels: { role: 'admin' }, issued: NOW + HOUR }, laptop, ofLaptop),
   revocation(phone, { scope: 'labels', labels: {}, issued: NOW - 10 }),
   revocation(phone, { scope: 'labels', labels: { role: 'admin' }, issued: NOW - 15 }),
-  revocation(gate, { scope: 'issuer', delegatedBefore: narrow.issued, keeps: ofPhone.statement.id }),
+  revocation(gate, { scope: 'issuer', delegatedBefore: narrow.issued, keeps: ofPhone.statement.id, issued: NOW - 35 }),
   revocation(laptop, { scope: 'member', keeps: ofTv.statement.id }),
 ]
 type Arrival = (typeof all)[number]

@@ -1,6 +1,7 @@
 /** What the root keeps, and what it signs, when it ends a delegate that has prepared for that. */
 import { describe, expect, it } from 'vitest'
 import { EXEMPTED_MAX } from '../../../agent/identity/exemptions.ts'
+import { endorse } from '../../../protocols/membership/certificate.ts'
 import { ENDS_MAX } from '../../../protocols/membership/labels.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
 import { issueRevocation, REPEATS_MAX, type RevocationFields } from '../../../protocols/membership/revocation.ts'
@@ -166,3 +167,16 @@ it.each(['before', 'after'])(
     expect(net.policy?.statement.issued).toBe(NOW + 1)
   },
 )
+
+it('a policy that narrowing has ended does not return with the new delegation attached', () => {
+  const { issuer, net, clock } = makeNetwork()
+  const signer = makeKey()
+  const wide = issuer.delegate(net, signer.publicKey, { may: ['issue', 'policy'], notAfter: NOW + DAY })
+  const signed = (issued: number, delegation = wide) =>
+    issuePolicy({ network: net.network, version: 2, grants: [], issued }, signer, delegation)
+  const old = signed(NOW + 1)
+  clock.at += 1_000
+  const narrow = issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + DAY })
+  expect(net.takePolicy(endorse(old.statement, narrow).bytes)).toBe(false)
+  expect(net.takePolicy(signed(clock.at, narrow).bytes)).toBe(true)
+})

@@ -401,6 +401,26 @@ describe('a preview', () => {
     expect(namesOf(outWith)).toEqual([`ci-${EXEMPTED_MAX}`])
   })
 
+  it('keeps a label removed from a member that returns to the root’s certificate, behind any number of invented ones', async () => {
+    const {
+      founder: { net, issuer },
+      requests,
+      clock,
+      admit,
+      connect,
+      state,
+    } = makeNetwork()
+    for (let nth = 0; nth < EXEMPTED_MAX; nth++) state(admit(`ci-${nth}`).key, {}, { role: null })
+    const [key, labels] = [makeKey().publicKey, { role: 'admin' }]
+    issuer.issue(net, { subject: key, name: 'web', labels })
+    clock.at += 1_000
+    state(key, { zone: 'a' }, { role: null })
+    const renewed = issuer.renew(net, key, admit('web', { zone: 'a' }, key).chain)
+    connect('fault' in renewed ? expect.unreachable() : renewed)
+    await requests.revoke('gate', {})
+    expect(net.labelsOf({ key, labels })).toEqual({})
+  })
+
   it('does work in proportion to the number of namesakes', () => {
     const { founder, requests, admit } = makeNetwork()
     const lookUps = vi.spyOn(founder.issuer, 'certified')
