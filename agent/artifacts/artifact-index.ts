@@ -90,12 +90,17 @@ export class ArtifactIndex {
   }
 
   /** Inserts or replaces a publisher's artifact. */
-  set({ publisher, name, issued, expires }: ArtifactRow, body: ArtifactBody, publisherWords: string): void {
+  set(
+    { publisher, name, issued, expires }: ArtifactRow,
+    body: ArtifactBody,
+    publisherWords: string,
+    isStrangers = false,
+  ): void {
     this.delete({ publisher, name })
     const { lastInsertRowid } = this.#statement(
       'INSERT INTO artifacts (publisher, name, cid, type, issued, expires) VALUES (?, ?, ?, ?, ?, ?)',
     ).run(publisher, name, body.cid.toString(), body.type, issued, expires)
-    const text = this.#mayPublish === undefined ? withFewRepeats(searchTextOf(body)) : searchTextOf(body)
+    const text = isStrangers ? withFewRepeats(searchTextOf(body)) : searchTextOf(body)
     this.#vocabulary.changed()
     this.#statement(
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',

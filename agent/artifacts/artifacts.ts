@@ -296,14 +296,17 @@ export class Artifacts implements Disposable {
   #rowsOf(ref: string): ArtifactRow[] {
     const now = this.#records.now()
     const cid = cidOf(ref)
-    if (cid) return this.#index.withCid(cid, now)
+    const own = this.#records.publisher
+    // There may be too many newer rows for this node's own to be among them.
+    const withOwn = (rows: ArtifactRow[], names: string[]) =>
+      [
+        ...rows.filter((row) => !this.#isOwn(row.publisher)),
+        ...names.flatMap((one) => this.#index.namedBy(own, one, now)),
+      ].sort((a, b) => b.issued - a.issued)
+    if (cid) return withOwn(this.#index.withCid(cid, now), this.#index.namesOf(own, cid))
     const slash = ref.lastIndexOf('/')
     const name = ref.slice(slash + 1)
-    if (slash < 0) {
-      // There may be too many newer ones for this node's own to be among them.
-      const others = this.#index.named(name, now).filter((row) => !this.#isOwn(row.publisher))
-      return [...others, ...this.#index.namedBy(this.#records.publisher, name, now)].sort((a, b) => b.issued - a.issued)
-    }
+    if (slash < 0) return withOwn(this.#index.named(name, now), [name])
     const publisher = ref.slice(0, slash)
     const key = this.#keyOf(publisher)
     if (key !== undefined) return this.#index.namedBy(key, name, now)
@@ -354,7 +357,9 @@ export class Artifacts implements Disposable {
     if (kind !== ARTIFACT_KIND) return
     this.#candidates.delete(`${hexOf(publisher)}/${name}`)
     const body = record && bodyOf(record)
-    if (record && body) this.#index.set({ ...record, cid: body.cid.toString() }, body, this.#wordsOf(publisher))
+    const isStrangers = !this.#records.isClosed && !this.#isOwn(publisher)
+    if (record && body)
+      this.#index.set({ ...record, cid: body.cid.toString() }, body, this.#wordsOf(publisher), isStrangers)
     else this.#index.delete({ publisher, name })
     if (!body && this.#renamed.size > 0 && !this.#index.has(publisher)) this.#renamed.delete(peerIdOf(publisher))
   }

@@ -93,13 +93,9 @@ export class Catalogs {
     let meanings = all.filter(counts).filter(isByPublisher)
     if (meanings.length === 0) {
       const name = ref.slice(at).toLowerCase()
-      // A CID has one spelling. Strangers' records are searched only if they could count.
-      const searched =
-        name === '' || cidOf(ref) !== undefined
-          ? []
-          : this.#of(network).filter(({ artifacts }) => isExact || artifacts.network !== OPEN_NETWORK_ID)
-      const lists = searched.map(({ artifacts }) => artifacts.search(name, SIMILAR_MAX).artifacts)
-      const similar = mergedBestFirst(name, lists).filter(counts)
+      // A CID in another case is another CID, or none.
+      const isName = name !== '' && cidOf(ref) === undefined
+      const similar = isName ? this.search(name, SIMILAR_MAX, network).artifacts.filter(counts) : []
       const names = [...new Set(similar.map((one) => one.name))]
       meanings = names
         .filter((one) => one.toLowerCase() === name)

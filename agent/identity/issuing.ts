@@ -509,7 +509,8 @@ export class Issuer {
     { issued = this.#now(), ...revoked }: Revoked & { issued?: number },
     { signer, delegation }: Issuing,
   ): Revocation {
-    const fields = { network: membership.network, issued, ...revoked }
+    const earliest = membership.revocations.narrowedAt(signer.publicKey)
+    const fields = { network: membership.network, issued: Math.max(issued, earliest), ...revoked }
     const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
     if (delegation !== undefined && !membership.isDraft) this.removals.noteOwn(membership, revocation)
     membership.takeRevocation(revocation.bytes, { isOwn: true })

@@ -24,7 +24,6 @@ import {
   type Decision,
   decide,
   decodePolicy,
-  isEndedByRoot,
   isPolicyVoid,
   narrowestCover,
   type Policy,
@@ -174,9 +173,7 @@ export class Membership {
 
   /** The policy in force, and the stored ones that have not ended for good. */
   policies(): Policy[] {
-    return [...this.#policies.values()].filter(
-      (policy) => this.#isInTime(policy) && !isEndedByRoot(policy, this.revocations),
-    )
+    return [...this.#policies.values()].filter((policy) => this.#isInTime(policy) && !this.revocations.isVoid(policy))
   }
 
   /** The policy in force, then those that would take over from it in turn. */
@@ -343,7 +340,7 @@ export class Membership {
     if (policy.delegation !== undefined && policy.statement.issued > this.#options.now() + POLICY_AHEAD_MS_MAX)
       throw new WireError('refused', "a delegate's policy is dated more than a day ahead")
     // What the root key has voided never returns.
-    if (isEndedByRoot(policy, this.revocations)) return false
+    if (this.revocations.isVoid(policy)) return false
     const key = slotOf(policy)
     const before = this.#policies.get(key)
     if (before !== undefined && comparePolicies(policy, before) <= 0) return false
@@ -503,7 +500,7 @@ export class Membership {
 }
 
 /** Policies are checked against revocations on every change rather than when decoded. */
-const NOTHING_VOID = { isVoid: () => false, isRevoked: () => false, narrowedAt: () => 0 }
+const NOTHING_VOID = { isVoid: () => false, isRevoked: () => false }
 
 /** A policy's storage key. Everything signed under one delegation ends together. */
 function slotOf({ statement, delegation }: Policy): string {

@@ -98,9 +98,10 @@ export class Removals {
         .ways('revoke')
         .find(({ delegation }) => delegation !== undefined && (ends === undefined || delegation.may.includes('issue')))
       if (by?.delegation === undefined) continue
+      const earliest = Math.max(by.delegation.notBefore, membership.revocations.narrowedAt(by.signer.publicKey))
       for (const fields of again) {
         // As early as possible, so that later changes stay in force.
-        const issued = Math.min(Math.max(fields.issued, by.delegation.notBefore), by.delegation.notAfter - 1)
+        const issued = Math.min(Math.max(fields.issued, earliest), by.delegation.notAfter - 1)
         const revocation = issueRevocation({ ...fields, network: membership.network, issued }, by.signer, by.delegation)
         this.noteOwn(membership, revocation)
         membership.takeRevocation(revocation.bytes, { isOwn: true })
@@ -141,7 +142,8 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
     endings.some(
       (ending) =>
         sameBytes(ending.statement.key, one.statement.issuer) &&
-        delegatedAt(one) < (ending.statement.delegatedBefore ?? Number.POSITIVE_INFINITY) &&
+        (delegatedAt(one) < (ending.statement.delegatedBefore ?? Number.POSITIVE_INFINITY) ||
+          one.statement.issued < ending.statement.issued) &&
         isKept(ending, one.statement.key),
     )
   voided.sort((a, b) => a.statement.issued - b.statement.issued)

@@ -128,11 +128,7 @@ export const DEFAULT_GRANTS: readonly Grant[] = [
 ]
 
 /** Checks a policy against known revocations; see Revocations. */
-export type PolicyCheck = {
-  isRevoked(key: Uint8Array): boolean
-  isVoid(signed: Signed): boolean
-  narrowedAt(key: Uint8Array): number
-}
+export type PolicyCheck = { isRevoked(key: Uint8Array): boolean; isVoid(signed: Signed): boolean }
 
 /** The member attributes that selectors match. */
 export type Subject = Pick<Member, 'name' | 'labels'> & {
@@ -190,16 +186,7 @@ function isTooCostly(grants: readonly Grant[]): boolean {
 /** Whether a delegate's policy is void because its issuer was revoked, regardless of when it was signed or who revoked it. */
 export function isPolicyVoid(policy: Signed, revocations: PolicyCheck): boolean {
   const { delegation, statement } = policy
-  return delegation !== undefined && (revocations.isRevoked(statement.issuer) || isEndedByRoot(policy, revocations))
-}
-
-/** This is final. The date counts too: a narrower delegation is backdated, and anyone can attach it to a policy from before. */
-export function isEndedByRoot(policy: Signed, revocations: PolicyCheck): boolean {
-  const { delegation, statement } = policy
-  return (
-    revocations.isVoid(policy) ||
-    (delegation !== undefined && statement.issued < revocations.narrowedAt(statement.issuer))
-  )
+  return delegation !== undefined && (revocations.isRevoked(statement.issuer) || revocations.isVoid(policy))
 }
 
 /**

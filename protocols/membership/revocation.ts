@@ -322,7 +322,7 @@ export class Revocations {
     return this.#voidedBy(signed) !== undefined
   }
 
-  /** When the root last narrowed the key's delegation; 0 if it never did. */
+  /** When the root last narrowed the key's delegation, or 0. Its policies and revocations must not be dated earlier. */
   narrowedAt(key: Uint8Array): number {
     const endings = (this.#ofSigned.get(hexOf(key)) ?? []).filter(
       ({ delegatedBefore }) => delegatedBefore !== undefined,
@@ -388,9 +388,13 @@ export class Revocations {
   #voidedBy({ statement, delegation }: Signed): Revocation | undefined {
     if (delegation === undefined) return undefined
     const against = this.#ofSigned.get(hexOf(statement.issuer)) ?? []
+    // A narrower delegation is backdated, and anyone can attach it to an earlier policy or revocation. Renewed certificates move to it on purpose.
+    const isDated = 'grants' in statement || 'scope' in statement
     const ending = against.find(
-      ({ issuedAfter = -1, delegatedBefore = Number.POSITIVE_INFINITY, kept }) =>
-        statement.issued > issuedAfter && delegation.issued < delegatedBefore && !kept.has(hexOf(statement.id)),
+      ({ issuedAfter = -1, delegatedBefore = Number.POSITIVE_INFINITY, kept, by }) =>
+        statement.issued > issuedAfter &&
+        (delegation.issued < delegatedBefore || (isDated && statement.issued < by.statement.issued)) &&
+        !kept.has(hexOf(statement.id)),
     )
     return ending?.by
   }

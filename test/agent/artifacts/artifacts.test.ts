@@ -110,7 +110,7 @@ describe('this node’s artifacts', () => {
 
   it('is not hidden by a thousand newer records', () => {
     using view = makeView()
-    view.artifacts.announce('mine', fileBody('3'))
+    view.artifacts.announce('mine', fileBody('2'))
     view.hear(alice, 'tool', fileBody('1'))
     view.clock.at += MINUTE_MS
     const issued = view.clock.at
@@ -122,7 +122,7 @@ describe('this node’s artifacts', () => {
       hear(ephemeralNodeKey(), 'mine', fileBody('2'))
     }
     expect(view.artifacts.holders(fileBody('1').cid.toString())).toEqual([bob.peerId, alice.peerId])
-    expect(view.artifacts.meanings('mine').some(({ isOwn }) => isOwn)).toBe(true)
+    for (const ref of ['mine', fileBody('2').cid.toString()]) expect(view.artifacts.resolve(ref).isOwn).toBe(true)
     expect(() => view.artifacts.meanings('honest/mine')).toThrow('is ambiguous')
   })
 
@@ -138,6 +138,13 @@ describe('this node’s artifacts', () => {
     expect(
       withFewRepeats(`${'2\u0483'.repeat(9)} re\u0301sume\u0301 ${'\u00e0b ab '.repeat(9)}`).split(' '),
     ).toHaveLength(9)
+  })
+
+  it('of this node keeps all its words, also in a script whose vowel signs FTS5 splits at', () => {
+    using view = makeView()
+    const words = Array.from({ length: 16 }, (_, nth) => `कि${String.fromCodePoint(0x916 + nth)}`)
+    view.artifacts.announce('notes', fileBody('1', words.join(' ')))
+    expect(words.flatMap((word) => view.names(word))).toHaveLength(16)
   })
 
   it('is found first, however many strangers publish under the word', () => {

@@ -168,15 +168,23 @@ it.each(['before', 'after'])(
   },
 )
 
-it('a policy that narrowing has ended does not return with the new delegation attached', () => {
+it('a policy or revocation that narrowing has ended does not return with the new delegation attached', () => {
   const { issuer, net, clock } = makeNetwork()
   const signer = makeKey()
-  const wide = issuer.delegate(net, signer.publicKey, { may: ['issue', 'policy'], notAfter: NOW + DAY })
+  const wide = issuer.delegate(net, signer.publicKey, { may: ['issue', 'revoke', 'policy'], notAfter: NOW + DAY })
   const signed = (issued: number, delegation = wide) =>
     issuePolicy({ network: net.network, version: 2, grants: [], issued }, signer, delegation)
   const old = signed(NOW + 1)
+  const coup = issueRevocation(
+    { network: net.network, key: net.self.key, scope: 'member', issued: NOW + 1 },
+    signer,
+    wide,
+  )
+  net.takeRevocation(coup.bytes)
   clock.at += 1_000
-  const narrow = issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + DAY })
+  const narrow = issuer.delegate(net, signer.publicKey, { may: ['revoke', 'policy'], notAfter: NOW + DAY })
   expect(net.takePolicy(endorse(old.statement, narrow).bytes)).toBe(false)
+  net.takeRevocation(endorse(coup.statement, narrow).bytes)
+  expect(net.fault()).toBeUndefined()
   expect(net.takePolicy(signed(clock.at, narrow).bytes)).toBe(true)
 })

@@ -56,7 +56,6 @@ function holdings(over: Partial<StatementHoldings> = {}): StatementHoldings & { 
   } = decodePolicy(policy, network, {
     isVoid: () => false,
     isRevoked: () => false,
-    narrowedAt: () => 0,
   }).statement
   return {
     offers,

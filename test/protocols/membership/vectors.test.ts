@@ -45,7 +45,7 @@ const { keys } = vectors
 const bytes = (text: string) => Uint8Array.from(Buffer.from(text, 'hex'))
 const network = bytes(vectors.network.id)
 const secret = bytes(vectors.network.secret)
-const nothingRevoked = { faultOf: () => undefined, isVoid: () => false, isRevoked: () => false, narrowedAt: () => 0 }
+const nothingRevoked = { faultOf: () => undefined, isVoid: () => false, isRevoked: () => false }
 
 function signer({ seedByte, public: publicKey }: { seedByte: number; public: string }) {
   const der = Buffer.concat([bytes('302e020100300506032b657004220420'), Buffer.alloc(32, seedByte)])
