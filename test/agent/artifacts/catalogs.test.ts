@@ -60,6 +60,13 @@ function makeCatalogs(isMember = true) {
 }
 
 describe('several networks', () => {
+  it('list what members share before a stranger’s exact match', () => {
+    using all = makeCatalogs()
+    for (const name of ['backup-2025', 'backup-2026']) all.home.hear(name, body('1'))
+    all.open.hear('backup', body('2'), ephemeralNodeKey())
+    expect(all.found('backup').map((one) => one.split(' ')[1])).toEqual(['home', 'home', 'open'])
+  })
+
   it('are searched together, best first, or one by itself', () => {
     using all = makeCatalogs()
     for (const name of ['web-a', 'web-b', 'web-c']) all.open.hear(name, body('1'))

@@ -14,7 +14,11 @@ import { type MemberNode, meet, startNetwork } from './nodes.ts'
 
 type Started = { renewal: Renewal; asked: string[] }
 
-async function startRenewal(node: MemberNode, issuers: readonly MemberNode[] = [], log = quiet): Promise<Started> {
+async function startRenewal(
+  node: MemberNode,
+  issuers: readonly { peerId: string }[] = [],
+  log = quiet,
+): Promise<Started> {
   const { net: membership, scope, gate, home } = node
   const asked: string[] = []
   const renewal = await Renewal.start({
@@ -65,6 +69,28 @@ describe('a certificate', () => {
     await renewal[Symbol.asyncDispose]()
     expect(asked).toHaveLength(1)
   })
+
+  it.each(['connected', 'not connected'])(
+    'is asked of an issuer that is %s, however many of the other sort claim to be one',
+    async (how) => {
+      const [node] = await startNetwork()
+      const claimants = Array.from({ length: 1_000 }, (_, nth) => `claimant-${nth}`)
+      const asked: string[] = []
+      vi.spyOn(node.net, 'can').mockReturnValue(undefined)
+      vi.spyOn(node.scope, 'connected').mockReturnValue(how === 'connected' ? ['issuer'] : claimants)
+      vi.spyOn(node.scope, 'openStream').mockImplementation((peerId) => {
+        asked.push(peerId)
+        return Promise.reject(new Error('no answer'))
+      })
+      laterBy(50 * DAY, node)
+      await startRenewal(
+        node,
+        [...claimants, 'issuer'].map((peerId) => ({ peerId })),
+      )
+      await until('one round was asked', () => asked.length >= 4)
+      expect(asked.slice(0, 4)).toContain('issuer')
+    },
+  )
 
   it('is left alone in the first half of its time, and renewed in the second, while the connection stays', async () => {
     const [founder, b, c] = await startNetwork('b', 'c')
