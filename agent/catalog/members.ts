@@ -20,10 +20,12 @@ import {
   type MemberBody,
   memberBody,
   memberIn,
+  rootProof,
 } from '../../protocols/records/member.ts'
 import { ISSUED_AHEAD_MS_MAX, LEASE_MS_MAX, type SignedRecord } from '../../protocols/records/record.ts'
 import { safeParseAs } from '../../protocols/schema.ts'
 import { reasonOf } from '../error.ts'
+import type { Issuing } from '../identity/membership.ts'
 import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { PUBLISHERS_MAX } from './bounds.ts'
@@ -40,8 +42,9 @@ const EXPEL_PAUSE_MS = 10
 /** A member, as described by its certificate. */
 export type MemberView = Member & {
   readonly peerId: string
-  /** Whether it renews the certificates of others. */
+  /** Whether it offers to renew the certificates of others, and has the root key or a delegation for that. */
   readonly issues: boolean
+  readonly hasRootKey: boolean
   /** By its own account; its certificate is still valid. */
   readonly hasLeft: boolean
 }
@@ -54,7 +57,8 @@ export type OwnMembership = {
   readonly revocations: RevocationCheck
   /** Why this node is not currently a member. */
   fault(now?: number): unknown
-  can(right: 'issue'): unknown
+  can(right: 'issue'): Issuing | undefined
+  isDelegatedIssuer(key: Uint8Array): boolean
   onChange(listener: (what: 'revocations' | 'policy' | 'certificate' | 'rights') => void): () => void
 }
 
@@ -317,9 +321,19 @@ export class Members implements Names, Disposable {
   #judge(record: SignedRecord): MemberView | undefined {
     const { network, revocations } = this.#membership
     const found = memberIn(record, { network, now: this.#records.now(), revocations })
-    return (
-      found && { ...found.member, peerId: peerIdOf(record.publisher), issues: found.issues, hasLeft: found.hasLeft }
-    )
+    if (found === undefined) return undefined
+    const { member, issues, hasRootKey, hasLeft } = found
+    const membership = this.#membership
+    return {
+      ...member,
+      peerId: peerIdOf(record.publisher),
+      hasRootKey,
+      hasLeft,
+      // The delegation may arrive after the record, and end before it.
+      get issues() {
+        return issues && (hasRootKey || membership.isDelegatedIssuer(member.key))
+      },
+    }
   }
 
   /** Our own records are never dropped, so the stored one counts again once a fast clock has been corrected. */
@@ -338,8 +352,14 @@ export class Members implements Names, Disposable {
     const now = this.#records.now()
     try {
       if (notAfter <= now || this.#membership.fault(now) !== undefined) return
-      const issues = !this.#isLeaving && this.#membership.can('issue') !== undefined
-      const body: MemberBody = { v: 1, chain: chain.bytes, issues, ...(this.#isLeaving && { left: true }) }
+      const by = this.#isLeaving ? undefined : this.#membership.can('issue')
+      const body: MemberBody = {
+        v: 1,
+        chain: chain.bytes,
+        issues: by !== undefined,
+        ...(by && by.delegation === undefined && { root: rootProof(chain, by.signer) }),
+        ...(this.#isLeaving && { left: true }),
+      }
       const said = this.#records.get(this.#records.publisher, MEMBER_KIND, MEMBER_NAME)
       if (said && isSaid(said, body) && !isDue(said, notAfter, now)) {
         this.#restoreOwn(said)
@@ -362,9 +382,10 @@ function compareCertificates(a: MemberView, b: MemberView): number {
   return b.issued - a.issued || Buffer.compare(b.chain.statement.id, a.chain.statement.id)
 }
 
-function isSaid({ body }: SignedRecord, { chain, issues, left }: MemberBody): boolean {
+function isSaid({ body }: SignedRecord, { chain, issues, root, left }: MemberBody): boolean {
   const said = safeParseAs(memberBody, body).data
-  return said !== undefined && said.issues === issues && said.left === left && sameBytes(said.chain, chain)
+  if (said === undefined || (said.root === undefined) !== (root === undefined)) return false
+  return said.issues === issues && said.left === left && sameBytes(said.chain, chain)
 }
 
 /** Whether the record expires soon and before the certificate, or was issued while our clock was ahead and so was never accepted. */

@@ -129,6 +129,16 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   return { keeps: ids.length === 0 ? undefined : Buffer.concat(ids), removals }
 }
 
+/**
+ * Anyone can attach the narrower delegation to a policy or revocation that is dated after the narrowing. So it is dated after all that the delegate
+ * is known to have signed, even by a fast clock.
+ */
+export function narrowingDate(membership: Membership, delegate: Uint8Array, now: number): number {
+  const policies = membership.policies().filter(({ statement }) => sameBytes(statement.issuer, delegate))
+  const signed = [...policies, ...membership.revocations.by(delegate)]
+  return signed.reduce((at, { statement }) => Math.max(at, statement.issued + 1), now)
+}
+
 /** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */
 export function keptByDelegate(membership: Membership, key: Uint8Array, chains: readonly Chain[]): Uint8Array {
   const all = [...ownIfLetIn(membership, key), ...chains]

@@ -28,7 +28,14 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
-import { checkPolicySigner, type Ended, exemptionsFor, keptByDelegate, labelsDespite } from './exemptions.ts'
+import {
+  checkPolicySigner,
+  type Ended,
+  exemptionsFor,
+  keptByDelegate,
+  labelsDespite,
+  narrowingDate,
+} from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
@@ -459,7 +466,8 @@ export class Issuer {
     const { keeps, removals } = exemptionsFor(membership, { ...ended, key: ending.key }, known)
     // These go first, so that nothing returns in between.
     for (const one of removals) this.#revoke(membership, { ...one, scope: 'labels' }, by)
-    return this.#revoke(membership, { ...ending, keeps }, by)
+    const issued = ended.limits === undefined ? known.now : narrowingDate(membership, ending.key, known.now)
+    return this.#revoke(membership, { ...ending, keeps, issued }, by)
   }
 
   /**
@@ -510,6 +518,10 @@ export class Issuer {
     { signer, delegation }: Issuing,
   ): Revocation {
     const earliest = membership.revocations.narrowedAt(signer.publicKey)
+    if (delegation !== undefined && earliest >= delegation.notAfter)
+      throw new AgentError('not-allowed', 'this node has signed a change that is dated after its delegation ends', {
+        next: "Check this machine's clock. Make the change on a node that has the root key, or extend the delegation from there: `agent network delegate`.",
+      })
     const fields = { network: membership.network, issued: Math.max(issued, earliest), ...revoked }
     const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
     if (delegation !== undefined && !membership.isDraft) this.removals.noteOwn(membership, revocation)

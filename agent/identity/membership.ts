@@ -12,7 +12,9 @@ import {
   type Chain,
   type Delegation,
   decodeChain,
+  endorse,
   excessIn,
+  isWithin,
   judgeChain,
   type Member,
   type Refusal,
@@ -235,6 +237,12 @@ export class Membership {
     return this.delegations().filter((one) => sameBytes(one.subject, key) && !this.revocations.endsDelegation(one, now))
   }
 
+  /** Whether a delegation that this node knows lets the key issue certificates now. */
+  isDelegatedIssuer(key: Uint8Array): boolean {
+    const now = this.#options.now()
+    return this.delegationsOf(key).some(({ may, notAfter }) => may.includes('issue') && now < notAfter)
+  }
+
   /** Evaluates the policy with both members' current labels. All of the agent's policy checks go through here. */
   decide(from: Judged, to: Judged, verb: string): Decision {
     return decide(this.policy?.statement, this.subjectOf(from), this.subjectOf(to), verb)
@@ -261,6 +269,13 @@ export class Membership {
     const isAllowed = decided.get(cover) ?? this.decide(member, this.self, verb).allowed
     decided.set(cover, isAllowed)
     return isAllowed
+  }
+
+  /** Whether the policy cannot tell the two verbs apart. */
+  isDecidedAlike(verb: string, other: string): boolean {
+    const grants = this.policy?.statement.grants ?? []
+    const cover = narrowestCover(grants, verb)
+    return cover !== undefined && cover === narrowestCover(grants, other)
   }
 
   /** Until disposed, grants for a name skip the members whose claim to it is contested. */
@@ -341,14 +356,14 @@ export class Membership {
       throw new WireError('refused', "a delegate's policy is dated more than a day ahead")
     // What the root key has voided never returns.
     if (this.revocations.isVoid(policy)) return false
-    const key = slotOf(policy)
-    const before = this.#policies.get(key)
+    const before = this.#policies.get(slotOf(policy))
     if (before !== undefined && comparePolicies(policy, before) <= 0) return false
-    this.#options.rows.putStatement(this.id, { kind: 'policy', key, bytes: policy.bytes }, true)
-    this.#policies.set(key, policy)
+    this.#storePolicy(policy)
+    this.#alignPolicies(policy.statement.issuer)
     this.#boundPolicies(policy.statement.issuer)
+    const former = this.#policy
     this.#settlePolicy()
-    return this.#policy === policy
+    return this.#policy !== undefined && this.#policy !== former && comparePolicies(this.#policy, policy) === 0
   }
 
   /**
@@ -463,6 +478,24 @@ export class Membership {
   /** A delegate's policy expires with the delegation, because backdating cannot be detected. */
   #isInTime({ delegation }: Policy): boolean {
     return delegation === undefined || this.#options.now() < delegation.notAfter
+  }
+
+  #storePolicy(policy: Policy): void {
+    this.#options.rows.putStatement(this.id, { kind: 'policy', key: slotOf(policy), bytes: policy.bytes }, true)
+    this.#policies.set(slotOf(policy), policy)
+  }
+
+  /** Anyone can attach a longer delegation to a replaced policy, so that it outlasts its successor. So the successor gets it too. */
+  #alignPolicies(issuer: Uint8Array): void {
+    const signed = [...this.#policies.values()]
+      .filter((one) => sameBytes(one.statement.issuer, issuer) && !this.revocations.isVoid(one))
+      .sort((a, b) => comparePolicies(b, a))
+    for (const held of signed) {
+      const { delegation } = held
+      if (delegation === undefined) continue
+      const newest = signed.find((one) => one.delegation && isWithin(one.delegation, delegation)) ?? held
+      if (comparePolicies(newest, held) > 0) this.#storePolicy(endorse(newest.statement, delegation))
+    }
   }
 
   #boundPolicies(issuer: Uint8Array): void {

@@ -99,6 +99,7 @@ export class Removals {
         .find(({ delegation }) => delegation !== undefined && (ends === undefined || delegation.may.includes('issue')))
       if (by?.delegation === undefined) continue
       const earliest = Math.max(by.delegation.notBefore, membership.revocations.narrowedAt(by.signer.publicKey))
+      if (earliest >= by.delegation.notAfter) continue
       for (const fields of again) {
         // As early as possible, so that later changes stay in force.
         const issued = Math.min(Math.max(fields.issued, earliest), by.delegation.notAfter - 1)

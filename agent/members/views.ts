@@ -317,10 +317,8 @@ export class MembershipViews {
     return { root: false, peerId, name: member ? this.nameOf(membership, member) : null }
   }
 
-  /** A guess: the member says that it can invite, and no delegation lets it. */
   hasRootKey(membership: Membership, key: Uint8Array): boolean {
-    const isDelegated = delegationOf(membership, key).delegation?.may.includes('issue')
-    return this.#known(membership).of(key)?.issues === true && !isDelegated
+    return this.#known(membership).of(key)?.hasRootKey === true
   }
 }
 

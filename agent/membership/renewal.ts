@@ -72,7 +72,7 @@ export type RenewalOptions = {
   scope: Pick<NetworkScope, 'onPeer' | 'connected' | 'openStream' | 'handle' | 'unhandle'>
   /** Issues the key's next certificate or returns a refusal code. Called only while this node may issue. */
   renew: (subject: Uint8Array) => Chain | string
-  /** Peer ids of members that advertise themselves as issuers. */
+  /** Peer ids of members that have the root key or a delegation to issue. */
   issuers: () => readonly string[]
   /** Repeats the hello with a connected peer (Gate.refresh). */
   refresh: (peerId: string, signal: AbortSignal) => Promise<unknown>
@@ -249,7 +249,7 @@ export class Renewal implements AsyncDisposable {
     const near = issuers.filter((peerId) => connected.has(peerId))
     const others = this.#shuffled([...connected].filter((peerId) => !issuers.includes(peerId)))
     const far = issuers.filter((peerId) => !connected.has(peerId))
-    // Any member can claim to be an issuer, so neither sort may take every attempt.
+    // Connected issuers may all refuse, so they must not take every attempt.
     return [...near.splice(0, ASKED_MAX - 1), ...far.splice(0, 1), ...near, ...far, ...others]
   }
 

@@ -23,9 +23,10 @@ import type { Gate } from '../mesh/admission/gate.ts'
 /** Peer ids listed in the error about an ambiguous name. */
 const NAMED_MAX = 5
 
-/** `issues` is what the member announces; it is not set for this node itself. */
+/** `issues` and `hasRootKey` come from the member's record, so they may be missing for this node itself. */
 export type Known = Member & {
   readonly issues?: boolean
+  readonly hasRootKey?: boolean
   /** The name in an older certificate that it is using too. Its issuer chose that one's date. */
   readonly alsoCalled?: string | undefined
 }
@@ -84,7 +85,14 @@ export class KnownMembers {
     const isRenamed = certified !== undefined && certified.name !== newest.name && isFormer(newest.name)
     const name = isRenamed ? certified.name : newest.name
     const alsoCalled = used.find((one) => one.name !== name && !isFormer(one.name))?.name
-    return { ...newest, name, alsoCalled, labels, issues: announced?.issues ?? false }
+    return {
+      ...newest,
+      name,
+      alsoCalled,
+      labels,
+      issues: announced?.issues ?? false,
+      hasRootKey: announced?.hasRootKey ?? false,
+    }
   }
 
   /** The member as the policy would see it if delegates gave back the labels that they took. Never use it to give that member anything. */

@@ -198,7 +198,7 @@ describe('a household', () => {
     expect(await type(nas, 'member show kids')).toMatch(shown)
     await soon(() => type(laptop, 'network show')).toMatch(shown)
     expect(await type(laptop, 'invite --label role=admin', 4)).toContain('this machine may only assign role=ci')
-    expect(await type(laptop, 'member revoke nas', 2)).toContain('seems to hold the root key')
+    expect(await type(laptop, 'member revoke nas', 2)).toContain('has the root key')
     expect(await type(nas, 'network delegate home kids --may none')).toContain('no longer a delegate')
     await soon(() => type(laptop, 'network show')).toContain('cannot invite, revoke or set the policy')
     expect(await type(nas, 'member show kids')).not.toContain('Delegation')

@@ -164,7 +164,7 @@ function Revoke({ network, member: { peerId, name } }: Props) {
         {name} loses access to {network} at once, and its key can never join again.
       </p>
       {value.hasRootKey && (
-        <p class="caution">It seems to hold the root key, and will stop inviting machines and renewing certificates.</p>
+        <p class="caution">It has the root key, and will stop inviting machines and renewing certificates.</p>
       )}
       {value.outWith.length > 0 && (
         <p class="caution">

@@ -439,7 +439,7 @@ function namesakeNotes(plan: RevocationPlan): string[] {
 }
 
 function rootKeyText({ name, peerId }: RevocationPlan): string {
-  return `${printable(name ?? peerId)} seems to hold the root key: revoking it stops it from inviting machines and renewing certificates, and only the root key can undo that`
+  return `${printable(name ?? peerId)} has the root key: revoking it stops it from inviting machines and renewing certificates, and only the root key can undo that`
 }
 
 function revokeQuestion(ref: string, plan: RevocationPlan, options: RevokeOptions, inNetwork: string): string {

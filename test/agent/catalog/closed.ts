@@ -2,10 +2,12 @@
 import { Members, type OwnMembership } from '../../../agent/catalog/members.ts'
 import { Records } from '../../../agent/catalog/records.ts'
 import { RefusedIds } from '../../../agent/catalog/sync.ts'
+import type { Issuing } from '../../../agent/identity/membership.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { type Chain, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation, Revocations } from '../../../protocols/membership/revocation.ts'
+import { type StatementSigner, sameBytes } from '../../../protocols/membership/statement.ts'
 import { MEMBER_KIND, MEMBER_NAME } from '../../../protocols/records/member.ts'
 import type { SignedRecord } from '../../../protocols/records/record.ts'
 import type { TestNetwork } from '../../protocols/membership/people.ts'
@@ -19,7 +21,9 @@ class FakeMembership implements OwnMembership {
   readonly #clock: Clock
   readonly #listeners = new Set<Parameters<OwnMembership['onChange']>[0]>()
   chain: Chain
-  issues = false
+  /** The keys that have a delegation to issue. */
+  readonly delegates: Uint8Array[] = []
+  #issuing: Issuing | undefined
 
   constructor(network: Uint8Array, chain: Chain, key: NodeKey, clock: Clock) {
     this.network = network
@@ -35,8 +39,12 @@ class FakeMembership implements OwnMembership {
     return 'member' in verdict ? undefined : verdict
   }
 
-  can(): unknown {
-    return this.issues ? {} : undefined
+  can(): Issuing | undefined {
+    return this.#issuing
+  }
+
+  isDelegatedIssuer(key: Uint8Array): boolean {
+    return this.delegates.some((one) => sameBytes(one, key))
   }
 
   onChange(listener: Parameters<OwnMembership['onChange']>[0]): () => void {
@@ -50,8 +58,8 @@ class FakeMembership implements OwnMembership {
     for (const listener of this.#listeners) listener('revocations')
   }
 
-  mayIssue(): void {
-    this.issues = true
+  getRootKey(signer: StatementSigner): void {
+    this.#issuing = { signer, delegation: undefined }
     for (const listener of this.#listeners) listener('rights')
   }
 

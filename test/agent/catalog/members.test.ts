@@ -29,6 +29,15 @@ const notesOf = ({ records }: ClosedStore) =>
 
 afterEach(() => void vi.useRealTimers())
 
+it('a member that claims to issue certificates is believed only while it has a delegation', () => {
+  using store = makeClosedStore(network)
+  const chain = lasting(network, alice)
+  take(store, memberRecord(network, alice, chain, { body: { v: 1, chain: chain.bytes, issues: true } }))
+  expect(store.members.get(alice.peerId)).toMatchObject({ issues: false, hasRootKey: false })
+  store.membership.delegates.push(alice.publicKey)
+  expect(store.members.get(alice.peerId)).toMatchObject({ issues: true, hasRootKey: false })
+})
+
 describe('records in a closed network', () => {
   it('are kept of members only, from their member record on', () => {
     using store = makeClosedStore(network)
@@ -287,7 +296,7 @@ describe('this node’s own member record', () => {
     expect(store.members.get(store.key.peerId)?.name).toBe('cellar')
     look()
     expect(seqs).toHaveLength(3)
-    store.membership.mayIssue()
+    store.membership.getRootKey(network.root)
     expect(store.members.get(store.key.peerId)?.issues).toBe(true)
     look()
     expect(seqs).toHaveLength(4)

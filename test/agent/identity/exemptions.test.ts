@@ -168,23 +168,46 @@ it.each(['before', 'after'])(
   },
 )
 
-it('a policy or revocation that narrowing has ended does not return with the new delegation attached', () => {
-  const { issuer, net, clock } = makeNetwork()
-  const signer = makeKey()
-  const wide = issuer.delegate(net, signer.publicKey, { may: ['issue', 'revoke', 'policy'], notAfter: NOW + DAY })
-  const signed = (issued: number, delegation = wide) =>
-    issuePolicy({ network: net.network, version: 2, grants: [], issued }, signer, delegation)
-  const old = signed(NOW + 1)
-  const coup = issueRevocation(
-    { network: net.network, key: net.self.key, scope: 'member', issued: NOW + 1 },
-    signer,
-    wide,
-  )
-  net.takeRevocation(coup.bytes)
-  clock.at += 1_000
-  const narrow = issuer.delegate(net, signer.publicKey, { may: ['revoke', 'policy'], notAfter: NOW + DAY })
-  expect(net.takePolicy(endorse(old.statement, narrow).bytes)).toBe(false)
-  net.takeRevocation(endorse(coup.statement, narrow).bytes)
-  expect(net.fault()).toBeUndefined()
-  expect(net.takePolicy(signed(clock.at, narrow).bytes)).toBe(true)
-})
+it.each([1, 3_600_000])(
+  'narrowing ends a policy or revocation dated %d ms ahead, also with the new delegation attached',
+  (aheadMs) => {
+    const { issuer, net, clock } = makeNetwork()
+    const signer = makeKey()
+    const wide = issuer.delegate(net, signer.publicKey, { may: ['issue', 'revoke', 'policy'], notAfter: NOW + DAY })
+    const signed = (issued: number, delegation = wide) =>
+      issuePolicy({ network: net.network, version: 2, grants: [], issued }, signer, delegation)
+    const old = signed(NOW + aheadMs)
+    net.takePolicy(old.bytes)
+    const coup = issueRevocation(
+      { network: net.network, key: net.self.key, scope: 'member', issued: NOW + aheadMs },
+      signer,
+      wide,
+    )
+    net.takeRevocation(coup.bytes)
+    clock.at += 1_000
+    const narrow = issuer.delegate(net, signer.publicKey, {
+      may: ['revoke', 'policy'],
+      notAfter: NOW + DAY,
+      endsPolicy: true,
+    })
+    expect(net.takePolicy(endorse(old.statement, narrow).bytes)).toBe(false)
+    net.takeRevocation(endorse(coup.statement, narrow).bytes)
+    expect(net.fault()).toBeUndefined()
+    expect(net.takePolicy(signed(net.revocations.narrowedAt(signer.publicKey), narrow).bytes)).toBe(true)
+  },
+)
+
+it.each(['before', 'after'])(
+  'a replaced policy that arrives %s its successor does not outlast it with a longer delegation attached',
+  (when) => {
+    const { issuer, net, clock } = makeNetwork()
+    const signer = makeKey()
+    const short = issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + DAY })
+    const long = issuer.delegate(net, signer.publicKey, { may: ['policy'], notAfter: NOW + 9 * DAY })
+    const replaced = issuePolicy({ network: net.network, version: 2, grants: [], issued: NOW + 1 }, signer, long)
+    const successor = issuePolicy({ network: net.network, version: 3, grants: [], issued: NOW + 2 }, signer, short)
+    for (const { bytes } of when === 'before' ? [replaced, successor] : [successor, replaced]) net.takePolicy(bytes)
+    clock.at += 2 * DAY
+    expect(net.policy?.statement.version).toBe(3)
+  },
+)

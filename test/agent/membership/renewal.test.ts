@@ -71,7 +71,7 @@ describe('a certificate', () => {
   })
 
   it.each(['connected', 'not connected'])(
-    'is asked of an issuer that is %s, however many of the other sort claim to be one',
+    'is asked of an issuer that is %s, however many of the other sort do not answer',
     async (how) => {
       const [node] = await startNetwork()
       const claimants = Array.from({ length: 1_000 }, (_, nth) => `claimant-${nth}`)

@@ -17,6 +17,7 @@ const vectors = JSON.parse(readFileSync('protocols/records/vectors.json', 'utf8'
     network: string
     now: number
     left?: boolean
+    hasRootKey?: boolean
     expect: { name: string; labels: object; issues: boolean } | null
   }[]
   presences: { what: string; body: string; addresses: string[] | null; relays?: string[] }[]
@@ -24,14 +25,18 @@ const vectors = JSON.parse(readFileSync('protocols/records/vectors.json', 'utf8'
 const hex = (text: string) => Uint8Array.from(Buffer.from(text, 'hex'))
 
 describe('a member record', () => {
-  it.each(vectors.members)('of $what makes who it says', ({ record, network, now, left = false, expect: expected }) => {
-    const by = { network: hex(network), now, revocations: new Revocations(hex(network)) }
-    const found = memberIn(decodeRecord(hex(record)), by)
-    expect(found?.hasLeft ?? false).toBe(left)
-    expect(found && { name: found.member.name, labels: found.member.labels, issues: found.issues }).toEqual(
-      expected ?? undefined,
-    )
-  })
+  it.each(vectors.members)(
+    'of $what makes who it says',
+    ({ record, network, now, left = false, hasRootKey = false, expect: expected }) => {
+      const by = { network: hex(network), now, revocations: new Revocations(hex(network)) }
+      const found = memberIn(decodeRecord(hex(record)), by)
+      expect(found?.hasLeft ?? false).toBe(left)
+      expect(found?.hasRootKey ?? false).toBe(hasRootKey)
+      expect(found && { name: found.member.name, labels: found.member.labels, issues: found.issues }).toEqual(
+        expected ?? undefined,
+      )
+    },
+  )
 
   it('makes nobody a member whom a revocation names, or whose issuer one names', () => {
     const network = new TestNetwork()
