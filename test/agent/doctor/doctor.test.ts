@@ -204,23 +204,25 @@ describe('without an agent', () => {
     }
   })
 
-  it('finds a token in a configuration that every user can read, and does not repeat it', () => {
-    const file = join(directory, 'agent.toml')
-    const checked = (path: string, mode: number) => {
-      writeFileSync(file, `upstreams = ["https://cache.example/${path}"]`)
-      chmodSync(file, mode)
-      return checkConfig().checks
-    }
-    const token = 'c2VjcmV0MTIzNDU2Nzg5'
-    process.env.UNDERNET_CONFIG = file
-    try {
-      expectFinding(checked(token, 0o644), 'config.token', 'warning', /cache.example/, /netrc.*chmod/)
-      expect(JSON.stringify(checked(token, 0o644))).not.toContain(token)
-      expect(ids([...checked(token, 0o640), ...checked('nix-channels/store', 0o644)])).not.toContain('config.token')
-    } finally {
-      delete process.env.UNDERNET_CONFIG
-    }
-  })
+  it.each(['c2VjcmV0MTIzNDU2Nzg5', '0f8fad5b-d9cb-469f-a165-70867728950e', 'xQw-RtZk_pLmNb-VcXs'])(
+    'finds the token %s in a configuration that every user can read, and does not repeat it',
+    (token) => {
+      const file = join(directory, 'agent.toml')
+      const checked = (path: string, mode: number) => {
+        writeFileSync(file, `upstreams = ["https://cache.example/${path}"]`)
+        chmodSync(file, mode)
+        return checkConfig().checks
+      }
+      process.env.UNDERNET_CONFIG = file
+      try {
+        expectFinding(checked(token, 0o644), 'config.token', 'warning', /cache.example/, /netrc.*chmod/)
+        expect(JSON.stringify(checked(token, 0o644))).not.toContain(token)
+        expect(ids([...checked(token, 0o640), ...checked('nix-channels/store', 0o644)])).not.toContain('config.token')
+      } finally {
+        delete process.env.UNDERNET_CONFIG
+      }
+    },
+  )
 
   it('finds a program that points at a former address, or at one that systemd does not hold', async () => {
     const put = (path: string, text: string) => {
