@@ -54,6 +54,8 @@ export type ImageNetwork = {
   provide?(blob: Digest): void
   /** Whether the peer is a member that may push to the repository. */
   mayPush(peerId: string, repository: string): boolean
+  /** Whether the policy lets the same peers pull from both repositories. */
+  isPulledAlike(repository: string, other: string): boolean
   /** Whether any member may receive content of this repository that this node fetched with credentials. */
   sharesPrivate(repository: string): boolean
 }
@@ -158,6 +160,10 @@ export class NetworkRepositories implements Repositories {
     signal.throwIfAborted()
     if (part?.blob === undefined) return undefined
     const { blob, sizeBytes } = part
+    if (algorithmOf(digest) === 'sha256' && blobs.has(blob) && this.#isInEquallyOpen(name, blob)) {
+      local.addBlob(name, blob, false)
+      return await local.blob(name, digest)
+    }
     const network = this.#networkOf(name)
     const isAvailable = (until: AbortSignal) =>
       network.isHeld(network.tags.publishers(calledIn(network, name)), blob, until)
@@ -177,6 +183,17 @@ export class NetworkRepositories implements Repositories {
     const open = (until: AbortSignal) =>
       this.#withPrivacy(name, (terms) => this.#open(name, { ...part, blob }, terms, until))
     return { digest, sizeBytes, isAvailable, isClaimed: true, open }
+  }
+
+  /** Whether a repository with the same readers has the blob, as with a shared base layer. Then a false reference to it exposes nothing. */
+  #isInEquallyOpen(name: RepositoryName, blob: Digest): boolean {
+    const { parts } = this.#init
+    const places = parts.placesOf(blob)
+    if (places.some((one) => parts.isPrivate(one))) return false
+    const network = this.#networkOf(name)
+    return places.some(
+      ({ space, path, isExpected }) => !isExpected && space === name.space && network.isPulledAlike(name.path, path),
+    )
   }
 
   async tags(name: RepositoryName, { n, last }: { n: number; last: string | undefined }): Promise<TagPage | undefined> {

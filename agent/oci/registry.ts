@@ -248,6 +248,9 @@ export class Registry {
         const key = publisherOf(peerId)
         return network instanceof ClosedNetwork && key !== undefined && network.allows(key, `image:push ${repository}`)
       },
+      isPulledAlike: (repository, other) =>
+        !(network instanceof ClosedNetwork) ||
+        network.membership.isDecidedAlike(`image:pull ${repository}`, `image:pull ${other}`),
       // The open network has no members, so private images are never shared there.
       sharesPrivate: (repository) =>
         network instanceof ClosedNetwork &&

@@ -65,6 +65,7 @@ beforeAll(async () => {
     },
     isHeld: async () => true,
     mayPush: (_peerId: string, repository: string) => repository !== 'slandered',
+    isPulledAlike: (...both: string[]) => both.every((one) => one.startsWith('team/')),
     sharesPrivate: () => false,
   }
   const fetched = new FetchedManifests({ local, parts, blobs, fetcher })
@@ -90,6 +91,23 @@ it('gives any user of the machine what was pushed to the repository', async () =
   local.addBlob(name, digest, true)
   const held = repositories.blob(anyone(name), `sha256:${digest}` as OciDigest, never)
   expect((await read(held)).toString()).toBe('pushed')
+})
+
+it.each([
+  ['team/base', true],
+  ['team/private', false],
+  ['restricted', false],
+])('a layer that is here for %s joins another repository that names it: %s', async (path, isJoined) => {
+  const layer = Buffer.from(`layer of ${path}`)
+  const { digest } = await here.store.blobs.write(undefined, [layer], never)
+  const holder = { space: HOME, path: path as RepositoryPath, text: path }
+  local.addBlob(holder, digest, true)
+  if (path.endsWith('private')) parts.markPrivate(holder)
+  const name = { space: HOME, path: 'team/app' as RepositoryPath, text: 'team/app' }
+  const part = { digest: digestOf(layer), blob: digest, sizeBytes: layer.byteLength }
+  parts.note(name, digestOf(Buffer.from(path)), [part])
+  await repositories.blob(name, part.digest, never)
+  expect((await local.blob(name, part.digest)) !== undefined).toBe(isJoined)
 })
 
 it.each([
