@@ -439,7 +439,7 @@ in
         pkgs.wireguard-tools
       ];
     };
-    networking.networkmanager.unmanaged = mkIf cfg.vpn.enable [ "interface-name:${vpn.device}" ];
+    networking.networkmanager.unmanaged = mkIf cfg.vpn.enable (map (name: "interface-name:${name}") vpn.devices);
 
     # Explained in agent/systemd/dns-unit.ts.
     systemd.services.undernet-dns = mkIf cfg.dns.enable {
@@ -468,7 +468,7 @@ in
       postStop = "ip link delete undernet-dns || true";
     };
     networking.dhcpcd.denyInterfaces = mkIf (cfg.dns.enable || cfg.vpn.enable) (
-      lib.optional cfg.dns.enable "undernet-dns" ++ lib.optional cfg.vpn.enable vpn.device
+      lib.optional cfg.dns.enable "undernet-dns" ++ lib.optionals cfg.vpn.enable vpn.devices
     );
 
     # Explained in agent/systemd/low-ports-unit.ts.

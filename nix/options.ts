@@ -12,6 +12,7 @@ import { lowPortsSettings } from '../agent/systemd/low-ports-unit.ts'
 import * as podman from '../agent/systemd/podman-units.ts'
 import { unitSections } from '../agent/systemd/unit.ts'
 import * as volumes from '../agent/systemd/volumes-unit.ts'
+import { CONTAINER_DEVICES } from '../agent/vpn/net/names.ts'
 import { CIRCUIT_PORTS, VPN_PORT } from '../protocols/vpn/addresses.ts'
 
 /** As systemd gives it to the service. */
@@ -153,6 +154,7 @@ export function volumesJson(): string {
 export function vpnJson(): string {
   return json({
     device: VPN_DEVICE,
+    devices: [VPN_DEVICE, `${CONTAINER_DEVICES}*`],
     port: VPN_PORT,
     circuitPorts: { from: CIRCUIT_PORTS.first, to: CIRCUIT_PORTS.last },
     socket: unitOptions(netSocketUnit()),

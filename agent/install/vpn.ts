@@ -5,7 +5,7 @@ import { PACKAGE_LAUNCHER } from '../config/paths.ts'
 import { AgentError } from '../error.ts'
 import { VPN_DEVICE } from '../loopback-names.ts'
 import { changeableByOthers } from '../volumes/disk/root-directory.ts'
-import { ALLOW_FILE, NET_UNIT } from '../vpn/net/names.ts'
+import { ALLOW_FILE, CONTAINER_DEVICES, NET_UNIT } from '../vpn/net/names.ts'
 import type { Wanted } from './change.ts'
 import { LAUNCHER } from './layout.ts'
 import { type Command, isPackaged, type Run } from './machine.ts'
@@ -35,10 +35,16 @@ const ALLOW_TEXT = `# What the undernet VPN may do on this machine besides conne
 const UNMANAGED = {
   '/etc/NetworkManager/conf.d/undernet.conf': [
     '[device-undernet]',
-    `match-device=interface-name:${VPN_DEVICE}`,
+    `match-device=interface-name:${VPN_DEVICE},interface-name:${CONTAINER_DEVICES}*`,
     'managed=0',
   ],
-  '/etc/systemd/network/10-undernet.network': ['[Match]', `Name=${VPN_DEVICE}`, '', '[Link]', 'Unmanaged=yes'],
+  '/etc/systemd/network/10-undernet.network': [
+    '[Match]',
+    `Name=${VPN_DEVICE} ${CONTAINER_DEVICES}*`,
+    '',
+    '[Link]',
+    'Unmanaged=yes',
+  ],
 }
 
 /** The tunnel stays up. */

@@ -200,6 +200,11 @@ export function confinement(): Setting[] {
     { key: 'SystemCallFilter', value: '~@privileged @resources @keyring @memlock' },
     {
       key: 'SystemCallFilter',
+      value: '~@aio',
+      comment: 'What goes through io_uring escapes these filters, and could create a setuid file.',
+    },
+    {
+      key: 'SystemCallFilter',
       value: 'setpriority',
       comment: 'Without capabilities this can only lower priority, as bulk transfer threads do.',
     },

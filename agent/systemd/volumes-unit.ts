@@ -113,7 +113,7 @@ export function volumesServiceUnit(agent: string, images: string): string[] {
     'KeyringMode=private',
     'SystemCallArchitectures=native',
     'SystemCallFilter=@system-service @mount',
-    'SystemCallFilter=~@resources @keyring @memlock',
+    'SystemCallFilter=~@resources @keyring @memlock @aio',
     'SystemCallErrorNumber=EPERM',
     'MemoryMax=1G',
     'TasksMax=512',

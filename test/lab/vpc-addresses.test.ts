@@ -111,6 +111,17 @@ describe('VPCs in the VPN', needs('namespaces', 'wireguard', 'rootless podman'),
     expect(stdout).toMatch(new RegExp(`^10\\.\\S+ +STREAM\\n${at.db} +STREAM\\n$`))
   })
 
+  test('shows no running device to the machine’s DHCP client, and passes it no packets', async () => {
+    const device = containerDevice(at.web)
+    expect((await net.shell('nas', `ip link show ${device}`)).stdout).toContain('state DORMANT')
+    // Counted before the firewall for IP sees them, as a packet socket would.
+    const received = async () => (await net.shell('nas', `grep Ip6InReceives /proc/net/dev_snmp6/${device}`)).stdout
+    const counted = await received()
+    await pings('web', `ff02::1%${device}`, '-L')
+    expect(counted).toMatch(/\d/)
+    expect(await received()).toBe(counted)
+  })
+
   test('lets nothing pass to another VPC or to a machine, or from a machine or a forged address', async () => {
     const [nas, pi] = await Promise.all([net.addressOf('nas'), net.addressOf('pi')])
     await expect.poll(() => net.pings('nas', pi.address)).toBe(true)

@@ -2,7 +2,10 @@
  * Connects containers to the tunnel. Each address in a VPC is a veth pair, with one end here and the other in the container's network namespace.
  *
  * nftables moves the packets at ingress, from device to device. So the machine does not become a router, no other firewall has a say, and no
- * state outlives a grant. These rules only open ways: ruleset.ts drops whatever they leave, and WireGuard admits only the hosts of a VPC.
+ * state outlives a grant. WireGuard admits only the hosts of a VPC, and ruleset.ts drops what these rules leave on the tunnel.
+ *
+ * To a DHCP client, this end looks like a new Ethernet device, and packet sockets bypass the firewall. The container could then give the machine
+ * addresses, routes and a resolver. So this end stays dormant (RFC 2863): it carries packets, but does not report that it is running.
  */
 import { createHash } from 'node:crypto'
 import { open, readFile } from 'node:fs/promises'
@@ -29,7 +32,7 @@ const HEADERS_BYTES = 60
 /** nft refuses all rules if a container takes its device away meanwhile. */
 const TRIES_MAX = 3
 
-type Link = { ifindex: number; ifname: string; flags: string[] }
+type Link = { ifindex: number; ifname: string; flags: string[]; linkmode: string }
 
 export class ContainerLinks {
   /** Those that have rules. Undefined until these are in place. */
@@ -84,6 +87,9 @@ export class ContainerLinks {
     const links = await listed<Link>('link', 'show')
     for (const { ifname } of links)
       if (ifname.startsWith(CONTAINER_DEVICES) && !wanted.has(ifname)) await attempt('ip', ['link', 'del', ifname])
+    for (const { ifname, linkmode } of links)
+      if (wanted.has(ifname) && linkmode !== 'DORMANT')
+        await run('ip', ['link', 'set', ifname, 'mode', 'dormant', 'state', 'dormant'])
     const used = links.filter(({ ifname }) => wanted.has(ifname) || ifname === VPN_DEVICE)
     const linked = used.flatMap(({ ifname }) => wanted.get(ifname) ?? [])
     const rules = linked.length === 0 ? '' : rulesFor(linked, await tunnelMtu())
@@ -117,7 +123,7 @@ function rulesFor(addresses: readonly string[], mtu: number): string {
       ip6 saddr ${address}/64 ${FORWARD} "${containerDevice(address)}"
     }
     chain from${at} {
-      ${ingress(containerDevice(address))}
+      ${ingress(containerDevice(address))} policy drop;
       ip6 version 6 ip6 saddr ${address} ip6 daddr ${address}/64 goto route
     }`,
   )

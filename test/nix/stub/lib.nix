@@ -257,6 +257,7 @@ let
         }) names
       );
     optional = condition: value: if condition then [ value ] else [ ];
+    optionals = condition: list: if condition then list else [ ];
     optionalAttrs = condition: set: if condition then set else { };
     concatMapStrings = make: list: concatStringsSep "" (map make list);
     concatMapStringsSep =
