@@ -4,12 +4,20 @@
  */
 import { once } from 'node:events'
 import { type AddressInfo, createServer, type Server, type ServerOpts } from 'node:net'
-import { holderOf } from './bound-sockets.ts'
+import { holderOf, readTable } from './bound-sockets.ts'
 import type { Log } from './log.ts'
 
 /** Whether a server on this address needs the port on ::1 as well. */
 export function isOnIpv6Too(address: string): boolean {
   return address === '127.0.0.1' || address === '0.0.0.0'
+}
+
+/**
+ * Where this is true, a port that the agent does not hold on ::1 is not safe. No table shows whether it is free: a socket that is bound but does not
+ * listen yet appears in none.
+ */
+export function hasIpv6Loopback(): boolean {
+  return /^0{31}1 /m.test(readTable('if_inet6'))
 }
 
 /**

@@ -2,9 +2,10 @@
 
 import { readFileSync } from 'node:fs'
 import type { Warning } from '../api/schemas.ts'
-import { holderOf, socketsOf, socketsOn } from '../bound-sockets.ts'
+import { holderOf, isListenedOn, socketsOf } from '../bound-sockets.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
+import { hasIpv6Loopback } from '../ipv6-loopback.ts'
 import { marksIn, staleWarning } from '../systemd/client-marks.ts'
 
 /** Loopback ports that systemd does not hold, because the socket unit is missing or lists other ports. */
@@ -33,11 +34,11 @@ export function staleWarnings(http: HttpAddress | undefined, root = '/'): Warnin
 
 /** Ports that another program has on ::1 (see ipv6-loopback.ts). Call once the agent listens: it does not try again until it restarts. */
 export function localhostWarnings(places: readonly (HttpAddress | undefined)[]): Warning[] {
-  const own = new Set(socketsOf('self', 'tcp').map(({ inode }) => inode))
+  const own = socketsOf('self', 'tcp')
   return places.flatMap((place) => {
     if (place?.host !== '127.0.0.1' && place?.host !== 'localhost') return []
     const ipv6 = { host: '::1', port: place.port }
-    if (socketsOn('tcp', ipv6).every(({ inode }) => own.has(inode))) return []
+    if (!isListenedOn(place, own) || isListenedOn(ipv6, own) || !hasIpv6Loopback()) return []
     return {
       code: 'ports.localhost-taken',
       message: `${holderOf('tcp', ipv6)} had [::1]:${place.port} when the agent started: it can impersonate the agent to clients of localhost:${place.port}`,

@@ -32,7 +32,7 @@ import { Datagrams, joinDatagrams } from './datagrams.ts'
 import type { Flow, Flows } from './flows.ts'
 import { readBeforeFailing, resetAfterDelivery } from './last-bytes.ts'
 import { type Offer, type Offers, placeOf } from './offers.ts'
-import { ownPortReason, type Place } from './own-ports.ts'
+import { metadataReason, ownPortReason, type Place } from './own-ports.ts'
 import { proxyHeader } from './proxy-protocol.ts'
 import { splice } from './splice.ts'
 import { steadySocket } from './steady-socket.ts'
@@ -252,10 +252,11 @@ export class Acceptor implements AsyncDisposable {
 
   /** Checked after connecting, because ports can be reconfigured and names can resolve differently. @throws {AgentError} `not-allowed` */
   #expectApplication(place: Place, socket: Socket | DatagramSocket): void {
-    if (!this.#options.isOwnPort(place)) return
+    const fault = metadataReason(place) ?? (this.#options.isOwnPort(place) ? ownPortReason(place) : undefined)
+    if (fault === undefined) return
     if ('destroy' in socket) socket.destroy()
     else socket.close()
-    throw new AgentError('not-allowed', ownPortReason(place))
+    throw new AgentError('not-allowed', fault)
   }
 
   #self(): { name: string; peerId: string; network: string } {

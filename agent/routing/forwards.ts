@@ -7,12 +7,12 @@ import { once } from 'node:events'
 import { type AddressInfo, createServer, isIPv6, type Server, type Socket } from 'node:net'
 import type { Duplex } from 'node:stream'
 import { withTimeout } from '../abort.ts'
-import { holderOf, type Protocol, socketsOn } from '../bound-sockets.ts'
+import { holderOf, type Protocol } from '../bound-sockets.ts'
 import { showHttp } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
-import { isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.ts'
+import { hasIpv6Loopback, isOnIpv6Too, listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { sendTo } from '../udp.ts'
 import type { ForwardEvent } from './api.ts'
@@ -118,11 +118,11 @@ export class Forward implements AsyncDisposable {
     return this.#server !== undefined && this.#borrowed.has(this.#server)
   }
 
-  /** Who gets the connections to `localhost` in its place: `a program of user alice`. */
+  /** Who can get the connections to `localhost` in its place: `a program of user alice`. */
   get rival(): string | undefined {
     const { host, port, proto } = this.address
     const ipv6 = { host: '::1', port }
-    const isTaken = isOnIpv6Too(host) && !Forward.listensAt(ipv6) && socketsOn(proto, ipv6).length > 0
+    const isTaken = isOnIpv6Too(host) && !Forward.listensAt(ipv6) && hasIpv6Loopback()
     return isTaken ? holderOf(proto, ipv6) : undefined
   }
 
@@ -163,7 +163,7 @@ export class Forward implements AsyncDisposable {
   async #listenDatagrams(): Promise<void> {
     const { host, port } = this.#options
     this.#datagrams = await this.#bindDatagrams(host, port)
-    // Without IPv6 nobody can have that port, and `rival` reports a program that does.
+    // Without IPv6 nobody can have that port, and `rival` reports any other failure.
     if (isOnIpv6Too(this.address.host))
       this.#ipv6Datagrams = await this.#bindDatagrams('::1', this.address.port).catch(() => undefined)
   }

@@ -5,6 +5,7 @@
 import { BlockList, isIP, SocketAddress } from 'node:net'
 import { networkInterfaces } from 'node:os'
 import { readTable } from '../bound-sockets.ts'
+import { isMetadata } from '../cloud-metadata.ts'
 
 /** In fib_trie: an IPv4 address, and below it a line for each of its routes. */
 const LEAF_PATTERN = /\|-- (\S+)\n((?: +\/.*\n)+)/g
@@ -42,6 +43,14 @@ function plainOf(host: string): string {
 
 export function ownPortReason({ host, port }: Place): string {
   return `${isIP(host) === 6 ? `[${host}]` : host}:${port} is a port of the agent itself, not of an application`
+}
+
+/** A cloud's metadata must not back a service either: it hands out this machine's credentials. */
+export function metadataReason({ host }: Place): string | undefined {
+  const address = addressOf(host)
+  return isIP(address) !== 0 && isMetadata(address)
+    ? `${address} is reserved for a cloud's metadata service`
+    : undefined
 }
 
 function isThisMachine(host: string): boolean {

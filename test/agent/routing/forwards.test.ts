@@ -83,6 +83,16 @@ describe('a forward', () => {
     expect([server.listening, server.listenerCount('connection')]).toEqual([true, 0])
   })
 
+  it('notices a rival at ::1 that no table lists as listening', async () => {
+    const port = await freePort()
+    await using rival = createSocket('udp6')
+    await once(rival.bind(port, '::1'), 'listening')
+    rival.connect(9, '::1')
+    await once(rival, 'connect')
+    const { forward } = await start({ port, proto: 'udp' })
+    expect(forward.rival).toBe('another program')
+  })
+
   it('of the service says how to have systemd hold it, and who has its port', async () => {
     const port = await freePort()
     await using rival = createServer()
