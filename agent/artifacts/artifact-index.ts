@@ -2,6 +2,7 @@
  * Tables for finding artifacts by name, CID, store path or full text (SQLite FTS5). They point to records and are updated
  * in the same transaction.
  */
+import { createCipheriv } from 'node:crypto'
 import type { StatementSync } from 'node:sqlite'
 import { type ArtifactBody, type NixArtifactBody, PATH_PREFIX_BYTES } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
@@ -15,7 +16,7 @@ export const ROWS_MAX = 1_000
 const PATH_ROWS_MAX = 2_048
 /** Signing keys reported per publisher, who may name another in each artifact. Only the first few are trusted. */
 const SIGNERS_MAX = 8
-const PATH_WORD = new RegExp(`.{${2 * PATH_PREFIX_BYTES}}`, 'g')
+const AES_BLOCK_BYTES = 16
 /** Search weights of name, description, type and publisher. */
 const WEIGHTS = '10, 3, 1, 2'
 
@@ -43,6 +44,11 @@ const STEPS = [
    CREATE VIRTUAL TABLE artifact_paths USING fts5 (
      paths, content = '', contentless_delete = 1, detail = none, tokenize = 'ascii'
    );`,
+  // The words are keyed from here on, so `addMissingPaths` indexes them again.
+  `CREATE TABLE artifact_path_key (key BLOB NOT NULL) STRICT;
+   INSERT INTO artifact_path_key VALUES (randomblob(16));
+   INSERT INTO artifact_paths (artifact_paths) VALUES ('delete-all');
+   UPDATE artifacts SET signer = NULL;`,
 ]
 
 /** Identifies an artifact's record. */
@@ -61,6 +67,7 @@ export type PublisherFilter = (publisher: Uint8Array) => boolean
 export class ArtifactIndex {
   readonly #db: Database
   readonly #vocabulary: Vocabulary
+  readonly #pathKey: Uint8Array
   readonly #prepared = new Map<string, StatementSync>()
   readonly #mayPublish: PublisherFilter | undefined
   /** Results of `mayPublish`, cached for the current query. */
@@ -68,16 +75,18 @@ export class ArtifactIndex {
   /** SQL condition for visible rows: unexpired, and from an allowed publisher. */
   readonly #isFound: string
 
-  constructor(db: Database, mayPublish?: PublisherFilter) {
+  constructor(db: Database, isFavoured: PublisherFilter, mayPublish?: PublisherFilter) {
     this.#db = db
     this.#mayPublish = mayPublish
     migrate(db, 'artifacts', STEPS)
+    this.#pathKey = (db.prepare('SELECT key FROM artifact_path_key').get() as { key: Uint8Array }).key
     this.#vocabulary = new Vocabulary(
       db,
       'artifact_words',
       'SELECT name AS text FROM artifacts INDEXED BY artifacts_by_name',
     )
     this.#isFound = mayPublish ? 'expires > $now AND mayPublish(publisher)' : 'expires > $now'
+    db.function('isFavoured', (publisher) => Number(isFavoured(publisher as Uint8Array)))
     // Filter inside SQLite, so that limits and deduplication apply to visible rows only.
     if (mayPublish) db.function('mayPublish', (publisher) => Number(this.#isAllowed(publisher as Uint8Array)))
   }
@@ -172,7 +181,7 @@ export class ArtifactIndex {
     const rows = this.#statement(
       `SELECT lower(hex(publisher)) || '/' || name AS key, cid, signer FROM artifact_paths CROSS JOIN artifacts ON artifact = artifact_paths.rowid
          WHERE artifact_paths MATCH $word AND ${this.#isFound} ORDER BY artifact_paths.rowid DESC LIMIT $rowsMax`,
-    ).all({ word: hexOf(prefix), now, rowsMax }) as PathRow[]
+    ).all({ word: this.#pathWords(prefix), now, rowsMax }) as PathRow[]
     return rows.reverse()
   }
 
@@ -197,17 +206,18 @@ export class ArtifactIndex {
     return this.#found('publisher = $publisher AND name = $name', { publisher, name, now })
   }
 
-  /** Each once, however many names it has for the content. */
+  /** Each once, however many names it has for the content. Favoured ones come first. */
   publishersOf(cid: string, now: number): Uint8Array[] {
-    this.#verdicts.clear()
-    const sql = `SELECT publisher FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY +publisher ORDER BY max(issued) DESC, publisher LIMIT ${ROWS_MAX}`
-    return this.#statement(sql)
-      .all({ cid, now })
-      .map(({ publisher }) => publisher as Uint8Array)
+    return this.#newestOfEach(cid, now, 'TRUE').map(({ publisher }) => publisher)
   }
 
+  /** Includes a row of each favoured publisher, however many newer ones there are. */
   withCid(cid: string, now: number): ArtifactRow[] {
-    return this.#found('cid = $cid', { cid, now })
+    const rows = this.#found('cid = $cid', { cid, now })
+    if (rows.length < ROWS_MAX) return rows
+    const seen = new Set(rows.map(({ publisher }) => hexOf(publisher)))
+    const favoured = this.#newestOfEach(cid, now, 'isFavoured(publisher)')
+    return [...rows, ...favoured.filter(({ publisher }) => !seen.has(hexOf(publisher)))]
   }
 
   /** Counts live artifacts, for one publisher and in total. */
@@ -255,10 +265,29 @@ export class ArtifactIndex {
     return this.#statement(sql).all({ query, limit, now, preferred, typed: typed.trim() }) as ArtifactRow[]
   }
 
+  #newestOfEach(cid: string, now: number, having: string): ArtifactRow[] {
+    this.#verdicts.clear()
+    const sql = `
+      WITH newest AS MATERIALIZED (
+        SELECT publisher, name, cid, max(issued) AS issued, expires FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY +publisher
+      ) SELECT * FROM newest WHERE ${having} ORDER BY isFavoured(publisher) DESC, issued DESC, publisher LIMIT ${ROWS_MAX}`
+    return this.#statement(sql).all({ cid, now }) as ArtifactRow[]
+  }
+
   #addPaths(artifact: number, { paths, signer }: NixArtifactBody): void {
     this.#statement('UPDATE artifacts SET signer = ? WHERE artifact = ?').run(signer, artifact)
-    const words = hexOf(paths).replace(PATH_WORD, '$& ')
-    this.#statement('INSERT INTO artifact_paths (rowid, paths) VALUES (?, ?)').run(artifact, words)
+    this.#statement('INSERT INTO artifact_paths (rowid, paths) VALUES (?, ?)').run(artifact, this.#pathWords(paths))
+  }
+
+  /** One word for each prefix, which its publisher cannot predict: FTS5 takes quadratic time for words that collide in its hash table. */
+  #pathWords(prefixes: Uint8Array): string {
+    const count = prefixes.byteLength / PATH_PREFIX_BYTES
+    const blocks = Buffer.alloc(count * AES_BLOCK_BYTES)
+    for (let nth = 0; nth < count; nth++)
+      blocks.set(prefixes.subarray(nth * PATH_PREFIX_BYTES, (nth + 1) * PATH_PREFIX_BYTES), nth * AES_BLOCK_BYTES)
+    const mixed = createCipheriv('aes-128-ecb', this.#pathKey, null).update(blocks)
+    const wordAt = (at: number) => mixed.toString('hex', at, at + PATH_PREFIX_BYTES)
+    return Array.from({ length: count }, (_, nth) => wordAt(nth * AES_BLOCK_BYTES)).join(' ')
   }
 
   #statement(sql: string): StatementSync {

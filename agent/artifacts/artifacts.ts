@@ -102,6 +102,7 @@ export type ArtifactsOptions = {
     | 'addIndex'
     | 'dropLost'
     | 'isClosed'
+    | 'isFavoured'
   >
   /** Resolves publisher names. */
   nodes: Names
@@ -133,7 +134,11 @@ export class Artifacts implements Disposable {
     this.#records = records
     this.#nodes = nodes
     this.#members = members
-    this.#index = new ArtifactIndex(db, mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)))
+    this.#index = new ArtifactIndex(
+      db,
+      (publisher) => records.isFavoured(publisher),
+      mayPublish && ((publisher) => this.#isOwn(publisher) || mayPublish(publisher)),
+    )
     this.#index.addMissingPaths((key) => this.#entry(key)[0]?.body)
     this.#renaming = new Chore(records.isClosed)
     records.addIndex((change) => this.#apply(change))

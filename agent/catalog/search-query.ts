@@ -23,6 +23,10 @@ const WIDENED_LENGTH = { min: 3, max: 32 }
 const WIDENED_MAX = 3
 const ALTERNATIVES_MAX = 24
 const ALTERNATIVE_LENGTH_MAX = 128
+/** FTS5 merges all that a prefix matches before any limit applies. Beyond this many occurrences, only some completions are searched for. */
+const PREFIXED_MAX = 50_000
+/** The lengths for which the tables have an index of prefixes. */
+const INDEXED_PREFIXES = [2, 3]
 /** Occurrences of one word in an entry that are indexed. Matching a phrase visits each. */
 const REPEATS_MAX = 8
 /** A scan reads this many names, and all the text of this many of the newest entries. */
@@ -43,7 +47,11 @@ const LETTER = '[a-z\\xdf-\\u1fff]'
 const SEPARATORS = /(?:[^\p{L}\p{N}]|[\u19b0-\u19c9\u1cf2\u1cf3])+/u
 
 /** All words must match, the last one as a prefix. `widen` gives a word's alternatives. Empty if the text contains no word. */
-export function queryOf(typed: string, widen: (word: string) => string[] = () => []): string {
+export function queryOf(
+  typed: string,
+  widen: (word: string) => string[] = () => [],
+  asPrefix = (word: string) => `${quoted(word)}*`,
+): string {
   const words = typed
     .slice(0, QUERY_LENGTH_MAX)
     .split(/[\s\0]+/u)
@@ -51,7 +59,7 @@ export function queryOf(typed: string, widen: (word: string) => string[] = () =>
     .slice(0, WORDS_MAX)
   return words
     .map((word, nth) => [
-      `${quoted(word)}${nth === words.length - 1 ? '*' : ''}`,
+      nth === words.length - 1 ? asPrefix(word) : quoted(word),
       ...widen(word).map(quoted),
       ...asFileName(word),
     ])
@@ -91,6 +99,7 @@ function asFileName(word: string): string[] {
 export class Vocabulary {
   readonly #count: StatementSync
   readonly #read: StatementSync
+  readonly #occurrence: StatementSync
   /** What is scanned; read when it is first needed after a change. */
   #text: string | undefined
 
@@ -108,6 +117,8 @@ export class Vocabulary {
     this.#count = db.prepare(
       `SELECT count(*) AS count FROM (SELECT 1 FROM ${table} WHERE ${table} MATCH ? LIMIT ${ENOUGH_MATCHES})`,
     )
+    db.exec(`CREATE VIRTUAL TABLE IF NOT EXISTS temp.${table}_terms USING fts5vocab (main, ${table}, instance)`)
+    this.#occurrence = db.prepare(`SELECT term FROM ${table}_terms WHERE term >= ? AND term <= ? LIMIT 1 OFFSET ?`)
     this.#read = db.prepare(`${joined(newest, SCANNED_ENTRIES_MAX)} UNION ALL ${joined(names, SCANNED_NAMES_MAX)}`)
   }
 
@@ -119,11 +130,11 @@ export class Vocabulary {
   /** Like queryOf, but also matches parts of words and forgives one typo in a word. */
   query(typed: string): string {
     let scans = 0
-    return queryOf(typed, (word) => {
+    const widen = (word: string) => {
       if (word.length < WIDENED_LENGTH.min || word.length > WIDENED_LENGTH.max || scans === WIDENED_MAX) return []
       const count = (term: string) => (this.#count.get(term) as { count: number }).count
       if (count(quoted(word)) === ENOUGH_MATCHES) return []
-      const prefixed = count(`${quoted(word)}*`)
+      const prefixed = count(this.#asPrefix(word))
       if (prefixed === ENOUGH_MATCHES && typed.trimEnd().endsWith(word)) return []
       scans++
       // Publishers choose the alternatives, and each word of a phrase costs as much as a query of its own.
@@ -131,7 +142,24 @@ export class Vocabulary {
       return this.#alternatives(word.toLowerCase(), prefixed > 0).filter(
         (one) => one.split(SEPARATORS).length <= wordsMax,
       )
-    })
+    }
+    return queryOf(typed, widen, (word) => this.#asPrefix(word))
+  }
+
+  #asPrefix(word: string): string {
+    const tokens = tokensOf(word)
+    const prefix = tokens.pop() ?? ''
+    const termAt = (from: string, nth: number) =>
+      this.#occurrence.get(from, `${prefix}\u{10ffff}`, nth)?.term as string | undefined
+    if (INDEXED_PREFIXES.includes([...prefix].length) || termAt(prefix, PREFIXED_MAX) === undefined)
+      return `${quoted(word)}*`
+    const terms = [prefix]
+    while (terms.length < ALTERNATIVES_MAX) {
+      const next = termAt(`${terms.at(-1)}\x01`, 0)
+      if (next === undefined) break
+      terms.push(next)
+    }
+    return terms.map((term) => quoted([...tokens, term].join(' '))).join(' OR ')
   }
 
   #alternatives(word: string, isKnown: boolean): string[] {
@@ -145,6 +173,15 @@ export class Vocabulary {
     if (containing.length > 0 || typos.length === 0) return containing.filter((other) => other !== word)
     return wordsIn(text, `(?<!${IN_WORD})(?:${typos.join('|')})(?!${IN_WORD})`)
   }
+}
+
+/** A word as FTS5 indexes it: in lower case, and without the accents of Latin letters. */
+function tokensOf(word: string): string[] {
+  const plain = word
+    .toLowerCase()
+    .normalize('NFD')
+    .replace(/(?<=[a-z])[\u0300-\u036f]+/g, '')
+  return plain.normalize('NFC').split(SEPARATORS).filter(Boolean)
 }
 
 /** The distinct matches of a pattern, each preceded by its second group: the start of the word, which a lookbehind finds fastest. */

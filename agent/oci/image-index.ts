@@ -20,7 +20,7 @@ import { type Database, migrate, transaction } from '../state/database.ts'
 const ROWS_MAX = 1_000
 /** Records examined when there may be as many as a publisher has. */
 const MANY_ROWS_MAX = 150_000
-/** History entries across all tags. Publishers can create any number, so the one with the most loses its oldest. */
+/** History entries across all tags. Publishers can create any number, so the one with the most loses its oldest. Half is safe for this node's own. */
 const HISTORY_MAX = 20_000
 /** Inserts between prunings, which scan the whole table. */
 const HISTORY_SLACK = 1_000
@@ -77,6 +77,9 @@ const STEPS = [
    CREATE INDEX image_tags_by_subject ON image_tags (subject, repository, publisher, moved) WHERE subject IS NOT NULL;
    CREATE INDEX image_tags_by_deletion ON image_tags (subject, repository, publisher, moved) WHERE digest IS NULL;
    CREATE INDEX image_tags_by_privacy ON image_tags (repository, publisher, moved) WHERE private IS NOT 0;`,
+  // The whole order of a listing: publishers choose `moved`, and all ties would have to be sorted first.
+  `DROP INDEX image_tags_by_move;
+   CREATE INDEX image_tags_by_move ON image_tags (moved DESC, repository, tag);`,
 ]
 
 /** Selections of a repository's records, by the index that orders each by publisher. */
@@ -109,12 +112,14 @@ export type HistoryRow = { publisher: Uint8Array; moved: number; digest: string 
 export class ImageIndex {
   readonly #db: Database
   readonly #vocabulary: Vocabulary
+  readonly #own: Uint8Array
   readonly #mayPush: MayPush
   readonly #prepared = new Map<string, StatementSync>()
   #prunedRound = 0
 
-  constructor(db: Database, mayPush: MayPush) {
+  constructor(db: Database, own: Uint8Array, mayPush: MayPush) {
     this.#db = db
+    this.#own = own
     this.#mayPush = mayPush
     db.function('may_push', (publisher, repository) => Number(mayPush(publisher as Uint8Array, repository as string)))
     migrate(db, 'images', STEPS)
@@ -337,9 +342,9 @@ export class ImageIndex {
     this.#prunedRound = round
     this.#statement(
       `DELETE FROM image_history WHERE nth IN (
-         SELECT nth FROM (SELECT nth, row_number() OVER (PARTITION BY publisher ORDER BY nth DESC) AS age FROM image_history)
-         ORDER BY age DESC, nth LIMIT max(0, (SELECT count(*) FROM image_history) - ?))`,
-    ).run(HISTORY_MAX)
+         SELECT nth FROM (SELECT nth, publisher, row_number() OVER (PARTITION BY publisher ORDER BY nth DESC) AS age FROM image_history)
+         WHERE publisher != $own OR age > $max / 2 ORDER BY age DESC, nth LIMIT max(0, (SELECT count(*) FROM image_history) - $max))`,
+    ).run({ own: this.#own, max: HISTORY_MAX })
   }
 
   /** The selected records that count: the newest `limit` of each publisher that may push to the repository. */

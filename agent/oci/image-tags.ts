@@ -116,7 +116,9 @@ export class ImageTags implements Disposable {
     this.#records = records
     this.#nodes = nodes
     this.#mayPush = mayPush
-    this.#index = new ImageIndex(db, (publisher, repository) => this.#isAuthorized(publisher, repository))
+    this.#index = new ImageIndex(db, records.publisher, (publisher, repository) =>
+      this.#isAuthorized(publisher, repository),
+    )
     this.#names = mayPush && new KnownNames(db)
     this.#index.fillPrivacy((key) => this.open(key)?.body.private === true)
     this.#stopFilling = gradually(this.#index.missing(), (key) => {

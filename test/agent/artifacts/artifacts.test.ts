@@ -276,6 +276,31 @@ describe('searching', () => {
     expect(view.names('hello')).toEqual(['hello'])
   })
 
+  it('searches for only some completions of a prefix that has very many', () => {
+    using view = makeView()
+    view.hear(alice, 'my-linux', fileBody('1'))
+    const words = Array.from({ length: 60_000 }, (_, nth) => `linux${nth}`).join(' ')
+    view.db.prepare('INSERT INTO artifact_words (rowid, description) VALUES (1000, ?)').run(words)
+    const vocabulary = new Vocabulary(view.db, 'artifact_words', 'SELECT name AS text FROM artifacts')
+    for (const typed of ['linux', 'LÍNU', 'l', 'my-linu']) {
+      expect(vocabulary.query(typed)).not.toContain('*')
+      expect(view.names(typed)).toEqual(['my-linux'])
+    }
+    expect(vocabulary.query('linux59')).toContain('*')
+  })
+
+  it('keeps a connected publisher among the holders of a CID that a thousand newer ones list', () => {
+    const store = makeStore({ groupOf: (key) => (Buffer.compare(key, alice.publicKey) === 0 ? 'lan' : undefined) })
+    using artifacts = new Artifacts({ ...store, nodes: new Nodes(store.records) })
+    const body = fileBody('1')
+    store.records.accept(recordBy(alice, { kind: ARTIFACT_KIND, name: 'real', body }).bytes)
+    store.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)
+      INSERT INTO artifacts (publisher, name, cid, type, issued, expires)
+        SELECT randomblob(32), 'decoy', cid, type, issued + i, expires FROM n, artifacts WHERE name = 'real'`)
+    expect(artifacts.holders(String(body.cid))[0]).toBe(alice.peerId)
+    expect(artifacts.meanings(String(body.cid)).map(({ name }) => name)).toContain('real')
+  })
+
   it('forgets what expired, was taken back, or was crowded out', () => {
     using view = makeView()
     view.hear(alice, 'a', fileBody('1'), 1)

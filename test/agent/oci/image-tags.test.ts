@@ -28,6 +28,8 @@ function manifest(text: string, more: Partial<AnnouncedManifest> = {}): Announce
   }
 }
 
+const OWN = Buffer.alloc(32, 0xff)
+
 /** Nodes of one network, whose records reach each other when `meet` is called. */
 class Party implements Disposable {
   readonly clock = clockAt()
@@ -262,7 +264,7 @@ describe('in a closed network', () => {
     mallory.move('team/app', 'unknown', unknown)
     party.meet()
     const { db } = party.stores[0] as Store
-    const index = new ImageIndex(db, (publisher) => Buffer.compare(publisher, party.key(0)) === 0)
+    const index = new ImageIndex(db, OWN, (publisher) => Buffer.compare(publisher, party.key(0)) === 0)
     transaction(db, () => {
       for (let nth = 0; nth < 11_000; nth++) {
         const body = {
@@ -307,7 +309,7 @@ describe('in a closed network', () => {
     party.clock.at += 1
     party.at(0).move('team/app', '1', two)
     party.only.set('team', party.key(0))
-    const index = new ImageIndex(db, () => true)
+    const index = new ImageIndex(db, OWN, () => true)
     transaction(db, () => {
       for (let nth = 0; nth < floods; nth++) {
         const said = { repository: 'team/app', tag: '1', moved: party.clock.at + 1 + nth, gone: true as const }
@@ -429,7 +431,7 @@ describe('a flood of records', () => {
     using party = new Party(1)
     party.at(0).move('prod/web', '1', manifest('one'))
     const { db } = party.stores[0] as Store
-    const index = new ImageIndex(db, () => true)
+    const index = new ImageIndex(db, OWN, () => true)
     const row = (byte: number, tag: string) => ({
       publisher: Buffer.alloc(32, byte),
       name: tag,
@@ -447,7 +449,7 @@ describe('a flood of records', () => {
 
   it('of one manifest adds few holders to an image', () => {
     using party = new Party(1, { isOpen: true })
-    const index = new ImageIndex((party.stores[0] as Store).db, () => true)
+    const index = new ImageIndex((party.stores[0] as Store).db, OWN, () => true)
     const body = { ...manifest('one'), repository: 'app', tag: '1', moved: START_MS }
     for (let nth = 0; nth < 50; nth++)
       index.set(
@@ -458,9 +460,25 @@ describe('a flood of records', () => {
     expect(party.at(0).holders('other/app', body.digest)).toHaveLength(32)
   })
 
+  it('cannot displace this node’s history with made-up publishers', () => {
+    using store = makeStore()
+    const index = new ImageIndex(store.db, OWN, () => true)
+    const move = (publisher: Uint8Array, moved: number) =>
+      index.set(
+        { publisher, name: 'a:1', repository: 'a', expires: 1 },
+        { repository: 'a', tag: '1', gone: true, moved },
+        '',
+      )
+    for (const moved of [1, 2, 3]) move(OWN, moved)
+    store.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 21000)
+      INSERT INTO image_history (repository, tag, publisher, moved) SELECT 'b', '1', randomblob(32), i FROM n`)
+    move(Buffer.alloc(32), 4)
+    expect(index.history('a', '1')).toHaveLength(4)
+  })
+
   it('cannot skip the pruning of the history by repeating a move', () => {
     using store = makeStore()
-    const index = new ImageIndex(store.db, () => true)
+    const index = new ImageIndex(store.db, OWN, () => true)
     const key = { publisher: Buffer.alloc(32), name: 'a:1', repository: 'a', expires: 1 }
     store.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20998)
       INSERT INTO image_history (repository, tag, publisher, moved) SELECT 'b', '1', x'01', i FROM n`)
