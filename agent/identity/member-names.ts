@@ -29,6 +29,8 @@ export type NameWish = {
   readonly isTaken: (name: string) => boolean
   /** Whether the name is reserved for invitations that specify it. */
   readonly isKept?: (name: string) => boolean
+  /** Whether only a former policy selects the name. It is given only if no other is left, and never at the member's request. */
+  readonly wasSelected?: (name: string) => boolean
 }
 
 /**
@@ -37,27 +39,32 @@ export type NameWish = {
  *
  * @throws {AgentError} `not-allowed` when the issuer may give none of them
  */
-export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept }: NameWish): string {
+export function memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, wasSelected }: NameWish): string {
   const isGivable = (name: string) =>
     isGoodName(name) &&
     (allowed?.some((one) => fitsName(one, name)) ?? true) &&
     !isTaken(name) &&
     (name === pattern || isKept?.(name) !== true)
   const asked = wished && toMemberName(wished)
-  if (asked && fitsName(pattern ?? '*', asked) && isGivable(asked) && !isKept?.(asked)) return asked
-  const own = [asked, ...(allowed ?? []), DEFAULT_PATTERN, LAST_PATTERN]
-  const wishes = pattern === undefined ? own : [pattern]
-  for (const wish of wishes) {
-    if (wish === undefined || wish === '') continue
-    for (const name of candidates(wish, hashOf(key))) if (isGivable(name)) return name
-  }
+  if (asked && fitsName(pattern ?? '*', asked) && isGivable(asked) && !isKept?.(asked) && !wasSelected?.(asked))
+    return asked
+  const givable = (wishes: readonly string[]) =>
+    wishes
+      .values()
+      .flatMap((wish) => candidates(wish, hashOf(key)))
+      .filter(isGivable)
+  const unchosen = pattern === undefined ? [...(allowed ?? []), DEFAULT_PATTERN, LAST_PATTERN] : [pattern]
+  const wishes = pattern === undefined && asked ? [asked, ...unchosen] : unchosen
+  // A hostile policy can select every name, and stays in the history after it is replaced.
+  const name = givable(wishes).find((one) => one === pattern || !wasSelected?.(one)) ?? givable(unchosen).next().value
+  if (name !== undefined) return name
   throw new AgentError(
     'not-allowed',
     `this node is not allowed to assign a name like ${pattern ?? wished ?? DEFAULT_PATTERN}`,
     {
       next:
         allowed === undefined
-          ? 'Choose another name.'
+          ? 'That name is taken, or a policy selects it. Give the machine another: `agent invite --name NAME`.'
           : `It may assign ${allowed.join(', ')}: \`agent invite --name '${allowed[0]}'\`.`,
     },
   )

@@ -51,16 +51,16 @@ export class Naming {
     const isTaken = (name: string) => this.#isTaken(membership, key, name, yields)
     const { id } = membership
     // Not only the policy in force: a delegate could hide a selector for a moment, and `undo` and `redo` bring old ones back.
-    const selected = namesIn([
-      ...membership.policies().flatMap(({ statement }) => statement.grants),
-      ...this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after]),
-    ])
+    const selected = namesIn(membership.policies().flatMap(({ statement }) => statement.grants))
+    const former = namesIn(this.#deps.history.changes(id).flatMap(({ before, after }) => [...before, ...after]))
+    const wasSelected = (name: string) => this.#deps.names.isKept(id, { key, name }, former, pattern)
     const isKept = (name: string) =>
       promised.includes(name) ||
       this.#deps.names.isKept(id, { key, name }, selected, pattern) ||
       this.#deps.formerNames.has(id, { key, name }) ||
       this.#isReserved(id, key, name)
-    return memberNameFor({ key, wished, pattern, allowed: membership.can('issue')?.delegation?.names, isTaken, isKept })
+    const allowed = membership.can('issue')?.delegation?.names
+    return memberNameFor({ key, wished, pattern, allowed, isTaken, isKept, wasSelected })
   }
 
   /** Until disposed, names that something other than a member uses are given only to invitations that specify them, and never by a rename. */

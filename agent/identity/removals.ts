@@ -9,6 +9,7 @@ import { hexOf } from '../../protocols/hex.ts'
 import type { LabelChanges } from '../../protocols/membership/labels.ts'
 import {
   delegatedAt,
+  isEnding,
   isKept,
   issueRevocation,
   type Revocation,
@@ -24,6 +25,8 @@ import type { Membership } from './membership.ts'
 /** After this long, the user has decided against a lost removal: the warning ends, and a new delegation does not bring it back. */
 export const LOST_DAYS_MAX = 30
 const LOST_MS_MAX = LOST_DAYS_MAX * 24 * 3_600_000
+/** Without new revocations, the lost ones change only by growing too old. */
+const REMEMBERED_MS_MAX = 3_600_000
 
 /** Runs after the Networks migrations. At most one row per revocation, so REVOCATIONS_PER_DELEGATE_MAX limits it. */
 const SCHEMA = [
@@ -51,6 +54,8 @@ type Unsigned = Omit<RevocationFields, 'v' | 'network' | 'issuer'>
 export class Removals {
   readonly #db: Database
   readonly #now: () => number
+  /** Every status asks, and a thief can leave thousands. `count` is that of the revocations at the time. */
+  readonly #lost = new WeakMap<Membership, { count: number; atMs: number; lost: LostRemoval[] }>()
 
   constructor(db: Database, now: () => number) {
     migrate(db, 'removals', SCHEMA)
@@ -85,8 +90,13 @@ export class Removals {
     return { [Symbol.dispose]: membership.onChange((what) => look(what === 'rights')) }
   }
 
-  lost(membership: Membership): LostRemoval[] {
-    return lostAmong(membership.revocations, this.#noted(membership, 'all'))
+  lost(membership: Membership): readonly LostRemoval[] {
+    const count = membership.revocations.since(0).length
+    const known = this.#lost.get(membership)
+    if (known?.count === count && Math.abs(this.#now() - known.atMs) < REMEMBERED_MS_MAX) return known.lost
+    const lost = lostAmong(membership.revocations, this.#noted(membership, 'all'))
+    this.#lost.set(membership, { count, atMs: this.#now(), lost })
+    return lost
   }
 
   #signAgain(membership: Membership, log: Log): void {
@@ -111,7 +121,9 @@ export class Removals {
     }
   }
 
-  #noteVoided({ id, revocations }: Membership, some: readonly Revocation[]): void {
+  #noteVoided(membership: Membership, some: readonly Revocation[]): void {
+    const { id, revocations } = membership
+    this.#lost.delete(membership)
     for (const { statement } of some.filter((one) => revocations.isVoid(one)))
       this.#db
         .prepare(
@@ -128,11 +140,6 @@ export class Removals {
     const ids = new Set(rows.map((row) => row.id))
     return ids.size === 0 ? [] : revocations.list().filter(({ statement }) => ids.has(hexOf(statement.id)))
   }
-}
-
-/** Whether it can void a delegate's statements. */
-function isEnding({ statement, delegation }: Revocation): boolean {
-  return delegation === undefined && statement.scope !== 'labels'
 }
 
 function lostAmong(revocations: Revocations, noted: readonly Revocation[]): LostRemoval[] {

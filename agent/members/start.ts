@@ -84,6 +84,7 @@ export function startMembers({ config, log }: Context<MembersConfig & DaemonConf
   }
   /** Warnings also speak of former members, by the last name that they had. */
   const names = {
+    byKey: (id: string) => issuer.names.byKey(id),
     nameOf(id: string, key: Uint8Array) {
       const [membership, name] = [networks.get(id), issuer.names.nameOf(id, key)]
       return membership && name && admission.nameOf(membership, { key, name })

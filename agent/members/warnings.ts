@@ -1,5 +1,6 @@
 /** Warnings about closed networks: expiring certificates and policies, orphaned root keys, failed networks and incompatible members. */
 
+import { hexOf } from '../../protocols/hex.ts'
 import type { Fault, Member } from '../../protocols/membership/certificate.ts'
 import { namesIn, rulesOf, ruleText, selects } from '../../protocols/membership/policy.ts'
 import { sameBytes } from '../../protocols/membership/statement.ts'
@@ -133,16 +134,19 @@ export function lostWarning(
 export function removalWarnings(
   membership: Membership,
   removals: Pick<Removals, 'lost'>,
-  names: Pick<GivenNames, 'nameOf'>,
+  names: Pick<GivenNames, 'nameOf' | 'byKey'>,
 ): Warning[] {
   const { id, name: network, self } = membership
-  // Every assignment counts: the member may have another value in a certificate that it does not show.
-  const lost = removals
-    .lost(membership)
-    .map(({ key, issuer: by, ends = {} }) => ({ key, by, labels: Object.keys(ends), name: names.nameOf(id, key) }))
+  const all = removals.lost(membership)
+  if (all.length === 0) return []
+  const named = names.byKey(id)
   // A delegate can invent any number of keys.
-  lost.sort((a, b) => Number(a.name === undefined) - Number(b.name === undefined))
-  return lost.slice(0, NAMED_MAX).map(({ key, by, labels, name }, nth) => {
+  const { known = [], unknown = [] } = Object.groupBy(all, ({ key }) => (named.has(hexOf(key)) ? 'known' : 'unknown'))
+  const lost = [...known, ...unknown]
+  return lost.slice(0, NAMED_MAX).map(({ key, issuer: by, ends = {} }, nth) => {
+    // Every assignment counts: the member may have another value in a certificate that it does not show.
+    const labels = Object.keys(ends)
+    const name = names.nameOf(id, key)
     const peerId = peerIdOf(key)
     const isOwn = sameBytes(by, self.key)
     const signer = isOwn ? 'this machine' : (names.nameOf(id, by) ?? peerIdOf(by))

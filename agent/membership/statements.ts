@@ -25,7 +25,7 @@ import {
   statementPages,
 } from '../../protocols/membership/exchange.ts'
 import type { Policy } from '../../protocols/membership/policy.ts'
-import type { Revocation } from '../../protocols/membership/revocation.ts'
+import { isEnding, type Revocation } from '../../protocols/membership/revocation.ts'
 import { withTimeout } from '../abort.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
@@ -86,7 +86,7 @@ type News = Stated & { readonly issuer: string; readonly isLabels: boolean }
 type Peer = {
   readonly direction: Direction
   /** Per peer, or a false answer would keep this node from asking honest members for the same id. */
-  readonly refused: RefusedStatements
+  refused: RefusedStatements
   isCompared: boolean
   isComparing: boolean
   /** Resolves to whether the member took the offer that is under way. */
@@ -125,6 +125,8 @@ export class Statements implements AsyncDisposable {
   /** The member behind each inbound stream. */
   readonly #answering = new Map<Stream, string>()
   #isSpreadDue = false
+  /** Whether a statement was refused for lack of room since the root last voided any. */
+  #hasRefused = false
   /** How many of the store's revocations are in the index. */
   #indexed = 0
 
@@ -232,12 +234,22 @@ export class Statements implements AsyncDisposable {
     const arrived = this.#membership.revocations.since(this.#indexed)
     this.#indexed += arrived.length
     this.#index.update(held(arrived))
+    if (this.#hasRefused && arrived.some(isEnding)) this.#askAgain()
     return arrived.map(({ statement, bytes }) => ({
       kind: kindOf(statement),
       bytes,
       issuer: hexOf(statement.issuer),
       isLabels: statement.scope === 'labels',
     }))
+  }
+
+  /** The root has made room, or exempted a statement that was refused. */
+  #askAgain(): void {
+    this.#hasRefused = false
+    for (const [peerId, peer] of this.#peers) {
+      peer.refused = new RefusedStatements()
+      this.#enqueue(peerId)
+    }
   }
 
   /** Forwards new statements. */
@@ -419,6 +431,7 @@ export class Statements implements AsyncDisposable {
         // Over the storage limit or from a newer version. The sender cannot know that, so it is not at fault.
         if (!(error instanceof WireError && error.code === 'too-large')) throw faultOf(error)
         refused.push(nth)
+        this.#hasRefused = true
       }
     }
     if (policy !== undefined && this.#takePolicy(peerId, Uint8Array.from(policy))) taken++

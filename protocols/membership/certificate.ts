@@ -89,6 +89,8 @@ const delegationFields = z
   })
   .refine(hasLifetime, 'not a lifetime')
 
+const endorsedParts = z.array(z.instanceof(Uint8Array)).min(1).max(2)
+
 export type CertificateFields = z.infer<typeof certificateFields>
 export type DelegationFields = z.infer<typeof delegationFields>
 export type Renewed = z.infer<typeof renewed>
@@ -204,23 +206,16 @@ export function endorse<T>(statement: Statement<T>, delegation: Delegation | und
  */
 export function decodeEndorsed<T>(form: Form<T>, bytes: Uint8Array): Endorsed<T> {
   if (bytes.byteLength > form.bytesMax + STATEMENT_BYTES_MAX + 16) throw new WireError('too-large', 'too many bytes')
-  const [first, second] = decodeCbor(bytes, z.array(z.instanceof(Uint8Array)).min(1).max(2))
+  const [first, second] = decodeCbor(bytes, endorsedParts)
   if (first === undefined) throw new WireError('malformed', 'no statement')
   const statement = parseStatement(form, first)
-  return { statement, delegation: second && parseStatement(DELEGATION, second), bytes }
+  return { statement, delegation: second && keptIn(delegationsKept, second, decodeDelegation), bytes }
 }
 
 /** @throws {WireError} `too-large`, `malformed` */
 export function decodeChain(bytes: Uint8Array): Chain {
   if (bytes.byteLength > CHAIN_BYTES_MAX) throw new WireError('too-large', `a chain of ${bytes.byteLength} bytes`)
-  const name = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength).toString('latin1')
-  const kept = chainsKept.get(name)
-  if (kept !== undefined) return kept
-  // A copy: what arrived may be part of a much larger buffer.
-  const chain = decodeEndorsed(CERTIFICATE, Uint8Array.from(bytes))
-  if (chainsKept.size >= CHAINS_KEPT_MAX) chainsKept.clear()
-  chainsKept.set(name, chain)
-  return chain
+  return keptIn(chainsKept, bytes, (copy) => decodeEndorsed(CERTIFICATE, copy))
 }
 
 /** @throws {WireError} `too-large`, `malformed` */
@@ -281,11 +276,8 @@ export function endorsementFault<T extends { network: Uint8Array; issuer: Uint8A
       return no('foreign', 'the delegation belongs to another network')
     if (!sameBytes(delegation.subject, statement.issuer)) return no('foreign', 'the delegation belongs to another key')
   }
-  if (!wellSigned.has(endorsed)) {
-    const good = isSigned(form, statement, statement.issuer) && (!delegation || isSigned(DELEGATION, delegation, root))
-    if (!good) return no('bad-signature', 'a signature is invalid')
-    wellSigned.add(endorsed)
-  }
+  if (!isWellSigned(form, statement) || (delegation !== undefined && !isWellSigned(DELEGATION, delegation)))
+    return no('bad-signature', 'a signature is invalid')
   if (delegation === undefined) return undefined
   if (!delegation.may.includes(needed)) return no('exceeds', `its issuer has no right to ${needed}`)
   if (statement.issued < delegation.notBefore || statement.issued >= delegation.notAfter)
@@ -339,8 +331,27 @@ export function isWithin(older: Delegation, newer: Delegation): boolean {
 
 /** Keyed by their full encoding. */
 const chainsKept = new Map<string, Chain>()
+/** A delegate attaches the same one to thousands of statements. */
+const delegationsKept = new Map<string, Delegation>()
 /** Immutable objects whose signatures have been verified. */
 const wellSigned = new WeakSet<object>()
+
+function keptIn<T>(cache: Map<string, T>, bytes: Uint8Array, decode: (bytes: Uint8Array) => T): T {
+  const name = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.byteLength).toString('latin1')
+  const kept = cache.get(name)
+  if (kept !== undefined) return kept
+  // A copy: what arrived may be part of a much larger buffer.
+  const decoded = decode(Uint8Array.from(bytes))
+  if (cache.size >= CHAINS_KEPT_MAX) cache.clear()
+  cache.set(name, decoded)
+  return decoded
+}
+
+function isWellSigned(form: Pick<Form<unknown>, 'domain'>, statement: Statement<{ issuer: Uint8Array }>): boolean {
+  if (wellSigned.has(statement)) return true
+  if (isSigned(form, statement, statement.issuer)) wellSigned.add(statement)
+  return wellSigned.has(statement)
+}
 
 function no(fault: Fault, why: string): Refusal {
   return { fault, why }

@@ -50,6 +50,13 @@ export function parsePolicy(text: string, faultOf = verbFault): Grant[] {
   return grantsOf(rules)
 }
 
+/** The inverse of formatPolicy. It keeps what parsePolicy rejects: a signed policy may have verbs and selectors that this version does not know. */
+export function parseFormatted(text: string): Grant[] {
+  const { grants } = parseToml(text)
+  const ignore = () => undefined
+  return grantsOf((Array.isArray(grants) ? grants : []).map((one) => readRule(one, ignore, ignore)))
+}
+
 /** The grants as a file that parsePolicy reads. `nameOf` names the member behind a peer id, for a comment. */
 export function formatPolicy(grants: readonly Grant[], nameOf?: (peerId: string) => string | undefined): string {
   const selector = (text: string) => {

@@ -167,7 +167,8 @@ export class Revocations {
   readonly #labels = new Map<string, { apply: (certified: Labels) => Labels; from: number; until: number }>()
   /** Smallest first, since a hello has to carry the one that is found. */
   readonly #ofSigned = new Map<string, Ending[]>()
-  readonly #perDelegate = new Map<string, number>()
+  /** The weight of each delegate's revocations: of all, and of those that are not void. */
+  readonly #perDelegate = new Map<string, { all: number; live: number }>()
   /** In order of arrival, with each new copy of a known one. */
   readonly #arrived: Revocation[] = []
   /** The root's revocations that void one which a peer has cited, the latest last. */
@@ -201,18 +202,10 @@ export class Revocations {
     const id = hexOf(statement.id)
     const known = this.#all.get(id)
     if (known !== undefined && delegatedAt(known) >= delegatedAt(revocation)) return false
-    const issuer = hexOf(statement.issuer)
-    const weight = known === undefined ? weightOf(statement) : 0
-    const count = (this.#perDelegate.get(issuer) ?? 0) + weight
-    if (delegation !== undefined && count > REVOCATIONS_PER_DELEGATE_MAX)
-      throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
     const { scope, key } = statement
-    const isRepeat = ({ statement: other }: Revocation) =>
-      other.scope === scope && sameBytes(other.issuer, statement.issuer)
-    const repeats = known === undefined ? (this.#ofMembers.get(hexOf(key))?.filter(isRepeat).length ?? 0) : 0
-    if (delegation !== undefined && repeats >= REPEATS_MAX)
-      throw new WireError('too-large', `more than ${REPEATS_MAX} revocations of one key by one issuer`)
-    this.#perDelegate.set(issuer, count)
+    if (delegation !== undefined && known === undefined) this.#checkRoom(revocation)
+    if (known !== undefined) this.#weigh(known, -1)
+    this.#weigh(revocation, 1)
     this.#all.set(id, revocation)
     if (known !== undefined) {
       const list = listOf(scope === 'labels' ? this.#ofLabels : this.#ofMembers, key)
@@ -224,6 +217,8 @@ export class Revocations {
       const endings = listOf(this.#ofSigned, key)
       endings.push(endingOf(revocation))
       endings.sort((a, b) => a.kept.size - b.kept.size)
+      const weights = this.#perDelegate.get(hexOf(key))
+      if (weights) weights.live = this.by(key).reduce((sum, one) => sum + weightOf(one.statement), 0)
     }
     if (scope === 'labels') this.#labels.delete(hexOf(key))
     else this.#standing.delete(hexOf(key))
@@ -367,6 +362,27 @@ export class Revocations {
     return this.#ofLabels.get(hexOf(key))?.filter((one) => !this.isVoid(one)) ?? []
   }
 
+  /** Void revocations take no room from those that count, or a thief could keep out what the delegate signed before. @throws {WireError} `too-large` */
+  #checkRoom(revocation: Revocation): void {
+    const { id, issuer, key, scope } = revocation.statement
+    const isVoid = this.isVoid(revocation)
+    if (!isVoid && this.#ofSigned.get(hexOf(issuer))?.some(({ kept }) => kept.has(hexOf(id)))) return
+    const { all = 0, live = 0 } = this.#perDelegate.get(hexOf(issuer)) ?? {}
+    if ((isVoid ? all : live) + weightOf(revocation.statement) > REVOCATIONS_PER_DELEGATE_MAX)
+      throw new WireError('too-large', `more than ${REVOCATIONS_PER_DELEGATE_MAX} revocations by one issuer`)
+    const isRepeat = (other: Revocation) =>
+      other.statement.scope === scope && sameBytes(other.statement.issuer, issuer) && (isVoid || !this.isVoid(other))
+    if ((this.#ofMembers.get(hexOf(key))?.filter(isRepeat).length ?? 0) >= REPEATS_MAX)
+      throw new WireError('too-large', `more than ${REPEATS_MAX} revocations of one key by one issuer`)
+  }
+
+  #weigh(revocation: Revocation, sign: 1 | -1): void {
+    const issuer = hexOf(revocation.statement.issuer)
+    const { all = 0, live = 0 } = this.#perDelegate.get(issuer) ?? {}
+    const weight = sign * weightOf(revocation.statement)
+    this.#perDelegate.set(issuer, { all: all + weight, live: this.isVoid(revocation) ? live : live + weight })
+  }
+
   /**
    * The revocation that voids the statement, or by which another delegate has ended it. That delegate names a certificate by its id, but future
    * renewals by the member's key, since they still depend on the revoked issuer. An earlier one may be of a certificate that it never saw.
@@ -421,6 +437,11 @@ export class Revocations {
 }
 
 const NONE: Standing = { asMember: [], ofCertificates: [] }
+
+/** Whether it can void a delegate's statements. */
+export function isEnding({ statement, delegation }: Revocation): boolean {
+  return delegation === undefined && statement.scope !== 'labels'
+}
 
 /** Whether the revocation lists this id or key in `keeps`. */
 export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): boolean {

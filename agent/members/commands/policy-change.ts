@@ -3,6 +3,7 @@
  * has changed meanwhile. Commands load this file on demand, because it brings the parser.
  */
 import { type Grant, rulesOf, ruleText, type Subject } from '../../../protocols/membership/policy.ts'
+import { parseFormatted } from '../../../protocols/membership/policy-text.ts'
 import { agreed } from '../../cli/agreement.ts'
 import type { Session } from '../../cli/command-line.ts'
 import { AgentError } from '../../error.ts'
@@ -29,7 +30,7 @@ type Change = {
 
 export async function changePolicy(session: Session, { network, before, text, yes, kind }: Change): Promise<void> {
   const { client, terminal, isJson } = session
-  const [old, grants] = [grantsIn(before?.text ?? '').grants, validGrants(text, 'the new policy')]
+  const [old, grants] = [parseFormatted(before?.text ?? ''), validGrants(text, 'the new policy')]
   const [added, removed] = [linesOnlyIn(grants, old), linesOnlyIn(old, grants)]
   // A delegate's policy expires, so signing the same grants with the root key is a change.
   const isAdopted =

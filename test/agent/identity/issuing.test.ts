@@ -167,6 +167,17 @@ describe('names', () => {
     expect(founder.issuer.nameFor(founder.net, key, 'web')).toBe('web')
   })
 
+  it('can still be given after a policy that selected them all was replaced', () => {
+    const { issuer, net } = makeFounder()
+    const hostile = [...'abcdefghijklmnopqrstuvwxyz0123456789'].map((first) => ({
+      from: `name:${first}*`,
+      to: '*',
+      allow: ['api:admin'],
+    }))
+    issuer.history.push(net.id, hostile, [])
+    expect(issuer.nameFor(net, makeKey().publicKey, 'admin')).toMatch(/^node-/)
+  })
+
   it('that this node took from a key are never copied back from a certificate of a delegate', () => {
     const { founder, ...gate } = makeDelegate({ may: ['issue'] })
     const { net, issuer, clock } = founder

@@ -14,7 +14,7 @@ import {
   StatementsAsker,
 } from '../../../protocols/membership/exchange.ts'
 import { issuePolicy } from '../../../protocols/membership/policy.ts'
-import { decodeRevocation, issueRevocation } from '../../../protocols/membership/revocation.ts'
+import { decodeRevocation, issueRevocation, REPEATS_MAX } from '../../../protocols/membership/revocation.ts'
 import { HOUR, makeKey } from '../../protocols/membership/people.ts'
 import { SOON_MS_MAX, soon, stopwatch } from '../../waiting.ts'
 import { join, until } from '../mesh/nodes.ts'
@@ -91,6 +91,33 @@ describe('members that meet', () => {
       for (const node of [a, b]) await startStatements(node)
       await (how === 'dials' ? meet(b, a) : meet(a, b))
       await until('both enforce it', () => [a, b].every(({ net }) => net.revocations.isRevoked(key)))
+    },
+  )
+
+  it.each(['before', 'after'])(
+    'get a kept revocation although a thief filled its issuer’s room %s the root’s revocation',
+    async (when) => {
+      const [a, b] = await startNetwork('b')
+      const root = a.net.can('revoke')?.signer
+      if (b === undefined || root === undefined) throw new Error('two')
+      const [{ network }, delegate, key, issued] = [a.net, makeKey(), randomBytes(32), Date.now()]
+      const subject = delegate.publicKey
+      const times = { issued, notBefore: issued, notAfter: issued + HOUR, lifetimeMsMax: HOUR }
+      const delegation = issueDelegation({ network, subject, may: ['revoke'], ...times }, root)
+      const signed = (reason: string) =>
+        issueRevocation({ network, key, scope: 'member', issued, reason }, delegate, delegation)
+      const honest = signed('honest')
+      const ending = issueRevocation(
+        { network, key: subject, scope: 'member', keeps: honest.statement.id, issued },
+        root,
+      )
+      for (const { bytes } of [honest, ending]) a.net.takeRevocation(bytes)
+      if (when === 'after') b.net.takeRevocation(ending.bytes)
+      for (let nth = 0; nth < REPEATS_MAX; nth++) b.net.takeRevocation(signed(`${nth}`).bytes)
+      for (const node of [a, b]) await startStatements(node)
+      await meet(b, a)
+      const isRight = ({ net }: MemberNode) => net.revocations.isRevoked(subject) && net.revocations.isRevoked(key)
+      await until('both enforce it', () => [a, b].every(isRight))
     },
   )
 

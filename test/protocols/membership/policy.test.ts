@@ -17,7 +17,7 @@ import {
   selectorFault,
   verbFault,
 } from '../../../protocols/membership/policy.ts'
-import { formatPolicy, parsePolicy } from '../../../protocols/membership/policy-text.ts'
+import { formatPolicy, parseFormatted, parsePolicy } from '../../../protocols/membership/policy-text.ts'
 import { Revocations } from '../../../protocols/membership/revocation.ts'
 import { makeKey, NOW, TestNetwork } from './people.ts'
 
@@ -312,4 +312,9 @@ describe('policies as people write them', () => {
   ])('do not know the verb %j', (verb) => {
     expect(verbFault(verb)).toBeDefined()
   })
+})
+
+it('a signed policy survives being shown as text, with verbs and selectors that this version does not know', () => {
+  const grants = [{ from: 'group:ops', to: '*', allow: ['api:admin', 'x:y'] }]
+  expect(parseFormatted(formatPolicy(grants))).toEqual(grants)
 })
