@@ -1,4 +1,4 @@
-/** Names for this machine, as seen locally and from its containers. They do not exist in public DNS, so a web page cannot rebind them. */
+/** Names for this machine, as seen locally and from its containers. They do not exist in public DNS, so only an attacker on the LAN can rebind them. */
 
 /** Debian's /etc/hosts has the first two, Podman and Docker the others. */
 const FIXED_NAMES = new Set(['ip6-localhost', 'ip6-loopback', 'host.containers.internal', 'host.docker.internal'])

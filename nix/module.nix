@@ -317,6 +317,8 @@ in
         isSystemUser = true;
         group = "undernet";
         description = "undernet agent";
+        # So that cron, at and logind start nothing for it outside the sandbox.
+        expires = "1970-01-02";
       };
     }
     // lib.optionalAttrs cfg.run.enable {

@@ -17,6 +17,10 @@ import { EarlierBlobs } from './versions.ts'
 
 type CatalogDeps = { networks: RunningNetworks; content: Pick<Content, 'blobs'>; paths: PublicationsDeps['paths'] }
 
+/** More holders of one CID than this are a crowd, whose ranking is reused for this long. */
+const CROWD = 32
+const CROWD_MS_MAX = 5_000
+
 export type Catalog = ReturnType<typeof startCatalog>
 
 export function startCatalog(context: Context, { networks, content, paths }: CatalogDeps) {
@@ -55,8 +59,20 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
   }
   /** Peers of a network that may hold an artifact, best first. `chosen` is the publisher that the user named. */
   function sources(cid: CID | string, id: string, signal: AbortSignal, chosen?: string): Sources {
-    const leads = { chosen: chosen === undefined ? [] : [chosen], claimed: () => catalogs.holders(cid.toString(), id) }
+    const leads = { chosen: chosen === undefined ? [] : [chosen], claimed: () => claimants(cid.toString(), id) }
     return networks.get(id)?.sources(cid.toString(), leads, signal) ?? []
+  }
+  let crowded = { atMs: 0, lists: new Map<string, string[]>() }
+  /** Asked for each blob of an artifact, and thousands of made-up keys can list its CID. The best of such a crowd are chosen only now and then. */
+  function claimants(cid: string, id: string): string[] {
+    if (performance.now() - crowded.atMs > CROWD_MS_MAX) crowded = { atMs: performance.now(), lists: new Map() }
+    const known = crowded.lists.get(`${id} ${cid}`)
+    if (known !== undefined) return known
+    const holders = catalogs.holders(cid, id)
+    if (holders.length <= CROWD) return holders
+    const best = networks.get(id)?.ranked(holders) ?? []
+    crowded.lists.set(`${id} ${cid}`, best)
+    return best
   }
   return { catalogs, artifacts, publications, sources, part }
 }

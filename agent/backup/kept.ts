@@ -7,6 +7,7 @@ import { createReadStream, existsSync, lstatSync } from 'node:fs'
 import { join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { entriesOf, isDirectory, type Path } from '../state/entries.ts'
+import { removeDefaultAcl } from './acl.ts'
 
 const BLOBS = 'blobs'
 const RESTIC = 'restic'
@@ -36,7 +37,7 @@ export async function surveyKept(directory: string, database: string): Promise<S
   const survey: Survey = { strays: [], damagedBlobs: 0, links: [blobs, restic].filter(isLink).length }
   if (isDirectory(blobs)) await surveyBlobs(blobs, blobSizes(database), survey)
   if (isDirectory(restic))
-    for (const { name, path } of entriesOf(restic)) {
+    for (const { name, path } of keptEntries(restic)) {
       if (name === 'arriving') survey.strays.push(path)
       // The agent opens nothing else here, and it may be a person's.
       else if (NETWORK_ID.test(name)) surveyRepositories(path, 1, survey)
@@ -46,14 +47,14 @@ export async function surveyKept(directory: string, database: string): Promise<S
 
 /** Unfinished transfers go too, since the agent trusts their saved progress. */
 async function surveyBlobs(directory: string, sizes: Map<string, number>, survey: Survey): Promise<void> {
-  for (const prefix of entriesOf(directory)) {
+  for (const prefix of keptEntries(directory)) {
     // As in `restic`, the rest may be a person's.
     if (!PREFIX.test(prefix.name) && !UNFINISHED.includes(prefix.name)) continue
     if (!PREFIX.test(prefix.name) || !isDirectory(prefix.path)) {
       survey.strays.push(prefix.path)
       continue
     }
-    for (const { name, path } of entriesOf(prefix.path)) {
+    for (const { name, path } of keptEntries(prefix.path)) {
       const sizeBytes = name.startsWith(prefix.name) ? sizes.get(name) : undefined
       if (sizeBytes !== undefined && (await isIntact(path, name, sizeBytes))) continue
       survey.strays.push(path)
@@ -69,9 +70,14 @@ async function surveyBlobs(directory: string, sizes: Map<string, number>, survey
 function surveyRepositories(path: Buffer, depth: number, survey: Survey): void {
   const stats = lstatSync(path)
   if (stats.isDirectory() && depth <= RESTIC_DEPTH_MAX)
-    for (const entry of entriesOf(path)) surveyRepositories(entry.path, depth + 1, survey)
+    for (const entry of keptEntries(path)) surveyRepositories(entry.path, depth + 1, survey)
   else if (!stats.isFile() || stats.size === 0) survey.strays.push(path)
   if (stats.isSymbolicLink()) survey.links++
+}
+
+function keptEntries(directory: Path): ReturnType<typeof entriesOf> {
+  removeDefaultAcl(directory)
+  return entriesOf(directory)
 }
 
 function blobSizes(database: string): Map<string, number> {

@@ -31,6 +31,7 @@ import { databaseFiles, LOCK_FILES, RESTORING, StateDirectory } from '../state/d
 import { entriesOf, inside, type Path, remove } from '../state/entries.ts'
 import { SCHEMA_VERSIONS } from '../state/schema.ts'
 import { COPY_SUFFIX } from '../state/upgrade.ts'
+import { removeDefaultAcl } from './acl.ts'
 import { type BackupManifest, CONFIG_FILE, KEY_DIRECTORY } from './format.ts'
 import { isKept, surveyKept } from './kept.ts'
 import { readBackup } from './read.ts'
@@ -77,6 +78,7 @@ export type Restored = {
 export async function restoreBackup(options: RestoreOptions, opened?: FileHandle): Promise<Restored> {
   const { file, directory, passphrase, configFile, replace, now = () => new Date() } = options
   using state = StateDirectory.open(directory, { evenRestoring: true })
+  removeDefaultAcl(`${directory}/`)
   const isUnfinished = existsSync(state.file(RESTORING))
   if (!replace && !isUnfinished && existsSync(state.file('node.key'))) throw nodeExistsError(directory)
   const arriving = state.file(ARRIVING)

@@ -17,6 +17,8 @@ const OPEN_SHARE = 0.2
 const AT_ONCE_MAX = 128
 /** Records that a request reads in one turn of the event loop. The worst take about 3 ms each. */
 const TURN_RECORDS_MAX = 16
+/** About 30 MB. */
+const BACKLOG_MAX = 50_000
 
 export class Chore {
   readonly #budget: CpuBudget
@@ -38,6 +40,43 @@ export class Chore {
       while (step()) if (cpuMs() >= endMs) return true
       return false
     })
+  }
+}
+
+/** Work that others' records call for, outside the turn that is charged to them. Repeats of waiting work are merged, and any beyond the limit is dropped. */
+export class Backlog implements Disposable {
+  readonly #chore: Chore
+  readonly #waiting = new Map<string, () => void>()
+  #timer: NodeJS.Timeout | undefined
+
+  constructor(isClosed: boolean) {
+    this.#chore = new Chore(isClosed)
+  }
+
+  add(key: string, work: () => void): void {
+    if (this.#waiting.size < BACKLOG_MAX) this.#waiting.set(key, work)
+    this.#later()
+  }
+
+  [Symbol.dispose](): void {
+    clearTimeout(this.#timer)
+    this.#waiting.clear()
+  }
+
+  #later(): void {
+    this.#timer ??= setTimeout(() => {
+      const isLeft = this.#chore.run(() => this.#step())
+      this.#timer = undefined
+      if (isLeft) this.#later()
+    }, this.#chore.waitMs).unref()
+  }
+
+  #step(): boolean {
+    for (const [key, work] of this.#waiting.entries().take(1)) {
+      this.#waiting.delete(key)
+      work()
+    }
+    return this.#waiting.size > 0
   }
 }
 

@@ -29,6 +29,8 @@ const PREFIXED_MAX = 50_000
 const INDEXED_PREFIXES = [2, 3]
 /** Occurrences of one word in an entry that are indexed. Matching a phrase visits each. */
 const REPEATS_MAX = 8
+/** Of a stranger's entry. FTS5 takes quadratic time for words that are made to collide in its hash table. */
+const STRANGERS_WORDS_MAX = 1_000
 /** A scan reads this many names, and all the text of this many of the newest entries. */
 const SCANNED_NAMES_MAX = 200_000
 const SCANNED_ENTRIES_MAX = 1_000
@@ -67,13 +69,13 @@ export function queryOf(
     .join(' AND ')
 }
 
-/** A stranger's text for the index, without what FTS5 would take for further repetitions of a word. */
+/** A stranger's text for the index, without what FTS5 would take for further repetitions of a word, or too many words. */
 export function withFewRepeats(text: string): string {
   const counts = new Map<string, number>()
   const isFew = (token: string) => {
     const count = (counts.get(token) ?? 0) + 1
     counts.set(token, count)
-    return token === '' || count <= REPEATS_MAX
+    return token === '' || (count <= REPEATS_MAX && counts.size <= STRANGERS_WORDS_MAX)
   }
   // FTS5 splits a word at most marks, but reads on over an accent. Both readings count.
   const readingsOf = (word: string) => new Set([word, word.replace(/[\u0300-\u036f]/g, '')])

@@ -15,7 +15,6 @@ import type { HttpAddress } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
-import { isLoopbackName } from '../loopback-names.ts'
 import { LOOP_ID } from '../outbound.ts'
 import { parseJson } from '../parse-json.ts'
 import { containerFault } from './caller.ts'
@@ -222,7 +221,7 @@ function webPageFault(headers: IncomingHttpHeaders) {
   }
 }
 
-/** Browsers send no Sec-Fetch-Site to names such as host.docker.internal, but a page cannot change their User-Agent without a preflight. */
+/** Old browsers send no Sec-Fetch-Site, but another site's page cannot change their User-Agent without a preflight. */
 function isBrowser({ 'user-agent': agent = '' }: IncomingHttpHeaders): boolean {
   return agent.startsWith('Mozilla/') && agent.includes('Gecko')
 }
@@ -243,10 +242,10 @@ export function hangUpOf({ raw }: FastifyReply): AbortSignal {
   return hangUp.signal
 }
 
-/** Takes a Host header, with or without a port. */
+/** Takes a Host header, with or without a port. Browsers resolve only these names themselves: anyone on the LAN can forge DNS for others. */
 function isLoopback(host: string): boolean {
   const name = host.replace(/:\d+$/, '').toLowerCase()
-  return name === '[::1]' || isLoopbackName(name) || /^127\.\d{1,3}\.\d{1,3}\.\d{1,3}$/.test(name)
+  return name === '[::1]' || /(^|\.)localhost$/.test(name) || /^127\.\d{1,3}\.\d{1,3}\.\d{1,3}$/.test(name)
 }
 
 async function readJson({ socket }: FastifyRequest, body: Buffer): Promise<unknown> {

@@ -37,6 +37,8 @@ const SCHEMA = [
   // A delegate can give one name to thousands of keys, and these are looked up for each of them.
   `CREATE INDEX given_names_assigned ON given_names (network, name) WHERE is_assigned;
    CREATE INDEX given_names_by_root ON given_names (network, name) WHERE by_root;`,
+  // The delegate, if it alone has certified the key under that name.
+  'ALTER TABLE given_names ADD COLUMN delegate TEXT;',
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
@@ -57,15 +59,17 @@ export class GivenNames {
       name,
       hexOf(key),
       chain && isNamedByRoot(name, chain) ? 1 : 0,
+      chain?.delegation && !chain.statement.renews ? hexOf(chain.statement.issuer) : null,
     ]
     const known = this.#db.prepare(
-      'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root >= ?',
+      'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root >= ? AND (delegate IS NULL OR delegate = ?)',
     )
     const fresh = members.filter((one) => known.get(...rowOf(one)) === undefined)
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        'INSERT INTO given_names VALUES (?, ?, ?, 0, ?) ON CONFLICT DO UPDATE SET by_root = max(by_root, excluded.by_root)',
+        `INSERT INTO given_names VALUES (?, ?, ?, 0, ?, ?)
+         ON CONFLICT DO UPDATE SET by_root = max(by_root, excluded.by_root), delegate = iif(delegate = excluded.delegate, delegate, NULL)`,
       )
       for (const one of fresh) put.run(...rowOf(one))
       this.#db
@@ -82,7 +86,7 @@ export class GivenNames {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
-      this.#db.prepare('INSERT INTO given_names VALUES (?, ?, ?, 1, 0)').run(network, name, hexOf(key))
+      this.#db.prepare('INSERT INTO given_names VALUES (?, ?, ?, 1, 0, NULL)').run(network, name, hexOf(key))
     })
   }
 
@@ -120,6 +124,14 @@ export class GivenNames {
       .prepare('SELECT key FROM given_names WHERE network = ? AND name = ? ORDER BY rowid')
       .all(network, name)
     return rows.map(({ key }) => fromHex(key as string))
+  }
+
+  /** The keys, in hexadecimal, that have had the name from only one delegate, with that delegate. */
+  delegatesFor(network: string, name: string): ReadonlyMap<string, Uint8Array> {
+    const rows = this.#db
+      .prepare('SELECT key, delegate FROM given_names WHERE network = ? AND name = ? AND delegate IS NOT NULL')
+      .all(network, name)
+    return new Map(rows.map(({ key, delegate }) => [key as string, fromHex(delegate as string)]))
   }
 
   /**

@@ -112,7 +112,7 @@ export class Membership {
     this.revocations = drafted ?? new Revocations(this.network)
     this.#load('revocation', (bytes) => {
       const revocation = decodeRevocation(bytes, this.network)
-      this.revocations.addVerified(revocation)
+      this.revocations.restore(revocation)
       this.#stored.set(hexOf(revocation.statement.id), delegatedAt(revocation))
       this.#noteEnd(revocation)
     })

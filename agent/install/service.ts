@@ -36,6 +36,9 @@ export async function serviceState(root: Root, run: Run): Promise<ServiceState> 
   }
 }
 
+/** The service still runs, but cron, at and logind start nothing for its user, even if an intruder reaches them from the sandbox. */
+const EXPIRE_USER: Command = ['usermod', '--expiredate=1', SERVICE_NAME]
+
 /** The commands to run once the files are in place. */
 export function startCommands(
   steps: readonly Step[],
@@ -53,8 +56,11 @@ export function startCommands(
       : []
   const isOther = [UNIT_FILE, SOCKET_FILE, IPV6_SOCKET_FILE, GENERATOR].some(isChanged) || isUnfinished
   const reload: Command[] = isOther || state.needsReload ? [['systemctl', 'daemon-reload']] : []
-  if (!state.isActive) return [...user, ...label, ...reload, ['systemctl', 'start', UNIT]]
-  return [...user, ...label, ...reload, ...(isOther || isNew ? [['systemctl', 'restart', UNIT] as const] : [])]
+  // A person's account of that name stays as it is.
+  const isOwn = !hasUser || lineOf(root, '/etc/passwd', SERVICE_NAME)?.endsWith('/nologin')
+  const before = [...user, ...(isNew && isOwn ? [EXPIRE_USER] : []), ...label, ...reload]
+  if (!state.isActive) return [...before, ['systemctl', 'start', UNIT]]
+  return [...before, ...(isOther || isNew ? [['systemctl', 'restart', UNIT] as const] : [])]
 }
 
 /** Runs one of the start commands. If the agent fails to start, the error quotes its log. @throws {AgentError} `failed` */

@@ -306,14 +306,23 @@ export class KnownMembers {
     return earlier.every((one) => isRenamed(this.of(one))) || !this.#membership.revocations.list().some(keepsMembers)
   }
 
-  /** The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick. */
+  /**
+   * The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick.
+   * It may be of the key itself, or of the only delegate that certified it, which can have invented thousands.
+   */
   #bearers(name: string): Uint8Array[] {
     const { id, self, revocations } = this.#membership
     const isReleased = (key: Uint8Array) =>
       revocations
         .asMember(key)
         .some(({ statement, delegation }) => !delegation || sameBytes(statement.issuer, self.key))
-    return this.#witnesses.issuer.names.bearersOf(id, name).filter((key) => !isReleased(key))
+    const { names } = this.#witnesses.issuer
+    const delegates = names.delegatesFor(id, name)
+    const isOrphan = (key: Uint8Array) => {
+      const delegate = delegates.get(hexOf(key))
+      return delegate !== undefined && isReleased(delegate) && this.of(key) === undefined
+    }
+    return names.bearersOf(id, name).filter((key) => !isReleased(key) && !isOrphan(key))
   }
 
   #ambiguity(name: string, current: readonly Uint8Array[]): AgentError {

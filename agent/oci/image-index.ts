@@ -80,12 +80,14 @@ const STEPS = [
   // The whole order of a listing: publishers choose `moved`, and all ties would have to be sorted first.
   `DROP INDEX image_tags_by_move;
    CREATE INDEX image_tags_by_move ON image_tags (moved DESC, repository, tag);`,
+  // Any number of publishers can announce one digest in other repositories.
+  'CREATE INDEX image_tags_by_manifest ON image_tags (digest, repository, publisher, moved);',
 ]
 
 /** Selections of a repository's records, by the index that orders each by publisher. */
 const SELECTIONS = {
   publisher: 'repository = $repository',
-  digest: 'repository = $repository AND digest = $digest',
+  manifest: 'repository = $repository AND digest = $digest',
   subject: 'repository = $repository AND subject = $digest',
   deletion: 'repository = $repository AND subject = $digest AND digest IS NULL',
   privacy: 'repository = $repository AND private IS NOT 0',
@@ -242,7 +244,7 @@ export class ImageIndex {
 
   /** Each publisher's latest record of the manifest in the repository, newest first. */
   withDigest(repository: string, digest: string, now: number): ImageRow[] {
-    return newestFirst(this.#counting('digest', { repository, digest }, now, 1))
+    return newestFirst(this.#counting('manifest', { repository, digest }, now, 1))
   }
 
   /** The newest `limit` records of each publisher that have this subject, newest first. */
@@ -252,7 +254,7 @@ export class ImageIndex {
 
   /** A repository's records that announce or delete a manifest, newest first. */
   about(repository: string, digest: string, now: number): ImageRow[] {
-    const announcing = this.#counting('digest', { repository, digest }, now, MANY_ROWS_MAX)
+    const announcing = this.#counting('manifest', { repository, digest }, now, MANY_ROWS_MAX)
     return newestFirst([...announcing, ...this.deletionsOf(repository, digest, now)])
   }
 
@@ -364,7 +366,11 @@ export class ImageIndex {
   }
 
   /** Steps through an index from one publisher to the next. */
-  *#publishers(index: Selection, where: string, values: Record<string, string | number>): Generator<Uint8Array> {
+  *#publishers(
+    index: Selection | 'digest',
+    where: string,
+    values: Record<string, string | number>,
+  ): Generator<Uint8Array> {
     const next = this.#statement(`SELECT publisher FROM image_tags INDEXED BY image_tags_by_${index}
       WHERE ${where} AND publisher > $after ORDER BY publisher LIMIT 1`)
     const following = (after: Uint8Array) => (next.get({ ...values, after }) as ImageKey | undefined)?.publisher

@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { type Digest, fileCid } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
 import { OCI_TAG_KIND } from '../../protocols/oci-tag/oci-tag.ts'
+import { Backlog } from '../catalog/chore.ts'
 import type { Holders } from '../content/holders.ts'
 import type { Content } from '../content/start.ts'
 import type { Context } from '../context.ts'
@@ -131,8 +132,11 @@ export class Registry {
     stack.use(network.renew(OCI_TAG_KIND, OCI_TAG_LEASE_MS))
     if (providers !== undefined) for (const { body } of tags.own()) providers.provide(cidText(hexOf(body.blob)))
     // Deferred, so that it does not run in the middle of the change.
+    const backlog = stack.use(new Backlog(network instanceof ClosedNetwork))
     stack.defer(
-      tags.onChange((repository, reference) => void setImmediate(() => this.#settle(id, repository, reference))),
+      tags.onChange((repository, reference) =>
+        backlog.add(`${repository} ${reference}`, () => this.#settle(id, repository, reference)),
+      ),
     )
     if (network instanceof ClosedNetwork) stack.use(await this.arrivals.serve(id, streams))
   }

@@ -192,18 +192,26 @@ export class Revocations {
   /** An independent set with the same revocations, made without verifying them again. */
   copy(): Revocations {
     const copy = new Revocations(this.network)
-    for (const one of this.#all.values()) copy.addVerified(one)
+    for (const one of this.#all.values()) copy.restore(one)
     return copy
   }
 
   /** As `add`, for the result of `decodeRevocation`. */
   addVerified(revocation: Revocation): boolean {
+    const known = this.#all.get(hexOf(revocation.statement.id))
+    // A newer delegation can make a void one count.
+    const takesRoom = known === undefined || (this.isVoid(known) && !this.isVoid(revocation))
+    if (revocation.delegation !== undefined && takesRoom) this.#checkRoom(revocation)
+    return this.restore(revocation)
+  }
+
+  /** Adds one that was accepted before. The limits do not apply again, since what they allow depends on the order. */
+  restore(revocation: Revocation): boolean {
     const { statement, delegation } = revocation
     const id = hexOf(statement.id)
     const known = this.#all.get(id)
     if (known !== undefined && delegatedAt(known) >= delegatedAt(revocation)) return false
     const { scope, key } = statement
-    if (delegation !== undefined && known === undefined) this.#checkRoom(revocation)
     if (known !== undefined) this.#weigh(known, -1)
     this.#weigh(revocation, 1)
     this.#all.set(id, revocation)

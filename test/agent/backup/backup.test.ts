@@ -27,6 +27,7 @@ import { dirname, join } from 'node:path'
 import { DatabaseSync } from 'node:sqlite'
 import { fileURLToPath } from 'node:url'
 import { gunzipSync, gzipSync } from 'node:zlib'
+import koffi from 'koffi'
 import { afterAll, describe, expect, it } from 'vitest'
 import { Client } from '../../../agent/api/client.ts'
 import { clearBackup, makeBackup } from '../../../agent/backup/make.ts'
@@ -322,6 +323,23 @@ describe('restoring', () => {
     const db = openDatabase(join(directory, 'state.db'))
     expect(db.prepare('SELECT seq FROM record_counters').get()).toEqual({ seq: ELDER.seq })
     db.close()
+  })
+
+  it('ends default ACLs that would lock the agent out of its new files', async () => {
+    const { file, directory } = await backedUp('good')
+    const prefix = dirname(join(directory, blobOf('good')))
+    const set = koffi
+      .load(null)
+      .func('int setxattr(const char *path, const char *name, const void *value, size_t size, int flags)')
+    // Version 2, then no rights for the owner, the group and others.
+    const acl = Buffer.from('02000000 01000000ffffffff 04000000ffffffff 20000000ffffffff'.replaceAll(' ', ''), 'hex')
+    const places = [directory, dirname(prefix), prefix]
+    for (const path of places) expect(set(path, 'system.posix_acl_default', acl, acl.length, 0)).toBe(0)
+    await into(directory, file, { replace: true })
+    for (const path of places.map((place) => join(place, 'new'))) {
+      writeFileSync(path, '', { mode: 0o600 })
+      expect(statSync(path).mode & 0o777).toBe(0o600)
+    }
   })
 
   it('keeps only plain files with the size and hash that the backup lists', async () => {

@@ -34,11 +34,18 @@ describe('loopback HTTP', () => {
       '[::1]:7478',
       'LOCALHOST',
       '127.9.9.9:80',
-      'host.containers.internal',
+      'web.localhost',
     ]) {
       expect([host, await statusFor(server.url, host)]).toEqual([host, 200])
     }
-    for (const host of ['evil.example', '127.0.0.1.evil.example', 'localhost.evil.example:7478', '10.0.0.1', '[::2]']) {
+    for (const host of [
+      'evil.example',
+      '127.0.0.1.evil.example',
+      'localhost.evil.example:7478',
+      '10.0.0.1',
+      '[::2]',
+      'host.docker.internal',
+    ]) {
       expect([host, await statusFor(server.url, host)]).toEqual([host, 421])
     }
   })
@@ -52,7 +59,7 @@ describe('loopback HTTP', () => {
       { 'sec-fetch-site': 'same-site' },
       { origin: 'http://evil.example' },
       { origin: 'null' },
-      // An image at host.docker.internal, or an old browser.
+      // An old browser.
       { 'user-agent': 'Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/140.0.0.0' },
       { origin: 'http://127.0.0.1:1' },
       { 'sec-fetch-site': 'none', origin: 'http://evil.example' },

@@ -3,7 +3,12 @@ import fc from 'fast-check'
 import { describe, expect, it, vi } from 'vitest'
 import { WireError } from '../../../protocols/error.ts'
 import { type Chain, type Delegation, judgeChain } from '../../../protocols/membership/certificate.ts'
-import { issueRevocation, REVOCATIONS_PER_DELEGATE_MAX, Revocations } from '../../../protocols/membership/revocation.ts'
+import {
+  issueRevocation,
+  REPEATS_MAX,
+  REVOCATIONS_PER_DELEGATE_MAX,
+  Revocations,
+} from '../../../protocols/membership/revocation.ts'
 import { HOUR, type Key, makeKey, NOW, TestNetwork } from './people.ts'
 
 const network = new TestNetwork()
@@ -222,4 +227,28 @@ describe('revocations', () => {
   it('of one delegate do not fill the memory of everybody', () => {
     expect(REVOCATIONS_PER_DELEGATE_MAX * 1_200).toBeLessThan(32 * 1024 * 1024)
   })
+})
+
+it('a void revocation needs room to count with a newer delegation, and a copy holds whatever was accepted', () => {
+  const narrower = network.delegate(issuer.publicKey, { issued: NOW - 1, notBefore: NOW - 1 })
+  const narrowing = revocation({ key: issuer.publicKey, scope: 'issuer', delegatedBefore: narrower.issued })
+  const copies = Array.from({ length: 2 * REPEATS_MAX }, (_, nth) => ({ reason: `${nth}` })).flatMap((fields) => [
+    revocation(fields, issuer),
+    revocation(fields, issuer, narrower),
+  ])
+  fc.assert(
+    fc.property(fc.shuffledSubarray([narrowing, ...copies], { minLength: copies.length + 1 }), (order) => {
+      const known = knowing()
+      for (const bytes of order) {
+        try {
+          known.add(bytes)
+        } catch (error) {
+          expect(error).toMatchObject({ code: 'too-large' })
+        }
+      }
+      expect(known.asMember(web.publicKey).length).toBeLessThanOrEqual(REPEATS_MAX)
+      expect(known.copy().list()).toEqual(known.list())
+    }),
+    { numRuns: 20 },
+  )
 })
