@@ -153,7 +153,7 @@ export class Vocabulary {
     const prefix = tokens.pop() ?? ''
     const termAt = (from: string, nth: number) =>
       this.#occurrence.get(from, `${prefix}\u{10ffff}`, nth)?.term as string | undefined
-    if (INDEXED_PREFIXES.includes([...prefix].length) || termAt(prefix, PREFIXED_MAX) === undefined)
+    if (INDEXED_PREFIXES.includes(Array.from(prefix).length) || termAt(prefix, PREFIXED_MAX) === undefined)
       return `${quoted(word)}*`
     const terms = [prefix]
     while (terms.length < ALTERNATIVES_MAX) {

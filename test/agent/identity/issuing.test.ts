@@ -169,7 +169,7 @@ describe('names', () => {
 
   it('can still be given after a policy that selected them all was replaced', () => {
     const { issuer, net } = makeFounder()
-    const hostile = [...'abcdefghijklmnopqrstuvwxyz0123456789'].map((first) => ({
+    const hostile = Array.from('abcdefghijklmnopqrstuvwxyz0123456789').map((first) => ({
       from: `name:${first}*`,
       to: '*',
       allow: ['api:admin'],
