@@ -33,6 +33,7 @@ import type { Resolved, ServiceNames } from '../routing/services.ts'
 import { splice } from '../routing/splice.ts'
 import { sendTo } from '../udp.ts'
 import { siteOf } from './destination.ts'
+import { listenExclusively } from './exclusive-port.ts'
 import type { LowPort } from './low-ports.ts'
 import type { NameAddresses } from './name-addresses.ts'
 
@@ -465,9 +466,10 @@ export class NameListeners implements AsyncDisposable {
       else void this.#accept(entry, socket)
     })
     const { address } = entry
-    await this.#bind({ address, port }, (fd) =>
-      once(server.listen({ host: address, port, fd, exclusive: true }), 'listening'),
-    )
+    await this.#bind({ address, port }, async (given) => {
+      const fd = given ?? (await listenExclusively({ host: address, port }))
+      await once(server.listen({ host: address, port, fd, exclusive: true }), 'listening')
+    })
     // For example, running out of file descriptors. The listener stays open.
     server.on('error', (error) =>
       this.#init.log.warn({ name: entry.name, reason: error.message }, 'names.accept_failed'),

@@ -2,10 +2,11 @@
 import { randomBytes } from 'node:crypto'
 import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
-import { connect, Server } from 'node:net'
+import { connect } from 'node:net'
 import { pino } from 'pino'
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
 import { ClaimedRange } from '../../../agent/names/address-range.ts'
+import * as exclusivePort from '../../../agent/names/exclusive-port.ts'
 import { NameAddresses } from '../../../agent/names/name-addresses.ts'
 import { NameListeners } from '../../../agent/names/name-listeners.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
@@ -77,12 +78,12 @@ async function addressOf(listeners: NameListeners, name = 'web.home.internal'): 
 describe('a name', () => {
   it('takes no port before somebody asks for it: members cannot take ports here by offering something', async () => {
     const listeners = start()
-    const address = addresses.use('web.home.internal', nowMs - 2 * HOUR_MS)
+    addresses.use('web.home.internal', nowMs - 2 * HOUR_MS)
     await using stranger = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
     expect(stranger.port).toBe(port)
     expect(listeners.list()).toEqual([])
-    // The stranger is at that address, too: that is why the name has none.
-    expect(await knock(address)).toBe('end')
+    // The stranger is at every address: that is why the name has none.
+    expect(await knock('127.0.0.1')).toBe('end')
     expect(await listeners.hold('web.home.internal')).toEqual({ fault: expect.stringContaining(`port ${port} of web`) })
     expect(listeners.faults()).toMatchObject([{ name: 'web.home.internal', port, code: 'used' }])
     await stranger[Symbol.asyncDispose]()
@@ -94,7 +95,7 @@ describe('a name', () => {
     const listeners = start()
     await using _squatter = await TcpServer.start((socket) => socket.end(), '0.0.0.0', port)
     await listeners.hold('web.home.internal')
-    using listen = vi.spyOn(Server.prototype, 'listen')
+    using listen = vi.spyOn(exclusivePort, 'listenExclusively')
     const held = await Promise.all(Array.from({ length: 100 }, () => listeners.hold('web.home.internal')))
     expect(held.filter((one) => one && 'fault' in one)).toHaveLength(100)
     expect(listen).toHaveBeenCalledTimes(1)
