@@ -207,9 +207,17 @@ async function ports({ first }: Machines): Promise<string> {
     (await statusOf(first)).warnings.filter(({ code }) => code === 'ports.not-reserved'),
     [],
   )
+  await isReserved(first, 7478)
   await followsConfiguration(first)
   await holdsForwards(first)
   return tries.join('; ')
+}
+
+/** No user can bind the port at a multicast address, which would let it intercept clients. */
+async function isReserved(machine: Machine, port: number): Promise<void> {
+  const bind = `import socket; socket.socket().bind(("224.0.0.1", ${port}))`
+  const { stderr } = await machine.run('runuser', '-u', 'nobody', '--', 'python3', '-c', bind)
+  if (!stderr.includes('Address already in use')) throw new Error(`port ${port} is not reserved: ${stderr}`)
 }
 
 /** The ports that systemd holds are those of agent.toml, after what the warning says was done; with the socket unit all of it stops. */
@@ -227,6 +235,7 @@ async function followsConfiguration(machine: Machine): Promise<void> {
   await takeOver()
   same(await unreserved(), 0)
   await machine.does('curl', '-sS', '--max-time', '30', 'http://127.0.0.1:8000/nix/nix-cache-info')
+  await isReserved(machine, 8000)
   await machine.does('sed', '-i', '/^http = /d', '/etc/undernet/agent.toml')
   await takeOver()
   same(await unreserved(), 0)

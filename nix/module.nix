@@ -130,11 +130,30 @@ let
         ${setting} = address;
         Service = "undernet.service";
         FreeBind = true;
+        ReusePort = protocol == "tcp" && address == builtins.head streams;
         TriggerLimitIntervalSec = 0;
       };
     };
   };
-  portUnits = map (portUnit "tcp" "ListenStream") streams ++ map (portUnit "udp" "ListenDatagram") heldDns;
+  # Reserves the first port at the other addresses of the loopback device.
+  guarded = if streams == [ ] then null else builtins.match "127[.]0[.]0[.]1:(.*)" (builtins.head streams);
+  guardUnits = map (
+    port:
+    let
+      inherit (portUnit "tcp" "ListenStream" "0.0.0.0:${port}") value;
+    in
+    {
+      name = "undernet-guard";
+      value = value // {
+        socketConfig = value.socketConfig // {
+          BindToDevice = "lo";
+          ReusePort = true;
+        };
+      };
+    }
+  ) (if guarded == null then [ ] else guarded);
+  portUnits =
+    map (portUnit "tcp" "ListenStream") streams ++ map (portUnit "udp" "ListenDatagram") heldDns ++ guardUnits;
   portUnitNames = map ({ name, ... }: "${name}.socket") portUnits;
   portSockets = builtins.listToAttrs (
     map (

@@ -40,7 +40,7 @@ export const RESUME_SERVICE = 'sudo systemctl -q unmask --runtime undernet && su
 export const HOLD_PORTS = 'sudo systemctl daemon-reload && sudo systemctl restart undernet'
 /** For undernet.socket, which holds nothing after its address has changed. A plain restart would release the other units' ports. */
 export const HOLD_FIRST_PORT =
-  'sudo systemctl restart --job-mode=ignore-requirements undernet undernet.socket undernet-ipv6.socket'
+  'sudo systemctl restart --job-mode=ignore-requirements undernet undernet.socket undernet-ipv6.socket undernet-guard.socket'
 /** What STOP_SERVICE creates. */
 export const RUNTIME_MASK = '/run/systemd/system/undernet.service'
 

@@ -20,6 +20,13 @@ export function portWarnings(unreserved: readonly string[], lacksFirst = false):
   ]
 }
 
+export const UNGUARDED_WARNING: Warning = {
+  code: 'ports.not-guarded',
+  message:
+    'undernet-guard.socket is not active: on most kernels, any local user can intercept connections to the registry',
+  next: 'Run `sudo systemctl restart undernet.socket`.',
+}
+
 /** Former addresses of the service that `agent install` gave to other programs. */
 export function staleWarnings(http: HttpAddress | undefined, root = '/'): Warning[] {
   const read = (file: string) => {

@@ -27,6 +27,8 @@ export class HeldSockets implements Disposable {
   readonly isService: boolean
   /** Whether undernet.socket itself has passed no socket. */
   readonly lacksFirst: boolean
+  /** Whether it holds a port on 127.0.0.1 without undernet-guard.socket, as after an upgrade. See socket-unit.ts. */
+  readonly lacksGuard: boolean
   readonly #held: readonly Held[]
   /** In use by a part of the agent. */
   readonly #taken = new Set<Held>()
@@ -34,8 +36,11 @@ export class HeldSockets implements Disposable {
   readonly #servers = new Map<Held, Server>()
   readonly #unreserved: string[] = []
 
-  private constructor(held: readonly Held[], isService: boolean, lacksFirst: boolean) {
-    this.lacksFirst = lacksFirst
+  private constructor(held: readonly Held[], isService: boolean, units: readonly string[]) {
+    const first = held.find(({ fd }) => units[fd - FIRST_DESCRIPTOR] === 'undernet.socket')
+    const isOnLoopback = first !== undefined && isBoundTo(first, { host: '127.0.0.1', port: first.port })
+    this.lacksFirst = !units.includes('undernet.socket')
+    this.lacksGuard = isOnLoopback && !units.includes('undernet-guard.socket')
     this.#held = held
     this.isService = isService
   }
@@ -52,8 +57,7 @@ export class HeldSockets implements Disposable {
       const fd = inodes.get(socket.inode)
       return fd === undefined ? [] : [{ ...socket, fd }]
     })
-    const lacksFirst = !LISTEN_FDNAMES?.split(':').includes('undernet.socket')
-    return new HeldSockets(held, Boolean(NOTIFY_SOCKET && RUNTIME_DIRECTORY), lacksFirst)
+    return new HeldSockets(held, Boolean(NOTIFY_SOCKET && RUNTIME_DIRECTORY), LISTEN_FDNAMES?.split(':') ?? [])
   }
 
   /** Adds the descriptors of the matching sockets to the configured addresses. */

@@ -9,6 +9,9 @@
  * port, normally that of HTTP. The others are instances such as undernet-tcp@127.0.0.1:7479.socket, which start and stop with undernet.socket.
  * An instance outlives its line in the configuration until it is stopped or restarted. A plain unit would lose its socket then, yet count as active for good.
  *
+ * On most kernels, a listener on 127.0.0.1 does not reserve its port: another user can bind it at a multicast address, and intercept clients by a
+ * simultaneous open. So undernet-guard.socket holds the first port at all other addresses of the loopback device. The agent refuses connections there.
+ *
  * An address that has left the configuration stays held while another program's settings name it (client-marks.ts). The agent refuses connections there.
  */
 
@@ -26,6 +29,8 @@ export const SOCKET_UNITS = `${SERVICE_NAME}*.socket`
 /** Stands in for the agent while that is masked. */
 const MASKED_UNIT = `${SERVICE_NAME}-masked.service`
 
+const GUARD_UNIT = `${SERVICE_NAME}-guard.socket`
+
 /** Where `localhost` leads first: see ipv6-loopback.ts. */
 const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
 
@@ -35,11 +40,13 @@ export function socketUnit(): string {
 # The ports are configured in ${SERVICE_CONFIG}. To stop the agent and keep them held: ${STOP_SERVICE}
 [Unit]
 Description=undernet agent: its loopback ports
-Wants=${IPV6_SOCKET_UNIT}
+Wants=${IPV6_SOCKET_UNIT} ${GUARD_UNIT}
 StartLimitIntervalSec=0
 
 [Socket]
 ListenStream=${HTTP}
+# Shared with ${GUARD_UNIT}. Only root can join.
+ReusePort=yes
 # With a limit, systemd would release the ports after too many starts of the agent.
 TriggerLimitIntervalSec=0
 
@@ -113,6 +120,9 @@ override() {
 }
 override ${SERVICE_NAME}.socket "$first"
 override ${IPV6_SOCKET_UNIT} "$second"
+cat >"$units/${GUARD_UNIT}" <<END
+${guardUnit()}END
+override ${GUARD_UNIT} "$(echo "$first" | sed -n 's/^127\.0\.0\.1:/0.0.0.0:/p')"
 
 cat >"$units/${SERVICE_NAME}-tcp@.socket" <<END
 ${templateUnit('ListenStream')}END
@@ -140,7 +150,7 @@ masks ${UNIT_FILE} || masks ${RUNTIME_MASK} || exit 0
 # A socket unit whose service is masked fails and releases its port, so it gets another service, which answers nobody.
 cat >"$units/${MASKED_UNIT}" <<END
 ${maskedUnit()}END
-for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${RESOLVER_UNIT}; do
+for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${GUARD_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${RESOLVER_UNIT}; do
   mkdir -p "$units/$unit.d"
   printf '[Socket]\nService=${MASKED_UNIT}\nFlushPending=yes\n' >"$units/$unit.d/masked.conf"
 done
@@ -156,13 +166,29 @@ export function listsAddress(shown: string, address: string): boolean {
   return units.some((lines) => lines.includes('ActiveState=active') && lines.includes(`Listen=${address} (Stream)`))
 }
 
+/** For the generator, which gives it an address. */
+function guardUnit(): string {
+  return `[Unit]
+Description=undernet agent: its HTTP port at other loopback addresses
+PartOf=${SERVICE_NAME}.socket
+After=${SERVICE_NAME}.socket
+StartLimitIntervalSec=0
+
+[Socket]
+BindToDevice=lo
+ReusePort=yes
+Service=${SERVICE_NAME}.service
+TriggerLimitIntervalSec=0
+`
+}
+
 /** For the generator, which fills in `$units`. */
 function templateUnit(setting: 'ListenStream' | 'ListenDatagram'): string {
   return `[Unit]
 Description=undernet agent: its port %I
 PartOf=${SERVICE_NAME}.socket
 # In a restart, an address can move between the two.
-After=${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT}
+After=${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${GUARD_UNIT}
 # A restart releases an address that is no longer configured.
 ConditionPathIsSymbolicLink=$units/${SERVICE_NAME}.socket.wants/%n
 StartLimitIntervalSec=0

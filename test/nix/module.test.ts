@@ -160,7 +160,7 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
       .map(({ key, value }) => `${key}=${value}`)
       .map((one) => (one === 'LoadCredential=undernet.join' ? `${one}:/run/secrets/token` : one))
     // Elsewhere, a generator adds the units of the other ports.
-    expect(settings.map((one) => one.replace(/ undernet-(tcp|udp)-\S+/g, '')).sort()).toEqual(installed.sort())
+    expect(settings.map((one) => one.replace(/ undernet-(tcp-|udp-|guard)\S+/g, '')).sort()).toEqual(installed.sort())
   })
 
   it('gives the agent a Podman under its own user, only if asked', async () => {
@@ -222,8 +222,9 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     })
     const part = (address: string) => ({ ...on(address), partOf: ['undernet.socket'] })
     const sockets = await held({ http: 'localhost:8000', proxy: 'off', forwards })
-    expect(Object.keys(sockets)).toHaveLength(7)
+    expect(Object.keys(sockets)).toHaveLength(8)
     expect(sockets).toMatchObject({
+      'undernet-guard': { socketConfig: { ListenStream: '0.0.0.0:8000', BindToDevice: 'lo', ReusePort: true } },
       undernet: on('127.0.0.1:8000'),
       'undernet-ipv6': part('[::1]:8000'),
       'undernet-tcp-127.0.0.1:7453': part('127.0.0.1:7453'),

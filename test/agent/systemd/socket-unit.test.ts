@@ -68,6 +68,13 @@ describe('the socket units', () => {
     expect(heldWith('http = false\nproxy = "127.0.0.2:1"\n').slice(0, 2)).toEqual(['127.0.0.2:1', ''])
   })
 
+  it('reserve the first port at the other loopback addresses, and on no other device', () => {
+    const guard = (config: string, file: string) => readFileSync(join(generate(config), file), 'utf8')
+    expect(guard('', 'undernet-guard.socket')).toContain('BindToDevice=lo\n')
+    expect(guard('http = "localhost:8000"', 'undernet-guard.socket.d/ports.conf')).toMatch(/=0.0.0.0:8000\n$/)
+    expect(guard('http = "[::1]:8000"', 'undernet-guard.socket.d/ports.conf')).not.toContain('8000')
+  })
+
   it('hold TCP forwards with a fixed address, and nothing else of the configuration', () => {
     const config = `proxy = "off"
 dns = "off"
