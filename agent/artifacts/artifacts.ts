@@ -459,7 +459,7 @@ export function unknownArtifact(ref: string, similar: readonly string[] = []): A
     next:
       similar.length > 0
         ? `Did you mean ${similar.slice(0, SUGGESTED_MAX).join(' or ')}?`
-        : 'Look for it with `agent search`, or `agent service ls` if it is a service. If it should be there, check `agent status`.',
+        : 'Look for it with `agent search`. For an image, use `agent image show`, and for a service, `agent service ls`. If it should be there, check `agent status`.',
   })
 }
 

@@ -16,7 +16,7 @@ import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
 import { hasLabels } from './issued-certificates.ts'
-import type { Membership } from './membership.ts'
+import { type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
 
 /** Fewer than a reader accepts, so that the revocation fits in a hello beside the certificates (`undoings`). */
 export const EXEMPTED_MAX = 768
@@ -131,12 +131,12 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
 
 /**
  * Anyone can attach the narrower delegation to a policy or revocation that is dated after the narrowing. So it is dated after all that the delegate
- * is known to have signed, even by a fast clock.
+ * is known to have signed, up to a day ahead. The delegate must date its next statements later still, and may have inherited a date from a thief.
  */
 export function narrowingDate(membership: Membership, delegate: Uint8Array, now: number): number {
   const policies = membership.policies().filter(({ statement }) => sameBytes(statement.issuer, delegate))
-  const signed = [...policies, ...membership.revocations.by(delegate)]
-  return signed.reduce((at, { statement }) => Math.max(at, statement.issued + 1), now)
+  const dates = [...policies, ...membership.revocations.by(delegate)].map(({ statement }) => statement.issued)
+  return dates.reduce((at, issued) => (issued > now + POLICY_AHEAD_MS_MAX ? at : Math.max(at, issued + 1)), now)
 }
 
 /** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */

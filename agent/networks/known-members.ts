@@ -308,7 +308,7 @@ export class KnownMembers {
 
   /**
    * The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick.
-   * It may be of the key itself, or of the only delegate that certified it, which can have invented thousands.
+   * It may be of the key itself, or of the only delegate that certified it, which can have invented thousands, unless any of its members was kept.
    */
   #bearers(name: string): Uint8Array[] {
     const { id, self, revocations } = this.#membership
@@ -320,7 +320,7 @@ export class KnownMembers {
     const delegates = names.delegatesFor(id, name)
     const isOrphan = (key: Uint8Array) => {
       const delegate = delegates.get(hexOf(key))
-      return delegate !== undefined && isReleased(delegate) && this.of(key) === undefined
+      return delegate !== undefined && revocations.isEndedWhole(delegate) && this.of(key) === undefined
     }
     return names.bearersOf(id, name).filter((key) => !isReleased(key) && !isOrphan(key))
   }

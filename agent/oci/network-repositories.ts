@@ -54,8 +54,10 @@ export type ImageNetwork = {
   provide?(blob: Digest): void
   /** Whether the peer is a member that may push to the repository. */
   mayPush(peerId: string, repository: string): boolean
-  /** Whether the policy lets the same peers pull from both repositories. */
-  isPulledAlike(repository: string, other: string): boolean
+  /** Whether the same peers may pull from both repositories, and all that may push to the first could have copied from the other. */
+  mayBorrow(repository: string, other: string): boolean
+  /** Why no member would serve the repository to this node, if none would. */
+  pullRefusal(repository: string): string | undefined
   /** Whether any member may receive content of this repository that this node fetched with credentials. */
   sharesPrivate(repository: string): boolean
 }
@@ -122,8 +124,10 @@ export class NetworkRepositories implements Repositories {
     } catch (error) {
       signal.throwIfAborted()
       // A manifest that nobody announces or holds simply does not exist.
-      if (announced === undefined && error instanceof AgentError && error.code === 'not-found') return undefined
-      throw error
+      if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+      if (announced === undefined) return undefined
+      const refusal = network.pullRefusal(name.path)
+      throw refusal === undefined ? error : new OciError('DENIED', `this machine may not pull ${name.text}: ${refusal}`)
     }
   }
 
@@ -192,7 +196,7 @@ export class NetworkRepositories implements Repositories {
     if (places.some((one) => parts.isPrivate(one))) return false
     const network = this.#networkOf(name)
     return places.some(
-      ({ space, path, isExpected }) => !isExpected && space === name.space && network.isPulledAlike(name.path, path),
+      ({ space, path, isExpected }) => !isExpected && space === name.space && network.mayBorrow(name.path, path),
     )
   }
 

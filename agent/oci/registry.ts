@@ -252,9 +252,14 @@ export class Registry {
         const key = publisherOf(peerId)
         return network instanceof ClosedNetwork && key !== undefined && network.allows(key, `image:push ${repository}`)
       },
-      isPulledAlike: (repository, other) =>
-        !(network instanceof ClosedNetwork) ||
-        network.membership.isDecidedAlike(`image:pull ${repository}`, `image:pull ${other}`),
+      mayBorrow: (repository, other) => {
+        if (!(network instanceof ClosedNetwork)) return true
+        const mayCopy = ({ key }: { key: Uint8Array }) =>
+          network.allows(key, `image:pull ${other}`) || !network.allows(key, `image:push ${repository}`)
+        const isAlike = network.membership.isDecidedAlike(`image:pull ${repository}`, `image:pull ${other}`)
+        return isAlike && network.members.list().every(mayCopy)
+      },
+      pullRefusal: (repository) => network.refusal(`image:pull ${repository}`)?.why,
       // The open network has no members, so private images are never shared there.
       sharesPrivate: (repository) =>
         network instanceof ClosedNetwork &&

@@ -284,6 +284,13 @@ export class Revocations {
     return this.#inForce(key).asMember.length > 0
   }
 
+  /** Whether the root revoked the delegate, and kept nothing but revocations that are known here. Then none of its certificates was kept. */
+  isEndedWhole(delegate: Uint8Array): boolean {
+    const keepsNoCertificate = ({ issuedAfter, delegatedBefore, kept }: Ending) =>
+      (issuedAfter ?? delegatedBefore) === undefined && kept.values().every((id) => this.#all.has(id))
+    return this.#ofSigned.get(hexOf(delegate))?.some(keepsNoCertificate) ?? false
+  }
+
   /** The revocations that bar the key. */
   asMember(key: Uint8Array): readonly Revocation[] {
     return this.#inForce(key).asMember

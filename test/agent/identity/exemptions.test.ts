@@ -141,6 +141,13 @@ describe('a label that a delegate stated', () => {
   })
 })
 
+it('a statement that is dated far ahead does not keep a narrowed delegate from signing', () => {
+  const { net, join, gate, ends } = makeNetwork()
+  gate.say({ key: join('web'), scope: 'labels', labels: {}, ends: { role: null }, issued: NOW + 20 * DAY })
+  ends.narrowed()
+  expect(net.revocations.narrowedAt(gate.key)).toBe(NOW)
+})
+
 it('a delegate can revoke one key only so often', () => {
   const { gate } = makeNetwork()
   const key = makeKey().publicKey

@@ -413,19 +413,22 @@ describe('a name that has meant two keys', () => {
     expect(views.keyOf(net, 'laptop').key).toEqual(publicKey)
   })
 
-  it('is released by revoking the only delegate that certified the others', () => {
-    const { net, issuer, views } = makeViews({ tv: publicKey })
-    const gate = makeKey()
-    const delegation = issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
-    const decoy = { key: makeKey().publicKey, name: 'tv' }
-    const fields = { network: net.network, name: 'tv', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + DAY }
-    issuer.names.note(net.id, [
-      { ...decoy, chain: issueCertificate({ ...fields, subject: decoy.key }, gate, delegation) },
-    ])
-    expect(() => views.keyOf(net, 'tv')).toThrow(usage)
-    issuer.revoke(net, { key: gate.publicKey, scope: 'member' })
-    expect(views.keyOf(net, 'tv').key).toEqual(publicKey)
-  })
+  it.each([false, true])(
+    'is released by revoking the only delegate that certified the others, unless one is kept: %s',
+    (isKept) => {
+      const { net, issuer, views } = makeViews({ tv: publicKey })
+      const gate = makeKey()
+      const delegation = issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
+      const decoy = { key: makeKey().publicKey, name: 'tv' }
+      const fields = { network: net.network, name: 'tv', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + DAY }
+      const chain = issueCertificate({ ...fields, subject: decoy.key }, gate, delegation)
+      issuer.names.note(net.id, [{ ...decoy, chain }])
+      expect(() => views.keyOf(net, 'tv')).toThrow(usage)
+      issuer.revoke(net, { key: gate.publicKey, scope: 'member', keeps: isKept ? [chain] : [] })
+      if (isKept) expect(() => views.keyOf(net, 'tv')).toThrow(usage)
+      else expect(views.keyOf(net, 'tv').key).toEqual(publicKey)
+    },
+  )
 
   it('is noticed by a node that certified neither, until it assigns the name itself', () => {
     const { net, issuer, views } = makeViews({ tv: publicKey })

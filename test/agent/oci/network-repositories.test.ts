@@ -65,7 +65,8 @@ beforeAll(async () => {
     },
     isHeld: async () => true,
     mayPush: (_peerId: string, repository: string) => repository !== 'slandered',
-    isPulledAlike: (...both: string[]) => both.every((one) => one.startsWith('team/')),
+    pullRefusal: () => undefined,
+    mayBorrow: (...both: string[]) => both.every((one) => one.startsWith('team/')),
     sharesPrivate: () => false,
   }
   const fetched = new FetchedManifests({ local, parts, blobs, fetcher })
