@@ -211,6 +211,10 @@ export class ArtifactIndex {
     return this.#newestOfEach(cid, now, 'TRUE').map(({ publisher }) => publisher)
   }
 
+  hasMoreRows(cid: string, count: number): boolean {
+    return this.#statement('SELECT 1 FROM artifacts WHERE cid = ? LIMIT 1 OFFSET ?').get(cid, count) !== undefined
+  }
+
   /** Includes a row of each favoured publisher, however many newer ones there are. */
   withCid(cid: string, now: number): ArtifactRow[] {
     const rows = this.#found('cid = $cid', { cid, now })

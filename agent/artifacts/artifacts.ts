@@ -259,6 +259,11 @@ export class Artifacts implements Disposable {
     return this.#index.publishersOf(cid, this.#records.now()).map(peerIdOf)
   }
 
+  /** Whether more records than that list this content, so that `holders` takes long. */
+  isListedMore(cid: string, count: number): boolean {
+    return this.#index.hasMoreRows(cid, count)
+  }
+
   /** Nix artifacts that may have the path with this hash part (the 32 characters before its name). */
   candidates(hashPart: string, isMeant: (claim: Claim) => boolean = () => true, rowsMax?: number): Candidate[] {
     const { network } = this

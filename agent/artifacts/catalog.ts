@@ -17,7 +17,7 @@ import { EarlierBlobs } from './versions.ts'
 
 type CatalogDeps = { networks: RunningNetworks; content: Pick<Content, 'blobs'>; paths: PublicationsDeps['paths'] }
 
-/** More holders of one CID than this are a crowd, whose ranking is reused for this long. */
+/** More records of one CID than this are a crowd, whose ranking is reused for this long. */
 const CROWD = 32
 const CROWD_MS_MAX = 5_000
 
@@ -63,14 +63,15 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
     return networks.get(id)?.sources(cid.toString(), leads, signal) ?? []
   }
   let crowded = { atMs: 0, lists: new Map<string, string[]>() }
-  /** Asked for each blob of an artifact, and thousands of made-up keys can list its CID. The best of such a crowd are chosen only now and then. */
+  /** Asked for each blob of an artifact, and strangers can list its CID thousands of times. The best of such a crowd are chosen only now and then. */
   function claimants(cid: string, id: string): string[] {
     if (performance.now() - crowded.atMs > CROWD_MS_MAX) crowded = { atMs: performance.now(), lists: new Map() }
     const known = crowded.lists.get(`${id} ${cid}`)
     if (known !== undefined) return known
     const holders = catalogs.holders(cid, id)
-    if (holders.length <= CROWD) return holders
-    const best = networks.get(id)?.ranked(holders) ?? []
+    const network = networks.get(id)
+    if (network === undefined || !artifacts.get(network)?.isListedMore(cid, CROWD)) return holders
+    const best = network.ranked(holders)
     crowded.lists.set(`${id} ${cid}`, best)
     return best
   }

@@ -383,6 +383,8 @@ export class ImageTags implements Disposable {
   /** If the manifest is deleted, withdraws this node's announcements of it and returns true. */
   settleManifest(repository: string, digest: string): boolean {
     if (!this.isDeleted(repository, digest)) return false
+    // A stranger's deletion need not be read twice.
+    if (this.#index.heldBy(this.#records.publisher, digest, this.#records.now()).length === 0) return true
     for (const row of this.#about(repository, digest)) {
       if (row.digest === null || !this.#isOwn(row.publisher)) continue
       // Merely withdrawing a current tag could bring back another member's older one.
