@@ -25,7 +25,7 @@ for line in sys.stdin:
     pid = os.fork()
     if pid == 0:
         for fd in range(3, 8): os.set_inheritable(fd, True)
-        os.execve(json.loads(line)[0], json.loads(line), {**os.environ, 'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '5'})
+        os.execve(json.loads(line)[0], json.loads(line), {**os.environ, 'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '5', 'LISTEN_FDNAMES': 'undernet.socket:b:c:d:e'})
     print(pid, flush=True)
     print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
 `
@@ -119,6 +119,8 @@ describe('an agent whose ports are held', needs('python3'), () => {
     const pid = await start('--config', config)
     await until(() => existsSync(join(state, 's')), { what: 'the agent has started' })
     expect(agent('status', '--json')).not.toContain('forward.failed')
+    // The holder passes no undernet-guard.socket, as after an upgrade.
+    expect(agent('status', '--json')).toContain('ports.not-guarded')
     forward(`web.home=0.0.0.0:${spare}`)
     agent('config', 'reload')
     await closed(spare)
