@@ -4,7 +4,6 @@
  * The latest certificate issued to each member is stored. This keeps names unique as far as this node knows, delivers new labels to members
  * that were offline, and stops an older certificate from reverting them.
  */
-import { hexOf } from '../../protocols/hex.ts'
 import {
   type Chain,
   type Delegation,
@@ -23,29 +22,24 @@ import {
 import { assignedBy, type LabelChanges, type Labels, namedIn } from '../../protocols/membership/labels.ts'
 import { type Grant, issuePolicy, type Policy } from '../../protocols/membership/policy.ts'
 import { isCutShort } from '../../protocols/membership/renewal.ts'
-import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
+import type { Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
-import { AgentError, reasonOf } from '../error.ts'
+import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
+import { rootFor, valid, way } from './authority.ts'
 import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
-import {
-  checkPolicySigner,
-  type Ended,
-  exemptionsFor,
-  keptByDelegate,
-  labelsDespite,
-  narrowingDate,
-} from './exemptions.ts'
+import { checkPolicySigner, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
 import { type Dated, hasLabels, IssuedCertificates, isSame } from './issued-certificates.ts'
 import { checkLabels } from './member-names.ts'
 import { type Issuing, type Membership, POLICY_AHEAD_MS_MAX } from './membership.ts'
-import { assignable, mayOnlyAddLabels, missingRight } from './missing-right.ts'
+import { assignable, mayOnlyAddLabels } from './missing-right.ts'
 import { type NameRefusal, Naming } from './naming.ts'
 import { PolicyHistory } from './policy-history.ts'
 import { Removals } from './removals.ts'
+import { Revoker } from './revoker.ts'
 
 /** Certificates renew at half their lifetime, so a machine can be off for six weeks and still rejoin unattended. */
 export const LIFETIME_MS = 90 * 24 * 3_600_000
@@ -97,8 +91,6 @@ export type RevocationWish = {
 }
 
 /** A revocation without its issuer and time. */
-type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
-
 type Claims = Wanted & { readonly isRename?: boolean }
 
 type Stated = { readonly changes: LabelChanges; readonly by: Issuing }
@@ -120,6 +112,7 @@ export class Issuer {
   readonly #certificates: IssuedCertificates
   readonly #now: () => number
   readonly #roll: (id: string) => Roll | undefined
+  readonly #revoker: Revoker
 
   constructor({ db, now = Date.now, roll = () => undefined }: IssuerOptions) {
     this.#certificates = new IssuedCertificates(db, now)
@@ -133,6 +126,15 @@ export class Issuer {
     this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, holderOf })
     this.#now = now
     this.#roll = roll
+    this.#revoker = new Revoker({
+      names: this.names,
+      removals: this.removals,
+      chainsOf: (membership, key) => this.#held(membership, key).map(({ chain }) => chain),
+      fallback: (membership, key) => this.fallback(membership, key),
+      certified: (membership, key) => this.certified(membership, key),
+      gave: (membership, key, what) => this.gave(membership, key, what),
+      now,
+    })
   }
 
   /**
@@ -286,7 +288,7 @@ export class Issuer {
    */
   rename(membership: Membership, { key, chain: shown }: Pick<Member, 'key' | 'chain'>, name: string): Chain {
     const { id } = membership
-    this.#root(membership, 'can rename a member')
+    rootFor(membership, 'can rename a member')
     this.naming.checkFree(membership, key, name)
     const held = this.#sources(membership, key, shown)
     const lifetimeMs = this.#certificates.get(id, key)?.lifetimeMs
@@ -367,7 +369,7 @@ export class Issuer {
    * @throws {AgentError} `not-allowed` when the root key is not here or the key was revoked, `usage`
    */
   delegate(membership: Membership, subject: Uint8Array, wish: DelegationWish): Delegation {
-    const { signer } = this.#root(membership, 'can delegate')
+    const { signer } = rootFor(membership, 'can delegate')
     const { network, revocations } = membership
     const now = this.#now()
     const others = membership.delegationsOf(subject)
@@ -396,8 +398,8 @@ export class Issuer {
     if (!others.every((one) => isWithin(one, delegation))) {
       if (!wish.endsPolicy) checkPolicySigner(membership, subject)
       membership.together(() => {
-        this.#endHidden(membership, subject, keeps)
-        this.#end(
+        this.#revoker.endHidden(membership, subject, keeps)
+        this.#revoker.end(
           membership,
           { key: subject, scope: 'issuer', delegatedBefore: issued, reason: 'it has a narrower delegation now' },
           { certificates: keeps, limits: delegation },
@@ -423,14 +425,14 @@ export class Issuer {
         next: 'Leave the network with `agent network leave`; or revoke it from another node.',
       })
     const isRoots = scope === 'issuer' || endsSigned || issuedAfter !== undefined
-    const by = isRoots ? this.#root(membership, 'can void what a member signed') : way(membership, 'revoke')
+    const by = isRoots ? rootFor(membership, 'can void what a member signed') : way(membership, 'revoke')
     return membership.together(() => {
-      this.#endHidden(membership, key, keeps, shown)
+      this.#revoker.endHidden(membership, key, keeps, shown)
       const ended = { certificates: keeps, ...(isRoots && { undoneAfter: issuedAfter ?? -1 }) }
-      if (by.delegation === undefined) return this.#end(membership, { key, scope, reason }, ended)
+      if (by.delegation === undefined) return this.#revoker.end(membership, { key, scope, reason }, ended)
       // Always, since this node cannot know that the key has no delegation. It goes first because it has no effect by itself.
-      this.#revoke(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
-      return this.#revoke(membership, { key, scope, reason }, by)
+      this.#revoker.sign(membership, { key, scope: 'certificates', keeps: keptByDelegate(membership, key, keeps) }, by)
+      return this.#revoker.sign(membership, { key, scope, reason }, by)
     })
   }
 
@@ -452,81 +454,6 @@ export class Issuer {
     const policy = valid('policy', () => issuePolicy(fields, signer, delegation))
     membership.takePolicy(policy.bytes)
     return policy
-  }
-
-  /** Uses the root key to void everything a key signed, except for exempted statements. */
-  #end(membership: Membership, ending: Revoked, ended: Omit<Ended, 'key'>): Revocation {
-    const by = this.#root(membership, 'can void what a member signed')
-    for (const chain of ended.certificates) this.#endReplaced(membership, chain, by)
-    const named = this.names.byKey(membership.id)
-    const chainsOf = (key: Uint8Array) => this.#held(membership, key).map(({ chain }) => chain)
-    const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
-    const hasFallback = (key: Uint8Array) => this.fallback(membership, key) !== undefined
-    const known = { isMember, chainsOf, hasFallback, now: this.#now() }
-    const { keeps, removals } = exemptionsFor(membership, { ...ended, key: ending.key }, known)
-    // These go first, so that nothing returns in between.
-    for (const one of removals) this.#revoke(membership, { ...one, scope: 'labels' }, by)
-    const issued = ended.limits === undefined ? known.now : narrowingDate(membership, ending.key, known.now)
-    return this.#revoke(membership, { ...ending, keeps, issued }, by)
-  }
-
-  /**
-   * Call when the root key copies or keeps a certificate. Ends the values from this node that it replaces, since its holder may have withheld the
-   * delegate's statement. Does nothing unless that delegate alone is behind the certificate and could have made such a statement.
-   */
-  #endReplaced(membership: Membership, { statement, delegation }: Chain, root: Issuing): void {
-    if (!delegation?.may.includes('revoke') || statement.renews !== undefined) return
-    const { subject: key, issued } = statement
-    const given = this.certified(membership, key)
-    if (given === undefined || given.issued > issued) return
-    const old = remaining(membership, key, given.labels)
-    const replaced = Object.entries(remaining(membership, key, statement.labels)).filter(
-      ([label, value]) => Object.hasOwn(old, label) && old[label] !== value,
-    )
-    if (replaced.length === 0) return
-    // Dated like the certificate, so that later changes stay in force.
-    const ends = Object.fromEntries(replaced)
-    this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: Math.min(issued, this.#now()) }, root)
-  }
-
-  /** Keeping a certificate adopts only the labels that the user could see, or that this node assigned. Its issuer may have hidden others. */
-  #endHidden(
-    membership: Membership,
-    delegate: Uint8Array,
-    kept: readonly Chain[],
-    shown?: RevocationWish['shown'],
-  ): void {
-    const by = membership.labeller({})
-    if (by === undefined) return
-    for (const { statement } of kept) {
-      const { subject: key, issued } = statement
-      const seen = shown?.get(hexOf(statement.id)) ?? membership.labelsOf({ key, labels: statement.labels })
-      const hidden = Object.entries(labelsDespite(membership, delegate, statement)).filter(
-        ([label, value]) => seen[label] !== value && !this.gave(membership, key, { labels: { [label]: value } }),
-      )
-      if (hidden.length === 0) continue
-      const ends = Object.fromEntries(hidden.map(([label]) => [label, null]))
-      // Dated like the certificate, so that later changes stay in force.
-      const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#now())
-      this.#revoke(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
-    }
-  }
-
-  #revoke(
-    membership: Membership,
-    { issued = this.#now(), ...revoked }: Revoked & { issued?: number },
-    { signer, delegation }: Issuing,
-  ): Revocation {
-    const earliest = membership.revocations.narrowedAt(signer.publicKey)
-    if (delegation !== undefined && earliest >= delegation.notAfter)
-      throw new AgentError('not-allowed', 'this node has signed a change that is dated after its delegation ends', {
-        next: "Check this machine's clock. Make the change on a node that has the root key, or extend the delegation from there: `agent network delegate`.",
-      })
-    const fields = { network: membership.network, issued: Math.max(issued, earliest), ...revoked }
-    const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
-    if (delegation !== undefined && !membership.isDraft) this.removals.noteOwn(membership, revocation)
-    membership.takeRevocation(revocation.bytes, { isOwn: true })
-    return revocation
   }
 
   /** The date for a policy or label statement that replaces another, since the newest wins. A delegate must stay below `limit`. */
@@ -574,7 +501,7 @@ export class Issuer {
       .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
     const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
     const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
-    this.#revoke(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued }, by)
+    this.#revoker.sign(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued }, by)
   }
 
   /**
@@ -625,7 +552,8 @@ export class Issuer {
       const chain = valid('certificate', () => issueCertificate(fields, signer, delegation))
       const fault = this.#faultOf(membership, chain, subject)
       if (fault === undefined) {
-        if (delegation === undefined && held[0]) this.#endReplaced(membership, held[0].chain, { signer, delegation })
+        if (delegation === undefined && held[0])
+          this.#revoker.endReplaced(membership, held[0].chain, { signer, delegation })
         return chain
       }
       const why = `"${name}" cannot get a new certificate until ten minutes after its issuer was revoked: try again then`
@@ -678,33 +606,5 @@ export class Issuer {
     return this.#held(membership, key, shown).filter(
       ({ chain, isOwed }) => chain.statement.notAfter > this.#now() || chain === shown || isOwed,
     )
-  }
-
-  #root(membership: Membership, does: string): Issuing {
-    const found = membership.ways('issue').find(({ delegation }) => delegation === undefined)
-    if (found !== undefined) return found
-    throw new AgentError(
-      'not-allowed',
-      `only the root key of "${membership.name}" ${does}, and it is not on this node`,
-      {
-        next: `Run this on the machine that has it, usually the one that created the network, or import it: \`agent network import-root ${membership.name} FILE\`.`,
-      },
-    )
-  }
-}
-
-function way(membership: Membership, right: Right): Issuing {
-  const found = membership.can(right)
-  if (found !== undefined) return found
-  throw missingRight(right, membership.name, membership.self.name, (one) => membership.can(one) !== undefined)
-}
-
-/** A statement that peers would reject comes from a local request, so report a usage error. */
-function valid<T>(what: string, make: () => T): T {
-  try {
-    return make()
-  } catch (cause) {
-    if (!(cause instanceof RangeError)) throw cause
-    throw new AgentError('usage', `invalid ${what}: ${reasonOf(cause.cause ?? cause)}`, { cause })
   }
 }

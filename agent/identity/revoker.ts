@@ -1,0 +1,108 @@
+/** Signs revocations: of a member, of labels, and of what a delegate has signed. exemptions.ts decides what remains of the last. */
+import { hexOf } from '../../protocols/hex.ts'
+import type { Chain, Member } from '../../protocols/membership/certificate.ts'
+import type { Labels } from '../../protocols/membership/labels.ts'
+import { issueRevocation, type Revocation, type RevocationFields } from '../../protocols/membership/revocation.ts'
+import { AgentError } from '../error.ts'
+import { rootFor, valid } from './authority.ts'
+import { remaining } from './copied-claims.ts'
+import { type Ended, exemptionsFor, labelsDespite, narrowingDate } from './exemptions.ts'
+import type { GivenNames } from './given-names.ts'
+import type { Issuing, Membership } from './membership.ts'
+import type { Removals } from './removals.ts'
+
+type Revoked = Omit<RevocationFields, 'v' | 'network' | 'issued' | 'issuer'>
+
+/** What the Issuer knows about members. */
+type RevokerDeps = {
+  readonly names: Pick<GivenNames, 'byKey'>
+  readonly removals: Pick<Removals, 'noteOwn'>
+  chainsOf(membership: Membership, key: Uint8Array): Chain[]
+  fallback(membership: Membership, key: Uint8Array): Chain | undefined
+  certified(membership: Membership, key: Uint8Array): Member | undefined
+  gave(membership: Membership, key: Uint8Array, what: { labels: Labels }): boolean
+  now(): number
+}
+
+export class Revoker {
+  readonly #deps: RevokerDeps
+
+  constructor(deps: RevokerDeps) {
+    this.#deps = deps
+  }
+
+  /** Uses the root key to void everything a key signed, except for exempted statements. */
+  end(membership: Membership, ending: Revoked, ended: Omit<Ended, 'key'>): Revocation {
+    const by = rootFor(membership, 'can void what a member signed')
+    for (const chain of ended.certificates) this.endReplaced(membership, chain, by)
+    const named = this.#deps.names.byKey(membership.id)
+    const chainsOf = (key: Uint8Array) => this.#deps.chainsOf(membership, key)
+    const isMember = (key: Uint8Array) => named.has(hexOf(key)) || chainsOf(key).length > 0
+    const hasFallback = (key: Uint8Array) => this.#deps.fallback(membership, key) !== undefined
+    const known = { isMember, chainsOf, hasFallback, now: this.#deps.now() }
+    const { keeps, removals } = exemptionsFor(membership, { ...ended, key: ending.key }, known)
+    // These go first, so that nothing returns in between.
+    for (const one of removals) this.sign(membership, { ...one, scope: 'labels' }, by)
+    const issued = ended.limits === undefined ? known.now : narrowingDate(membership, ending.key, known.now)
+    return this.sign(membership, { ...ending, keeps, issued }, by)
+  }
+
+  /**
+   * Call when the root key copies or keeps a certificate. Ends the values from this node that it replaces, since its holder may have withheld the
+   * delegate's statement. Does nothing unless that delegate alone is behind the certificate and could have made such a statement.
+   */
+  endReplaced(membership: Membership, { statement, delegation }: Chain, root: Issuing): void {
+    if (!delegation?.may.includes('revoke') || statement.renews !== undefined) return
+    const { subject: key, issued } = statement
+    const given = this.#deps.certified(membership, key)
+    if (given === undefined || given.issued > issued) return
+    const old = remaining(membership, key, given.labels)
+    const replaced = Object.entries(remaining(membership, key, statement.labels)).filter(
+      ([label, value]) => Object.hasOwn(old, label) && old[label] !== value,
+    )
+    if (replaced.length === 0) return
+    // Dated like the certificate, so that later changes stay in force.
+    const ends = Object.fromEntries(replaced)
+    this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: Math.min(issued, this.#deps.now()) }, root)
+  }
+
+  /** Keeping a certificate adopts only the labels that the user could see, or that this node assigned. Its issuer may have hidden others. */
+  endHidden(
+    membership: Membership,
+    delegate: Uint8Array,
+    kept: readonly Chain[],
+    shown?: ReadonlyMap<string, Labels>,
+  ): void {
+    const by = membership.labeller({})
+    if (by === undefined) return
+    for (const { statement } of kept) {
+      const { subject: key, issued } = statement
+      const seen = shown?.get(hexOf(statement.id)) ?? membership.labelsOf({ key, labels: statement.labels })
+      const hidden = Object.entries(labelsDespite(membership, delegate, statement)).filter(
+        ([label, value]) => seen[label] !== value && !this.#deps.gave(membership, key, { labels: { [label]: value } }),
+      )
+      if (hidden.length === 0) continue
+      const ends = Object.fromEntries(hidden.map(([label]) => [label, null]))
+      // Dated like the certificate, so that later changes stay in force.
+      const dated = Math.min(Math.max(issued, by.delegation?.notBefore ?? 0), this.#deps.now())
+      this.sign(membership, { key, scope: 'labels', labels: {}, ends, issued: dated }, by)
+    }
+  }
+
+  sign(
+    membership: Membership,
+    { issued = this.#deps.now(), ...revoked }: Revoked & { issued?: number },
+    { signer, delegation }: Issuing,
+  ): Revocation {
+    const earliest = membership.revocations.narrowedAt(signer.publicKey)
+    if (delegation !== undefined && earliest >= delegation.notAfter)
+      throw new AgentError('not-allowed', 'this node has signed a change that is dated after its delegation ends', {
+        next: "Check this machine's clock. Make the change on a node that has the root key, or extend the delegation from there: `agent network delegate`.",
+      })
+    const fields = { network: membership.network, issued: Math.max(issued, earliest), ...revoked }
+    const revocation = valid('revocation', () => issueRevocation(fields, signer, delegation))
+    if (delegation !== undefined && !membership.isDraft) this.#deps.removals.noteOwn(membership, revocation)
+    membership.takeRevocation(revocation.bytes, { isOwn: true })
+    return revocation
+  }
+}
