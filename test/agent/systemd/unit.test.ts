@@ -72,3 +72,7 @@ describe('systemd', needs('systemd'), () => {
     expect(status, stderr).toBe(0)
   })
 })
+
+it('denies io_uring, which would bypass the other filters', () => {
+  expect(serviceUnit({ program: ['/x'] })).toMatch(/^SystemCallFilter=~.*@aio/m)
+})
