@@ -113,6 +113,14 @@ let
     ++ heldDns
     ++ onBoth forwarded
   );
+  # A guard reserves one of the agent's own ports at the other addresses of the loopback device.
+  guardedPort =
+    address:
+    let
+      found = builtins.match "127[.]0[.]0[.]1:(.*)" address;
+    in
+    if found == null then [ ] else lib.filter (port: builtins.fromJSON port > 1023) found;
+  guarded = lib.unique (builtins.concatMap guardedPort (numeric httpAddress ++ numeric (valueOf "proxy") ++ heldDns));
   # A unit that cannot bind one address releases all, so each has its own.
   portUnit = protocol: setting: address: {
     name =
@@ -130,20 +138,18 @@ let
         ${setting} = address;
         Service = "undernet.service";
         FreeBind = true;
-        ReusePort = protocol == "tcp" && address == builtins.head streams;
+        ReusePort = protocol == "tcp" && builtins.elem address (map (port: "127.0.0.1:${port}") guarded);
         TriggerLimitIntervalSec = 0;
       };
     };
   };
-  # Reserves the first port at the other addresses of the loopback device.
-  guarded = if streams == [ ] then null else builtins.match "127[.]0[.]0[.]1:(.*)" (builtins.head streams);
   guardUnits = map (
     port:
     let
       inherit (portUnit "tcp" "ListenStream" "0.0.0.0:${port}") value;
     in
     {
-      name = "undernet-guard";
+      name = if "127.0.0.1:${port}" == builtins.head streams then "undernet-guard" else "undernet-guard-${port}";
       value = value // {
         socketConfig = value.socketConfig // {
           BindToDevice = "lo";
@@ -151,7 +157,7 @@ let
         };
       };
     }
-  ) (if guarded == null then [ ] else guarded);
+  ) guarded;
   portUnits =
     map (portUnit "tcp" "ListenStream") streams ++ map (portUnit "udp" "ListenDatagram") heldDns ++ guardUnits;
   portUnitNames = map ({ name, ... }: "${name}.socket") portUnits;

@@ -52,7 +52,7 @@ export type HttpAddress = {
   host: string
   port: number
   /** Descriptors of sockets that are bound to it already: see systemd/held-sockets.ts. `ipv6` is for the same TCP port on ::1. */
-  fds?: { tcp?: number; udp?: number; ipv6?: number }
+  fds?: { tcp?: number; udp?: number; ipv6?: number; twin?: number }
 }
 
 export const PORT_MAX = 65_535

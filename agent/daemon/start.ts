@@ -12,7 +12,7 @@ import { diskError } from '../state/disk.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { configRoutes } from './api.ts'
 import type { DaemonConfig } from './keys.ts'
-import { configWarning, localhostWarnings, portWarnings, staleWarnings, UNGUARDED_WARNING } from './warnings.ts'
+import { configWarning, guardWarnings, localhostWarnings, portWarnings, staleWarnings } from './warnings.ts'
 
 /** A person's socket is for that person only; the service's socket is also for its group. */
 const SOCKET_MODE_PERSON = 0o600
@@ -66,7 +66,7 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
       return [
         ...(next instanceof AgentError ? [configWarning(next)] : []),
         ...portWarnings(sockets.unreserved, sockets.lacksFirst),
-        ...(sockets.lacksGuard ? [UNGUARDED_WARNING] : []),
+        ...guardWarnings(sockets.unguarded),
         ...(sockets.isService ? staleWarnings(loaded.values.http) : []),
         ...taken,
       ]

@@ -20,11 +20,15 @@ export function portWarnings(unreserved: readonly string[], lacksFirst = false):
   ]
 }
 
-export const UNGUARDED_WARNING: Warning = {
-  code: 'ports.not-guarded',
-  message:
-    'undernet-guard.socket is not active: on most kernels, any local user can intercept connections to the registry',
-  next: 'Run `sudo systemctl restart undernet.socket`.',
+export function guardWarnings(unguarded: readonly string[]): Warning[] {
+  if (unguarded.length === 0) return []
+  return [
+    {
+      code: 'ports.not-guarded',
+      message: `no undernet-guard socket is active for ${unguarded.join(', ')}: on most kernels, any local user can intercept connections there`,
+      next: `Run \`sudo systemctl restart undernet.socket\`. If this warning stays, \`sudo ss -tanp\` shows what has the same port at another address.`,
+    },
+  ]
 }
 
 /** Former addresses of the service that `agent install` gave to other programs. */

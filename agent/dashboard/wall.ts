@@ -7,6 +7,7 @@ import { once } from 'node:events'
 import type { Server } from 'node:http'
 import type { AddressInfo, Socket } from 'node:net'
 import { AgentError, reasonOf } from '../error.ts'
+import { guardPort } from '../exclusive-ports.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { serializeRequests } from '../http/pipelining.ts'
@@ -109,6 +110,7 @@ export class Wall {
     const server = serverOf(stack.use(site))
     await once(server.listen(0, '127.0.0.1'), 'listening')
     stack.defer(() => server.close().closeAllConnections())
+    stack.use(await guardPort(server, undefined, log))
     const { port } = server.address() as AddressInfo
     stack.use(offers.offerBuiltIn(SHARED_SERVICE, port, 'agent dashboard --unshare'))
     this.port = port

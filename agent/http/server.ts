@@ -13,6 +13,7 @@ import fastify, { type FastifyInstance, type FastifyReply, type FastifyRequest }
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { AgentError, reasonOf } from '../error.ts'
+import { guardPort } from '../exclusive-ports.ts'
 import { listenOnIpv6Too } from '../ipv6-loopback.ts'
 import type { Log } from '../log.ts'
 import { LOOP_ID } from '../outbound.ts'
@@ -63,12 +64,20 @@ export class HttpServer implements AsyncDisposable {
   readonly url: string
   readonly #app: FastifyInstance
   readonly #ipv6: Listener | undefined
+  readonly #guard: Disposable
   /** Connections whose HTTP version is not known yet. */
   readonly #undecided: ReadonlySet<Socket>
 
-  private constructor(app: FastifyInstance, ipv6: Listener | undefined, url: string, undecided: ReadonlySet<Socket>) {
+  private constructor(
+    app: FastifyInstance,
+    ipv6: Listener | undefined,
+    guard: Disposable,
+    url: string,
+    undecided: ReadonlySet<Socket>,
+  ) {
     this.#app = app
     this.#ipv6 = ipv6
+    this.#guard = guard
     this.#undecided = undecided
     this.url = url
   }
@@ -126,8 +135,9 @@ export class HttpServer implements AsyncDisposable {
     }
     const address = app.server.address()
     const bound = typeof address === 'object' && address !== null ? address.port : port
+    const guard = await guardPort(app.server, fds, log)
     const ipv6 = await listenOnIpv6Too(app.server, { fd: fds?.ipv6 }, log)
-    return new HttpServer(app, ipv6, `http://${host.includes(':') ? `[${host}]` : host}:${bound}`, undecided)
+    return new HttpServer(app, ipv6, guard, `http://${host.includes(':') ? `[${host}]` : host}:${bound}`, undecided)
   }
 
   /**
@@ -136,6 +146,7 @@ export class HttpServer implements AsyncDisposable {
    */
   async [Symbol.asyncDispose](): Promise<void> {
     this.#app.server.close()
+    this.#guard[Symbol.dispose]()
     const closed = new Promise((resolve) => this.#ipv6?.close(resolve) ?? resolve(undefined))
     if (this.#undecided.size > 0) await delay(FIRST_BYTES_MS_MAX)
     const late = setTimeout(() => this.#app.server.closeAllConnections(), CLOSE_MS_MAX)

@@ -9,6 +9,7 @@ import { createServer, type Server, type Socket } from 'node:net'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { reasonOf } from '../error.ts'
+import { guardPort, stopSharing } from '../exclusive-ports.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
@@ -39,16 +40,18 @@ export class DnsServer implements AsyncDisposable {
   readonly #log: Log
   readonly #udp: UdpSocket
   readonly #tcp: Server
+  readonly #guard: Disposable
   readonly #connections = new ConnectionLimit(CONNECTIONS_MAX)
   #inFlight = 0
   /** The UDP queries that were taken in the current second. */
   #taken = { untilMs: 0, count: 0, bySender: new Map<string, number>() }
 
-  private constructor(zones: Zones, address: HttpAddress, udp: UdpSocket, tcp: Server, log: Log) {
+  private constructor(zones: Zones, address: HttpAddress, udp: UdpSocket, tcp: Server, guard: Disposable, log: Log) {
     this.#zones = zones
     this.address = address
     this.#udp = udp
     this.#tcp = tcp
+    this.#guard = guard
     this.#log = log
   }
 
@@ -81,7 +84,8 @@ export class DnsServer implements AsyncDisposable {
       await listening
       if (fds?.udp !== undefined)
         await stopSharing(fds.udp).catch((error) => log.warn({ reason: reasonOf(error) }, 'dns.reserve_port_failed'))
-      const server = new DnsServer(zones, { host: bound.address, port: bound.port }, udp, tcp, log)
+      const guard = await guardPort(tcp, fds, log)
+      const server = new DnsServer(zones, { host: bound.address, port: bound.port }, udp, tcp, guard, log)
       server.#listen()
       return server
     } catch (cause) {
@@ -94,6 +98,7 @@ export class DnsServer implements AsyncDisposable {
   async [Symbol.asyncDispose](): Promise<void> {
     for (const socket of this.#connections) socket.destroy()
     this.#udp.close()
+    this.#guard[Symbol.dispose]()
     await new Promise((resolve) => this.#tcp.close(resolve))
   }
 
@@ -173,12 +178,4 @@ function drained(socket: Socket): Promise<void> {
     socket.once('drain', done)
     socket.once('close', done)
   })
-}
-
-/** systemd and libuv set SO_REUSEADDR on inherited sockets. With UDP, that lets any user bind the same port and receive the queries. */
-async function stopSharing(fd: number): Promise<void> {
-  const [SOL_SOCKET, SO_REUSEADDR] = [1, 2]
-  const { default: koffi } = await import('koffi')
-  const set = koffi.load(null).func('int setsockopt(int fd, int level, int name, const void *value, uint32_t length)')
-  if (set(fd, SOL_SOCKET, SO_REUSEADDR, Buffer.alloc(4), 4) !== 0) throw new Error(`setsockopt: errno ${koffi.errno()}`)
 }

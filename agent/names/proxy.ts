@@ -8,6 +8,7 @@ import { once } from 'node:events'
 import type { Server, Socket } from 'node:net'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
+import { guardPort } from '../exclusive-ports.ts'
 import { containerFault } from '../http/caller.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { readInTurns } from '../http/user-turns.ts'
@@ -89,6 +90,8 @@ export class ServiceProxy implements AsyncDisposable {
     server.on('error', (error) => init.log.warn({ reason: error.message }, 'proxy.accept_failed'))
     const bound = server.address() as { address: string; port: number }
     const shown = bound.address.includes(':') ? `[${bound.address}]` : bound.address
+    const guard = await guardPort(server, fds, init.log)
+    stop.signal.addEventListener('abort', () => guard[Symbol.dispose]())
     const ipv6 = await listenOnIpv6Too(server, { fd: fds?.ipv6 }, init.log)
     return new ServiceProxy(`${shown}:${bound.port}`, ipv6 ? [server, ipv6] : [server], stop, connections, associations)
   }

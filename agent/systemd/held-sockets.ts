@@ -10,6 +10,7 @@ import { createServer, type Server } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { type BoundSocket, boundSockets, isBoundTo, type Protocol } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
+import { needsGuard } from '../exclusive-ports.ts'
 import type { Config } from '../keys.ts'
 import { RESOLVER_PLACE } from '../loopback-names.ts'
 
@@ -27,20 +28,16 @@ export class HeldSockets implements Disposable {
   readonly isService: boolean
   /** Whether undernet.socket itself has passed no socket. */
   readonly lacksFirst: boolean
-  /** Whether it holds a port on 127.0.0.1 without undernet-guard.socket, as after an upgrade. See socket-unit.ts. */
-  readonly lacksGuard: boolean
   readonly #held: readonly Held[]
   /** In use by a part of the agent. */
   readonly #taken = new Set<Held>()
   /** The other TCP sockets. They stay open, since a descriptor cannot be had again, and a reload may add or remove their forwards. */
   readonly #servers = new Map<Held, Server>()
   readonly #unreserved: string[] = []
+  readonly #unguarded: string[] = []
 
   private constructor(held: readonly Held[], isService: boolean, units: readonly string[]) {
-    const first = held.find(({ fd }) => units[fd - FIRST_DESCRIPTOR] === 'undernet.socket')
-    const isOnLoopback = first !== undefined && isBoundTo(first, { host: '127.0.0.1', port: first.port })
     this.lacksFirst = !units.includes('undernet.socket')
-    this.lacksGuard = isOnLoopback && !units.includes('undernet-guard.socket')
     this.#held = held
     this.isService = isService
   }
@@ -89,6 +86,11 @@ export class HeldSockets implements Disposable {
   /** The service's addresses that systemd does not hold. Another user can take them while the agent is down. */
   get unreserved(): readonly string[] {
     return this.#unreserved
+  }
+
+  /** The addresses that systemd holds without a guard, as after an upgrade. See socket-unit.ts. */
+  get unguarded(): readonly string[] {
+    return this.#unguarded
   }
 
   /**
@@ -148,15 +150,26 @@ export class HeldSockets implements Disposable {
   #withDescriptors(place: HttpAddress, ...protocols: Protocol[]): HttpAddress {
     const fds: NonNullable<HttpAddress['fds']> = {}
     for (const protocol of protocols) {
-      const held = this.#held.find((socket) => socket.protocol === protocol && isBoundTo(socket, place))
+      const [held, twin] = this.#boundTo(place, protocol)
       if (held === undefined) continue
       this.#taken.add(held)
       fds[protocol] = held.fd
+      if (twin === undefined || protocol !== 'tcp') continue
+      this.#taken.add(twin)
+      fds.twin = twin.fd
     }
     const isHeld = protocols.every((protocol) => fds[protocol] !== undefined)
     if (!isHeld && this.isService) this.#unreserved.push(`${place.host}:${place.port}`)
     // A name may stand for several addresses.
-    return { ...place, ...(fds.tcp !== undefined && place.host === 'localhost' && { host: '127.0.0.1' }), fds }
+    const host = fds.tcp !== undefined && place.host === 'localhost' ? '127.0.0.1' : place.host
+    const taken = { ...place, host, fds }
+    const hasGuard = this.#boundTo({ host: '0.0.0.0', port: place.port }, 'tcp').length > 0
+    if (fds.tcp !== undefined && needsGuard(taken) && !hasGuard) this.#unguarded.push(`${host}:${place.port}`)
+    return taken
+  }
+
+  #boundTo(place: { host: string; port: number }, protocol: Protocol): Held[] {
+    return this.#held.filter((socket) => socket.protocol === protocol && isBoundTo(socket, place))
   }
 }
 

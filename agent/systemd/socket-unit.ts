@@ -9,8 +9,9 @@
  * port, normally that of HTTP. The others are instances such as undernet-tcp@127.0.0.1:7479.socket, which start and stop with undernet.socket.
  * An instance outlives its line in the configuration until it is stopped or restarted. A plain unit would lose its socket then, yet count as active for good.
  *
- * On most kernels, a listener on 127.0.0.1 does not reserve its port: another user can bind it at a multicast address, and intercept clients by a
- * simultaneous open. So undernet-guard.socket holds the first port at all other addresses of the loopback device. The agent refuses connections there.
+ * The agent's own TCP ports also need a guard (exclusive-ports.ts): undernet-guard.socket for the first, and instances such as
+ * undernet-guard@0.0.0.0:7479.socket for the others. The agent refuses connections there. Forwards have none, because it would keep names and other
+ * programs from their port at every address.
  *
  * An address that has left the configuration stays held while another program's settings name it (client-marks.ts). The agent refuses connections there.
  */
@@ -30,6 +31,8 @@ export const SOCKET_UNITS = `${SERVICE_NAME}*.socket`
 const MASKED_UNIT = `${SERVICE_NAME}-masked.service`
 
 const GUARD_UNIT = `${SERVICE_NAME}-guard.socket`
+/** Only root can share a port with root. */
+const GUARD_SETTINGS = 'BindToDevice=lo\nReusePort=yes\n'
 
 /** Where `localhost` leads first: see ipv6-loopback.ts. */
 const onIpv6 = (address = '') => address.replace('127.0.0.1', '[::1]')
@@ -105,13 +108,18 @@ http=$(address http ${HTTP})
 dns=$(address dns ${DNS})
 # Former HTTP addresses that other programs still use. They come first, because a reload releases an address that moves to another unit.
 former=$(set +f; grep -ahs '^${MARK}' ${Object.values(MARKED_FILES).flat().join(' ')} | sed 's/.* //' | numeric | grep -vxF "$http")
+web=$(echo "$former"; echo "$http"; address proxy ${PROXY})
 streams=$(
-  { echo "$former"; echo "$http"; address proxy ${PROXY}; } | both
+  echo "$web" | both
   echo "$dns"
   words forwards | grep -v '[?&]proto=udp' | sed -nE 's/^[^=?]+=([^?]+).*/\1/p' | numeric | both
 )
 first=$(echo "$streams" | grep . | head -n 1)
 second=$(echo "$first" | both | sed -n 2p)
+
+# guards ADDRESS...: the guards' addresses. Ports below 1024 need none.
+guards() { printf '%s\n' "$@" | sed -nE '/:(.{1,3}|10[01].|102[0-3])$/d; s/^127\.0\.0\.1:/0.0.0.0:/p'; }
+own_guards=$(guards $web $dns)
 
 # override UNIT ADDRESS
 override() {
@@ -122,12 +130,15 @@ override ${SERVICE_NAME}.socket "$first"
 override ${IPV6_SOCKET_UNIT} "$second"
 cat >"$units/${GUARD_UNIT}" <<END
 ${guardUnit()}END
-override ${GUARD_UNIT} "$(echo "$first" | sed -n 's/^127\.0\.0\.1:/0.0.0.0:/p')"
+first_guard=$(guards $first | grep -xF "$own_guards")
+override ${GUARD_UNIT} "$first_guard"
 
 cat >"$units/${SERVICE_NAME}-tcp@.socket" <<END
 ${templateUnit('ListenStream')}END
 cat >"$units/${SERVICE_NAME}-udp@.socket" <<END
 ${templateUnit('ListenDatagram')}END
+cat >"$units/${SERVICE_NAME}-guard@.socket" <<END
+${templateUnit('ListenStream')}${GUARD_SETTINGS}END
 
 # hold PROTOCOL ADDRESS
 hold() {
@@ -141,6 +152,13 @@ for one in $streams; do
   [ "$one" = "$first" ] || [ "$one" = "$second" ] || hold tcp "$one"
 done
 [ -z "$dns" ] || hold udp "$dns"
+for one in $own_guards; do
+  [ "$one" != "$first_guard" ] || continue
+  hold guard "$one"
+  shared=$units/${SERVICE_NAME}-tcp@127.0.0.1:$(echo "$one" | cut -d: -f2).socket.d
+  mkdir -p "$shared"
+  printf '[Socket]\nReusePort=yes\n' >"$shared/guard.conf"
+done
 
 masks() { [ -e "$1" ] && [ ! -s "$1" ]; }
 masks ${UNIT_FILE} || masks ${RUNTIME_MASK} || exit 0
@@ -150,7 +168,7 @@ masks ${UNIT_FILE} || masks ${RUNTIME_MASK} || exit 0
 # A socket unit whose service is masked fails and releases its port, so it gets another service, which answers nobody.
 cat >"$units/${MASKED_UNIT}" <<END
 ${maskedUnit()}END
-for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${GUARD_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${RESOLVER_UNIT}; do
+for unit in ${SERVICE_NAME}.socket ${IPV6_SOCKET_UNIT} ${GUARD_UNIT} ${SERVICE_NAME}-tcp@.socket ${SERVICE_NAME}-udp@.socket ${SERVICE_NAME}-guard@.socket ${RESOLVER_UNIT}; do
   mkdir -p "$units/$unit.d"
   printf '[Socket]\nService=${MASKED_UNIT}\nFlushPending=yes\n' >"$units/$unit.d/masked.conf"
 done
@@ -175,9 +193,7 @@ After=${SERVICE_NAME}.socket
 StartLimitIntervalSec=0
 
 [Socket]
-BindToDevice=lo
-ReusePort=yes
-Service=${SERVICE_NAME}.service
+${GUARD_SETTINGS}Service=${SERVICE_NAME}.service
 TriggerLimitIntervalSec=0
 `
 }

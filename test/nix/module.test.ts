@@ -222,9 +222,10 @@ describe.each(libs)('the NixOS module, with %s', needs('nix'), (_, lib) => {
     })
     const part = (address: string) => ({ ...on(address), partOf: ['undernet.socket'] })
     const sockets = await held({ http: 'localhost:8000', proxy: 'off', forwards })
-    expect(Object.keys(sockets)).toHaveLength(8)
+    expect(Object.keys(sockets)).toHaveLength(9)
     expect(sockets).toMatchObject({
       'undernet-guard': { socketConfig: { ListenStream: '0.0.0.0:8000', BindToDevice: 'lo', ReusePort: true } },
+      'undernet-guard-7453': { socketConfig: { ListenStream: '0.0.0.0:7453', BindToDevice: 'lo', ReusePort: true } },
       undernet: on('127.0.0.1:8000'),
       'undernet-ipv6': part('[::1]:8000'),
       'undernet-tcp-127.0.0.1:7453': part('127.0.0.1:7453'),

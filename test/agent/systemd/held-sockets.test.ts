@@ -13,19 +13,20 @@ import { HeldSockets } from '../../../agent/systemd/held-sockets.ts'
 import { SOURCES, until } from '../../agents.ts'
 import { needs } from '../../needs.ts'
 
-/** Its sockets are the first files that it opens, 3 to 7. For each line it runs a program, and says its pid and how it ended. */
+/** Its sockets are the first files that it opens, 3 to 8. For each line it runs a program, and says its pid and how it ended. */
 const HOLDER = `
 import json, os, socket, sys
-http, spare, dns = [socket.create_server(('127.0.0.1', 0)) for _ in range(3)]
+http, spare, dns = [socket.create_server(('127.0.0.1', 0), reuse_port=is_shared) for is_shared in (True, False, False)]
 udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 udp.bind(dns.getsockname())
 ipv6 = socket.create_server(('::1', http.getsockname()[1]), family=socket.AF_INET6)
+twin = socket.create_server(http.getsockname(), reuse_port=True)
 print(json.dumps([one.getsockname()[1] for one in (http, spare, dns)]), flush=True)
 for line in sys.stdin:
     pid = os.fork()
     if pid == 0:
-        for fd in range(3, 8): os.set_inheritable(fd, True)
-        os.execve(json.loads(line)[0], json.loads(line), {**os.environ, 'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '5', 'LISTEN_FDNAMES': 'undernet.socket:b:c:d:e'})
+        for fd in range(3, 9): os.set_inheritable(fd, True)
+        os.execve(json.loads(line)[0], json.loads(line), {**os.environ, 'LISTEN_PID': str(os.getpid()), 'LISTEN_FDS': '6', 'LISTEN_FDNAMES': 'undernet.socket:b:c:d:e:f'})
     print(pid, flush=True)
     print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
 `
@@ -98,6 +99,8 @@ describe('an agent whose ports are held', needs('python3'), () => {
     expect(await bindFault(http)).toBe('EADDRINUSE')
     const pid = await start()
     expect(await early).toEqual([200, 200])
+    // Each connection arrives at one of two sockets for the same address.
+    expect(new Set(await Promise.all(Array.from({ length: 20 }, () => ask('127.0.0.1'))))).toEqual(new Set([200]))
     // The agent has no use for this one, so its clients must not wait.
     await closed(spare)
     process.kill(pid)
@@ -120,7 +123,7 @@ describe('an agent whose ports are held', needs('python3'), () => {
     await until(() => existsSync(join(state, 's')), { what: 'the agent has started' })
     expect(agent('status', '--json')).not.toContain('forward.failed')
     // The holder passes no undernet-guard.socket, as after an upgrade.
-    expect(agent('status', '--json')).toContain('ports.not-guarded')
+    expect(agent('status', '--json')).toMatch(new RegExp(`ports.not-guarded.*:${http}, 127.0.0.1:${dns}`, 's'))
     forward(`web.home=0.0.0.0:${spare}`)
     agent('config', 'reload')
     await closed(spare)

@@ -53,7 +53,9 @@ function heldWith(config: string, files?: Record<string, string>): string[] {
   expect(readdirSync(join(output, 'undernet.service.wants')).sort()).toEqual(instances)
   return [
     ...fixed.map((text) => text.trim().split('=').at(-1) ?? ''),
-    ...instances.map((name) => name.slice('undernet-'.length, -'.socket'.length).replace(/\\x5b(.*)\\x5d/, '[$1]')),
+    ...instances
+      .filter((name) => !name.includes('guard'))
+      .map((name) => name.slice('undernet-'.length, -'.socket'.length).replace(/\\x5b(.*)\\x5d/, '[$1]')),
   ]
 }
 
@@ -73,6 +75,21 @@ describe('the socket units', () => {
     expect(guard('', 'undernet-guard.socket')).toContain('BindToDevice=lo\n')
     expect(guard('http = "localhost:8000"', 'undernet-guard.socket.d/ports.conf')).toMatch(/=0.0.0.0:8000\n$/)
     expect(guard('http = "[::1]:8000"', 'undernet-guard.socket.d/ports.conf')).not.toContain('8000')
+    expect(guard('http = "127.0.0.1:1023"', 'undernet-guard.socket.d/ports.conf')).not.toContain('1023')
+  })
+
+  it('do the same for the proxy and DNS, but not for forwards and low ports', () => {
+    const guarded = (config: string) => {
+      const output = generate(config)
+      const portsIn = (path: string, pattern: RegExp) =>
+        readdirSync(path).flatMap((name) => pattern.exec(name)?.[1] ?? [])
+      const ports = portsIn(join(output, 'undernet.socket.wants'), /^undernet-guard@0.0.0.0:(\d+).socket$/)
+      expect(portsIn(output, /^undernet-tcp@127.0.0.1:(\d+).socket.d$/)).toEqual(ports)
+      return ports
+    }
+    expect(guarded('forwards = ["db=5432"]')).toEqual(['7453', '7479'])
+    expect(guarded('dns = "127.0.0.1:53"\nproxy = "127.0.0.1:1024"')).toEqual(['1024'])
+    expect(guarded('http = "off"\nproxy = "off"\ndns = "off"\nforwards = ["db=5432", "web=8000"]')).toEqual([])
   })
 
   it('hold TCP forwards with a fixed address, and nothing else of the configuration', () => {

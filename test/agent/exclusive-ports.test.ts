@@ -1,9 +1,10 @@
-/** A name's port is shared with no socket that was there before, but can be taken again at once. */
+/** A loopback port is shared with no other socket, but can be taken again at once. */
 import { once } from 'node:events'
 import { connect, createServer } from 'node:net'
+import { pino } from 'pino'
 import { expect, it, onTestFinished } from 'vitest'
-import { listenExclusively } from '../../../agent/names/exclusive-port.ts'
-import { freePort } from '../../agents.ts'
+import { guardPort, listenExclusively } from '../../agent/exclusive-ports.ts'
+import { freePort } from '../agents.ts'
 
 const host = '127.63.0.9'
 
@@ -29,4 +30,21 @@ it('takes a port once, and again after connections that it closed', async () => 
   const app = createServer().listen(place.port, '0.0.0.0')
   onTestFinished(() => void app.close())
   await once(app, 'listening')
+})
+
+it('guards a port at all loopback addresses, also right after a restart, until it is released', async () => {
+  const port = await freePort()
+  // Kernels that allow a multicast address judge it like this one.
+  const rival = async () => {
+    await using server = createServer()
+    await once(server.listen({ host, port }), 'listening')
+  }
+  for (const _round of [1, 2]) {
+    await using server = createServer((socket) => socket.end())
+    await once(server.listen(port, '127.0.0.1'), 'listening')
+    using _guard = await guardPort(server, undefined, pino({ level: 'silent' }))
+    await expect(rival()).rejects.toMatchObject({ code: 'EADDRINUSE' })
+    await once(connect(port, '127.0.0.1').resume(), 'close')
+  }
+  await rival()
 })

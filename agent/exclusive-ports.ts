@@ -1,0 +1,112 @@
+/**
+ * Keeps other users out of a loopback port that the agent listens on. A listener alone does not: whoever binds a second socket to a TCP port can
+ * intercept its clients by a simultaneous open, and whoever shares a UDP port receives its datagrams.
+ */
+import { closeSync } from 'node:fs'
+import { type AddressInfo, createServer, type Server } from 'node:net'
+import { getSystemErrorName } from 'node:util'
+import type { HttpAddress } from './config/values.ts'
+import { hasListener } from './http/socket-owner.ts'
+import type { Log } from './log.ts'
+
+const AF_INET = 2
+const SOCK = { stream: 1, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
+const SOL_SOCKET = 1
+const SO = { reuseAddress: 2, reusePort: 15, bindToDevice: 25 }
+/** As in Node. */
+const BACKLOG = 511
+const FIRST_UNPRIVILEGED_PORT = 1024
+
+type Place = { host: string; port: number }
+
+let loading: Promise<Awaited<ReturnType<typeof loadLibc>> | undefined> | undefined
+
+/**
+ * Listens on a TCP port that no other user has bound. Node always sets SO_REUSEADDR, and so shares the port with sockets that were bound earlier and
+ * do not listen. SO_REUSEPORT tolerates only this user's sockets, and the closed connections of an earlier listener that had it too.
+ *
+ * Returns the descriptor, or undefined where libc is out of reach. `host` is an IPv4 address.
+ *
+ * @throws errors with a `code`, as `listen` does
+ */
+export async function listenExclusively(place: Place): Promise<number | undefined> {
+  const libc = await reachLibc()
+  if (libc === undefined) return undefined
+  const failure = (code: string) => Object.assign(new Error(`listen ${code}: ${place.host}:${place.port}`), { code })
+  if (hasListener(place)) throw failure('EADDRINUSE')
+  const fd = libc.socket()
+  const isBound = fd >= 0 && libc.set(fd, SO.reusePort, true) && libc.bind(fd, place)
+  // Once it listens, nobody can join it. Its connections inherit the flag, so that they keep no later server from the port.
+  if (isBound && libc.listen(fd) && libc.set(fd, SO.reuseAddress, true)) return fd
+  const code = libc.error()
+  if (fd >= 0) closeSync(fd)
+  throw failure(code)
+}
+
+/**
+ * On most kernels, any user can bind a listener's port at a multicast address, and connect from there with the source address 127.0.0.1.
+ * A guard prevents that: it holds the port at all addresses of the loopback device.
+ */
+export function needsGuard({ host, port }: Place): boolean {
+  return host === '127.0.0.1' && port >= FIRST_UNPRIVILEGED_PORT
+}
+
+/** Guards the port of a listening server until disposed. If systemd holds the port, the guard is systemd's too (systemd/socket-unit.ts). */
+export async function guardPort(server: Server, fds: HttpAddress['fds'], log: Log): Promise<Disposable> {
+  const stack = new DisposableStack()
+  // A port with a guard can be shared by root, and so by two socket units while an address moves between them. Clients arrive at either.
+  if (fds?.twin !== undefined) {
+    const twin = createServer({ allowHalfOpen: true, noDelay: true }, (socket) => server.emit('connection', socket))
+    twin.on('error', (error) => server.emit('error', error)).listen({ fd: fds.twin })
+    stack.defer(() => void twin.close())
+  }
+  const { address: host, port } = server.address() as AddressInfo
+  const libc = fds?.tcp === undefined && needsGuard({ host, port }) ? await reachLibc() : undefined
+  if (libc === undefined) return stack
+  const listener = (server as unknown as { _handle: { fd: number } })._handle.fd
+  const guard = libc.socket()
+  if (guard >= 0) stack.defer(() => closeSync(guard))
+  // The guard never listens. It tolerates the listener and closed connections while it binds, and nobody afterwards.
+  const share = (isOn: boolean) =>
+    libc.set(listener, SO.reusePort, isOn) &&
+    libc.set(guard, SO.reusePort, isOn) &&
+    libc.set(guard, SO.reuseAddress, isOn)
+  if (!(share(true) && libc.confineToLoopback(guard) && libc.bind(guard, { host: '0.0.0.0', port })))
+    log.warn({ port, reason: libc.error() }, 'ports.guard_failed')
+  share(false)
+  return stack
+}
+
+/** systemd and libuv set SO_REUSEADDR on inherited sockets. With UDP, that lets any user bind the same port and receive the datagrams. */
+export async function stopSharing(fd: number): Promise<void> {
+  const libc = await loadLibc()
+  if (!libc.set(fd, SO.reuseAddress, false)) throw new Error(`setsockopt: ${libc.error()}`)
+}
+
+function reachLibc() {
+  if (process.platform === 'linux') loading ??= loadLibc().catch(() => undefined)
+  return loading
+}
+
+async function loadLibc() {
+  const { default: koffi } = await import('koffi')
+  const libc = koffi.load(null)
+  const socket = libc.func('int socket(int domain, int type, int protocol)')
+  const setsockopt = libc.func('int setsockopt(int fd, int level, int name, const void *value, uint32_t length)')
+  const bind = libc.func('int bind(int fd, const void *address, uint32_t length)')
+  const listen = libc.func('int listen(int fd, int backlog)')
+  return {
+    error: () => getSystemErrorName(-koffi.errno()),
+    socket: (): number => socket(AF_INET, SOCK.stream | SOCK.nonBlocking | SOCK.closeOnExec, 0),
+    set: (fd: number, name: number, isOn: boolean) => setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+isOn), 4) === 0,
+    confineToLoopback: (fd: number) => setsockopt(fd, SOL_SOCKET, SO.bindToDevice, Buffer.from('lo'), 2) === 0,
+    listen: (fd: number) => listen(fd, BACKLOG) === 0,
+    bind(fd: number, { host, port }: Place) {
+      const address = Buffer.alloc(16)
+      address.writeUInt16LE(AF_INET)
+      address.writeUInt16BE(port, 2)
+      address.set(host.split('.').map(Number), 4)
+      return bind(fd, address, address.byteLength) === 0
+    },
+  }
+}
