@@ -147,6 +147,7 @@ export class DnsServer implements AsyncDisposable {
           if (socket.destroyed) return
         }
       }
+      socket.end()
     } catch {
       socket.destroy()
     }
