@@ -3,13 +3,17 @@
  * name with its previous bearer, so it is not handed to anyone who asks, and an issuer cannot quietly make it mean another key.
  */
 
+import { isDeepStrictEqual } from 'node:util'
 import { fromHex, hexOf } from '../../protocols/hex.ts'
 import { type Chain, isNamedByRoot } from '../../protocols/membership/certificate.ts'
+import type { Revocations } from '../../protocols/membership/revocation.ts'
 import { fitsName, sameBytes } from '../../protocols/membership/statement.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
 
 /** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node or the root key assigned. */
 const NAMES_MAX = 100_000
+/** For each key and name. The root key keeps a member by one of its latest. */
+const CERTIFICATES_MAX = 4
 
 /** Runs after the Networks and Issuer migrations, and imports the names of members already certified here. */
 const SCHEMA = [
@@ -37,12 +41,16 @@ const SCHEMA = [
   // A delegate can give one name to thousands of keys, and these are looked up for each of them.
   `CREATE INDEX given_names_assigned ON given_names (network, name) WHERE is_assigned;
    CREATE INDEX given_names_by_root ON given_names (network, name) WHERE by_root;`,
-  // The delegate, if it alone has certified the key under that name.
   'ALTER TABLE given_names ADD COLUMN delegate TEXT;',
+  `ALTER TABLE given_names DROP COLUMN delegate;
+   ALTER TABLE given_names ADD COLUMN delegates TEXT NOT NULL DEFAULT '';
+   ALTER TABLE given_names ADD COLUMN certificates TEXT NOT NULL DEFAULT '';`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
 export type Seen = Named & { readonly chain?: Chain }
+/** The delegates that all of a key's certificates with a name depend on, and the ids of the latest: hexadecimal words. */
+type Origin = { by_root: number; delegates: string; certificates: string }
 
 export class GivenNames {
   readonly #db: Database
@@ -54,24 +62,25 @@ export class GivenNames {
 
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
-    const rowOf = ({ key, name, chain }: Seen) => [
-      network,
-      name,
-      hexOf(key),
-      chain && isNamedByRoot(name, chain) ? 1 : 0,
-      chain?.delegation && !chain.statement.renews ? hexOf(chain.statement.issuer) : null,
-    ]
-    const known = this.#db.prepare(
-      'SELECT 1 FROM given_names WHERE network = ? AND name = ? AND key = ? AND by_root >= ? AND (delegate IS NULL OR delegate = ?)',
+    const find = this.#db.prepare(
+      'SELECT by_root, delegates, certificates FROM given_names WHERE network = ? AND name = ? AND key = ?',
     )
-    const fresh = members.filter((one) => known.get(...rowOf(one)) === undefined)
+    const changeOf = (one: Seen) => {
+      const known = find.get(network, one.name, hexOf(one.key)) as Origin | undefined
+      const origin = originOf(one, known)
+      return known !== undefined && isDeepStrictEqual({ ...known }, origin) ? undefined : origin
+    }
+    const fresh = members.filter(changeOf)
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES (?, ?, ?, 0, ?, ?)
-         ON CONFLICT DO UPDATE SET by_root = max(by_root, excluded.by_root), delegate = iif(delegate = excluded.delegate, delegate, NULL)`,
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, $certificates)
+         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, certificates = $certificates`,
       )
-      for (const one of fresh) put.run(...rowOf(one))
+      for (const one of fresh) {
+        const origin = changeOf(one)
+        if (origin !== undefined) put.run({ network, name: one.name, key: hexOf(one.key), ...origin })
+      }
       this.#db
         .prepare(
           `DELETE FROM given_names WHERE network = $network AND NOT is_assigned AND NOT by_root AND rowid <=
@@ -86,7 +95,7 @@ export class GivenNames {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
-      this.#db.prepare('INSERT INTO given_names VALUES (?, ?, ?, 1, 0, NULL)').run(network, name, hexOf(key))
+      this.#db.prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', '')").run(network, name, hexOf(key))
     })
   }
 
@@ -126,12 +135,16 @@ export class GivenNames {
     return rows.map(({ key }) => fromHex(key as string))
   }
 
-  /** The keys, in hexadecimal, that have had the name from only one delegate, with that delegate. */
-  delegatesFor(network: string, name: string): ReadonlyMap<string, Uint8Array> {
+  /** The keys, in hexadecimal, that have had the name only by certificates that ended with a delegate. */
+  orphansOf(network: string, name: string, revocations: Pick<Revocations, 'endsAll'>): ReadonlySet<string> {
     const rows = this.#db
-      .prepare('SELECT key, delegate FROM given_names WHERE network = ? AND name = ? AND delegate IS NOT NULL')
-      .all(network, name)
-    return new Map(rows.map(({ key, delegate }) => [key as string, fromHex(delegate as string)]))
+      .prepare(
+        "SELECT key, delegates, certificates FROM given_names WHERE network = ? AND name = ? AND delegates != ''",
+      )
+      .all(network, name) as (Origin & { key: string })[]
+    const isOrphan = ({ delegates, certificates }: Origin) =>
+      wordsOf(delegates).some((one) => revocations.endsAll(one, wordsOf(certificates)))
+    return new Set(rows.filter(isOrphan).map(({ key }) => key))
   }
 
   /**
@@ -164,4 +177,19 @@ export class GivenNames {
       .get(network, name)
     return row && (row as { key: string }).key
   }
+}
+
+/** Adds a certificate to what is known about how a key got a name. */
+function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
+  const by_root = Math.max(known?.by_root ?? 0, chain && isNamedByRoot(name, chain) ? 1 : 0)
+  if (chain === undefined) return { by_root, delegates: '', certificates: '' }
+  const { statement, delegation } = chain
+  const issuers = [...(statement.renews ?? []), ...(delegation ? [statement] : [])].map(({ issuer }) => hexOf(issuer))
+  const delegates = known ? wordsOf(known.delegates).filter((one) => issuers.includes(one)) : issuers
+  const ids = delegates.length > 0 ? new Set([...wordsOf(known?.certificates ?? ''), hexOf(statement.id)]) : []
+  return { by_root, delegates: delegates.join(' '), certificates: [...ids].slice(-CERTIFICATES_MAX).join(' ') }
+}
+
+function wordsOf(text: string): string[] {
+  return text === '' ? [] : text.split(' ')
 }

@@ -123,7 +123,9 @@ export class Issuer {
     this.history = new PolicyHistory(db)
     const { names, formerNames, history } = this
     const holderOf = (id: string, name: string) => roll(id)?.holderOf(name)
-    this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, holderOf })
+    const certifiedAs = (membership: Membership, name: string) =>
+      this.subjects(membership, name).filter((key) => this.certified(membership, key) ?? this.fallback(membership, key))
+    this.naming = new Naming({ names, formerNames, history, certificates: this.#certificates, certifiedAs, holderOf })
     this.#now = now
     this.#roll = roll
     this.#revoker = new Revoker({
@@ -501,7 +503,9 @@ export class Issuer {
       .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
     const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
     const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
-    this.#revoker.sign(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued }, by)
+    // An inherited date can be beyond what a narrowing covers (narrowingDate). Anyone could then attach the narrower delegation.
+    const delegated = issued > this.#now() + POLICY_AHEAD_MS_MAX ? by.delegation?.issued : undefined
+    this.#revoker.sign(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued, delegated }, by)
   }
 
   /**

@@ -23,7 +23,9 @@ type NamingDeps = {
   readonly names: GivenNames
   readonly formerNames: Pick<FormerNames, 'has'>
   readonly history: Pick<PolicyHistory, 'changes'>
-  readonly certificates: Pick<IssuedCertificates, 'get' | 'holdersOf'>
+  readonly certificates: Pick<IssuedCertificates, 'get'>
+  /** The keys that have the name in a certificate from this node, and have not gone out, by themselves or with an issuer. */
+  readonly certifiedAs: (membership: Membership, name: string) => Uint8Array[]
   /** The key of the member that announces the name in the network with this id. */
   readonly holderOf: (id: string, name: string) => Uint8Array | undefined
 }
@@ -123,15 +125,10 @@ export class Naming {
     return revocations.renewedBy(chain).some(({ issuer }) => !sameBytes(issuer, self.key))
   }
 
-  #isTaken(
-    { id, self, revocations }: Membership,
-    key: Uint8Array,
-    name: string,
-    yields?: (holder: Named) => boolean,
-  ): boolean {
+  #isTaken(membership: Membership, key: Uint8Array, name: string, yields?: (holder: Named) => boolean): boolean {
+    const { id, self } = membership
     if (self.name === name && !sameBytes(self.key, key)) return true
-    const certified = this.#deps.certificates.holdersOf(id, name).filter((one) => !revocations.isRevoked(one))
-    return [this.#deps.holderOf(id, name), ...certified].some(
+    return [this.#deps.holderOf(id, name), ...this.#deps.certifiedAs(membership, name)].some(
       (one) => one !== undefined && !sameBytes(one, key) && !yields?.({ key: one, name }),
     )
   }

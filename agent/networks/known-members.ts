@@ -308,7 +308,7 @@ export class KnownMembers {
 
   /**
    * The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick.
-   * It may be of the key itself, or of the only delegate that certified it, which can have invented thousands, unless any of its members was kept.
+   * It may be of the key itself, or of a delegate that all its certificates depend on, which can have invented thousands.
    */
   #bearers(name: string): Uint8Array[] {
     const { id, self, revocations } = this.#membership
@@ -317,11 +317,8 @@ export class KnownMembers {
         .asMember(key)
         .some(({ statement, delegation }) => !delegation || sameBytes(statement.issuer, self.key))
     const { names } = this.#witnesses.issuer
-    const delegates = names.delegatesFor(id, name)
-    const isOrphan = (key: Uint8Array) => {
-      const delegate = delegates.get(hexOf(key))
-      return delegate !== undefined && revocations.isEndedWhole(delegate) && this.of(key) === undefined
-    }
+    const orphans = names.orphansOf(id, name, revocations)
+    const isOrphan = (key: Uint8Array) => orphans.has(hexOf(key)) && this.of(key) === undefined
     return names.bearersOf(id, name).filter((key) => !isReleased(key) && !isOrphan(key))
   }
 

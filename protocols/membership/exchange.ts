@@ -35,6 +35,7 @@ const REVOCATION = 'revocation'
 const EXTENDED_REVOCATION = 'extended-revocation'
 const CERTIFICATES_REVOCATION = 'certificates-revocation'
 const LABEL_CHANGE = 'label-change'
+const BOUND_LABEL_CHANGE = 'bound-label-change'
 
 /** Identifies a node's current policy. Early versions order by `version` and omit `issued`. */
 export type PolicyPosition = { version: number; issued?: number | undefined; id: Uint8Array }
@@ -217,8 +218,8 @@ function found(holdings: StatementHoldings, id: Uint8Array): Stated {
 }
 
 /** A revocation's kind on the wire. */
-export function kindOf({ scope, issuedAfter, delegatedBefore, keeps, ends }: RevocationFields): string {
-  if (ends !== undefined) return LABEL_CHANGE
+export function kindOf({ scope, issuedAfter, delegatedBefore, keeps, ends, delegated }: RevocationFields): string {
+  if (ends !== undefined) return delegated === undefined ? LABEL_CHANGE : BOUND_LABEL_CHANGE
   if (scope === 'certificates') return CERTIFICATES_REVOCATION
   const isPlain =
     scope !== 'labels' &&
@@ -229,7 +230,7 @@ export function kindOf({ scope, issuedAfter, delegatedBefore, keeps, ends }: Rev
 }
 
 export function isRevocation(kind: string): boolean {
-  return [REVOCATION, EXTENDED_REVOCATION, CERTIFICATES_REVOCATION, LABEL_CHANGE].includes(kind)
+  return [REVOCATION, EXTENDED_REVOCATION, CERTIFICATES_REVOCATION, LABEL_CHANGE, BOUND_LABEL_CHANGE].includes(kind)
 }
 
 /** Cuts a list of statements into offers that fit a frame. */

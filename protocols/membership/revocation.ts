@@ -76,6 +76,8 @@ const revocationFields = z
     labels: labelMap(isLabelValue).optional(),
     /** The other labels that end, each with the value that is spared, if any. If absent, all others end. */
     ends: labelMap((value) => value === null || isLabelValue(value), ENDS_MAX).optional(),
+    /** With the scope `labels`: the `issued` of the only delegation that may be attached. */
+    delegated: timeMs.optional(),
     /** For people; printable. */
     reason: z
       .string()
@@ -86,6 +88,7 @@ const revocationFields = z
   })
   .refine(({ scope, labels }) => (scope === 'labels') === (labels !== undefined), 'labels go with the scope labels')
   .refine(({ scope, ends }) => scope === 'labels' || ends === undefined, 'ends go with the scope labels')
+  .refine(({ ends, delegated }) => ends !== undefined || delegated === undefined, 'delegated goes with ends')
   .refine((fields) => fields.scope !== 'labels' || !hasExemptions(fields), 'exemptions are for what a key signed')
   .refine(
     ({ scope, issuedAfter, delegatedBefore }) =>
@@ -135,6 +138,8 @@ function checkDelegate({ scope, labels = {}, ...statement }: Revocation['stateme
   if (scope === 'issuer' || hasExemptions(statement))
     throw new WireError('refused', 'only the root key can void what an issuer signed')
   if (scope !== 'labels') return
+  if ((statement.delegated ?? delegation.issued) !== delegation.issued)
+    throw new WireError('refused', 'the revocation was signed under another delegation')
   if (!delegation.may.includes('issue')) throw new WireError('refused', 'its issuer may not assign labels')
   const excess = excessIn({ labels }, delegation)
   if (excess !== undefined) throw new WireError('refused', `its issuer may not give ${excess}`)
@@ -284,11 +289,11 @@ export class Revocations {
     return this.#inForce(key).asMember.length > 0
   }
 
-  /** Whether the root revoked the delegate, and kept nothing but revocations that are known here. Then none of its certificates was kept. */
-  isEndedWhole(delegate: Uint8Array): boolean {
-    const keepsNoCertificate = ({ issuedAfter, delegatedBefore, kept }: Ending) =>
-      (issuedAfter ?? delegatedBefore) === undefined && kept.values().every((id) => this.#all.has(id))
-    return this.#ofSigned.get(hexOf(delegate))?.some(keepsNoCertificate) ?? false
+  /** Whether the root revoked the delegate, and kept none of these certificates. All in hexadecimal. */
+  endsAll(delegate: string, certificates: readonly string[]): boolean {
+    const keepsNone = ({ issuedAfter, delegatedBefore, kept }: Ending) =>
+      (issuedAfter ?? delegatedBefore) === undefined && !certificates.some((id) => kept.has(id))
+    return this.#ofSigned.get(delegate)?.some(keepsNone) ?? false
   }
 
   /** The revocations that bar the key. */

@@ -1,7 +1,7 @@
 /** A delegate revokes another one, which keeps its key and backdates whatever it signs. */
 import { expect, it, vi } from 'vitest'
 import { keptBefore } from '../../../agent/identity/exemptions.ts'
-import { type Chain, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
+import { type Chain, endorse, issueCertificate, judgeChain } from '../../../protocols/membership/certificate.ts'
 import { issueRevocation } from '../../../protocols/membership/revocation.ts'
 import { makeKey } from '../../protocols/membership/people.ts'
 import { DAY, letIn, makeFounder, makeHome, NOW } from './homes.ts'
@@ -127,4 +127,33 @@ it('renews a name that it gave to one member and the root key has passed to anot
   const subject = makeKey().publicKey
   const second = root.issuer.issue(root.net, { subject, name: 'web', labels: {} })
   expect(guard.issuer.renew(guard.net, subject, second)).toMatchObject({ statement: { name: 'web' } })
+})
+
+it('a key that went out with its issuer no longer has the name that was renewed here', () => {
+  const { root, guard } = makeNetwork()
+  const subject = makeKey().publicKey
+  root.issuer.renew(root.net, subject, guard.issuer.issue(guard.net, { subject, name: 'db', labels: {} }))
+  const claim = () => root.issuer.naming.checkFree(root.net, makeKey().publicKey, 'db')
+  expect(claim).toThrow('is taken')
+  root.issuer.revoke(root.net, { key: guard.key.publicKey, scope: 'member', endsSigned: true })
+  expect(claim).not.toThrow()
+})
+
+it('a label change that inherited a date far ahead does not return under a narrower delegation', () => {
+  const { root, guard, thief } = makeNetwork()
+  const { network } = root.net
+  const key = makeKey().publicKey
+  const chain = root.issuer.issue(root.net, { subject: key, name: 'pi', labels: {} })
+  const ahead = { network, key, scope: 'labels' as const, labels: {}, ends: { role: null }, issued: NOW + 20 * DAY }
+  guard.net.takeRevocation(issueRevocation(ahead, thief.key, thief.delegation).bytes)
+  guard.issuer.relabel(guard.net, { key, name: 'pi', chain }, { role: 'admin' })
+  const [{ statement, bytes } = expect.unreachable()] = guard.net.revocations.statedFor(key)
+  root.net.takeRevocation(bytes)
+  expect(root.net.labelsOf({ key, labels: {} })).toEqual({ role: 'admin' })
+  const narrower = root.issuer.delegate(root.net, guard.key.publicKey, {
+    may: ['issue', 'revoke'],
+    notAfter: NOW + 25 * DAY,
+  })
+  expect(() => root.net.takeRevocation(endorse(statement, narrower).bytes)).toThrow('another delegation')
+  expect(root.net.labelsOf({ key, labels: {} })).toEqual({})
 })

@@ -414,17 +414,19 @@ describe('a name that has meant two keys', () => {
   })
 
   it.each([false, true])(
-    'is released by revoking the only delegate that certified the others, unless one is kept: %s',
+    'is released by revoking the only delegate that certified the others, unless they are kept: %s',
     (isKept) => {
       const { net, issuer, views } = makeViews({ tv: publicKey })
       const gate = makeKey()
       const delegation = issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
       const decoy = { key: makeKey().publicKey, name: 'tv' }
       const fields = { network: net.network, name: 'tv', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + DAY }
-      const chain = issueCertificate({ ...fields, subject: decoy.key }, gate, delegation)
+      const renews = [{ issuer: makeKey().publicKey, issued: NOW, delegated: NOW }]
+      const chain = issueCertificate({ ...fields, subject: decoy.key, renews }, gate, delegation)
+      const other = issueCertificate({ ...fields, subject: makeKey().publicKey, name: 'other' }, gate, delegation)
       issuer.names.note(net.id, [{ ...decoy, chain }])
       expect(() => views.keyOf(net, 'tv')).toThrow(usage)
-      issuer.revoke(net, { key: gate.publicKey, scope: 'member', keeps: isKept ? [chain] : [] })
+      issuer.revoke(net, { key: gate.publicKey, scope: 'member', keeps: [isKept ? chain : other] })
       if (isKept) expect(() => views.keyOf(net, 'tv')).toThrow(usage)
       else expect(views.keyOf(net, 'tv').key).toEqual(publicKey)
     },
