@@ -271,13 +271,6 @@ export class Membership {
     return isAllowed
   }
 
-  /** Whether the policy cannot tell the two verbs apart. */
-  isDecidedAlike(verb: string, other: string): boolean {
-    const grants = this.policy?.statement.grants ?? []
-    const cover = narrowestCover(grants, verb)
-    return cover !== undefined && cover === narrowestCover(grants, other)
-  }
-
   /** Until disposed, grants for a name skip the members whose claim to it is contested. */
   heed(contests: Contests): Disposable {
     this.#contests = contests

@@ -54,7 +54,7 @@ export type ImageNetwork = {
   provide?(blob: Digest): void
   /** Whether the peer is a member that may push to the repository. */
   mayPush(peerId: string, repository: string): boolean
-  /** Whether the same peers may pull from both repositories, and all that may push to the first could have copied from the other. */
+  /** Whether all that may pull from or push to the first repository may pull from the other. */
   mayBorrow(repository: string, other: string): boolean
   /** Why no member would serve the repository to this node, if none would. */
   pullRefusal(repository: string): string | undefined
@@ -189,7 +189,7 @@ export class NetworkRepositories implements Repositories {
     return { digest, sizeBytes, isAvailable, isClaimed: true, open }
   }
 
-  /** Whether a repository with the same readers has the blob, as with a shared base layer. Then a false reference to it exposes nothing. */
+  /** Whether a repository with no fewer readers has the blob, as with a shared base layer. Then a false reference to it exposes nothing. */
   #isInEquallyOpen(name: RepositoryName, blob: Digest): boolean {
     const { parts } = this.#init
     const places = parts.placesOf(blob)

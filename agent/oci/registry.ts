@@ -2,6 +2,7 @@
 import { join } from 'node:path'
 import { type Digest, fileCid } from '../../protocols/artifact/artifact.ts'
 import { hexOf } from '../../protocols/hex.ts'
+import { implies } from '../../protocols/membership/policy.ts'
 import { OCI_TAG_KIND } from '../../protocols/oci-tag/oci-tag.ts'
 import { Backlog } from '../catalog/chore.ts'
 import type { Holders } from '../content/holders.ts'
@@ -254,10 +255,11 @@ export class Registry {
       },
       mayBorrow: (repository, other) => {
         if (!(network instanceof ClosedNetwork)) return true
-        const mayCopy = ({ key }: { key: Uint8Array }) =>
-          network.allows(key, `image:pull ${other}`) || !network.allows(key, `image:push ${repository}`)
-        const isAlike = network.membership.isDecidedAlike(`image:pull ${repository}`, `image:pull ${other}`)
-        return isAlike && network.members.list().every(mayCopy)
+        // By the policy alone, since a member can hide.
+        const grants = network.membership.policy?.statement.grants ?? []
+        return ['image:pull', 'image:push'].every((verb) =>
+          implies(grants, `${verb} ${repository}`, `image:pull ${other}`),
+        )
       },
       pullRefusal: (repository) => network.refusal(`image:pull ${repository}`)?.why,
       // The open network has no members, so private images are never shared there.

@@ -220,6 +220,14 @@ export function decide(
   return decisions.find(({ allowed }) => !allowed) ?? (decisions[0] as Decision)
 }
 
+/** Whether all that may do the first may do the second, whoever the members are. A denial of the second makes it false, even if it has exceptions. */
+export function implies(grants: readonly Grant[], verb: string, other: string): boolean {
+  const { allow, deny } = entriesFor(grants, other)
+  const isIncluded = (one: Access) => allow.some((outer) => isPartOf({ ...one, verb: other }, outer))
+  const granted = entriesFor(grants, verb).allow.filter((one) => covers(one.verb, verb))
+  return !deny.some((one) => covers(one.verb, other)) && granted.every(isIncluded)
+}
+
 /** The denials that cover a request. A narrower grant may still allow it. */
 export function denialsOf(grants: readonly Grant[], from: Subject, to: Subject, verb: string): Access[] {
   const { deny } = entriesFor(grants, verb)

@@ -12,6 +12,7 @@ import {
   decodePolicy,
   type Grant,
   grantsOf,
+  implies,
   issuePolicy,
   rulesOf,
   selectorFault,
@@ -317,4 +318,26 @@ describe('policies as people write them', () => {
 it('a signed policy survives being shown as text, with verbs and selectors that this version does not know', () => {
   const grants = [{ from: 'group:ops', to: '*', allow: ['api:admin', 'x:y'] }]
   expect(parseFormatted(formatPolicy(grants))).toEqual(grants)
+})
+
+it('one verb implies another only if nobody can have the first without the second', () => {
+  const [push, pull] = ['image:push pub', 'image:pull secret']
+  const side = fc.constantFrom('*', 'name:web1', 'label:zone=b')
+  const verbs = fc.subarray([push, pull, 'image:push *', 'image:pull *', 'image:pull pub'])
+  const rule = fc.record({ from: side, to: side, allow: verbs, deny: fc.oneof(fc.constant<string[]>([]), verbs) })
+  fc.assert(
+    fc.property(
+      fc.array(rule, { maxLength: 4 }),
+      fc.constantFrom(web, db),
+      fc.constantFrom(web, db),
+      (rules, from, to) => {
+        const policy = { grants: grantsOf(rules) }
+        if (implies(policy.grants, push, pull) && decide(policy, from, to, push).allowed)
+          expect(decide(policy, from, to, pull).allowed).toBe(true)
+      },
+    ),
+    { numRuns: 1_000 },
+  )
+  expect(implies(DEFAULT_GRANTS, push, pull)).toBe(true)
+  expect(implies([{ from: 'name:web1', to: '*', allow: [push] }], push, pull)).toBe(false)
 })
