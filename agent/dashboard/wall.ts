@@ -4,7 +4,7 @@
  */
 
 import { once } from 'node:events'
-import type { Server } from 'node:http'
+import type { IncomingMessage, Server } from 'node:http'
 import type { AddressInfo, Socket } from 'node:net'
 import { AgentError, reasonOf } from '../error.ts'
 import { guardPort } from '../exclusive-ports.ts'
@@ -20,7 +20,7 @@ import type { Ended, Share } from './api.ts'
 import { isLocalRead } from './changes.ts'
 import type { Sessions } from './sessions.ts'
 import { SHARED_SERVICE } from './shared-service.ts'
-import { Site, type SiteOptions } from './site.ts'
+import { bearerOf, Site, type SiteOptions } from './site.ts'
 
 /** A browser keeps up to six. */
 const CONNECTIONS_MAX = 64
@@ -107,7 +107,7 @@ export class Wall {
       refusal: (_request, key) =>
         sessions.isSharedKey(key) ? undefined : new AgentError('not-allowed', 'this link is not valid', { next }),
     })
-    const server = serverOf(stack.use(site))
+    const server = serverOf(stack.use(site), (request) => sessions.isSharedKey(bearerOf(request)))
     await once(server.listen(0, '127.0.0.1'), 'listening')
     stack.defer(() => server.close().closeAllConnections())
     stack.use(await guardPort(server, undefined, log))
@@ -118,7 +118,7 @@ export class Wall {
   }
 }
 
-function serverOf(site: Site): Server {
+function serverOf(site: Site, hasKey: (request: IncomingMessage) => boolean): Server {
   const { createServer } = process.getBuiltinModule('node:http')
   const server = createServer(TIMEOUTS_MS, (request, response) => {
     void containerFault(request.socket).then((fault) =>
@@ -128,7 +128,8 @@ function serverOf(site: Site): Server {
   const connections = new ConnectionLimit(CONNECTIONS_MAX)
   server.prependListener('connection', (socket: Socket) => readInTurns(socket))
   server.on('connection', (socket: Socket) => connections.add(socket, socket))
-  server.on('request', ({ socket }, response) => connections.use(socket, response))
+  // All who come through a tunnel count as the agent's user, so those without the key must stay idle, and go first.
+  server.on('request', (request, response) => hasKey(request) && connections.use(request.socket, response))
   serializeRequests(server, takeTurn)
   return server
 }

@@ -16,6 +16,7 @@ import { readChecked } from '../routing/checked-reader.ts'
 import { DatagramFlows } from '../routing/datagram-flows.ts'
 import type { TunnelDialer } from '../routing/dialer.ts'
 import { splice } from '../routing/splice.ts'
+import { stunFault } from '../routing/web-pages.ts'
 import { sendTo } from '../udp.ts'
 import { type Destinations, destinationOf, refusalOf, siteOf } from './destination.ts'
 import {
@@ -59,7 +60,9 @@ export async function serveSocks(socket: Socket, deps: SocksDeps, gone: AbortSig
   try {
     const limit = withTimeout(deps.handshakeMs, gone)
     const methods = await read(socket, readGreeting, limit)
-    if (!methods.includes(NO_AUTHENTICATION)) return void socket.end(writeMethod(NO_METHOD))
+    // A web page can send STUN over TCP, with text of its choice. One of the right length begins like a greeting.
+    const isStun = stunFault(Uint8Array.of(0, 0, ...methods), '', 'stream') !== undefined
+    if (isStun || !methods.includes(NO_AUTHENTICATION)) return void socket.end(writeMethod(NO_METHOD))
     socket.write(writeMethod(NO_AUTHENTICATION))
     const request = await read(socket, readRequest, limit)
     requested = request

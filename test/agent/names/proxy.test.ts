@@ -224,6 +224,7 @@ describe('refusals', () => {
     expect((await asked('web.home.internal', 22))[3]).toBe(5)
     expect((await asked('web.home.internal', 80, 2))[3]).toBe(7)
     expect([...(await talk(Uint8Array.of(5, 1, 2)))], 'only a password').toEqual([5, 0xff])
+    expect([...(await talk(Buffer.from('0508000104f42112a442', 'hex')))], 'STUN').toEqual([5, 0xff])
     expect([...(await talk(Uint8Array.of(4, 1, 0, 80, 1, 2, 3, 4, 0)))].slice(0, 2), 'SOCKS 4').toEqual([0, 0x5b])
   })
 })
