@@ -28,6 +28,7 @@ const LONG = [
   'test/cluster/{many-agents,fleet,hostile,kill,content-kill,networks-kill,oci-kill,lifecycle,trouble,upkeep}.test.ts',
   'test/lab/{mesh-thirty,small-world}.test.ts',
   'test/protocols/volume/volume.test.ts',
+  'test/agent/catalog/full-store.test.ts',
   // Large transfers, and waits for their timeouts.
   'test/agent/content/{whole-blobs,swarm,gc,bulk,silence}.test.ts',
   'test/cluster/{files,storage,bulk,restic}.test.ts',
@@ -48,7 +49,7 @@ const LONG = [
 /** Unit tests with floods, crashes or other programs: a few files that take about half the time. */
 const HEAVY = [
   'test/agent/{catalog,identity}/durability.test.ts',
-  'test/agent/catalog/{records,sync}.test.ts',
+  'test/agent/catalog/{full-store,records,sync}.test.ts',
   'test/agent/content/**/{bulk,gc,swarm,uploads,whole-blobs}.test.ts',
   'test/agent/http/web-pages.test.ts',
   'test/agent/routing/client-hello.test.ts',

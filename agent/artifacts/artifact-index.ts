@@ -49,6 +49,10 @@ const STEPS = [
    INSERT INTO artifact_path_key VALUES (randomblob(16));
    INSERT INTO artifact_paths (artifact_paths) VALUES ('delete-all');
    UPDATE artifacts SET signer = NULL;`,
+  // Strangers can list one CID any number of times.
+  `DROP INDEX artifacts_by_cid;
+   CREATE INDEX artifacts_by_cid ON artifacts (cid, issued DESC, publisher);
+   CREATE INDEX artifacts_by_holder ON artifacts (cid, publisher, issued, expires);`,
 ]
 
 /** Identifies an artifact's record. */
@@ -170,7 +174,7 @@ export class ArtifactIndex {
 
   /** The names under which a publisher shares some content, including expired ones. */
   namesOf(publisher: Uint8Array, cid: string): string[] {
-    return this.#rows('cid = $cid AND +publisher = $publisher ORDER BY name', { publisher, cid }).map(
+    return this.#rows('cid = $cid AND publisher = $publisher ORDER BY +name', { publisher, cid }).map(
       ({ name }) => name,
     )
   }
@@ -273,7 +277,7 @@ export class ArtifactIndex {
     this.#verdicts.clear()
     const sql = `
       WITH newest AS MATERIALIZED (
-        SELECT publisher, name, cid, max(issued) AS issued, expires FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY +publisher
+        SELECT publisher, name, cid, max(issued) AS issued, expires FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY publisher
       ) SELECT * FROM newest WHERE ${having} ORDER BY isFavoured(publisher) DESC, issued DESC, publisher LIMIT ${ROWS_MAX}`
     return this.#statement(sql).all({ cid, now }) as ArtifactRow[]
   }

@@ -8,7 +8,7 @@
  * In the open network anyone can generate keys and fill the store. Every publisher's share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
  * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are connected
- * or whose content this node has fetched, are never evicted. Eviction is decided at once, and carried out row by row (`nextEvicted`).
+ * or whose content this node has fetched, are never evicted, and have first call on half of the store. Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { hexOf } from '../../protocols/hex.ts'
@@ -37,8 +37,9 @@ const LIMITS = {
 }
 /** Publishers are evicted in batches, because choosing them takes a full scan. */
 const DISMISSED = 625
-/** A favoured publisher gets this many shares: announcing a Nix store takes about 100 KB. */
-const FAVOURED_SHARES = 8
+const FAVOURED_COST = TOTAL_COST_MAX.general / 2
+/** Shares shrink until the store is this far below its limit, because choosing them takes a full scan too. */
+const SHRUNK_COST = (15 / 16) * TOTAL_COST_MAX.general
 /** Reserved for this node's member record (a 2 KiB chain) and its presence (up to 4 KiB of addresses). */
 const RESERVED_BYTES = 10 * 1024
 /** No record is smaller than its signature, publisher and network. */
@@ -65,6 +66,8 @@ export class Bounds {
   readonly #overShare = new Map<string, Uint8Array>()
   /** The cost allowed per stranger. */
   #share = SHARE_MAX
+  /** The least that is allowed per favoured publisher. It depends only on what the other favoured ones have. */
+  #favouredShare = SHARE_MAX
 
   constructor(
     tables: RecordTables,
@@ -158,7 +161,7 @@ export class Bounds {
     if (this.isLeaving(publisher) && !this.#tables.holds(publisher)) this.#leaving.delete(hexOf(publisher))
   }
 
-  /** The next row to evict for the sake of the whole store. Halves every share if there is none and the store is still too large. */
+  /** The next row to evict for the sake of the whole store. Shrinks the shares if there is none and the store is still too large. */
   nextEvicted(): Row | undefined {
     if (this.#isClosed) return this.#oldestOfLargest('general') ?? this.#oldestOfLargest('listings')
     for (const [key, publisher] of this.#leaving) {
@@ -173,8 +176,8 @@ export class Bounds {
         this.#overShare.delete(key)
       }
       if (!this.#isOverfull('general')) return undefined
-      this.#share /= 2
-      for (const one of this.#tables.publishers()) if (this.#exceedsShare(one)) this.#overShare.set(hexOf(one), one)
+      this.#shrinkShares()
+      if (this.#overShare.size === 0) return undefined
     }
   }
 
@@ -243,6 +246,22 @@ export class Bounds {
     return TOTAL_COST_MAX[shelf] / this.#tables.publisherCount
   }
 
+  #shrinkShares(): void {
+    const costFor = (publisher: Uint8Array) => this.#tables.total(publisher, 'general').cost
+    const others = this.#tables.publishers().filter((one) => !this.#isOwn(one))
+    const loads = others.map((one) => ({ one, cost: costFor(one), isFavoured: this.isFavoured(one) }))
+    const favoured = loads.flatMap(({ cost, isFavoured }) => (isFavoured ? [cost] : []))
+    this.#favouredShare = fairShare(favoured, FAVOURED_COST)
+    const kept = () => loads.reduce((sum, load) => sum + Math.min(load.cost, this.#shareOf(load.isFavoured)), 0)
+    while (costFor(this.#own) + kept() > SHRUNK_COST && this.#share > ROW_COST) this.#share /= 2
+    for (const { one, cost, isFavoured } of loads)
+      if (cost > this.#shareOf(isFavoured)) this.#overShare.set(hexOf(one), one)
+  }
+
+  #shareOf(isFavoured: boolean): number {
+    return Math.max(this.#share, isFavoured ? this.#favouredShare : 0)
+  }
+
   #exceedsShare(publisher: Uint8Array): boolean {
     return this.#tables.total(publisher, 'general').cost > this.#share
   }
@@ -256,7 +275,7 @@ export class Bounds {
 
   #limitsOf(publisher: Uint8Array, shelf: Shelf): Load {
     if (this.#share === SHARE_MAX || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
-    return { ...LIMITS[shelf], cost: this.#share * (this.isFavoured(publisher) ? FAVOURED_SHARES : 1) }
+    return { ...LIMITS[shelf], cost: this.#shareOf(this.isFavoured(publisher)) }
   }
 
   /** 48 bits that no other node can predict. */
@@ -284,6 +303,17 @@ const PRESENCE = { kind: PRESENCE_KIND, name: PRESENCE_NAME }
 
 function fits({ count, bytes, cost }: Load, max: Load): boolean {
   return count <= max.count && bytes <= max.bytes && cost <= max.cost
+}
+
+/** The highest limit at which the costs together stay within the total. */
+function fairShare(costs: readonly number[], total: number): number {
+  let left = total
+  for (const [nth, cost] of costs.toSorted((a, b) => a - b).entries()) {
+    const share = left / (costs.length - nth)
+    if (cost > share) return share
+    left -= cost
+  }
+  return SHARE_MAX
 }
 
 function fullness(used: number, max: number, unit: string): Fullness {

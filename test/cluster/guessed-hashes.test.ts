@@ -141,6 +141,9 @@ it('fetches an earlier version by its CID from a member, and names the policy on
   const publish = (text: string) =>
     user.json<{ artifact: { cid: string } }>('publish', join(folder('tax', text), 'file'))
   const [{ artifact }] = [await publish('first'), await publish('second')]
+  // A stranger's record does not lead it out of the network.
+  await announce('decoy', { type: 'file', cid: fileCid(sha256('first')), sizeBytes: 5, description: '' })
+  await until(async () => (await pi.run('search', 'decoy')).stdout.includes('decoy'), { what: 'pi knows the decoy' })
   await until(async () => (await pi.run('get', artifact.cid, '--to', pi.state)).code === 0, {
     what: 'the first version',
   })

@@ -2,7 +2,9 @@
  * What the catalog's tests share: stores in memory with a clock that the test sets, records of publishers that are not nodes, and a
  * network of nodes in memory that gossips and opens streams.
  */
+
 import type { Stream } from '@libp2p/interface'
+import fc from 'fast-check'
 import { Records, type RecordsOptions } from '../../../agent/catalog/records.ts'
 import { type Gossip, type Peers, Replicator, type ReplicatorOptions } from '../../../agent/catalog/replicator.ts'
 import { ephemeralNodeKey, type NodeKey } from '../../../agent/identity/node-key.ts'
@@ -202,4 +204,13 @@ export async function until(holds: () => boolean, waitMs = 25_000): Promise<void
     if (elapsedMs() > waitMs) throw new Error(`still not so after ${waitMs} ms`)
     await new Promise((resolve) => setTimeout(resolve, 5))
   }
+}
+
+export function shuffled<T>(list: readonly T[]): T[] {
+  return (
+    fc.sample(fc.shuffledSubarray([...list], { minLength: list.length, maxLength: list.length }), {
+      numRuns: 1,
+      seed: 7,
+    })[0] ?? []
+  )
 }

@@ -11,7 +11,7 @@ import {
   RECORD_BYTES_MAX,
   type SignedRecord,
 } from '../../../protocols/records/record.ts'
-import { DAY_MS, MINUTE_MS, makeStore, recordBy, START_MS, type Store, stateOf, until } from './catalog.ts'
+import { DAY_MS, MINUTE_MS, makeStore, recordBy, START_MS, type Store, shuffled, stateOf, until } from './catalog.ts'
 
 const [alice, bob] = [ephemeralNodeKey(), ephemeralNodeKey()]
 
@@ -257,20 +257,6 @@ describe('saying things', () => {
 })
 
 describe('bounds of one publisher', () => {
-  it('keeps the newest of 10,000 records, in any order, and the store stays small', () => {
-    const all = Array.from({ length: 10_000 }, (_, nth) => recordBy(alice, { seq: nth, name: `n${nth}` }))
-    const states = [all, all.toReversed(), shuffled(all)].map((order) => {
-      using store = makeStore()
-      for (const { bytes } of order) store.records.accept(bytes)
-      expect(store.records.counts()).toMatchObject({ records: PUBLISHER_RECORDS_MAX, publishers: 1 })
-      expect(store.records.get(alice.publicKey, 'note', 'n9999')).toBeDefined()
-      expect(store.records.get(alice.publicKey, 'note', `n${9_999 - PUBLISHER_RECORDS_MAX}`)).toBeUndefined()
-      expect(store.records.accept(all[0]?.bytes ?? new Uint8Array())).toBe('refused:bounds')
-      return stateOf(store)
-    })
-    expect(new Set(states).size).toBe(1)
-  })
-
   it('keeps the newest 4 MiB of large records, in any order', () => {
     const body = new Uint8Array(60_000)
     const all = Array.from({ length: 120 }, (_, nth) => recordBy(alice, { seq: nth, name: `n${nth}`, body }))
@@ -333,23 +319,6 @@ describe('bounds of the whole store', () => {
     records.sweep()
     await until(() => records.takes(gone[0]?.publisher ?? new Uint8Array()), 30_000)
   })
-
-  it('give each publisher a smaller share of the bytes when few say too much', async () => {
-    using store = makeStore()
-    const { records } = store
-    records.accept(recordBy(alice, { body: new Uint8Array(20_000) }).bytes)
-    const body = new Uint8Array(65_000)
-    for (let nth = 0; nth < 66; nth++) {
-      const loud = ephemeralNodeKey()
-      for (let name = 0; name < 64; name++) records.accept(recordBy(loud, { name: `n${name}`, body }).bytes)
-    }
-    expect(records.counts().bytes).toBeLessThanOrEqual(256 * 2 ** 20)
-    expect(records.get(alice.publicKey, 'note', 'a')).toBeDefined()
-    expect(records.accept(recordBy(bob, { body }).bytes)).toBe('new')
-    // No single record had to wait for all that the smaller shares evict.
-    expect(records.counts().bytes).toBeGreaterThan(250 * 2 ** 20)
-    await until(() => records.counts().bytes < 240 * 2 ** 20)
-  })
 })
 
 describe('the state of a store', () => {
@@ -399,13 +368,4 @@ describe('the state of a store', () => {
 
 function put({ records }: Store, name: string, leaseMs = 2 * DAY_MS): SignedRecord {
   return records.put({ kind: 'note', name, body: 1, leaseMs })
-}
-
-function shuffled<T>(list: readonly T[]): T[] {
-  return (
-    fc.sample(fc.shuffledSubarray([...list], { minLength: list.length, maxLength: list.length }), {
-      numRuns: 1,
-      seed: 7,
-    })[0] ?? []
-  )
 }

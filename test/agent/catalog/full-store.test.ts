@@ -1,0 +1,56 @@
+/** The store of records under floods that take long to sign. */
+import { describe, expect, it } from 'vitest'
+import { ephemeralNodeKey } from '../../../agent/identity/node-key.ts'
+import { PUBLISHER_RECORDS_MAX } from '../../../protocols/records/record.ts'
+import { makeStore, recordBy, shuffled, stateOf, until } from './catalog.ts'
+
+const [alice, bob] = [ephemeralNodeKey(), ephemeralNodeKey()]
+
+describe('a publisher', () => {
+  it('keeps the newest of 10,000 records, in any order, and the store stays small', () => {
+    const all = Array.from({ length: 10_000 }, (_, nth) => recordBy(alice, { seq: nth, name: `n${nth}` }))
+    const states = [all, all.toReversed(), shuffled(all)].map((order) => {
+      using store = makeStore()
+      for (const { bytes } of order) store.records.accept(bytes)
+      expect(store.records.counts()).toMatchObject({ records: PUBLISHER_RECORDS_MAX, publishers: 1 })
+      expect(store.records.get(alice.publicKey, 'note', 'n9999')).toBeDefined()
+      expect(store.records.get(alice.publicKey, 'note', `n${9_999 - PUBLISHER_RECORDS_MAX}`)).toBeUndefined()
+      expect(store.records.accept(all[0]?.bytes ?? new Uint8Array())).toBe('refused:bounds')
+      return stateOf(store)
+    })
+    expect(new Set(states).size).toBe(1)
+  })
+})
+
+describe('the bounds of the whole store', () => {
+  it('give each publisher a smaller share of the bytes when few say too much', async () => {
+    using store = makeStore()
+    const { records } = store
+    records.accept(recordBy(alice, { body: new Uint8Array(20_000) }).bytes)
+    const body = new Uint8Array(65_000)
+    for (let nth = 0; nth < 66; nth++) {
+      const loud = ephemeralNodeKey()
+      for (let name = 0; name < 64; name++) records.accept(recordBy(loud, { name: `n${name}`, body }).bytes)
+    }
+    expect(records.counts().bytes).toBeLessThanOrEqual(256 * 2 ** 20)
+    expect(records.get(alice.publicKey, 'note', 'a')).toBeDefined()
+    expect(records.accept(recordBy(bob, { body }).bytes)).toBe('new')
+    // No single record had to wait for all that the smaller shares evict.
+    expect(records.counts().bytes).toBeGreaterThan(250 * 2 ** 20)
+    await until(() => records.counts().bytes < 240 * 2 ** 20)
+  })
+
+  it('leave a used publisher its records, however small the shares of strangers get', async () => {
+    using store = makeStore()
+    const { records } = store
+    const body = Array(1_000).fill(0)
+    const publish = (prefix: string) =>
+      Array.from({ length: 10 }, (_, nth) => records.accept(recordBy(alice, { name: `${prefix}${nth}`, body }).bytes))
+    publish('before')
+    records.noteUse(alice.peerId)
+    for (let nth = 0; nth < 4_200; nth++) records.accept(recordBy(ephemeralNodeKey(), { body }).bytes)
+    await until(() => records.counts().publishers === 1)
+    publish('after')
+    expect(records.counts().records).toBe(20)
+  })
+})
