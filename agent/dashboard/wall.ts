@@ -23,7 +23,7 @@ import { SHARED_SERVICE } from './shared-service.ts'
 import { bearerOf, Site, type SiteOptions } from './site.ts'
 
 /** A browser keeps up to six. */
-const CONNECTIONS_MAX = 64
+export const CONNECTIONS_MAX = 64
 /** No request here has a body. The last value is how often Node enforces the others. */
 const TIMEOUTS_MS = { headersTimeout: 10_000, requestTimeout: 10_000, connectionsCheckingInterval: 2_000 }
 
@@ -118,7 +118,7 @@ export class Wall {
   }
 }
 
-function serverOf(site: Site, hasKey: (request: IncomingMessage) => boolean): Server {
+export function serverOf(site: Pick<Site, 'serve'>, hasKey: (request: IncomingMessage) => boolean): Server {
   const { createServer } = process.getBuiltinModule('node:http')
   const server = createServer(TIMEOUTS_MS, (request, response) => {
     void containerFault(request.socket).then((fault) =>
