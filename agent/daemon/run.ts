@@ -13,6 +13,7 @@ import { openJournal } from '../systemd/journal.ts'
 import { Notifier } from '../systemd/notify.ts'
 import { askOwnSocket, Supervision } from '../systemd/supervision.ts'
 import { SERVICE_NAME } from '../systemd/unit.ts'
+import { forbidUnnamedFiles } from '../systemd/unnamed-files.ts'
 import { surviveStreamErrors } from './stream-errors.ts'
 
 /** systemd and people wait this long for a stop; whatever has not ended by then ends with the process. */
@@ -34,6 +35,8 @@ export async function runAgent(config: LoadedConfig<Config>, sockets: HeldSocket
 
   const stack = new AsyncDisposableStack()
   try {
+    if (sockets.isService)
+      await forbidUnnamedFiles().catch((error) => log.warn({ reason: reasonOf(error) }, 'sandbox.filter_failed'))
     using notifier = await Notifier.fromEnvironment()
     const { reload, summary } = await startNode({ loaded: config, sockets, metrics, log, stack })
     stack.use(new IdleCollector())

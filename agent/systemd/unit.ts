@@ -80,6 +80,11 @@ export function unitSections({ program, flags = [], systemdVersion = SYSTEMD_VER
         ...limits(),
         ...NO_CAPABILITIES,
         ...confinement(),
+        {
+          key: 'SystemCallFilter',
+          value: 'seccomp',
+          comment: 'The agent adds a filter that systemd has no setting for.',
+        },
       ],
     },
     {

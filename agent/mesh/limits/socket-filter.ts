@@ -14,27 +14,35 @@ export const OP = {
   multiply: 0x24,
   addX: 0x0c,
   toX: 0x07,
+  return: 0x06,
 }
-export const JUMP = { always: 0x05, ifEqual: 0x15, ifAtLeast: 0x35 }
-export const DROP: Instruction = [0x06, 0, 0, 0]
-export const ACCEPT: Instruction = [0x06, 0, 0, 0xffff_ffff]
+export const JUMP = { always: 0x05, ifEqual: 0x15, ifAtLeast: 0x35, ifAnyBit: 0x45 }
+export const DROP: Instruction = [OP.return, 0, 0, 0]
+export const ACCEPT: Instruction = [OP.return, 0, 0, 0xffff_ffff]
 /** Offsets count from the UDP header. */
 export const UDP = { destinationPort: 2, payload: 8 }
 /** SKF_NET_OFF: offsets from here are in the IP header. */
 export const IP_HEADER = -0x10_0000
 
+export const SOCK_FPROG = { length: 'uint16_t', filter: 'void *' }
+
+/** The value of a SOCK_FPROG. */
+export function assemble(program: Instruction[]): { length: number; filter: Uint32Array } {
+  const words = program.flatMap(([code, ifTrue, ifFalse, operand]) => [
+    code | (ifTrue << 16) | (ifFalse << 24),
+    operand,
+  ])
+  return { length: program.length, filter: Uint32Array.from(words) }
+}
+
 /** Returns a function that replaces the filter of these sockets, and throws if any of them refuses it. */
 export async function loadSetFilter(): Promise<(sockets: number[], program: Instruction[]) => void> {
   const { default: koffi } = await import('koffi')
   const libc = koffi.load(null)
-  const SockFprog = koffi.struct({ length: 'uint16_t', filter: 'void *' })
+  const SockFprog = koffi.struct(SOCK_FPROG)
   const set = libc.func('setsockopt', 'int', ['int', 'int', 'int', koffi.pointer(SockFprog), 'uint32_t'])
   return (sockets, program) => {
-    const words = program.flatMap(([code, ifTrue, ifFalse, operand]) => [
-      code | (ifTrue << 16) | (ifFalse << 24),
-      operand,
-    ])
-    const described = { length: program.length, filter: Uint32Array.from(words) }
+    const described = assemble(program)
     const failed = sockets.filter(
       (fd) => set(fd, SOL_SOCKET, SO_ATTACH_FILTER, described, koffi.sizeof(SockFprog)) !== 0,
     )

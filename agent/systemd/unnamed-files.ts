@@ -1,0 +1,46 @@
+/**
+ * Closes a gap in the service's sandbox. systemd's RestrictSUIDSGID checks the mode only with O_CREAT, so an intruder could still create a setuid file
+ * with O_TMPFILE, and have another account run it outside the sandbox. The agent needs no such files, and a seccomp filter cannot be removed.
+ */
+import { constants } from 'node:os'
+import { getSystemErrorName } from 'node:util'
+import { assemble, type Instruction, JUMP, OP, SOCK_FPROG } from '../mesh/limits/socket-filter.ts'
+
+/** System call numbers. The unit allows no other ABI, and no openat2. `opens` has the index of each call's flags. */
+const CALLS: Partial<Record<NodeJS.Architecture, { seccomp: number; opens: [call: number, flags: number][] }>> = {
+  x64: {
+    seccomp: 317,
+    opens: [
+      [2, 1],
+      [257, 2],
+    ],
+  },
+  arm64: { seccomp: 277, opens: [[56, 2]] },
+}
+const O_TMPFILE_BIT = 0o20000000
+const SET_MODE_FILTER = 1
+const ALL_THREADS = 1
+/** Offsets in seccomp_data. Arguments take eight bytes, the low ones first. */
+const DATA = { call: 0, arguments: 16 }
+const ALLOW: Instruction = [OP.return, 0, 0, 0x7fff_0000]
+/** As from a file system that lacks the feature, which libraries expect. */
+const REFUSE: Instruction = [OP.return, 0, 0, 0x0005_0000 | constants.errno.EOPNOTSUPP]
+
+/** Applies to all threads and later children. Does nothing outside a sandbox. @throws if the kernel refuses the filter */
+export async function forbidUnnamedFiles(): Promise<void> {
+  const calls = CALLS[process.arch]
+  if (calls === undefined) throw new Error(`no filter for ${process.arch}`)
+  const checks = calls.opens.flatMap(([call, flags]): Instruction[] => [
+    [OP.loadWord, 0, 0, DATA.call],
+    [JUMP.ifEqual, 0, 3, call],
+    [OP.loadWord, 0, 0, DATA.arguments + 8 * flags],
+    [JUMP.ifAnyBit, 0, 1, O_TMPFILE_BIT],
+    REFUSE,
+  ])
+  const { default: koffi } = await import('koffi')
+  const program = koffi.pointer(koffi.struct(SOCK_FPROG))
+  const syscall = koffi.load(null).func('syscall', 'long', ['long', 'long', 'long', program])
+  if (syscall(calls.seccomp, SET_MODE_FILTER, ALL_THREADS, assemble([...checks, ALLOW])) === 0) return
+  // Without NoNewPrivileges, there is no sandbox to complete.
+  if (koffi.errno() !== constants.errno.EACCES) throw new Error(`seccomp: ${getSystemErrorName(-koffi.errno())}`)
+}
