@@ -126,6 +126,10 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   const ids = kept.map(({ statement }) => statement.id)
   // Tells the delegate that this was no accident, or it would revoke this node again.
   if (ended.limits !== undefined && inForce.some(isOwnEnd)) ids.push(chain.statement.subject)
+  // A node that has not seen a kept certificate needs the keys to tell whose names are free: see `endsCertificates`.
+  const keys = kept.flatMap(({ statement }) => ('subject' in statement ? [statement.subject] : []))
+  if (ended.limits === undefined && keys.length > 0 && ids.length + keys.length < EXEMPTED_MAX)
+    ids.push(ended.key, ...keys)
   return { keeps: ids.length === 0 ? undefined : Buffer.concat(ids), removals }
 }
 

@@ -12,8 +12,6 @@ import { type Database, durably, migrate } from '../state/database.ts'
 
 /** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node or the root key assigned. */
 const NAMES_MAX = 100_000
-/** For each key and name. The root key keeps a member by one of its latest. */
-const CERTIFICATES_MAX = 4
 
 /** Runs after the Networks and Issuer migrations, and imports the names of members already certified here. */
 const SCHEMA = [
@@ -43,14 +41,13 @@ const SCHEMA = [
    CREATE INDEX given_names_by_root ON given_names (network, name) WHERE by_root;`,
   'ALTER TABLE given_names ADD COLUMN delegate TEXT;',
   `ALTER TABLE given_names DROP COLUMN delegate;
-   ALTER TABLE given_names ADD COLUMN delegates TEXT NOT NULL DEFAULT '';
-   ALTER TABLE given_names ADD COLUMN certificates TEXT NOT NULL DEFAULT '';`,
+   ALTER TABLE given_names ADD COLUMN delegates TEXT NOT NULL DEFAULT '';`,
 ]
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
 export type Seen = Named & { readonly chain?: Chain }
-/** The delegates that all of a key's certificates with a name depend on, and the ids of the latest: hexadecimal words. */
-type Origin = { by_root: number; delegates: string; certificates: string }
+/** The delegates that all of a key's certificates with a name depend on, as hexadecimal words. */
+type Origin = { by_root: number; delegates: string }
 
 export class GivenNames {
   readonly #db: Database
@@ -63,7 +60,7 @@ export class GivenNames {
   /** Records the names of certified or known members, writing only changes. */
   note(network: string, members: readonly Seen[]): void {
     const find = this.#db.prepare(
-      'SELECT by_root, delegates, certificates FROM given_names WHERE network = ? AND name = ? AND key = ?',
+      'SELECT by_root, delegates FROM given_names WHERE network = ? AND name = ? AND key = ?',
     )
     const changeOf = (one: Seen) => {
       const known = find.get(network, one.name, hexOf(one.key)) as Origin | undefined
@@ -74,8 +71,8 @@ export class GivenNames {
     if (fresh.length === 0) return
     durably(this.#db, () => {
       const put = this.#db.prepare(
-        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates, $certificates)
-         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates, certificates = $certificates`,
+        `INSERT INTO given_names VALUES ($network, $name, $key, 0, $by_root, $delegates)
+         ON CONFLICT DO UPDATE SET by_root = $by_root, delegates = $delegates`,
       )
       for (const one of fresh) {
         const origin = changeOf(one)
@@ -95,7 +92,7 @@ export class GivenNames {
     durably(this.#db, () => {
       this.#db.prepare('DELETE FROM given_names WHERE network = ? AND name = ?').run(network, name)
       this.#db.prepare('UPDATE given_names SET is_assigned = 0 WHERE network = ? AND key = ?').run(network, hexOf(key))
-      this.#db.prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '', '')").run(network, name, hexOf(key))
+      this.#db.prepare("INSERT INTO given_names VALUES (?, ?, ?, 1, 0, '')").run(network, name, hexOf(key))
     })
   }
 
@@ -136,15 +133,14 @@ export class GivenNames {
   }
 
   /** The keys, in hexadecimal, that have had the name only by certificates that ended with a delegate. */
-  orphansOf(network: string, name: string, revocations: Pick<Revocations, 'endsAll'>): ReadonlySet<string> {
+  orphansOf(network: string, name: string, revocations: Pick<Revocations, 'endsCertificates'>): ReadonlySet<string> {
     const rows = this.#db
-      .prepare(
-        "SELECT key, delegates, certificates FROM given_names WHERE network = ? AND name = ? AND delegates != ''",
-      )
-      .all(network, name) as (Origin & { key: string })[]
-    const isOrphan = ({ delegates, certificates }: Origin) =>
-      wordsOf(delegates).some((one) => revocations.endsAll(one, wordsOf(certificates)))
-    return new Set(rows.filter(isOrphan).map(({ key }) => key))
+      .prepare("SELECT key, delegates FROM given_names WHERE network = ? AND name = ? AND delegates != ''")
+      .all(network, name) as { key: string; delegates: string }[]
+    const orphans = rows.filter(({ key, delegates }) =>
+      wordsOf(delegates).some((one) => revocations.endsCertificates(one, key)),
+    )
+    return new Set(orphans.map(({ key }) => key))
   }
 
   /**
@@ -182,12 +178,11 @@ export class GivenNames {
 /** Adds a certificate to what is known about how a key got a name. */
 function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
   const by_root = Math.max(known?.by_root ?? 0, chain && isNamedByRoot(name, chain) ? 1 : 0)
-  if (chain === undefined) return { by_root, delegates: '', certificates: '' }
+  if (chain === undefined) return { by_root, delegates: '' }
   const { statement, delegation } = chain
   const issuers = [...(statement.renews ?? []), ...(delegation ? [statement] : [])].map(({ issuer }) => hexOf(issuer))
   const delegates = known ? wordsOf(known.delegates).filter((one) => issuers.includes(one)) : issuers
-  const ids = delegates.length > 0 ? new Set([...wordsOf(known?.certificates ?? ''), hexOf(statement.id)]) : []
-  return { by_root, delegates: delegates.join(' '), certificates: [...ids].slice(-CERTIFICATES_MAX).join(' ') }
+  return { by_root, delegates: delegates.join(' ') }
 }
 
 function wordsOf(text: string): string[] {

@@ -167,7 +167,7 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
       })
       return { key, issuer, ends: undefined, again }
     }
-    const lost = lostLabels(labels, revocations.statedFor(key))
+    const lost = lostLabels(labels, revocations.statedFor(key), revocations.narrowedAt(issuer))
     if (lost.length === 0) return []
     const endsOf = (some: typeof lost) => Object.fromEntries(some.map(({ label, spared }) => [label, spared]))
     const again = [...Map.groupBy(lost, ({ issued }) => issued)].map(
@@ -177,11 +177,16 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
   })
 }
 
-/** The last change to each label in `voided` (oldest first), unless a statement in force has since repeated it or assigned the label. */
-function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[]) {
+/**
+ * The last change to each label in `voided` (oldest first), unless a statement in force has since repeated it or assigned the label. One that inherited
+ * a date far ahead counts as made at the narrowing, so that repeating it does not undo what has been assigned since.
+ */
+function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[], narrowedAt: number) {
   const lost = new Map<string, { label: string; spared: string | null; issued: number }>()
-  for (const { ends, labels, issued } of voided.map(({ statement }) => statement))
+  for (const { ends, labels, delegated, ...statement } of voided.map(({ statement }) => statement)) {
+    const issued = delegated !== undefined && narrowedAt > 0 ? Math.min(narrowedAt, statement.issued) : statement.issued
     for (const [label, spared] of Object.entries({ ...ends, ...labels })) lost.set(label, { label, spared, issued })
+  }
   for (const { ends, labels = {}, issued } of inForce.map(({ statement }) => statement)) {
     // Without `ends`, it is about all labels.
     for (const label of ends === undefined ? lost.keys() : Object.keys({ ...ends, ...labels })) {

@@ -289,10 +289,14 @@ export class Revocations {
     return this.#inForce(key).asMember.length > 0
   }
 
-  /** Whether the root revoked the delegate, and kept none of these certificates. All in hexadecimal. */
-  endsAll(delegate: string, certificates: readonly string[]): boolean {
+  /**
+   * Whether the root revoked the delegate, and certainly kept none of the key's certificates. Both in hexadecimal. If `keeps` has the delegate's own key,
+   * it has those of all kept members too. Otherwise, any id that is not that of a known revocation may be a certificate of this key.
+   */
+  endsCertificates(delegate: string, key: string): boolean {
     const keepsNone = ({ issuedAfter, delegatedBefore, kept }: Ending) =>
-      (issuedAfter ?? delegatedBefore) === undefined && !certificates.some((id) => kept.has(id))
+      (issuedAfter ?? delegatedBefore) === undefined &&
+      (kept.has(delegate) ? !kept.has(key) : kept.values().every((id) => this.#all.has(id)))
     return this.#ofSigned.get(delegate)?.some(keepsNone) ?? false
   }
 

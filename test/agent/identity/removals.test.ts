@@ -191,3 +191,17 @@ it('does not tell the root about what it has undone on purpose', () => {
   meet()
   expect(advice(root)).toEqual([])
 })
+
+it('a change that inherited a date far ahead is not repeated over what the root has assigned since the narrowing', () => {
+  const { root, gate, key, first, delegate, meet, label, labels } = makeNetwork()
+  const ahead = { key, scope: 'labels' as const, labels: {}, ends: { role: null }, issued: NOW + 50 * DAY }
+  gate.net.takeRevocation(
+    issueRevocation({ network: root.net.network, ...ahead, delegated: first.issued }, gate.key, first).bytes,
+  )
+  label(gate, { role: 'ci' })
+  delegate()
+  label(root, { role: 'dev' })
+  meet()
+  expect(labels()).toEqual({ role: 'dev' })
+  expect(advice(gate)).toEqual([])
+})

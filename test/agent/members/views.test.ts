@@ -426,7 +426,8 @@ describe('a name that has meant two keys', () => {
       const other = issueCertificate({ ...fields, subject: makeKey().publicKey, name: 'other' }, gate, delegation)
       issuer.names.note(net.id, [{ ...decoy, chain }])
       expect(() => views.keyOf(net, 'tv')).toThrow(usage)
-      issuer.revoke(net, { key: gate.publicKey, scope: 'member', keeps: [isKept ? chain : other] })
+      const unseen = issueCertificate({ ...fields, subject: decoy.key }, gate, delegation)
+      issuer.revoke(net, { key: gate.publicKey, scope: 'member', keeps: [isKept ? unseen : other] })
       if (isKept) expect(() => views.keyOf(net, 'tv')).toThrow(usage)
       else expect(views.keyOf(net, 'tv').key).toEqual(publicKey)
     },
