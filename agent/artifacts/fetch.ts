@@ -160,23 +160,21 @@ export async function fetchByRef(
       .find(cid.toString(), wanted)
       .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
     const known = kept && { name: kept.name, type: kept.type }
-    const fetchIn = async (network: string, isLast: boolean): Promise<FetchedArtifact> => {
-      try {
-        const isReusable = reusableIn(content, network, cid)
-        const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal)
-        return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
-      } catch (error) {
-        if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
-        if (!isLast) return await fetchIn(OPEN_NETWORK_ID, true)
-        const message = networks.withNames(error.message).replace(blobOf(cid).digest, cid.toString())
-        const next = `It was looked for in the network ${networks.localName(network)}. For another, add --network NAME.`
-        throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
-      }
-    }
-    const chosen = wanted ?? kept?.network ?? networkOfCopy(content, cid)
-    // It may be an earlier version of something private. Strangers are asked only if they list it, and only after the members.
-    const first = chosen ?? networks.byDefault()?.id ?? OPEN_NETWORK_ID
-    return await fetchIn(first, chosen !== undefined || !isListed || first === OPEN_NETWORK_ID)
+    // It may be an earlier version of something private, and a stranger's record must not lead the request out of the network.
+    const network =
+      wanted ?? kept?.network ?? networkOfCopy(content, cid) ?? networks.byDefault()?.id ?? OPEN_NETWORK_ID
+    const isReusable = reusableIn(content, network, cid)
+    const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal).catch((error) => {
+      if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+      const message = networks.withNames(error.message).replace(blobOf(cid).digest, cid.toString())
+      const isPublic = isListed && network !== OPEN_NETWORK_ID
+      const other = isPublic
+        ? 'Strangers list it: to fetch it from them, add --network open.'
+        : 'For another, add --network NAME.'
+      const next = `It was looked for in the network ${networks.localName(network)}. ${other}`
+      throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
+    })
+    return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
   }
   const entry = resolve()
   const { network, body, name } = entry
