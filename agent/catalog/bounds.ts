@@ -7,8 +7,8 @@
  *
  * In the open network anyone can generate keys and fill the store. Every publisher's share then shrinks, and publishers are
  * evicted in the order of a hash of their key that only this node can compute, regardless of arrival time. No key can rank well
- * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are connected
- * or whose content this node has fetched, are never evicted, and have first call on half of the store. Eviction is decided at once, and carried out row by row (`nextEvicted`).
+ * on every node, and evicted publishers stay out, so each sync does not bring them back. Favoured publishers, which are members, are connected
+ * or whose content this node has fetched, are never evicted, and have larger shares (shares.ts). Eviction is decided at once, and carried out row by row (`nextEvicted`).
  */
 import { createHash, randomBytes } from 'node:crypto'
 import { hexOf } from '../../protocols/hex.ts'
@@ -24,12 +24,11 @@ import {
 } from '../../protocols/records/record.ts'
 import { costOf, ROW_COST } from './cost.ts'
 import type { Load, RecordTables, Row, Shelf, Total } from './record-tables.ts'
+import { Shares, type Standings } from './shares.ts'
 
 /** Limits for the whole store. */
 export const PUBLISHERS_MAX = 10_000
 const TOTAL_COST_MAX = { general: 256 * 1024 * 1024, listings: 4 * 1024 * 1024 * 1024 }
-/** More than one publisher's records can cost in the open network, so that only the protocol's limits apply. */
-const SHARE_MAX = 128 * 1024 * 1024
 /** Limits per publisher. `live` excludes deletions and applies to this node only: the gap lets a deletion free room at once. */
 const LIMITS = {
   general: { count: PUBLISHER_RECORDS_MAX, live: PUBLISHER_RECORDS_MAX, bytes: PUBLISHER_SIZE_BYTES_MAX },
@@ -37,9 +36,6 @@ const LIMITS = {
 }
 /** Publishers are evicted in batches, because choosing them takes a full scan. */
 const DISMISSED = 625
-const FAVOURED_COST = TOTAL_COST_MAX.general / 2
-/** Shares shrink until the store is this far below its limit, because choosing them takes a full scan too. */
-const SHRUNK_COST = (15 / 16) * TOTAL_COST_MAX.general
 /** Reserved for this node's member record (a 2 KiB chain) and its presence (up to 4 KiB of addresses). */
 const RESERVED_BYTES = 10 * 1024
 /** No record is smaller than its signature, publisher and network. */
@@ -64,20 +60,19 @@ export class Bounds {
   readonly #leaving = new Map<string, Uint8Array>()
   /** Publishers that may have more than their share. */
   readonly #overShare = new Map<string, Uint8Array>()
-  /** The cost allowed per stranger. */
-  #share = SHARE_MAX
-  /** The least that is allowed per favoured publisher. It depends only on what the other favoured ones have. */
-  #favouredShare = SHARE_MAX
+  readonly #shares: Shares
 
   constructor(
     tables: RecordTables,
     own: Uint8Array,
-    { isClosed, isFavoured }: { isClosed: boolean; isFavoured: (publisher: Uint8Array) => boolean },
+    { isClosed, standings }: { isClosed: boolean; standings: Standings },
   ) {
     this.#tables = tables
     this.#own = own
     this.#isClosed = isClosed
-    this.isFavoured = isFavoured
+    const { isMember, wasOfUse, rangeOf } = standings
+    this.isFavoured = (publisher) => isMember(publisher) || wasOfUse(publisher) || rangeOf(publisher) !== undefined
+    this.#shares = new Shares(standings)
   }
 
   /** Why a record would be refused even though it is the newest; `held` is the row it would replace. */
@@ -140,7 +135,7 @@ export class Bounds {
   stored(publisher: Uint8Array): Uint8Array[] {
     if (this.#isClosed) return []
     this.#leaving.delete(hexOf(publisher))
-    if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#share = SHARE_MAX
+    if (this.#tables.totalCost('general') < TOTAL_COST_MAX.general / 4) this.#shares.reset()
     if (this.#exceedsShare(publisher)) this.#overShare.set(hexOf(publisher), Uint8Array.from(publisher))
     if (this.#tables.publisherCount - this.#leaving.size <= PUBLISHERS_MAX) return []
     const staying = this.#tables.publishers().filter((one) => !this.isLeaving(one))
@@ -169,16 +164,10 @@ export class Bounds {
       if (row) return row
       this.#leaving.delete(key)
     }
-    for (;;) {
-      for (const [key, publisher] of this.#overShare) {
-        const row = this.surplusOf(publisher, 'general')
-        if (row) return row
-        this.#overShare.delete(key)
-      }
-      if (!this.#isOverfull('general')) return undefined
-      this.#shrinkShares()
-      if (this.#overShare.size === 0) return undefined
-    }
+    const row = this.#nextOverShare()
+    if (row !== undefined || !this.#isOverfull('general')) return row
+    this.#shrinkShares()
+    return this.#nextOverShare()
   }
 
   /** Whether this node can publish the record without exceeding what other nodes keep. */
@@ -246,24 +235,24 @@ export class Bounds {
     return TOTAL_COST_MAX[shelf] / this.#tables.publisherCount
   }
 
-  #shrinkShares(): void {
-    const costFor = (publisher: Uint8Array) => this.#tables.total(publisher, 'general').cost
-    const others = this.#tables.publishers().filter((one) => !this.#isOwn(one))
-    const loads = others.map((one) => ({ one, cost: costFor(one), isFavoured: this.isFavoured(one) }))
-    const favoured = loads.flatMap(({ cost, isFavoured }) => (isFavoured ? [cost] : []))
-    this.#favouredShare = fairShare(favoured, FAVOURED_COST)
-    const kept = () => loads.reduce((sum, load) => sum + Math.min(load.cost, this.#shareOf(load.isFavoured)), 0)
-    while (costFor(this.#own) + kept() > SHRUNK_COST && this.#share > ROW_COST) this.#share /= 2
-    for (const { one, cost, isFavoured } of loads)
-      if (cost > this.#shareOf(isFavoured)) this.#overShare.set(hexOf(one), one)
+  #nextOverShare(): Row | undefined {
+    for (const [key, publisher] of this.#overShare) {
+      const row = this.surplusOf(publisher, 'general')
+      if (row) return row
+      this.#overShare.delete(key)
+    }
+    return undefined
   }
 
-  #shareOf(isFavoured: boolean): number {
-    return Math.max(this.#share, isFavoured ? this.#favouredShare : 0)
+  #shrinkShares(): void {
+    const holdingOf = (publisher: Uint8Array) => ({ publisher, cost: this.#tables.total(publisher, 'general').cost })
+    const others = this.#tables.publishers().filter((one) => !this.#isOwn(one))
+    const room = TOTAL_COST_MAX.general - holdingOf(this.#own).cost
+    for (const one of this.#shares.shrink(others.map(holdingOf), room)) this.#overShare.set(hexOf(one), one)
   }
 
   #exceedsShare(publisher: Uint8Array): boolean {
-    return this.#tables.total(publisher, 'general').cost > this.#share
+    return this.#tables.total(publisher, 'general').cost > this.#shares.least
   }
 
   /** Room for the records that this node must always be able to publish. */
@@ -274,8 +263,8 @@ export class Bounds {
   }
 
   #limitsOf(publisher: Uint8Array, shelf: Shelf): Load {
-    if (this.#share === SHARE_MAX || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
-    return { ...LIMITS[shelf], cost: this.#shareOf(this.isFavoured(publisher)) }
+    if (this.#shares.areUnlimited || this.#isOwn(publisher)) return { ...LIMITS[shelf], cost: Number.POSITIVE_INFINITY }
+    return { ...LIMITS[shelf], cost: this.#shares.of(publisher) }
   }
 
   /** 48 bits that no other node can predict. */
@@ -303,17 +292,6 @@ const PRESENCE = { kind: PRESENCE_KIND, name: PRESENCE_NAME }
 
 function fits({ count, bytes, cost }: Load, max: Load): boolean {
   return count <= max.count && bytes <= max.bytes && cost <= max.cost
-}
-
-/** The highest limit at which the costs together stay within the total. */
-function fairShare(costs: readonly number[], total: number): number {
-  let left = total
-  for (const [nth, cost] of costs.toSorted((a, b) => a - b).entries()) {
-    const share = left / (costs.length - nth)
-    if (cost > share) return share
-    left -= cost
-  }
-  return SHARE_MAX
 }
 
 function fullness(used: number, max: number, unit: string): Fullness {

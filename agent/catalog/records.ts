@@ -79,6 +79,10 @@ export type RecordsOptions = {
   admits?: (record: SignedRecord) => boolean
   /** Open network only: the address range of a publisher that is connected, or its peer id if it is a member. Connected publishers always get room. */
   groupOf?: (publisher: Uint8Array) => string | undefined
+  /** Open network only: the keys for which `groupOf` has an answer. */
+  connected?: () => readonly Uint8Array[]
+  /** Open network only: whether the publisher is in one of this node's closed networks. */
+  isMember?: (publisher: Uint8Array) => boolean
   /** Milliseconds since 1970. */
   now?: () => number
   log: Log
@@ -133,7 +137,12 @@ export class Records implements Disposable {
     this.#removal = new Chore(this.isClosed)
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
-      isFavoured: (publisher) => this.#used.has(publisher) || options.groupOf?.(publisher) !== undefined,
+      standings: {
+        isMember: options.isMember ?? (() => false),
+        wasOfUse: (publisher) => this.#used.has(publisher),
+        rangeOf: (publisher) => options.groupOf?.(publisher),
+        connected: options.connected ?? (() => []),
+      },
     })
     this.#writes = new StrangersWrites({
       isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),

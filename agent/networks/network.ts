@@ -15,7 +15,7 @@ import { Replicator } from '../catalog/replicator.ts'
 import type { Sources } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { NodeKey } from '../identity/node-key.ts'
-import { peerIdOf } from '../identity/peer-id.ts'
+import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { Topic } from '../mesh/gossip.ts'
 import type { Host } from '../mesh/host.ts'
@@ -93,12 +93,16 @@ export class Network {
   static async startOpen(
     { db, key, host, parts, log }: { db: Database; key: NodeKey; host: Host; parts: readonly NetworkHooks[]; log: Log },
     presence: PresenceOptions['body'],
+    isMember: (publisher: Uint8Array) => boolean,
     stack: AsyncDisposableStack,
   ): Promise<Network> {
     const { dht, pubsub, peerId: self } = host
     if (dht === undefined || pubsub === undefined) throw new Error('the open network is disabled on this host')
     const groupOf = (publisher: Uint8Array) => host.groupOf(peerIdOf(publisher))
-    const records = stack.use(new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, log }))
+    const connected = () => host.connected().flatMap((peerId) => publisherOf(peerId) ?? [])
+    const records = stack.use(
+      new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, connected, isMember, log }),
+    )
     const nodes = stack.use(new Nodes(records))
     const providers = stack.use(Providers.start({ dht, host, log }))
     const [id, name] = [OPEN_NETWORK_ID, OPEN_NETWORK_NAME]

@@ -58,7 +58,9 @@ export class RunningNetworks {
   async open(stack: AsyncDisposableStack): Promise<void> {
     const { admission, parts } = this.#options
     stack.defer(() => this.#close())
-    if (admission.isOpen) await this.#add((own) => Network.startOpen(this.#options, publicPresence(this.#options), own))
+    const isMember = (key: Uint8Array) => this.closed().some(({ members }) => members.isMember(key))
+    if (admission.isOpen)
+      await this.#add((own) => Network.startOpen(this.#options, publicPresence(this.#options), isMember, own))
     stack.defer(
       this.#memberships.onChange(({ id, what }) => {
         if (what === 'joined') this.#enqueue(() => this.#run(id))

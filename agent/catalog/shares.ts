@@ -1,0 +1,101 @@
+/**
+ * How much each publisher may keep in the open network's store, once it has been full. Members of this node's closed networks, publishers that were of
+ * use, and the address ranges of connected ones each divide a part of the store among themselves, so none of them can shrink another's share.
+ */
+import { hexOf } from '../../protocols/hex.ts'
+import { ROW_COST } from './cost.ts'
+
+/** More than one publisher's records can cost in the open network, so that only the protocol's limits apply. */
+const SHARE_MAX = 128 * 1024 * 1024
+/** Parts of the store. Strangers have the rest, and what these leave. */
+const PARTS = { member: 1 / 4, used: 1 / 8, connected: 1 / 8 }
+/** Shares shrink until the store is this far below its limit, because choosing them takes a full scan. */
+const SHRUNK = 15 / 16
+
+export type Standings = {
+  isMember(publisher: Uint8Array): boolean
+  wasOfUse(publisher: Uint8Array): boolean
+  /** The address range of a connected publisher. Too slow to ask of every publisher. */
+  rangeOf(publisher: Uint8Array): string | undefined
+  connected(): readonly Uint8Array[]
+}
+
+export type Holding = { readonly publisher: Uint8Array; readonly cost: number }
+
+export class Shares {
+  readonly #standings: Standings
+  /** Everybody may have this much. */
+  least = SHARE_MAX
+  #favoured = { member: SHARE_MAX, used: SHARE_MAX, range: SHARE_MAX }
+  /** The share of each publisher, in the ranges that had any at the last shrinking. */
+  #inRange = new Map<string, number>()
+
+  constructor(standings: Standings) {
+    this.#standings = standings
+  }
+
+  get areUnlimited(): boolean {
+    return this.least === SHARE_MAX
+  }
+
+  reset(): void {
+    this.least = SHARE_MAX
+  }
+
+  of(publisher: Uint8Array): number {
+    return Math.max(this.least, this.#reservedFor(publisher))
+  }
+
+  /** Makes the holdings fit in `room`. Returns the publishers that now have too much. */
+  shrink(holdings: readonly Holding[], room: number): Uint8Array[] {
+    const { isMember, wasOfUse, rangeOf } = this.#standings
+    const connected = new Set(this.#standings.connected().map(hexOf))
+    const tierOf = ({ publisher }: Holding) => {
+      if (isMember(publisher)) return 'member'
+      if (wasOfUse(publisher)) return 'used'
+      return connected.has(hexOf(publisher)) ? 'connected' : 'stranger'
+    }
+    const { member = [], used = [], connected: near = [] } = Object.groupBy(holdings, tierOf)
+    const costsOf = (some: readonly Holding[]) => some.map(({ cost }) => cost)
+    const ranges = Map.groupBy(near, ({ publisher }) => rangeOf(publisher) ?? '')
+    const rangeCosts = [...ranges.values()].map((some) => sum(costsOf(some)))
+    const range = fairShare(rangeCosts, PARTS.connected * room)
+    this.#favoured = {
+      member: fairShare(costsOf(member), PARTS.member * room),
+      used: fairShare(costsOf(used), PARTS.used * room),
+      range,
+    }
+    this.#inRange = new Map(
+      ranges.entries().map(([name, some]) => [name, Math.min(range, fairShare(costsOf(some), range))]),
+    )
+    const favoured = [...member, ...used, ...near]
+    const reserved = new Map(favoured.map((one) => [one, this.#reservedFor(one.publisher)]))
+    const shareOf = (one: Holding) => Math.max(this.least, reserved.get(one) ?? 0)
+    const kept = () => sum(holdings.map((one) => Math.min(one.cost, shareOf(one))))
+    while (kept() > SHRUNK * room && this.least > ROW_COST) this.least /= 2
+    return holdings.filter((one) => one.cost > shareOf(one)).map(({ publisher }) => publisher)
+  }
+
+  #reservedFor(publisher: Uint8Array): number {
+    const { isMember, wasOfUse, rangeOf } = this.#standings
+    if (isMember(publisher)) return this.#favoured.member
+    if (wasOfUse(publisher)) return this.#favoured.used
+    const range = rangeOf(publisher)
+    return range === undefined ? 0 : (this.#inRange.get(range) ?? this.#favoured.range)
+  }
+}
+
+/** The highest limit at which the costs together stay within the total. */
+function fairShare(costs: readonly number[], total: number): number {
+  let left = total
+  for (const [nth, cost] of costs.toSorted((a, b) => a - b).entries()) {
+    const share = left / (costs.length - nth)
+    if (cost > share) return share
+    left -= cost
+  }
+  return SHARE_MAX
+}
+
+function sum(costs: readonly number[]): number {
+  return costs.reduce((total, cost) => total + cost, 0)
+}
