@@ -11,7 +11,7 @@ import { isDeepStrictEqual } from 'node:util'
 import { hexOf } from '../../protocols/hex.ts'
 import { type Chain, type Delegation, excessIn, isLetInBy } from '../../protocols/membership/certificate.ts'
 import { ENDS_MAX, type LabelChanges, type Labels, mergeLabels, namedIn } from '../../protocols/membership/labels.ts'
-import { isKept, isSelfRevocation, KEPT_MAX, type Revocation } from '../../protocols/membership/revocation.ts'
+import { isKept, isSelfRevocation, KEPT_MAX, keptMark, type Revocation } from '../../protocols/membership/revocation.ts'
 import { SKEW_MS_MAX, sameBytes } from '../../protocols/membership/statement.ts'
 import { LABELS_MAX } from '../../protocols/membership/words.ts'
 import { AgentError } from '../error.ts'
@@ -129,7 +129,7 @@ export function exemptionsFor(membership: Membership, ended: Ended, known: Known
   // A node that has not seen a kept certificate needs the keys to tell whose names are free: see `endsCertificates`.
   const keys = kept.flatMap(({ statement }) => ('subject' in statement ? [statement.subject] : []))
   if (ended.limits === undefined && keys.length > 0 && ids.length + keys.length < EXEMPTED_MAX)
-    ids.push(ended.key, ...keys)
+    ids.push(...[ended.key, ...keys].map(keptMark))
   return { keeps: ids.length === 0 ? undefined : Buffer.concat(ids), removals }
 }
 
@@ -141,6 +141,11 @@ export function narrowingDate(membership: Membership, delegate: Uint8Array, now:
   const policies = membership.policies().filter(({ statement }) => sameBytes(statement.issuer, delegate))
   const dates = [...policies, ...membership.revocations.by(delegate)].map(({ statement }) => statement.issued)
   return dates.reduce((at, issued) => (issued > now + POLICY_AHEAD_MS_MAX ? at : Math.max(at, issued + 1)), now)
+}
+
+/** `delegated` for a change of labels. An inherited date can be beyond what a narrowing covers, and anyone could then attach the narrower delegation. */
+export function boundTo(delegation: Delegation | undefined, issued: number, now: number): number | undefined {
+  return issued > now + POLICY_AHEAD_MS_MAX ? delegation?.issued : undefined
 }
 
 /** `keeps` for a delegate's revocation of a key's certificates. @throws {AgentError} `limit` */

@@ -28,7 +28,7 @@ import { AgentError } from '../error.ts'
 import type { Database } from '../state/database.ts'
 import { rootFor, valid, way } from './authority.ts'
 import { copied, type Held, remaining, vouchersFor } from './copied-claims.ts'
-import { checkPolicySigner, keptByDelegate } from './exemptions.ts'
+import { boundTo, checkPolicySigner, keptByDelegate } from './exemptions.ts'
 import { FormerLabels } from './former-labels.ts'
 import { FormerNames } from './former-names.ts'
 import { GivenNames, type Named } from './given-names.ts'
@@ -503,8 +503,7 @@ export class Issuer {
       .find(({ statement }) => namedIn(statement)?.some((label) => Object.hasOwn(changes, label)) ?? true)
     const issued = this.#dateAfter(replaced?.statement.issued ?? 0, by.delegation?.notAfter)
     const ends = Object.fromEntries(Object.entries(changes).filter(([, value]) => value === null))
-    // An inherited date can be beyond what a narrowing covers (narrowingDate). Anyone could then attach the narrower delegation.
-    const delegated = issued > this.#now() + POLICY_AHEAD_MS_MAX ? by.delegation?.issued : undefined
+    const delegated = boundTo(by.delegation, issued, this.#now())
     this.#revoker.sign(membership, { key, scope: 'labels', labels: assignedBy(changes), ends, issued, delegated }, by)
   }
 

@@ -20,6 +20,7 @@ import { sameBytes } from '../../protocols/membership/statement.ts'
 import { reasonOf } from '../error.ts'
 import type { Log } from '../log.ts'
 import { type Database, durably, migrate } from '../state/database.ts'
+import { boundTo } from './exemptions.ts'
 import type { Membership } from './membership.ts'
 
 /** After this long, the user has decided against a lost removal: the warning ends, and a new delegation does not bring it back. */
@@ -113,7 +114,12 @@ export class Removals {
       for (const fields of again) {
         // As early as possible, so that later changes stay in force.
         const issued = Math.min(Math.max(fields.issued, earliest), by.delegation.notAfter - 1)
-        const revocation = issueRevocation({ ...fields, network: membership.network, issued }, by.signer, by.delegation)
+        const delegated = ends && boundTo(by.delegation, issued, this.#now())
+        const revocation = issueRevocation(
+          { ...fields, network: membership.network, issued, delegated },
+          by.signer,
+          by.delegation,
+        )
         this.noteOwn(membership, revocation)
         membership.takeRevocation(revocation.bytes, { isOwn: true })
         log.info({ scope: fields.scope }, 'removal.repeated')
@@ -167,7 +173,7 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
       })
       return { key, issuer, ends: undefined, again }
     }
-    const lost = lostLabels(labels, revocations.statedFor(key), revocations.narrowedAt(issuer))
+    const lost = lostLabels(labels, revocations.statedFor(key))
     if (lost.length === 0) return []
     const endsOf = (some: typeof lost) => Object.fromEntries(some.map(({ label, spared }) => [label, spared]))
     const again = [...Map.groupBy(lost, ({ issued }) => issued)].map(
@@ -177,16 +183,11 @@ function lostAmong(revocations: Revocations, noted: readonly Revocation[]): Lost
   })
 }
 
-/**
- * The last change to each label in `voided` (oldest first), unless a statement in force has since repeated it or assigned the label. One that inherited
- * a date far ahead counts as made at the narrowing, so that repeating it does not undo what has been assigned since.
- */
-function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[], narrowedAt: number) {
+/** The last change to each label in `voided` (oldest first), unless a statement in force has since repeated it or assigned the label. */
+function lostLabels(voided: readonly Revocation[], inForce: readonly Revocation[]) {
   const lost = new Map<string, { label: string; spared: string | null; issued: number }>()
-  for (const { ends, labels, delegated, ...statement } of voided.map(({ statement }) => statement)) {
-    const issued = delegated !== undefined && narrowedAt > 0 ? Math.min(narrowedAt, statement.issued) : statement.issued
+  for (const { ends, labels, issued } of voided.map(({ statement }) => statement))
     for (const [label, spared] of Object.entries({ ...ends, ...labels })) lost.set(label, { label, spared, issued })
-  }
   for (const { ends, labels = {}, issued } of inForce.map(({ statement }) => statement)) {
     // Without `ends`, it is about all labels.
     for (const label of ends === undefined ? lost.keys() : Object.keys({ ...ends, ...labels })) {

@@ -4,9 +4,10 @@
  * The effect of a set of revocations is independent of their order. Only the root can void a delegate's revocation, so two revocations can
  * never cancel each other.
  */
+import { hash } from 'node:crypto'
 import { z } from 'zod'
 import { WireError } from '../error.ts'
-import { hexOf } from '../hex.ts'
+import { fromHex, hexOf } from '../hex.ts'
 import {
   type Chain,
   type Delegation,
@@ -290,13 +291,14 @@ export class Revocations {
   }
 
   /**
-   * Whether the root revoked the delegate, and certainly kept none of the key's certificates. Both in hexadecimal. If `keeps` has the delegate's own key,
+   * Whether the root revoked the delegate, and certainly kept none of the key's certificates. Both in hexadecimal. If `keeps` has the delegate's own mark,
    * it has those of all kept members too. Otherwise, any id that is not that of a known revocation may be a certificate of this key.
    */
   endsCertificates(delegate: string, key: string): boolean {
+    const isMarked = (kept: Ending['kept'], one: string) => kept.has(hexOf(keptMark(fromHex(one))))
     const keepsNone = ({ issuedAfter, delegatedBefore, kept }: Ending) =>
       (issuedAfter ?? delegatedBefore) === undefined &&
-      (kept.has(delegate) ? !kept.has(key) : kept.values().every((id) => this.#all.has(id)))
+      (isMarked(kept, delegate) ? !isMarked(kept, key) : kept.values().every((id) => this.#all.has(id)))
     return this.#ofSigned.get(delegate)?.some(keepsNone) ?? false
   }
 
@@ -472,6 +474,11 @@ export function isKept({ statement: { keeps } }: Revocation, id: Uint8Array): bo
   return (
     keeps !== undefined && Buffer.from(keeps.buffer, keeps.byteOffset, keeps.byteLength).indexOf(id) % ID_BYTES === 0
   )
+}
+
+/** Stands for a kept member in the root's `keeps`, where the key itself means that a revocation of it was undone. */
+export function keptMark(key: Uint8Array): Uint8Array {
+  return hash('sha256', Buffer.concat([Buffer.from('undernet/kept/1\0'), key]), 'buffer')
 }
 
 /** Ranks the copies of one revocation. The root's needs no delegation. */

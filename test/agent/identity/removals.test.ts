@@ -192,16 +192,29 @@ it('does not tell the root about what it has undone on purpose', () => {
   expect(advice(root)).toEqual([])
 })
 
-it('a change that inherited a date far ahead is not repeated over what the root has assigned since the narrowing', () => {
-  const { root, gate, key, first, delegate, meet, label, labels } = makeNetwork()
+it('a removal of a label that is dated far ahead is repeated at that date, under the narrower delegation only', () => {
+  const { root, gate, key, delegate, meet, label, labels } = makeNetwork()
+  const rogue = makeKey()
+  const delegation = root.issuer.delegate(root.net, rogue.publicKey, {
+    may: ['issue', 'revoke'],
+    notAfter: NOW + 60 * DAY,
+  })
   const ahead = { key, scope: 'labels' as const, labels: {}, ends: { role: null }, issued: NOW + 50 * DAY }
-  gate.net.takeRevocation(
-    issueRevocation({ network: root.net.network, ...ahead, delegated: first.issued }, gate.key, first).bytes,
-  )
-  label(gate, { role: 'ci' })
-  delegate()
-  label(root, { role: 'dev' })
+  root.net.takeRevocation(issueRevocation({ network: root.net.network, ...ahead }, rogue, delegation).bytes)
+  label(root, { role: 'admin' })
   meet()
-  expect(labels()).toEqual({ role: 'dev' })
-  expect(advice(gate)).toEqual([])
+  label(gate, { role: null })
+  const narrower = delegate()
+  meet()
+  expect(labels()).toEqual({})
+  expect(root.net.revocations.labelsOf(key)?.delegated).toBe(narrower.issued)
+})
+
+it('a lost revocation is reported even if its member was kept', () => {
+  const { root, gate, key, meet, revoke } = makeNetwork()
+  const renewed = gate.issuer.issue(gate.net, { subject: key, name: 'thief', labels: {} })
+  revoke(gate)
+  root.issuer.revoke(root.net, { key: gate.key.publicKey, scope: 'member', keeps: [renewed] })
+  meet()
+  expect(advice(root)).toEqual([expect.stringContaining('agent member revoke')])
 })
