@@ -118,7 +118,12 @@ function running(program: readonly string[], flags: readonly string[], systemdVe
       comment: 'These hold the loopback ports while the agent is down.',
     },
     { key: 'ExecStart', value: [...program, 'start', ...flags].map(quoted).join(' ') },
-    { key: 'ExecReload', value: [...program, 'config', 'reload'].map(quoted).join(' ') },
+    {
+      key: 'ExecReload',
+      value: `+${[...program, 'config', 'reload'].map(quoted).join(' ')}`,
+      comment:
+        'As root, because an intruder could take over a process of its own user, which would lack the filter below.',
+    },
     { key: 'Environment', value: 'BOOT_ID=%b', comment: 'ProcSubset hides the boot id in /proc.' },
     { key: 'User', value: SERVICE_NAME },
     { key: 'Group', value: SERVICE_NAME },

@@ -76,3 +76,8 @@ describe('systemd', needs('systemd'), () => {
 it('denies io_uring, which would bypass the other filters', () => {
   expect(serviceUnit({ program: ['/x'] })).toMatch(/^SystemCallFilter=~.*@aio/m)
 })
+
+it('starts no second process of its user, which would lack the filter that the agent adds', () => {
+  const commands = serviceUnit({ program: ['/x'] }).match(/^Exec.*/gm)
+  expect(commands).toEqual(['ExecStart=/x start', 'ExecReload=+/x config reload'])
+})
