@@ -161,8 +161,7 @@ export async function fetchByRef(
       .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
     const known = kept && { name: kept.name, type: kept.type }
     // It may be an earlier version of something private, and a stranger's record must not lead the request out of the network.
-    const network =
-      wanted ?? kept?.network ?? networkOfCopy(content, cid) ?? networks.byDefault()?.id ?? OPEN_NETWORK_ID
+    const network = wanted ?? kept?.network ?? networkFor(cid, content, networks)
     const isReusable = reusableIn(content, network, cid)
     const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal).catch((error) => {
       if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
@@ -196,6 +195,15 @@ export async function fetchByRef(
   if (isCredited(ref, entry, catalogs.holders(entry.cid, network))) networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
+}
+
+/** @throws {AgentError} `usage` if the copy here is from strangers, who can have planted it to be asked for its parts, or to name private ones */
+function networkFor(cid: CID, content: LocalCopies, networks: FetchByRefDeps['networks']): string {
+  const [source, byDefault] = [networkOfCopy(content, cid), networks.byDefault()?.id]
+  if (source !== OPEN_NETWORK_ID || byDefault === undefined) return source ?? byDefault ?? OPEN_NETWORK_ID
+  throw new AgentError('usage', `this machine has ${cid.toString()} from the open network, and no member lists it`, {
+    next: `Add --network open to fetch it from strangers, or --network ${networks.localName(byDefault)} if you know that it is a member's.`,
+  })
 }
 
 /** A pin never stands in for a name, since its publisher may be revoked or a stranger. The user has to choose it by CID. */

@@ -118,7 +118,9 @@ it('takes no private file for a manifest that came in a stranger’s folder, eve
   await announce('more', planted.body)
   await user.json('get', 'dogs', '--network', 'open', '--to', user.state)
   await user.json('publish', join(user.state, 'dogs'), '--network', 'home')
-  await user.json('get', planted.body.cid.toString(), '--to', user.state)
+  const get = ['get', planted.body.cid.toString(), '--to', user.state]
+  expect((await user.run(...get)).stderr).toContain('Add --network open')
+  await user.json(...get, '--network', 'open')
   expect(stranger.asked.has(sha256(secret))).toBe(true)
 })
 

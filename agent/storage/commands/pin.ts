@@ -163,7 +163,7 @@ export function pinTable(
 
 function pinText({ name, type, pathCount, sizeBytes, network }: PinView): string {
   const paths = pathCount === undefined ? '' : `${count(pathCount, 'path')}, `
-  return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)})${network === OPEN ? '' : ` in ${printable(network)}`}`
+  return `${printable(name)} (${type}, ${paths}${showSize(sizeBytes)}) in ${network === OPEN ? 'the open network' : printable(network)}`
 }
 
 function ageText(time: string, nowMs: number): string {

@@ -49,10 +49,10 @@ notes  file       12 B      1     3 d  all
       },
     })
     expect(asked).toEqual([['hello', 'home']])
-    expect(made.out).toBe(`Pinned hello (nix, 51 paths, 219 MiB)\n  ${pin.cid}\n`)
+    expect(made.out).toBe(`Pinned hello (nix, 51 paths, 219 MiB) in the open network\n  ${pin.cid}\n`)
     expect(made.err).toContain('2 parts of it in the Nix store')
     expect((await ask(['unpin', 'apple/hello'], { unpin: async (ref) => ({ ...pin, name: ref }) })).out).toBe(
-      'No longer pinned: apple/hello (nix, 51 paths, 219 MiB)\n',
+      'No longer pinned: apple/hello (nix, 51 paths, 219 MiB) in the open network\n',
     )
     expect((await ask(['pins'], { pins: () => ({ pins: [] }) })).out).toMatch(/^Nothing is pinned. .*agent pin <ref>/)
   })
