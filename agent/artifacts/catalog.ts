@@ -1,5 +1,6 @@
 /** Artifacts in each network: the index of what everyone publishes, and this node's own publications. The Nix cache builds on it. */
 
+import { setImmediate as nextTurn } from 'node:timers/promises'
 import type { CID } from 'multiformats/cid'
 import type { Sources } from '../content/content.ts'
 import type { Content } from '../content/start.ts'
@@ -62,16 +63,20 @@ export function startCatalog(context: Context, { networks, content, paths }: Cat
     const leads = { chosen: chosen === undefined ? [] : [chosen], claimed: () => claimants(cid.toString(), id) }
     return networks.get(id)?.sources(cid.toString(), leads, signal) ?? []
   }
-  let crowded = { atMs: 0, lists: new Map<string, string[]>() }
-  /** Asked for each blob of an artifact, and strangers can list its CID thousands of times. The best of such a crowd are chosen only now and then. */
-  function claimants(cid: string, id: string): string[] {
+  let crowded = { atMs: 0, lists: new Map<string, Promise<string[]>>() }
+  let ranking: Promise<unknown> = Promise.resolve()
+  /**
+   * Asked for each blob of an artifact, and strangers can list its CID thousands of times. The best of such a crowd are chosen only now and then, and
+   * for one CID in each turn of the event loop.
+   */
+  function claimants(cid: string, id: string): string[] | Promise<string[]> {
     if (performance.now() - crowded.atMs > CROWD_MS_MAX) crowded = { atMs: performance.now(), lists: new Map() }
     const known = crowded.lists.get(`${id} ${cid}`)
     if (known !== undefined) return known
-    const holders = catalogs.holders(cid, id)
     const network = networks.get(id)
-    if (network === undefined || !artifacts.get(network)?.isListedMore(cid, CROWD)) return holders
-    const best = network.ranked(holders)
+    if (network === undefined || !artifacts.get(network)?.isListedMore(cid, CROWD)) return catalogs.holders(cid, id)
+    const best = ranking.then(() => nextTurn()).then(() => network.ranked(catalogs.holders(cid, id)))
+    ranking = best.catch(() => undefined)
     crowded.lists.set(`${id} ${cid}`, best)
     return best
   }

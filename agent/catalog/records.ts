@@ -146,7 +146,8 @@ export class Records implements Disposable {
     })
     this.#writes = new StrangersWrites({
       isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),
-      reserveOf: (publisher) => (this.#used.has(publisher) ? peerIdOf(publisher) : options.groupOf?.(publisher)),
+      reserveOf: (publisher) =>
+        this.#used.has(publisher) || options.isMember?.(publisher) ? peerIdOf(publisher) : options.groupOf?.(publisher),
       now: this.now,
       log: this.#log,
     })

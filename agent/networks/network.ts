@@ -15,7 +15,6 @@ import { Replicator } from '../catalog/replicator.ts'
 import type { Sources } from '../content/content.ts'
 import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { NodeKey } from '../identity/node-key.ts'
-import { peerIdOf, publisherOf } from '../identity/peer-id.ts'
 import type { Log } from '../log.ts'
 import { Topic } from '../mesh/gossip.ts'
 import type { Host } from '../mesh/host.ts'
@@ -23,6 +22,7 @@ import { Providers } from '../mesh/peering/providers.ts'
 import type { Streams } from '../mesh/streams.ts'
 import type { Database } from '../state/database.ts'
 import { OPEN_NETWORK_NAME } from './admission-control.ts'
+import { ConnectedKeys } from './connected-keys.ts'
 import { type PeerStandings, rankSources } from './source-ranks.ts'
 
 /** A provider that the DHT has not named by then is of no use to the waiting client. */
@@ -50,7 +50,7 @@ export type NetworkInit = Pick<
 > & { standings?: PeerStandings }
 
 /** Who may hold some content: the publishers that the user chose, and peers that claim to. `claimed` is called only if the former do not suffice. */
-export type Leads = { chosen?: readonly string[]; claimed: () => Iterable<string> }
+export type Leads = { chosen?: readonly string[]; claimed: () => Iterable<string> | Promise<Iterable<string>> }
 
 /** Why nobody in a network would see what this node publishes, and what to do about it. */
 export type PublishRefusal = { why: string; next: string }
@@ -98,8 +98,12 @@ export class Network {
   ): Promise<Network> {
     const { dht, pubsub, peerId: self } = host
     if (dht === undefined || pubsub === undefined) throw new Error('the open network is disabled on this host')
-    const groupOf = (publisher: Uint8Array) => host.groupOf(peerIdOf(publisher))
-    const connected = () => host.connected().flatMap((peerId) => publisherOf(peerId) ?? [])
+    const keys = new ConnectedKeys(() => host.connected())
+    const groupOf = (publisher: Uint8Array) => {
+      const peerId = keys.peerIdOf(publisher)
+      return peerId === undefined ? undefined : host.groupOf(peerId)
+    }
+    const connected = () => keys.list()
     const records = stack.use(
       new Records(db, { network: OPEN_NETWORK, signer: key, groupOf, connected, isMember, log }),
     )
@@ -158,7 +162,7 @@ export class Network {
     const seen = new Set([self])
     const isNew = (peerId: string) => !seen.has(peerId) && Boolean(seen.add(peerId))
     yield* chosen?.filter(isNew) ?? []
-    yield* this.ranked([...claimed(), ...(providers === undefined ? this.connected() : [])]).filter(isNew)
+    yield* this.ranked([...(await claimed()), ...(providers === undefined ? this.connected() : [])]).filter(isNew)
     if (providers === undefined) return
     const limited = withTimeout(PROVIDERS_MS_MAX, signal)
     try {
