@@ -12,6 +12,8 @@ import { type Database, durably, migrate } from '../state/database.ts'
 
 /** Per network. An issuer that invents members evicts old names instead of filling the disk, but none that this node or the root key assigned. */
 const NAMES_MAX = 100_000
+/** For each key and name. */
+const DELEGATES_MAX = 8
 
 /** Runs after the Networks and Issuer migrations, and imports the names of members already certified here. */
 const SCHEMA = [
@@ -46,7 +48,7 @@ const SCHEMA = [
 
 export type Named = { readonly key: Uint8Array; readonly name: string }
 export type Seen = Named & { readonly chain?: Chain }
-/** The delegates that all of a key's certificates with a name depend on, as hexadecimal words. */
+/** Each of a key's certificates with a name depends on one of `delegates`, which are hexadecimal words. If it is empty, one may not. */
 type Origin = { by_root: number; delegates: string }
 
 export class GivenNames {
@@ -132,13 +134,13 @@ export class GivenNames {
     return rows.map(({ key }) => fromHex(key as string))
   }
 
-  /** The keys, in hexadecimal, that have had the name only by certificates that ended with a delegate. */
+  /** The keys, in hexadecimal, that have had the name only by certificates that ended with their delegates. */
   orphansOf(network: string, name: string, revocations: Pick<Revocations, 'endsCertificates'>): ReadonlySet<string> {
     const rows = this.#db
       .prepare("SELECT key, delegates FROM given_names WHERE network = ? AND name = ? AND delegates != ''")
       .all(network, name) as { key: string; delegates: string }[]
     const orphans = rows.filter(({ key, delegates }) =>
-      wordsOf(delegates).some((one) => revocations.endsCertificates(one, key)),
+      wordsOf(delegates).every((one) => revocations.endsCertificates(one, key)),
     )
     return new Set(orphans.map(({ key }) => key))
   }
@@ -178,11 +180,13 @@ export class GivenNames {
 /** Adds a certificate to what is known about how a key got a name. */
 function originOf({ name, chain }: Seen, known: Origin | undefined): Origin {
   const by_root = Math.max(known?.by_root ?? 0, chain && isNamedByRoot(name, chain) ? 1 : 0)
-  if (chain === undefined) return { by_root, delegates: '' }
+  if (chain === undefined || known?.delegates === '') return { by_root, delegates: '' }
   const { statement, delegation } = chain
-  const issuers = [...(statement.renews ?? []), ...(delegation ? [statement] : [])].map(({ issuer }) => hexOf(issuer))
-  const delegates = known ? wordsOf(known.delegates).filter((one) => issuers.includes(one)) : issuers
-  return { by_root, delegates: delegates.join(' ') }
+  const seen = wordsOf(known?.delegates ?? '')
+  // A delegate can invent the earlier issuers, so they count only if this node has seen them sign.
+  const isRenewal = statement.renews?.some(({ issuer }) => seen.includes(hexOf(issuer)))
+  const delegates = isRenewal ? seen : delegation ? [...new Set([...seen, hexOf(statement.issuer)])] : []
+  return { by_root, delegates: delegates.length > DELEGATES_MAX ? '' : delegates.join(' ') }
 }
 
 function wordsOf(text: string): string[] {

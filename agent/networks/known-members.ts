@@ -308,7 +308,7 @@ export class KnownMembers {
 
   /**
    * The keys seen under a name. Only a revocation by the root key or by this node releases it: another delegate's may be part of the trick.
-   * It may be of the key itself, or of a delegate that all its certificates depend on, which can have invented thousands.
+   * It may be of the key itself, or of the delegates that certified it, which can have invented thousands.
    */
   #bearers(name: string): Uint8Array[] {
     const { id, self, revocations } = this.#membership

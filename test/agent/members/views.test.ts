@@ -433,6 +433,24 @@ describe('a name that has meant two keys', () => {
     },
   )
 
+  it('is released only by revoking all who were seen to sign, whoever they name as earlier issuers', () => {
+    const { net, issuer, views } = makeViews({ tv: publicKey })
+    const [key, puppet] = [makeKey().publicKey, makeKey()]
+    const renews = [{ issuer: puppet.publicKey, issued: NOW, delegated: NOW }]
+    const fields = { network: net.network, name: 'tv', labels: {}, issued: NOW, notBefore: NOW, notAfter: NOW + DAY }
+    const gates = [makeKey(), makeKey()]
+    for (const gate of gates) {
+      const delegation = issuer.delegate(net, gate.publicKey, { may: ['issue'], notAfter: NOW + DAY })
+      const chain = issueCertificate({ ...fields, subject: key, renews }, gate, delegation)
+      issuer.names.note(net.id, [{ key, name: 'tv', chain }])
+    }
+    for (const one of [puppet, ...gates]) {
+      expect(() => views.keyOf(net, 'tv')).toThrow(usage)
+      issuer.revoke(net, { key: one.publicKey, scope: 'member' })
+    }
+    expect(views.keyOf(net, 'tv').key).toEqual(publicKey)
+  })
+
   it('is noticed by a node that certified neither, until it assigns the name itself', () => {
     const { net, issuer, views } = makeViews({ tv: publicKey })
     issuer.names.note(net.id, [{ key: makeKey().publicKey, name: 'tv' }])
