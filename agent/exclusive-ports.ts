@@ -12,7 +12,7 @@ import type { Log } from './log.ts'
 const AF_INET = 2
 const SOCK = { stream: 1, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
 const SOL_SOCKET = 1
-const SO = { reuseAddress: 2, reusePort: 15, bindToDevice: 25 }
+const SO = { reuseAddress: 2, reusePort: 15 }
 /** As in Node. */
 const BACKLOG = 511
 const FIRST_UNPRIVILEGED_PORT = 1024
@@ -45,7 +45,7 @@ export async function listenExclusively(place: Place): Promise<number | undefine
 
 /**
  * On most kernels, any user can bind a listener's port at a multicast address, and connect from there with the source address 127.0.0.1.
- * A guard prevents that: it holds the port at all addresses of the loopback device.
+ * A guard prevents that: it holds the port at all other addresses.
  */
 export function needsGuard({ host, port }: Place): boolean {
   return host === '127.0.0.1' && port >= FIRST_UNPRIVILEGED_PORT
@@ -71,7 +71,7 @@ export async function guardPort(server: Server, fds: HttpAddress['fds'], log: Lo
     libc.set(listener, SO.reusePort, isOn) &&
     libc.set(guard, SO.reusePort, isOn) &&
     libc.set(guard, SO.reuseAddress, isOn)
-  if (!(share(true) && libc.confineToLoopback(guard) && libc.bind(guard, { host: '0.0.0.0', port })))
+  if (!(share(true) && libc.bind(guard, { host: '0.0.0.0', port })))
     log.warn({ port, reason: libc.error() }, 'ports.guard_failed')
   share(false)
   return stack
@@ -99,7 +99,6 @@ async function loadLibc() {
     error: () => getSystemErrorName(-koffi.errno()),
     socket: (): number => socket(AF_INET, SOCK.stream | SOCK.nonBlocking | SOCK.closeOnExec, 0),
     set: (fd: number, name: number, isOn: boolean) => setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+isOn), 4) === 0,
-    confineToLoopback: (fd: number) => setsockopt(fd, SOL_SOCKET, SO.bindToDevice, Buffer.from('lo'), 2) === 0,
     listen: (fd: number) => listen(fd, BACKLOG) === 0,
     bind(fd: number, { host, port }: Place) {
       const address = Buffer.alloc(16)
