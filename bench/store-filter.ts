@@ -273,6 +273,7 @@ class View implements Disposable {
       publisher: this.#records.publisher,
       isClosed: false,
       isFavoured: () => true,
+      tierOf: () => 0,
       get: () => undefined,
       list: () => [].values(),
       // As changes, because a list is loaded in the background.

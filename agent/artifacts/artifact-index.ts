@@ -52,7 +52,7 @@ const STEPS = [
   // Strangers can list one CID any number of times.
   `DROP INDEX artifacts_by_cid;
    CREATE INDEX artifacts_by_cid ON artifacts (cid, issued DESC, publisher);
-   CREATE INDEX artifacts_by_holder ON artifacts (cid, publisher, issued, expires);`,
+   CREATE INDEX artifacts_by_holder ON artifacts (cid, publisher, issued, expires, name);`,
 ]
 
 /** Identifies an artifact's record. */

@@ -154,8 +154,8 @@ export async function fetchByRef(
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
   // Content requested by hash verifies itself, so it needs no record. A stranger's is ignored: it could give the content any name or type.
-  const isListed = cid !== undefined && catalogs.holders(cid.toString(), wanted).length > 0
-  if (cid !== undefined && !(isListed && isKnown(resolve()))) {
+  const listed = cid && recordOf(cid, catalogs, wanted)
+  if (cid !== undefined && !(listed && isKnown(listed))) {
     const kept = content.pins
       .find(cid.toString(), wanted)
       .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
@@ -166,16 +166,16 @@ export async function fetchByRef(
     const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal).catch((error) => {
       if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
       const message = networks.withNames(error.message).replace(blobOf(cid).digest, cid.toString())
-      const isPublic = isListed && network !== OPEN_NETWORK_ID
+      const isPublic = network !== OPEN_NETWORK_ID && catalogs.holders(cid.toString(), wanted).length > 0
       const other = isPublic
-        ? 'Strangers list it: to fetch it from them, add --network open.'
+        ? 'It is listed in the open network: to fetch it from strangers, add --network open.'
         : 'For another, add --network NAME.'
       const next = `It was looked for in the network ${networks.localName(network)}. ${other}`
       throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
     })
     return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
   }
-  const entry = resolve()
+  const entry = listed ?? resolve()
   const { network, body, name } = entry
   const fail = (error: unknown): never => {
     throw error instanceof AgentError && !isCancelledByUser(error) ? explainFailure(error, entry, networks) : error
@@ -195,6 +195,15 @@ export async function fetchByRef(
   if (isCredited(ref, entry, catalogs.holders(entry.cid, network))) networks.get(network)?.records.noteUse(entry.peerId)
   const digests = digestsOf(body.cid, fetched, also)
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
+}
+
+function recordOf(cid: CID, catalogs: FetchByRefDeps['catalog']['catalogs'], network?: string): Artifact | undefined {
+  try {
+    return catalogs.resolve(cid.toString(), network)
+  } catch (error) {
+    if (error instanceof AgentError && error.code === 'not-found') return undefined
+    throw error
+  }
 }
 
 /** @throws {AgentError} `usage` if the copy here is from strangers, who can have planted it to be asked for its parts, or to name private ones */

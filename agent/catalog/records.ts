@@ -97,6 +97,7 @@ export class Records implements Disposable {
   readonly #writes: StrangersWrites
   readonly #signer: RecordSigner
   readonly #admits: (record: SignedRecord) => boolean
+  readonly #isMember: (publisher: Uint8Array) => boolean
   readonly #log: Log
   readonly #db: Database
   readonly #tables: RecordTables
@@ -128,6 +129,7 @@ export class Records implements Disposable {
     this.now = options.now ?? Date.now
     this.#signer = options.signer
     this.#admits = options.admits ?? (() => true)
+    this.#isMember = options.isMember ?? (() => false)
     this.#log = options.log
     this.#db = db
     this.isClosed = options.admits !== undefined
@@ -138,7 +140,7 @@ export class Records implements Disposable {
     this.#bounds = new Bounds(this.#tables, this.publisher, {
       isClosed: this.isClosed,
       standings: {
-        isMember: options.isMember ?? (() => false),
+        isMember: this.#isMember,
         wasOfUse: (publisher) => this.#used.has(publisher),
         rangeOf: (publisher) => options.groupOf?.(publisher),
         connected: options.connected ?? (() => []),
@@ -146,8 +148,7 @@ export class Records implements Disposable {
     })
     this.#writes = new StrangersWrites({
       isExempt: (publisher) => this.isClosed || isSame(publisher, this.publisher),
-      reserveOf: (publisher) =>
-        this.#used.has(publisher) || options.isMember?.(publisher) ? peerIdOf(publisher) : options.groupOf?.(publisher),
+      reserveOf: (publisher) => (this.tierOf(publisher) > 0 ? peerIdOf(publisher) : options.groupOf?.(publisher)),
       now: this.now,
       log: this.#log,
     })
@@ -340,6 +341,11 @@ export class Records implements Disposable {
   publishers(buckets: Uint8Array): PublisherDigest[] {
     this.#refresh()
     return this.#positions.publishers(buckets)
+  }
+
+  /** Orders the favoured ones in the open network: 2 for a member, 1 for one that has been of use, and 0 for the rest. */
+  tierOf(publisher: Uint8Array): number {
+    return this.#isMember(publisher) ? 2 : Number(this.#used.has(publisher))
   }
 
   /** Whether the publisher comes before strangers when room is short: it is a member, is connected, or has been of use. */

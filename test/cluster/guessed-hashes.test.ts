@@ -149,6 +149,7 @@ it('fetches an earlier version by its CID from a member, and names the policy on
   await until(async () => (await pi.run('get', artifact.cid, '--to', pi.state)).code === 0, {
     what: 'the first version',
   })
+  expect((await pi.run('history', artifact.cid)).stderr).toContain('no member shares')
   await user.json('deny', 'pi', 'content:fetch', '--yes')
   await publish('third')
   await expect

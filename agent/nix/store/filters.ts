@@ -60,7 +60,7 @@ type StoreOf = {
 }
 
 export type FiltersOptions = {
-  records: Pick<Records, 'network' | 'publisher' | 'isClosed' | 'isFavoured' | 'get' | 'list' | 'onChange'>
+  records: Pick<Records, 'network' | 'publisher' | 'isClosed' | 'isFavoured' | 'tierOf' | 'get' | 'list' | 'onChange'>
   peers: { onPeer(listener: (peerId: string) => void): () => void }
   nodes: Pick<Nodes, 'get'>
   /** Whether a publisher's paths are visible. Checked on every query, because policies change. */
@@ -184,7 +184,8 @@ export class Filters implements Disposable {
       if (this.#options.records.isFavoured(store.publisher)) favoured.push(store)
       else yield store
     }
-    yield* favoured.sort((a, b) => memoryOf(b) - memoryOf(a))
+    const tierOf = ({ publisher }: StoreOf) => this.#options.records.tierOf(publisher)
+    yield* favoured.sort((a, b) => tierOf(a) - tierOf(b) || memoryOf(b) - memoryOf(a))
   }
 
   #reloadLater(): void {
