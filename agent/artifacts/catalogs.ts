@@ -30,7 +30,7 @@ const SIMILAR_MAX = 50
 /** The artifacts of one network. */
 export type NetworkArtifacts = Pick<
   Artifacts,
-  'network' | 'search' | 'meanings' | 'open' | 'holders' | 'isPublisher' | 'candidates' | 'count' | 'own'
+  'shares' | 'network' | 'search' | 'meanings' | 'open' | 'holders' | 'isPublisher' | 'candidates' | 'count' | 'own'
 >
 
 type Joined = Pick<RunningNetworks, 'joined' | 'closed' | 'byDefault' | 'missingByDefault' | 'machineCalled'>
@@ -73,27 +73,33 @@ export class Catalogs {
 
   /**
    * Resolves a CID, a name or `publisher/name`. Among records of the same content it prefers this node's own, then one in a closed network (so that
-   * strangers do not learn what is requested), then a member's, then the newest. Case matters only if a name matches exactly.
+   * strangers do not learn what is requested), then a member's, then the newest. Without a network, a CID means this node's own records
+   * and those of the default network. Case matters only if a name matches exactly.
    *
    * @throws {AgentError} `not-found`, also when only strangers use the name or CID and the open network was not specified; `usage` when it is ambiguous.
    */
   resolve(ref: string, network?: string, by: SettledBy = 'content'): Artifact {
     const byDefault = this.#joined.byDefault()
     const isExact = network !== undefined || byDefault === undefined
-    const isCid = cidOf(ref) !== undefined
+    const cid = cidOf(ref)
+    const isCid = cid !== undefined
     const at = ref.lastIndexOf('/') + 1
     // The publisher is settled first, whoever has the artifact.
     const peerId = isExact || at === 0 ? undefined : this.#joined.machineCalled(ref.slice(0, at - 1))
     const isByPublisher = (one: Meaning) => peerId === undefined || peerIdOf(one.publisher) === peerId
-    const isBare = !isExact && !isCid && at === 0
+    const isBare = !isExact && at === 0
     const places = [OPEN_NETWORK_ID, byDefault?.id]
     const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) =>
-      isExact || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
+      isExact || (isCid && one.isOwn) || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
     const lookUp = (spelled: string) => this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(spelled))
     // Strangers can list a member's CID so often that reading their records takes long.
-    const inClosed = isCid ? this.#of(network).filter(({ artifacts }) => artifacts.network !== OPEN_NETWORK_ID) : []
-    const listed = inClosed.flatMap(({ artifacts }) => artifacts.meanings(ref))
-    const all = listed.length > 0 ? listed : lookUp(ref)
+    const isNear = ({ artifacts }: Entry) => artifacts.network === byDefault?.id || artifacts.shares(cid ?? '')
+    const near = isCid
+      ? this.#of(network)
+          .filter(isNear)
+          .flatMap(({ artifacts }) => artifacts.meanings(ref))
+      : []
+    const all = near.length > 0 ? near : lookUp(ref)
     let meanings = all.filter(counts).filter(isByPublisher)
     if (meanings.length === 0) {
       const name = ref.slice(at).toLowerCase()

@@ -161,6 +161,21 @@ describe('several networks', () => {
     expect(all.catalogs.resolve('hello')).toMatchObject({ isOwn: true, network: all.open.network })
   })
 
+  it('mean by a CID the default network or this node’s own record, whatever another network lists', () => {
+    using all = makeCatalogs()
+    const { catalogs, home, open } = all
+    const network = new Uint8Array(32).fill(8)
+    using work = makeStore({ network, key: me })
+    catalogs.add('work', new Artifacts({ db: work.db, records: work.records, nodes: new Nodes(work.records) }))
+    const cid = body('2').cid.toString()
+    work.records.accept(recordBy(alice, { network, kind: ARTIFACT_KIND, name: 'decoy', body: body('2') }).bytes)
+    expect(() => catalogs.resolve(cid)).toThrow(expect.objectContaining({ code: 'not-found' }))
+    home.hear('real', body('2'))
+    expect(catalogs.resolve(cid).name).toBe('real')
+    open.artifacts.announce('mine', body('2'))
+    expect(catalogs.resolve(cid).name).toBe('mine')
+  })
+
   it('prefer a member’s record in the open network to a stranger’s copy of it', () => {
     using all = makeCatalogs()
     for (const key of [ephemeralNodeKey(), alice, ephemeralNodeKey()]) {
