@@ -100,6 +100,8 @@ export class Catalogs {
           .flatMap(({ artifacts }) => artifacts.meanings(ref))
       : []
     const all = near.length > 0 ? near : lookUp(ref)
+    const closed = this.#joined.closed()
+    const isByMember = (one: Meaning) => closed.some(({ members }) => members.isMember(one.publisher))
     let meanings = all.filter(counts).filter(isByPublisher)
     if (meanings.length === 0) {
       const name = ref.slice(at).toLowerCase()
@@ -115,12 +117,11 @@ export class Catalogs {
       if (meanings.length === 0) {
         const has = ({ id }: { id: string }) => all.some((one) => one.network === id)
         const missing = isBare ? this.#joined.missingByDefault(`artifact ${ref}`, has) : undefined
-        throw missing ?? (all.some(isFromStranger) ? strangersOnly(ref) : this.#unknown(ref, names))
+        const inOpen = all.filter(isFromStranger)
+        throw missing ?? (inOpen.length > 0 ? openOnly(ref, inOpen.some(isByMember)) : this.#unknown(ref, names))
       }
     }
-    const closed = this.#joined.closed()
-    const rankOf = (one: Meaning) =>
-      one.network !== OPEN_NETWORK_ID ? 0 : closed.some(({ members }) => members.isMember(one.publisher)) ? 1 : 2
+    const rankOf = (one: Meaning) => (one.network !== OPEN_NETWORK_ID ? 0 : isByMember(one) ? 1 : 2)
     meanings.sort((a, b) => rankOf(a) - rankOf(b) || b.issued - a.issued)
     const areSeveral = new Set(meanings.map((one) => one.network)).size > 1
     const meant = theOne(ref, meanings, by, areSeveral ? (one) => this.#networks.get(one.network)?.name : undefined)
@@ -208,8 +209,11 @@ function isFromStranger({ network, isOwn }: Pick<Meaning, 'network' | 'isOwn'>):
   return network === OPEN_NETWORK_ID && !isOwn
 }
 
-function strangersOnly(ref: string): AgentError {
-  return new AgentError('not-found', `no member shares ${ref}; strangers do, in the open network`, {
+function openOnly(ref: string, isByMember: boolean): AgentError {
+  const message = isByMember
+    ? `${ref} is shared only in the open network`
+    : `no member shares ${ref}; strangers do, in the open network`
+  return new AgentError('not-found', message, {
     next: `\`agent show ${ref} --network open\` shows who, and \`agent get ${ref} --network open\` fetches it.`,
   })
 }

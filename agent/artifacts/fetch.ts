@@ -210,8 +210,8 @@ function recordOf(cid: CID, catalogs: FetchByRefDeps['catalog']['catalogs'], net
 function networkFor(cid: CID, content: LocalCopies, networks: FetchByRefDeps['networks']): string {
   const [source, byDefault] = [networkOfCopy(content, cid), networks.byDefault()?.id]
   if (source !== OPEN_NETWORK_ID || byDefault === undefined) return source ?? byDefault ?? OPEN_NETWORK_ID
-  throw new AgentError('usage', `this machine has ${cid.toString()} from the open network, and no member lists it`, {
-    next: `Add --network open to fetch it from strangers, or --network ${networks.localName(byDefault)} if you know that it is a member's.`,
+  throw new AgentError('usage', `this machine has ${cid.toString()} from the open network, where anybody can publish`, {
+    next: `Add --network open to fetch it there, or --network ${networks.localName(byDefault)} if you know that it is private.`,
   })
 }
 

@@ -62,7 +62,8 @@ export class NetworkContent {
       content.blobs.index.notes.name(digest, what)
     } catch (cause) {
       if (!(cause instanceof AgentError) || cause.code === 'cancelled') throw cause
-      const { code, message, next = `\`agent show ${cid.toString()}\` shows who has it.` } = cause
+      const show = `agent show ${cid.toString()} --network ${this.network.name}`
+      const { code, message, next = `\`${show}\` shows who has it.` } = cause
       throw new AgentError(code, `cannot fetch ${what}: ${networks.withNames(message)}`, { cause, next })
     }
   }

@@ -140,12 +140,12 @@ describe('several networks', () => {
     )
     const next = expect.stringContaining('`agent get holidays --network open`')
     expect(() => catalogs.resolve('holidays')).toThrow(expect.objectContaining({ code: 'not-found', next }))
-    expect(() => catalogs.resolve(`${alice.peerId}/holidays`)).toThrow(/strangers do/)
+    expect(() => catalogs.resolve(`${alice.peerId}/holidays`)).toThrow(/only in the open network/)
     expect(catalogs.resolve('holidays', open.network).cid).toBe(body('2').cid.toString())
-    expect(() => catalogs.resolve(body('2').cid.toString())).toThrow(/strangers do/)
+    expect(() => catalogs.resolve(body('2').cid.toString())).toThrow(/only in the open network/)
     expect(catalogs.resolve(body('2').cid.toString(), open.network).name).toBe('holidays')
     catalogs.remove(home.network)
-    expect(() => catalogs.resolve('holidays')).toThrow(/strangers do/)
+    expect(() => catalogs.resolve('holidays')).toThrow(/only in the open network/)
   })
 
   it('mean what anybody shares on a node that is in the open network only', () => {
