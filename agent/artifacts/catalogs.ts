@@ -82,7 +82,6 @@ export class Catalogs {
     const byDefault = this.#joined.byDefault()
     const isExact = network !== undefined || byDefault === undefined
     const cid = cidOf(ref)
-    const isCid = cid !== undefined
     const at = ref.lastIndexOf('/') + 1
     // The publisher is settled first, whoever has the artifact.
     const peerId = isExact || at === 0 ? undefined : this.#joined.machineCalled(ref.slice(0, at - 1))
@@ -90,15 +89,9 @@ export class Catalogs {
     const isBare = !isExact && at === 0
     const places = [OPEN_NETWORK_ID, byDefault?.id]
     const counts = (one: Pick<Meaning, 'network' | 'isOwn'>) =>
-      isExact || (isCid && one.isOwn) || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
+      isExact || (cid !== undefined && one.isOwn) || (!isFromStranger(one) && (!isBare || places.includes(one.network)))
     const lookUp = (spelled: string) => this.#of(network).flatMap(({ artifacts }) => artifacts.meanings(spelled))
-    // Strangers can list a member's CID so often that reading their records takes long.
-    const isNear = ({ artifacts }: Entry) => artifacts.network === byDefault?.id || artifacts.shares(cid ?? '')
-    const near = isCid
-      ? this.#of(network)
-          .filter(isNear)
-          .flatMap(({ artifacts }) => artifacts.meanings(ref))
-      : []
+    const near = cid === undefined ? [] : this.#nearMeanings(cid, network)
     const all = near.length > 0 ? near : lookUp(ref)
     const closed = this.#joined.closed()
     const isByMember = (one: Meaning) => closed.some(({ members }) => members.isMember(one.publisher))
@@ -106,7 +99,7 @@ export class Catalogs {
     if (meanings.length === 0) {
       const name = ref.slice(at).toLowerCase()
       // A CID in another case is another CID, or none.
-      const isName = name !== '' && !isCid
+      const isName = name !== '' && cid === undefined
       const similar = isName ? this.search(name, SIMILAR_MAX, network).artifacts.filter(counts) : []
       const names = [...new Set(similar.map((one) => one.name))]
       meanings = names
@@ -174,6 +167,14 @@ export class Catalogs {
     return new AgentError(unknown.code, unknown.message, {
       next: `To name the network, write \`${name} --network ${network}\`.`,
     })
+  }
+
+  /** In the default network, and in those where this node shares the CID. Strangers can list it so often that reading their records takes long. */
+  #nearMeanings(cid: string, network: string | undefined): Meaning[] {
+    const byDefault = this.#joined.byDefault()?.id
+    return this.#of(network)
+      .filter(({ artifacts }) => artifacts.network === byDefault || artifacts.shares(cid))
+      .flatMap(({ artifacts }) => artifacts.meanings(cid))
   }
 
   #of(network: string | undefined): Entry[] {
