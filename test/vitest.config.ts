@@ -32,7 +32,7 @@ const LONG = [
   // Large transfers, and waits for their timeouts.
   'test/agent/content/{whole-blobs,swarm,gc,bulk,silence}.test.ts',
   'test/cluster/{files,storage,bulk,restic}.test.ts',
-  'test/lab/{content-failures,nix-agents,nix-liars}.test.ts',
+  'test/lab/{content-failures,nix-agents,nix-liars,nix-upstream,oci-mesh}.test.ts',
   // Finding peers, and the ways between them.
   'test/agent/catalog/replicator.test.ts',
   'test/agent/mesh/{quic,dht-table,quick-channel,puncher}.test.ts',
