@@ -13,11 +13,11 @@ const PARTS = { member: 1 / 4, used: 1 / 8, connected: 1 / 8 }
 const SHRUNK = 15 / 16
 
 export type Standings = {
-  isMember(publisher: Uint8Array): boolean
-  wasOfUse(publisher: Uint8Array): boolean
+  isMember: (publisher: Uint8Array) => boolean
+  wasOfUse: (publisher: Uint8Array) => boolean
   /** The address range of a connected publisher. Too slow to ask of every publisher. */
-  rangeOf(publisher: Uint8Array): string | undefined
-  connected(): readonly Uint8Array[]
+  rangeOf: (publisher: Uint8Array) => string | undefined
+  connected: () => readonly Uint8Array[]
 }
 
 export type Holding = { readonly publisher: Uint8Array; readonly cost: number }
