@@ -42,6 +42,9 @@ const LONG = [
   // Containers and volumes.
   'test/cluster/{run,run-content,compose,failover,vpc}.test.ts',
   'test/lab/{volumes,volume-apps,vpc-addresses}.test.ts',
+  // Whole days of use.
+  'test/cluster/{household,team-day,ways-in,folders,root-key,run-examples}.test.ts',
+  'test/lab/nix-store-share.test.ts',
   // Every page and every command, and the Nix package.
   'test/agent/cli/process.test.ts',
   'test/lab/{dashboard,examples,nix-package}.test.ts',
