@@ -181,10 +181,8 @@ async function ports({ first }: Machines): Promise<string> {
   await first.does('systemctl', 'kill', '-s', 'KILL', UNIT)
   same(await get(), 0)
   await first.does('systemctl', 'stop', UNIT)
-  same(
-    [await property(first, 'ActiveState'), await get(), await property(first, 'ActiveState')],
-    ['inactive', 0, 'active'],
-  )
+  // It answers a moment before it tells systemd that it is ready, so only the answer shows that it has started.
+  same([await property(first, 'ActiveState'), await get()], ['inactive', 0])
   await first.does('systemctl', 'mask', '--runtime', '--now', UNIT)
   same([(await get()) === 0, await property(first, 'ActiveState')], [false, 'inactive'])
   await first.does('systemctl', 'unmask', '--runtime', UNIT)
