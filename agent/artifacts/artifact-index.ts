@@ -16,6 +16,8 @@ export const ROWS_MAX = 1_000
 const PATH_ROWS_MAX = 2_048
 /** Signing keys reported per publisher, who may name another in each artifact. Only the first few are trusted. */
 const SIGNERS_MAX = 8
+/** Choosing among more than ROWS_MAX rows of one CID reads them all, so the choice is remembered: for this long, and for this many CIDs. */
+const CROWDS = { msMax: 60_000, max: 64 }
 const AES_BLOCK_BYTES = 16
 /** Search weights of name, description, type and publisher. */
 const WEIGHTS = '10, 3, 1, 2'
@@ -73,7 +75,10 @@ export class ArtifactIndex {
   readonly #vocabulary: Vocabulary
   readonly #pathKey: Uint8Array
   readonly #prepared = new Map<string, StatementSync>()
+  readonly #isFavoured: PublisherFilter
   readonly #mayPublish: PublisherFilter | undefined
+  /** Publishers in hex, by CID, the best last. Only in the open network, where no policy can hide one. */
+  #crowds = { at: 0, lists: new Map<string, Set<string>>() }
   /** Results of `mayPublish`, cached for the current query. */
   readonly #verdicts = new Map<string, boolean>()
   /** SQL condition for visible rows: unexpired, and from an allowed publisher. */
@@ -81,6 +86,7 @@ export class ArtifactIndex {
 
   constructor(db: Database, isFavoured: PublisherFilter, mayPublish?: PublisherFilter) {
     this.#db = db
+    this.#isFavoured = isFavoured
     this.#mayPublish = mayPublish
     migrate(db, 'artifacts', STEPS)
     this.#pathKey = (db.prepare('SELECT key FROM artifact_path_key').get() as { key: Uint8Array }).key
@@ -119,6 +125,11 @@ export class ArtifactIndex {
       'INSERT INTO artifact_words (rowid, name, description, type, publisher) VALUES (?, ?, ?, ?, ?)',
     ).run(lastInsertRowid, name, text, body.type, publisherWords)
     if (body.type === 'nix') this.#addPaths(Number(lastInsertRowid), body)
+    const crowd = this.#crowds.lists.get(body.cid.toString())
+    if (crowd === undefined || !this.#isFavoured(publisher)) return
+    crowd.delete(hexOf(publisher))
+    crowd.add(hexOf(publisher))
+    if (crowd.size > ROWS_MAX) crowd.delete(crowd.values().next().value ?? '')
   }
 
   /** Indexes the store paths of artifacts that an older agent stored. */
@@ -210,9 +221,21 @@ export class ArtifactIndex {
     return this.#found('publisher = $publisher AND name = $name', { publisher, name, now })
   }
 
-  /** Each once, however many names it has for the content. Favoured ones come first. */
+  /** Each once, however many names it has for the content. Favoured ones come first. Of a crowd, some may have withdrawn it (CROWDS). */
   publishersOf(cid: string, now: number): Uint8Array[] {
-    return this.#newestOfEach(cid, now, 'TRUE').map(({ publisher }) => publisher)
+    if (Math.abs(now - this.#crowds.at) > CROWDS.msMax) this.#crowds = { at: now, lists: new Map() }
+    const { lists } = this.#crowds
+    const known = lists.get(cid)
+    if (known !== undefined) return [...known].reverse().map((hex) => Buffer.from(hex, 'hex'))
+    this.#verdicts.clear()
+    const sql = `
+      WITH newest AS MATERIALIZED (
+        SELECT publisher, max(issued) AS issued FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY publisher
+      ) SELECT publisher FROM newest ORDER BY isFavoured(publisher) DESC, issued DESC, publisher LIMIT ${ROWS_MAX}`
+    const publishers = (this.#statement(sql).all({ cid, now }) as ArtifactKey[]).map(({ publisher }) => publisher)
+    if (this.#mayPublish === undefined && lists.size < CROWDS.max && this.hasMoreRows(cid, ROWS_MAX))
+      lists.set(cid, new Set(publishers.map(hexOf).reverse()))
+    return publishers
   }
 
   hasMoreRows(cid: string, count: number): boolean {
@@ -224,8 +247,9 @@ export class ArtifactIndex {
     const rows = this.#found('cid = $cid', { cid, now })
     if (rows.length < ROWS_MAX) return rows
     const seen = new Set(rows.map(({ publisher }) => hexOf(publisher)))
-    const favoured = this.#newestOfEach(cid, now, 'isFavoured(publisher)')
-    return [...rows, ...favoured.filter(({ publisher }) => !seen.has(hexOf(publisher)))]
+    const favoured = this.publishersOf(cid, now).filter((one) => this.#isFavoured(one) && !seen.has(hexOf(one)))
+    const newest = `cid = $cid AND publisher = $publisher AND ${this.#isFound} ORDER BY issued DESC LIMIT 1`
+    return [...rows, ...favoured.flatMap((publisher) => this.#rows(newest, { cid, publisher, now }))]
   }
 
   /** Counts live artifacts, for one publisher and in total. */
@@ -271,15 +295,6 @@ export class ArtifactIndex {
           FROM (${found})
       ) WHERE nth = 1 ORDER BY ${hasFirst ? 'publisher = $preferred DESC,' : ''} name = $typed DESC, rank, issued DESC, name LIMIT $limit`
     return this.#statement(sql).all({ query, limit, now, preferred, typed: typed.trim() }) as ArtifactRow[]
-  }
-
-  #newestOfEach(cid: string, now: number, having: string): ArtifactRow[] {
-    this.#verdicts.clear()
-    const sql = `
-      WITH newest AS MATERIALIZED (
-        SELECT publisher, name, cid, max(issued) AS issued, expires FROM artifacts WHERE cid = $cid AND ${this.#isFound} GROUP BY publisher
-      ) SELECT * FROM newest WHERE ${having} ORDER BY isFavoured(publisher) DESC, issued DESC, publisher LIMIT ${ROWS_MAX}`
-    return this.#statement(sql).all({ cid, now }) as ArtifactRow[]
   }
 
   #addPaths(artifact: number, { paths, signer }: NixArtifactBody): void {

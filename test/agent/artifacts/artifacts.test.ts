@@ -301,6 +301,29 @@ describe('searching', () => {
     expect(artifacts.meanings(String(body.cid)).map(({ name }) => name)).toContain('real')
   })
 
+  it('reads a crowd for one CID once, and still follows what a connected publisher does', () => {
+    const groupOf = vi.fn((key: Uint8Array) => (Buffer.compare(key, alice.publicKey) === 0 ? 'lan' : undefined))
+    const store = makeStore({ groupOf })
+    using artifacts = new Artifacts({ ...store, nodes: new Nodes(store.records) })
+    const body = fileBody('1')
+    const names = () => artifacts.meanings(String(body.cid)).map(({ name }) => name)
+    store.records.accept(recordBy(bob, { kind: ARTIFACT_KIND, name: 'first', body }).bytes)
+    store.db.exec(`WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000)
+      INSERT INTO artifacts (publisher, name, cid, type, issued, expires)
+        SELECT randomblob(32), 'decoy', cid, type, issued + i, expires FROM n, artifacts WHERE name = 'first'`)
+    names()
+    groupOf.mockClear()
+    expect(artifacts.holders(String(body.cid))).toHaveLength(ROWS_MAX)
+    expect(groupOf).not.toHaveBeenCalled()
+    store.records.accept(recordBy(alice, { kind: ARTIFACT_KIND, name: 'real', body }).bytes)
+    expect(artifacts.holders(String(body.cid))[0]).toBe(alice.peerId)
+    expect(names()).toContain('real')
+    store.records.accept(
+      recordBy(alice, { kind: ARTIFACT_KIND, name: 'real', body: fileBody('2'), seq: START_MS + 1 }).bytes,
+    )
+    expect(names()).not.toContain('real')
+  })
+
   it('forgets what expired, was taken back, or was crowded out', () => {
     using view = makeView()
     view.hear(alice, 'a', fileBody('1'), 1)
