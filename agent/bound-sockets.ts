@@ -5,10 +5,12 @@ import { AgentError, reasonOf } from './error.ts'
 
 /** Below /proc/self they can be read even where the rest of /proc is hidden. */
 const TABLES = { tcp: ['tcp', 'tcp6'], udp: ['udp', 'udp6'] } as const
-/** A line: the local address, the other end, state, user and inode. */
-const LINE_PATTERN = /^ *\d+: ([0-9A-F]+):([0-9A-F]{4}) \S+ (\S\S) \S+ \S+ \S+ +(\d+) +\d+ (\d+) /gm
+/** A line: the local address and port, the other end's address, state, user and inode. */
+const LINE_PATTERN = /^ *\d+: ([0-9A-F]+):([0-9A-F]{4}) ([0-9A-F]+):\S+ (\S\S) \S+ \S+ \S+ +(\d+) +\d+ (\d+) /gm
 /** LISTEN for TCP, and for UDP a socket that is not connected. */
 const OPEN = { tcp: '0A', udp: '07' }
+const SYN_SENT = '02'
+const LOOPBACK_PATTERN = /^((0{16}FFFF0000)?.{6}7F|0{24}01000000)$/
 /** Bound to all addresses of this machine. */
 const ALL_PATTERN = /^0+$/
 /** The prefix of an IPv4 address on an IPv6 socket, as Java binds it. */
@@ -18,11 +20,29 @@ export type Protocol = keyof typeof TABLES
 export type BoundSocket = { protocol: Protocol; address: string; port: number; uid: number; inode: string }
 
 export function boundSockets(protocol: Protocol): BoundSocket[] {
+  return socketsIn(protocol, (state) => state === OPEN[protocol])
+}
+
+/** Sockets that are connecting to loopback. From a listener's port, they wait to intercept its clients: see exclusive-ports.ts. */
+export function connectingToLoopback(): BoundSocket[] {
+  return socketsIn('tcp', (state, to) => state === SYN_SENT && LOOPBACK_PATTERN.test(to))
+}
+
+function socketsIn(protocol: Protocol, isWanted: (state: string, to: string) => boolean): BoundSocket[] {
   return TABLES[protocol].flatMap((table) =>
-    [...readTable(table).matchAll(LINE_PATTERN)].flatMap(([, address = '', port = '', state, uid, inode = '']) =>
-      state === OPEN[protocol] ? [{ protocol, address, port: Number.parseInt(port, 16), uid: Number(uid), inode }] : [],
+    [...readTable(table).matchAll(LINE_PATTERN)].flatMap(
+      ([, address = '', port = '', to = '', state = '', uid, inode = '']) =>
+        isWanted(state, to) ? [{ protocol, address, port: Number.parseInt(port, 16), uid: Number(uid), inode }] : [],
     ),
   )
+}
+
+/** What to tell the user about one of `connectingToLoopback`. */
+export function interception({ port, uid }: BoundSocket): { message: string; next: string } {
+  return {
+    message: `a program of user ${userName(uid)} is set up to intercept connections to port ${port} on loopback`,
+    next: `Find it with \`sudo ss -tnp 'sport = :${port}'\`, stop it, and reboot. Do not trust what came from that port.`,
+  }
 }
 
 /** Those that a process holds. */

@@ -12,7 +12,14 @@ import { diskError } from '../state/disk.ts'
 import type { HeldSockets } from '../systemd/held-sockets.ts'
 import { configRoutes } from './api.ts'
 import type { DaemonConfig } from './keys.ts'
-import { configWarning, guardWarnings, localhostWarnings, portWarnings, staleWarnings } from './warnings.ts'
+import {
+  configWarning,
+  guardWarnings,
+  interceptionChecks,
+  localhostWarnings,
+  portWarnings,
+  staleWarnings,
+} from './warnings.ts'
 
 /** A person's socket is for that person only; the service's socket is also for its group. */
 const SOCKET_MODE_PERSON = 0o600
@@ -71,6 +78,7 @@ export function startDaemon({ config, log }: Context<DaemonConfig>, { loaded, so
         ...taken,
       ]
     },
+    probes: async () => interceptionChecks(),
     async open(stack) {
       taken = localhostWarnings([loaded.values.http, loaded.values.proxy])
       const mode = isShared ? SOCKET_MODE_SERVICE : SOCKET_MODE_PERSON

@@ -1,8 +1,8 @@
 /** Warnings about the agent's ports and configuration. */
 
 import { readFileSync } from 'node:fs'
-import type { Warning } from '../api/schemas.ts'
-import { holderOf, isListenedOn, socketsOf } from '../bound-sockets.ts'
+import type { Check, Warning } from '../api/schemas.ts'
+import { connectingToLoopback, holderOf, interception, isListenedOn, socketsOf } from '../bound-sockets.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { hasIpv6Loopback } from '../ipv6-loopback.ts'
@@ -29,6 +29,17 @@ export function guardWarnings(unguarded: readonly string[]): Warning[] {
       next: `Run \`sudo systemctl restart undernet.socket\`. If this warning stays, \`sudo ss -tanp\` shows what has the same port at another address.`,
     },
   ]
+}
+
+/** Finds what guards cannot prevent: sockets that were bound before them, or at a forward's port. Too slow for every status. */
+export function interceptionChecks(): Check[] {
+  const others = connectingToLoopback().filter(({ uid }) => uid !== process.getuid?.())
+  const byPort = new Map(others.map((socket) => [socket.port, socket]))
+  if (byPort.size === 0) return []
+  const ports = new Set(socketsOf('self', 'tcp').map(({ port }) => port))
+  return [...byPort.values()]
+    .filter(({ port }) => ports.has(port))
+    .map((socket) => ({ id: 'ports.intercepted', name: 'ports', state: 'failed', ...interception(socket) }))
 }
 
 /** Former addresses of the service that `agent install` gave to other programs. */

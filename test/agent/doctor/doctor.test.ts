@@ -1,6 +1,7 @@
 /** Every finding of `agent doctor` is provoked once, and tells what to do; and where all is well none of them is there. */
 
-import { execFileSync } from 'node:child_process'
+import { execFileSync, spawn } from 'node:child_process'
+import { once } from 'node:events'
 import {
   chmodSync,
   chownSync,
@@ -15,10 +16,10 @@ import {
 import { createServer } from 'node:net'
 import { tmpdir } from 'node:os'
 import { dirname, join } from 'node:path'
-import { afterAll, beforeEach, describe, expect, it } from 'vitest'
+import { afterAll, beforeEach, describe, expect, it, onTestFinished } from 'vitest'
 import type { Check } from '../../../agent/api/schemas.ts'
 import { BlobIndex } from '../../../agent/content/store/blob-index.ts'
-import { staleWarnings } from '../../../agent/daemon/warnings.ts'
+import { interceptionChecks, staleWarnings } from '../../../agent/daemon/warnings.ts'
 import { checkConfig, checkPorts, checkSilence, checkState } from '../../../agent/doctor/commands/checks.ts'
 import { type Machine, thisMachine } from '../../../agent/doctor/commands/machine.ts'
 import {
@@ -39,8 +40,9 @@ import { type Examined, peerChecks } from '../../../agent/peers/warnings.ts'
 import { openDatabase } from '../../../agent/state/database.ts'
 import { missingContentWarnings, quotaChecks } from '../../../agent/storage/warnings.ts'
 import { MARK } from '../../../agent/systemd/client-marks.ts'
+import { freePort } from '../../agents.ts'
 import { oldDatabase } from '../../first-days.ts'
-import { needs } from '../../needs.ts'
+import { needs, PYTHON } from '../../needs.ts'
 
 /** Ids that tests here have seen. */
 const provoked = new Set<string>()
@@ -506,6 +508,23 @@ describe('beside the agent', () => {
     expectFinding(await clock('no\n'), 'clock.unsynchronised', 'optional', /NTP/, /systemd-timesyncd/)
     expect([...(await clock('yes\n')), ...(await clock(null)), ...(await clock(undefined))]).toEqual([])
   })
+})
+
+it('reports another user who waits at a port for its clients', needs('second user', 'python3'), async () => {
+  const port = await freePort()
+  // IP_MINTTL hides the reset, so the socket goes on connecting.
+  const script = `import socket, sys
+s = socket.socket(); s.setsockopt(1, socket.SO_REUSEADDR, 1); s.setsockopt(0, 21, 255); s.setblocking(False)
+s.bind(('127.0.0.1', ${port})); print(flush=True); sys.stdin.readline(); s.connect_ex(('127.0.0.1', 9)); sys.stdin.read()`
+  const rival = spawn(PYTHON, ['-c', script], { uid: 65534, cwd: '/' })
+  onTestFinished(() => void rival.kill())
+  await once(rival.stdout, 'data')
+  await using server = createServer()
+  await once(server.listen(port, '127.0.0.1'), 'listening')
+  expect(interceptionChecks()).toEqual([])
+  rival.stdin.write('\n')
+  await expect.poll(interceptionChecks).toHaveLength(1)
+  expectFinding(interceptionChecks(), 'ports.intercepted', 'failed', /user nobody/, /reboot/)
 })
 
 describe('every finding', () => {
