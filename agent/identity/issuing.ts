@@ -179,7 +179,7 @@ export class Issuer {
         'not-allowed',
         `this machine was revoked from "${membership.name}", so it cannot invite others`,
         {
-          next: '`agent status` shows who revoked it, and what to do.',
+          next: '`agent status` shows what to do.',
         },
       )
     const chain = this.#certify(membership, wanted)

@@ -363,6 +363,8 @@ const revocationPlan = z.object({
   name: z.string().nullable(),
   /** It seems to have the root key, and this node does not. */
   hasRootKey: z.boolean(),
+  /** It seems to have the root key, as this node does. */
+  sharesRootKey: z.boolean().exactOptional(),
   /** Members it admitted that would stay, with the name, labels and certificate that they would keep. */
   kept: z.array(named.extend({ labels: labelsView, certificate: z.string() })),
   ...preview.shape,

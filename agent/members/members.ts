@@ -294,6 +294,7 @@ export class MemberRequests {
       peerId: peerIdOf(key),
       name: name ?? this.#parts.issuer.names.nameOf(membership.id, key) ?? null,
       hasRootKey: membership.rootKey === 'absent' && this.#views.hasRootKey(membership, key),
+      sharesRootKey: membership.rootKey !== 'absent' && this.#views.hasRootKey(membership, key),
       kept: staying.map(({ key, name, chain: { statement } }) => ({
         peerId: peerIdOf(key),
         name,

@@ -25,7 +25,9 @@ const host = z
   .regex(/^[0-9A-Za-z.:_-]{1,253}$/, 'not a host')
   .max(HOST_LENGTH_MAX)
   .exactOptional()
-const serviceName = z.string().regex(NAME_PATTERN, 'is not a valid service name: a-z, 0-9 and -, at most 63')
+const serviceName = z
+  .string()
+  .regex(NAME_PATTERN, 'is not a valid service name: use up to 63 lower-case letters, digits and dashes')
 const labels = z
   .record(z.string().regex(LABEL_KEY_PATTERN, 'not a label'), z.string().regex(LABEL_VALUE_PATTERN, 'not a value'))
   .refine((all) => Object.keys(all).length <= LABELS_MAX, `more than ${LABELS_MAX} labels`)

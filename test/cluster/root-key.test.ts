@@ -178,6 +178,7 @@ describe('the root key', () => {
       peerId,
       name: 'gate',
       hasRootKey: false,
+      sharesRootKey: false,
       outWith: [],
       kept: [expect.objectContaining({ name: 'web', labels: {} })],
       lostLabels: [],

@@ -166,6 +166,9 @@ function Revoke({ network, member: { peerId, name } }: Props) {
       {value.hasRootKey && (
         <p class="caution">It has the root key, and will stop inviting machines and renewing certificates.</p>
       )}
+      {(value.hasRootKey || value.sharesRootKey) && (
+        <p class="caution">This does not disable its copy of the root key. If that was stolen, create a new network.</p>
+      )}
       {value.outWith.length > 0 && (
         <p class="caution">
           So do the machines that it admitted:{' '}

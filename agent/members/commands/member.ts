@@ -193,7 +193,7 @@ function addRevoke(line: CommandLine, parent: Command): void {
     if (!terminal.canAsk && options.yes !== true && plan.hasRootKey)
       throw new AgentError('usage', rootKeyText(plan), { next: 'Add --yes to revoke it anyway.' })
     const willAsk = terminal.canAsk && options.yes !== true
-    if (!isJson) terminal.print(...stayingLines(plan), ...previewLines(plan, network, willAsk))
+    if (!isJson) terminal.print(...lossLines(plan), ...stayingLines(plan), ...previewLines(plan, network, willAsk))
     await agreed(
       session,
       options.yes === true,
@@ -224,6 +224,16 @@ function addRevoke(line: CommandLine, parent: Command): void {
   })
 }
 
+function lossLines({ name, peerId, hasRootKey, sharesRootKey }: RevocationPlan): string[] {
+  const who = printable(name ?? peerId)
+  return [
+    `Images and artifacts that only ${who} published are no longer listed once it is revoked, even where they are cached.`,
+    ...(hasRootKey || sharesRootKey
+      ? [`Revoking ${who} does not disable its copy of the root key. If that was stolen, create a new network.`]
+      : []),
+  ]
+}
+
 function stayingLines({ kept }: RevocationPlan): string[] {
   return kept.map((one) => `${nameText(one)} stays, with ${labelsText(one.labels, 'no labels')}`)
 }
@@ -238,7 +248,6 @@ function consequences(result: RevokeResult): string[] {
       (id) =>
         `  The token that ${who} joined with still works, so it can return with a new key. To prevent that: agent invite rm ${printable(shellWord(id))}`,
     ),
-    `  Images and artifacts that only ${who} published are no longer listed.`,
     '  Apps that it deployed run on, but cannot resume or fail over: `agent status` on their machines shows what to do.',
     ...(alsoOut.length === 0
       ? []

@@ -203,9 +203,9 @@ describe('agent member', () => {
       ),
     )
     expect(out).toBe(
-      `Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
+      `Images and artifacts that only pear published are no longer listed once it is revoked, even where they are cached.
+Revoked: pear (12D3KooW…iLiFq7q) is permanently removed from home.
   1 member notified; 1 connection closed here.
-  Images and artifacts that only pear published are no longer listed.
   Apps that it deployed run on, but cannot resume or fail over: \`agent status\` on their machines shows what to do.
 `,
     )
