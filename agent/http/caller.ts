@@ -51,7 +51,9 @@ export async function callerFault(socket: Socket, { uid, gid }: CallerRules): Pr
   const user = userName(caller)
   const owner = uid === 0 ? '' : ` or as ${userName(uid)}`
   const group = gid === undefined ? undefined : entryOf('/etc/group', gid)?.name
-  const joining = group ? `, or add the user to the agent's group: sudo usermod -aG ${group} ${user}` : ''
+  const isListed = entryOf('/etc/passwd', caller) !== undefined
+  const how = isListed ? `: sudo usermod -aG ${group} ${user}` : ', which counts only for users in /etc/passwd'
+  const joining = group ? `, or add the user to the agent's group${how}` : ''
   return `user ${user} has no rights on this agent: ask as root${owner}${joining}`
 }
 

@@ -105,8 +105,9 @@ function cookieRefusal({ url, headers }: Head, page: URL | null, site: Site): An
   const refusal = forbidden(page, host, site)
   if (headers['sec-purpose'] !== undefined) return refusal
   const asked = url.replace(new RegExp(`[?&]${REDIRECTED}$`), '')
-  // Relative, because a reverse proxy may have replaced the Host. The dot keeps a path like `//example.org` from naming another one.
-  const repeat = (path: string, more?: Answer['headers']) => redirect('/.', path, refusal, more)
+  // Relative to the last segment, because a reverse proxy may have replaced the Host and the start of the path.
+  const repeat = (path: string, more?: Answer['headers']) =>
+    redirect('.', path.replace(/^\/(?:[^?]*\/)?/, '/'), refusal, more)
   if (cookie.split('; ').includes(SAME_SITE_COOKIE)) return asked === url ? undefined : repeat(asked)
   if (asked !== url || (page !== null && navigates === undefined)) return refusal
   return repeat(`${url}${url.includes('?') ? '&' : '?'}${REDIRECTED}`, {

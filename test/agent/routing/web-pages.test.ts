@@ -167,12 +167,14 @@ it("gives no service the cookies of another's name, and redirects to no other ho
   expect((await sent(requestOf('GET', ['Host: admin.work.localhost:8000']))).told).toMatch(/^HTTP\/1.1 421 /)
   const { told } = await sent(requestOf('GET', [NAME]).replace('/', '//evil.example/'))
   const [, location = ''] = /location: (.*)\r/.exec(told) ?? []
-  expect(new URL(location, 'http://web.home.internal').href).toMatch('http://web.home.internal//evil.example/?')
+  // A reverse proxy may have removed the start of the path.
+  for (const page of ['http://web.home.internal//evil.example/', 'http://example.org/wiki//evil.example/'])
+    expect(new URL(location, page).href).toMatch(`${page}?`)
 })
 
 it.each(['/', '/a?', '/a?b=c'])('redirects %s once for its cookie, then back or to a refusal', async (path) => {
   const ask = (url: string, ...fields: string[]) => sent(requestOf('POST', [NAME, ...fields]).replace('/', url))
-  const locationIn = ({ told }: { told: string }) => /location: \/\.(.*)\r/.exec(told)?.[1] ?? ''
+  const locationIn = ({ told }: { told: string }) => /location: \.(.*)\r/.exec(told)?.[1] ?? ''
   const second = locationIn(await ask(path))
   expect(await ask(second)).toEqual({
     passed: '',
