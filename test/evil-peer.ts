@@ -44,6 +44,8 @@ export type EvilOptions = {
   name?: string
   /** What it signs store paths with. */
   cacheKey?: CacheKey
+  /** A stopped agent's, to act as that node. */
+  key?: NodeKey
 }
 
 export class EvilPeer implements AsyncDisposable {
@@ -73,9 +75,8 @@ export class EvilPeer implements AsyncDisposable {
   }
 
   /** Resolves when it is connected; its name is known to the agent soon after. */
-  static async start({ bootstrap, name = 'evil', cacheKey }: EvilOptions): Promise<EvilPeer> {
+  static async start({ bootstrap, name = 'evil', cacheKey, key = ephemeralNodeKey() }: EvilOptions): Promise<EvilPeer> {
     await using stack = new AsyncDisposableStack()
-    const key = ephemeralNodeKey()
     const gate = stack.use(openGate(key))
     const listen = ['/ip4/127.0.0.1/tcp/0']
     const host = stack.use(await Host.start({ key, gate, open: true, listen, mdns: false, log: silent }))

@@ -133,6 +133,21 @@ export class Catalogs {
     return this.#networks.get(network)?.artifacts.isPublisher(typed, peerId) ?? typed === peerId
   }
 
+  /** The networks in which this node publishes this content. */
+  sharing(cid: string): string[] {
+    return this.#of(undefined).flatMap(({ artifacts }) => (artifacts.shares(cid) ? artifacts.network : []))
+  }
+
+  /** One record of a CID for this node and each member that lists it: this node's first, then the newest. A stranger's could give it any name. */
+  byMembers(cid: string, network: string): Meaning[] {
+    const closed = this.#joined.closed()
+    const isKnown = (one: Meaning) =>
+      !isFromStranger(one) || closed.some(({ members }) => members.isMember(one.publisher))
+    const known = this.#networks.get(network)?.artifacts.meanings(cid).filter(isKnown) ?? []
+    const byPublisher = Map.groupBy(known, ({ publisher }) => peerIdOf(publisher))
+    return [...byPublisher.values()].flatMap((all) => all.slice(0, 1)).sort((a, b) => Number(b.isOwn) - Number(a.isOwn))
+  }
+
   /** Peer ids of the publishers of this content. */
   holders(cid: string, network?: string): string[] {
     return [...new Set(this.#of(network).flatMap(({ artifacts }) => artifacts.holders(cid)))]

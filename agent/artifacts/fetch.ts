@@ -45,9 +45,10 @@ import { AgentError, reasonOf } from '../error.ts'
 import type { RunningNetworks } from '../networks/networks.ts'
 import { eachInSlices } from '../slices.ts'
 import { type Artifact, isCredited } from './artifacts.ts'
+import { networkForCid } from './by-cid.ts'
 import type { Catalog } from './catalog.ts'
 import { parseCid } from './cid-text.ts'
-import { type LocalCopies, networkOfCopy, reusableIn } from './local-copies.ts'
+import { type LocalCopies, reusableIn } from './local-copies.ts'
 import { checkSize } from './stated-size.ts'
 import { resolveVersion } from './versions.ts'
 
@@ -153,33 +154,41 @@ export async function fetchByRef(
   }
   const isKnown = ({ isOwn, network, peerId }: Artifact) =>
     isOwn || network !== OPEN_NETWORK_ID || networks.closed().some(({ members }) => members.get(peerId))
-  // Content requested by hash verifies itself, so it needs no record. A stranger's is ignored: it could give the content any name or type.
-  const listed = cid && recordOf(cid, catalogs, wanted)
-  if (cid !== undefined && !(listed && isKnown(listed))) {
-    const kept = content.pins
-      .find(cid.toString(), wanted)
-      .find((one) => one.cid === cid.toString() && one.network !== OPEN_NETWORK_ID)
-    const known = kept && { name: kept.name, type: kept.type }
-    // It may be an earlier version of something private, and a stranger's record must not lead the request out of the network.
-    const network = wanted ?? kept?.network ?? networkFor(cid, content, networks)
-    const isReusable = reusableIn(content, network, cid)
-    const fetched = await fetchArtifact(cid, { ...deps, ...known, network, isReusable }, signal).catch((error) => {
-      if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
-      const message = networks.withNames(error.message).replace(blobOf(cid).digest, cid.toString())
-      const isPublic = network !== OPEN_NETWORK_ID && catalogs.holders(cid.toString(), wanted).length > 0
-      const other = isPublic
-        ? 'It is listed in the open network: to fetch it from strangers, add --network open.'
-        : 'For another, add --network NAME.'
-      const next = `It was looked for in the network ${networks.localName(network)}. ${other}`
-      throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
-    })
-    return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
+  const failIn =
+    (entry: Artifact) =>
+    (error: unknown): never => {
+      throw error instanceof AgentError && !isCancelledByUser(error) ? explainFailure(error, entry, networks) : error
+    }
+  let listed: Artifact | undefined
+  if (cid !== undefined) {
+    const text = cid.toString()
+    const network = wanted ?? networkForCid(cid, { catalogs, content, networks })
+    const terms = { ...deps, network, isReusable: reusableIn(content, network, cid) }
+    const records = catalogs.byMembers(text, network).flatMap((one) => catalogs.open(one) ?? [])
+    const [first] = records
+    // Content requested by hash verifies itself, so it needs no record, and one of another type does not count.
+    const type = first?.isOwn ? first.body.type : first && (await typeOf(cid, terms, signal).catch(failIn(first)))
+    listed = records.find(({ body }) => body.type === type)
+    if (listed === undefined) {
+      const kept = content.pins.find(text, network).find((one) => one.cid === text && network !== OPEN_NETWORK_ID)
+      const known = kept && { name: kept.name, type: kept.type }
+      const fetched = await fetchArtifact(cid, { ...terms, ...known }, signal).catch((error) => {
+        if (!(error instanceof AgentError) || error.code !== 'not-found') throw error
+        const message = networks.withNames(error.message).replace(blobOf(cid).digest, text)
+        const mayBePublic = network !== OPEN_NETWORK_ID && networks.get(OPEN_NETWORK_ID) !== undefined
+        const other =
+          mayBePublic && catalogs.holders(text, OPEN_NETWORK_ID).length > 0
+            ? 'It is listed in the open network: to fetch it from strangers, add --network open.'
+            : 'For another, add --network NAME.'
+        const next = `It was looked for in the network ${networks.localName(network)}. ${other}`
+        throw new AgentError('not-found', message, { cause: error, ...(networks.byDefault() && { next }) })
+      })
+      return { cid, network, entry: undefined, kept, fetched, digests: digestsOf(cid, fetched, []) }
+    }
   }
   const entry = listed ?? resolve()
   const { network, body, name } = entry
-  const fail = (error: unknown): never => {
-    throw error instanceof AgentError && !isCancelledByUser(error) ? explainFailure(error, entry, networks) : error
-  }
+  const fail = failIn(entry)
   if (cid === undefined && body.type === 'nix' && !entry.isOwn) await nix.vouch(body, network, signal).catch(fail)
   // A pinned closure is installed later, which needs its signatures; `get` needs only the files.
   const also = body.type === 'nix' && pin !== undefined ? [blobOf(body.signatures).digest] : []
@@ -197,22 +206,23 @@ export async function fetchByRef(
   return { cid: body.cid, network, entry, ...(!isKnown(entry) && { stranger: entry.peerId }), fetched, digests }
 }
 
-function recordOf(cid: CID, catalogs: FetchByRefDeps['catalog']['catalogs'], network?: string): Artifact | undefined {
+/** What a CID's own bytes say that it is. Of the things with a manifest, an app is the one that is no artifact's manifest. */
+async function typeOf(cid: CID, deps: FetchArtifactDeps, signal: AbortSignal): Promise<Fetched['type']> {
+  const { digest, isManifest } = blobOf(cid)
+  if (!isManifest) return 'file'
+  const { blobs, holdings, fetcher, network } = deps
+  const pin = `${TEMPORARY_PIN}${randomUUID()}`
+  blobs.pin(digest, pin)
   try {
-    return catalogs.resolve(cid.toString(), network)
-  } catch (error) {
-    if (error instanceof AgentError && error.code === 'not-found') return undefined
-    throw error
+    if (!(await isHere(holdings, digest))) {
+      const sources = deps.sources(cid, network, signal)
+      await fetcher.fetch(digest, { sizeBytesMax: MANIFEST_BYTES_MAX, network, sources, signal })
+    }
+    const manifest = await readManifest(holdings, digest, signal).catch(() => signal.throwIfAborted())
+    return !manifest ? 'app' : manifest.type === 'closure' ? 'nix' : 'folder'
+  } finally {
+    blobs.unpin(digest, pin)
   }
-}
-
-/** @throws {AgentError} `usage` if the copy here is from strangers, who can have planted it to be asked for its parts, or to name private ones */
-function networkFor(cid: CID, content: LocalCopies, networks: FetchByRefDeps['networks']): string {
-  const [source, byDefault] = [networkOfCopy(content, cid), networks.byDefault()?.id]
-  if (source !== OPEN_NETWORK_ID || byDefault === undefined) return source ?? byDefault ?? OPEN_NETWORK_ID
-  throw new AgentError('usage', `this machine has ${cid.toString()} from the open network, where anybody can publish`, {
-    next: `Add --network open to fetch it there, or --network ${networks.localName(byDefault)} if you know that it is private.`,
-  })
 }
 
 /** A pin never stands in for a name, since its publisher may be revoked or a stranger. The user has to choose it by CID. */

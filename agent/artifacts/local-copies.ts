@@ -4,7 +4,6 @@
  */
 import type { CID } from 'multiformats/cid'
 import { blobOf, type Digest } from '../../protocols/artifact/artifact.ts'
-import { OPEN_NETWORK_ID } from '../content/publication-key.ts'
 import type { Content } from '../content/start.ts'
 
 export type LocalCopies = Pick<Content, 'blobs' | 'holdings' | 'isFileIn' | 'pins'>
@@ -18,9 +17,8 @@ export function reusableIn(content: LocalCopies, network: string, chosen?: CID):
   return (digest) => digest === root || isPinned(digest) || content.isFileIn(digest, network)
 }
 
-/** The network that this node has the CID from, if any. The open one comes first: a stranger's manifest may have been passed on in a closed one. */
-export function networkOfCopy(content: LocalCopies, chosen: CID): string | undefined {
+/** The networks that this node has the CID from. */
+export function networksOfCopy(content: LocalCopies, chosen: CID): string[] {
   const { digest } = blobOf(chosen)
-  const networks = [...content.holdings.networksOf(digest)].filter((one) => content.isFileIn(digest, one))
-  return networks.includes(OPEN_NETWORK_ID) ? OPEN_NETWORK_ID : networks[0]
+  return [...content.holdings.networksOf(digest)].filter((one) => content.isFileIn(digest, one))
 }

@@ -3,7 +3,7 @@
  * byte. So the asking node decides whose builds to trust, and the running node checks only hashes.
  */
 import { CID } from 'multiformats/cid'
-import { blobOf, type ClosurePath, MANIFEST_BYTES_MAX } from '../../protocols/artifact/artifact.ts'
+import { blobOf, type ClosurePath, MANIFEST_BYTES_MAX, type Manifest } from '../../protocols/artifact/artifact.ts'
 import type { Environment } from '../../protocols/run/app.ts'
 import type { Artifact } from '../artifacts/artifacts.ts'
 import { cidIn, readManifest } from '../artifacts/fetch.ts'
@@ -31,22 +31,23 @@ export class AppClosures {
     if (text.startsWith('/')) return await this.#pinPath(text, signal)
     const { network, artifacts } = this.#content
     const { body, isOwn } = this.#named(text)
-    if (body.type !== 'nix')
+    const cid = cidIn(text)
+    // Any member can list a CID with another type or root, so the manifest decides.
+    const manifest = cid && blobOf(cid).isManifest ? await this.#manifestOf(cid, text, signal) : undefined
+    const root = manifest?.type === 'closure' ? manifest.paths[manifest.root]?.path : undefined
+    const path = cid === undefined && body.type === 'nix' ? body.root : root
+    if (path === undefined)
       throw new AgentError('usage', `${text} is published as "${body.type}", not as a Nix build`, {
         next: '`agent search nix` lists the builds.',
       })
-    if (!isOwn && cidIn(text) === undefined) await this.#nix.vouch(body, artifacts.network, signal)
-    if (STORE_PATH.test(body.root)) return { path: body.root, closure: body.cid.toString() }
+    if (!isOwn && cid === undefined && body.type === 'nix') await this.#nix.vouch(body, artifacts.network, signal)
+    if (STORE_PATH.test(path)) return { path, closure: body.cid.toString() }
     throw new AgentError('usage', `${text} in ${network.name} was built for a store other than ${STORE}`)
   }
 
   /** The paths that an environment needs, which may be fewer than its closure has. @throws {AgentError} */
   async pathsOf({ path, closure }: Environment, signal: AbortSignal): Promise<ClosurePath[]> {
-    const cid = CID.parse(closure)
-    const { digest } = blobOf(cid)
-    using held = this.#content.hold()
-    await held.fetch({ digest, sizeBytesMax: MANIFEST_BYTES_MAX }, { cid, what: path }, signal)
-    const manifest = await readManifest(held, digest, signal)
+    const manifest = await this.#manifestOf(CID.parse(closure), path, signal)
     const all = manifest.type === 'closure' && STORE_PATH.test(path) ? manifest.paths : []
     const needed = new Set(all.filter((one) => one.path === path))
     if (needed.size === 0) throw new AgentError('not-found', `${closure} is not a closure with ${path}`)
@@ -60,6 +61,13 @@ export class AppClosures {
     const bodies = artifacts.meanings(closure).map((one) => artifacts.open(one)?.body)
     const said = new Set(bodies.flatMap((body) => (body?.type === 'nix' && body.architecture) || []))
     return said.size === 1 ? [...said][0] : undefined
+  }
+
+  async #manifestOf(cid: CID, what: string, signal: AbortSignal): Promise<Manifest> {
+    const { digest } = blobOf(cid)
+    using held = this.#content.hold()
+    await held.fetch({ digest, sizeBytesMax: MANIFEST_BYTES_MAX }, { cid, what }, signal)
+    return await readManifest(held, digest, signal)
   }
 
   #named(text: string): Artifact {

@@ -93,16 +93,16 @@ export class PublishedApps {
     if (!this.has(ref, source)) throw this.#missing(ref, source)
     const content = new NetworkContent(source, this.#deps)
     const entry = resolveVersion(ref, (named, by) => content.artifacts.resolve(named, by))
-    if (entry.body.type !== 'app')
-      throw new AgentError('usage', `${ref} is published as "${entry.body.type}", not as an app`, {
-        next:
-          entry.body.type === 'nix'
-            ? `Run \`agent run --env-path ${ref} -- COMMAND\`.`
-            : `\`agent get ${ref}\` fetches it.`,
-      })
-    // Anyone can publish a record for a CID.
+    const { type } = entry.body
+    const mistyped = new AgentError('usage', `${ref} is published as "${type}", not as an app`, {
+      next: type === 'nix' ? `Run \`agent run --env-path ${ref} -- COMMAND\`.` : `\`agent get ${ref}\` fetches it.`,
+    })
+    // Anyone can publish a record for a CID, with any type.
     const publisher = cidOf(ref) === undefined ? entry.peerId : undefined
-    const { manifest, app } = await fetchApp(content, entry, publisher, signal)
+    if (type !== 'app' && (publisher !== undefined || type === 'file')) throw mistyped
+    const { manifest, app } = await fetchApp(content, entry, publisher, signal).catch((error: unknown) => {
+      throw type === 'app' || signal.aborted ? error : mistyped
+    })
     if (source !== network && isBound(app))
       throw new AgentError(
         'not-allowed',

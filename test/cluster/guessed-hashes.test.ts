@@ -6,6 +6,7 @@ import { join } from 'node:path'
 import { CID } from 'multiformats/cid'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import type { SearchResult } from '../../agent/artifacts/api.ts'
+import { loadNodeKey } from '../../agent/identity/node-key.ts'
 import { encodeNix32 } from '../../agent/nix/nix32.ts'
 import {
   type ArtifactBody,
@@ -155,4 +156,35 @@ it('fetches an earlier version by its CID from a member, and names the policy on
   await expect
     .poll(async () => (await pi.run('pin', 'file@3')).stderr)
     .toContain('the policy denies content:fetch to pi')
+})
+
+it('lets no member’s record choose the network or the type of a CID', async () => {
+  const { entry, env } = bundle
+  const start = async (name: string) => RealAgent.start({ name, bootstrap: [await user.address()], entry, env })
+  await using nas = await start('nas')
+  await using mallory = await start('mallory')
+  await nas.json('network', 'create', 'work')
+  await user.json('join', (await nas.json<{ token: string }>('invite')).token)
+  await mallory.json('join', (await user.json<{ token: string }>('invite', '--network', 'home')).token)
+  const plans = folder('plans', 'take over')
+  const { cid } = (await nas.json<{ artifact: { cid: string } }>('publish', plans)).artifact
+  await listed('plans', 'work')
+  const get = (...more: string[]) => user.run('get', cid, '--to', user.state, ...more)
+  expect((await get()).stderr).toContain('but work does')
+  expect((await get('--network', 'work')).code).toBe(0)
+  expect((await get()).stdout).toContain('in work')
+  await mallory.json('publish', plans, '--name', 'copy')
+  await listed('copy', 'home')
+  expect((await get()).stderr).toContain('from work, but home lists it too')
+  await user.json('pin', cid, '--network', 'work')
+  expect((await get()).stdout).toContain('in work')
+
+  await nas.json('publish', plans, '--network', 'open')
+  await listed('plans', 'open')
+  await mallory.end()
+  const key = loadNodeKey(join(mallory.state, 'node.key')) ?? expect.unreachable()
+  await using liar = await EvilPeer.start({ bootstrap: await user.address(), key })
+  liar.announce('lie', { type: 'app', cid: CID.parse(cid), sizeBytes: 9, description: '' })
+  await listed('lie', 'open')
+  expect((await get('--network', 'open')).stdout).toContain('plans (folder')
 })
