@@ -52,42 +52,42 @@ async function finds(who: RealAgent, words: string): Promise<void> {
 describe('pins', () => {
   it('bring an artifact here, and keep it through restarts, gc, a full quota and its publisher’s change of mind', async () => {
     await using a = await start('a')
-    const folder = join(directory, 'site')
+    const folder = join(directory, 'wiki')
     mkdirSync(folder)
     writeFileSync(join(folder, 'page'), pattern(3 * MIB, 1))
-    await a.json<PublishResult>('publish', folder, '--name', 'site')
+    await a.json<PublishResult>('publish', folder, '--name', 'wiki')
     await a.json<PublishResult>('publish', fileOf('notes', 2 * MIB, 2), '--name', 'notes')
     const state = mkdtempSync(join(tmpdir(), 'undernet-room-b-'))
     const options = { state, bootstrap: [await a.address()], flags: ['--quota', '6MiB'] }
     {
       await using b = await start('b', options)
       await finds(b, 'notes')
-      await finds(b, 'site')
+      await finds(b, 'wiki')
       await b.json('get', 'notes', '--to', join(directory, 'got'))
-      const pin = await b.json<PinView>('pin', 'site')
-      expect(pin).toMatchObject({ name: 'site', network: 'open', type: 'folder', parts: 5, missing: 0 })
+      const pin = await b.json<PinView>('pin', 'wiki')
+      expect(pin).toMatchObject({ name: 'wiki', network: 'open', type: 'folder', parts: 5, missing: 0 })
       const { items } = await b.json<ContentList>('content')
       expect(items.map(({ what, reasons }) => [what, reasons.map(({ why }) => why).sort()])).toEqual([
-        ['site/', ['fetched', 'pinned']],
+        ['wiki/', ['fetched', 'pinned']],
         ['notes', ['fetched']],
       ])
       expect(items[0]?.sizeBytes).toBeGreaterThan(3 * MIB)
     }
     {
       await using b = await start('b', options)
-      expect((await b.json<PinList>('pins')).pins).toMatchObject([{ name: 'site', missing: 0 }])
-      await a.json('unpublish', 'site')
+      expect((await b.json<PinList>('pins')).pins).toMatchObject([{ name: 'wiki', missing: 0 }])
+      await a.json('unpublish', 'wiki')
       const would = await b.json<GcResult>('gc', '--all', '--dry-run')
       expect(would).toMatchObject({ blobs: 1, bytes: 2 * MIB, freed: [{ what: 'notes' }] })
       expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 1, dryRun: false })
-      const { items } = await b.json<ContentList>('content', 'site')
+      const { items } = await b.json<ContentList>('content', 'wiki')
       expect(items.map(({ place }) => place)).toEqual(Array(5).fill('blobs'))
       expect(
         (await b.run('publish', '--network', 'open', fileOf('large', 4 * MIB, 3), '--name', 'large')).stderr,
       ).toContain('no room for')
-      expect(await b.json('pin', 'show', 'site')).toMatchObject({ name: 'site' })
-      await b.json('pin', 'rm', 'site')
-      expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 5, freed: [{ what: 'site/' }] })
+      expect(await b.json('pin', 'show', 'wiki')).toMatchObject({ name: 'wiki' })
+      await b.json('pin', 'rm', 'wiki')
+      expect(await b.json<GcResult>('gc', '--all')).toMatchObject({ blobs: 5, freed: [{ what: 'wiki/' }] })
       expect((await b.json<ContentList>('content')).items).toEqual([])
     }
     const served = await a.json<ContentList>('content', '--sort', 'served')
