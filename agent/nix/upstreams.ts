@@ -106,8 +106,8 @@ export class Upstreams implements AsyncDisposable {
   }
 
   /** Caches that are suspended or refuse the login, with the reason. */
-  unavailable(): { url: string; reason: string }[] {
-    return this.#all.flatMap(({ url, reason }) => (reason === undefined ? [] : [{ url, reason }]))
+  unavailable(): { host: string; reason: string }[] {
+    return this.#all.flatMap(({ host, reason }) => (reason === undefined ? [] : [{ host, reason }]))
   }
 
   /** Trusted metadata for a path, or the reasons why there is none. Rejects only when the signal fires. */

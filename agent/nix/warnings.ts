@@ -57,9 +57,9 @@ export function missingPathWarnings(missingPaths: ReadonlySet<string>): Warning[
 }
 
 export function upstreamWarnings(upstreams: Pick<Upstreams, 'unavailable'>): Warning[] {
-  return upstreams.unavailable().map(({ url, reason }) => ({
+  return upstreams.unavailable().map(({ host, reason }) => ({
     code: 'upstream.unavailable',
-    message: `the cache ${url} is unavailable: ${reason}`,
+    message: `the cache at ${host} is unavailable: ${reason}`,
     next: 'The agent retries automatically. Remove the cache from `upstreams` if it no longer exists.',
   }))
 }
