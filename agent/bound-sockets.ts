@@ -25,7 +25,17 @@ export function boundSockets(protocol: Protocol): BoundSocket[] {
 
 /** Sockets that are connecting to loopback. From a listener's port, they wait to intercept its clients: see exclusive-ports.ts. */
 export function connectingToLoopback(): BoundSocket[] {
-  return socketsIn('tcp', (state, to) => state === SYN_SENT && LOOPBACK_PATTERN.test(to))
+  return socketsIn('tcp', (state, to) => state === SYN_SENT && LOOPBACK_PATTERN.test(to)).map(unmapped)
+}
+
+/** The sockets, connected or not, that may be able to send from this port over IPv4. */
+export function sharingUdpPort(port: number): BoundSocket[] {
+  const all = socketsIn('udp', () => true).map(unmapped)
+  return all.filter((one) => one.port === port && (one.address.length === 8 || ALL_PATTERN.test(one.address)))
+}
+
+function unmapped(socket: BoundSocket): BoundSocket {
+  return { ...socket, address: socket.address.replace(MAPPED_PATTERN, '') }
 }
 
 function socketsIn(protocol: Protocol, isWanted: (state: string, to: string) => boolean): BoundSocket[] {
@@ -67,7 +77,7 @@ export function isBoundTo({ address, port }: BoundSocket, place: { host: string;
 
 /** Whether one of the sockets listens on exactly this loopback address and port. */
 export function isListenedOn(place: { host: string; port: number }, sockets: readonly BoundSocket[]): boolean {
-  return sockets.some((socket) => isBoundTo({ ...socket, address: socket.address.replace(MAPPED_PATTERN, '') }, place))
+  return sockets.some((socket) => isBoundTo(unmapped(socket), place))
 }
 
 /** The TCP sockets that accept connections to 127.0.0.1. */

@@ -1,16 +1,18 @@
 /**
  * Keeps other users out of a loopback port that the agent listens on. A listener alone does not: whoever binds a second socket to a TCP port can
- * intercept its clients by a simultaneous open, and whoever shares a UDP port receives its datagrams.
+ * intercept its clients by a simultaneous open, whoever shares a UDP port receives its datagrams, and whoever has it at another address can forge its replies.
  */
+import type { Socket as UdpSocket } from 'node:dgram'
 import { closeSync } from 'node:fs'
 import { type AddressInfo, createServer, type Server } from 'node:net'
 import { getSystemErrorName } from 'node:util'
+import { sharingUdpPort } from './bound-sockets.ts'
 import type { HttpAddress } from './config/values.ts'
 import { hasListener } from './http/socket-owner.ts'
 import type { Log } from './log.ts'
 
 const AF_INET = 2
-const SOCK = { stream: 1, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
+const SOCK = { stream: 1, datagram: 2, nonBlocking: 0o4000, closeOnExec: 0o2000000 }
 const SOL_SOCKET = 1
 const SO = { reuseAddress: 2, reusePort: 15 }
 /** As in Node. */
@@ -83,6 +85,32 @@ export async function stopSharing(fd: number): Promise<void> {
   if (!libc.set(fd, SO.reuseAddress, false)) throw new Error(`setsockopt: ${libc.error()}`)
 }
 
+/**
+ * Holds a UDP server's port at all other addresses until disposed. The guard is never read, so it serves nobody. It cannot be limited to the
+ * loopback device, since a socket on another one can still send there. `isShared` says whether another socket got to the port first.
+ */
+export async function guardUdpPort(server: UdpSocket, inherited?: number): Promise<Disposable & { isShared: boolean }> {
+  const stack = new DisposableStack()
+  const { address: host, port } = server.address()
+  const libc = needsGuard({ host, port }) ? await reachLibc() : undefined
+  if (libc === undefined) return Object.assign(stack, { isShared: false })
+  const own = inherited ?? descriptorOf(server)
+  const guard = libc.socket(SOCK.datagram)
+  if (guard >= 0) stack.defer(() => closeSync(guard))
+  // SO_REUSEPORT admits no other user meanwhile, but systemd's socket is root's.
+  const option = inherited === undefined ? SO.reusePort : SO.reuseAddress
+  const share = (isOn: boolean) => libc.set(own, option, isOn) && libc.set(guard, option, isOn)
+  const isBound = share(true) && libc.bind(guard, { host: '0.0.0.0', port })
+  share(false)
+  return Object.assign(stack, { isShared: !isBound || sharingUdpPort(port).length > 2 })
+}
+
+/** Node has no public way to tell. */
+function descriptorOf(socket: UdpSocket): number {
+  const state = Object.getOwnPropertySymbols(socket).find(({ description }) => description === 'state symbol')
+  return (state && (Reflect.get(socket, state) as { handle?: { fd?: number } }).handle?.fd) ?? -1
+}
+
 function reachLibc() {
   if (process.platform === 'linux') loading ??= loadLibc().catch(() => undefined)
   return loading
@@ -97,7 +125,7 @@ async function loadLibc() {
   const listen = libc.func('int listen(int fd, int backlog)')
   return {
     error: () => getSystemErrorName(-koffi.errno()),
-    socket: (): number => socket(AF_INET, SOCK.stream | SOCK.nonBlocking | SOCK.closeOnExec, 0),
+    socket: (type = SOCK.stream): number => socket(AF_INET, type | SOCK.nonBlocking | SOCK.closeOnExec, 0),
     set: (fd: number, name: number, isOn: boolean) => setsockopt(fd, SOL_SOCKET, name, Int32Array.of(+isOn), 4) === 0,
     listen: (fd: number) => listen(fd, BACKLOG) === 0,
     bind(fd: number, { host, port }: Place) {

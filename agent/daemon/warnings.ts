@@ -34,11 +34,10 @@ export function guardWarnings(unguarded: readonly string[]): Warning[] {
 /** Finds what guards cannot prevent: sockets that were bound before them, or at a forward's port. Too slow for every status. */
 export function interceptionChecks(): Check[] {
   const others = connectingToLoopback().filter(({ uid }) => uid !== process.getuid?.())
-  const byPort = new Map(others.map((socket) => [socket.port, socket]))
-  if (byPort.size === 0) return []
-  const ports = new Set(socketsOf('self', 'tcp').map(({ port }) => port))
-  return [...byPort.values()]
-    .filter(({ port }) => ports.has(port))
+  if (others.length === 0) return []
+  const byPlace = new Map(others.map((socket) => [`${socket.address}:${socket.port}`, socket]))
+  return socketsOf('self', 'tcp')
+    .flatMap(({ address, port }) => byPlace.get(`${address}:${port}`) ?? [])
     .map((socket) => ({ id: 'ports.intercepted', name: 'ports', state: 'failed', ...interception(socket) }))
 }
 

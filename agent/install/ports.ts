@@ -24,12 +24,13 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
   const configured = part === 'dns' ? dns : http
   if (configured === undefined || configured.port === 0) return undefined
   const isOnBoth = configured.host === 'localhost' && part !== 'dns' && existsSync('/proc/net/if_inet6')
-  for (const place of [numeric(configured), ...(isOnBoth ? [{ ...configured, host: '::1' }] : [])])
+  const places = [numeric(configured), ...(isOnBoth ? [{ ...configured, host: '::1' }] : [])]
+  for (const place of places)
     if (!(await isHeld(place, run))) {
       const hold = (await isListed(place, SOCKET_UNIT, run)) ? HOLD_FIRST_PORT : HOLD_PORTS
       return refusal(place, socketsOn('tcp', place)[0]?.uid, hold)
     }
-  const rival = connectingToLoopback().find(({ port }) => port === configured.port)
+  const rival = connectingToLoopback().find((socket) => places.some((place) => isBoundTo(socket, place)))
   if (rival !== undefined) return new AgentError('taken', interception(rival).message, interception(rival))
   if (part !== 'dns') return undefined
   // The unit that holds this one comes with the part. Some machines let users bind low ports.

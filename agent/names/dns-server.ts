@@ -6,10 +6,11 @@
 import { createSocket, type RemoteInfo, type Socket as UdpSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { createServer, type Server, type Socket } from 'node:net'
+import type { Warning } from '../api/schemas.ts'
 import { listenError } from '../bound-sockets.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { reasonOf } from '../error.ts'
-import { guardPort, stopSharing } from '../exclusive-ports.ts'
+import { guardPort, guardUdpPort, stopSharing } from '../exclusive-ports.ts'
 import { ConnectionLimit } from '../http/connection-limit.ts'
 import { takeTurn } from '../http/user-turns.ts'
 import type { Log } from '../log.ts'
@@ -36,6 +37,7 @@ const ALL_PER_SECOND_MAX = 2_000
 export class DnsServer implements AsyncDisposable {
   /** `127.0.0.1:7453`. */
   readonly address: { host: string; port: number }
+  readonly warnings: Warning[] = []
   readonly #zones: Zones
   readonly #log: Log
   readonly #udp: UdpSocket
@@ -84,8 +86,11 @@ export class DnsServer implements AsyncDisposable {
       await listening
       if (fds?.udp !== undefined)
         await stopSharing(fds.udp).catch((error) => log.warn({ reason: reasonOf(error) }, 'dns.reserve_port_failed'))
-      const guard = await guardPort(tcp, fds, log)
+      const guard = new DisposableStack()
+      guard.use(await guardPort(tcp, fds, log))
+      const { isShared } = guard.use(await guardUdpPort(udp, fds?.udp))
       const server = new DnsServer(zones, { host: bound.address, port: bound.port }, udp, tcp, guard, log)
+      if (isShared) server.warnings.push(sharedWarning(bound.port))
       server.#listen()
       return server
     } catch (cause) {
@@ -166,6 +171,14 @@ export class DnsServer implements AsyncDisposable {
     } finally {
       this.#inFlight -= 1
     }
+  }
+}
+
+function sharedWarning(port: number): Warning {
+  return {
+    code: 'dns.port-shared',
+    message: `another program had UDP port ${port} when the agent started: it can forge the agent's DNS answers there`,
+    next: `Find it with \`sudo ss -uanp 'sport = :${port}'\` and stop it, or change \`dns\` in the configuration. Then restart the agent.`,
   }
 }
 

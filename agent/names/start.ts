@@ -33,7 +33,7 @@ export function startNames(
     },
     hasAddress: (address) => names.hasAddress(address),
     routes: nameRoutes({ list: () => names.list(), dnsConf: () => resolverConf(dns, router, names) }),
-    warnings: () => names.warnings(),
+    warnings: () => [...names.warnings(), ...(dns?.warnings ?? [])],
     ports: () => [
       config.proxy?.port,
       config.dns?.port,

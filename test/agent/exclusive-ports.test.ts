@@ -1,9 +1,11 @@
 /** A loopback port is shared with no other socket, but can be taken again at once. */
+import { createSocket } from 'node:dgram'
 import { once } from 'node:events'
 import { connect, createServer } from 'node:net'
 import { pino } from 'pino'
 import { expect, it, onTestFinished } from 'vitest'
-import { guardPort, listenExclusively } from '../../agent/exclusive-ports.ts'
+import { guardPort, guardUdpPort, listenExclusively } from '../../agent/exclusive-ports.ts'
+import { DnsServer } from '../../agent/names/dns-server.ts'
 import { freePort } from '../agents.ts'
 
 const host = '127.63.0.9'
@@ -47,4 +49,34 @@ it('guards a port at all loopback addresses, also right after a restart, until i
     await once(connect(port, '127.0.0.1').resume(), 'close')
   }
   await rival()
+})
+
+it('guards a UDP port at all addresses, and notices a socket that came first', async () => {
+  const port = await freePort()
+  const bound = async (address: string, reuseAddr = true) => {
+    const socket = createSocket({ type: 'udp4', reuseAddr })
+    onTestFinished(() => void socket.close())
+    await once(socket.bind(port, address), 'listening')
+    return socket
+  }
+  const server = await bound('127.0.0.1', false)
+  {
+    using guard = await guardUdpPort(server)
+    expect(guard.isShared).toBe(false)
+    for (const address of [host, '127.0.0.1'])
+      await expect(bound(address)).rejects.toMatchObject({ code: 'EADDRINUSE' })
+    server.send('still served', port, '127.0.0.1')
+    await once(server, 'message')
+  }
+  await bound(host)
+  using guard = await guardUdpPort(server)
+  expect(guard.isShared).toBe(true)
+})
+
+it('has DNS warn of such a socket', async () => {
+  const port = await freePort()
+  await using rival = createSocket('udp4')
+  await once(rival.bind(port, host), 'listening')
+  await using dns = await DnsServer.start({ host: '127.0.0.1', port }, {} as never, pino({ level: 'silent' }))
+  expect(dns.warnings).toMatchObject([{ code: 'dns.port-shared' }])
 })
