@@ -4,7 +4,7 @@
  */
 
 import { spawn } from 'node:child_process'
-import { existsSync, mkdtempSync, readdirSync, rmSync, statSync, writeFileSync } from 'node:fs'
+import { existsSync, mkdtempSync, readdirSync, readFileSync, rmSync, statSync, writeFileSync } from 'node:fs'
 import { request } from 'node:http'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
@@ -376,3 +376,12 @@ function some<T>(list: T[]): T[] | undefined {
 function mib(bytes: number): string {
   return `${Math.round(bytes / 1024 ** 2)} MiB`
 }
+
+// With CAP_SYS_ADMIN, the kernel takes a filter as it does in the unit's sandbox.
+test('the service adds its seccomp filter, and an agent that a person starts does not', needs('mounts'), async () => {
+  const env = { NOTIFY_SOCKET: join(temporary(), 'nobody'), RUNTIME_DIRECTORY: temporary() }
+  const filtersOf = ({ pid }: { pid: number }) =>
+    Number(/^Seccomp_filters:\s*(\d+)/m.exec(readFileSync(`/proc/${pid}/status`, 'utf8'))?.[1])
+  const [service, plain] = await Promise.all([start({ name: 'a', env }), start({ name: 'b' })])
+  expect([filtersOf(service), filtersOf(plain)]).toEqual([filtersOf(process) + 1, filtersOf(process)])
+})

@@ -168,6 +168,17 @@ it('unloads the largest filter when all publishers are connected', () => {
   expect(holders(one, small)).toEqual([a.peerId, b.peerId])
 })
 
+it('unloads connected strangers before the larger filter of a publisher that was of use', () => {
+  using small = new Filters({ ...options(), memoryBytesMax: 35_000 })
+  const [large, a, b] = [node(), node(), node()]
+  store.records.noteUse(large.peerId)
+  for (const { peerId } of [a, b]) connect(peerId)
+  for (const at of [0, 1, 2, 3]) says(large.key, partName(at), part(at, 4, hashParts))
+  for (const { key } of [a, b]) says(key, partName(0), part(0, 1, [one]))
+  expect(holders(one, small)).toContain(large.peerId)
+  expect(holders(one, small).length).toBeLessThan(3)
+})
+
 it('keeps changes within the limit too, and still knows their signers', () => {
   using small = new Filters({ ...options(), memoryBytesMax: 200 })
   const [a, b] = [node(), node()]

@@ -6,7 +6,7 @@ import { decodeChain, isNamedByRoot, issueCertificate, judgeChain } from '../../
 import { deriveKey, meetingKeys, networkOf, opaqueName } from '../../../protocols/membership/network.ts'
 import { decodePass, encodePass } from '../../../protocols/membership/pass.ts'
 import { decodePolicy } from '../../../protocols/membership/policy.ts'
-import { decodeRevocation } from '../../../protocols/membership/revocation.ts'
+import { decodeRevocation, keptMark } from '../../../protocols/membership/revocation.ts'
 import { decodeToken, encodeToken, tokenId, tokenKey } from '../../../protocols/membership/token.ts'
 import { hex } from './people.ts'
 
@@ -19,6 +19,7 @@ type Vectors = {
     gossipName: string
     meetings: { now: number; keys: string[] }[]
   }
+  keptMark: { key: string; mark: string }
   chains: { name: string; chain: string; network: string; subject: string; now: number; expect: string }[]
   namedByRoot: { by: string; chain: string; named: boolean }[]
   refusedChains: { why: string; chain: string; code: string }[]
@@ -94,6 +95,10 @@ describe('vectors of membership', () => {
     const read = () => decodeRevocation(bytes(revocation), network)
     if (code !== null) expect(read).toThrow(expect.objectContaining({ name: 'WireError', code }))
     else expect(read().statement.v).toBe(1)
+  })
+
+  it('derives the mark of a kept member', () => {
+    expect(hex(keptMark(bytes(vectors.keptMark.key)))).toBe(vectors.keptMark.mark)
   })
 
   it.each(vectors.policies)('reads a policy $name: $code', ({ policy, code }) => {
