@@ -28,10 +28,18 @@ export function connectingToLoopback(): BoundSocket[] {
   return socketsIn('tcp', (state, to) => state === SYN_SENT && LOOPBACK_PATTERN.test(to)).map(unmapped)
 }
 
-/** The sockets, connected or not, that may be able to send from this port over IPv4. */
+/** At any address, since a socket that is bound to all shows just one while it is connected. */
 export function sharingUdpPort(port: number): BoundSocket[] {
-  const all = socketsIn('udp', () => true).map(unmapped)
-  return all.filter((one) => one.port === port && (one.address.length === 8 || ALL_PATTERN.test(one.address)))
+  return socketsIn('udp', () => true).filter((one) => one.port === port)
+}
+
+/** Whether a listener takes connections at the other socket's address and port. */
+export function listensAt(listener: BoundSocket, { address, port }: BoundSocket): boolean {
+  return listener.port === port && (listener.address === address || covers(listener.address, address))
+}
+
+function covers(wide: string, other: string): boolean {
+  return ALL_PATTERN.test(wide) && wide.length >= other.length
 }
 
 function unmapped(socket: BoundSocket): BoundSocket {
@@ -90,7 +98,6 @@ export function acceptingOnLoopback(): BoundSocket[] {
 /** The sockets that keep others from binding this address and port. */
 export function socketsOn(protocol: Protocol, place: { host: string; port: number }): BoundSocket[] {
   const wanted = addressInTable(place.host)
-  const covers = (wide: string, other: string) => ALL_PATTERN.test(wide) && wide.length >= other.length
   const overlaps = (address: string) => covers(address, wanted) || covers(wanted, address.replace(MAPPED_PATTERN, ''))
   return boundSockets(protocol).filter(
     (socket) => isListenedOn(place, [socket]) || (socket.port === place.port && overlaps(socket.address)),

@@ -4,7 +4,7 @@
  */
 import type { Socket as UdpSocket } from 'node:dgram'
 import { closeSync } from 'node:fs'
-import { type AddressInfo, createServer, type Server } from 'node:net'
+import { type AddressInfo, createServer, isIPv4, type Server } from 'node:net'
 import { getSystemErrorName } from 'node:util'
 import { sharingUdpPort } from './bound-sockets.ts'
 import type { HttpAddress } from './config/values.ts'
@@ -92,7 +92,8 @@ export async function stopSharing(fd: number): Promise<void> {
 export async function guardUdpPort(server: UdpSocket, inherited?: number): Promise<Disposable & { isShared: boolean }> {
   const stack = new DisposableStack()
   const { address: host, port } = server.address()
-  const libc = needsGuard({ host, port }) ? await reachLibc() : undefined
+  const isExposed = isIPv4(host) && host !== '0.0.0.0' && port >= FIRST_UNPRIVILEGED_PORT
+  const libc = isExposed ? await reachLibc() : undefined
   if (libc === undefined) return Object.assign(stack, { isShared: false })
   const own = inherited ?? descriptorOf(server)
   const guard = libc.socket(SOCK.datagram)

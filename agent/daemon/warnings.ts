@@ -2,7 +2,7 @@
 
 import { readFileSync } from 'node:fs'
 import type { Check, Warning } from '../api/schemas.ts'
-import { connectingToLoopback, holderOf, interception, isListenedOn, socketsOf } from '../bound-sockets.ts'
+import { connectingToLoopback, holderOf, interception, isListenedOn, listensAt, socketsOf } from '../bound-sockets.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import type { HttpAddress } from '../config/values.ts'
 import { hasIpv6Loopback } from '../ipv6-loopback.ts'
@@ -35,10 +35,16 @@ export function guardWarnings(unguarded: readonly string[]): Warning[] {
 export function interceptionChecks(): Check[] {
   const others = connectingToLoopback().filter(({ uid }) => uid !== process.getuid?.())
   if (others.length === 0) return []
-  const byPlace = new Map(others.map((socket) => [`${socket.address}:${socket.port}`, socket]))
-  return socketsOf('self', 'tcp')
-    .flatMap(({ address, port }) => byPlace.get(`${address}:${port}`) ?? [])
-    .map((socket) => ({ id: 'ports.intercepted', name: 'ports', state: 'failed', ...interception(socket) }))
+  const byPort = Map.groupBy(others, ({ port }) => port)
+  const rivals = socketsOf('self', 'tcp').flatMap(
+    (listener) => byPort.get(listener.port)?.find((one) => listensAt(listener, one)) ?? [],
+  )
+  return [...new Set(rivals)].map((one) => ({
+    id: 'ports.intercepted',
+    name: 'ports',
+    state: 'failed',
+    ...interception(one),
+  }))
 }
 
 /** Former addresses of the service that `agent install` gave to other programs. */

@@ -1,7 +1,15 @@
 /** Checks who has the service's loopback ports. Root's programs trust whatever answers there, so only systemd may. */
 
 import { existsSync } from 'node:fs'
-import { connectingToLoopback, interception, isBoundTo, type Protocol, socketsOn, userName } from '../bound-sockets.ts'
+import {
+  connectingToLoopback,
+  interception,
+  isBoundTo,
+  listensAt,
+  type Protocol,
+  socketsOn,
+  userName,
+} from '../bound-sockets.ts'
 import { HOLD_FIRST_PORT, HOLD_PORTS } from '../config/paths.ts'
 import { type HttpAddress, showHttp } from '../config/values.ts'
 import { AgentError } from '../error.ts'
@@ -30,7 +38,8 @@ export async function unheldPort(part: OtherPart, root: Root, run: Run): Promise
       const hold = (await isListed(place, SOCKET_UNIT, run)) ? HOLD_FIRST_PORT : HOLD_PORTS
       return refusal(place, socketsOn('tcp', place)[0]?.uid, hold)
     }
-  const rival = connectingToLoopback().find((socket) => places.some((place) => isBoundTo(socket, place)))
+  const listeners = places.flatMap((place) => socketsOn('tcp', place))
+  const rival = connectingToLoopback().find((socket) => listeners.some((listener) => listensAt(listener, socket)))
   if (rival !== undefined) return new AgentError('taken', interception(rival).message, interception(rival))
   if (part !== 'dns') return undefined
   // The unit that holds this one comes with the part. Some machines let users bind low ports.

@@ -7,6 +7,10 @@ import { dnsConfOf } from '../install/said.ts'
 import { printable } from '../printable.ts'
 import type { NameList } from './api.ts'
 
+const FIRST_UNPRIVILEGED_PORT = 1024
+const SHARED_PORT =
+  'Note: other users of this machine can forge answers on a port above 1023. If you do not trust them, first set dns = "127.0.0.1:753" for the service.'
+
 export function addDnsConf(line: CommandLine): void {
   const command = line.command({
     usage: 'dns-conf [resolver]',
@@ -30,6 +34,7 @@ export function addDnsConf(line: CommandLine): void {
       throw new AgentError('usage', `unsupported resolver ${resolver}`, { next: `Supported resolvers: ${known}.` })
     }
     if (isJson) return terminal.json({ ...view, resolvers: wanted })
+    if (Number(view.address.split(':').at(-1)) >= FIRST_UNPRIVILEGED_PORT) terminal.note(SHARED_PORT)
     for (const { file, lines, restart } of wanted) {
       if (resolver === undefined) terminal.print(`# ${file}; then: ${restart}`)
       terminal.print(...lines.map(printable))

@@ -77,6 +77,6 @@ it('has DNS warn of such a socket', async () => {
   const port = await freePort()
   await using rival = createSocket('udp4')
   await once(rival.bind(port, host), 'listening')
-  await using dns = await DnsServer.start({ host: '127.0.0.1', port }, {} as never, pino({ level: 'silent' }))
+  await using dns = await DnsServer.start({ host: '127.0.0.2', port }, {} as never, pino({ level: 'silent' }))
   expect(dns.warnings).toMatchObject([{ code: 'dns.port-shared' }])
 })

@@ -510,22 +510,26 @@ describe('beside the agent', () => {
   })
 })
 
-it('reports another user who waits at a port for its clients', needs('second user', 'python3'), async () => {
-  const port = await freePort()
-  // IP_MINTTL hides the reset, so the socket goes on connecting.
-  const script = `import socket, sys
+it.each(['127.0.0.1', '0.0.0.0'])(
+  'reports another user who waits for the clients of %s',
+  needs('second user', 'python3'),
+  async (host) => {
+    const port = await freePort()
+    // IP_MINTTL hides the reset, so the socket goes on connecting.
+    const script = `import socket, sys
 s = socket.socket(); s.setsockopt(1, socket.SO_REUSEADDR, 1); s.setsockopt(0, 21, 255); s.setblocking(False)
 s.bind(('127.0.0.1', ${port})); print(flush=True); sys.stdin.readline(); s.connect_ex(('127.0.0.1', 9)); sys.stdin.read()`
-  const rival = spawn(PYTHON, ['-c', script], { uid: 65534, cwd: '/' })
-  onTestFinished(() => void rival.kill())
-  await once(rival.stdout, 'data')
-  await using server = createServer()
-  await once(server.listen(port, '127.0.0.1'), 'listening')
-  expect(interceptionChecks()).toEqual([])
-  rival.stdin.write('\n')
-  await expect.poll(interceptionChecks).toHaveLength(1)
-  expectFinding(interceptionChecks(), 'ports.intercepted', 'failed', /user nobody/, /reboot/)
-})
+    const rival = spawn(PYTHON, ['-c', script], { uid: 65534, cwd: '/' })
+    onTestFinished(() => void rival.kill())
+    await once(rival.stdout, 'data')
+    await using server = createServer()
+    await once(server.listen(port, host), 'listening')
+    expect(interceptionChecks()).toEqual([])
+    rival.stdin.write('\n')
+    await expect.poll(interceptionChecks).toHaveLength(1)
+    expectFinding(interceptionChecks(), 'ports.intercepted', 'failed', /user nobody/, /reboot/)
+  },
+)
 
 describe('every finding', () => {
   it('of doctor and of the agent is provoked by a test', needs('mounts', 'namespaces', 'second user'), () => {
