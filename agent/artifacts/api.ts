@@ -90,9 +90,11 @@ const artifactDetail = z.object({
       copy: z.enum(['complete', 'partial', 'unconfirmed']),
     }),
   ),
-  /** For a Nix artifact: the publisher's cache key, and whether this agent or a policy trusts it. */
+  /** For a Nix artifact: the cache key that the publisher claims, and whether this agent or a policy trusts it. */
   signer: z.string().exactOptional(),
   signerTrusted: z.boolean().exactOptional(),
+  /** The name of a trusted key whose signature on the store path was verified. Absent for this node's own. */
+  signedBy: z.string().exactOptional(),
   /** Why it is withheld from the local Nix: which keys signed it, and which are required. */
   refused: z.string().exactOptional(),
 })

@@ -38,15 +38,12 @@ export function networkForCid(cid: CID, { catalogs, content, networks }: Deps): 
   const listing = networks.closed().flatMap(({ id }) => (catalogs.holders(text, id).length > 0 ? id : []))
   const isListed = listing.includes(byDefault)
   // Strangers can have planted it to be asked for its parts, or to name private ones, even if it was passed on in a closed network.
-  if (copies.includes(OPEN_NETWORK_ID) && !isListed)
+  if (copies.includes(OPEN_NETWORK_ID))
     throw doubt(`this machine has ${text} from the open network, where anybody can publish`, OPEN_NETWORK_ID)
-  const copy = best(copies)
-  if (copy !== undefined && copy !== byDefault && isListed)
-    throw doubt(
-      `this machine has ${text} from ${networks.localName(copy)}, but ${networks.localName(byDefault)} lists it too`,
-      copy,
-    )
-  if (copy !== undefined) return copy
+  const copy = copies.find((id) => id !== byDefault)
+  if (copy !== undefined && (isListed || copies.length > 1))
+    throw doubt(`this machine has ${text} from ${networks.localName(copy)}, but another network has it too`, copy)
+  if (copies.length > 0) return copy ?? byDefault
   const [other] = listing
   if (other === undefined || isListed) return byDefault
   throw doubt(`${networks.localName(byDefault)} does not list ${text}, but ${networks.localName(other)} does`, other)

@@ -37,7 +37,7 @@ type ArtifactsDeps = {
     pack(request: PublishRequest, pin: string, signal: AbortSignal): Promise<Publication>
     trustIn(
       artifact: Artifact & { body: NixArtifactBody },
-    ): Promise<Pick<ArtifactDetail, 'signer' | 'signerTrusted' | 'refused'>>
+    ): Promise<Pick<ArtifactDetail, 'signer' | 'signerTrusted' | 'signedBy' | 'refused'>>
   }
   images: Pick<Images, 'list'>
 }
@@ -127,7 +127,9 @@ function resultOf(
   { cid, network, entry, kept, stranger, fetched: { type, root, parts, tree } }: FetchedArtifact,
   networks: RunningNetworks,
 ): FetchResult {
-  if (entry) return { artifact: { ...viewOf(entry, networks), ...(stranger && { stranger }) }, parts }
+  // From the manifest: anybody can copy a record, and name a store path of their own in it.
+  const closure = root !== undefined && { root, pathCount: parts.length }
+  if (entry) return { artifact: { ...viewOf(entry, networks), ...closure, ...(stranger && { stranger }) }, parts }
   const sizeBytes = tree?.sizeBytes ?? parts.reduce((sum, part) => sum + part.sizeBytes, 0)
   const unnamed = {
     cid: cid.toString(),
@@ -137,7 +139,7 @@ function resultOf(
     description: '',
     sizeBytes,
   }
-  return { artifact: { ...unnamed, ...(root !== undefined && { root, pathCount: parts.length }) }, parts }
+  return { artifact: { ...unnamed, ...closure }, parts }
 }
 
 export function viewOf(artifact: Artifact, networks: RunningNetworks): ArtifactView {

@@ -48,12 +48,15 @@ export type PublishedPath = SignedFacts & { ca: string | undefined; signatures: 
 /** A decoded manifest with its signatures. */
 export class PublishedClosure {
   readonly pathCount: number
+  /** The store path that it is the closure of. A record may claim another. */
+  readonly root: string | undefined
   readonly #paths: readonly ClosurePath[]
   readonly #signatures: readonly (readonly string[])[]
   readonly #indices: ReadonlyMap<string, number>
 
-  constructor({ paths }: ClosureManifest, signatures: readonly (readonly string[])[]) {
+  constructor({ paths, root }: ClosureManifest, signatures: readonly (readonly string[])[]) {
     this.pathCount = paths.length
+    this.root = paths[root]?.path
     this.#paths = paths
     this.#signatures = signatures
     this.#indices = new Map(paths.map(({ path }, at) => [hashPartOf(path), at]))

@@ -47,6 +47,7 @@ const SHOWN_MS_MAX = 1_000
 const CANDIDATES_MAX = 16
 /** Signatures verified before yielding to the event loop: about 5 ms. */
 const JUDGED_AT_ONCE = 32
+const OTHER_ROOT = 'its record names this store path, but its closure is that of another'
 
 export type PeerOffersDeps = {
   store: Pick<NixStore, 'directory'>
@@ -131,6 +132,11 @@ export class PeerOffers {
     for (const candidate of all) {
       const closure = await this.#load(candidate, all, signal, refusals)
       signal.throwIfAborted()
+      // The record that the user chose may be a copy of an honest one, with another root.
+      if (closure && closure.root !== body.root)
+        throw new AgentError('corrupt', `${body.root} is refused: ${OTHER_ROOT}`, {
+          next: '`agent search` shows who publishes it. Name the publisher, as in `PUBLISHER/NAME`.',
+        })
       const fault = closure && (await this.#faultIn(candidate, closure))
       if (closure && !fault) return
       if (!fault) continue
@@ -144,12 +150,16 @@ export class PeerOffers {
     })
   }
 
-  /** Why the artifact's root would be withheld from the local Nix; undefined if it would be served, or on timeout. */
-  async refusal(candidate: Candidate): Promise<string | undefined> {
+  /** The trusted key that has signed the artifact's root, or why that would be withheld from the local Nix. Neither on timeout, or if it needs no signature. */
+  async inspect(candidate: Candidate): Promise<{ signedBy?: string; refused?: string }> {
+    const { root } = candidate.body
     const closure = await this.#load(candidate, [candidate], AbortSignal.timeout(SHOWN_MS_MAX), [])
-    const entry = closure?.byHashPart(hashPartOf(candidate.body.root))
-    const verdict = entry && this.#verdictOn(entry, candidate.network)
-    return verdict?.ok === false ? verdict.reason : undefined
+    if (closure === undefined) return {}
+    const entry = closure.byHashPart(hashPartOf(root))
+    if (closure.root !== root || entry?.path !== root) return { refused: OTHER_ROOT }
+    const verdict = this.#verdictOn(entry, candidate.network)
+    if (!verdict.ok) return { refused: verdict.reason }
+    return verdict.by === 'signature' ? { signedBy: verdict.keyName } : {}
   }
 
   /** The networks on one side in which a path is offered, starting with `first` if it is on that side. */
@@ -374,10 +384,6 @@ export class PeerOffers {
 
   /** The first reason to distrust a closure. */
   async #faultIn(candidate: Candidate, closure: PublishedClosure): Promise<Fault | undefined> {
-    const { root } = candidate.body
-    if (!closure.byHashPart(hashPartOf(root))) {
-      return { path: root, code: 'malformed', reason: 'its closure does not contain this path', next: undefined }
-    }
     let judged = 0
     let fault: Fault | undefined
     for (const entry of closure.paths()) {

@@ -272,8 +272,7 @@ function closureArtifacts({ content: { blobs }, nixStore }: NixDeps, { trust, si
     async trustIn(entry: Artifact & { body: NixArtifactBody }) {
       const { signer } = entry.body
       const signerTrusted = trust.has(signer) || signersIn(entry.network).some(({ text }) => text === signer)
-      const refused = entry.isOwn ? undefined : await substituter.offers.refusal(entry)
-      return { signer, signerTrusted, ...(refused !== undefined && { refused }) }
+      return { signer, signerTrusted, ...(!entry.isOwn && (await substituter.offers.inspect(entry))) }
     },
   }
 }

@@ -322,9 +322,15 @@ export class RunRequests {
     const { network, directory } = site
     const ref = cid ?? published ?? ''
     const isPublished = from !== undefined || this.#published.has(ref, network)
-    if (!isPublished && directory.list().some(({ app, earlier }) => app === ref || earlier === ref))
-      return { manifest: (await manifestOf(site, ref, signal)).app, origin: undefined }
-    return await this.#published.get({ ref, network, from }, note, signal)
+    const isRunning = from === undefined && directory.list().some(({ app, earlier }) => app === ref || earlier === ref)
+    if (isPublished || !isRunning)
+      try {
+        return await this.#published.get({ ref, network, from }, note, signal)
+      } catch (error) {
+        // Any member can list the CID without having it.
+        if (!isRunning || signal.aborted) throw error
+      }
+    return { manifest: (await manifestOf(site, ref, signal)).app, origin: undefined }
   }
 
   #all({ ref, project, network }: Filter): Found[] {

@@ -175,7 +175,9 @@ it('lets no member’s record choose the network or the type of a CID', async ()
   expect((await get()).stdout).toContain('in work')
   await mallory.json('publish', plans, '--name', 'copy')
   await listed('copy', 'home')
-  expect((await get()).stderr).toContain('from work, but home lists it too')
+  // This fetches the manifest in home too.
+  await user.json('show', cid)
+  expect((await get()).stderr).toContain('from work, but another network has it too')
   await user.json('pin', cid, '--network', 'work')
   expect((await get()).stdout).toContain('in work')
 

@@ -108,7 +108,7 @@ function artifactTable(artifacts: ArtifactView[], terminal: Terminal, nowMs: num
 }
 
 function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: number): string[] {
-  const { network, publisher, own, holders, signer, signerTrusted, refused } = artifact
+  const { network, publisher, own, holders, signer, signerTrusted, signedBy, refused } = artifact
   const entries: [string, string | string[]][] = [
     ['Content id', artifact.cid],
     ['Network', [printable(network), audienceText(network, terminal)]],
@@ -122,7 +122,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
     ],
     ['Store path', printable(artifact.root ?? '')],
     ['Closure', artifact.pathCount === undefined ? '' : count(artifact.pathCount, 'path')],
-    ['Signed by', signer === undefined ? '' : signerText(signer, signerTrusted === true, terminal)],
+    ['Signed by', signerText(artifact, terminal)],
     ['Refused', printable(refused ?? '')],
     ['Held by', holders.map((holder) => holderText(holder, network))],
   ]
@@ -136,7 +136,7 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
           `To see what it would get: agent run ${shellWord(printable(artifact.cid))}${network === OPEN ? ' --from open' : ''} --dry-run`,
         ]
       : []),
-    ...(signer !== undefined && !signerTrusted && !own
+    ...(signer !== undefined && !signerTrusted && signedBy === undefined && !own
       ? [
           '',
           'To install it with Nix, first add its signer’s key, provided you trust it:',
@@ -146,8 +146,11 @@ function artifactScreen(artifact: ArtifactDetail, terminal: Terminal, nowMs: num
   ]
 }
 
-function signerText(signer: string, isTrusted: boolean, terminal: Terminal): string {
-  return `${printable(signer)}, ${isTrusted ? terminal.style('green', 'trusted') : terminal.style('yellow', 'not trusted here')}`
+function signerText({ signer, signerTrusted, signedBy, own }: ArtifactDetail, terminal: Terminal): string {
+  if (signer === undefined) return ''
+  if (signedBy !== undefined || own) return `${printable(signedBy ?? signer)}, ${terminal.style('green', 'trusted')}`
+  const doubt = signerTrusted ? 'according to the publisher; not verified' : 'not trusted here'
+  return `${printable(signer)}, ${terminal.style('yellow', doubt)}`
 }
 
 /** A member's name is certified. A stranger can claim any name, so its peer id is shown too. */

@@ -180,7 +180,7 @@ it('takes a path that a member signed who may, in the network where that is so',
   const other = await publisher('peer-a', nix.store, root, undefined, home)
   here.meet(other)
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
-  const refused = await here.substituter.offers.refusal(other.candidate)
+  const { refused } = await here.substituter.offers.inspect(other.candidate)
   expect(refused).toContain(
     `signed by ${other.key.publicKey.name}, which this agent does not trust; it needs a signature`,
   )
@@ -188,7 +188,7 @@ it('takes a path that a member signed who may, in the network where that is so',
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(404)
   here.signers.set(home, [other.key.publicKey])
   expect((await here.server.inject(narinfoUrl(root))).statusCode).toBe(200)
-  expect(await here.substituter.offers.refusal(other.candidate)).toBeUndefined()
+  expect(await here.substituter.offers.inspect(other.candidate)).toEqual({ signedBy: expect.any(String) })
 })
 
 it('refuses a forged narinfo, and takes the same path from an honest peer', async () => {
@@ -337,6 +337,11 @@ it('vouches for a whole closure, or says of each publisher why not', async () =>
   here.meet(friend)
   here.trust.add(friend.key.publicKey.text)
   await here.substituter.offers.vouch(body, OPEN_NETWORK_ID, signal)
+
+  // A copy of the record with another root, which has the same hash part so that the honest one is found.
+  const copy = { ...friend.candidate, body: { ...friend.candidate.body, root: `${root}-evil` } }
+  await expect(here.substituter.offers.vouch(copy.body, OPEN_NETWORK_ID, signal)).rejects.toThrow('that of another')
+  expect(await here.substituter.offers.inspect(copy)).toEqual({ refused: expect.stringContaining('that of another') })
 
   // One path of the closure forged, and not the one that it is named after.
   await using other = new Receiver(nix.store)

@@ -108,7 +108,7 @@ describe('a cache upstream', () => {
     for (const root of [cached, built]) {
       const stranger = await publisher('stranger', nix.store, root, upstream.key)
       here.meet(stranger)
-      await here.substituter.offers.refusal(stranger.candidate)
+      await here.substituter.offers.inspect(stranger.candidate)
     }
     here.meet(await publisher('member', nix.store, built, upstream.key, 'home'))
     here.storesOf = () => [{ peerId: 'stranger', signer: '', network: OPEN_NETWORK_ID }]
