@@ -5,7 +5,7 @@
  * statements are offered to all connected members as soon as the peers they revoke have been disconnected.
  *
  * Wire format and limits: protocols/membership/spec.md, "Statements". A protocol violation closes the stream, is logged at debug level, and
- * suspends exchanges with that member for a while.
+ * suspends comparisons with that member for a while. It is still answered, so that no mistaken blame can hold up a revocation.
  */
 
 import { setTimeout as delay } from 'node:timers/promises'
@@ -40,7 +40,7 @@ import { type Held, StatementIndex } from './statement-index.ts'
 const RETRY_MS = [250, 1_000, 4_000, 15_000, 60_000]
 /** How long the dialled side waits for the dialler to compare before doing so itself. */
 const PATIENCE_MS = 3_000
-/** How long a member is ignored after a protocol violation. */
+/** How long this node starts no comparison with a member after a protocol violation. */
 const PAUSE_MS = 60_000
 /** Statements queued for one member. Beyond this, a comparison is cheaper for those of the busiest issuers. */
 const NEWS_MAX = 256
@@ -373,7 +373,7 @@ export class Statements implements AsyncDisposable {
 
   async #answer(stream: Stream, peerId: string): Promise<void> {
     const isFull = this.#answering.size >= ANSWERED_MAX && this.#answering.values().some((one) => one === peerId)
-    if (this.#stopping.signal.aborted || this.#isPaused(peerId) || isFull) {
+    if (this.#stopping.signal.aborted || isFull) {
       stream.abort(new Error('not now'))
       return
     }
@@ -436,7 +436,9 @@ export class Statements implements AsyncDisposable {
     }
     if (policy !== undefined && this.#takePolicy(peerId, Uint8Array.from(policy))) taken++
     // Disconnect revoked peers and forward the statements before replying to the sender.
-    if (taken > 0 || policy !== undefined) this.#spread()
+    // Another stream may have stored one of these meanwhile, which the caller must find in the index.
+    if (policy !== undefined || this.#membership.revocations.since(this.#indexed).length > 0 || taken > 0)
+      this.#spread()
     return { taken, refused }
   }
 

@@ -460,10 +460,10 @@ describe('a member that lies', () => {
     await until('news pass', () => revoked(a).length > 0)
     expect(told.asked - asked).toBeLessThanOrEqual(2)
     expect(asked).toBeLessThan(8)
-    // It is not answered either, for a while.
+    // It can still deliver a revocation, in case it was blamed by mistake.
     const frames = new Frames(await liar.scope.openStream(b.peerId, STATEMENTS_PROTOCOL, soon()))
-    await frames.write(encodeCbor({ ask: 'summary' }), soon())
-    await expect(frames.read(soon())).rejects.toMatchObject({ code: 'closed' })
+    const statements = [{ kind: 'revocation', bytes: revocationOf(a, randomBytes(32)) }]
+    expect(await new StatementsAsker(frames).offer({ statements }, soon())).toBe(1)
   })
 
   it('or asks for too much gets an error, and no more', async () => {
